@@ -28,6 +28,7 @@ from monitoring.pages.invariants import InvariantAdmin as InvariantAdmin
 from monitoring.selfcheck.run import WORKLOADS, SelfCheckOptions
 
 COLOURS = {"ok": "success", "unknown": "info", "warn": "warning", "fail": "danger"}
+# The HTML of one line in the report of an anomaly. It takes the indentation in characters, and the text.
 LINE = (
     '<div style="min-height: 1lh; overflow-wrap: anywhere; padding-left: calc({}ch + 2ch); text-indent: -2ch">{}</div>'
 )
@@ -76,8 +77,8 @@ class HealthBannerAdmin(GuardedAdmin):
         css: ClassVar = {"all": ["monitoring/monitoring.css"]}
 
     def changelist_view(self, request: HttpRequest, extra_context: dict[str, Any] | None = None) -> HttpResponse:
-        shown = dashboard.verdict(overall.verdict())
-        return super().changelist_view(request, {**(extra_context or {}), "verdict": shown})
+        verdict = dashboard.verdict(overall.verdict())
+        return super().changelist_view(request, {**(extra_context or {}), "verdict": verdict})
 
 
 class CheckFilter(admin.SimpleListFilter):
@@ -95,6 +96,8 @@ class CheckFilter(admin.SimpleListFilter):
 
 @admin.register(CheckResult)
 class CheckResultAdmin(HealthBannerAdmin, ReadOnlyAdmin):
+    """Lists the runs of the health checks."""
+
     list_display = (time_column("at"), "check_name", state_column("state"), "message", "took_ms")
     list_filter = (CheckFilter, "state")
     show_full_result_count = False
@@ -112,8 +115,10 @@ class StateFilter(admin.SimpleListFilter):
     def queryset(self, request: HttpRequest, queryset: Any) -> Any:
         if not self.value():
             return queryset
-        found = overall.verdict()
-        return queryset.filter(pk__in=[row.pk for row in queryset if with_live_state(row, found).state == self.value()])
+        verdict = overall.verdict()
+        return queryset.filter(
+            pk__in=[row.pk for row in queryset if with_live_state(row, verdict).state == self.value()]
+        )
 
 
 class LiveStateList(ChangeList):
@@ -121,13 +126,16 @@ class LiveStateList(ChangeList):
 
     def get_results(self, request: HttpRequest) -> None:
         super().get_results(request)
-        found = overall.verdict()
-        self.result_list = [with_live_state(row, found) for row in self.result_list]
+        verdict = overall.verdict()
+        self.result_list = [with_live_state(row, verdict) for row in self.result_list]
 
 
-def with_live_state(row: CheckState, found: HealthVerdict) -> CheckState:
-    """Overrides the row with the current verdict, because the record may be outdated."""
-    for finding in found.checks[row.check_name].findings if row.check_name in found.checks else ():
+def with_live_state(row: CheckState, verdict: HealthVerdict) -> CheckState:
+    """Overwrites the row's state, start and message with those in `verdict`, and returns the row without saving it.
+
+    The recorded state may be outdated, for example while the worker is down.
+    """
+    for finding in verdict.checks[row.check_name].findings if row.check_name in verdict.checks else ():
         if finding.subject == row.subject:
             row.state = finding.state
             row.since = finding.since
@@ -137,13 +145,15 @@ def with_live_state(row: CheckState, found: HealthVerdict) -> CheckState:
 
 @admin.register(CheckState)
 class CheckStateAdmin(HealthBannerAdmin, ReadOnlyAdmin):
+    """Lists each subject of each health check with its current state."""
+
     list_display = ("check_name", "subject", state_column("state"), time_column("since"), "message")
     list_filter = (CheckFilter, StateFilter)
 
     def get_ordering(self, request: HttpRequest) -> list[Any]:
         """Puts the worst problems on top, as the verdict does."""
         reasons = enumerate(overall.verdict().reasons)
-        cases = [When(check_name=each.check, subject=each.subject, then=index) for index, each in reasons]
+        cases = [When(check_name=reason.check, subject=reason.subject, then=index) for index, reason in reasons]
         return [*([Case(*cases, default=len(cases)).asc()] if cases else []), "check_name", "subject"]
 
     def get_changelist(self, request: HttpRequest, **kwargs: Any) -> type[ChangeList]:
@@ -156,6 +166,8 @@ class CheckStateAdmin(HealthBannerAdmin, ReadOnlyAdmin):
 
 @admin.register(HealthEvent)
 class HealthEventAdmin(HealthBannerAdmin, ReadOnlyAdmin):
+    """Lists the health events, which are the changes of a subject's state."""
+
     list_display = (
         time_column("at"), "check_name", "subject", state_column("before"), state_column("after"),
         "cause", time_column("notified_at"),
@@ -179,6 +191,8 @@ class WorkloadFilter(admin.SimpleListFilter):
 
 @admin.register(SelfCheck)
 class SelfCheckAdmin(ReadOnlyAdmin):
+    """Lists the results of the self-checks, with one row for each workload of a run."""
+
     list_display = (
         time_column("at"), "workload", state_column("state"), "message", "happened", "did_not_happen", "unknown",
     )  # fmt: skip
@@ -192,7 +206,9 @@ class SelfCheckAdmin(ReadOnlyAdmin):
 
     @display(description="anomalies")
     def cycles(self, row: SelfCheck) -> str:
-        """Keeps the report's lines and indentation, and wraps long lines with a hanging indent."""
+        """Returns the report of the anomalies as HTML. It keeps the report's lines and indentation, and wraps long
+        lines with a hanging indent.
+        """
         if not row.anomalies:
             return "-"
         lines = ((len(line) - len(line.lstrip(" ")), line.lstrip(" ")) for line in row.anomalies.split("\n"))
@@ -207,7 +223,7 @@ class TaskSelectWidget(UnfoldAdminSelectWidget, beat.TaskSelectWidget):
 
 
 class PeriodicTaskForm(beat.PeriodicTaskForm):
-    """Validates a check's arguments when they are saved, instead of at its next run."""
+    """Edits a periodic task. It validates a check's arguments when they are saved, instead of at its next run."""
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
@@ -244,13 +260,16 @@ def _validate_selfcheck(args: str, kwargs: str) -> None:
         raise forms.ValidationError(f"The self-check cannot run with these settings: {error}.") from error
 
 
+# django-celery-beat has registered its own admins. Three of them are replaced below, and the others stay hidden.
 for model in (PeriodicTask, IntervalSchedule, CrontabSchedule, SolarSchedule, ClockedSchedule):
     admin.site.unregister(model)
 
 
 @admin.register(PeriodicTask)
 class PeriodicTaskAdmin(HealthBannerAdmin, beat.PeriodicTaskAdmin, GuardedAdmin):
-    """Puts the fields that change most often first."""
+    """Edits the periodic tasks, which include the checks with their thresholds. The fields that change most often come
+    first.
+    """
 
     form = PeriodicTaskForm
     change_form_template = None  # beat's own template has an inline script, which our policy blocks
@@ -270,9 +289,9 @@ class PeriodicTaskAdmin(HealthBannerAdmin, beat.PeriodicTaskAdmin, GuardedAdmin)
 
 @admin.register(IntervalSchedule)
 class IntervalScheduleAdmin(GuardedAdmin):
-    pass
+    """Edits the intervals at which periodic tasks run."""
 
 
 @admin.register(CrontabSchedule)
 class CrontabScheduleAdmin(beat.CrontabScheduleAdmin, GuardedAdmin):
-    pass
+    """Edits the crontab schedules of periodic tasks."""

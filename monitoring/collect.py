@@ -3,6 +3,8 @@
 Checks that start together share one request: facts younger than FRESH_S are reused, and callers wait for a running
 request. A slow cluster therefore does not get one request per check.
 
+This app must not import txstore/server/, so Django's settings name the functions that it needs from there.
+
 *Invariant*: gathering never fails, because a missing answer is a fact too.
 """
 
@@ -30,20 +32,24 @@ STATUS_TIMEOUT_S = 3.0
 OWN_NODE_TIMEOUT_S = 2.2
 FRESH_S = 0.5
 
+# The last status that this process got, and when it asked for it.
 _last: dict[str, Any] | None = None
 _answered_at = time.monotonic()
 _is_own_node_up = True
-_pair: tuple[int, int] | None = None
+_pair: tuple[int, int] | None = None  # the two rows that the next canary writes
 Result = TypeVar("Result")
 
 
 class CachedCall(Generic[Result]):
-    """Calls `make` in one thread at a time. The other threads wait for its result."""
+    """Shares the result of a slow function, `make`, between threads.
+
+    One thread at a time calls it, and the others wait for its result.
+    """
 
     def __init__(self, make: Callable[[], Result]) -> None:
         self._make = make
         self._lock = threading.Lock()
-        self._latest: tuple[float, Result] | None = None
+        self._latest: tuple[float, Result] | None = None  # when the last call finished, and its result
 
     def get(self, fresh_s: float) -> Result:
         """Returns a result that was finished at most `fresh_s` seconds ago."""
@@ -94,15 +100,16 @@ def _fetch_status() -> StatusPoll:
 
 
 def _ask_for_status() -> dict[str, Any]:
+    """Asks this host's own node, or any node while the own one is down. Raises StoreError if none answers."""
     global _is_own_node_up
     if settings.HOST_NODE and _is_own_node_up:
         with suppress(StoreError):
             return cluster().status(wide=True, timeout=OWN_NODE_TIMEOUT_S)
         _is_own_node_up = False
-    found = cluster().status(wide=True, timeout=STATUS_TIMEOUT_S)
+    answer = cluster().status(wide=True, timeout=STATUS_TIMEOUT_S)
     if settings.HOST_NODE:
-        _is_own_node_up = any(each["up"] and each["node"] == settings.HOST_NODE for each in found["nodes"])
-    return found
+        _is_own_node_up = any(node["up"] and node["node"] == settings.HOST_NODE for node in answer["nodes"])
+    return answer
 
 
 _status = CachedCall(_fetch_status)
@@ -134,30 +141,35 @@ def canary() -> CanaryResult:
 
 
 def _without_winner(error: StoreError) -> str:
-    """Removes the id of another user's transaction, because all staff can see a check's message."""
+    """Returns the error's message without the id of the transaction that won a conflict with the canary.
+
+    That transaction is another user's, and all staff can see a check's message.
+    """
     winner = error.info.conflict.transaction if error.info.conflict else ""
     return str(error).replace(winner, "of a user") if winner else str(error)
 
 
 def databases() -> list[DatabaseHealth]:
-    """The function that DATABASE_CONDITIONS names asks each registered database for its condition."""
-    found: list[DatabaseHealth] = import_string(settings.DATABASE_CONDITIONS)()
-    return found
+    """Asks each registered database for its condition, through the function that DATABASE_CONDITIONS names."""
+    conditions: list[DatabaseHealth] = import_string(settings.DATABASE_CONDITIONS)()
+    return conditions
 
 
 def backups() -> BackupStatus:
-    """The function that BACKUP_CONDITION names looks into the archive of the backups, if there is one."""
-    found: BackupStatus = import_string(settings.BACKUP_CONDITION)()
-    return found
+    """Looks into the archive of the backups, if there is one, through the function that BACKUP_CONDITION names."""
+    condition: BackupStatus = import_string(settings.BACKUP_CONDITION)()
+    return condition
 
 
 def servers() -> list[ProbeResult]:
-    """The function that SERVER_PROBES names runs a query at each web server and SQL server."""
-    found: list[ProbeResult] = import_string(settings.SERVER_PROBES)()
-    return found
+    """Runs a query at each web server and SQL server, through the function that SERVER_PROBES names."""
+    probes: list[ProbeResult] = import_string(settings.SERVER_PROBES)()
+    return probes
 
 
 def certificates() -> list[CertificateFacts]:
-    """The function that CERTIFICATE_FACTS names reads this host's certificates, and lists those of applications."""
-    found: list[CertificateFacts] = import_string(settings.CERTIFICATE_FACTS)()
-    return found
+    """Reads this host's certificates and lists those of applications, through the function that CERTIFICATE_FACTS
+    names.
+    """
+    facts: list[CertificateFacts] = import_string(settings.CERTIFICATE_FACTS)()
+    return facts

@@ -1,5 +1,8 @@
 """Defines the tables of monitoring. The checks' intervals and thresholds are rows of django-celery-beat.
 
+A check gives a state to each of its *subjects*, such as a node or a group (monitoring/checks/states.py). The *worker*
+and *beat* are Celery's programs that run and schedule the checks.
+
 *Invariants*: each run has one result, even if its task is delivered twice. Each check and subject has one CheckState,
 which agrees with its last HealthEvent, and at most one unresolved alert of our own. Each self-check has one row per
 workload. Where a model or field has been renamed, its table or column keeps the first name.
@@ -135,11 +138,14 @@ RESOLVED = "resolved"
 
 
 class AlertQuerySet(models.QuerySet):
+    """The filters on alerts that many modules need."""
+
     def internal(self) -> AlertQuerySet:
         """Leaves out the alerts that Alertmanager has reported."""
         return self.filter(fingerprint="")
 
     def open(self) -> AlertQuerySet:
+        """Leaves out the alerts that are resolved."""
         return self.filter(state__in=(PENDING, FIRING))
 
 
@@ -194,7 +200,9 @@ class Alert(models.Model):
 
 
 class Silence(models.Model):
-    """Nobody is notified of matching alerts until `until`. An empty check or subject matches every one."""
+    """An operator's order to notify nobody of matching alerts until `until`. An empty check or subject matches every
+    one.
+    """
 
     check_name = models.CharField(max_length=80)
     subject = models.CharField(max_length=80)
@@ -211,7 +219,11 @@ class Silence(models.Model):
 
 
 class Receiver(models.Model):
-    """No process sends to this receiver before `due_at`. `failures` counts the failed deliveries in a row."""
+    """Holds the state of the deliveries to one receiver of alerts (alerts/dispatch.py).
+
+    No process sends to it before `due_at`. `failures` counts the failed deliveries in a row, and `error` describes the
+    last of them.
+    """
 
     name = models.CharField(max_length=20, primary_key=True)
     due_at = models.DateTimeField()
@@ -235,7 +247,10 @@ class Scrape(models.Model):
 
 
 class PeriodRow(models.Model):
-    """`data` is compressed MessagePack (history/store.py)."""
+    """The base of the tables that have one row for each period of `width_s` seconds from `start_s`.
+
+    `data` is compressed MessagePack (history/store.py).
+    """
 
     width_s = models.PositiveIntegerField()
     start_s = models.BigIntegerField()
@@ -282,7 +297,10 @@ EXPECTED_HELP = 'Write one value (100, true, null, "text") or a list of rows ([[
 
 
 class Invariant(models.Model):
-    """A query with its expected result, and the outcome of its last check."""
+    """A query with its expected result, and the outcome of its last check.
+
+    `held_ts` is the timestamp of the last snapshot on which a check found the expected result.
+    """
 
     name = models.SlugField(max_length=60, unique=True, help_text="Alerts show this name, such as total-balance.")
     query = models.TextField(max_length=10_000, help_text="One SELECT, such as SELECT sum(balance) FROM accounts.")
@@ -344,7 +362,10 @@ USAGE_RETENTION = {MINUTE: timedelta(days=1), HOUR: timedelta(days=14)}
 
 
 class UsageRow(models.Model):
-    """A row covers `span_s` seconds from `at`. `KEY_FIELDS` lists the fields that say what it counts."""
+    """The base of the tables of usage statistics.
+
+    A row covers `span_s` seconds from `at`. `KEY_FIELDS` lists the fields that say what it counts.
+    """
 
     KEY_FIELDS: tuple[str, ...]
 
@@ -358,6 +379,8 @@ class UsageRow(models.Model):
 
 
 class StatementUsage(UsageRow):
+    """Counts the calls of one SQL text in a period, with their rows, aborts and times."""
+
     KEY_FIELDS = ("text",)
 
     text = models.TextField()
@@ -371,6 +394,8 @@ class StatementUsage(UsageRow):
 
 
 class ShardUsage(UsageRow):
+    """Counts the reads and writes of one table on one shard in a period."""
+
     KEY_FIELDS = ("table", "shard")
 
     table = models.TextField()
@@ -380,6 +405,8 @@ class ShardUsage(UsageRow):
 
 
 class KeyUsage(UsageRow):
+    """Counts the calls that used one key of a table in a period, to show the hottest keys."""
+
     KEY_FIELDS = ("table", "key")
 
     table = models.TextField()
@@ -388,7 +415,11 @@ class KeyUsage(UsageRow):
 
 
 class UsageCursor(models.Model):
-    """The only row maps each node to the last period that was copied from it. `version` counts its changes."""
+    """Remembers how far the nodes' statistics have been copied (workload/usage.py).
+
+    In its only row, `periods` maps each node to the number of the last period that was copied from it. `version` counts
+    the row's changes.
+    """
 
     periods = models.JSONField(default=dict)
     version = models.BigIntegerField(default=0)

@@ -1,5 +1,9 @@
 """Lets the hosts of a cluster agree on who runs a job and who sends a notification, by notes in a system table.
 
+Every host runs its own checks, so all of them notice the same fault. A *note* is one row, which hosts change by
+compare-and-set. It serves as the lease on a job (`has_turn`), as the claim to a notification (`sending`), or as a plain
+message (`tell` and `read`).
+
 *Invariants*: a host leaves a notification out only if another one has noted that the receiver accepted it. Each such
 delivery covers at most one notification of each host. Without the store, every host sends. Ages are measured by the
 store's clock. A cluster that `init` has not created keeps no notes.
@@ -22,7 +26,7 @@ TIMEOUT_S = 1.5
 CREATE_TIMEOUT_S = 10.0
 SENDER_WAIT_S = 3.0
 POLL_S = 0.2
-SAME_EVENT_S = 90.0  # a mail may wait for a minute
+SAME_EVENT_S = 90.0  # An older note is about another event. This is over a minute, for which a mail may wait.
 
 _CREATE = f"CREATE TABLE IF NOT EXISTS {TABLE} (name TEXT PRIMARY KEY, note TEXT NOT NULL)"
 _READ = f"SELECT note FROM {TABLE} WHERE name = $1"
@@ -31,7 +35,11 @@ _REPLACE = f"UPDATE {TABLE} SET note = $2 WHERE name = $1 AND note = $3"
 
 
 class Note:
-    """Reads a note: its `text`, the `hosts` that it is about, and its age. All calls may raise StoreError."""
+    """One note, as it was when this object read it from the store. All calls may raise StoreError.
+
+    It has a `text`, the numbers of the `hosts` that wrote or signed it, and its `age_s`. A missing note is empty and
+    very old.
+    """
 
     def __init__(self, name: str) -> None:
         reply = _run(Statement(_READ, [name]))
@@ -42,11 +50,13 @@ class Note:
         self.age_s = self._now_s - self._at_s
 
     def replace(self, text: str) -> bool:
-        """Makes it a new note of this host. Returns False if another host has changed it since it was read."""
+        """Gives the note a new text, with the present time and only this host. Returns False if another host has
+        changed it since it was read.
+        """
         return self._write(text, [settings.HOST_NODE], self._now_s)
 
     def sign(self) -> bool:
-        """Adds this host to `hosts`, and returns as `replace` does."""
+        """Adds this host to `hosts`. Returns False if another host has changed the note since it was read."""
         return self._write(self.text, [*self.hosts, settings.HOST_NODE], self._at_s)
 
     def _write(self, *fields: object) -> bool:
@@ -59,6 +69,7 @@ class Note:
 
 
 def _run(statement: Statement) -> Reply:
+    """Runs one statement, and creates the table first if it is missing."""
     request = Request([statement], round(TIMEOUT_S * 1000))
     try:
         return collect.cluster().submit(request)
@@ -70,13 +81,16 @@ def _run(statement: Statement) -> Reply:
 
 
 def _can_agree() -> bool:
-    """Saves the timeouts while the store is known to be down."""
+    """Returns whether this is a host of a cluster in which every group has a leader.
+
+    Callers ask first, which saves the timeouts while the store is known to be down.
+    """
     status = collect.status().status if settings.HOST_NODE else None
-    return status is not None and bool(status["groups"]) and all(each["leader"] for each in status["groups"])
+    return status is not None and bool(status["groups"]) and all(group["leader"] for group in status["groups"])
 
 
 def read(name: str) -> Note | None:
-    """Returns None if there is no such note, or the store does not answer."""
+    """Returns the note with this name, or None if there is none or the store does not answer."""
     with suppress(StoreError):
         if _can_agree() and (note := Note(name)).text:
             return note
@@ -99,6 +113,7 @@ def has_turn(job: str, lease_s: float) -> bool:
         if _can_agree():
             note = Note(f"turn {job}")
             if note.hosts == [settings.HOST_NODE]:
+                # This host has the lease, and renews it after a third of its time.
                 return note.age_s < lease_s / 3 or note.replace(job)
             return note.age_s > lease_s and note.replace(job)
     return False
@@ -106,13 +121,17 @@ def has_turn(job: str, lease_s: float) -> bool:
 
 @contextmanager
 def sending(news: Mapping[str, str]) -> Iterator[set[str]]:
-    """Takes the new state of each topic. Yields the topics that no other host has reported, which the block must send.
-    It waits a little for a host that is sending."""
+    """Yields the topics that no other host has reported, which the `with` block must send.
+
+    `news` has the new state of each topic. It waits a little for a host that is sending. Afterwards it notes for the
+    others whether the block has succeeded.
+    """
     ours = set(news)
     claimed = []
     deadline = time.monotonic() + SENDER_WAIT_S
     with suppress(StoreError):
-        for topic in sorted(news) if news and _can_agree() else ():  # in one order, so that no two wait for each other
+        # All hosts claim in the same order, so that no two wait for each other.
+        for topic in sorted(news) if news and _can_agree() else ():
             if _claim(topic, news[topic], deadline):
                 claimed.append(topic)
             else:
@@ -127,10 +146,12 @@ def sending(news: Mapping[str, str]) -> Iterator[set[str]]:
 
 
 def _claim(topic: str, state: str, deadline: float) -> bool:
+    """Returns True after noting that this host sends the topic, or False if another host has sent this state."""
     while True:
         note = Note(topic)
         is_of_others = settings.HOST_NODE not in note.hosts and note.age_s < SAME_EVENT_S
         if is_of_others and note.text == f"sent {state}":
+            # The signature uses the delivery up, so it cannot cover a later notification of this host too.
             if note.sign():
                 return False
         elif is_of_others and note.text.startswith("sending") and time.monotonic() < deadline:

@@ -1,12 +1,6 @@
-"""txstore can evaluate an Expression on such windows, and can also write it as PromQL:
+"""Computes current values, rates and percentiles from two sets of samples, as PromQL would.
 
-    slow = quantile(0.99, "txstore_journal_sync_duration_seconds", by="node") >= 0.25
-    slow.promql               # for Prometheus
-    slow.evaluate(windows)    # {"n2": 0.49}
-
-The operators mean what they mean in PromQL: `>=` filters, `&` is `and`, and `|` is `or`.
-
-Computes current values, rates and percentiles from two sets of samples, as PromQL would.
+A Window compares the metrics of now with those of an earlier moment:
 
     window = Window(samples_now, samples_a_minute_ago, 60.0)
     window.values("txstore_replica_lag_entries", by=("node", "group"))
@@ -15,6 +9,15 @@ Computes current values, rates and percentiles from two sets of samples, as Prom
 
 Each method returns a number for every combination of the labels in `by`. Samples that differ in other labels only are
 added up, or the largest one is taken. `where` selects by label: {"kind": "read"}, or {"kind": "!read"} for all others.
+
+txstore can evaluate an Expression on such windows, and can also write it as PromQL. So a health check has one
+definition, which serves with and without Prometheus:
+
+    slow = quantile(0.99, "txstore_journal_sync_duration_seconds", by="node") >= 0.25
+    slow.promql               # for Prometheus
+    slow.evaluate(windows)    # {"n2": 0.49}
+
+The operators mean what they mean in PromQL: `>=` filters, `&` is `and`, and `|` is `or`.
 """
 
 from __future__ import annotations
@@ -32,7 +35,10 @@ STARTS = "txstore_node_starts_total"
 
 
 class Window:
-    """`before` may be empty, as right after a start: then there are no rates and no percentiles."""
+    """Holds the samples of two moments that are `seconds` apart.
+
+    `before` may be empty, as right after a start: then there are no rates and no percentiles.
+    """
 
     def __init__(self, now: Iterable[Sample], before: Iterable[Sample], seconds: float) -> None:
         self._now = _by_name(now)
@@ -68,6 +74,7 @@ class Window:
             if _matches(labels, where) and (node in starts_before or node not in starts):
                 has_restarted = name != STARTS and starts.get(node) != starts_before.get(node)
                 last = 0.0 if has_restarted else before.get(labels, 0.0)
+                # A counter that has fallen was reset, so all of its value is growth.
                 sums[_select(labels, by)] += value - last if value >= last else value
         return dict(sums)
 
@@ -82,11 +89,12 @@ class Window:
         for labels, delta in self.increases(f"{name}_bucket", (*by, "le"), where).items():
             bound = dict(labels)["le"]
             groups[_select(labels, by)].append((math.inf if bound == "+Inf" else float(bound), delta))
-        found = {labels: _quantile(q, sorted(buckets)) for labels, buckets in groups.items()}
-        return {labels: value for labels, value in found.items() if value is not None}
+        quantiles = {labels: _quantile(q, sorted(buckets)) for labels, buckets in groups.items()}
+        return {labels: value for labels, value in quantiles.items() if value is not None}
 
 
 def _quantile(q: float, buckets: Sequence[tuple[float, float]]) -> float | None:
+    """Interpolates a quantile from sorted (upper bound, cumulative count) pairs. Returns None without observations."""
     total = buckets[-1][1]
     if total <= 0:
         return None
@@ -95,17 +103,19 @@ def _quantile(q: float, buckets: Sequence[tuple[float, float]]) -> float | None:
     below = 0.0
     for bound, cumulative in buckets:
         if cumulative >= rank and cumulative > below:
-            return lower if bound == math.inf else lower + (bound - lower) * (rank - below) / (cumulative - below)
+            if bound == math.inf:
+                return lower
+            return lower + (bound - lower) * (rank - below) / (cumulative - below)
         lower = bound
         below = cumulative
     return lower
 
 
 def _by_name(samples: Iterable[Sample]) -> dict[str, dict[Labels, float]]:
-    found = defaultdict[str, dict[Labels, float]](dict)
+    by_name = defaultdict[str, dict[Labels, float]](dict)
     for name, labels, value in samples:
-        found[name][labels] = value
-    return found
+        by_name[name][labels] = value
+    return by_name
 
 
 def _select(labels: Labels, names: Sequence[str]) -> Labels:
@@ -113,6 +123,7 @@ def _select(labels: Labels, names: Sequence[str]) -> Labels:
 
 
 def _matches(labels: Labels, where: Mapping[str, str] | None) -> bool:
+    """Returns whether the labels have each value in `where`, and none of those that begin with "!"."""
     return not where or all(
         (dict(labels).get(name) == text.removeprefix("!")) != text.startswith("!") for name, text in where.items()
     )
@@ -130,6 +141,8 @@ Values = dict[str, float]
 
 @dataclass(frozen=True)
 class Expression:
+    """A query on metrics in two equivalent forms: its text in PromQL, and a function that evaluates it."""
+
     promql: str
     evaluate: Callable[[Windows], Values]
 
@@ -149,9 +162,13 @@ class Expression:
         return self._join("and", other, lambda left, _: left)
 
     def __or__(self, other: Expression) -> Expression:
-        return Expression(f"({self.promql} or {other.promql})", lambda at: other.evaluate(at) | self.evaluate(at))
+        return Expression(
+            f"({self.promql} or {other.promql})", lambda windows: other.evaluate(windows) | self.evaluate(windows)
+        )
 
     def maximum(self) -> Expression:
+        """Returns the expression for the largest of all values, as `max` in PromQL does."""
+
         def evaluate(windows: Windows) -> Values:
             values = self.evaluate(windows)
             return {"": max(values.values())} if values else {}
@@ -159,6 +176,11 @@ class Expression:
         return Expression(f"max({self.promql})", evaluate)
 
     def _join(self, sign: str, other: Expression | float, join: Callable[[float, float], float | None]) -> Expression:
+        """Applies a binary operator to the values with the same label, or to each value and a constant.
+
+        A value is dropped if `join` returns None for it.
+        """
+
         def evaluate(windows: Windows) -> Values:
             left = self.evaluate(windows)
             right = other.evaluate(windows) if left and isinstance(other, Expression) else dict.fromkeys(left, other)
@@ -171,25 +193,25 @@ class Expression:
 
 def gauge(name: str, by: str = "") -> Expression:
     """Returns the largest current value of a gauge."""
-    return Expression(f"max{_by(by)}({name})", lambda at: _values(at(LATEST).values(name, [by])))
+    return Expression(f"max{_by(by)}({name})", lambda windows: _values(windows(LATEST).values(name, [by])))
 
 
 def increase(name: str, seconds: int, by: str = "") -> Expression:
     """Returns the growth of a counter in the last `seconds`."""
     promql = f"sum{_by(by)}(increase({name}[{seconds}s]))"
-    return Expression(promql, lambda at: _values(at(seconds).increases(name, [by])))
+    return Expression(promql, lambda windows: _values(windows(seconds).increases(name, [by])))
 
 
 def rate(name: str, seconds: int = LATEST, by: str = "", **where: str) -> Expression:
     """Returns the growth of a counter per second. `where` selects labels, as in Window."""
     promql = f"sum{_by(by)}({_rate(name, seconds, where)})"
-    return Expression(promql, lambda at: _values(at(seconds).rates(name, [by], where)))
+    return Expression(promql, lambda windows: _values(windows(seconds).rates(name, [by], where)))
 
 
 def quantile(q: float, name: str, by: str = "", **where: str) -> Expression:
     """Returns a quantile of what a histogram has observed since the previous scrape."""
     promql = f"histogram_quantile({q}, sum{_by(by, 'le')}({_rate(f'{name}_bucket', LATEST, where)}))"
-    return Expression(promql, lambda at: _values(at(LATEST).quantiles(q, name, [by], where)))
+    return Expression(promql, lambda windows: _values(windows(LATEST).quantiles(q, name, [by], where)))
 
 
 def _rate(name: str, seconds: int, where: dict[str, str]) -> str:
@@ -202,5 +224,6 @@ def _by(*labels: str) -> str:
     return f" by ({', '.join(filter(None, labels))}) " if any(labels) else ""
 
 
-def _values(found: Vector) -> Values:
-    return {labels[0][1] if labels else "": value for labels, value in found.items()}
+def _values(vector: Vector) -> Values:
+    """Turns a vector that is grouped by at most one label into Values."""
+    return {labels[0][1] if labels else "": value for labels, value in vector.items()}

@@ -1,5 +1,7 @@
 """Keeps the scrapes of the last minutes in Django's database, so that every process can compute rates.
 
+A *scrape* has the samples of all metrics of the cluster at one moment. The worker stores one every INTERVAL_S.
+
     scrapes.window(60)             # the newest scrape, compared with the one a minute before it
     scrapes.window(60, samples)    # samples that were just collected, compared in the same way
 
@@ -40,7 +42,10 @@ def samples_of(scrape: Scrape) -> list[Sample]:
 
 @lru_cache(maxsize=2)
 def _unpacked(data: bytes) -> list[Sample]:
-    """Each window needs the newest scrape and one more. Nobody changes the list."""
+    """Decodes a scrape's data. Callers must not change the list, because it is cached.
+
+    The cache has two places, because each window needs the newest scrape and one more.
+    """
     return _decode(zlib.decompress(data))
 
 
@@ -55,24 +60,27 @@ def window(seconds: float, samples: Sequence[Sample] | None = None) -> Window:
         now_s = newest.steady_s
     else:
         return Window([], [], 0.0)
+    # Scrapes are not exactly INTERVAL_S apart, so both limits allow for half an interval.
     earlier = Scrape.objects.filter(steady_s__lte=now_s - INTERVAL_S / 2)
     before = earlier.filter(steady_s__lte=now_s - seconds + INTERVAL_S / 2).last() or earlier.first()
     return Window(samples, samples_of(before), now_s - before.steady_s) if before else Window(samples, [], 0.0)
 
 
 def _monotonic_s(samples: Sequence[Sample]) -> float:
-    """Returns the time of new samples. The wall clock counts only if no node has run since the last scrape."""
+    """Returns the `steady_s` of new samples: that of the last scrape, plus the growth of a node's uptime since then.
+
+    The wall clock counts only if no node has run without a restart since the last scrape.
+    """
     last = Scrape.objects.last()
     if last is None:
         return 0.0
     now = _uptimes(samples)
     before = _uptimes(samples_of(last))
     by_wall_clock = max(0.0, (timezone.now() - last.at).total_seconds())
-    return last.steady_s + max(
-        (now[incarnation] - before[incarnation] for incarnation in now.keys() & before.keys()), default=by_wall_clock
-    )
+    return last.steady_s + max((now[run] - before[run] for run in now.keys() & before.keys()), default=by_wall_clock)
 
 
 def _uptimes(samples: Sequence[Sample]) -> dict[object, float]:
+    """Returns each node's uptime by (its labels, its count of starts), so that a restarted node gets a new key."""
     starts = {labels: value for name, labels, value in samples if name == "txstore_node_starts_total"}
     return {(labels, starts[labels]): value for name, labels, value in samples if name == "txstore_node_uptime_seconds"}

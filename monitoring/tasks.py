@@ -27,7 +27,7 @@ from monitoring.workload import usage
 from txstore.errors import StoreError
 
 logger = logging.getLogger(__name__)
-_checking = threading.Lock()
+_checking = threading.Lock()  # held while a self-check runs
 
 MAX_NOTIFY_RETRIES = 12
 MAX_NOTIFY_BACKOFF_S = 600
@@ -64,7 +64,7 @@ def copy_statistics() -> None:
 
 @shared_task(name="monitoring.send_alerts")
 def send_alerts() -> None:
-    """Delivers the notifications that are due."""
+    """Delivers the notifications that are due, and stores the newest self-check of another host."""
     dispatch.run(timezone.now())
     _queue_notifications(results.copy_from_peers())
 
@@ -104,20 +104,25 @@ def selfcheck(self: Task, **options: Any) -> None:
     retry_jitter=True,
 )
 def notify(event: int) -> None:
-    """Sends an event to the webhook unless it was already sent. Celery retries with growing pauses."""
+    """Sends the HealthEvent with the id `event` to the webhook, unless it was already sent. Celery retries with growing
+    pauses.
+    """
     validate_row_id(event)
     webhooks.notify(event)
 
 
 def validate_row_id(id: object) -> None:
-    """Rejects ids like the decimal 1e9999999, whose lookup would keep the worker computing for hours."""
+    """Raises TypeError unless the id from a task's message is an integer.
+
+    The lookup of an id like the decimal 1e9999999 would keep the worker computing for hours.
+    """
     if type(id) is not int:
         raise TypeError(f"a row's id must be an integer, not a {type(id).__name__}")
 
 
 @heartbeat_sent.connect
 def worker_heartbeat(**_: Any) -> None:
-    """The worker's own loop calls this every two seconds, while it is connected to the broker."""
+    """Records that the worker is alive. Its loop calls this every two seconds, while it is connected to the broker."""
     watchdog.record_heartbeat("worker")
 
 

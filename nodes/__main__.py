@@ -23,10 +23,11 @@ from nodes import compiled
 from nodes.runtime.config import Config, ConfigError, from_environment, load
 from txstore.version import VERSION
 
-CHECK_S = 3.0
+CHECK_S = 3.0  # a node has this long to report its status
 
 
 def main() -> int:
+    """Runs the command, and returns the exit status. A wrong configuration gives 2."""
     parser = argparse.ArgumentParser(prog="python -m nodes", description="A node of txstore.")
     parser.add_argument("--version", action="version", version=f"txstore {VERSION}")
     commands = parser.add_subparsers(dest="command", required=True)
@@ -62,7 +63,10 @@ def main() -> int:
 
 
 def install_postgres(download_folder: Path | None) -> int:
-    """Returns the exit status. It prints nothing if PostgreSQL was there and works."""
+    """Installs PostgreSQL and checks that it starts, or only saves its packages in `download_folder`.
+
+    Returns the exit status. It prints nothing if PostgreSQL was there and works.
+    """
     from nodes.postgres.server import installation
     from nodes.postgres.server.process import PostgresServer
 
@@ -79,7 +83,7 @@ def install_postgres(download_folder: Path | None) -> int:
         print(f"PostgreSQL is not available: {error}", file=sys.stderr)
         return 2
     except KeyboardInterrupt:
-        return 130
+        return 130  # the shell's status for an interrupt
     return 0
 
 
@@ -109,6 +113,7 @@ def serve(config: Config) -> int:
 
 
 def status_at(config: Config, address: tuple[str, int]) -> dict[str, Any]:
+    """Returns the status of the node at `address`, asked as a client with the secret from `config`."""
     from txstore.client import Cluster
     from txstore.protocol.credentials import CLIENT, FILES
 
@@ -119,13 +124,18 @@ def status_at(config: Config, address: tuple[str, int]) -> dict[str, Any]:
 
 
 def recover(config: Config, asks: bool, skipped_values: int) -> int:
+    """Rebuilds the cluster from this stopped node, and returns the exit status. If it `asks`, the operator must
+    confirm. Each sequence skips `skipped_values`.
+    """
     from nodes.recovery.command import Recovery
 
     return Recovery(config, partial(status_at, config), asks, skipped_values).run()
 
 
 def check(config: Config) -> int:
-    """Asks the node for its status. This runs every few seconds, so it avoids importing the node's own modules."""
+    """Asks the node for its status, prints one line, and returns the exit status. This runs every few seconds, so it
+    avoids importing the node's own modules.
+    """
     from txstore.errors import StoreError
 
     try:
@@ -133,8 +143,8 @@ def check(config: Config) -> int:
     except (StoreError, OSError, ValueError) as error:
         print(f"n{config.node} does not serve: {error}")
         return 1
-    led = sum(group["leader"] == config.node for group in status["groups"])
-    print(f"n{status['node']} {'leads' if status['ready'] else 'waits to be founded with'} {led} groups")
+    led_groups = sum(group["leader"] == config.node for group in status["groups"])
+    print(f"n{status['node']} {'leads' if status['ready'] else 'waits to be founded with'} {led_groups} groups")
     return 0 if status["ready"] and status["node"] == config.node else 1
 
 

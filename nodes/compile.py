@@ -49,6 +49,7 @@ FLAGS += ["-freorder-blocks-algorithm=stc", "-freorder-blocks-and-partition", "-
 
 
 def main() -> int:
+    """Builds the copy unless it exists. Returns the exit status, which is 2 if this user cannot compile."""
     output_dir = compiled.output_dir()
     if not output_dir.is_dir():
         if reason := obstacle():
@@ -66,6 +67,7 @@ def main() -> int:
 
 
 def _make(output_dir: Path) -> None:
+    """Deletes all older copies, builds the new one in a temporary folder, and renames it to `output_dir`."""
     for old in compiled.BUILD_DIR.iterdir():
         shutil.rmtree(old)
     with tempfile.TemporaryDirectory(dir=compiled.BUILD_DIR) as work_dir:
@@ -84,7 +86,7 @@ def _make(output_dir: Path) -> None:
 
 
 def obstacle() -> str | None:
-    """Says why this user cannot compile the nodes, and what to do about it."""
+    """Returns why this user cannot compile the nodes and what to do about it, or None if nothing is in the way."""
     advice = "On Debian or Ubuntu:  apt-get install gcc python3-dev"
     if not shutil.which("gcc"):
         return f"there is no gcc. {advice}"
@@ -129,22 +131,26 @@ def _compile(work_dir: Path) -> None:
 
 
 def _modules() -> list[Path]:
+    """Returns the files to compile, relative to the current directory."""
     files = {file for folder in FOLDERS for file in Path("nodes", folder).rglob("*.py")}
     files.update(Path("nodes", name) for name in (*SQL_MODULES, *WIRE_MODULES))
     return [file for file in sorted(files) if file.name != "__init__.py" and _is_compilable(file)]
 
 
 def _library_of(module: Path) -> str:
+    """Returns the name of the shared library that gets the module's code."""
     folder = next((folder for folder in FOLDERS if module.is_relative_to(Path("nodes", folder))), module.parts[1])
     return f"nodes.{folder.replace('/', '_')}"
 
 
 def _is_compilable(module: Path) -> bool:
-    """mypyc would drop the keyword arguments of a class, and has no asynchronous generators."""
+    """Returns whether mypyc can compile the module. It would drop the keyword arguments of a class, and has no
+    asynchronous generators.
+    """
     for node in ast.walk(ast.parse(module.read_text())):
         if isinstance(node, ast.ClassDef) and node.keywords:
             return False
-        if isinstance(node, ast.AsyncFunctionDef) and any(isinstance(each, ast.Yield) for each in ast.walk(node)):
+        if isinstance(node, ast.AsyncFunctionDef) and any(isinstance(inner, ast.Yield) for inner in ast.walk(node)):
             return False
     return True
 
@@ -155,20 +161,22 @@ def _with_constants(source: str) -> str:
         return source
     lines = source.splitlines()
     for node in ast.parse(source).body:
-        at = node.lineno - 1
+        index = node.lineno - 1
         match node:
             case ast.ImportFrom("__future__"):
-                lines[at] += "; from typing import Final"
-            case ast.Assign([ast.Name(name)]) if name in (name.upper(), name.lower()) and len(name) > 1:  # not an alias
-                lines[at] = lines[at].replace(name, f"{name}: Final", 1)
+                lines[index] += "; from typing import Final"
+            # A name in mixed case, or of one letter, is taken for a type alias, which must stay as it is.
+            case ast.Assign([ast.Name(name)]) if name in (name.upper(), name.lower()) and len(name) > 1:
+                lines[index] = lines[index].replace(name, f"{name}: Final", 1)
             case ast.Assign([ast.Tuple(names)], ast.Tuple(values)):
-                lines[at] = _finals(names, map(ast.unparse, values))
+                lines[index] = _finals(names, map(ast.unparse, values))
             case ast.Assign([ast.Tuple(names)], ast.Call(ast.Name("range"), bounds)):
-                lines[at] = _finals(names, map(str, range(*map(ast.literal_eval, bounds))))
+                lines[index] = _finals(names, map(str, range(*map(ast.literal_eval, bounds))))
     return "\n".join(lines) + "\n"
 
 
 def _finals(names: list[ast.expr], values: Iterable[str]) -> str:
+    """Returns one line that assigns each value to its name as a Final."""
     return "; ".join(f"{ast.unparse(name)}: Final = {value}" for name, value in zip(names, values, strict=True))
 
 

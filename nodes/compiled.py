@@ -49,7 +49,7 @@ def use_sources() -> None:
 
 
 def search_path(default: list[str]) -> list[str]:
-    """Returns the package's `__path__`."""
+    """Returns the package's `__path__`: the compiled copy if one matches and may be used, and otherwise `default`."""
     if os.environ.get(INTERPRETED) or not BUILD_DIR.is_dir():
         return default
     copy = output_dir()

@@ -1,5 +1,8 @@
 """Installs programs from conda-forge with py-rattler. It needs neither root nor a conda command.
 
+A *prefix* is conda's word for the folder that holds the installed programs. *Pins* are the exact packages to install,
+with their checksums. nodes/postgres/server/installation.py installs the embedded PostgreSQL in this way.
+
 *Invariants*: a package is unpacked only if it has its checksum, and none of its scripts runs. A prefix is filled
 beside its place and then renamed, so it is either complete or missing.
 
@@ -24,7 +27,7 @@ from urllib.parse import urlsplit
 CHANNEL_VARIABLE = "TXSTORE_CONDA_CHANNEL"  # the URL of a mirror, or a folder that `download` has filled
 PLATFORM = "linux-64" if platform.machine() == "x86_64" else f"linux-{platform.machine()}"
 PINS_FILE = f"{PLATFORM}.sha256"
-STAMP_FILE = "installed"
+STAMP_FILE = "installed"  # this file in a prefix says what is installed there
 DOWNLOAD_TIMEOUT_S = 300  # for one package
 # Packages are chosen for this system, so that pins do not depend on the machine that made them.
 OLDEST_SYSTEM = {"__unix": "0", "__linux": "5.3", "__glibc": "2.28"}
@@ -36,7 +39,9 @@ class DownloadError(OSError):
 
 @dataclass(frozen=True)
 class Package:
-    """One archive. Its `path` is relative to the channel, as in `linux-64/icu-78.3-h44b86e0_2.conda`."""
+    """Names one archive and its checksum. Its `path` is relative to the channel, as in
+    `linux-64/icu-78.3-h44b86e0_2.conda`.
+    """
 
     sha256: str
     path: str
@@ -44,7 +49,7 @@ class Package:
 
 @dataclass(frozen=True)
 class Environment:
-    """A set of programs, named by `specs` such as `postgresql=18.6`.
+    """Describes a set of programs to install, named by `specs` such as `postgresql=18.6`.
 
     The folder `pins` has a file in the format of sha256sum for each platform, which lists these packages and all that
     they need. Without such a file, the newest fitting packages are taken, with the checksums of the channel's index.
@@ -101,7 +106,9 @@ class Environment:
         _write_pins(self.pins, self._solve())
 
     def _stamp(self, prefix: Path) -> str:
-        """The programs contain their absolute path, so a prefix that was moved must be installed again."""
+        """Returns the content of STAMP_FILE. The programs contain their absolute path, so a prefix that was moved must
+        be installed again.
+        """
         return f"{self.digest} {prefix}\n"
 
     def _downloaded(self) -> list[Package]:
@@ -114,6 +121,7 @@ class Environment:
         return packages
 
     def _solve(self) -> list[Package]:
+        """Asks the channel for the newest packages that fit the specs, and all that they need. Raises DownloadError."""
         from rattler import BuildString, GenericVirtualPackage, PackageName, Version, solve
 
         system = [
@@ -148,11 +156,13 @@ def _channel() -> str:
 
 
 def _local_channel() -> Path | None:
+    """Returns the channel's folder, or None if the channel is on the network."""
     location = _channel().removeprefix("file://")
     return None if "://" in location else Path(location)
 
 
 def _fetch(package: Package, folder: Path) -> Path:
+    """Copies or downloads a package into `folder`, checks its checksum, and returns its path. Raises DownloadError."""
     from rattler import Client
     from rattler.package_streaming import download_to_path
 

@@ -14,11 +14,14 @@ MAX_CHUNK_BYTES = 8 << 20  # four chunks are in transit at once, each in its own
 MIN_ELECTION_TIMEOUT_MS = 800  # the cores' own timeout (`Timing`), which a configuration can only extend
 ORACLE_GROUP = "c1"  # its leader issues the timestamps
 SYSTEM_SHARD = "s0"  # holds the catalog and the cluster's membership
-_NAMES_OF_0_4_0 = {"spill_rows": "gather_rows"}
+_NAMES_OF_0_4_0 = {"spill_rows": "gather_rows"}  # a configuration may still use these names
 
 
 class Constants(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """Times are in milliseconds of oracle time."""
+    """Holds the limits and times of one node, with their defaults. Times are in milliseconds.
+
+    The constructor raises ValueError for a value that is out of range.
+    """
 
     history_kept_ms: int = 600_000  # old row versions are kept this long, for reads of the past
     snapshot_age_max_ms: int = 21_600_000  # a snapshot that keeps being read holds its history up to this age

@@ -1,6 +1,7 @@
 """Defines the driver's access to time, randomness, threads, the journal and the network.
 
-A real node passes `SystemEnvironment` to the driver, and the simulator passes its own (tests/sim/env/runtime.py).
+The *driver* runs all replicas of a node (nodes/replicas/driver.py). A real node passes `SystemEnvironment` to it, and
+the simulator passes its own environment (tests/sim/env/runtime.py).
 """
 
 from __future__ import annotations
@@ -15,6 +16,8 @@ from nodes.core.work import Work, WorkCallback
 
 
 class Environment(Protocol):
+    """Provides a node with clocks, timers, randomness, threads and worker processes."""
+
     rng: random.Random
 
     def clock_ms(self) -> int:
@@ -42,20 +45,29 @@ class Environment(Protocol):
 
 
 class JournalWriter(Protocol):
-    """The driver writes to the journal through this interface. The node calls its `on_durable(ticket)`."""
+    """The driver writes to the journal through this interface (nodes/storage/journal.py).
+
+    Each submitted batch gets a *ticket*, a rising number. The node calls the driver's `on_durable(ticket)` when the
+    batch is on the disk. `durable` is the highest such ticket.
+    """
 
     durable: int
 
     @property
-    def segment(self) -> int: ...
+    def segment(self) -> int:
+        """Returns the number of the journal's current segment."""
 
-    def free_bytes(self) -> int: ...
+    def free_bytes(self) -> int:
+        """Returns the available space in the journal's file system."""
 
-    def release(self, first: int) -> None: ...
+    def release(self, first: int) -> None:
+        """Allows deleting the segments before `first`. The records that replace them must be durable."""
 
-    def append(self, records: list[bytes]) -> None: ...
+    def append(self, records: list[bytes]) -> None:
+        """Adds records to the current batch."""
 
-    def submit(self) -> int: ...
+    def submit(self) -> int:
+        """Starts writing the batch and returns its ticket. For an empty batch it returns the previous ticket."""
 
 
 class Network(Protocol):
@@ -63,7 +75,8 @@ class Network(Protocol):
 
     def send(self, peer: int, items: list[tuple[int, Any]]) -> None: ...
 
-    def flush(self) -> None: ...
+    def flush(self) -> None:
+        """Writes the queued messages now, instead of at the end of this turn of the loop."""
 
     def is_connected(self, peer: int) -> bool: ...
 

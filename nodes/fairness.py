@@ -14,7 +14,7 @@ WORKER_SHARE = 0.5  # all users of workers together repay this many seconds each
 REPAY_INTERVAL_S = 0.05  # the least time between two repayments
 HEAVY_S = 0.25  # a user with more debt is heavy
 MAX_WORKER_DEBT_S = 2.5  # a lone heavy user who rests is light again within five seconds
-# a user is interactive if none of so many last tasks took longer
+# A user is interactive if none of the last INTERACTIVE_TASKS tasks took longer than INTERACTIVE_S.
 INTERACTIVE_TASKS = 10
 INTERACTIVE_S = 0.03
 
@@ -39,7 +39,11 @@ class UsageLedger:
 
 
 def repaid(debts: dict[Hashable, float], seconds: float) -> dict[Hashable, float]:
-    """Returns what is left after `seconds` are shared with max-min fairness: a small debtor leaves more to others."""
+    """Returns the debts that are left after `seconds` are shared with max-min fairness: a small debtor leaves more to
+    others.
+
+    For example, 3 seconds reduce debts of 0.5, 2 and 4 by 0.5, 1.25 and 1.25.
+    """
     left = {}
     for index, (user, debt) in enumerate(sorted(debts.items(), key=lambda item: item[1])):
         part = min(debt, seconds / (len(debts) - index))
@@ -50,7 +54,10 @@ def repaid(debts: dict[Hashable, float], seconds: float) -> dict[Hashable, float
 
 
 class WorkerUsage(UsageLedger):
-    """Classifies users by the time for which they have used a node's workers. The pool counts scans separately."""
+    """Classifies users by the time for which they have used a node's workers. The pool counts scans separately.
+
+    All times are in seconds.
+    """
 
     def __init__(self, now: float) -> None:
         super().__init__(MAX_WORKER_DEBT_S)
@@ -64,12 +71,13 @@ class WorkerUsage(UsageLedger):
         return self._short_in_a_row[user] >= INTERACTIVE_TASKS and not self.is_heavy(user)
 
     def charge(self, user: Hashable, seconds: float, now: float) -> None:
+        """Adds the `seconds` of one task to the user's debt, and counts whether the task was short."""
         self.pay(now)
         self.add(user, seconds)
         self._short_in_a_row[user] = self._short_in_a_row[user] + 1 if seconds <= INTERACTIVE_S else 0
 
     def pay(self, now: float) -> None:
-        """Pays for the time since the last payment."""
+        """Reduces the debts for the time since the last payment."""
         if now - self._paid_at >= REPAY_INTERVAL_S:
             self.repay((now - self._paid_at) * WORKER_SHARE)
             self._paid_at = now

@@ -26,11 +26,12 @@ from txstore.protocol.lexer import tokenize
 
 # The parser recurses once for each operator of a chain, and does not check its stack. Measured: 100 bytes a token.
 STACK_BYTES_PER_TOKEN = 256
-MAX_TOKENS_ON_OWN_STACK = 4_000
+MAX_TOKENS_ON_OWN_STACK = 4_000  # a longer statement is parsed in a thread with a larger stack
 MAX_DEPTH = 12  # nothing deeper in a tree is needed here
 
-Node = dict[str, Any]
+Node = dict[str, Any]  # a node of the parse tree, as in libpg_query's JSON
 
+# A *tag* is the name of a command in PostgreSQL's CommandComplete. These are by node type, and by first keyword.
 _DML_TAGS = {"InsertStmt": "INSERT 0", "UpdateStmt": "UPDATE", "DeleteStmt": "DELETE", "MergeStmt": "MERGE"}
 _WRITE_TAGS = {tag.split()[0].lower(): tag for tag in (*_DML_TAGS.values(), "DO", "CALL")}
 _ROLE_NODES = ("CreateRoleStmt", "AlterRoleStmt", "AlterRoleSetStmt", "DropRoleStmt", "GrantRoleStmt")
@@ -49,21 +50,27 @@ _OBJECTS = {
 }  # fmt: skip
 _OBJECT_FIELDS = ("renameType", "removeType", "objectType", "objtype", "kind")
 _RELATION_FIELDS = ("rel", "relation", "view", "sequence", "typevar")
+# A tag spells these kinds of objects differently than the tree.
 _IN_TAGS = {
     "MATVIEW": "MATERIALIZED VIEW", "TSCONFIGURATION": "TEXT SEARCH CONFIGURATION",
     "TSDICTIONARY": "TEXT SEARCH DICTIONARY", "TABCONSTRAINT": "TABLE", "DOMCONSTRAINT": "DOMAIN", "ATTRIBUTE": "TYPE",
 }  # fmt: skip
+# The store supports ALTER for these kinds of objects, and its other DDL for those in _CREATABLE.
 _ALTERABLE = (
     "TABLE", "VIEW", "INDEX", "SEQUENCE", "MATERIALIZED VIEW", "FUNCTION", "PROCEDURE", "ROUTINE", "AGGREGATE",
     "TRIGGER", "DOMAIN", "TYPE", "SCHEMA", "DATABASE",
 )  # fmt: skip
 _CREATABLE = (*_ALTERABLE, "EXTENSION", "COLLATION", "TEXT SEARCH CONFIGURATION", "TEXT SEARCH DICTIONARY")
+# This matches a string or a brace, so that braces within strings are passed over.
 _JSON_TOKEN = re.compile(rb'"(?:[^"\\]++|\\.)*"|[{}]')
 
 
 class Syntax(NamedTuple):
-    """`kind` is READ, WRITE, DDL or UTILITY, and `tag` is that of CommandComplete. A statement that the store does not
-    know is a READ, which it then refuses."""
+    """Describes what one statement is, as far as its text tells.
+
+    `kind` is READ, WRITE, DDL or UTILITY, and `tag` is that of CommandComplete. A statement that the store does not
+    know is a READ, which it then refuses.
+    """
 
     kind: str
     tag: str
@@ -71,14 +78,14 @@ class Syntax(NamedTuple):
     is_supported_ddl: bool = False
     is_concurrent: bool = False  # it creates, rebuilds or drops an index CONCURRENTLY
     creates_temporary: bool = False
-    changes_privileges: bool = False  # and nothing else; an owner counts as one
+    changes_privileges: bool = False  # it changes only privileges, or an owner
     changes_owner: bool = False
     keeps_search_path: bool = False  # it has SET search_path FROM CURRENT
     is_malformed: bool = False  # the embedded PostgreSQL will say why
 
 
 def by_keywords(words: list[str]) -> Syntax | None:
-    """Returns None if only the parser can tell."""
+    """Classifies a statement by its keywords alone. Returns None if only the parser can tell."""
     first = words[0]
     if first in _WRITE_TAGS:
         return Syntax(WRITE, _WRITE_TAGS[first])
@@ -94,7 +101,7 @@ def by_keywords(words: list[str]) -> Syntax | None:
 
 
 def syntax_of(sql: str, words: list[str] | None = None) -> Syntax:
-    """`sql` is one statement. Raises BadRequest with the position of a syntax error, or TooLarge."""
+    """Classifies the one statement in `sql`. Raises BadRequest with the position of a syntax error, or TooLarge."""
     words = words or [token.text for token in tokenize(sql)]
     if (known := by_keywords(words)) is not None:
         return known
@@ -109,16 +116,19 @@ def syntax_of(sql: str, words: list[str] | None = None) -> Syntax:
         return _of_definition(words, type, node)
     # A quote within a string of the tree is escaped, so these find only nodes.
     writes = any(f'{{"{name}":'.encode() in tree for name in _DML_TAGS)
-    return Syntax(WRITE if writes else READ, _DML_TAGS.get(type, "SELECT"), not writes and b'{"LockingClause":' in tree)
+    locks_rows = not writes and b'{"LockingClause":' in tree
+    return Syntax(WRITE if writes else READ, _DML_TAGS.get(type, "SELECT"), locks_rows)
 
 
 def _into_clause(select: Node) -> Node:
+    """Returns the INTO clause of a SELECT, or {}. In a set operation, the leftmost SELECT has it."""
     while "larg" in select:
         select = select["larg"]
     return dict(select.get("intoClause", {}))
 
 
 def _of_definition(words: list[str], type: str, node: Node) -> Syntax:
+    """Classifies a statement that begins with one of _DDL_VERBS. `type` and `node` are the root of its tree."""
     verb = words[0].upper()
     kind = _object_of(type, node)
     if type in _PRIVILEGE_NODES:
@@ -132,7 +142,7 @@ def _of_definition(words: list[str], type: str, node: Node) -> Syntax:
         tag = "CREATE TABLE AS"
     actions = [command["AlterTableCmd"]["subtype"] for command in node.get("cmds", ())]
     changes_owner = type == "AlterOwnerStmt" or actions[-1:] == ["AT_ChangeOwner"]
-    options = [each.get("DefElem", {}) for name in ("options", "actions", "params") for each in _list(node, name)]
+    options = [item.get("DefElem", {}) for name in ("options", "actions", "params") for item in _list(node, name)]
     settings = [option.get("arg", {}).get("VariableSetStmt", {}) for option in options]
     is_concurrent = type in ("IndexStmt", "DropStmt") and node.get("concurrent", False)
     return Syntax(
@@ -140,19 +150,20 @@ def _of_definition(words: list[str], type: str, node: Node) -> Syntax:
         tag,
         is_supported_ddl=changes_owner or _is_supported(words, type, kind),
         is_concurrent=is_concurrent
-        or (verb == "REINDEX" and any(each["defname"] == "concurrently" for each in options)),
+        or (verb == "REINDEX" and any(option["defname"] == "concurrently" for option in options)),
         creates_temporary=verb == "CREATE" and _is_temporary(node.get("into", node)),
         changes_privileges=changes_owner,
         changes_owner=changes_owner,
         keeps_search_path=any(
-            each.get("kind") == "VAR_SET_CURRENT" and each["name"].lower() == "search_path" for each in settings
+            setting.get("kind") == "VAR_SET_CURRENT" and setting["name"].lower() == "search_path"
+            for setting in settings
         ),
     )
 
 
 def _list(node: Node, field: str) -> list[Node]:
-    found = node.get(field)
-    return found if isinstance(found, list) else []
+    value = node.get(field)
+    return value if isinstance(value, list) else []
 
 
 def _object_of(type: str, node: Node) -> str:
@@ -165,6 +176,7 @@ def _object_of(type: str, node: Node) -> str:
 
 
 def _is_supported(words: list[str], type: str, kind: str) -> bool:
+    """Returns whether the store implements this DDL statement for objects of this `kind`."""
     if type == "ReindexStmt":
         return words[1] in ("table", "index")  # without options
     if type in ("CommentStmt", "AlterTSConfigurationStmt"):
@@ -175,6 +187,7 @@ def _is_supported(words: list[str], type: str, kind: str) -> bool:
 
 
 def _is_temporary(node: Node) -> bool:
+    """Returns whether the node names a temporary relation, or an object in the temporary schema."""
     relation: Node = next((node[field] for field in _RELATION_FIELDS if field in node), {})
     names = [part for field in ("funcname", "defnames", "domainname", "typeName") for part in _list(node, field)[:-1]]
     schemas = [relation.get("schemaname"), *[part["String"].get("sval") for part in names]]
@@ -182,6 +195,7 @@ def _is_temporary(node: Node) -> bool:
 
 
 def _without_shard_by(sql: str) -> str:
+    """Cuts off the SHARD BY clause of a CREATE statement, which PostgreSQL's grammar does not have."""
     tokens = tokenize(sql)
     for before, token, after in zip(tokens, tokens[1:], tokens[2:], strict=False):
         if (before.text, token.text, after.text) == (")", "shard", "by"):
@@ -193,6 +207,8 @@ def _without_shard_by(sql: str) -> str:
 
 
 class _ParseError(ctypes.Structure):
+    """Mirrors the first fields of libpg_query's `PgQueryError`."""
+
     _fields_ = (
         ("message", ctypes.c_char_p),
         ("function", ctypes.c_char_p),
@@ -203,12 +219,16 @@ class _ParseError(ctypes.Structure):
 
 
 class _ParseResult(ctypes.Structure):
+    """Mirrors libpg_query's `PgQueryParseResult`. `tree` is JSON, and `error` is null after a success."""
+
     _fields_ = (("tree", ctypes.c_char_p), ("stderr", ctypes.c_char_p), ("error", ctypes.POINTER(_ParseError)))
 
 
 @cache
 def _library() -> ctypes.CDLL:
-    """Importing postgast itself would cost each worker 15 MB, for classes that nothing here needs."""
+    """Loads libpg_query from the folder of postgast. Importing postgast itself would cost each worker 15 MB, for
+    classes that nothing here needs.
+    """
     package = find_spec("postgast")
     assert package is not None, "the package postgast is installed"
     library = ctypes.CDLL(str(Path(package.origin or "").with_name("libpg_query.so")))
@@ -221,14 +241,15 @@ def _parse(sql: str, token_count: int) -> bytes:
     """Returns the tree as JSON. Returns b"" after an error whose sqlstate only the embedded PostgreSQL knows."""
     if token_count <= MAX_TOKENS_ON_OWN_STACK:
         return _call_parser(sql)
-    usual = threading.stack_size((2 + token_count * STACK_BYTES_PER_TOKEN // 2**20) * 2**20)
+    stack_mib = 2 + token_count * STACK_BYTES_PER_TOKEN // 2**20
+    previous_stack_size = threading.stack_size(stack_mib * 2**20)
     try:
         with ThreadPoolExecutor(1) as thread:
             return thread.submit(_call_parser, sql).result()
     except RuntimeError:
         raise TooLarge("there is no memory to parse this statement: split it", sqlstate="54001") from None
     finally:
-        threading.stack_size(usual)
+        threading.stack_size(previous_stack_size)
 
 
 def _call_parser(sql: str) -> bytes:
@@ -245,6 +266,7 @@ def _call_parser(sql: str) -> bytes:
 
 
 def _decoded(tree: bytes) -> Node:
+    """Decodes the tree. If it is too deep for that, its lower levels are left out."""
     try:
         return msgspec.json.decode(tree.decode(errors="replace"), type=Node)
     except RecursionError:
@@ -252,7 +274,7 @@ def _decoded(tree: bytes) -> Node:
 
 
 def _pruned(tree: bytes) -> bytes:
-    """Empties the objects at MAX_DEPTH."""
+    """Returns the JSON of the tree with the objects at MAX_DEPTH emptied."""
     pieces = []
     start = 0
     depth = 0

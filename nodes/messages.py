@@ -1,6 +1,10 @@
 """Defines the union of all messages between nodes, and the union of all journal records.
 
-A frame between nodes is a list of (target code, message). The code is an `ids.group_code`, GATEWAY_CODE or NODE_CODE.
+It also defines the messages and records that belong to no protocol in nodes/core/. Most are requests to a node,
+whose `request_id` the response repeats.
+
+A frame between nodes is a list of (target code, message). The code says who gets the message: a replica
+(`ids.group_code`), the node's gateway (GATEWAY_CODE), or the node itself (NODE_CODE).
 """
 
 from __future__ import annotations
@@ -41,13 +45,15 @@ class PreviousFormatMarker(msgspec.Struct, array_like=True, frozen=True, tag=290
 
 
 class ObsoleteFormatMarker(msgspec.Struct, array_like=True, frozen=True, tag=69):
-    """Is ignored. A journal that 0.4.0 has taken over from an earlier version may still have this record."""
+    """Marks the format of a version before 0.4.0, and is ignored. A journal that 0.4.0 has taken over from an earlier
+    version may still have this record.
+    """
 
     step: int = 2
 
 
 class SegmentBoundary(msgspec.Struct, array_like=True, frozen=True):
-    """Segments of the journal before `segment` hold nothing above `slots` (by group code)."""
+    """Says that the journal's segments before `segment` hold no log entry above `slots`, which are by group code."""
 
     segment: int
     slots: dict[int, int]
@@ -81,6 +87,8 @@ class NodeStatusRequest(msgspec.Struct, array_like=True, tag=65):
 
 
 class NodeStatusResponse(msgspec.Struct, array_like=True, tag=66):
+    """Answers a NodeStatusRequest."""
+
     request_id: int
     status: dict[str, Any]
 
@@ -92,6 +100,8 @@ class NodeMetricsRequest(msgspec.Struct, array_like=True, tag=67):
 
 
 class NodeMetricsResponse(msgspec.Struct, array_like=True, tag=68):
+    """Answers a NodeMetricsRequest."""
+
     request_id: int
     samples: list[Sample]
 
@@ -107,7 +117,9 @@ class NodeTransactionsRequest(msgspec.Struct, array_like=True, tag=70):
 
 
 class NodeTransactionsResponse(msgspec.Struct, array_like=True, tag=71):
-    """Holds one transaction more than `limit` if more follow."""
+    """Answers a NodeTransactionsRequest. It holds one transaction more than `limit` if more follow. TxnSummaryPage
+    explains `since_us`.
+    """
 
     request_id: int
     transactions: list[TxnSummary]
@@ -122,6 +134,10 @@ class NodeTraceRequest(msgspec.Struct, array_like=True, tag=72):
 
 
 class NodeTraceResponse(msgspec.Struct, array_like=True, tag=73):
+    """Answers a NodeTraceRequest with the steps that the node has recorded, and its summary of the transaction if it
+    has one. TxnSummaryPage explains `since_us`.
+    """
+
     request_id: int
     transaction: TxnSummary | None
     steps: list[TraceStep]
@@ -136,8 +152,9 @@ class NodeInDoubtRequest(msgspec.Struct, array_like=True, tag=87):
 
 
 class InDoubtDetails(msgspec.Struct, array_like=True, frozen=True):
-    """The transaction's gateway knows the participating `shards`, and a replica of its commit group knows the
-    `decision`."""
+    """Holds what one node knows about a transaction in doubt. Its gateway knows the participating `shards`, and a
+    replica of its commit group knows the `decision`.
+    """
 
     txn: bytes
     shards: list[str]
@@ -145,6 +162,8 @@ class InDoubtDetails(msgspec.Struct, array_like=True, frozen=True):
 
 
 class NodeInDoubtResponse(msgspec.Struct, array_like=True, tag=88):
+    """Answers a NodeInDoubtRequest."""
+
     request_id: int
     details: list[InDoubtDetails]
 
@@ -160,7 +179,7 @@ class NodeCommitsRequest(msgspec.Struct, array_like=True, tag=120):
 
 
 class NodeCommitsResponse(msgspec.Struct, array_like=True, tag=121):
-    """`page` is None unless the node leads the group, which it does in `epoch`."""
+    """Answers a NodeCommitsRequest. `page` is None unless the node leads the group, which it does in `epoch`."""
 
     request_id: int
     epoch: int = 0
@@ -177,8 +196,11 @@ class MoveLeaderRequest(msgspec.Struct, array_like=True, tag=74):
 
 
 class MoveLeaderResponse(msgspec.Struct, array_like=True, tag=75):
-    """With `is_leader`, the sender is the requested leader in `epoch`. Otherwise `leader` is its hint, or 0. If the
-    hint is the sender itself, `refusal` says why it will not hand over."""
+    """Answers a MoveLeaderRequest.
+
+    With `is_leader`, the sender is the requested leader in `epoch`. Otherwise `leader` is its hint, or 0. If the hint
+    is the sender itself, `refusal` says why it will not hand over.
+    """
 
     request_id: int
     group: str
@@ -216,13 +238,17 @@ class ReannounceRequest(msgspec.Struct, array_like=True, tag=260):
 
 
 class NodeHeartbeat(msgspec.Struct, array_like=True, tag=271):
-    """Stands for the heartbeats and replies of all idle shards that two nodes share (nodes/replicas/quiescence.py)."""
+    """Stands for the heartbeats and replies of all idle shards that two nodes share. `claims` has a bit for each shard
+    in which the sender leads or follows the receiver (nodes/replicas/quiescence.py).
+    """
 
     claims: bytes
 
 
 class AdminRequest(msgspec.Struct, array_like=True, tag=77):
-    """A gateway repeats an admin command to the leader of `s0` until it is answered. None only asks for the view."""
+    """Carries an operator's `command` from a gateway to the leader of `s0`, and is repeated until it is answered.
+    Without a command, it only asks for the placement view.
+    """
 
     request_id: int
     gateway: int
@@ -230,8 +256,9 @@ class AdminRequest(msgspec.Struct, array_like=True, tag=77):
 
 
 class AdminResponse(msgspec.Struct, array_like=True, tag=78):
-    """With `is_leader`, the chosen `membership` includes the command, or `error` refuses it. Otherwise `leader` is a
-    hint."""
+    """Answers an AdminRequest. With `is_leader`, the chosen `membership` includes the command, or `error` refuses it.
+    Otherwise `leader` is a hint.
+    """
 
     request_id: int
     leader: int
@@ -242,7 +269,7 @@ class AdminResponse(msgspec.Struct, array_like=True, tag=78):
 
 
 class ForwardRequest(msgspec.Struct, array_like=True, tag=79):
-    """`node` forwards a client's call to the node that holds the interactive transaction. It may be repeated."""
+    """Forwards a client's call from `node` to the node that holds the interactive transaction. It may be repeated."""
 
     request_id: int
     node: int
@@ -267,7 +294,7 @@ class SpoolRequest(msgspec.Struct, array_like=True, tag=210):
 
 
 class SpoolResponse(msgspec.Struct, array_like=True, tag=211):
-    """Has an encoded Result, or an error."""
+    """Answers a SpoolRequest with an encoded Result, or an error."""
 
     request_id: int
     result: bytes = b""
@@ -275,8 +302,9 @@ class SpoolResponse(msgspec.Struct, array_like=True, tag=211):
 
 
 class GatewayStatusRequest(msgspec.Struct, array_like=True, tag=85):
-    """`node` asks the gateway that generated `txn` for its state, possibly repeatedly. With `fenced`, that gateway also
-    ends the transaction if it is open."""
+    """Asks the gateway that generated `txn` for its state, on behalf of `node` and possibly repeatedly. With `fenced`,
+    that gateway also ends the transaction if it is open.
+    """
 
     request_id: int
     node: int
@@ -296,8 +324,11 @@ CHANGED_NOTHING = "it changed nothing"
 
 
 class GatewayStatusResponse(msgspec.Struct, array_like=True, tag=86):
-    """`state` is ACTIVE, ABORTED (the commit group said so, or no commit will ever be proposed), COMMITTED (it changed
-    nothing, so there may be no other record), or UNDECIDED if the gateway does not know."""
+    """Answers a GatewayStatusRequest.
+
+    `state` is ACTIVE, ABORTED (the commit group said so, or no commit will ever be proposed), COMMITTED (it changed
+    nothing, so there may be no other record), or UNDECIDED if the gateway does not know.
+    """
 
     request_id: int
     state: str
@@ -335,7 +366,7 @@ Record = (
 )  # fmt: skip
 
 LOG_MESSAGES: frozenset[type] = frozenset(typing.get_args(raft.Message) + typing.get_args(paxos.Message))
-TAKE_OVERS: frozenset[type] = frozenset((raft.TimeoutNow, paxos.TakeOver))  # "lead in my place"
+TAKE_OVERS: frozenset[type] = frozenset((raft.TimeoutNow, paxos.TakeOver))  # these hand a leadership over
 SNAPSHOT_MESSAGES: frozenset[type] = frozenset(typing.get_args(snapshot_transfer.Message))
 CONSISTENCY_MESSAGES: frozenset[type] = frozenset(typing.get_args(consistency_check.Message))
 
@@ -346,7 +377,9 @@ response_codec: Codec[Any] = Codec(ToClient)
 
 
 def payloads(items: list[tuple[int, Any]]) -> list[bytes]:
-    """Encodes the messages for one peer, and splits them if they do not fit in one frame."""
+    """Encodes the messages for one peer, as several frames if they do not fit in one. A single message that is too
+    large is logged and dropped.
+    """
     payload = peer_codec.encode(items)
     if len(payload) <= MAX_NODE_BYTES:
         return [payload]

@@ -21,7 +21,7 @@ def pidfd_open(pid: int) -> int:
 
 
 def pidfd_send_signal(descriptor: int, signum: int) -> None:
-    """Raises ProcessLookupError if the process has ended, like `signal.pidfd_send_signal`."""
+    """Sends a signal to the process. Raises ProcessLookupError if it has ended, like `signal.pidfd_send_signal`."""
     _syscall("pidfd_send_signal", _SYS_PIDFD_SEND_SIGNAL, descriptor, signum, 0, 0)
 
 

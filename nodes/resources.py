@@ -16,12 +16,12 @@ from contextlib import suppress
 
 import psutil
 
-GC_GROWTH_BYTES = 8 << 20
+GC_GROWTH_BYTES = 8 << 20  # garbage is collected when the process has grown by this much
 GC_POLL_S = 1.0
 YOUNG_GENERATION = 1  # collecting up to this generation frees the requests' garbage without scanning the large log
 _malloc_trim = getattr(ctypes.CDLL(None), "malloc_trim", None)  # only glibc has it
-WINDOW_S = 0.5
-CALM_S = 3.0
+WINDOW_S = 0.5  # the loop's load is measured over at least this time
+CALM_S = 3.0  # batch scheduling resumes this long after a heavy load
 HIGH_LOAD = 0.85  # above this share of a core, requests begin to queue
 
 
@@ -34,7 +34,10 @@ def enable_gc() -> None:
 
 
 class GcTrigger:
-    """Call `poll` as often as is convenient. It measures the memory at most every GC_POLL_S, which takes 20 µs."""
+    """Collects garbage whenever the resident memory has grown by GC_GROWTH_BYTES.
+
+    Call `poll` as often as is convenient. It measures the memory at most every GC_POLL_S, which takes 20 µs.
+    """
 
     def __init__(self) -> None:
         self._min_resident = resident_bytes()  # the minimum since the last collection
@@ -44,9 +47,9 @@ class GcTrigger:
         if time.monotonic() < self._poll_at:
             return
         self._poll_at = time.monotonic() + GC_POLL_S
-        now = resident_bytes()
-        self._min_resident = min(self._min_resident, now)
-        if now - self._min_resident >= GC_GROWTH_BYTES:
+        resident = resident_bytes()
+        self._min_resident = min(self._min_resident, resident)
+        if resident - self._min_resident >= GC_GROWTH_BYTES:
             gc.collect(YOUNG_GENERATION)
             if _malloc_trim is not None:  # freed pages that stayed resident would raise the threshold each time
                 _malloc_trim(ctypes.c_size_t(0))
@@ -61,7 +64,9 @@ def resident_bytes() -> int:
 
 
 def set_batch_scheduling(is_batch: bool) -> None:
-    """A process with this policy does not preempt others when a message arrives, so it handles more messages per turn.
+    """Turns Linux's SCHED_BATCH on or off for all threads of this process, where that is possible.
+
+    A process with this policy does not preempt others when a message arrives, so it handles more messages per turn.
 
     Measured on two CPUs: a transfer takes 8 % less of the nodes' time, and the SQL server passes 8 % more reads. But
     beside processes that never sleep, each message waits until one of them has used up its time slice.
@@ -93,7 +98,10 @@ class SchedulingPolicy:
 
 
 class LoopLoad:
-    """Use it only on the loop's thread. `clock` returns elapsed seconds, and `cpu` this thread's CPU seconds."""
+    """Measures whether the event loop uses nearly a whole core.
+
+    Use it only on the loop's thread. `clock` returns elapsed seconds, and `cpu` this thread's CPU seconds.
+    """
 
     def __init__(
         self, clock: Callable[[], float] = time.monotonic, cpu: Callable[[], float] = time.thread_time
@@ -105,7 +113,9 @@ class LoopLoad:
         self._is_high = False
 
     def is_high(self) -> bool:
-        """Judges the last complete window. A window ends at the first call after WINDOW_S."""
+        """Returns whether the load was above HIGH_LOAD in the last complete window. A window ends at the first call
+        after WINDOW_S.
+        """
         now = self._clock()
         if now - self._since >= WINDOW_S:
             used = self._cpu()

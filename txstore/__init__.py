@@ -8,6 +8,7 @@ from __future__ import annotations
 from importlib import import_module
 from typing import TYPE_CHECKING
 
+# Maps each module of this package to the names that it exports. The imports below repeat them for type checkers.
 _EXPORTS = {
     "atomic": ["distributed_atomic", "distributed_snapshot", "retrying_atomic"],
     "client": ["Cluster", "Lock", "Rows", "Transaction"],

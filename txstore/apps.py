@@ -17,6 +17,8 @@ from txstore.conf import get_cluster
 
 
 class ClientConfig(AppConfig):
+    """The app that other projects install. It only checks their settings for txstore's client."""
+
     default = True
     name = "txstore.client"
     label = "txstore_client"
@@ -27,7 +29,7 @@ class ClientConfig(AppConfig):
 
 
 class ServerConfig(AppConfig):
-    """Only `txstore/settings.py` installs this app."""
+    """The app that holds the server's models, admin pages and commands. Only `txstore/settings.py` installs it."""
 
     default = False
     name = "txstore.server"

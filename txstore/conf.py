@@ -19,16 +19,23 @@ from txstore.once import once
 
 
 def get_cluster() -> Cluster:
-    """Returns the client without connecting. Raises ImproperlyConfigured, naming the setting at fault."""
+    """Returns this process's client, for the database that the setting `TXSTORE_DATABASE` names.
+
+    All threads share the client, and it connects at its first request. Raises `ImproperlyConfigured`, which names the
+    setting that is missing or unusable.
+    """
     database = getattr(settings, "TXSTORE_DATABASE", "")
     return library_cluster().in_database(database) if database else library_cluster()
 
 
 def library_cluster() -> Cluster:
-    """Returns the client for the library's own tables, which are in the database `txstore`."""
-    if path := getattr(settings, "STORE_CLIENT", ""):
-        found: Cluster = import_string(path)()
-        return found
+    """Returns the client for the library's own tables, such as those of decisions and feeds.
+
+    These tables are always in the database `txstore`. Raises `ImproperlyConfigured`, as `get_cluster` does.
+    """
+    if factory_path := getattr(settings, "STORE_CLIENT", ""):
+        cluster: Cluster = import_string(factory_path)()
+        return cluster
     for name in ("TXSTORE_NODES_AT", "TXSTORE_SECRET"):
         if not getattr(settings, name, ""):
             raise ImproperlyConfigured(f"{name} is missing in the settings: txstore's client needs it.")

@@ -1,6 +1,6 @@
-"""Starts threads that the end of the program does not wait for.
+"""Starts daemon threads safely. These are threads that the end of the program does not wait for.
 
-Debian's Python 3.11 can crash if one is still starting when the program ends
+Debian's Python 3.11 can crash if such a thread is still starting when the program ends
 (https://github.com/python/cpython/issues/108987).
 """
 
@@ -13,14 +13,22 @@ from collections.abc import Callable
 
 
 class _DaemonThreads:
+    """Starts threads under a lock that the exit handler takes too, so that the exit waits for a start under way."""
+
     def __init__(self) -> None:
         self._reset()
         os.register_at_fork(after_in_child=self._reset)
         atexit.register(self._on_exit)
 
     def start(self, name: str, target: Callable[..., None], *args: object) -> bool:
-        """Returns False if no thread can start because the program is ending. Otherwise may raise RuntimeError."""
+        """Calls `target(*args)` in a new daemon thread, and returns True.
+
+        Returns False if no thread can start because the program is ending. Raises RuntimeError if it cannot start for
+        another reason.
+        """
         with self._lock:
+            # A thread that is no daemon may still start one, because the program does not end in the middle of that
+            # call.
             if self._is_exiting and threading.current_thread().daemon:
                 return False
             try:

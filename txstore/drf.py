@@ -15,6 +15,7 @@ from rest_framework.response import Response
 from txstore.errors import ErrorInfo, StoreError
 from txstore.problems import MALFORMED, PROBLEM_JSON, RETRY_AFTER_S, headers, internal_error_info, problem
 
+# With these result codes, SQLite says that its disk is full or that its file cannot be written.
 UNWRITABLE = (sqlite3.SQLITE_FULL, sqlite3.SQLITE_READONLY, sqlite3.SQLITE_CANTOPEN)
 logger = logging.getLogger("txstore.api")
 _CODE_OF_EXCEPTION: list[tuple[type[exceptions.APIException], str]] = [
@@ -30,13 +31,28 @@ _CODE_OF_EXCEPTION: list[tuple[type[exceptions.APIException], str]] = [
 
 
 def exception_handler(error: Exception, context: dict[str, Any]) -> Response:
-    """Handles, for DRF, any exception of a view, a parser or the authentication."""
+    """Turns any exception of a view, a parser or the authentication into an `application/problem+json` response.
+
+    To use it, set `"EXCEPTION_HANDLER": "txstore.exception_handler"` in the setting `REST_FRAMEWORK`. Django REST
+    framework then calls it with the `error`, and with a `context` that holds the request.
+
+    | exception | response |
+    |---|---|
+    | a `StoreError` | its own status, code and outcome, with the header `Retry-After` or `Location` where one applies |
+    | DRF's errors of authentication, permissions, throttling and parsing | the matching status and code |
+    | DRF's `NotFound`, `MethodNotAllowed` and `UnsupportedMediaType` | 404, 405 and 415 |
+    | another `APIException`, such as `ValidationError` | 500, with the exception's text |
+    | Django's `SuspiciousOperation` | 400 |
+    | Django's SQLite database is full or read-only | 503 |
+    | any other | 500, and the traceback is logged. The outcome is unknown, except for GET, HEAD and OPTIONS |
+    """
     if isinstance(error, StoreError):
         return _response(error.info, headers(error.info))
     if isinstance(error, exceptions.APIException):
         return _of_api_exception(error)
     if isinstance(error, SuspiciousOperation):  # for example, too many query parameters
         return _response(MALFORMED)
+    # The low byte of SQLite's extended result code is the primary code.
     if isinstance(error, OperationalError) and getattr(error.__cause__, "sqlite_errorcode", 0) & 0xFF in UNWRITABLE:
         message = f"Django's own database cannot be written now ({error}); nothing happened. Make room on its disk."
         return _response(ErrorInfo("unavailable", message, retryable=True), {"Retry-After": str(RETRY_AFTER_S)})
@@ -46,6 +62,7 @@ def exception_handler(error: Exception, context: dict[str, Any]) -> Response:
 
 
 def _of_api_exception(error: exceptions.APIException) -> Response:
+    """Returns the response for one of DRF's own exceptions."""
     code = next((code for kind, code in _CODE_OF_EXCEPTION if isinstance(error, kind)), "internal")
     if isinstance(error, exceptions.Throttled):
         seconds = math.ceil(error.wait or RETRY_AFTER_S)
@@ -55,6 +72,6 @@ def _of_api_exception(error: exceptions.APIException) -> Response:
     return _response(ErrorInfo(code, str(error.detail)), {"WWW-Authenticate": auth_header} if auth_header else {})
 
 
-def _response(info: ErrorInfo, extra: dict[str, str] | None = None) -> Response:
+def _response(info: ErrorInfo, extra_headers: dict[str, str] | None = None) -> Response:
     body = problem(info)
-    return Response(body, status=body["status"], headers=extra, content_type=PROBLEM_JSON)
+    return Response(body, status=body["status"], headers=extra_headers, content_type=PROBLEM_JSON)

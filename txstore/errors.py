@@ -1,11 +1,15 @@
 """Defines the error tree. Each error has a stable `code`, an `outcome` and says whether a retry can help.
 
+These are the main kinds, with their HTTP statuses. docs/reference/errors.md lists all codes.
+
     StoreError
     ├── BadRequest        400  the request's fault; nothing happened          (sqlstate says what)
-    ├── Conflict          409  aborted: conflict, deadlock, constraint, expectation
+    ├── Conflict          409  aborted in favour of another transaction; retryable
+    ├── ConstraintViolation, ExpectationFailed, TransactionAborted
+    │                     409  a constraint or a row count was not met, or the transaction was aborted
     ├── LockNotAvailable  409  a row (with NOWAIT) or a named lock is taken; nothing happened
     ├── LockLost          409  the lease of a named lock has ended; nothing happened
-    ├── SnapshotTooOld    409  a read below the horizon: that history is gone
+    ├── SnapshotTooOld    409  a read of a time whose history is gone
     ├── Forbidden         403  it belongs to another user, or needs a permission; nothing happened
     ├── NotFound          404  no such transaction
     ├── TooLarge          413  a size limit was exceeded
@@ -17,6 +21,8 @@
 
 An error crosses the wire as `ErrorInfo` and becomes the same class again (`StoreError.of`).
 `outcome` is one of HAPPENED, DID_NOT_HAPPEN, UNKNOWN.
+
+`Corrupt`, `SyncFailed` and `ReplicaStopped` are outside the tree. They describe faults within a node.
 """
 
 from __future__ import annotations
@@ -46,9 +52,16 @@ LOCK_TIMED_OUT = "timed_out"  # the cause of a conflict in which a transaction w
 
 
 class ConflictInfo(msgspec.Struct, array_like=True, frozen=True):
-    """Describes a lost conflict. `transaction` is the winner's id, or "". `key` has the primary key values of a row, a
-    prefix of them for a range, or none for the whole `table`. `waited_ms` is the loser's lock wait on that shard.
-    `cause` is deadlock, wounded, timed_out, table_changed or not_available. `help` is advice for the user."""
+    """Says to whom and where a transaction lost a conflict. You find it in `error.info.conflict`.
+
+    - `transaction`: the winner's id, or "" if there was none.
+    - `table`: the table whose rows both needed.
+    - `key`: the primary key values of a row, a prefix of them for a range of rows, or none for the whole table.
+    - `waited_ms`: how long the loser had waited for locks on that shard.
+    - `cause`: `deadlock`, `wounded` (an older transaction needed its locks), `timed_out`, `table_changed` (DDL changed
+      the table after the statement was planned) or `not_available` (NOWAIT met a lock).
+    - `help`: advice for the user.
+    """
 
     transaction: str = ""
     table: str = ""
@@ -59,7 +72,19 @@ class ConflictInfo(msgspec.Struct, array_like=True, frozen=True):
 
 
 class ErrorInfo(msgspec.Struct, array_like=True):
-    """Carries a StoreError over the wire. `transaction` is an id or "", and `statement` an index from 0, or -1."""
+    """Holds the details of a `StoreError`, as `error.info`. An error also crosses the wire in this form.
+
+    - `code`: the stable name of the kind of error, such as `conflict`.
+    - `message`: a description for people.
+    - `sqlstate`: PostgreSQL's five-character code, or "" if none applies.
+    - `outcome`: what became of the transaction: `happened`, `did_not_happen` or `unknown`.
+    - `retryable`: whether the same request may succeed later.
+    - `transaction`: the id of the transaction, or "" if it is not known.
+    - `statement`: the index of the failed statement in its request, from 0, or -1 if it is not known.
+    - `conflict`: a `ConflictInfo` if the transaction lost to another one, or else None.
+    - `detail`: further facts by name, such as `constraint`, `hint`, `position` or `retry_after_s`. `age` is the signed
+      priority of an aborted transaction, which a retry can pass to `Cluster.transaction`.
+    """
 
     code: str
     message: str
@@ -75,11 +100,22 @@ class ErrorInfo(msgspec.Struct, array_like=True):
 def truncate_message(message: str) -> str:
     """Cuts the middle out of a long message. A message may quote a huge value, and several nodes keep a copy."""
     excess = len(message) - MAX_CHARACTERS
-    return message if excess <= 0 else f"{message[: MAX_CHARACTERS - 200]} … {excess} more … {message[-200:]}"
+    if excess <= 0:
+        return message
+    tail_length = 200
+    return f"{message[: MAX_CHARACTERS - tail_length]} … {excess} more … {message[-tail_length:]}"
 
 
 class StoreError(Exception):
-    """Every error that a caller can get derives from this class. `info` holds the details."""
+    """The base class of every error that the store reports to a caller.
+
+    `info` is an `ErrorInfo` with the details. Before you repeat a request, look at `info.outcome` and `info.retryable`.
+    The class attributes `code`, `outcome`, `retryable` and `sqlstate` are only the defaults for these details, and
+    `status` is the HTTP status of the error in the REST API.
+
+    The constructor takes the message, and any other fields of `ErrorInfo` as keywords. It shortens a message of more
+    than 1,000 characters. A plain `StoreError` has the code `internal`, and reports a failure of the server.
+    """
 
     status: ClassVar[int] = 500
     code: ClassVar[str] = "internal"
@@ -95,15 +131,21 @@ class StoreError(Exception):
 
     @staticmethod
     def of(info: ErrorInfo) -> StoreError:
-        """Rebuilds the error that `info` describes. An unknown code gives a plain StoreError. The error gets a copy,
-        because those who handle it add their own transaction and statement."""
+        """Returns the error that `info` describes, as an instance of the class for its code.
+
+        An unknown code gives a plain `StoreError`. The error gets a copy of `info`, because those who handle it add
+        their own transaction and statement.
+        """
         error = _CLASS_OF_CODE.get(info.code, StoreError)(info.message)
         error.info = msgspec.structs.replace(info)
         return error
 
 
 class BadRequest(StoreError):
-    """The request has invalid SQL, types, parameters or structure. Nothing happened, and a retry will fail too."""
+    """The request has invalid SQL, types, parameters or structure. Nothing happened, and a retry will fail too.
+
+    `info.sqlstate` says what is wrong, such as 42601 for bad SQL or 42P01 for an unknown table.
+    """
 
     status = 400
     code = "bad_request"
@@ -117,7 +159,11 @@ class NotSupported(BadRequest):
 
 
 class Conflict(StoreError):
-    """The transaction was in a deadlock, was wounded, or timed out waiting for a lock. A retry can help."""
+    """The transaction lost to another one, and was aborted. Nothing happened, and a retry can help.
+
+    It was in a deadlock, timed out waiting for a lock, or was wounded, which means that an older transaction needed its
+    locks. `info.conflict` names the cause, the other transaction and the rows.
+    """
 
     status = 409
     code = "conflict"
@@ -126,7 +172,11 @@ class Conflict(StoreError):
 
 
 class ConstraintViolation(StoreError):
-    """A row violates a PRIMARY KEY (23505), NOT NULL (23502) or CHECK (23514) constraint."""
+    """A row violates a constraint, so the statement changed nothing.
+
+    `info.sqlstate` names the kind: a duplicate key (23505), a foreign key (23503), NOT NULL (23502) or CHECK (23514). A
+    deferred constraint fails the commit instead, and the transaction is rolled back.
+    """
 
     status = 409
     code = "constraint"
@@ -134,19 +184,34 @@ class ConstraintViolation(StoreError):
 
 
 class ExpectationFailed(StoreError):
-    """`expect_rows` was not met."""
+    """A statement changed or returned another number of rows than its `expect_rows` demands.
+
+    Nothing happened. `info.statement` is the index of that statement.
+    """
 
     status = 409
     code = "expectation_failed"
     sqlstate = "02000"
 
     @classmethod
-    def of_rows(cls, expected: int, found: int, **fields: Any) -> ExpectationFailed:
-        return cls(f"expected {expected} rows, the statement has {found}", **fields)
+    def of_rows(cls, expected: int, actual: int, **fields: Any) -> ExpectationFailed:
+        """Returns the error for a statement with this row count. `fields` are further fields of `ErrorInfo`."""
+        return cls(f"expected {expected} rows, the statement has {actual}", **fields)
 
 
 class TransactionAborted(StoreError):
-    """The transaction was aborted. A fence is final, but an abort by its commit group while in doubt is `retryable`."""
+    """The transaction was aborted, or cannot continue.
+
+    If a caller has fenced the transaction, the abort is final. If the store aborted it while it was in doubt, as after
+    the failure of a node, `info.retryable` is true. For an interactive transaction, `info.sqlstate` gives the reason:
+
+    | sqlstate | reason |
+    |---|---|
+    | 25P01 | It is not open, because it ended or its node restarted. Ask for its status. |
+    | 25P02 | An earlier statement failed. Roll back, fully or to a savepoint. |
+    | 25P03, 25P04 | It was idle or open for too long, and was rolled back. |
+    | 40000, 40001 | It was rolled back, fenced, or aborted by the store. |
+    """
 
     status = 409
     code = "aborted"
@@ -154,8 +219,11 @@ class TransactionAborted(StoreError):
 
 
 class LockNotAvailable(StoreError):
-    """A statement with NOWAIT met another transaction's lock, or a named lock was not free in time. Nothing happened,
-    and the client never retries it."""
+    """A statement with NOWAIT met another transaction's lock, or a named lock was not free in time.
+
+    Nothing happened, and the client never retries it. An interactive transaction can continue after a rollback to a
+    savepoint.
+    """
 
     status = 409
     code = "lock_not_available"
@@ -163,8 +231,12 @@ class LockNotAvailable(StoreError):
 
 
 class LockLost(StoreError):
-    """The lease of a named lock has expired or was released, so another may hold the lock. A fenced transaction did
-    not happen. The release of such a lock raises this with the outcome HAPPENED, because its block has run."""
+    """The lease of a named lock has expired or was released, so another process may hold the lock.
+
+    A transaction that had the lock as its `fence` did not happen: take the lock again, and read your data again. The
+    release of a lost lock raises this error too, but with the outcome `happened`, because the block under the lock has
+    run.
+    """
 
     status = 409
     code = "lock_lost"
@@ -172,7 +244,10 @@ class LockLost(StoreError):
 
     @classmethod
     def from_lease_check(cls, error: StoreError, lock: str) -> StoreError:
-        """Takes the error of a statement that expects a lease of this lock. Returns LockLost if it found none."""
+        """Translates the `error` of a statement that expects to find a lease of the lock with the name `lock`.
+
+        Returns a `LockLost` if the lease or the whole table of locks is missing, and otherwise `error` itself.
+        """
         if not isinstance(error, ExpectationFailed) and error.info.sqlstate != UNDEFINED_TABLE:
             return error
         message = f"the lease of the lock {lock!r} has expired or was released, so nothing happened"
@@ -180,7 +255,10 @@ class LockLost(StoreError):
 
 
 class SnapshotTooOld(StoreError):
-    """The requested time is older than the retained history. Nothing was changed; read at a later time."""
+    """The requested time is before the retained history, or before the table existed.
+
+    The history is kept for ten minutes by default (`history_kept_ms`). Nothing was changed; read at a later time.
+    """
 
     status = 409
     code = "snapshot_too_old"
@@ -196,7 +274,7 @@ class Forbidden(StoreError):
 
 
 class NotFound(StoreError):
-    """The named object does not exist, such as an unknown path or an id from another cluster."""
+    """The named object does not exist, such as a table, a path, or a transaction id from another cluster."""
 
     status = 404
     code = "not_found"
@@ -211,7 +289,10 @@ class TooLarge(StoreError):
 
 
 class KeyReused(StoreError):
-    """The idempotency key (`Idempotency-Key`) belongs to another request. Nothing happened; use a new key."""
+    """The idempotency key belongs to another request, which has committed under it. Nothing happened; use a new key.
+
+    Over REST, the key is the header `Idempotency-Key`.
+    """
 
     status = 422
     code = "key_reused"
@@ -219,8 +300,10 @@ class KeyReused(StoreError):
 
 
 class TooManyRequests(StoreError):
-    """The user has reached a limit that protects other users. Nothing happened. Wait for `info.detail["retry_after_s"]`
-    seconds, or end other work."""
+    """The user has reached a limit that protects other users, and nothing happened.
+
+    The message names the limit. Wait for `info.detail["retry_after_s"]` seconds, or end other work.
+    """
 
     status = 429
     code = "too_many_requests"
@@ -232,7 +315,11 @@ class TooManyRequests(StoreError):
 
 
 class Unavailable(StoreError):
-    """The cluster had no quorum, leader or capacity by the deadline. The request certainly did not happen."""
+    """The cluster had no quorum, leader or capacity by the deadline. The request certainly did not happen.
+
+    Try again later. If `info.retryable` is false, the answer to a statement in an interactive transaction was lost.
+    That statement may have run, but nothing is committed: roll the transaction back.
+    """
 
     status = 503
     code = "unavailable"
@@ -241,7 +328,11 @@ class Unavailable(StoreError):
 
 
 class OutcomeUnknown(StoreError):
-    """The answer was lost, and the transaction may have committed. Ask for the status of `info.transaction`."""
+    """The answer was lost, and the transaction may have committed. Do not repeat it blindly.
+
+    If the request has an idempotency key, send it again. Otherwise pass `info.transaction` to `Cluster.txn_status`, or
+    to `Cluster.fence`, which settles the outcome. If that id is empty, check the data.
+    """
 
     status = 504
     code = "outcome_unknown"
@@ -250,7 +341,11 @@ class OutcomeUnknown(StoreError):
 
 
 class ResultsLost(StoreError):
-    """The transaction is committed, but the answer with its rows was lost (only the Python client raises it)."""
+    """The transaction is committed, but the answer with its rows was lost. Do not repeat it.
+
+    Only those calls of the Python client that return nothing but results raise this, such as `execute`. `execute_many`
+    returns a reply with `results_lost` instead.
+    """
 
     status = 500
     code = "results_lost"
@@ -259,7 +354,7 @@ class ResultsLost(StoreError):
 
 
 class AuthenticationFailed(StoreError):
-    """A certificate is wrong, expired or revoked."""
+    """The credential's certificate belongs to another cluster, has expired or was revoked. The message says which."""
 
     status = 401
     code = "unauthenticated"
@@ -267,12 +362,14 @@ class AuthenticationFailed(StoreError):
 
 
 class Corrupt(Exception):
-    """Durable data is not what was written; the process must stop and say so."""
+    """Data on disk differs from what was written. The process that finds it must stop and say so."""
 
 
 def internal_error(error: Exception) -> StoreError:
-    """Logs a bug that a statement triggered, and returns the client's error. The node must survive, because clients
-    would send the same statement to the next node and crash them all."""
+    """Logs a bug that a statement triggered, and returns the error for the client. A `MemoryError` gives `TooLarge`.
+
+    The node must survive, because clients would send the same statement to the next node and crash them all.
+    """
     if isinstance(error, MemoryError):  # a worker process has a limit
         return TooLarge("the statement needs too much memory; nothing happened", sqlstate="53200")
     _log.error("a statement triggered a bug: %r", error, exc_info=error)
@@ -281,8 +378,10 @@ def internal_error(error: Exception) -> StoreError:
 
 
 class SyncFailed(OSError):
-    """Written data may be lost, and a second sync would not reveal it. The process exits, and rewrites it on
-    restart."""
+    """Syncing a file to disk has failed, so written data may be lost.
+
+    A second sync would not reveal the loss. So the process exits, and rewrites the data when it restarts.
+    """
 
 
 class ReplicaStopped(Exception):
@@ -290,7 +389,7 @@ class ReplicaStopped(Exception):
 
 
 class StoreDamaged(ReplicaStopped):
-    """The store of a replica does not hold what was written to it: the replica needs another one."""
+    """The store of a replica does not hold what was written to it, so the replica needs a new store."""
 
 
 _CLASSES: list[type[StoreError]] = [

@@ -1,4 +1,8 @@
-"""Provides HTTP connections that a slow peer cannot keep for long."""
+"""Provides HTTP connections that a slow peer cannot keep for long.
+
+The timeout of `urllib` applies to each read, so a peer that sends a byte now and then never exceeds it. The openers
+here also limit the whole wait for a response's status and headers. They follow no redirects.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +26,7 @@ from urllib.request import (
 
 
 class DeadlineConnection(HTTPConnection):
-    """Limits the time for the whole response to its `timeout`, which otherwise applies to each read."""
+    """An HTTP connection whose `timeout` limits all of `getresponse`, and not only each read."""
 
     def getresponse(self) -> HTTPResponse:
         with shut_down_after(self.timeout, self.sock):
@@ -30,22 +34,22 @@ class DeadlineConnection(HTTPConnection):
 
 
 class DeadlineTlsConnection(DeadlineConnection, HTTPSConnection):
-    pass
+    """A `DeadlineConnection` over TLS."""
 
 
 @contextmanager
 def shut_down_after(seconds: float, connection: socket.socket) -> Iterator[None]:
-    """Ends the connection if the block takes longer than that."""
-    end = Timer(seconds, _end, [connection])
-    end.start()
+    """Shuts the connection down if the `with` block takes longer than `seconds`."""
+    timer = Timer(seconds, _end, [connection])
+    timer.start()
     try:
         yield
     finally:
-        end.cancel()
+        timer.cancel()
 
 
 def _end(connection: socket.socket) -> None:
-    """Wakes up a thread that is reading from the connection."""
+    """Shuts the connection down, which wakes up a thread that is reading from it."""
     with suppress(OSError):
         socket.socket.shutdown(connection, socket.SHUT_RDWR)
 
@@ -58,11 +62,15 @@ class _NoRedirect(HTTPRedirectHandler):
 
 
 class _HttpHandler(HTTPHandler):
+    """Opens `http:` URLs with a `DeadlineConnection`."""
+
     def http_open(self, request: Request) -> Any:
         return self.do_open(DeadlineConnection, request)
 
 
 class _HttpsHandler(HTTPSHandler):
+    """Opens `https:` URLs with a `DeadlineTlsConnection`."""
+
     def https_open(self, request: Request) -> Any:
         return self.do_open(DeadlineTlsConnection, request, context=self._context)
 
@@ -90,12 +98,15 @@ def post_json(
     is_direct: bool = False,
     context: ssl.SSLContext | None = None,
 ) -> None:
-    """Raises OSError unless the receiver answers 2xx in time. The message omits the URL's path and query, which may
-    contain a secret. If it `is_direct`, it ignores a proxy that the environment names, and may verify the receiver
-    with a `context`."""
+    """Posts the JSON in `body` to the URL. Raises OSError unless the receiver answers 2xx within `seconds`.
+
+    The error's message omits the URL's path and query, which may contain a secret. With `is_direct`, the request
+    ignores a proxy that the environment names, and `context` may say how to verify the receiver's certificate.
+    """
     request = Request(url, body, {"Content-Type": "application/json", "User-Agent": "txstore", **headers})
     try:
-        with (direct_opener(context) if is_direct else _opener).open(request, timeout=seconds):
+        opener = direct_opener(context) if is_direct else _opener
+        with opener.open(request, timeout=seconds):
             return
     except (OSError, HTTPException) as error:  # a status of 300 or more is an OSError, too
         parts = urlsplit(url)

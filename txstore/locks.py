@@ -5,7 +5,7 @@
     def ship(request, order_id):
         …
 
-*Invariant*: a transaction of `transactional` that begins within commits only while the lock is held.
+*Invariant*: if `transactional` begins a transaction within the function, it commits only while the lock is held.
 """
 
 from __future__ import annotations
@@ -32,9 +32,22 @@ logger = logging.getLogger(__name__)
 
 
 def locked(name: str, ttl: float = 30.0, **options: Any) -> Callable[[Callable[P, T]], Callable[P, T]]:
-    """Returns a decorator, and takes the arguments of `Cluster.lock`. If the lock is not free in time, a view answers
-    409, and any other function raises LockNotAvailable. A call within a transaction raises RuntimeError, because that
-    would commit after the release."""
+    """Returns a decorator that runs a function, a view or a Celery task while it holds a named lock.
+
+    - `name`: the name of the lock. It is a format string that may use the function's arguments: `"order-{order_id}"`.
+    - `ttl`: the seconds that the lease lasts, from 0.1 to a day. It is renewed in the background while the function
+      runs.
+    - `options`: the other arguments of `Cluster.lock`, which are `shared`, `blocking`, `timeout` (in seconds), `holder`
+      and `on_lost`. By default, a call waits for the lock without a limit.
+
+    Put the decorator below `@shared_task`, and above `@transactional`. The lock then fences the transaction: its commit
+    raises `LockLost` if the lease has ended. A loss that no commit has met is only logged. The lock does not fence the
+    ORM.
+
+    If the lock is not free in time, a view answers 409, and any other function raises `LockNotAvailable`. A call within
+    a transaction raises `RuntimeError`, because that transaction would commit after the release. Decorating a coroutine
+    function, a generator or a Celery task object raises `TypeError`.
+    """
 
     def decorate(function: Callable[P, T]) -> Callable[P, T]:
         require_plain_function(function)
@@ -46,11 +59,14 @@ def locked(name: str, ttl: float = 30.0, **options: Any) -> Callable[[Callable[P
                 raise RuntimeError("take the lock before the transaction begins: put @locked above @transactional")
             bound = signature.bind(*args, **kwargs)
             bound.apply_defaults()
-            lock = get_cluster().lock(full_name := name.format_map({**kwargs, **bound.arguments}), ttl, **options)
+            cluster = get_cluster()
+            full_name = name.format_map({**kwargs, **bound.arguments})
+            lock = cluster.lock(full_name, ttl, **options)
             if lock.acquire():
                 with _holding(lock):
                     return function(*args, **kwargs)
             error = LockNotAvailable(f"another holds the lock {full_name!r}, or waits for it")
+            # A view gets the request as its first argument, or as its second if it is a method.
             if not any(map(_is_request, args[:2])):
                 raise error
             return cast(T, JsonResponse({"code": error.code, "detail": str(error)}, status=error.status))
@@ -62,7 +78,10 @@ def locked(name: str, ttl: float = 30.0, **options: Any) -> Callable[[Callable[P
 
 @contextmanager
 def _holding(lock: Lock) -> Iterator[None]:
-    """A loss must not turn a function whose transaction has committed into a failure."""
+    """Lets an acquired lock fence the transactions that begin in the block, and then releases it.
+
+    A lost lock is only logged, because it must not turn a function whose transaction has committed into a failure.
+    """
     token = transactions.fences.set((*transactions.fences.get(), lock))
     try:
         yield
@@ -75,5 +94,5 @@ def _holding(lock: Lock) -> Iterator[None]:
 
 
 def _is_request(argument: object) -> bool:
-    """DRF wraps Django's request."""
+    """Returns whether the argument is a request of Django, or one of DRF, which wraps Django's."""
     return isinstance(argument, HttpRequest) or isinstance(getattr(argument, "_request", None), HttpRequest)

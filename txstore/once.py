@@ -21,8 +21,8 @@ def once(make: Callable[Arguments, Value]) -> Callable[Arguments, Value]:
     cached = functools.cache(make)
 
     @functools.wraps(make)
-    def value(*args: Arguments.args, **kwargs: Arguments.kwargs) -> Value:
+    def locked_call(*args: Arguments.args, **kwargs: Arguments.kwargs) -> Value:
         with lock:
             return cached(*args, **kwargs)  # type: ignore[arg-type]
 
-    return value
+    return locked_call

@@ -21,10 +21,13 @@ SAFE_METHODS = ("GET", "HEAD", "OPTIONS")
 MALFORMED = ErrorInfo(
     "bad_request", "The request is malformed, has too many parameters, or is for a host that is not served here."
 )
+# These entries of `ErrorInfo.detail` are copied into the response as they are.
 _PUBLIC_DETAILS = ("database", "position", "more", "hint", "constraint", "line")
 
 
 class ProblemType(NamedTuple):
+    """The HTTP status and the title that all errors with one code share."""
+
     status: int
     title: str
 
@@ -75,12 +78,13 @@ def problem(info: ErrorInfo) -> dict[str, Any]:
     if info.detail.get("age"):
         body["age"] = info.detail["age"]
     if conflict := info.conflict:
-        body["conflict"] = {**msgspec.structs.asdict(conflict), "key": [untyped_to_json(each) for each in conflict.key]}
+        body["conflict"] = {**msgspec.structs.asdict(conflict), "key": [untyped_to_json(part) for part in conflict.key]}
+    # The hook turns subclasses of `str`, which msgspec does not encode, into plain strings.
     return dict(msgspec.to_builtins(body, enc_hook=str.__str__))
 
 
 def headers(info: ErrorInfo) -> dict[str, str]:
-    """Returns the headers that the error's status requires."""
+    """Returns the headers that go with the error: when to retry (429, 503), or where to ask for the outcome (504)."""
     status = PROBLEM_TYPES.get(info.code, PROBLEM_TYPES["internal"]).status
     if status in (429, 503):
         return {"Retry-After": str(info.detail.get("retry_after_s", RETRY_AFTER_S))}
@@ -90,12 +94,16 @@ def headers(info: ErrorInfo) -> dict[str, str]:
 
 
 def internal_error_info(method: str | None) -> ErrorInfo:
+    """Returns the error for a request that has met a bug. Its outcome is unknown unless its HTTP method only reads."""
     outcome = DID_NOT_HAPPEN if method in SAFE_METHODS else UNKNOWN
     return ErrorInfo("internal", "The server failed; its log says how.", outcome=outcome)
 
 
 def problem_response(info: ErrorInfo) -> HttpResponse:
-    """Returns the response for an error in a plain Django view."""
+    """Returns the `application/problem+json` response for an error, with the status and headers that its code requires.
+
+    Use it in a plain Django view: catch a `StoreError`, and return `problem_response(error.info)`.
+    """
     body = problem(info)
     content = msgspec.json.encode(body)
     return HttpResponse(content, status=body["status"], headers=headers(info), content_type=PROBLEM_JSON)

@@ -16,20 +16,22 @@ from contextlib import suppress
 
 from txstore import daemons
 
-_running: dict[str, Future[list[str]]] = {}
+_running: dict[str, Future[list[str]]] = {}  # the lookups under way, by host name
 os.register_at_fork(after_in_child=_running.clear)
 
 
 def resolve(host: str) -> Future[list[str]]:
-    """Returns the future IP addresses of a host, which are [] if it has none now. The caller limits the time."""
+    """Returns a future for the IP addresses of a host, which are [] if it has none now. The caller limits its wait."""
     answer: Future[list[str]] = Future()
     answer.set_running_or_notify_cancel()  # so a caller that gives up cannot cancel it for the others
+    # An IP address needs no lookup.
     with suppress(ValueError):
         answer.set_result([str(ipaddress.ip_address(host))])
         return answer
     if (earlier := _running.setdefault(host, answer)) is not answer:
         return earlier
     try:
+        # While the program is ending, no thread can start, so the caller's own thread does the lookup.
         if not daemons.start(f"look up {host}", _look_up, host):
             _look_up(host)
     except RuntimeError:  # the process may start no further thread
@@ -38,9 +40,11 @@ def resolve(host: str) -> Future[list[str]]:
 
 
 def _look_up(host: str) -> None:
+    """Asks the system for the host's addresses, and completes the host's future even if that fails."""
     addresses: list[str] = []
     try:
         with suppress(OSError, ValueError):
-            addresses = [str(info[4][0]) for info in socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)]
+            entries = socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)
+            addresses = [str(socket_address[0]) for *_, socket_address in entries]
     finally:
         _running.pop(host).set_result(addresses)

@@ -26,6 +26,7 @@ HOST = DATA_DIR.host()
 environment.validate_addresses(DATA_DIR.nodes_at)
 ENVIRONMENT = with_secret_files(os.environ)
 
+# This is the number of this machine's node in a cluster of several hosts, or 0 if the data directory is not a host's.
 HOST_NODE = _host.node if (_host := DATA_DIR.host()) else 0
 
 SECRET_KEY = DATA_DIR.django_secret_key()
@@ -90,7 +91,7 @@ TEMPLATES = [
 ]
 
 DATABASES = {"default": environment.database(DATA_DIR)}
-if HOST_NODE:
+if HOST_NODE:  # a log-in must be valid at the web servers of all hosts
     SESSION_ENGINE = "txstore.server.state.sessions"
 DEFAULT_AUTO_FIELD = "django.db.models.BigAutoField"
 

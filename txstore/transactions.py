@@ -35,6 +35,7 @@ P = ParamSpec("P")
 R = TypeVar("R")
 T = TypeVar("T")
 
+# These recognize the functions whose body runs only after their call has returned.
 _DEFERRED_KINDS = (inspect.iscoroutinefunction, inspect.isgeneratorfunction, inspect.isasyncgenfunction)
 
 _open_blocks: ContextVar[tuple[AbstractContextManager[Any], ...]] = ContextVar("txstore.transactions", default=())
@@ -44,8 +45,9 @@ SAVEPOINT = "joined_{}"  # numbered by nesting depth
 
 
 def require_plain_function(function: Callable[..., Any]) -> None:
-    """Raises TypeError for a coroutine function, a generator or a Celery task."""
-    if any(each.__module__.startswith("celery.") for each in type(function).__mro__):  # a lazy task stays lazy
+    """Raises `TypeError` for a coroutine function, a generator or a Celery task, which no wrapper can enclose."""
+    # A task may be a lazy proxy, which `isinstance` would evaluate. So this looks only at its classes.
+    if any(cls.__module__.startswith("celery.") for cls in type(function).__mro__):
         raise TypeError("put this decorator below that of the Celery task; above it, a worker would not run it")
     if any(is_deferred(function) for is_deferred in _DEFERRED_KINDS):
         message = (
@@ -55,7 +57,11 @@ def require_plain_function(function: Callable[..., Any]) -> None:
 
 
 class TransactionDecorator(ABC, Generic[T]):
-    """Works both as a decorator and as a reentrant, thread-safe context manager."""
+    """The base class of `transactional`, `distributed_atomic` and `distributed_snapshot`.
+
+    An instance works both as a decorator and as a context manager. It is reentrant and thread-safe, because the open
+    blocks are kept in a context variable, and not in the instance.
+    """
 
     @abstractmethod
     def _call(self, function: Callable[[], R]) -> R:
@@ -76,32 +82,38 @@ class TransactionDecorator(ABC, Generic[T]):
 
     def __enter__(self) -> T:
         block = self._begin()
-        found = block.__enter__()
+        entered = block.__enter__()
         _open_blocks.set((*_open_blocks.get(), block))
-        return found
+        return entered
 
-    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, at: TracebackType | None) -> None:
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+    ) -> None:
         *outer, block = _open_blocks.get()
         _open_blocks.set(tuple(outer))
-        block.__exit__(kind, error, at)
+        block.__exit__(kind, error, traceback)
 
 
 class TxnScope:
-    """Holds the transaction of this thread or task. If none is given, one begins at the first use of `txn`, and the
-    creator of the scope must end it."""
+    """Holds the store's transaction for one thread or task, and the state that its nested blocks share.
+
+    If no `txn` is given, one begins at the first use of the property `txn`, and the creator of the scope must end it.
+    """
 
     def __init__(self, txn: Transaction | None = None) -> None:
         self._txn = txn
-        self.depth = 0
+        self.depth = 0  # the number of nested blocks that are open behind savepoints
         self.commit_hooks: list[Callable[[], object]] = []  # these run after the commit
         self.rollback_error: BaseException | None = None  # the error that prevented a rollback to a savepoint
 
     @property
     def has_begun(self) -> bool:
+        """Returns whether the scope has a transaction yet."""
         return self._txn is not None
 
     @property
     def txn(self) -> Transaction:
+        """Returns the transaction, and begins one if there is none. The locks of `locked` functions fence it."""
         if self._txn is None:
             txn = get_cluster().transaction(fence=fences.get())
             txn.begin()
@@ -123,22 +135,33 @@ fences: ContextVar[tuple[Lock, ...]] = ContextVar("txstore.fences", default=())
 
 
 def current_transaction() -> Transaction:
-    """Returns the current transaction. Raises RuntimeError outside of a decorated function or block."""
+    """Returns the `Transaction` of the enclosing `transactional` function or block.
+
+    Within `distributed_atomic`, the first call begins a transaction of the store, which commits together with the
+    databases. Raises `RuntimeError` outside of these.
+    """
     return _require_scope("current_transaction").txn
 
 
 def on_commit(callback: Callable[[], object]) -> None:
-    """Calls `callback()` after the outermost transaction commits, unless the current block is rolled back. Use it for
-    mails, tasks and other effects that cannot be undone. Raises RuntimeError outside of a transaction."""
+    """Calls `callback()` once after the outermost transaction commits, unless the current block is rolled back.
+
+    Use it for mails, tasks and other effects that cannot be undone. Callbacks run in the order of their registration.
+    If one raises, the others still run, the commit stands, and the first exception is raised afterwards. A `StoreError`
+    is then wrapped in a `RuntimeError`, so that you cannot mistake it for a failed commit.
+
+    Raises `RuntimeError` outside of `transactional` and `distributed_atomic`.
+    """
     _require_scope("on_commit").commit_hooks.append(callback)
 
 
 def in_transaction() -> bool:
-    """Returns whether the caller runs in a transaction of the store."""
+    """Returns whether the caller runs within `transactional` or `distributed_atomic`."""
     return _scope.get() is not None
 
 
 def _require_scope(name: str) -> TxnScope:
+    """Returns the current scope. Without one, it raises a RuntimeError that names the calling function `name`."""
     scope = _scope.get()
     if scope is None:
         raise RuntimeError(f"{name}() is for code within @transactional, or a `with transactional()` block")
@@ -156,15 +179,36 @@ def transactional(function: None = None, /, *, timeout: float | None = None) -> 
 def transactional(
     function: Callable[P, T] | None = None, /, *, timeout: float | None = None
 ) -> Callable[P, T] | Transactional:
-    """Works as a decorator, with or without arguments, and as a context manager. `timeout` is in seconds, and covers
-    all runs of a function together, or each call in a block. It defaults to the client's. A nested use gets the
-    time-out of the outermost one."""
+    """Runs a function or a `with` block in one transaction of the store.
+
+        @transactional                          # or @transactional(timeout=3.0)
+        def cancel(id):
+            current_transaction().execute("DELETE FROM orders WHERE id = $1", [id])
+
+        with transactional() as txn:
+            txn.execute("DELETE FROM orders")
+
+    The transaction commits when the function returns or the block ends, and rolls back after an exception. A view that
+    returns a response commits, whatever its status.
+
+    After a conflict or the loss of its node, a decorated function runs again, so leave other effects to `on_commit`. A
+    block cannot be repeated, and raises the error instead. A nested use joins the outer transaction behind a savepoint:
+    if it raises, only its own changes are undone.
+
+    `timeout` is in seconds, and covers all runs of a function together, or each call in a block. It defaults to the
+    client's. A nested use gets the timeout of the outermost one.
+
+    Raises the function's own exception, or a `StoreError`, such as `Conflict` or `Unavailable` when the time is up.
+    `OutcomeUnknown` means that the commit's answer was lost, and no majority of the nodes could say what happened.
+    Decorating a coroutine function, a generator or a Celery task object raises `TypeError`; put this decorator below
+    `@shared_task`.
+    """
     decorator = Transactional(timeout)
     return decorator if function is None else decorator(function)
 
 
 class Transactional(TransactionDecorator[Transaction]):
-    """`transactional(timeout=…)` returns this object."""
+    """The decorator and context manager that `transactional()` returns. `timeout` is in seconds, as there."""
 
     def __init__(self, timeout: float | None) -> None:
         self._timeout = timeout
@@ -182,6 +226,7 @@ class Transactional(TransactionDecorator[Transaction]):
 
 def _run(function: Callable[[], T], timeout: float | None) -> T:
     """Runs the function in a new transaction, and retries it after retryable errors."""
+    # Each attempt gets a new scope, so only the hooks of the attempt that has committed will run.
     scope: TxnScope | None = None
 
     def attempt(txn: Transaction) -> T:
@@ -190,10 +235,10 @@ def _run(function: Callable[[], T], timeout: float | None) -> T:
         with activate(scope):
             return function()
 
-    found = get_cluster().run(attempt, timeout=timeout, fence=fences.get())
+    result = get_cluster().run(attempt, timeout=timeout, fence=fences.get())
     assert scope is not None, "what was committed has run"
     run_commit_hooks(scope)
-    return found
+    return result
 
 
 @contextmanager
@@ -208,6 +253,10 @@ def _new_transaction(timeout: float | None) -> Iterator[Transaction]:
 
 @contextmanager
 def activate(scope: TxnScope) -> Iterator[None]:
+    """Makes `scope` the one that `current_transaction` and `on_commit` use within the block.
+
+    If a nested block could not be rolled back, the end of this block raises that error, so that nothing commits.
+    """
     token = _scope.set(scope)
     try:
         yield
@@ -236,11 +285,15 @@ def _savepoint(scope: TxnScope) -> Iterator[Transaction]:
 
 @contextmanager
 def nested_block(scope: TxnScope) -> Iterator[None]:
-    """Undoes the block's work in the store if it raises. No transaction begins unless the block uses the store."""
+    """Encloses a nested `distributed_atomic` block, and undoes its work in the store if it raises.
+
+    No transaction begins unless the block uses the store.
+    """
     if scope.has_begun:
         with _savepoint(scope):
             yield
         return
+    # A transaction that begins within the block holds only the block's work, so it needs no savepoint.
     hook_count = len(scope.commit_hooks)
     try:
         yield
@@ -259,16 +312,19 @@ def _undo(scope: TxnScope, name: str) -> None:
 
 
 def run_commit_hooks(scope: TxnScope) -> None:
-    """Runs all `on_commit` functions, and then raises the first failure. It wraps a StoreError in a RuntimeError,
-    because "did not happen" must not be mistaken for the outcome of the committed transaction."""
+    """Runs all `on_commit` functions of a committed scope, and then raises the first failure. Further ones are logged.
+
+    It wraps a `StoreError` in a `RuntimeError`, because "did not happen" must not be mistaken for the outcome of the
+    committed transaction.
+    """
     failures = []
     for callback in scope.commit_hooks:
         try:
             callback()
         except Exception as error:
             failures.append(error)
-    for another in failures[1:]:
-        logger.error("another on_commit function failed too", exc_info=another)
+    for later_failure in failures[1:]:
+        logger.error("another on_commit function failed too", exc_info=later_failure)
     if failures and isinstance(failures[0], StoreError):
         raise RuntimeError(f"the transaction is committed; what was to follow failed: {failures[0]}") from failures[0]
     if failures:

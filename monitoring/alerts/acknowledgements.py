@@ -1,4 +1,7 @@
-"""Acknowledges alerts. Each host has its own row of an alert, so it copies what was acknowledged on the others."""
+"""Acknowledges alerts: an operator says that an alert is known, which pauses its repeated mails until a given time.
+
+Each host has its own row of an alert, so it copies what was acknowledged on the others (monitoring/peers.py).
+"""
 
 from datetime import datetime, timedelta
 
@@ -9,13 +12,18 @@ from monitoring.models import FIRING, Alert
 
 
 def acknowledge(alert: Alert, by: str, reason: str, until: datetime) -> None:
-    """Works for this host even without the store."""
+    """Records that the user `by` has acknowledged the alert, and tells the other hosts.
+
+    It takes effect on this host even while the store is down.
+    """
     _save(alert, by, reason, until)
     peers.tell(_topic(alert), msgspec.json.encode([by, reason, until]).decode())
 
 
 def copy_from_peers(now: datetime) -> None:
+    """Applies the acknowledgements that other hosts have noted to the alerts that fire on this host."""
     for alert in Alert.objects.internal().filter(state=FIRING):
+        # A note from before the alert began is about an earlier alert of the same subject.
         if (note := peers.read(_topic(alert))) and now - timedelta(seconds=note.age_s) > alert.since:
             by, reason, until = msgspec.json.decode(note.text, type=tuple[str, str, datetime])
             if until > (alert.acknowledged_until or now):

@@ -28,14 +28,15 @@ MAX_RECEIVED = 1_000
 def due(muter: Muter, now: datetime) -> list[Alert]:
     """Returns the alerts that fire or have just been resolved. Alertmanager expects them again and again."""
     alerts = Alert.objects.internal()
-    found = alerts.filter(state=FIRING) | alerts.filter(state=RESOLVED, changed_at__range=(now - ALERT_TTL, now))
-    newest = {(each.check_name, each.subject): each for each in found.order_by("id")}
-    return [each for each in newest.values() if not muter.reason_for(each)]
+    current = alerts.filter(state=FIRING) | alerts.filter(state=RESOLVED, changed_at__range=(now - ALERT_TTL, now))
+    # A subject that recovered and failed again has two alerts. Only the newer one is sent.
+    newest = {(alert.check_name, alert.subject): alert for alert in current.order_by("id")}
+    return [alert for alert in newest.values() if not muter.reason_for(alert)]
 
 
 def send(alerts: Sequence[Alert], now: datetime) -> None:
-    """Raises DeliveryError if Alertmanager does not accept the alerts."""
-    webhooks.post(f"{settings.ALERTMANAGER_URL}/api/v2/alerts", [_payload(each, now) for each in alerts])
+    """Posts the alerts in one request. Raises DeliveryError if Alertmanager does not accept them."""
+    webhooks.post(f"{settings.ALERTMANAGER_URL}/api/v2/alerts", [_payload(alert, now) for alert in alerts])
 
 
 def _payload(alert: Alert, now: datetime) -> dict[str, Any]:
@@ -62,20 +63,24 @@ class WebhookAlert(Struct, rename="camel"):
 
 
 class WebhookPayload(Struct):
+    """The body of Alertmanager's webhook, version 4."""
+
     alerts: list[WebhookAlert]
 
 
 def receive(report: WebhookPayload, now: datetime) -> None:
     """Stores a report; a repeated one changes nothing. Only the MAX_RECEIVED newest alerts are kept."""
     with transaction.atomic():
-        for each in report.alerts:
-            if each.labels.get("origin") != ORIGIN:
-                _store(each, now)
+        for reported in report.alerts:
+            if reported.labels.get("origin") != ORIGIN:
+                _store(reported, now)
+        # "firing" sorts before "resolved", so the resolved alerts are deleted first.
         surplus = Alert.objects.exclude(fingerprint="").order_by("state", "-id")[MAX_RECEIVED:]
         Alert.objects.filter(pk__in=list(surplus.values_list("pk", flat=True))).delete()
 
 
 def _store(reported: WebhookAlert, now: datetime) -> None:
+    """Resolves, updates or creates the row of one alert from Alertmanager."""
     existing = Alert.objects.open().filter(fingerprint=reported.fingerprint)
     labels = reported.labels
     message = _text(reported.annotations.get("summary") or reported.annotations.get("description", ""), 1_000)
@@ -98,6 +103,7 @@ def _store(reported: WebhookAlert, now: datetime) -> None:
 
 
 def _text(text: str, length: int) -> str:
+    """Returns the text without NUL characters, cut to `length` characters."""
     return text.replace("\0", "")[:length]
 
 

@@ -8,8 +8,10 @@ from typing import NamedTuple
 from monitoring.checks.rules import ALERT_TITLES
 from monitoring.checks.states import FAIL, WARN
 
-SEVERITIES = {WARN: "warning", FAIL: "critical"}
-ABOUT_OWN_HOST = ("watch", "server_answers")  # so no other host can report the same
+SEVERITIES = {WARN: "warning", FAIL: "critical"}  # the label `severity` in Prometheus, by health state
+# What these checks report is specific to the host that runs them, so no other host can report the same.
+ABOUT_OWN_HOST = ("watch", "server_answers")
+# The page of the admin that shows the details of each check's alerts. The default is the cluster page.
 EVIDENCE = {
     "in_doubt_age": "/admin/in-doubt/",
     "databases": "/admin/in-doubt/",
@@ -26,7 +28,11 @@ EVIDENCE = {
 
 
 class Inhibition(NamedTuple):
-    """While `cause` has an alert, nobody is notified of the `symptoms`. With `same_subject`, the node must match."""
+    """A rule that mutes alerts which another alert explains.
+
+    While the check `cause` has an alert, nobody is notified of the checks in `symptoms`. With `same_subject`, this
+    holds only for alerts about the same node.
+    """
 
     cause: str
     symptoms: tuple[str, ...]

@@ -1,4 +1,5 @@
-"""Delivers what is due to each receiver. The worker does this, and the web servers do it while the worker is missing.
+"""Delivers the notifications that are due to each receiver: Alertmanager, mail and the webhook. The worker does this,
+and the web servers do it while the worker is missing.
 
 *Invariants*: one process at a time sends to a receiver, and holds a lease on the receiver's row. A delivery is marked
 after it has succeeded, so a crash may repeat it but cannot lose it. A receiver that fails does not stop the others.
@@ -25,7 +26,11 @@ logger = logging.getLogger(__name__)
 
 
 class Channel(NamedTuple):
-    """The channel is used if Django's `setting` is not empty. `pause` lies between two deliveries."""
+    """One way to notify people. It is used if the Django setting with the name `setting` is not empty.
+
+    `due` returns what should be sent now, and `send` delivers it or raises DeliveryError. `pause` is the least time
+    between two deliveries.
+    """
 
     setting: str
     due: Callable[[Muter, datetime], Sequence[Any]]
@@ -58,18 +63,24 @@ def run(now: datetime) -> None:
 
 
 def _take_lease(receiver: Receiver, now: datetime) -> bool:
-    """Fails if another process has delivered since the row was read. A time far ahead means that a clock was set."""
+    """Reserves the receiver for this process by moving its `due_at` ahead.
+
+    Returns False if the receiver is not due yet, or if another process has taken it since the row was read.
+    """
+    # A time further ahead than any lease or pause means that a clock was set, so it is ignored.
     if now < receiver.due_at <= now + 2 * LEASE:
         return False
     return bool(Receiver.objects.filter(name=receiver.name, due_at=receiver.due_at).update(due_at=now + LEASE))
 
 
 def _deliver(receiver: Receiver, channel: Channel, due: Sequence[Any], now: datetime) -> None:
+    """Sends what is due, and replaces the lease with the time of the next delivery or retry."""
     try:
         channel.send(due, now)
     except webhooks.DeliveryError as error:
         logger.warning("alerts were not delivered, and will be sent again: %s", error)
-        receiver.failures, receiver.error = receiver.failures + 1, str(error)
+        receiver.failures = receiver.failures + 1
+        receiver.error = str(error)
         receiver.due_at = now + timedelta(seconds=min(RETRY_MAX_S, RETRY_S * receiver.failures))
     else:
         receiver.failures = 0

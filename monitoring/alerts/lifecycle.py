@@ -19,24 +19,27 @@ RETENTION = timedelta(days=365)
 
 def update(check: str, subject_states: Mapping[str, SubjectState], at: datetime) -> None:
     """Updates the alerts of a check, in the transaction that has recorded its `subject_states`."""
-    alerts = {each.subject: each for each in Alert.objects.internal().open().filter(check_name=check)}
+    alerts = {alert.subject: alert for alert in Alert.objects.internal().open().filter(check_name=check)}
     for subject, current in subject_states.items():
         alert = alerts.pop(subject, None)
         latest = current.recent[-1]
         if is_bad(current.state):
             _upsert(alert, check, subject, current, FIRING, at)
         elif alert and alert.state == FIRING and current.state != OK:
-            continue
+            continue  # The subject is `unknown`, which does not end an alert.
         elif is_bad(latest):
             _upsert(alert, check, subject, current, PENDING, at)
         elif alert:
             resolve(alert, current.message, at)
+    # The alerts that remain belong to subjects that the check has dropped.
     for alert in alerts.values():
         resolve(alert, f"{alert.subject} is not checked any more", at)
 
 
 def _upsert(alert: Alert | None, check: str, subject: str, current: SubjectState, state: str, at: datetime) -> None:
+    """Creates the subject's alert, or updates its open `alert`. `state` is PENDING or FIRING."""
     severity = current.state if state == FIRING else current.recent[-1]
+    # An alert keeps the message of its last bad sample, so that it still describes the problem during the recovery.
     fields: dict[str, object] = {"message": current.message} if alert is None or is_bad(current.recent[-1]) else {}
     if alert is None or (alert.state, alert.severity) != (state, severity):
         fields |= {"state": state, "severity": severity, "changed_at": at}
@@ -51,7 +54,7 @@ def _upsert(alert: Alert | None, check: str, subject: str, current: SubjectState
 
 
 def resolve(alert: Alert, resolution: str, at: datetime) -> None:
-    """Ends an open alert. `resolution` says why."""
+    """Ends an open alert, or deletes it if it has never fired. `resolution` says why it ends."""
     row = Alert.objects.open().filter(pk=alert.pk)
     if alert.state == PENDING:
         row.delete()

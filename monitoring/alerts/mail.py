@@ -16,28 +16,31 @@ from monitoring.alerts.webhooks import DeliveryError
 from monitoring.checks.states import FAIL
 from monitoring.models import FIRING, RESOLVED, Alert
 
-GROUP_WAIT = timedelta(seconds=10)  # so that the alerts of one fault share a mail
-GROUP_INTERVAL = timedelta(minutes=1)
+GROUP_WAIT = timedelta(seconds=10)  # A mail waits this long, so that the alerts of one fault share it.
+GROUP_INTERVAL = timedelta(minutes=1)  # the least time between two mails
 REPEAT_INTERVAL = timedelta(hours=4)
-MAX_AGE = timedelta(days=1)
+MAX_AGE = timedelta(days=1)  # The end of an alert is not mailed later than this.
 MAX_LISTED = 50
 
 
 def due(muter: Muter, now: datetime) -> list[Alert]:
     """Returns the alerts for the next mail, the worst first, or [] if it is not time for one."""
     alerts = Alert.objects.internal()
-    found = [each for each in alerts.filter(state=FIRING) if _needs_mail(each, now) and not muter.reason_for(each)]
+    to_mail = [
+        alert for alert in alerts.filter(state=FIRING) if _needs_mail(alert, now) and not muter.reason_for(alert)
+    ]
     for alert in alerts.filter(state=RESOLVED, changed_at__gt=now - MAX_AGE).exclude(mailed=RESOLVED):
         if alert.mailed or not muter.reason_for(alert):
-            found.append(alert)
-        else:  # Nobody has heard of its beginning.
+            to_mail.append(alert)
+        else:  # The alert is muted and nobody has heard of its beginning, so its end needs no mail either.
             alerts.filter(pk=alert.pk).update(mailed=RESOLVED)
-    if all(abs(now - each.changed_at) < GROUP_WAIT for each in found):
+    if all(abs(now - alert.changed_at) < GROUP_WAIT for alert in to_mail):
         return []
-    return sorted(found, key=lambda each: (each.state == RESOLVED, each.severity != FAIL, each.pk))
+    return sorted(to_mail, key=lambda alert: (alert.state == RESOLVED, alert.severity != FAIL, alert.pk))
 
 
 def _needs_mail(alert: Alert, now: datetime) -> bool:
+    """Returns whether a firing alert is new, has changed its severity, or is due for a reminder."""
     if alert.mailed != alert.severity:
         return True
     if alert.acknowledged_until and alert.acknowledged_until > alert.mailed_at:
@@ -47,16 +50,18 @@ def _needs_mail(alert: Alert, now: datetime) -> bool:
 
 def send(alerts: Sequence[Alert], now: datetime) -> None:
     """Sends one mail about the alerts that no other host has just reported. Raises DeliveryError."""
-    newest_last = sorted(alerts, key=lambda each: each.pk)
-    with peers.sending({_topic(each): each.status for each in newest_last}) as ours:
-        if ours:
-            _send_mail([each for each in alerts if _topic(each) in ours])
-    for status in {each.status for each in alerts}:
-        ids = [each.pk for each in alerts if each.status == status]
+    # If several alerts have one topic, the status of the newest one wins in the dictionary.
+    newest_last = sorted(alerts, key=lambda alert: alert.pk)
+    with peers.sending({_topic(alert): alert.status for alert in newest_last}) as our_topics:
+        if our_topics:
+            _send_mail([alert for alert in alerts if _topic(alert) in our_topics])
+    for status in {alert.status for alert in alerts}:
+        ids = [alert.pk for alert in alerts if alert.status == status]
         Alert.objects.filter(pk__in=ids).update(mailed=status, mailed_at=now)
 
 
 def _topic(alert: Alert) -> str:
+    """Returns the name under which the hosts agree on who mails this alert (monitoring/peers.py)."""
     return f"mail {alert.check_name} {alert.subject} {settings.HOST_NODE if alert.check_name in ABOUT_OWN_HOST else ''}"
 
 

@@ -1,4 +1,8 @@
-"""Decides whether people are notified of an alert. A muted alert still counts in the verdict on health."""
+"""Decides whether people are notified of an alert.
+
+An alert is *muted* if an operator's silence matches it, or if another alert explains it (an *inhibition*, catalog.py).
+A muted alert still counts in the verdict on health.
+"""
 
 from datetime import datetime, timedelta
 
@@ -9,10 +13,12 @@ GRACE_PERIOD = timedelta(seconds=20)
 
 
 class Muter:
-    """Reads the silences and the possible causes once.
+    """Says which alerts are muted at one moment. It reads the silences and the possible causes once, when it is
+    created.
 
     A symptom may be confirmed before its cause, and may end after it. So a cause inhibits while it is pending, and for
-    GRACE_PERIOD after it was resolved."""
+    GRACE_PERIOD after it was resolved.
+    """
 
     def __init__(self, now: datetime) -> None:
         alerts = Alert.objects.internal()
@@ -31,5 +37,8 @@ class Muter:
         return ""
 
     def reason_for(self, alert: Alert) -> str:
-        """Returns the same for an alert. Alertmanager mutes its own alerts itself."""
+        """Returns why nobody is notified of this alert, or "".
+
+        An alert from Alertmanager, which has a fingerprint, always gives "", because Alertmanager mutes its own alerts.
+        """
         return "" if alert.fingerprint else self.reason(alert.check_name, alert.subject)

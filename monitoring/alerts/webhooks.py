@@ -26,8 +26,8 @@ from monitoring.models import FIRING, Alert, HealthEvent
 from txstore.http_client import post_json
 
 TIMEOUT_S = 5.0
-MAX_LOOKBACK = 100  # events of one subject
-ORDERED_WITHIN = timedelta(hours=1)
+MAX_LOOKBACK = 100  # `_is_muted` reads at most this many earlier events of a subject.
+ORDERED_WITHIN = timedelta(hours=1)  # An event waits for the unsent events of its subject that are at most this old.
 
 _subject_locks = defaultdict[tuple[str, str], threading.Lock](threading.Lock)
 
@@ -37,39 +37,45 @@ class DeliveryError(Exception):
 
 
 def should_notify(before: str, after: str) -> bool:
+    """Returns whether a change between these two states is reported."""
     return is_bad(before) or is_bad(after)
 
 
 def notify(id: int) -> None:
-    """Reports an event, unless it is muted or has been reported. Raises DeliveryError if that fails."""
+    """Reports the HealthEvent with this id, unless it is muted or has been reported. Raises DeliveryError if that
+    fails.
+    """
     if not settings.NOTIFY_URL or (event := HealthEvent.objects.filter(pk=id).first()) is None:
         return
     # Earlier events that wait for a retry go first, or else an alert could arrive after its end.
     unsent = _of_subject(event).filter(pk__lte=id, notified_at=None, is_muted=False)
     now = timezone.now()
     with _subject_locks[event.check_name, event.subject]:
-        for each in unsent.filter(at__gt=event.at - ORDERED_WITHIN).order_by("id"):
-            if not should_notify(each.before, each.after):
+        for unsent_event in unsent.filter(at__gt=event.at - ORDERED_WITHIN).order_by("id"):
+            if not should_notify(unsent_event.before, unsent_event.after):
                 continue
-            if _is_muted(each, now):
-                unsent.filter(pk=each.pk).update(is_muted=True)
+            if _is_muted(unsent_event, now):
+                unsent.filter(pk=unsent_event.pk).update(is_muted=True)
             else:
-                send([each], now)
+                send([unsent_event], now)
 
 
 def _is_muted(event: HealthEvent, now: datetime) -> bool:
-    """The end of an alert is muted only if all of the alert was."""
+    """Returns whether the event is kept back. The end of an alert is muted only if all events of that alert were."""
     if is_bad(event.after):
         return bool(Muter(now).reason(event.check_name, event.subject))
+    # The events come newest first.
     earlier = _of_subject(event).filter(pk__lt=event.pk)
-    period = list(takewhile(lambda each: is_bad(each.after), earlier[:MAX_LOOKBACK]))
-    return 0 < len(period) < MAX_LOOKBACK and all(each.is_muted for each in period)
+    events_of_alert = list(takewhile(lambda past: is_bad(past.after), earlier[:MAX_LOOKBACK]))
+    return 0 < len(events_of_alert) < MAX_LOOKBACK and all(past.is_muted for past in events_of_alert)
 
 
 def due(muter: Muter, now: datetime) -> list[HealthEvent]:
     """Returns the events that were kept back, of alerts that still fire and are not muted any more."""
-    firing = [each for each in Alert.objects.internal().filter(state=FIRING) if not muter.reason_for(each)]
-    latest = [HealthEvent.objects.filter(check_name=each.check_name, subject=each.subject).first() for each in firing]
+    firing = [alert for alert in Alert.objects.internal().filter(state=FIRING) if not muter.reason_for(alert)]
+    latest = [
+        HealthEvent.objects.filter(check_name=alert.check_name, subject=alert.subject).first() for alert in firing
+    ]
     return [event for event in latest if event and event.is_muted and is_bad(event.after)]
 
 
@@ -77,14 +83,18 @@ def send(events: Sequence[HealthEvent], now: datetime) -> None:
     """Posts the events one by one. Raises DeliveryError at the first one that is not accepted."""
     for event in events:
         news = _shared_news(event)
-        with peers.sending(news) as ours:
-            if ours or not news:
+        with peers.sending(news) as our_topics:
+            if our_topics or not news:
                 post(settings.NOTIFY_URL, payload(event))
         HealthEvent.objects.filter(pk=event.pk).update(notified_at=now, is_muted=False)
 
 
 def _shared_news(event: HealthEvent) -> dict[str, str]:
-    """An outdated event, as after a cut, must not stand in for a new one elsewhere."""
+    """Returns {topic: new state} for `peers.sending`, or {} if this host sends the event regardless of the others.
+
+    That is so for an event about this host, and for one that a later event has replaced, as after the host was cut off.
+    Such an outdated event must not stand in for a new one on another host.
+    """
     if event.check_name in ABOUT_OWN_HOST or _of_subject(event).filter(pk__gt=event.pk).exists():
         return {}
     return {f"webhook {event.check_name} {event.subject}": event.after}
@@ -111,7 +121,7 @@ def payload(event: HealthEvent) -> dict[str, Any]:
 
 
 def post(url: str, body: object) -> None:
-    """Raises DeliveryError unless the receiver answers 2xx within TIMEOUT_S."""
+    """Posts `body` as JSON. Raises DeliveryError unless the receiver answers 2xx within TIMEOUT_S."""
     try:
         post_json(url, msgspec.json.encode(body), TIMEOUT_S, {})
     except OSError as error:

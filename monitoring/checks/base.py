@@ -1,4 +1,9 @@
-"""Defines what all checks have in common. A check is also the rule of its alerts, in Celery and in Prometheus."""
+"""Defines what all health checks have in common.
+
+A check turns *facts*, such as the cluster's status, into one *sample* for each of its *subjects*: a node, a group or
+the whole cluster (states.py). A check is also the rule of its alerts, in Celery and in Prometheus. The checks
+themselves are in rules.py and metric_rules.py.
+"""
 
 import math
 from collections.abc import Mapping
@@ -8,9 +13,9 @@ from typing import Any, ClassVar
 from monitoring.checks.states import OK, UNKNOWN, CheckSample, SubjectState
 from txstore.protocol.ids import node_name
 
-CLUSTER = "cluster"
+CLUSTER = "cluster"  # the subject of a sample that is about the whole cluster
 MIB = 1 << 20
-MAX_CONSECUTIVE = 100
+MAX_CONSECUTIVE = 100  # the largest `patience`
 
 SubjectStates = Mapping[str, SubjectState]
 Status = dict[str, Any]
@@ -29,10 +34,15 @@ class StatusPoll:
 
 @dataclass(frozen=True, kw_only=True)
 class Check:
-    """The fields of a check are its thresholds. `patience` is the number of samples in a row that change a state.
+    """The base class of the health checks. The fields of a check are its thresholds, which the admin can change.
 
-    `every_s` is the interval in a new cluster. `label` is the label that names the subject in the results of
-    `promql`."""
+    `patience` is the number of samples in a row that change a state. The class variables describe the check:
+
+    - `name` identifies it, `title` is shown to people, and `advice` tells them what to do about an alert.
+    - `source` says which facts `evaluate` gets. It is a key of SOURCES in monitoring/health/runs.py.
+    - `every_s` is its interval in a new cluster.
+    - `label` is the label that names the subject in the results of `promql`, or "" if the subject is the cluster.
+    """
 
     name: ClassVar[str]
     title: ClassVar[str]
@@ -51,19 +61,24 @@ class Check:
                 raise ValueError(f"{name} must be a number that is not negative, not {value!r}")
 
     def thresholds(self) -> dict[str, Any]:
-        return {each.name: getattr(self, each.name) for each in fields(self)}
+        return {field.name: getattr(self, field.name) for field in fields(self)}
 
     def promql(self) -> dict[str, str]:
-        """Returns the condition for `warn`, for `fail`, or both. It is empty if only txstore can run the check."""
+        """Returns the PromQL condition for `warn`, for `fail`, or both, by state. It is empty if only txstore can run
+        the check.
+        """
         return {}
 
     def evaluate(self, facts: Any, previous: SubjectStates) -> list[CheckSample]:
-        """Returns one sample per subject."""
+        """Returns one sample per subject. `previous` has the states that the earlier runs have recorded."""
         raise NotImplementedError
 
 
 def uniform_samples(previous: SubjectStates, state: str, error: str) -> list[CheckSample]:
-    """Gives all known subjects the same state, or the cluster if there are none."""
+    """Returns a sample with this state and message for each known subject, or for the cluster if there are none.
+
+    Each sample repeats its subject's previous value.
+    """
     values = {subject: subject_state.value for subject, subject_state in previous.items()} or {CLUSTER: None}
     return [CheckSample(subject, state, error, value) for subject, value in values.items()]
 

@@ -22,17 +22,21 @@ from txstore.protocol.workload import CANARY_TABLE, CREATE_CANARY
 TABLE = CANARY_TABLE
 ROWS = 8
 BUDGET_S = 8.0
-STEP_S = 3.0
-TABLE_EXISTS = "42P07"
+STEP_S = 3.0  # the longest timeout of one request
+TABLE_EXISTS = "42P07"  # SQLSTATE duplicate_table
 
-INSERT_ROWS = f"INSERT INTO {TABLE} (id, turns) VALUES " + ", ".join(f"(${at}, 0)" for at in range(1, ROWS + 1))
+INSERT_ROWS = f"INSERT INTO {TABLE} (id, turns) VALUES " + ", ".join(f"(${number}, 0)" for number in range(1, ROWS + 1))
 UPDATE_ROW = f"UPDATE {TABLE} SET turns = turns + $1 WHERE id = $2"
 SELECT_ROW = f"SELECT turns FROM {TABLE} WHERE id = $1"
 SUM = f"SELECT sum(turns) FROM {TABLE}"
 
 
 class Canary:
-    """One thread uses a Canary. `pair` has two rows on different shards, and can be passed to the next Canary."""
+    """Runs one probe on the rows of the host with the number `host`. Only one thread may use it.
+
+    `pair` has the ids of two rows on different shards, or is None until they are found. It can be passed to the next
+    Canary.
+    """
 
     def __init__(self, cluster: Cluster, pair: tuple[int, int] | None = None, host: int = 0) -> None:
         self._rows = list(range(host * ROWS + 1, (host + 1) * ROWS + 1))
@@ -51,6 +55,7 @@ class Canary:
             return self._try_once()
 
     def _try_once(self) -> CanaryResult:
+        """Commits one transfer between the two rows, and then checks that a snapshot of the table adds up to zero."""
         first, second = self.pair = self.pair or self._find_pair()
         began = time.monotonic()
         try:
@@ -67,7 +72,10 @@ class Canary:
         return CanaryResult(OK, f"{message}, in {took_ms:.0f} ms", took_ms)
 
     def _resolve(self, error: OutcomeUnknown) -> str:
-        """Fences the transaction. Returns a message if it committed, and raises otherwise."""
+        """Fences the transaction, which aborts it unless it has committed.
+
+        Returns a message if it committed, and raises StoreError otherwise.
+        """
         if not error.info.transaction:
             raise error
         status = self._cluster.fence(error.info.transaction, timeout=self._step_s())
@@ -91,21 +99,24 @@ class Canary:
 
     def _create_table(self) -> None:
         """Creates the table and its rows, unless another canary already has."""
-        for sql, params, kind, sqlstate in (
+        # Each step names the error that means it was done before. 23505 is unique_violation.
+        for sql, params, error_class, sqlstate in (
             (CREATE_CANARY, [], StoreError, TABLE_EXISTS),
             (INSERT_ROWS, self._rows, ConstraintViolation, "23505"),
         ):
             self._ends_at = time.monotonic() + BUDGET_S
             try:
                 self._submit([(sql, params, -1)])
-            except kind as error:
+            except error_class as error:
                 if error.info.sqlstate != sqlstate:
                     raise
         self.pair = None
 
     def _submit(self, statements: Sequence[tuple[str, list[Any], int]]) -> Reply:
+        """Runs one transaction. Each statement is (SQL, parameters, expected number of rows or -1 for any)."""
         batch = [Statement(sql, params, expect_rows) for sql, params, expect_rows in statements]
         return self._cluster.submit(Request(batch, max(1, round(self._step_s() * 1000))))
 
     def _step_s(self) -> float:
+        """Returns the timeout of the next request, which ends with the probe's budget at the latest."""
         return max(0.001, min(STEP_S, self._ends_at - time.monotonic()))

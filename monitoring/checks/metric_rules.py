@@ -21,8 +21,8 @@ from monitoring.promql import LATEST, Expression, Windows, gauge, increase, quan
 
 RECOVERY = 0.8  # A subject that is `warn` stays so until its value is below this share of the threshold.
 SCRAPE_AGE_MAX_S = 60
-ELECTIONS_S = 300
-ABORT_BASELINE_S = 600
+ELECTIONS_S = 300  # the window in which elections are counted
+ABORT_BASELINE_S = 600  # the window that gives the usual share of aborts
 FINISHED = "txstore_transactions_total"
 ABORTS = "txstore_aborts_total"
 
@@ -37,7 +37,11 @@ class MetricFacts:
 
 @dataclass(frozen=True, kw_only=True)
 class MetricCheck(Check):
-    """A subject is `warn` while the condition has a value for it. `healthy` describes the opposite."""
+    """The base class of the checks on metrics.
+
+    As in PromQL, a comparison drops the values that fail it. So a subject is `warn` while the condition has a value for
+    it. Otherwise it is `ok`, with the message `healthy`.
+    """
 
     source = "metrics"
     healthy = ""
@@ -51,24 +55,27 @@ class MetricCheck(Check):
         raise NotImplementedError
 
     def promql(self) -> dict[str, str]:
+        # The slice removes the expression's outer parentheses.
         return {WARN: self.condition(1).promql[1:-1]}
 
     def evaluate(self, facts: MetricFacts, previous: SubjectStates) -> list[CheckSample]:
         status = facts.poll.status
         windows = facts.windows
-        measured = gauge("txstore_node_ready", "node").evaluate(windows)
-        if status is None or not measured:
+        measured_nodes = gauge("txstore_node_ready", "node").evaluate(windows)
+        if status is None or not measured_nodes:
             return uniform_samples(previous, UNKNOWN, facts.poll.error or "no node has sent its metrics")
         if windows(LATEST).seconds > SCRAPE_AGE_MAX_S:
             return uniform_samples(previous, UNKNOWN, 'the periodic task "Collect metrics" has not run for a minute')
         if not self.label:
             return [self._sample(CLUSTER, windows, previous)]
         nodes = status["nodes"]
-        found = [
-            self._sample(each["name"], windows, previous) if each["name"] in measured else missing_node_sample(each)
-            for each in nodes
+        samples = [
+            self._sample(node["name"], windows, previous)
+            if node["name"] in measured_nodes
+            else missing_node_sample(node)
+            for node in nodes
         ]
-        return [*found, *removed_node_samples(status, previous)]
+        return [*samples, *removed_node_samples(status, previous)]
 
     def _sample(self, subject: str, windows: Windows, previous: SubjectStates) -> CheckSample:
         scale = RECOVERY if subject in previous and previous[subject].state == WARN else 1
@@ -80,7 +87,7 @@ class MetricCheck(Check):
 
 @dataclass(frozen=True, kw_only=True)
 class LeaderChanges(MetricCheck):
-    """No group elects a new leader again and again."""
+    """Checks that no group elects a new leader again and again."""
 
     name = "leader_changes"
     title = "Leader changes"
@@ -100,7 +107,7 @@ class LeaderChanges(MetricCheck):
 
 @dataclass(frozen=True, kw_only=True)
 class LockBlocking(MetricCheck):
-    """No transaction makes others wait for long."""
+    """Checks that no transaction makes others wait for long."""
 
     name = "lock_blocking"
     title = "Blocking transaction"
@@ -119,7 +126,13 @@ class LockBlocking(MetricCheck):
 
 @dataclass(frozen=True, kw_only=True)
 class Aborts(MetricCheck):
-    """The share of attempts that abort is not high, and has not jumped. Each retry follows an aborted attempt."""
+    """Checks that the share of attempts that abort is not high, and has not jumped. Each retry follows an aborted
+    attempt.
+
+    The share is high from `warn_share` on, with at least `min_per_s` aborts a second. It has jumped if it is at least
+    `jump_share` and `jump_factor` times its recent average, with at least `jump_per_s` aborts a second. A client's own
+    ROLLBACK does not count.
+    """
 
     name = "aborts"
     title = "Aborts and retries"
@@ -137,6 +150,7 @@ class Aborts(MetricCheck):
         usual = _abort_share(ABORT_BASELINE_S)
         aborts = rate(ABORTS, cause="!rolled_back")
         is_high = (share >= self.warn_share * scale) & (aborts >= self.min_per_s * scale)
+        # `>=` filters and keeps the left value, so the share must pass both comparisons.
         has_jumped = (share >= self.jump_share * scale) >= usual * (self.jump_factor * scale)
         return is_high | (has_jumped & (aborts >= self.jump_per_s * scale))
 
@@ -148,7 +162,9 @@ class Aborts(MetricCheck):
 
 @dataclass(frozen=True, kw_only=True)
 class CommitLatency(MetricCheck):
-    """One-shot writes commit quickly. Interactive transactions do not count, because they wait for their clients."""
+    """Checks that one-shot writes commit quickly. Interactive transactions do not count, because they wait for their
+    clients.
+    """
 
     name = "commit_latency"
     title = "Commit latency"
@@ -169,7 +185,7 @@ class CommitLatency(MetricCheck):
 
 @dataclass(frozen=True, kw_only=True)
 class FsyncLatency(MetricCheck):
-    """Each node's disk syncs the journal quickly. A sync that does not return counts too."""
+    """Checks that each node's disk syncs the journal quickly. A sync that does not return counts too."""
 
     name = "fsync_latency"
     title = "Disk latency"
@@ -190,7 +206,7 @@ class FsyncLatency(MetricCheck):
 
 @dataclass(frozen=True, kw_only=True)
 class JournalSize(MetricCheck):
-    """Each node's journal shrinks again after a burst."""
+    """Checks that each node's journal shrinks again after a burst."""
 
     name = "journal_size"
     title = "Journal size"
@@ -210,7 +226,7 @@ class JournalSize(MetricCheck):
 
 @dataclass(frozen=True, kw_only=True)
 class ReadsRefused(MetricCheck):
-    """The nodes answer snapshot reads. A user who exceeds a personal limit does not count."""
+    """Checks that the nodes answer snapshot reads. A user who exceeds a personal limit does not count."""
 
     name = "reads_refused"
     title = "Refused reads"
@@ -234,6 +250,7 @@ def _abort_share(seconds: int) -> Expression:
 
 
 def _largest(expression: Expression, windows: Windows) -> str:
+    """Returns the label's value for which the expression is largest, such as a group's name, or "" if there is none."""
     values = expression.evaluate(windows)
     return max(values, key=values.__getitem__, default="")
 

@@ -1,4 +1,4 @@
-"""Defines the checks as pure functions from facts to one sample per subject.
+"""Defines the checks as pure functions from facts to one sample per subject (see states.py for these terms).
 
 A check is a dataclass whose fields are its thresholds, which the admin can change (docs/reference/monitoring.md).
 `collect.py` gathers the facts of its `source`. `evaluate(facts, previous)` returns the samples, given the previous
@@ -29,9 +29,11 @@ from monitoring.checks.states import FAIL, OK, UNKNOWN, WARN, CheckSample, level
 from txstore.atomic import checks as database_checks
 from txstore.atomic.checks import DatabaseHealth, find_problems
 
-SELF_CHECK = "self_check"  # evaluated by its own checker (selfcheck/), not by a rule
-# the web server evaluates whether the checks run at all
+# Two checks have no class here. The self-check has its own checker (selfcheck/). The watchdog runs in the web server,
+# and evaluates whether the checks run at all (health/watchdog.py).
+SELF_CHECK = "self_check"
 WATCHDOG = "watch"
+# The watchdog's subjects are OVERDUE, which stands for checks without a recent result, and the PROGRAMS of Celery.
 OVERDUE = "checks"
 PROGRAMS = ("worker", "beat")
 HEARTBEAT_TIMEOUT_S = 20.0  # worker and beat give a heartbeat four times as often
@@ -51,8 +53,11 @@ class CanaryResult:
 
 @dataclass(frozen=True, kw_only=True)
 class StatusCheck(Check):
-    """Evaluates the cluster's status. Without one, all subjects get `state_without_status`. A removed node
-    gets `ok` samples until its state is `ok`, and is then dropped."""
+    """The base class of the checks that evaluate the cluster's status (nodes/reports/status.py).
+
+    Without a status, all subjects get `state_without_status`. A removed node gets `ok` samples until its state is `ok`,
+    and is then dropped.
+    """
 
     source = "status"
     state_without_status: ClassVar[str] = UNKNOWN
@@ -69,7 +74,10 @@ class StatusCheck(Check):
 
 @dataclass(frozen=True, kw_only=True)
 class NodeAnswers(StatusCheck):
-    """Each node answers and has not restarted since the last run."""
+    """Checks that each node answers and has not restarted since the last run.
+
+    A sample's value is the node's count of starts, so the next run can compare it.
+    """
 
     name = "node_answers"
     title = "Node answers"
@@ -90,10 +98,10 @@ class NodeAnswers(StatusCheck):
             name = node["name"]
             boot = node["boot"]
             subject_state = previous.get(name)
-            before = subject_state.value if subject_state else None
+            previous_boot = subject_state.value if subject_state else None
             if not node["up"]:
-                yield CheckSample(name, FAIL, f"{name} ({node['address']}) {node['error']}", before)
-            elif subject_state and before not in (None, boot) and subject_state.state != FAIL:
+                yield CheckSample(name, FAIL, f"{name} ({node['address']}) {node['error']}", previous_boot)
+            elif subject_state and previous_boot not in (None, boot) and subject_state.state != FAIL:
                 # The node restarted between two runs. After a recorded failure, a restart needs no warning.
                 yield CheckSample(name, WARN, f"{name} restarted (boot {boot})", boot, conclusive=True)
             else:
@@ -102,7 +110,7 @@ class NodeAnswers(StatusCheck):
 
 @dataclass(frozen=True, kw_only=True)
 class GroupLeader(StatusCheck):
-    """Each group has a leader that serves."""
+    """Checks that each group has a leader that serves."""
 
     name = "group_leader"
     title = "Group has a leader"
@@ -120,8 +128,10 @@ class GroupLeader(StatusCheck):
             leader = group["leader"]
             if leader is None:
                 voters = len(group["members"])
-                up = sum(each["node"] in group["members"] and not each["stopped"] for each in group["replicas"])
-                error = "" if 2 * up > voters else f"; it lacks a quorum, with {up} of {voters} voters"
+                running = sum(
+                    replica["node"] in group["members"] and not replica["stopped"] for replica in group["replicas"]
+                )
+                error = "" if 2 * running > voters else f"; it lacks a quorum, with {running} of {voters} voters"
                 effect = "its outcomes and history are unavailable" if group.get("retired") else "it takes no writes"
                 yield CheckSample(name, FAIL, f"{name} has no leader: {effect}{error}")
             else:
@@ -129,7 +139,7 @@ class GroupLeader(StatusCheck):
 
 
 def must_keep_up(group: dict[str, Any], replica: dict[str, Any]) -> bool:
-    """Only a voter must, and only once it has its rows from a split."""
+    """Returns whether a replica's lag counts: only that of a voter does, once it has its rows from a split."""
     return replica["node"] in group["members"] and replica.get("role") != "building"
 
 
@@ -155,34 +165,41 @@ class ReplicaLag(StatusCheck):
         }
 
     def samples(self, status: Status, previous: SubjectStates) -> Iterator[CheckSample]:
-        of_node: dict[int, list[tuple[str, dict[str, Any]]]] = {}
-        compared = {group["group"]: group.get("compared_ago_ms") for group in status["groups"]}
+        replicas_of_node: dict[int, list[tuple[str, dict[str, Any]]]] = {}
+        compared_ago_ms = {group["group"]: group.get("compared_ago_ms") for group in status["groups"]}
         for group in status["groups"]:
             for replica in group["replicas"]:
                 if must_keep_up(group, replica):
-                    of_node.setdefault(replica["node"], []).append((group["group"], replica))
+                    replicas_of_node.setdefault(replica["node"], []).append((group["group"], replica))
         for node in status["nodes"]:
-            yield (
-                self._sample(node, of_node.get(node["node"], []), compared) if node["up"] else missing_node_sample(node)
-            )
+            if node["up"]:
+                yield self._sample(node, replicas_of_node.get(node["node"], []), compared_ago_ms)
+            else:
+                yield missing_node_sample(node)
 
     def _sample(
         self, node: dict[str, Any], replicas: list[tuple[str, dict[str, Any]]], compared: dict[str, int | None]
     ) -> CheckSample:
+        """Evaluates one node. `replicas` has pairs of a group's name and the node's replica of it.
+
+        `compared` says for each group how many milliseconds ago its replicas last agreed on their rows.
+        """
         name = node["name"]
         if not replicas:
             return CheckSample(name, OK, f"{name} votes in no group", 0)
         stopped = [f"{group}: {replica['stopped']}" for group, replica in replicas if replica["stopped"]]
-        group, worst = max(replicas, key=lambda each: int(each[1]["lag"]))
-        lag = worst["lag"]
+        group, slowest = max(replicas, key=lambda pair: int(pair[1]["lag"]))
+        lag = slowest["lag"]
         if stopped:
             return CheckSample(name, FAIL, f"a replica on {name} has stopped: {'; '.join(stopped)}", lag)
         state = level(lag, self.warn_entries, self.fail_entries)
         message = f"{name} is {lag} entries behind, in {group}" if lag else f"{name} has all entries"
-        ages = [ago_ms // 1000 for group, _ in replicas if (ago_ms := compared.get(group)) is not None]
-        if ages and max(ages) >= MAX_UNVERIFIED_S:
+        compared_ago_s = [ago_ms // 1000 for group, _ in replicas if (ago_ms := compared.get(group)) is not None]
+        if compared_ago_s and max(compared_ago_s) >= MAX_UNVERIFIED_S:
             state = WARN if state == OK else state
-        return CheckSample(name, state, f"{message}; replicas compared {max(ages)} s ago" if ages else message, lag)
+        return CheckSample(
+            name, state, f"{message}; replicas compared {max(compared_ago_s)} s ago" if compared_ago_s else message, lag
+        )
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -234,7 +251,12 @@ class DiskSpace(StatusCheck):
                 continue
             free_mib = node["free_bytes"] / MIB
             refusal = node.get("refusal")
-            state = FAIL if refusal or free_mib < self.fail_mib else WARN if free_mib < self.warn_mib else OK
+            if refusal or free_mib < self.fail_mib:
+                state = FAIL
+            elif free_mib < self.warn_mib:
+                state = WARN
+            else:
+                state = OK
             message = f"refuses writes: {refusal}" if refusal else f"has {free_mib:,.0f} MiB free"
             yield CheckSample(node["name"], state, f"{node['name']} {message}", round(free_mib, 1))
 
@@ -284,7 +306,11 @@ def _clock_jump(status: Status, node: int) -> str:
 
 @dataclass(frozen=True, kw_only=True)
 class PostgresBuilds(StatusCheck):
-    """Compares the embedded PostgreSQL of all nodes. Other collations fail, because they give other answers."""
+    """Compares the embedded PostgreSQL of all nodes.
+
+    It fails if their collations have different versions, because the nodes would then give different answers. It warns
+    if a node lacks a provider of collations or an extension, or cannot confine its PostgreSQL.
+    """
 
     name = "postgres_builds"
     title = "PostgreSQL builds"
@@ -299,14 +325,14 @@ class PostgresBuilds(StatusCheck):
                 listed = ", ".join(f"{name} has {build[provider]}" for name, build in builds.items())
                 state = FAIL if len(versions - {"none"}) > 1 else WARN
                 problems.append((state, f"the versions of the {provider} collations differ: {listed}"))
-        extensions = {each for build in builds.values() for each in build["extensions"].split()}
+        extensions = {extension for build in builds.values() for extension in build["extensions"].split()}
         for name, build in builds.items():
             if missing := sorted(extensions.difference(build["extensions"].split())):
                 problems.append((WARN, f"{name} lacks {', '.join(missing)}"))
             if features := build.get("missing_confinement"):
                 problems.append((WARN, f"{name} cannot confine its PostgreSQL: use a kernel that offers {features}"))
         if problems:
-            yield CheckSample(CLUSTER, worst([each for each, _ in problems]), "; ".join(each for _, each in problems))
+            yield CheckSample(CLUSTER, worst([state for state, _ in problems]), "; ".join(text for _, text in problems))
         elif builds:
             yield CheckSample(CLUSTER, OK, "all nodes that answer have the same collations and extensions")
         else:
@@ -315,7 +341,7 @@ class PostgresBuilds(StatusCheck):
 
 @dataclass(frozen=True, kw_only=True)
 class Definitions(StatusCheck):
-    """Names the objects whose stored definitions a node has failed to load."""
+    """Checks that the nodes can load the stored definitions of SQL objects, and names the objects that fail."""
 
     name = "definitions"
     title = "Definitions"
@@ -332,7 +358,7 @@ class Definitions(StatusCheck):
 
 @dataclass(frozen=True, kw_only=True)
 class CanaryCheck(Check):
-    """A real transaction over two shards commits in time, and the following snapshot is consistent."""
+    """Checks that a real transaction over two shards commits in time, and that the following snapshot is consistent."""
 
     name = "canary"
     title = "Canary"
@@ -349,7 +375,10 @@ class CanaryCheck(Check):
 
 @dataclass(frozen=True, kw_only=True)
 class DatabasesCheck(Check):
-    """Each registered PostgreSQL database can be reached, and can take part in distributed transactions."""
+    """Checks that each registered PostgreSQL database can be reached, and can take part in distributed transactions.
+
+    The thresholds are those of `find_problems` in txstore/atomic/checks.py.
+    """
 
     name = "databases"
     title = "Databases"
@@ -363,18 +392,20 @@ class DatabasesCheck(Check):
     warn_newer_millions: float = database_checks.WARN_XID_AGE_MILLIONS
 
     def evaluate(self, facts: Sequence[DatabaseHealth], previous: SubjectStates) -> list[CheckSample]:
-        return [self._sample(each) for each in facts] or [CheckSample(CLUSTER, OK, "no database is registered")]
+        return [self._sample(health) for health in facts] or [CheckSample(CLUSTER, OK, "no database is registered")]
 
     def _sample(self, database: DatabaseHealth) -> CheckSample:
-        found = list(find_problems(database, self.min_places, self.warn_s, self.fail_s, self.warn_newer_millions))
-        message = "; ".join(message for _, message in found) or f"{database.name} has no old prepared transaction"
+        problems = list(find_problems(database, self.min_places, self.warn_s, self.fail_s, self.warn_newer_millions))
+        message = "; ".join(message for _, message in problems) or f"{database.name} has no old prepared transaction"
         age_s = round(database.oldest.age_s, 1) if database.oldest else None
-        return CheckSample(database.name, worst([OK, *(state for state, _ in found)]), message, age_s)
+        return CheckSample(database.name, worst([OK, *(state for state, _ in problems)]), message, age_s)
 
 
 @dataclass(frozen=True, kw_only=True)
 class Invariants(Check):
-    """Each invariant that users have declared holds. A task of its own runs their queries (monitoring/invariants/)."""
+    """Checks that each invariant that users have declared holds. A task of its own runs their queries
+    (monitoring/invariants/).
+    """
 
     name = "invariants"
     title = "Invariants"
@@ -387,7 +418,11 @@ class Invariants(Check):
 
 @dataclass(frozen=True)
 class BackupStatus:
-    """`lag_s` is the age of the newest point that can be restored, and `age_s` that of the newest full backup."""
+    """Describes the archive of the continuous backups, for the check BackupAge.
+
+    `lag_s` is the age of the newest point that can be restored, or None without a full backup. `age_s` is the age of
+    the newest full backup. `hosts` counts the cluster's hosts.
+    """
 
     is_enabled: bool = True
     hosts: int = 0
@@ -398,7 +433,7 @@ class BackupStatus:
 
 @dataclass(frozen=True, kw_only=True)
 class BackupAge(Check):
-    """A cluster on several hosts has backups, and they keep up with the commits."""
+    """Checks that a cluster on several hosts has backups, and that they keep up with the commits."""
 
     name = "backup_age"
     title = "Backup age"
@@ -437,7 +472,7 @@ class ProbeResult:
 
 @dataclass(frozen=True, kw_only=True)
 class ServerAnswers(Check):
-    """A user can log in and run a query at each web server and each SQL server."""
+    """Checks that a user can log in and run a query at each web server and each SQL server."""
 
     name = "server_answers"
     title = "Server answers"
@@ -446,7 +481,7 @@ class ServerAnswers(Check):
     source = "servers"
 
     def evaluate(self, facts: Sequence[ProbeResult], previous: SubjectStates) -> list[CheckSample]:
-        return [self._sample(each) for each in facts] or [CheckSample(CLUSTER, OK, "TXSTORE_SERVERS lists no server")]
+        return [self._sample(probe) for probe in facts] or [CheckSample(CLUSTER, OK, "TXSTORE_SERVERS lists no server")]
 
     def _sample(self, probe: ProbeResult) -> CheckSample:
         if probe.error:
@@ -456,7 +491,11 @@ class ServerAnswers(Check):
 
 @dataclass(frozen=True)
 class CertificateFacts:
-    """`days` maps the description of each certificate of `subject` to its remaining days, unless there is an error."""
+    """Describes the certificates of one subject, for the check Certificates.
+
+    `days` maps the description of each certificate to its remaining days, unless there is an `error`. An error fails
+    the check if `is_damaged`, and otherwise leaves the subject unknown.
+    """
 
     subject: str
     days: Mapping[str, float]
@@ -466,7 +505,7 @@ class CertificateFacts:
 
 @dataclass(frozen=True, kw_only=True)
 class Certificates(Check):
-    """No certificate of this host, of the authority or of an application expires soon."""
+    """Checks that no certificate of this host, of the authority or of an application expires soon."""
 
     name = "certificates"
     title = "Certificates"
@@ -478,21 +517,25 @@ class Certificates(Check):
     fail_days: float = 7
 
     def evaluate(self, facts: Sequence[CertificateFacts], previous: SubjectStates) -> list[CheckSample]:
-        return [self._sample(each) for each in facts]
+        return [self._sample(certificates) for certificates in facts]
 
     def _sample(self, facts: CertificateFacts) -> CheckSample:
         if facts.error:
             return CheckSample(facts.subject, FAIL if facts.is_damaged else UNKNOWN, facts.error)
         if not facts.days:
             return CheckSample(facts.subject, OK, "there is no certificate")
-        first, days = min(facts.days.items(), key=lambda item: item[1])
-        message = f"the certificate {first} " + (f"expires in {days:.0f} days" if days > 0 else "has expired")
+        first_to_expire, days = min(facts.days.items(), key=lambda item: item[1])
+        message = f"the certificate {first_to_expire} " + (f"expires in {days:.0f} days" if days > 0 else "has expired")
+        # Fewer days are worse, and `level` expects the opposite, so all three numbers are negated.
         return CheckSample(facts.subject, level(-days, -self.warn_days, -self.fail_days), message, round(days, 1))
 
 
 def heartbeat_sample(program: str, silent_s: float | None, uptime_s: float) -> CheckSample:
-    """Evaluates the worker or beat by its last heartbeat. If this process has not seen one yet, the program may still
-    be starting."""
+    """Evaluates the worker or beat by its last heartbeat.
+
+    `silent_s` is the age of that heartbeat, or None if there is none, and `uptime_s` is the age of this process. If
+    this process has not seen a heartbeat yet, the program may still be starting.
+    """
     if silent_s is not None and silent_s <= HEARTBEAT_TIMEOUT_S:
         return CheckSample(program, OK, f"{program} is running")
     has_begun = silent_s is not None and silent_s < uptime_s
@@ -501,7 +544,7 @@ def heartbeat_sample(program: str, silent_s: float | None, uptime_s: float) -> C
 
 
 def is_anomaly(check: str, state: str) -> bool:
-    """Only another self-check can clear an anomaly."""
+    """Returns whether a self-check has proved an anomaly, which only another self-check can clear."""
     return (check, state) == (SELF_CHECK, FAIL)
 
 
@@ -533,9 +576,9 @@ def build_check(name: Any, thresholds: Mapping[str, Any]) -> Check:
     """Returns the check with these thresholds. Raises ValueError for an unknown check or an invalid threshold."""
     if not isinstance(name, str) or name not in CHECKS:
         raise ValueError(f"there is no check {name!r}; there are {', '.join(CHECKS)}")
-    kind = CHECKS[name]
-    unknown = [key for key in thresholds if key not in {each.name for each in fields(kind)}]
+    check_class = CHECKS[name]
+    unknown = [key for key in thresholds if key not in {field.name for field in fields(check_class)}]
     if unknown:
-        valid = ", ".join(each.name for each in fields(kind))
+        valid = ", ".join(field.name for field in fields(check_class))
         raise ValueError(f"{name} has no threshold {unknown[0]!r}; it has {valid}")
-    return kind(**thresholds)
+    return check_class(**thresholds)

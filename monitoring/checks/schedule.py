@@ -9,18 +9,19 @@ from monitoring.checks.rules import SELF_CHECK
 
 CHECK_TASK = "monitoring.run_check"
 SELFCHECK_TASK = "monitoring.selfcheck"
+# A result is stale when its check has missed STALE_RUNS runs, and it is at least STALE_MIN old.
 STALE_RUNS = 4
 STALE_MIN = timedelta(seconds=30)
 
 
 def schedules() -> dict[str, PeriodicTask]:
-    """Returns the periodic task of each enabled check."""
-    found: dict[str, PeriodicTask] = {}
+    """Returns the periodic task of each enabled check, by the check's name."""
+    by_check: dict[str, PeriodicTask] = {}
     tasks = PeriodicTask.objects.filter(task__in=[CHECK_TASK, SELFCHECK_TASK], enabled=True)
     for row in tasks.select_related("interval", "crontab"):
         for name in [SELF_CHECK] if row.task == SELFCHECK_TASK else _names(row.args):
-            found[name] = row
-    return found
+            by_check[name] = row
+    return by_check
 
 
 def _names(args: str) -> list[str]:

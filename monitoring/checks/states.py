@@ -4,6 +4,11 @@ A check gives one *sample* per *subject* (a node, a group or the cluster). A sin
 moves only as far as the last samples agree: it worsens to the best of them, or improves to the worst. A *conclusive*
 sample, such as a restart or a proven anomaly, worsens the state at once and never improves it.
 
+For example, with `consecutive` = 2:
+
+    sample   ok   fail   ok   warn   fail   fail   ok     ok
+    state    ok   ok     ok   ok     warn   fail   fail   ok
+
 *Invariants*: fewer than `consecutive` samples in a row never change a state, unless one is conclusive. `consecutive`
 equal ordinary samples always determine it. Each change of state gives one event. A subject's first sample gives none,
 unless it is conclusive and bad, which counts as a change from UNKNOWN.
@@ -36,7 +41,11 @@ class CheckSample:
 
 @dataclass(frozen=True)
 class SubjectState:
-    """Holds a subject's state and its start, the last sample, and the states of recent samples, oldest first."""
+    """Holds the state of one subject, and what its next sample is compared with.
+
+    `since` is when the state began. `message` and `value` come from the last sample. `recent` has the states of the
+    last samples, oldest first.
+    """
 
     state: str
     since: datetime
@@ -47,7 +56,7 @@ class SubjectState:
 
 @dataclass(frozen=True)
 class Transition:
-    """Describes an event of one subject. `cause` is the message of the sample that triggered it."""
+    """Describes a change of one subject's state. `cause` is the message of the sample that triggered it."""
 
     subject: str
     before: str
@@ -58,7 +67,10 @@ class Transition:
 def apply_sample(
     before: SubjectState | None, sample: CheckSample, now: datetime, consecutive: int
 ) -> tuple[SubjectState, Transition | None]:
-    """Applies one sample. `consecutive` is the number of samples that must agree, at least 1."""
+    """Applies one sample, and returns the subject's new state with its change, if there is one.
+
+    `before` is None for a new subject. `consecutive` is the number of samples that must agree, at least 1.
+    """
     if before is None:
         return _first(sample, now, consecutive)
     recent = (*before.recent, sample.state)[-consecutive:]
@@ -73,7 +85,9 @@ def apply_sample(
 
 
 def _first(sample: CheckSample, now: datetime, consecutive: int) -> tuple[SubjectState, Transition | None]:
-    """A bad first sample gives UNKNOWN until later ones confirm it, unless it is conclusive."""
+    """Applies the first sample of a subject. A bad one gives UNKNOWN until later ones confirm it, unless it is
+    conclusive.
+    """
     is_event = sample.conclusive and SEVERITY[sample.state] > SEVERITY[UNKNOWN]
     state = sample.state if is_event or sample.state == OK or consecutive == 1 else UNKNOWN
     change = Transition(sample.subject, UNKNOWN, state, sample.message) if is_event else None
@@ -86,13 +100,17 @@ def debounce(state: str, recent: Sequence[str], consecutive: int) -> str:
         return state
     best = min(recent, key=SEVERITY.__getitem__)
     worst = max(recent, key=SEVERITY.__getitem__)
+    # This clamps the state to the range from the best to the worst of the recent samples.
     return max(best, min(state, worst, key=SEVERITY.__getitem__), key=SEVERITY.__getitem__)
 
 
 def apply_samples(
     subject_states: Mapping[str, SubjectState], samples: Iterable[CheckSample], now: datetime, consecutive: int
 ) -> tuple[dict[str, SubjectState], list[Transition]]:
-    """Applies one sample to each subject of a check, and drops the subjects that have none."""
+    """Applies one sample to each subject of a check, and returns the new states with the changes.
+
+    Subjects that have no sample are dropped.
+    """
     after = {}
     changes = []
     for sample in samples:
@@ -104,7 +122,9 @@ def apply_samples(
 
 def level(value: float, warn: float, fail: float) -> str:
     """Returns the state of a value for which larger is worse."""
-    return FAIL if value >= fail else WARN if value >= warn else OK
+    if value >= fail:
+        return FAIL
+    return WARN if value >= warn else OK
 
 
 def worst(states: Iterable[str]) -> str:

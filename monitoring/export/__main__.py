@@ -19,19 +19,20 @@ def files() -> dict[Path, str]:
         ROOT / "docker/prometheus/rules.yml": prometheus.rules(check() for check in CHECKS.values()),
         ROOT / "docker/alertmanager/alertmanager.yml": prometheus.inhibit_rules(),
     }
-    found = {path: path.read_text().partition(MARK)[0] + MARK + tail for path, tail in tails.items()}
+    texts = {path: path.read_text().partition(MARK)[0] + MARK + tail for path, tail in tails.items()}
     for title in grafana.DASHBOARDS:
-        found[ROOT / f"docker/grafana/dashboards/{grafana.slug(title)}.json"] = grafana.dashboard(title)
-    return found
+        texts[ROOT / f"docker/grafana/dashboards/{grafana.slug(title)}.json"] = grafana.dashboard(title)
+    return texts
 
 
 def _reference() -> str:
+    """Returns the tables of docs/reference/metrics.md, in Markdown."""
     lines = []
     for title, metrics in SECTIONS.items():
         lines += ["", f"## {title}", "", "| metric | type | labels | meaning and use |", "|---|---|---|---|"]
-        for each in metrics:
-            kind = f"{each.kind}, **essential**" if each.is_essential else each.kind
-            lines.append(f"| `{each.name}` | {kind} | {', '.join(each.labels)} | {each.help} |")
+        for metric in metrics:
+            kind = f"{metric.kind}, **essential**" if metric.is_essential else metric.kind
+            lines.append(f"| `{metric.name}` | {kind} | {', '.join(metric.labels)} | {metric.help} |")
     return "\n".join(lines) + "\n"
 
 

@@ -1,5 +1,7 @@
 """Collects the samples of the whole cluster: those that the nodes measure, and those that need a view of all nodes.
 
+The web server's `/metrics` and the stored scrapes both use them. Here a *sample* is one value of a metric.
+
 The busiest statements and tables are labelled by fingerprint and name, never by text. They are gauges of the last
 complete minute, because counters would break whenever a statement enters or leaves the ranking.
 """
@@ -25,7 +27,9 @@ from txstore.protocol.ids import node_name
 from txstore.protocol.samples import Sample, sample
 
 TOP_N = 20
+# A minute counts as complete this long after its end, because the nodes' statistics are copied periodically.
 COPY_DELAY = timedelta(seconds=25)
+# Each metric is a field of `usage.statements`, divided by the seconds of a minute.
 STATEMENT_METRICS = {
     "txstore_statement_calls_per_second": "calls",
     "txstore_statement_rows_per_second": "rows",
@@ -43,17 +47,18 @@ def cluster_samples() -> list[Sample]:
 def web_samples() -> list[Sample]:
     """Returns the samples that no single node has. Those from Django's database are missing while it is down."""
     poll = collect.status()
-    found = list(status_samples(poll))
+    samples = list(status_samples(poll))
     with suppress(DatabaseError, InterfaceError):
-        found += _health_samples(poll)
-        found += workload_samples(timezone.now())
-    return found
+        samples += _health_samples(poll)
+        samples += workload_samples(timezone.now())
+    return samples
 
 
 def status_samples(poll: StatusPoll) -> Iterator[Sample]:
     """Yields the samples that follow from the status of the cluster."""
     yield sample("txstore_cluster_up", poll.status is not None)
     if poll.status is None:
+        # No node answers, so all that the last status listed are reported as down.
         for node in poll.last["nodes"] if poll.last else ():
             yield sample("txstore_node_up", 0, node=node["name"])
         return
@@ -81,15 +86,17 @@ def _group_samples(group: dict[str, Any]) -> Iterator[Sample]:
 
 
 def _health_samples(poll: StatusPoll) -> Iterator[Sample]:
+    """Yields the samples of the health verdict, of Celery's heartbeats and of the firing alerts."""
     verdict = overall.verdict(poll)
     yield sample("txstore_health_state", SEVERITY[verdict.state])
     for check, check_health in verdict.checks.items():
-        for each in check_health.findings if check_health.is_enabled else check_health.reasons():
-            yield sample("txstore_health_check_state", SEVERITY[each.state], check=check, subject=each.subject)
-            if check == "databases" and each.subject != CLUSTER:
-                yield sample("txstore_database_oldest_prepared_seconds", each.value or 0, database=each.subject)
-            if check == "canary" and each.value is not None:
-                yield sample("txstore_canary_duration_seconds", each.value / 1_000)
+        # A disabled check reports only the findings that still count in the verdict.
+        for finding in check_health.findings if check_health.is_enabled else check_health.reasons():
+            yield sample("txstore_health_check_state", SEVERITY[finding.state], check=check, subject=finding.subject)
+            if check == "databases" and finding.subject != CLUSTER:
+                yield sample("txstore_database_oldest_prepared_seconds", finding.value or 0, database=finding.subject)
+            if check == "canary" and finding.value is not None:
+                yield sample("txstore_canary_duration_seconds", finding.value / 1_000)
     for program, at in Heartbeat.objects.values_list("program", "at"):
         silent_s = overall.ages.age_s(program, at, (timezone.now() - at).total_seconds())
         yield sample("txstore_celery_silent_seconds", silent_s, program=program)
@@ -102,7 +109,8 @@ def workload_samples(now: datetime) -> Iterator[Sample]:
     """Yields the samples of the TOP_N statements with the highest total time, and of the TOP_N busiest tables."""
     until = start_of(now - COPY_DELAY, MINUTE)
     minute = usage.Interval(until - timedelta(seconds=MINUTE), until, MINUTE)
-    for row in {each["fingerprint"]: each for each in usage.statements(minute, limit=TOP_N)}.values():
+    # The dictionary keeps one statement for each fingerprint, because two texts can have the same short hash.
+    for row in {statement["fingerprint"]: statement for statement in usage.statements(minute, limit=TOP_N)}.values():
         for name, field in STATEMENT_METRICS.items():
             yield sample(name, row[field] / MINUTE, fingerprint=row["fingerprint"])
     for table in usage.tables(minute, sizes=[])[:TOP_N]:

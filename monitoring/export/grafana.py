@@ -7,13 +7,18 @@ from typing import Any, NamedTuple
 from nodes.metrics.definitions import METRICS
 
 SOURCE = {"type": "prometheus", "uid": "${source}"}
+# A row has COLUMNS panels. WIDTH and HEIGHT are in the units of Grafana's grid, which is 24 wide.
 COLUMNS = 3
 WIDTH = 8
 HEIGHT = 8
 
 
 class Panel(NamedTuple):
-    """`unit` is one of Grafana's. The legend shows the labels that the query groups by."""
+    """One time series chart of a dashboard.
+
+    `unit` is the id of one of Grafana's units, and `query` is PromQL. The legend shows the labels that the query groups
+    by.
+    """
 
     title: str
     unit: str
@@ -37,7 +42,7 @@ def _statements(field: str) -> str:
 
 
 def _of_nodes(name: str) -> str:
-    """Selects our processes, for every other exporter has the same `process_` metrics."""
+    """Restricts a query to our nodes, because every other exporter has the same `process_` metrics."""
     return f"{name} and on (instance, node) txstore_node_ready"
 
 
@@ -122,14 +127,17 @@ def dashboard(title: str) -> str:
 
 
 def _panel(number: int, panel: Panel) -> dict[str, Any]:
+    """Returns Grafana's JSON model of the panel at the position `number`, which counts from 0."""
     name = re.findall(r"(?:txstore|process)_\w+", panel.query)[0]
     labels = re.findall(r"by \((?:le, )?(.*?)\)", panel.query)[0].split(", ")
-    legend = " ".join(f"{{{{{label}}}}}" for label in labels)
+    legend = " ".join(f"{{{{{label}}}}}" for label in labels)  # such as "{{node}} {{table}}"
+    # A histogram is defined without the suffix `_bucket` or `_count` that its series have.
+    metric = METRICS.get(name) or METRICS[name.rpartition("_")[0]]
     return {
         "id": number + 1,
         "type": "timeseries",
         "title": panel.title,
-        "description": (METRICS.get(name) or METRICS[name.rpartition("_")[0]]).help,
+        "description": metric.help,
         "datasource": SOURCE,
         "gridPos": {"x": number % COLUMNS * WIDTH, "y": number // COLUMNS * HEIGHT, "w": WIDTH, "h": HEIGHT},
         "fieldConfig": {"defaults": {"unit": panel.unit}, "overrides": []},

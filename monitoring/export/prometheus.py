@@ -10,7 +10,7 @@ from monitoring.checks.base import CLUSTER, Check
 from monitoring.checks.rules import ADVICE, ALERT_TITLES, SELF_CHECK, WATCHDOG
 from monitoring.checks.states import FAIL, SEVERITY
 
-BASE_URL = "{{ $externalLabels.txstore_url }}"
+BASE_URL = "{{ $externalLabels.txstore_url }}"  # Prometheus fills in this template from its own configuration.
 WEB_SERVER_DOWN = {
     "alert": "TxstoreWebServerDown",
     "expr": "absent(txstore_health_state)",
@@ -27,16 +27,18 @@ WEB_SERVER_DOWN = {
 def rules(checks: Iterable[Check]) -> str:
     """Returns a rule file with the thresholds of these checks. The age of transactions in doubt comes first."""
     ordered = sorted(checks, key=lambda check: check.name != "in_doubt_age")
-    found = [
+    alert_rules = [
         rule
         for check in ordered
         for rule in (_promql_rules(check) if check.promql() else _passthrough_rules(check.name))
     ]
-    found += [*_passthrough_rules(SELF_CHECK), *_passthrough_rules(WATCHDOG), WEB_SERVER_DOWN]
-    return _yaml({"groups": [{"name": "txstore", "interval": "5s", "rules": found}]})
+    alert_rules += [*_passthrough_rules(SELF_CHECK), *_passthrough_rules(WATCHDOG), WEB_SERVER_DOWN]
+    return _yaml({"groups": [{"name": "txstore", "interval": "5s", "rules": alert_rules}]})
 
 
 def _promql_rules(check: Check) -> Iterator[dict[str, Any]]:
+    """Yields a rule for each condition of a check that Prometheus can evaluate itself."""
+    # This is the time from the first to the last of the samples that must agree, both to fire and to resolve.
     duration = f"{(check.patience - 1) * check.every_s}s"
     for state, promql in check.promql().items():
         yield _rule(check.name, state, promql, check.label) | {"for": duration, "keep_firing_for": duration}
@@ -50,6 +52,7 @@ def _passthrough_rules(check: str) -> Iterator[dict[str, Any]]:
 
 
 def _rule(check: str, state: str, promql: str, label: str) -> dict[str, Any]:
+    """Returns one alerting rule. `label` names the subject in the results of `promql`, or is "" for the cluster."""
     subject = f"{{{{ $labels.{label} }}}}" if label else CLUSTER
     summary = f"{ALERT_TITLES[check]}: {subject}" if label else ALERT_TITLES[check]
     return {
@@ -62,12 +65,15 @@ def _rule(check: str, state: str, promql: str, label: str) -> dict[str, Any]:
 
 def inhibit_rules() -> str:
     """Returns the section `inhibit_rules` of Alertmanager's configuration."""
-    found = [("severity = critical", "severity = warning", ["alertname", "subject"])]
+    # Each has the matcher of the cause, that of the symptoms, and the labels that must be equal in both.
+    inhibitions = [("severity = critical", "severity = warning", ["alertname", "subject"])]
     for cause, symptoms, same_subject in INHIBITIONS:
-        found.append((f"check = {cause}", f'check =~ "{"|".join(symptoms)}"', ["subject"] if same_subject else []))
+        inhibitions.append(
+            (f"check = {cause}", f'check =~ "{"|".join(symptoms)}"', ["subject"] if same_subject else [])
+        )
     listed = [
         {"source_matchers": [source], "target_matchers": [target], "equal": ["txstore_url", *equal]}
-        for source, target, equal in found
+        for source, target, equal in inhibitions
     ]
     return _yaml({"inhibit_rules": listed})
 

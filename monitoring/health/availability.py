@@ -5,22 +5,25 @@
 
 from typing import Any, NamedTuple
 
+# How much of the store serves. AT_RISK means all of it, but one more failure could stop a group.
 ALL = "all"
 AT_RISK = "at-risk"
 PARTLY = "partly"
 NOT_AT_ALL = "not-at-all"
-ORACLE_GROUP = "c1"
+ORACLE_GROUP = "c1"  # It has the timestamp oracle, so the store does not serve without it.
 MAX_NAMES = 8
 
 
 class Availability(NamedTuple):
+    """The content of the banner. `state` is ALL, AT_RISK, PARTLY or NOT_AT_ALL, and the other fields are sentences."""
+
     state: str
     headline: str
     detail: str
 
 
 def availability(status: dict[str, Any] | None) -> Availability:
-    """`status` is None if no node answers."""
+    """Returns the banner for a status (nodes/reports/status.py). `status` is None if no node answers."""
     if status is None:
         return Availability(NOT_AT_ALL, "The store does not serve.", "No node answers this web server.")
     groups = status["groups"]
@@ -32,9 +35,11 @@ def availability(status: dict[str, Any] | None) -> Availability:
         missing = "majority" if all(spare[name] < 0 for name in lost) else "leader"
         which = "any group" if len(lost) == len(groups) else _listed(lost)
         detail = f"{faults}There is no {missing} in {which}."
+        # The names of shards begin with "s".
         if ORACLE_GROUP in lost or all(name in lost for name in spare if name.startswith("s")):
             return Availability(NOT_AT_ALL, "The store does not serve.", detail)
         return Availability(PARTLY, "The store serves only in part.", f"{detail} Requests that need them fail.")
+    # These nodes refuse writes because of their disks.
     refusing = {node["node"] for node in status["nodes"] if node.get("refusal")}
     if read_only := [group["group"] for group in groups if group["leader"] in refusing]:
         return Availability(PARTLY, "The store serves only in part.", f"{faults}Writes to {_listed(read_only)} fail.")
@@ -47,23 +52,27 @@ def availability(status: dict[str, Any] | None) -> Availability:
 
 
 def _spare_replicas(group: dict[str, Any], without: frozenset[int] = frozenset()) -> int:
-    """Returns how many voters the group can lose. It is negative without a majority, although a leader may remain for
-    a moment."""
+    """Returns how many voters the group can lose, not counting those on the nodes `without`.
+
+    It is negative without a majority, although a leader may remain for a moment.
+    """
     running = {replica["node"] for replica in group["replicas"] if not replica["stopped"]} - without
-    return len(running & set(group["members"])) - (len(group["members"]) // 2 + 1)
+    majority = len(group["members"]) // 2 + 1
+    return len(running & set(group["members"])) - majority
 
 
 def _faults(status: dict[str, Any]) -> str:
     """Returns a sentence for each kind of fault, each followed by a space."""
     stopped = {replica["node"] for group in status["groups"] for replica in group["replicas"] if replica["stopped"]}
-    found = {
+    nodes_by_sentence = {
         "{} did not answer. ": [node["name"] for node in status["nodes"] if not node["up"]],
         "{} cannot write to disk. ": [node["name"] for node in status["nodes"] if node.get("refusal")],
         "A replica has stopped on {}. ": [node["name"] for node in status["nodes"] if node["node"] in stopped],
     }
-    return "".join(sentence.format(_listed(names)) for sentence, names in found.items() if names)
+    return "".join(sentence.format(_listed(names)) for sentence, names in nodes_by_sentence.items() if names)
 
 
 def _listed(names: list[str]) -> str:
+    """Joins at least one name into a phrase such as "n1, n2 and n3", and abbreviates a long list."""
     *first, last = names if len(names) <= MAX_NAMES else [*names[:MAX_NAMES], f"{len(names) - MAX_NAMES} more"]
     return f"{', '.join(first)} and {last}" if first else last

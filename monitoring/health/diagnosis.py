@@ -20,7 +20,7 @@ from monitoring.checks.rules import ADVICE, CHECKS, CLUSTER, HEARTBEAT_TIMEOUT_S
 from monitoring.checks.states import FAIL, OK, SEVERITY, UNKNOWN, CheckSample, SubjectState, worst
 
 LEADER = "group_leader"  # a missing leader counts even if this check is disabled
-FROM_NODES = ("status", "metrics")
+FROM_NODES = ("status", "metrics")  # the sources of the checks that need an answer from the nodes
 HEADLINES = {
     ("node_answers", FAIL): "{} has not answered",
     ("server_answers", FAIL): "{} has not answered",
@@ -34,8 +34,11 @@ NAMES = {CLUSTER: "The cluster", "worker": "The worker", "beat": "Beat"}
 
 @dataclass(frozen=True)
 class CheckRecord:
-    """Holds the records of one check. `age_s` is the age of its last result, if any, which is stale after `limit_s`
-    (None means never). `late_s` is how long it has been stale while the check was enabled."""
+    """Holds what the runs of one check have recorded.
+
+    `age_s` is the age of its last result, or None if there is none. That result is stale after `limit_s`, or never if
+    that is None. `late_s` is how long it has been stale while the check was enabled.
+    """
 
     check: str
     is_enabled: bool
@@ -75,8 +78,8 @@ class Finding:
             return "Some checks have had no result"
         if template := HEADLINES.get((self.check, self.state)):
             return template.format(NAMES.get(self.subject, self.subject))
-        of = "" if self.subject == CLUSTER else f" of {self.subject}"
-        return f"{TITLES[self.check]}{of}: {self.state}"
+        of_subject = "" if self.subject == CLUSTER else f" of {self.subject}"
+        return f"{TITLES[self.check]}{of_subject}: {self.state}"
 
     @property
     def advice(self) -> str:
@@ -93,21 +96,26 @@ class CheckHealth:
 
     @property
     def state(self) -> str:
-        found = [each.state for each in self.findings]
-        return worst([*found, UNKNOWN] if self.is_stale else found)
+        states = [finding.state for finding in self.findings]
+        return worst([*states, UNKNOWN] if self.is_stale else states)
 
     def reasons(self) -> Iterator[Finding]:
         """Yields the findings that affect overall health. The check `watch` reports stale results once for all."""
-        for each in self.findings:
-            is_ignored = each.state == OK or (self.is_stale and each.state == UNKNOWN)
-            if not is_ignored and (self.is_enabled or each.check == LEADER or is_anomaly(each.check, each.state)):
-                yield each
+        for finding in self.findings:
+            is_ignored = finding.state == OK or (self.is_stale and finding.state == UNKNOWN)
+            if not is_ignored and (
+                self.is_enabled or finding.check == LEADER or is_anomaly(finding.check, finding.state)
+            ):
+                yield finding
 
 
 @dataclass(frozen=True)
 class HealthVerdict:
-    """Holds the overall state, its start and its reasons, worst first. `is_serving` means that the store answers and
-    every group has a leader, except retired shards, which take no transactions anyway."""
+    """The health of the whole cluster: the overall state, its start, and its reasons, worst first.
+
+    `is_serving` means that the store answers and every group has a leader, except retired shards, which take no
+    transactions anyway.
+    """
 
     state: str
     since: datetime
@@ -123,16 +131,21 @@ def diagnose(
     now: datetime,
     retired: Collection[str] = (),
 ) -> HealthVerdict:
-    """`live` has the current samples of the worker, beat, and the checks that need only a status. `outage` is set
-    while the store does not answer."""
+    """Combines the recorded and the current samples into the verdict.
+
+    `live` has the current samples by check: those of the worker and beat, and of the checks that need only a status.
+    `outage` is set while the store does not answer. `retired` names the shards that have split.
+    """
     checks = {
-        each.check: CheckHealth(each.is_enabled, each.is_stale, list(_findings(each, live.get(each.check, ()), now)))
-        for each in records
+        record.check: CheckHealth(
+            record.is_enabled, record.is_stale, list(_findings(record, live.get(record.check, ()), now))
+        )
+        for record in records
     }
-    programs = [_live_finding(WATCHDOG, each, now) for each in live[WATCHDOG]]
+    programs = [_live_finding(WATCHDOG, sample, now) for sample in live[WATCHDOG]]
     checks[WATCHDOG] = CheckHealth(True, False, [*programs, _overdue_finding(records, programs, now)])
     counted = [check for check in checks if not (outage and check in CHECKS and CHECKS[check].source in FROM_NODES)]
-    silent = {each.subject for each in checks["node_answers"].reasons() if each.state == FAIL}
+    silent = {reason.subject for reason in checks["node_answers"].reasons() if reason.state == FAIL}
     reasons = [
         reason
         for check in counted
@@ -141,28 +154,31 @@ def diagnose(
     ]
     if outage:
         reasons.append(_live_finding("node_answers", outage, now))
-    reasons.sort(key=lambda each: (-SEVERITY[each.state], each.since))
-    changes = [each.since for check in checks.values() for each in check.findings if check.is_enabled]
-    leaders = [each for each in live[LEADER] if each.sample.subject not in retired]
+    reasons.sort(key=lambda reason: (-SEVERITY[reason.state], reason.since))
+    changes = [finding.since for check in checks.values() for finding in check.findings if check.is_enabled]
+    leaders = [leader for leader in live[LEADER] if leader.sample.subject not in retired]
     return HealthVerdict(
         state=reasons[0].state if reasons else OK,
         since=reasons[0].since if reasons else max(changes),
-        is_serving=outage is None and all(each.sample.state == OK for each in leaders),
+        is_serving=outage is None and all(leader.sample.state == OK for leader in leaders),
         reasons=reasons,
         checks=checks,
     )
 
 
 def _findings(record: CheckRecord, live: Sequence[LiveSample], now: datetime) -> Iterator[Finding]:
-    """Yields a finding for every recorded or currently seen subject."""
-    current = {each.sample.subject: _live_finding(record.check, each, now) for each in live}
+    """Yields a finding for every recorded or currently seen subject.
+
+    If a subject has both, the worse one counts, or the older one if their states are equal.
+    """
+    current = {seen.sample.subject: _live_finding(record.check, seen, now) for seen in live}
     for subject in sorted({*record.subject_states, *current}):
-        found = [current[subject]] if subject in current else []
+        candidates = [current[subject]] if subject in current else []
         if subject in record.subject_states:
-            found.append(_stored_finding(record, subject, record.subject_states[subject], now))
-        state = worst(each.state for each in found)
-        matching = [each for each in found if each.state == state]
-        yield min(matching, key=lambda each: each.since)
+            candidates.append(_stored_finding(record, subject, record.subject_states[subject], now))
+        state = worst(finding.state for finding in candidates)
+        matching = [finding for finding in candidates if finding.state == state]
+        yield min(matching, key=lambda finding: finding.since)
 
 
 def _live_finding(check: str, live: LiveSample, now: datetime) -> Finding:
@@ -172,6 +188,7 @@ def _live_finding(check: str, live: LiveSample, now: datetime) -> Finding:
 
 
 def _stored_finding(record: CheckRecord, subject: str, subject_state: SubjectState, now: datetime) -> Finding:
+    """Returns the finding for a recorded state. A stale state becomes UNKNOWN, unless it is a proven anomaly."""
     state = subject_state.state
     since = min(subject_state.since, now)
     message = subject_state.message
@@ -187,12 +204,14 @@ def _stored_finding(record: CheckRecord, subject: str, subject_state: SubjectSta
 def _overdue_finding(records: Sequence[CheckRecord], programs: Sequence[Finding], now: datetime) -> Finding:
     """Evaluates whether the checks run on schedule. That is unknown while the worker or beat is down or has just
     started."""
-    late = [each for each in records if each.is_enabled and each.is_stale]
+    late = [record for record in records if record.is_enabled and record.is_stale]
     if not late:
-        return Finding(WATCHDOG, OVERDUE, OK, max(each.since for each in programs), "every check has a recent result")
+        return Finding(
+            WATCHDOG, OVERDUE, OK, max(program.since for program in programs), "every check has a recent result"
+        )
     recently = now - timedelta(seconds=HEARTBEAT_TIMEOUT_S)
-    are_running = all(each.state == OK and each.since < recently for each in programs)
-    is_broken = are_running and any(each.age_s is not None and each.late_s > HEARTBEAT_TIMEOUT_S for each in late)
-    since = now - timedelta(seconds=max(each.age_s or 0.0 for each in late))
-    message = f"no recent result of: {', '.join(TITLES[each.check] for each in late)}"
+    are_running = all(program.state == OK and program.since < recently for program in programs)
+    is_broken = are_running and any(record.age_s is not None and record.late_s > HEARTBEAT_TIMEOUT_S for record in late)
+    since = now - timedelta(seconds=max(record.age_s or 0.0 for record in late))
+    message = f"no recent result of: {', '.join(TITLES[record.check] for record in late)}"
     return Finding(WATCHDOG, OVERDUE, FAIL if is_broken else UNKNOWN, since, message)

@@ -48,7 +48,7 @@ class AgeTracker:
         self._entries: dict[Hashable, tuple[Hashable, float, float]] = {}  # key -> value, since when, last call
 
     def age_s(self, key: Hashable, value: Hashable, wall_s: float = 0.0) -> float:
-        """Returns how long `key` has had this value. `wall_s` is that age according to the wall clock."""
+        """Returns for how many seconds `key` has had this value. `wall_s` is that age according to the wall clock."""
         with self._lock:
             now = self._now()
             changed_at = now - max(0.0, wall_s)
@@ -64,7 +64,7 @@ class AgeTracker:
 
 
 ages = AgeTracker()
-_served_at = float("-inf")
+_served_at = float("-inf")  # the monotonic time at which `is_ready` last saw the store serve
 
 
 def verdict(poll: rules.StatusPoll | None = None) -> HealthVerdict:
@@ -72,47 +72,51 @@ def verdict(poll: rules.StatusPoll | None = None) -> HealthVerdict:
     return _diagnose(poll or collect.status(), timezone.now(), schedules(), _last_results())
 
 
-def is_ready(found: HealthVerdict, poll: rules.StatusPoll) -> bool:
+def is_ready(health_verdict: HealthVerdict, poll: rules.StatusPoll) -> bool:
     """Returns whether a load balancer should use this host. It stays ready during an election that it can take part in,
     because otherwise the death of one host would take all of them out of service."""
     global _served_at
-    if found.is_serving:
+    if health_verdict.is_serving:
         _served_at = time.monotonic()
     elif settings.HOST_NODE and poll.status and time.monotonic() < _served_at + ELECTION_GRACE_S:
-        up = {each["node"] for each in poll.status["nodes"] if each["up"]}
-        groups = [each["members"] for each in poll.status["groups"] if not each.get("retired")]
-        return all(2 * len(up.intersection(voters)) > len(voters) for voters in groups)
-    return found.is_serving
+        up = {node["node"] for node in poll.status["nodes"] if node["up"]}
+        voters_of_groups = [group["members"] for group in poll.status["groups"] if not group.get("retired")]
+        # The host can take part if it reaches a majority of the voters of every group.
+        return all(2 * len(up.intersection(voters)) > len(voters) for voters in voters_of_groups)
+    return health_verdict.is_serving
 
 
 def health() -> dict[str, Any]:
     """Returns the verdict with its reasons, and the state of each check and subject."""
     poll = collect.status()
-    rows = schedules()
-    last = _last_results()
-    found = _diagnose(poll, timezone.now(), rows, last)
+    tasks = schedules()
+    last_results = _last_results()
+    diagnosis = _diagnose(poll, timezone.now(), tasks, last_results)
     return {
-        "state": found.state,
-        "since": found.since,
-        "serves": found.is_serving,
-        "reasons": [_as_json(reason) | {"check": reason.check, "advice": reason.advice} for reason in found.reasons],
-        "checks": [_check_as_json(name, found, rows.get(name), last.get(name)) for name in rules.TITLES],
+        "state": diagnosis.state,
+        "since": diagnosis.since,
+        "serves": diagnosis.is_serving,
+        "reasons": [
+            _as_json(reason) | {"check": reason.check, "advice": reason.advice} for reason in diagnosis.reasons
+        ],
+        "checks": [_check_as_json(name, diagnosis, tasks.get(name), last_results.get(name)) for name in rules.TITLES],
     }
 
 
 def _diagnose(
-    poll: rules.StatusPoll, now: datetime, rows: Mapping[str, PeriodicTask], last: Mapping[str, CheckResult]
+    poll: rules.StatusPoll, now: datetime, tasks: Mapping[str, PeriodicTask], last_results: Mapping[str, CheckResult]
 ) -> HealthVerdict:
+    """Gathers the arguments of `diagnose` from the status, the periodic tasks and the recorded results."""
     subject_states = record.load_all_states()
     records = [
-        _check_record(name, rows.get(name), last.get(name), subject_states.get(name, {}), now)
+        _check_record(name, tasks.get(name), last_results.get(name), subject_states.get(name, {}), now)
         for name in rules.TITLES
         if name != rules.WATCHDOG
     ]
-    live = {each.check: list(_live_samples(each, poll)) for each in records if each.check in LIVE_CHECKS}
+    live = {stored.check: list(_live_samples(stored, poll)) for stored in records if stored.check in LIVE_CHECKS}
     live[rules.WATCHDOG] = list(_heartbeat_samples(subject_states.get(rules.WATCHDOG, {}), now))
     outage = LiveSample(CheckSample(rules.CLUSTER, FAIL, poll.error), poll.silent_s) if poll.status is None else None
-    retired = {each["group"] for each in poll.status["groups"] if each.get("retired")} if poll.status else set()
+    retired = {group["group"] for group in poll.status["groups"] if group.get("retired")} if poll.status else set()
     return diagnose(records, live, outage, now, retired)
 
 
@@ -121,14 +125,20 @@ def _last_results() -> dict[str, CheckResult]:
 
 
 def _check_record(
-    name: str, row: PeriodicTask | None, last: CheckResult | None, subject_states: rules.SubjectStates, now: datetime
+    name: str, task: PeriodicTask | None, last: CheckResult | None, subject_states: rules.SubjectStates, now: datetime
 ) -> CheckRecord:
+    """Describes one check by its periodic `task` (None if it is disabled) and its `last` result."""
     age_s = limit_s = None
     if last:
         age_s = ages.age_s(name, last.pk, (now - last.at).total_seconds())
-        limit = stale_at(last.at, row) if row else None if name == rules.SELF_CHECK else last.at + STALE_MIN
+        if task:
+            limit = stale_at(last.at, task)
+        elif name == rules.SELF_CHECK:
+            limit = None  # Its result stays valid until the next one.
+        else:
+            limit = last.at + STALE_MIN
         limit_s = (limit - last.at).total_seconds() if limit else None
-    stored = CheckRecord(name, row is not None, age_s, limit_s, 0.0, subject_states)
+    stored = CheckRecord(name, task is not None, age_s, limit_s, 0.0, subject_states)
     is_late = stored.is_enabled and stored.is_stale
     late_s = ages.age_s((name, "is late"), is_late)
     return replace(stored, late_s=late_s) if is_late else stored
@@ -146,14 +156,16 @@ def _live_samples(stored: CheckRecord, poll: rules.StatusPoll) -> Iterator[LiveS
 
 
 def _heartbeat_samples(states: rules.SubjectStates, now: datetime) -> Iterator[LiveSample]:
+    """Yields the current samples of the worker and beat. `states` has their recorded states."""
     heartbeats = dict(Heartbeat.objects.values_list("program", "at"))
     for program in rules.PROGRAMS:
-        at = heartbeats.get(program)
-        silent_s = ages.age_s(program, at, (now - at).total_seconds()) if at else None
+        beat_at = heartbeats.get(program)
+        silent_s = ages.age_s(program, beat_at, (now - beat_at).total_seconds()) if beat_at else None
         sample = rules.heartbeat_sample(program, silent_s, ages.uptime_s())
-        is_known = program in states and states[program].state == sample.state
-        wall_s = (now - states[program].since).total_seconds() if is_known else 0.0
+        is_recorded = program in states and states[program].state == sample.state
+        wall_s = (now - states[program].since).total_seconds() if is_recorded else 0.0
         in_state_s = ages.age_s((rules.WATCHDOG, program), sample.state, wall_s)
+        # A fault dates from the last heartbeat, and not from the moment at which it was noticed.
         yield LiveSample(sample, in_state_s if sample.state == OK or silent_s is None else silent_s)
 
 
@@ -180,16 +192,16 @@ def list_events(limit: int, after: int | None = None, check: str = "", subject: 
 
 
 def _check_as_json(
-    name: str, found: HealthVerdict, row: PeriodicTask | None, last: CheckResult | None
+    name: str, diagnosis: HealthVerdict, task: PeriodicTask | None, last: CheckResult | None
 ) -> dict[str, Any]:
-    check_health = found.checks[name]
+    check_health = diagnosis.checks[name]
     subjects = check_health.findings
-    message = max(subjects, key=lambda each: SEVERITY[each.state]).message if subjects else "it has not run yet"
+    message = max(subjects, key=lambda finding: SEVERITY[finding.state]).message if subjects else "it has not run yet"
     return {
         "check": name,
         "title": rules.TITLES[name],
         "enabled": check_health.is_enabled,
-        "every_s": row.interval.schedule.run_every.total_seconds() if row and row.interval else None,
+        "every_s": task.interval.schedule.run_every.total_seconds() if task and task.interval else None,
         "state": check_health.state,
         "at": last.at if last else None,
         "took_ms": last.took_ms if last else None,

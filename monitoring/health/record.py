@@ -32,8 +32,11 @@ _STATES = CheckState._meta.db_table
 
 @dataclass(frozen=True)
 class CheckRun:
-    """Describes one run of a check. `id` is the task's id, `at` is when it gathered its facts, and `after` is the id of
-    the last result before it began."""
+    """Describes one run of a check.
+
+    `id` is the id of Celery's task, and `at` is when the run gathered its facts. `after` is the id of the check's last
+    result before the run began; a result with a larger id comes from a run that overlapped with this one.
+    """
 
     id: str
     check: str
@@ -43,15 +46,18 @@ class CheckRun:
 
 
 def last_results(checks: list[str]) -> dict[str, CheckResult]:
-    """Returns the newest result of each check that has one, by id, because the clock may have been set back.
-    The ORM would take 15 ms, and anybody may ask `/readyz`."""
+    """Returns the newest result of each check that has one, by the check's name.
+
+    The newest is the one with the largest id, because the clock may have been set back. The query is SQL because the
+    ORM would take 15 ms, and anybody may ask `/readyz`.
+    """
     newest = ", ".join([f"(SELECT max(id) FROM {_RESULTS} WHERE check_name = %s)"] * len(checks))
-    found = CheckResult.objects.raw(f"SELECT * FROM {_RESULTS} WHERE id IN ({newest})", checks)
-    return {each.check_name: each for each in found}
+    results = CheckResult.objects.raw(f"SELECT * FROM {_RESULTS} WHERE id IN ({newest})", checks)
+    return {result.check_name: result for result in results}
 
 
 def last_id(check: str) -> int:
-    """Returns the value for `CheckRun.after`."""
+    """Returns the id of the check's newest result, or 0 if it has none. This is the value for `CheckRun.after`."""
     return int(_value_of(f"SELECT max(id) FROM {_RESULTS} WHERE check_name = %s", check) or 0)
 
 
@@ -68,10 +74,10 @@ def load_states(check: str) -> dict[str, states.SubjectState]:
 
 def load_all_states() -> dict[str, dict[str, states.SubjectState]]:
     """Returns the states by check and subject."""
-    found: dict[str, dict[str, states.SubjectState]] = {}
+    by_check: dict[str, dict[str, states.SubjectState]] = {}
     for row in CheckState.objects.all():
-        found.setdefault(row.check_name, {})[row.subject] = _from_row(row)
-    return found
+        by_check.setdefault(row.check_name, {})[row.subject] = _from_row(row)
+    return by_check
 
 
 def _from_row(row: CheckState) -> states.SubjectState:
@@ -81,9 +87,13 @@ def _from_row(row: CheckState) -> states.SubjectState:
 def record(
     run: CheckRun, samples: Sequence[CheckSample], consecutive: int, *, is_partial: bool = False
 ) -> list[HealthEvent]:
-    """Stores a run's samples (at least one), updates the states, and returns the saved events. With `is_partial`,
-    subjects without a sample keep their state."""
+    """Stores a run's samples (at least one), updates the states and the alerts, and returns the saved events.
+
+    `consecutive` is the number of samples that must agree to change a state. With `is_partial`, subjects without a
+    sample keep their state instead of being dropped. A run that is already stored changes nothing.
+    """
     with transaction.atomic():
+        # The first test is cheap, and nearly always saves the second query.
         is_superseded = last_id(run.check) > run.after and _is_superseded(run)
         if not _save_result(run, samples):
             return []
@@ -99,11 +109,11 @@ def record(
 
 
 def _save_result(run: CheckRun, samples: Sequence[CheckSample]) -> bool:
-    """Returns False if this run was already stored."""
+    """Stores the run's CheckResult. Returns False if this run was already stored."""
     if _value_of(f"SELECT count(*) FROM {_RESULTS} WHERE run = %s", run.id):
         return False
     worst = max(samples, key=lambda sample: SEVERITY[sample.state])
-    found = {
+    fields = {
         "check_name": run.check,
         "at": run.at,
         "took_ms": run.took_ms,
@@ -111,7 +121,7 @@ def _save_result(run: CheckRun, samples: Sequence[CheckSample]) -> bool:
         "message": worst.message,
         "samples": [_as_json(sample) for sample in samples if sample.state != OK],
     }
-    CheckResult.objects.create(run=run.id, **found)
+    CheckResult.objects.create(run=run.id, **fields)
     return True
 
 
@@ -161,7 +171,7 @@ def prune(now: datetime) -> int:
 
 def redundant_ids(rows: Iterable[tuple[str, datetime, int, str]]) -> list[int]:
     """Takes ordered (check, at, id, state), and returns all ids except the first worst one per check and hour."""
-    worst: dict[tuple[str, datetime], tuple[int, int]] = {}
+    worst: dict[tuple[str, datetime], tuple[int, int]] = {}  # (severity, id) by check and hour
     removed = []
     for check, at, id, state in rows:
         hour = (check, _hour(at))
@@ -180,6 +190,8 @@ def _hour(at: datetime) -> datetime:
 
 
 def _delete(ids: list[int]) -> int:
-    """Deletes in small batches, because SQLite allows only one writer at a time."""
+    """Deletes these results and returns their number. It uses small batches, because SQLite allows only one writer at a
+    time.
+    """
     parts = [ids[start : start + DELETE_BATCH] for start in range(0, len(ids), DELETE_BATCH)]
     return sum(CheckResult.objects.filter(id__in=part).delete()[0] for part in parts)

@@ -14,6 +14,7 @@ from monitoring.health import record
 from monitoring.invariants import checking
 from monitoring.models import HealthEvent
 
+# The function that gathers the facts for each value of `Check.source`.
 SOURCES: dict[str, Any] = {
     "status": collect.status,
     "metrics": collect.metrics,
@@ -29,13 +30,17 @@ logger = logging.getLogger(__name__)
 
 
 def run_check(run_id: str, name: str, thresholds: Mapping[str, Any]) -> list[HealthEvent]:
-    """Returns the resulting events. Raises ValueError for an unknown check."""
-    after = record.last_id(name)
-    at = timezone.now()
+    """Runs the check `name`, and returns the changes of state that it has caused. Raises ValueError for an unknown
+    check.
+
+    `run_id` is the id of Celery's task, by which a run that is delivered twice is recorded once.
+    """
+    last_result_id = record.last_id(name)
+    gathered_at = timezone.now()
     began = time.monotonic()
     samples, consecutive = _evaluate(name, thresholds, record.load_states(name))
     took_ms = round((time.monotonic() - began) * 1000)
-    events = record.record(record.CheckRun(run_id, name, at, took_ms, after), samples, consecutive)
+    events = record.record(record.CheckRun(run_id, name, gathered_at, took_ms, last_result_id), samples, consecutive)
     for event in events:
         logger.warning("%s: %s", event, event.cause)
     return events

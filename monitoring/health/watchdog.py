@@ -1,4 +1,4 @@
-"""Lets the web server watch the worker and beat, which cannot report their own failure.
+"""Lets the web server watch Celery's worker and beat (its scheduler), which cannot report their own failure.
 
 Both record heartbeats. A thread of the web server polls the verdict, and records and reports changes of the check
 `watch`. So that process also knows when the cluster stopped answering, even if no page was open.
@@ -21,14 +21,17 @@ from monitoring.models import Alert, HealthEvent, Heartbeat
 
 POLL_INTERVAL_S = 2.0
 HEARTBEAT_INTERVAL_S = 5.0
-RETRY_WINDOW = timedelta(days=1)
+RETRY_WINDOW = timedelta(days=1)  # An older event is not sent any more.
 
 logger = logging.getLogger(__name__)
 _written_at: dict[str, float] = {}
 
 
 def record_heartbeat(program: str) -> None:
-    """Writes at most once per HEARTBEAT_INTERVAL_S. A database error is only logged."""
+    """Records that the `program`, "worker" or "beat", is alive.
+
+    It writes at most once per HEARTBEAT_INTERVAL_S. A database error is only logged.
+    """
     if time.monotonic() - _written_at.get(program, -HEARTBEAT_INTERVAL_S) < HEARTBEAT_INTERVAL_S:
         return
     _written_at[program] = time.monotonic()
@@ -66,10 +69,10 @@ def _run() -> None:
 
 def poll() -> None:
     """Records the state of the worker, beat and late checks if it has changed."""
-    found = overall.verdict().checks[WATCHDOG].findings
+    findings = overall.verdict().checks[WATCHDOG].findings
     before = {subject: subject_state.state for subject, subject_state in record.load_states(WATCHDOG).items()}
-    if before != {each.subject: each.state for each in found}:
-        samples = [CheckSample(each.subject, each.state, each.message) for each in found]
+    if before != {finding.subject: finding.state for finding in findings}:
+        samples = [CheckSample(finding.subject, finding.state, finding.message) for finding in findings]
         run = record.CheckRun(uuid.uuid4().hex, WATCHDOG, timezone.now(), 0, record.last_id(WATCHDOG))
         for event in record.record(run, samples, consecutive=1):
             logger.warning("%s: %s", event, event.cause)
@@ -77,6 +80,7 @@ def poll() -> None:
 
 def notify() -> None:
     """Sends the notifications that the worker may be unable to send, including those that failed before."""
+    # An open alert of the watchdog means that the worker may not be sending, so this process does it.
     if Alert.objects.internal().open().filter(check_name=WATCHDOG).exists():
         dispatch.run(timezone.now())
     undelivered = HealthEvent.objects.filter(

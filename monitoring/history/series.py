@@ -7,7 +7,9 @@ from statistics import fmean
 from monitoring.checks.states import STATES
 from monitoring.promql import Vector, Window
 
-Values = dict[str, float]
+Values = dict[str, float]  # by the name of the series
+
+# The statistics by which a chart turns its metric into numbers.
 RATE = "rate"
 P50 = "p50"
 P99 = "p99"
@@ -25,10 +27,13 @@ UNITS = {
 
 @dataclass(frozen=True)
 class Chart:
-    """A chart has one series for each value of the label `by`, and one for the whole cluster if `has_total`.
+    """Defines one chart of the history: the `statistic` of a `metric`, in a `unit`, for the labels that `where`
+    selects.
 
-    A change below `min_change` is never unusual; a chart without it has no baseline. `merge` combines the values of
-    a period. A sparse series is zero while it is absent."""
+    A chart has one series for each value of the label `by`, and one for the whole cluster if `has_total`. A change
+    below `min_change` is never unusual; a chart without it has no baseline. `merge` combines the values of short
+    periods into that of a longer one. A series of a chart that `is_sparse` is zero while it is absent.
+    """
 
     title: str
     metric: str
@@ -42,6 +47,7 @@ class Chart:
     where: dict[str, str] | None = None
 
     def read(self, window: Window, by: Sequence[str]) -> Vector:
+        """Returns the chart's statistic over the window, for each combination of the labels `by`."""
         if self.statistic == RATE:
             return window.rates(self.metric, by, self.where)
         if self.statistic in (P50, P99):
@@ -103,6 +109,7 @@ def values_of(window: Window) -> Values:
     return {
         f"{name}:{labels[0][1] if labels else ''}": value
         for name, chart in CHARTS.items()
+        # The total is grouped by no label, so the name of its series ends with the colon.
         for by in [[chart.by], *([[]] if chart.has_total else [])]
         for labels, value in chart.read(window, by).items()
     }
@@ -124,17 +131,18 @@ def names_in(periods: Iterable[Values]) -> list[str]:
 def column(series: str, periods: dict[int, Values]) -> dict[int, float]:
     """Returns the values of one series by time."""
     if chart_of(series).is_sparse:
+        # An absent value means zero only if some node answered in that period.
         return {at: values.get(series, 0.0) for at, values in periods.items() if values.get("up:")}
     return {at: values[series] for at, values in periods.items() if series in values}
 
 
 def merged(periods: Sequence[Values]) -> Values:
     """Combines consecutive periods into one."""
-    found = {}
+    values = {}
     for name in names_in(periods):
         chart = chart_of(name)
-        found[name] = chart.merge([each.get(name, 0.0) for each in periods if chart.is_sparse or name in each])
-    return found
+        values[name] = chart.merge([period.get(name, 0.0) for period in periods if chart.is_sparse or name in period])
+    return values
 
 
 def title_of(series: str) -> str:
@@ -151,5 +159,6 @@ def format_value(series: str, value: float) -> str:
     unit = chart_of(series).unit
     if unit == "state":
         return STATES[round(value)]
-    scale, suffix = next((each for each in UNITS[unit] if value >= each[0]), UNITS[unit][-1])
+    scale, suffix = next((scaling for scaling in UNITS[unit] if value >= scaling[0]), UNITS[unit][-1])
+    # The inner format rounds to three significant digits, and the outer one avoids an exponent.
     return f"{float(f'{value / scale:.3g}'):,.10g}{suffix}"

@@ -12,7 +12,8 @@ from django.db.models import QuerySet
 from monitoring.history.series import Values
 from monitoring.models import ClusterSnapshot, Rollup, SeriesAnomaly
 
-STEP = 5
+# A period is named by its width and its start. Both are in seconds, and times count from 1970.
+STEP = 5  # the shortest period, which is one scrape
 MINUTE = 60
 TEN_MINUTES = 600
 HOUR = 3_600
@@ -22,7 +23,7 @@ MAX_ANOMALIES = 20_000
 
 
 class Period(msgspec.Struct, array_like=True):
-    """The value of each series, and the bounds of its usual range where one is known."""
+    """One period of the history: the value of each series, and the bounds of its usual range where one is known."""
 
     values: Values
     lows: Values = {}
@@ -63,6 +64,7 @@ def minutes(wanted: range) -> dict[int, Values]:
 
 
 def snapshot(width_s: int, start_s: int) -> dict[str, Any] | None:
+    """Returns the context of the cluster page that was saved in this period, or None if there is none."""
     row = ClusterSnapshot.objects.filter(width_s=width_s, start_s=start_s).first()
     return msgspec.msgpack.decode(zlib.decompress(row.data)) if row else None
 
@@ -82,5 +84,6 @@ def prune() -> None:
 
 
 def _keep_newest(rows: QuerySet[Any], count: int) -> None:
+    # The slice has the id of the newest row that must go, or is empty.
     for id in rows.order_by("-id").values_list("id", flat=True)[count : count + 1]:
         rows.filter(id__lte=id).delete()

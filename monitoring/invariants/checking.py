@@ -1,5 +1,8 @@
 """Checks the invariants that are due, records violations, and searches for their causes.
 
+A user declares an invariant as a query and its expected result. A *violation* lasts from the first check that gets
+another result. Its cause is the commit that broke the invariant, which search.py finds in the store's past.
+
 *Invariants*: only a check that finds the expected result ends a violation, or a change of the declaration. A check is
 dropped if another worker recorded one meanwhile, or the declaration changed. A search that fails runs again.
 
@@ -26,7 +29,7 @@ from txstore.protocol import ids
 
 JITTER_S = 1.0  # beat's ticks vary a little, and a check that is almost due should not wait for the next one
 OVERDUE_S = 60
-SAMPLING_S = 10.0
+SAMPLING_S = 10.0  # A search reads as many snapshots as fit into this time, within the two limits below.
 MIN_SNAPSHOTS = 4
 MAX_SNAPSHOTS = 200
 MAX_VIOLATIONS = 20  # for each invariant
@@ -49,13 +52,14 @@ def run() -> None:
 
 
 def check_due() -> None:
+    """Checks each enabled invariant whose interval has passed."""
     for invariant in Invariant.objects.filter(enabled=True):
         if _is_due(invariant, timezone.now()):
             check(invariant)
 
 
 def _is_due(invariant: Invariant, now: datetime) -> bool:
-    """A last check in the future means that the clock was set back."""
+    """Returns whether the interval has passed, or the last check is in the future because the clock was set back."""
     last = invariant.checked_at
     return last is None or not 0 <= (now - last).total_seconds() < invariant.every_s - JITTER_S
 
@@ -63,6 +67,7 @@ def _is_due(invariant: Invariant, now: datetime) -> bool:
 def check(invariant: Invariant) -> None:
     """Runs the query on the current snapshot and records the outcome."""
     now = timezone.now()
+    # An update through this filter does nothing if the declaration or the last check has changed meanwhile.
     unchanged = Invariant.objects.filter(
         pk=invariant.pk, query=invariant.query, expected=invariant.expected, checked_at=invariant.checked_at
     )
@@ -78,6 +83,7 @@ def check(invariant: Invariant) -> None:
 
 
 def _record(invariant: Invariant, reading: QueryResult, now: datetime) -> None:
+    """Ends the open violation if the invariant holds, and opens one if it is newly broken."""
     violations = invariant.violations
     if reading.holds:
         violations.filter(ended_at=None).update(ended_at=now)
@@ -94,6 +100,7 @@ def _record(invariant: Invariant, reading: QueryResult, now: datetime) -> None:
 
 
 def search_causes() -> None:
+    """Runs the search for each violation that has no conclusion yet."""
     waiting = Violation.objects.filter(conclusion="")
     for violation in waiting.select_related("invariant"):
         try:
@@ -103,19 +110,24 @@ def search_causes() -> None:
 
 
 def _search(violation: Violation) -> dict[str, Any]:
+    """Searches for the commits that caused a violation, and returns the new values of its fields."""
     snapshots = SnapshotReader(collect.cluster(), violation.query, violation.expected)
+    # Time one read, to learn how many the search can afford.
     began = time.monotonic()
     snapshots.at(violation.broken_ts)
     affordable = int(SAMPLING_S / max(time.monotonic() - began, SAMPLING_S / MAX_SNAPSHOTS))
-    found = search(snapshots, violation.held_ts, violation.broken_ts, limit=max(MIN_SNAPSHOTS, affordable))
+    result = search(snapshots, violation.held_ts, violation.broken_ts, limit=max(MIN_SNAPSHOTS, affordable))
     return {
-        "conclusion": conclusion(found, violation.held_ts),
-        "breaks": [_evidence(snapshots, ts) for ts in found.breaks],
+        "conclusion": conclusion(result, violation.held_ts),
+        "breaks": [_evidence(snapshots, ts) for ts in result.breaks],
     }
 
 
 def _evidence(snapshots: SnapshotReader, ts: int) -> dict[str, Any]:
-    """Copies the statements, because the gateway keeps them in memory only."""
+    """Describes the commit at `ts`, as an element of `Violation.breaks`.
+
+    It copies the statements, because the gateway keeps them in memory only.
+    """
     id = snapshots.transaction_at(ts)
     summary = collect.cluster().trace(id).transaction if id else None
     return {
@@ -123,28 +135,28 @@ def _evidence(snapshots: SnapshotReader, ts: int) -> dict[str, Any]:
         "transaction": id,
         "before": snapshots.at(ts - 1).result,
         "after": snapshots.at(ts).result,
-        "statements": [each.sql for each in summary.statements] if summary else [],
+        "statements": [statement.sql for statement in summary.statements] if summary else [],
     }
 
 
-def conclusion(found: SearchResult, held_ts: int) -> str:
+def conclusion(result: SearchResult, held_ts: int) -> str:
     """Returns what the search proves and what it leaves open."""
-    if not found.snapshots:
+    if not result.snapshots:
         return "No transaction can be named: the store no longer had the history of that time when the search ran."
-    sentences = [] if found.breaks else ["No transaction can be named."]
-    if found.since_ts != held_ts:
+    sentences = [] if result.breaks else ["No transaction can be named."]
+    if result.since_ts != held_ts:
         reason = "The last good check is older" if held_ts else "No check has seen the invariant hold"
-        since = f"{ids.time_at(found.since_ts):%Y-%m-%d %H:%M:%S} UTC"
+        since = f"{ids.time_at(result.since_ts):%Y-%m-%d %H:%M:%S} UTC"
         sentences.append(
             f"The table's history reached back only to {since}. {reason}, so it may have broken before that."
         )
-    if len(found.breaks) > 1:
+    if len(result.breaks) > 1:
         sentences.append("The invariant broke, healed and broke again.")
-    if found.is_exhaustive:
+    if result.is_exhaustive:
         sentences.append("The search checked every commit since the last good check, so no earlier one broke it.")
     else:
         sentences.append(
-            f"The search read {found.snapshots} snapshots. It misses a break that healed between two of them."
+            f"The search read {result.snapshots} snapshots. It misses a break that healed between two of them."
         )
     return " ".join(sentences)
 
@@ -156,7 +168,8 @@ def invariants() -> QuerySet[Invariant]:
 
 
 def samples() -> list[CheckSample]:
-    return [sample(each) for each in invariants().filter(enabled=True)]
+    """Returns the facts of the health check `invariants`: one sample for each enabled invariant."""
+    return [sample(invariant) for invariant in invariants().filter(enabled=True)]
 
 
 def sample(invariant: Invariant) -> CheckSample:

@@ -18,8 +18,9 @@ def parse(text: str) -> Rows:
         value = json.loads(text, parse_float=Decimal, parse_int=Decimal, parse_constant=str)
     except (ValueError, RecursionError, InvalidOperation) as error:
         raise ValueError(EXPECTED_HELP) from error
+    # A single value stands for one row with one column.
     rows = value if isinstance(value, list) else [[value]]
-    if not all(isinstance(row, list) and not any(isinstance(each, list | dict) for each in row) for row in rows):
+    if not all(isinstance(row, list) and not any(isinstance(cell, list | dict) for cell in row) for row in rows):
         raise ValueError(EXPECTED_HELP)
     return rows
 

@@ -26,8 +26,11 @@ class SnapshotSource(Protocol):
 
 @dataclass(frozen=True)
 class SearchResult:
-    """`breaks` has the timestamp of the first break, and of the last one if the invariant healed in between.
-    `since_ts` is the oldest snapshot that was read, and `snapshots` counts those that were read before bisecting."""
+    """Holds what a search has found, and how thorough it was.
+
+    `breaks` has the timestamp of the first break, and of the last one if the invariant healed in between. `since_ts` is
+    the oldest snapshot that was read, and `snapshots` counts those that were read before bisecting.
+    """
 
     breaks: list[int]
     since_ts: int
@@ -36,23 +39,29 @@ class SearchResult:
 
 
 def search(snapshots: SnapshotSource, held_ts: int, broken_ts: int, limit: int) -> SearchResult:
-    """Searches between the last good check (0 if there was none) and a bad one. It reads up to `limit` snapshots, and
-    those that bisection needs."""
+    """Searches between the last good check at `held_ts` (0 if there was none) and the bad one at `broken_ts`.
+
+    It reads up to `limit` snapshots, and those that bisection needs.
+    """
     since_ts = held_ts
     if not held_ts or snapshots.holds(held_ts) is None:
+        # Begin at the oldest snapshot that the store still has.
         since_ts = _bisect(lambda ts: snapshots.holds(ts) is not None, held_ts, broken_ts)
     commits = snapshots.commits(since_ts, broken_ts, limit)
     spaced = (since_ts + (broken_ts - since_ts) * step // limit for step in range(limit))
     points = sorted({since_ts, *(spaced if commits is None else commits), broken_ts})
     readable = [ts for ts in points if snapshots.holds(ts) is not None]
+    # In each span, the invariant went from holding to broken. Only the first and the last one are bisected.
     spans = [(low, high) for low, high in pairwise(readable) if snapshots.holds(low) and not snapshots.holds(high)]
     candidates = [_break_in(snapshots, *span) for span in sorted({*spans[:1], *spans[-1:]})]
+    # Bisection treats an unreadable snapshot as not broken, so a candidate needs a good snapshot just before it.
     breaks = [ts for ts in candidates if snapshots.holds(ts - 1)]
     is_exhaustive = commits is not None and since_ts == held_ts and readable == points and {*candidates} <= {*commits}
     return SearchResult(breaks, since_ts, len(readable), is_exhaustive and breaks == candidates)
 
 
 def _break_in(snapshots: SnapshotSource, low: int, high: int) -> int:
+    """Returns a timestamp at which the invariant broke. It holds at `low`, and is broken at `high`."""
     return high if snapshots.holds(high - 1) else _bisect(lambda ts: snapshots.holds(ts) is False, low, high)
 
 

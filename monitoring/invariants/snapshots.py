@@ -54,19 +54,26 @@ class SnapshotReader:
         return self.at(ts).holds
 
     def commits(self, first_ts: int, last_ts: int, limit: int) -> list[int] | None:
-        found: set[int] = set()  # an anchor also lists the commits that had two phases
+        """Returns the commit timestamps of the range in order, or None if there are over `limit` or some may be
+        missing.
+        """
+        # This is a set because two groups may list one commit: the shard of a transaction's first statement (its
+        # anchor) also lists the commits that had two phases.
+        timestamps: set[int] = set()
         for count, page in enumerate(self._pages(first_ts, last_ts)):
-            found.update(page.ids)
-            if len(found) > limit or count >= MAX_PAGES or page.known_since >= first_ts:
+            timestamps.update(page.ids)
+            if len(timestamps) > limit or count >= MAX_PAGES or page.known_since >= first_ts:
                 return None
-        return sorted(found)
+        return sorted(timestamps)
 
     def transaction_at(self, ts: int) -> str:
         """Returns the id of the transaction with this commit timestamp, or "" if no commit group has one."""
         return next((page.ids[ts] for page in self._pages(ts, ts) if page.ids), "")
 
     def _pages(self, first_ts: int, last_ts: int) -> Iterator[CommitsPage]:
-        """Asks the commit groups in turns, because most commits are on the first page of one of them."""
+        """Yields the pages of commits in the range. It asks the commit groups in turns, because most commits are on the
+        first page of one of them.
+        """
         queue = deque((group["group"], "") for group in self._cluster.status()["groups"])
         while queue:
             commit_group, after = queue.popleft()

@@ -17,7 +17,7 @@ from monitoring.pages import dashboard
 CSS_CLASSES = {FAIL: "bad", WARN: "busy", PENDING: "none", RESOLVED: "good"}
 MAX_OPEN = 200
 MAX_RESOLVED = 30
-# around the beginning of an alert, in which unusual values are listed
+# The page of an alert lists the unusual values from BEFORE_S before its beginning to AFTER_S after it.
 BEFORE_S = 30 * 60
 AFTER_S = 5 * 60
 
@@ -25,6 +25,7 @@ AFTER_S = 5 * 60
 def list_context() -> dict[str, Any]:
     """Returns the verdict, the alerts in sections with the worst first, the silences, and the receivers."""
     muter = Muter(timezone.now())
+    # The severity "fail" sorts before "warn".
     active = Alert.objects.open().order_by("severity", "id")
     sections = {
         "Firing": active.internal().filter(state=FIRING)[:MAX_OPEN],
@@ -35,7 +36,7 @@ def list_context() -> dict[str, Any]:
     receivers = list(dispatch.configured())
     return {
         "verdict": dashboard.verdict(overall.verdict()),
-        "sections": {title: [describe(each, muter) for each in alerts] for title, alerts in sections.items()},
+        "sections": {title: [describe(alert, muter) for alert in alerts] for title, alerts in sections.items()},
         "silences": muter.silences,
         "receivers": receivers,
         "failing": Receiver.objects.filter(name__in=receivers, failures__gt=0),

@@ -11,7 +11,7 @@ from txstore.protocol.requests import TraceStep
 
 RATE_SECONDS = 10
 SHOWN_SECONDS = 120
-TICKS = 4
+TICKS = 4  # the labels on the time axis of a timeline
 
 # A phase is what a lane does between two steps. Each has its own colour in the timeline.
 RUN = "run"
@@ -26,6 +26,7 @@ PHASES = {
     WAIT: "waits for the decision",
     DECIDE: "waits for the commit group",
 }
+# The phase that begins with each step of a trace. Nothing is drawn after the other steps.
 _PHASE_FROM = {
     "begun": RUN,
     "sent": RUN,
@@ -41,7 +42,10 @@ _PHASE_FROM = {
 
 
 def columns(per_second: list[list[int]]) -> list[list[int]]:
-    """Returns the lists [seconds, committed, read, aborted] for the last SHOWN_SECONDS, without gaps."""
+    """Returns the lists [seconds, committed, read, aborted] for the last SHOWN_SECONDS, without gaps.
+
+    `per_second` comes from the status, and has [second, committed, aborted, read] for each second, oldest first.
+    """
     if not per_second:
         return [[], [], [], []]
     by_second = {entry[0]: entry[1:] for entry in per_second}
@@ -101,44 +105,52 @@ def timeline(steps: list[TraceStep]) -> dict[str, Any]:
     steps = _without_followers(steps)
     if not steps:
         return {}
-    first = min(step.at_us for step in steps)
-    total = max(1, max(step.at_us for step in steps) - first)
+    start_us = min(step.at_us for step in steps)
+    total_us = max(1, max(step.at_us for step in steps) - start_us)
     lanes: dict[tuple[int, str], list[TraceStep]] = {}
     for step in sorted(steps, key=lambda step: step.at_us):
         lanes.setdefault((step.node, step.group), []).append(step)
-    drawn = [_lane(node, group, found, first, total) for (node, group), found in lanes.items()]
+    drawn = [_lane(node, group, lane_steps, start_us, total_us) for (node, group), lane_steps in lanes.items()]
     used = {span["phase"] for lane in drawn for span in lane["spans"]}
     return {
         "lanes": drawn,
         "ticks": [
-            {"left": _percent(n, TICKS - 1), "text": format_duration(total * n // (TICKS - 1))} for n in range(TICKS)
+            {"left": _percent(tick, TICKS - 1), "text": format_duration(total_us * tick // (TICKS - 1))}
+            for tick in range(TICKS)
         ],
         "phases": [{"phase": phase, "message": message} for phase, message in PHASES.items() if phase in used],
-        "total": format_duration(total),
+        "total": format_duration(total_us),
     }
 
 
 def _without_followers(steps: list[TraceStep]) -> list[TraceStep]:
+    """Leaves out the step "decision applied" of every replica but the first."""
     applied = [step for step in steps if step.step == "decision applied"]
     first = min(applied, key=lambda step: step.at_us, default=None)
     return [step for step in steps if step.step != "decision applied" or step is first]
 
 
-def _lane(node: int, group: str, steps: list[TraceStep], first: int, total: int) -> dict[str, Any]:
+def _lane(node: int, group: str, steps: list[TraceStep], start_us: int, total_us: int) -> dict[str, Any]:
+    """Returns a point for each of the lane's steps, and a span for each phase between two of them."""
     spans = []
     for step, following in itertools.pairwise(steps):
         phase = _PHASE_FROM.get(step.step)
         if phase is not None:
-            left = step.at_us - first
+            left = step.at_us - start_us
             width = following.at_us - step.at_us
             message = f"{PHASES[phase]}: {format_duration(width)}"
             spans.append(
-                {"phase": phase, "left": _percent(left, total), "width": _percent(width, total), "message": message}
+                {
+                    "phase": phase,
+                    "left": _percent(left, total_us),
+                    "width": _percent(width, total_us),
+                    "message": message,
+                }
             )
     points = [
         {
-            "left": _percent(step.at_us - first, total),
-            "message": f"{step.step}, at {format_duration(step.at_us - first)}",
+            "left": _percent(step.at_us - start_us, total_us),
+            "message": f"{step.step}, at {format_duration(step.at_us - start_us)}",
         }
         for step in steps
     ]

@@ -1,7 +1,9 @@
-"""Builds one plain dict per page from the client's answers.
+"""Builds the contexts of the cluster page and the transaction pages, as one plain dict per page.
 
 `cluster`, `transactions` and `transaction` query the cluster, and the other functions only format. If the cluster does
 not answer, its last known state is shown. The history stores the result of `cluster`, so its keys must not change.
+
+In these dicts, `kind` selects a CSS class, and `words` is a text for people.
 """
 
 from __future__ import annotations
@@ -29,9 +31,9 @@ from txstore.protocol.workload import TxnSearch
 
 STATUS_TIMEOUT_S = 3.0
 CSS_CLASSES = {OK: "good", UNKNOWN: "none", WARN: "busy", FAIL: "bad"}
-LOAD_S = 60
+LOAD_S = 60  # the window over which a node's latency and CPU are shown
 PAGE_SIZE = 25
-LAG_HIGHLIGHTED = 100
+LAG_HIGHLIGHTED = 100  # log entries
 CHANGES_SHOWN = 14
 MAX_NODE_COLUMNS = 6  # with more nodes, each group lists only its replicas
 
@@ -51,6 +53,7 @@ BAD_CHANGES = frozenset({"replica stopped", "lost", "disk low", "clock set"})
 
 
 def cluster() -> dict[str, Any]:
+    """Returns the context of the cluster page. `is_old` means that no node answers, so it shows the last status."""
     poll = collect.status()
     context = format_status(poll.last, poll.last["clock_ms"] if poll.last else 0)
     load = load_of([node["name"] for node in context["nodes"] if node["up"]])
@@ -60,7 +63,10 @@ def cluster() -> dict[str, Any]:
 
 
 def load_of(nodes: list[str]) -> dict[str, list[tuple[str, str]]]:
-    """Returns titles and texts of each node's latency, CPU and memory. Only a recent gateway has a latency."""
+    """Returns (title, text) for each node's latency, CPU and memory.
+
+    A node has a latency only if it has recently been the gateway of a request.
+    """
     values = series.values_of(scrapes.window(LOAD_S, collect.node_samples())) if nodes else {}
     return {node: _load(node, values) for node in nodes}
 
@@ -73,7 +79,7 @@ def _load(node: str, values: series.Values) -> list[tuple[str, str]]:
     ]
 
 
-def verdict(found: HealthVerdict) -> dict[str, Any]:
+def verdict(health: HealthVerdict) -> dict[str, Any]:
     """Formats the health verdict, which appears at the top of the monitoring pages."""
     now = timezone.now()
 
@@ -89,14 +95,17 @@ def verdict(found: HealthVerdict) -> dict[str, Any]:
             "advice": reason.advice,
             "words": reason.message,
         }
-        for reason in found.reasons
+        for reason in health.reasons
     ]
-    return since(found.since) | {"state": found.state, "kind": CSS_CLASSES[found.state], "reasons": reasons}
+    return since(health.since) | {"state": health.state, "kind": CSS_CLASSES[health.state], "reasons": reasons}
 
 
 def transactions(query: Mapping[str, str], may_read: bool) -> dict[str, Any]:
-    """Returns one page of the list. An unknown filter shows the newest, and an invalid cursor gives an error.
-    Statements are included only with `may_read`."""
+    """Returns one page of the list of transactions, for the parameters of a URL.
+
+    An unknown filter shows the newest, and an invalid cursor gives an error. Only a user who `may_read` sees the
+    statements, and can search.
+    """
     filter_name = query.get("filter", NEWEST)
     filter_name = filter_name if filter_name in FILTERS else NEWEST
     after = query.get("after", "")
@@ -143,18 +152,19 @@ def format_status(status: dict[str, Any] | None, now_ms: int) -> dict[str, Any]:
 
 
 def _tiles(status: dict[str, Any]) -> list[dict[str, str]]:
+    """Returns the four boxes with the cluster's main figures."""
     committed, read, aborted = charts.rates(status["per_second"])
-    doubt = status["in_doubt"]
+    in_doubt = status["in_doubt"]
     oldest = "nothing waits for an outcome"
-    if doubt["count"]:
-        oldest_ms = doubt["oldest_ms"]
+    if in_doubt["count"]:
+        oldest_ms = in_doubt["oldest_ms"]
         oldest = f"prepared, the oldest for {charts.format_age(oldest_ms) if oldest_ms >= 1_000 else f'{oldest_ms} ms'}"
     over = f"over {charts.RATE_SECONDS} s"
     return [
         _tile("Transactions a second", f"{committed:.1f}", f"committed, {over}", "committed"),
         _tile("Reads a second", f"{read:.1f}", f"snapshots, {over}", "read"),
         _tile("Aborts a second", f"{aborted:.1f}", f"attempts, {over}{_causes(status)}", "aborted"),
-        _tile("In doubt", str(doubt["count"]), oldest, "doubt"),
+        _tile("In doubt", str(in_doubt["count"]), oldest, "doubt"),
     ]
 
 
@@ -170,7 +180,9 @@ def _tile(name: str, value: str, message: str, kind: str) -> dict[str, str]:
 
 
 def _node(node: dict[str, Any], status: dict[str, Any], now_ms: int) -> dict[str, Any]:
-    leads = [each["group"] for each in status["groups"] if each["leader"] == node["node"] and not each.get("retired")]
+    leads = [
+        group["group"] for group in status["groups"] if group["leader"] == node["node"] and not group.get("retired")
+    ]
     free_bytes = node.get("free_bytes")
     return {
         **node,
@@ -193,6 +205,7 @@ def _clock(ahead_ms: int | None, is_reference: bool) -> str:
 
 
 def _group(group: dict[str, Any], nodes: list[dict[str, Any]]) -> dict[str, Any]:
+    """Formats one row of the table of groups, with a cell for each node."""
     replicas = {replica["node"]: replica for replica in group["replicas"]}
     if len(nodes) > MAX_NODE_COLUMNS:
         nodes = [node for node in nodes if node["node"] in group["members"] + group["learners"]]
@@ -203,6 +216,7 @@ def _group(group: dict[str, Any], nodes: list[dict[str, Any]]) -> dict[str, Any]
         "name": group["group"],
         "kind": "retired shard" if group.get("retired") else group["kind"],
         "leader": node_name(group["leader"]) if group["leader"] else "",
+        # A ballot of Paxos has its round in the upper bits, and its node in the lowest byte.
         "epoch": f"ballot {epoch >> 8}.{node_name(epoch & 255)}" if is_paxos else f"term {epoch}",
         "cells": cells,
         "is_bad": not group["leader"] or any(cell["kind"] == "bad" for cell in cells),
@@ -210,6 +224,7 @@ def _group(group: dict[str, Any], nodes: list[dict[str, Any]]) -> dict[str, Any]
 
 
 def _replica(node: dict[str, Any], group: dict[str, Any], replica: dict[str, Any] | None) -> dict[str, Any]:
+    """Formats the cell of one group on one node. `replica` is None if the node has not reported one."""
     cell = {"node": node["name"], "title": "", "kind": "ok", "words": "in step"}
     is_learner = node["node"] in group["learners"]
     if not is_learner and node["node"] not in group["members"]:

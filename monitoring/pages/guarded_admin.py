@@ -14,16 +14,20 @@ COMPARISONS = {"id", "exact", "in", "isnull", "lt", "lte", "gt", "gte", "year", 
 
 
 class GuardedAdmin(ModelAdmin):
-    """Allows only a list's own filters. Actions that declare no permission need the change permission."""
+    """The base of all model admins. It allows only a list's own filters, and an action that declares no permission
+    needs the change permission.
+    """
 
     def lookup_allowed(self, lookup: str, value: str, request: HttpRequest) -> bool:
-        """`lookup` is a query parameter, such as `groups__id__exact`."""
+        """Returns whether a URL may filter by `lookup`, which is a query parameter such as `groups__id__exact`."""
         field, *comparison = lookup.split("__")
-        filters = [getattr(each, "parameter_name", each) for each in self.get_list_filter(request)]
-        names = {each[0] if isinstance(each, tuple | list) else each for each in (*filters, self.date_hierarchy)}
+        # Django takes a filter as a class with a `parameter_name`, as a field's name, or as a pair (name, class).
+        filters = [getattr(entry, "parameter_name", entry) for entry in self.get_list_filter(request)]
+        names = {entry[0] if isinstance(entry, tuple | list) else entry for entry in (*filters, self.date_hierarchy)}
         return field in names and COMPARISONS.issuperset(comparison) and super().lookup_allowed(lookup, value, request)
 
     def get_actions(self, request: HttpRequest) -> dict[str, Any]:
         may_change = self.has_change_permission(request)
-        found = super().get_actions(request).items()
-        return {name: action for name, action in found if may_change or hasattr(action[0], "allowed_permissions")}
+        actions = super().get_actions(request).items()
+        # Each action is (function, name, description).
+        return {name: action for name, action in actions if may_change or hasattr(action[0], "allowed_permissions")}

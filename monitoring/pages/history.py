@@ -15,6 +15,7 @@ from monitoring.history import anomalies, series, store
 from monitoring.history.store import DAY, HOUR, MINUTE, STEP, TEN_MINUTES, Period
 from monitoring.pages.views import render_page, staff_fragment, staff_page
 
+# The label and the seconds of each value of the URL's parameter `span`. Times with `_s` are seconds since 1970.
 SPANS = {
     "15m": ("15 minutes", 15 * MINUTE),
     "1h": ("1 hour", HOUR),
@@ -69,21 +70,25 @@ def _anomalous_points(times: list[int], width_s: int, since_s: int, until_s: int
 
 
 def _chart(name: str, names: list[str], periods: dict[int, Period], anomalous: dict[str, set[int]]) -> dict[str, Any]:
-    """Prefers the series that were unusual for longest if there are too many."""
+    """Returns the data of one chart for the page's script. `names` lists the series of all charts.
+
+    If the chart has more than MAX_LINES series, it shows those that were unusual for longest.
+    """
     chart = series.CHARTS[name]
     values = {at: period.values for at, period in periods.items()}
     chart_series = sorted(
-        (each for each in names if series.chart_of(each) is chart), key=lambda each: -len(anomalous[each])
+        (series_name for series_name in names if series.chart_of(series_name) is chart),
+        key=lambda series_name: -len(anomalous[series_name]),
     )
     lines = [
         {
-            "label": series.label_of(each) or ("other tables" if chart.by == "table" else "all"),
-            "values": list(map(series.column(each, values).get, periods)),
-            "lows": [period.lows.get(each) for period in periods.values()],
-            "highs": [period.highs.get(each) for period in periods.values()],
-            "unusual": sorted(anomalous[each]),
+            "label": series.label_of(series_name) or ("other tables" if chart.by == "table" else "all"),
+            "values": list(map(series.column(series_name, values).get, periods)),
+            "lows": [period.lows.get(series_name) for period in periods.values()],
+            "highs": [period.highs.get(series_name) for period in periods.values()],
+            "unusual": sorted(anomalous[series_name]),
         }
-        for each in sorted(chart_series[:MAX_LINES])
+        for series_name in sorted(chart_series[:MAX_LINES])
     ]
     return {
         "name": name,
@@ -120,13 +125,15 @@ def _row(name: str, period: Period) -> dict[str, str]:
 
 
 def _text(at_s: int) -> str:
+    """Formats a time as the parameters `at` and `until` of a URL take it."""
     return f"{datetime.fromtimestamp(at_s, UTC):%Y-%m-%dT%H:%M}"
 
 
 @staff_page
 def history_page(request: HttpRequest) -> HttpResponse:
+    """Shows all charts, for the `span` that ends at `until`."""
     span = _span(request)
-    (until_s, error) = _time(request, "until")
+    until_s, error = _time(request, "until")
     until = "" if error else request.GET.get("until", "")
     frame = {"span": span, "spans": SPANS, "until": until, "error": error}
     return render_page(request, "monitoring/history", "History", charts(span, until_s) | frame, 400 if error else 200)
@@ -134,11 +141,13 @@ def history_page(request: HttpRequest) -> HttpResponse:
 
 @staff_fragment
 def history_live(request: HttpRequest) -> HttpResponse:
+    """Returns the charts up to the present, with which the page refreshes itself."""
     return render(request, "monitoring/_history.html", charts(_span(request), _now_s()))
 
 
 @staff_page
 def minute_page(request: HttpRequest) -> HttpResponse:
+    """Shows the cluster as it was in the minute `at`."""
     at_s, error = _time(request, "at")
     context = minute(at_s) | {"error": error}
     return render_page(request, "monitoring/minute", "Past minute", context, 400 if error else 200)
@@ -157,6 +166,7 @@ def _time(request: HttpRequest, name: str) -> tuple[int, str]:
         at = datetime.fromisoformat(request.GET[name])
     except ValueError:
         return _now_s(), INVALID_TIME
+    # The limits leave room for the links to earlier and later times.
     if not 1971 <= at.year <= 9000:
         return _now_s(), INVALID_TIME
     return int(at.replace(tzinfo=at.tzinfo or UTC).timestamp()), ""

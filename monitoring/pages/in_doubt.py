@@ -1,4 +1,8 @@
-"""Formats the nodes' reports for the in-doubt page, with pure functions."""
+"""Formats the nodes' reports for the in-doubt page, with pure functions.
+
+A transaction is *in doubt* at a shard that has prepared it for a two-phase commit and has not learned the outcome, so
+it keeps its locks there. The view is in txstore/server/pages/in_doubt.py.
+"""
 
 from collections.abc import Sequence
 from datetime import datetime
@@ -17,7 +21,7 @@ NOT_IN_DOUBT = "it has heard the outcome, has not prepared, or its leader did no
 def list_context(page: TxnSummaryPage) -> dict[str, Any]:
     """Lists the transactions that are prepared at a shard that does not know their outcome, oldest first."""
     return {
-        "rows": [_row(each) for each in page.transactions],
+        "rows": [_row(transaction) for transaction in page.transactions],
         "next": page.next,
         "silent": [node_name(node) for node in page.unreachable],
     }
@@ -65,6 +69,9 @@ def _row(transaction: TxnSummary) -> dict[str, Any]:
 
 
 def _shard(participant: InDoubtParticipant) -> dict[str, Any]:
+    """Formats a shard at which the transaction is in doubt, with its locks there and the transactions that wait for
+    them.
+    """
     return {
         "name": participant.shard,
         "node": node_name(participant.node),
@@ -76,6 +83,7 @@ def _shard(participant: InDoubtParticipant) -> dict[str, Any]:
 
 
 def _locks(locks: TableLockCount) -> str:
+    """Describes the locks of one mode on one table. Without keys, they lock the whole table."""
     where = f"{locks.keys} key{'s' if locks.keys > 1 else ''}" if locks.keys else "the table"
     return f"{locks.mode} on {where} of {locks.table}" if locks.keys else f"{locks.mode} on {where} {locks.table}"
 
@@ -85,9 +93,9 @@ def _decision(decision: DecisionInfo | None, commit_group: str) -> str:
     if decision is None:
         return NO_DECISION.format(commit_group=commit_group)
     reason = f" ({decision.reason})" if decision.reason else ""
-    what = f"commit at {decision.commit_ts}" if decision.commit else f"abort{reason}"
-    where = (
+    outcome = f"commit at {decision.commit_ts}" if decision.commit else f"abort{reason}"
+    place = (
         f"in ballot {decision.ballot}, slot {decision.slot}" if decision.slot else "its ballot and slot are forgotten"
     )
     applied, members = (", ".join(map(node_name, nodes)) for nodes in (decision.held_by, decision.members))
-    return f"{what}, by {decision.commit_group}, {where}; applied by {applied}, of {members}"
+    return f"{outcome}, by {decision.commit_group}, {place}; applied by {applied}, of {members}"

@@ -1,4 +1,7 @@
-"""The pages of invariants. Users who may read the store see them; operators among those users declare them."""
+"""The admin's pages of invariants: queries whose results users declare (monitoring/invariants/).
+
+Users who may read the store see them; operators among those users declare them.
+"""
 
 from typing import Any, ClassVar
 
@@ -25,6 +28,8 @@ STATES = {OK: "holds", UNKNOWN: "new", WARN: "not checked", FAIL: "broken"}
 
 
 class InvariantForm(forms.ModelForm):
+    """Validates the declaration of an invariant."""
+
     def clean_expected(self) -> str:
         try:
             expectation.parse(self.cleaned_data["expected"])
@@ -51,6 +56,8 @@ class InvariantForm(forms.ModelForm):
 
 @admin.register(Invariant)
 class InvariantAdmin(GuardedAdmin):
+    """Lists and edits the invariants, and shows their violations above the list or the form."""
+
     form = InvariantForm
     list_display = ("name", "state", "expected", "result", "last_check")
     list_before_template = change_form_outer_before_template = "monitoring/_violations.html"
@@ -84,7 +91,10 @@ class InvariantAdmin(GuardedAdmin):
         return f"{row.checked_at:%Y-%m-%d %H:%M:%S}" if row.checked_at else "-"
 
     def save_model(self, request: HttpRequest, obj: Invariant, form: Any, change: bool) -> None:
-        """Starts afresh when the declaration changes, because earlier checks say nothing about the new one."""
+        """Saves the invariant. If its query or expected result has changed, the earlier checks and the open violation
+        end, because they say nothing about the new declaration.
+        """
+        # Only the edited fields are written, because the worker records its checks in the same row.
         obj.save(update_fields=form.changed_data if change else None)
         if {"query", "expected"} & set(form.changed_data):
             Invariant.objects.filter(pk=obj.pk).update(checked_at=None, held_ts=0, result="", error="")
@@ -92,17 +102,19 @@ class InvariantAdmin(GuardedAdmin):
 
     def changelist_view(self, request: HttpRequest, extra_context: dict[str, Any] | None = None) -> HttpResponse:
         current = Violation.objects.filter(ended_at=None, invariant__enabled=True).select_related("invariant")
-        shown = [_violation_context(each) for each in current[:VIOLATIONS_SHOWN]]
+        shown = [_violation_context(violation) for violation in current[:VIOLATIONS_SHOWN]]
         return super().changelist_view(request, {**(extra_context or {}), "violations": shown})
 
     def render_change_form(self, request: HttpRequest, context: dict[str, Any], **options: Any) -> HttpResponse:
         if invariant := options.get("obj"):
-            context["violations"] = [_violation_context(each) for each in invariant.violations.all()]
+            context["violations"] = [_violation_context(violation) for violation in invariant.violations.all()]
         return super().render_change_form(request, context, **options)
 
 
 def _violation_context(violation: Violation) -> dict[str, Any]:
-    breaks = [each | {"at": ids.time_at(each["ts"])} | _origin(each["transaction"]) for each in violation.breaks]
+    breaks = [
+        commit | {"at": ids.time_at(commit["ts"])} | _origin(commit["transaction"]) for commit in violation.breaks
+    ]
     return {"row": violation, "breaks": breaks}
 
 

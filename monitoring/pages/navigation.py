@@ -44,8 +44,11 @@ ICON = "table_rows"
 
 
 def sidebar(request: HttpRequest) -> list[dict[str, Any]]:
-    """Returns the groups that unfold draws, without the lists that the user may not see."""
+    """Returns the groups of the menu, as the theme django-unfold takes them, without the lists that the user may not
+    see.
+    """
     models = [model for app in admin.site.get_app_list(request) for model in app["models"] if model["admin_url"]]
+    # This has the lists that the user may see. The loop removes those that MENU names.
     lists = {model["admin_url"]: str(model["name"]) for model in models}
     groups: list[dict[str, Any]] = []
     for heading, entries in MENU.items():
@@ -61,7 +64,9 @@ def sidebar(request: HttpRequest) -> list[dict[str, Any]]:
 
 
 def _mark_current(items: list[dict[str, Any]], path: str) -> None:
-    """Marks the longest link that fits. The theme would also mark Cluster on the page of the nodes."""
+    """Marks the item with the longest link that begins the path. The theme would also mark Cluster on the page of the
+    nodes.
+    """
     current = max((item["link"] for item in items if path.startswith(item["link"])), key=len, default="")
     for item in items:
         item["active"] = item["link"] == current

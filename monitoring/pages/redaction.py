@@ -9,9 +9,11 @@ from txstore.protocol.requests import DecisionInfo, InDoubtParticipant, TxnSumma
 
 
 def redact(page: TxnSummaryPage, keep_ids: bool = False) -> TxnSummaryPage:
-    """Keeps only times, states, shards, locks and error codes. `keep_ids` is for the in-doubt page, which shows ids
-    only to operators, who need them to resolve a transaction."""
-    redacted = [_transaction(each, each.id if keep_ids else "") for each in page.transactions]
+    """Returns a copy of the page that has only times, states, shards, locks and error codes.
+
+    `keep_ids` is for the in-doubt page, which shows ids only to operators, who need them to resolve a transaction.
+    """
+    redacted = [_transaction(txn, txn.id if keep_ids else "") for txn in page.transactions]
     return TxnSummaryPage(redacted, "", page.since_us, page.unreachable)
 
 
@@ -27,12 +29,13 @@ def _transaction(full: TxnSummary, id: str) -> TxnSummary:
         code=full.code,
         cause=full.code.replace("_", " "),
         in_doubt=full.in_doubt,
-        prepared=[_participant(each) for each in full.prepared],
+        prepared=[_participant(participant) for participant in full.prepared],
         decision=_decision(full.decision) if full.decision else None,
     )
 
 
 def _participant(full: InDoubtParticipant) -> InDoubtParticipant:
+    """Drops the ids of the waiting transactions, and keeps their number."""
     return InDoubtParticipant(full.shard, full.node, full.for_ms, full.locks, [], full.waiting_count)
 
 

@@ -1,5 +1,8 @@
 """Formats the nodes' traces for the transaction pages, with pure functions.
 
+A *trace* lists the steps of one transaction. A step without a `group` is the gateway's. A step without a `node` is a
+note from a client program about another database that takes part, and its `group` names that database.
+
 Times come from each node's or program's own clock, so a step may seem to precede its cause.
 """
 
@@ -24,6 +27,7 @@ from txstore.protocol.requests import (
 )
 
 CSS_CLASSES = {COMMITTED: "good", ABORTED: "bad", ACTIVE: "busy", UNDECIDED: "busy", EXPIRED: "none"}
+# The title of each filter's tab, and the text for an empty list.
 FILTER_LABELS = {
     "newest": ("Newest", "No node remembers a transaction: none was run since they started."),
     "slow": ("Slowest", "No node remembers a transaction: none was run since they started."),
@@ -37,7 +41,7 @@ NOT_KNOWN = "not known yet"
 def list_context(page: TxnSummaryPage, filter_name: str, now_us: int) -> dict[str, Any]:
     """Returns a page's rows, the text for an empty list, and the nodes that did not answer."""
     return {
-        "rows": [_row(one, now_us) for one in page.transactions],
+        "rows": [_row(transaction, now_us) for transaction in page.transactions],
         "tabs": [
             {"filter": name, "title": FILTER_LABELS[name][0], "is_current": name == filter_name} for name in FILTERS
         ],
@@ -77,7 +81,7 @@ def detail_context(trace: Trace) -> dict[str, Any]:
     node_steps = [step for step in trace.steps if step.node]
     state = _state(trace.status, transaction)
     shards = _shards(node_steps)
-    first = min((step.at_us for step in trace.steps), default=0)
+    start_us = min((step.at_us for step in trace.steps), default=0)
     return {
         "short": short_id(trace.id),
         "state": state,
@@ -89,12 +93,17 @@ def detail_context(trace: Trace) -> dict[str, Any]:
         "deadlock": _deadlock(trace.steps),
         "waits": state in (UNDECIDED, ACTIVE) and any(map(_waits, shards)),
         "statements": [
-            {"sql": one.sql, "params": ", ".join(one.params), "count": len(one.params), "plan": one.plan}
-            for one in (transaction.statements if transaction else [])
+            {
+                "sql": statement.sql,
+                "params": ", ".join(statement.params),
+                "count": len(statement.params),
+                "plan": statement.plan,
+            }
+            for statement in (transaction.statements if transaction else [])
         ],
         "left_out": transaction.omitted if transaction else 0,
         "timeline": charts.timeline(trace.steps),
-        "steps": _steps(trace.steps, first),
+        "steps": _steps(trace.steps, start_us),
         "retried_as": transaction.retried_as if transaction else "",
         "since": _time(max(trace.since_us.values(), default=0)),
         "silent": [node_name(node) for node in trace.unreachable],
@@ -109,15 +118,19 @@ def _state(status: TxnStatus | None, transaction: TxnSummary | None) -> str:
 
 
 def _deadlock(steps: list[TraceStep]) -> list[dict[str, Any]]:
-    """Takes the first report of each member. A repeated one may date from after its statement."""
+    """Returns the members of the deadlock that the steps report, or [].
+
+    It takes the first report of each member, because a repeated one may date from after the member's statement.
+    """
     members: dict[str, dict[str, Any]] = {}
-    for each in steps:
-        if each.step == "deadlock":
-            members.setdefault(each.detail["waiter"], each.detail)
+    for step in steps:
+        if step.step == "deadlock":
+            members.setdefault(step.detail["waiter"], step.detail)
     return list(members.values())
 
 
 def _facts(status: TxnStatus | None, transaction: TxnSummary | None) -> list[tuple[str, str]]:
+    """Returns the (label, text) pairs of the page's summary."""
     facts = []
     if status is None:
         facts.append(("Status", "its commit group did not answer"))
@@ -142,12 +155,13 @@ def _decision(steps: list[TraceStep], status: TxnStatus | None) -> str:
     """Describes the decision and its place in the log."""
     for step in steps:
         if step.step == "aborted" and status is not None and status.state != ABORTED:
-            continue  # a fence of its anchor has come too late
+            # This abort did not decide: a fence reached the transaction's first shard (its anchor) too late.
+            continue
         if step.step in ("decision applied", "committed", "aborted"):
             detail = step.detail
             epoch = f"ballot {detail['ballot']}" if "ballot" in detail else f"term {detail['term']}"
-            what = "commit" if detail.get("commit", step.step == "committed") else "abort"
-            return f"{what}, by {step.group} in {epoch}, slot {detail['slot']}"
+            outcome = "commit" if detail.get("commit", step.step == "committed") else "abort"
+            return f"{outcome}, by {step.group} in {epoch}, slot {detail['slot']}"
     if status is None or status.state not in (COMMITTED, ABORTED):
         return "none is known"
     if status.state == COMMITTED and not status.commit_ts:
@@ -161,16 +175,17 @@ def _was_never_proposed(steps: list[TraceStep]) -> bool:
     """Returns whether the gateway's steps show that it never asked the commit group to commit. A shard that is itself
     the commit group gets that request together with the statements."""
     gateway_steps = {step.step: step.detail for step in steps if not step.group}
+    # "home" names the commit group, and the names of coordinator groups begin with "c".
     return "decision asked" not in gateway_steps and str(gateway_steps.get("begun", {}).get("home", "")).startswith("c")
 
 
 def _shards(steps: list[TraceStep]) -> list[dict[str, Any]]:
     """Returns each shard's vote and the outcome that it applied."""
-    found: dict[str, dict[str, Any]] = {}
+    shards: dict[str, dict[str, Any]] = {}
     for step in steps:
-        if not step.group.startswith("s"):
+        if not step.group.startswith("s"):  # Only the names of shards begin with "s".
             continue
-        shard = found.setdefault(step.group, {"name": step.group, "node": node_name(step.node), "vote": "", "end": ""})
+        shard = shards.setdefault(step.group, {"name": step.group, "node": node_name(step.node), "vote": "", "end": ""})
         position = f"term {step.detail.get('term')}, slot {step.detail.get('slot')}"
         if step.step in ("prepared", "committed"):
             shard["vote"] = f"yes ({position})"
@@ -184,19 +199,19 @@ def _shards(steps: list[TraceStep]) -> list[dict[str, Any]]:
         if step.step in ("ended", "committed", "aborted"):
             is_commit = step.detail.get("commit", step.step == "committed")
             shard["end"] = f"{'committed' if is_commit else 'aborted'} ({position})"
-    return [found[name] for name in sorted(found)]
+    return [shards[name] for name in sorted(shards)]
 
 
 def _databases(annotations: list[TraceStep], state: str) -> list[dict[str, str]]:
     """Returns the databases that took part, according to the programs' notes."""
-    found: dict[str, dict[str, str]] = {}
+    times_by_database: dict[str, dict[str, str]] = {}
     for step in annotations:
         if step.step in ("prepared", "committed"):
-            found.setdefault(step.group, {}).setdefault(step.step, _time(step.at_us))
+            times_by_database.setdefault(step.group, {}).setdefault(step.step, _time(step.at_us))
     no_commit = "never: the transaction was aborted" if state == ABORTED else NOT_KNOWN
     return [
-        {"name": name, "prepared": at.get("prepared", NOT_KNOWN), "committed": at.get("committed", no_commit)}
-        for name, at in sorted(found.items())
+        {"name": name, "prepared": times.get("prepared", NOT_KNOWN), "committed": times.get("committed", no_commit)}
+        for name, times in sorted(times_by_database.items())
     ]
 
 
@@ -205,25 +220,26 @@ def _waits(shard: dict[str, Any]) -> bool:
     return shard["vote"].startswith("yes") and not shard["end"]
 
 
-def _steps(steps: list[TraceStep], first: int) -> list[dict[str, Any]]:
+def _steps(steps: list[TraceStep], start_us: int) -> list[dict[str, Any]]:
     """Formats the steps and merges repeats, because a shard in doubt asks several times a second."""
     rows: list[dict[str, Any]] = []
+    # This has the last step of each group and node, with its row.
     last: dict[tuple[str, int], tuple[TraceStep, dict[str, Any]]] = {}
     for step in steps:
         before, row = last.get((step.group, step.node), (None, {}))
         if before is not None and (before.step, before.detail) == (step.step, step.detail):
             row["times"] += 1
-            row["until"] = charts.format_duration(step.at_us - first)
+            row["until"] = charts.format_duration(step.at_us - start_us)
             continue
-        rows.append(_step(step, first) | {"times": 1, "until": ""})
+        rows.append(_step(step, start_us) | {"times": 1, "until": ""})
         last[step.group, step.node] = (step, rows[-1])
     return rows
 
 
-def _step(step: TraceStep, first: int) -> dict[str, Any]:
+def _step(step: TraceStep, start_us: int) -> dict[str, Any]:
     detail = {name: value for name, value in step.detail.items() if value not in ("", None)}
     return {
-        "offset": charts.format_duration(step.at_us - first),
+        "offset": charts.format_duration(step.at_us - start_us),
         "at": _time(step.at_us),
         "node": charts.node_label(step.node),
         "group": step.group or "gateway",
@@ -233,12 +249,15 @@ def _step(step: TraceStep, first: int) -> dict[str, Any]:
 
 
 def _text(name: str, value: Any) -> dict[str, str]:
+    """Formats one detail of a step. `link` is the id of the transaction that it refers to, or ""."""
     text = str(value)
     if name in ("behind", "winner", "waiter"):
         return {"link": text, "message": short_id(text)}
     if name in ("to_node", "gateway"):
         return {"link": "", "message": node_name(value) if value else "nobody: no leader is known"}
-    return {"link": "", "message": "yes" if value is True else "no" if value is False else text}
+    if isinstance(value, bool):
+        text = "yes" if value else "no"
+    return {"link": "", "message": text}
 
 
 def short_id(id: str) -> str:

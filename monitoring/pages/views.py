@@ -1,7 +1,9 @@
 """Serves the monitoring pages. Each view passes one plain dict to one template.
 
-Only staff can see them, and user data also needs the read permission. If the session has expired, a fragment tells htmx
-to redirect to the login, so that no login form appears inside a page.
+A *fragment* is the part of a page that htmx reloads periodically; the names of such views end with `_live`.
+
+Only staff can see the pages, and user data also needs the read permission. If the session has expired, a fragment tells
+htmx to redirect to the login, so that no login form appears inside a page.
 """
 
 from __future__ import annotations
@@ -50,7 +52,7 @@ def may_read(request: HttpRequest) -> bool:
 def render_page(
     request: HttpRequest, template: str, title: str, content: dict[str, Any], status: int = 200
 ) -> HttpResponse:
-    """Renders a page in the admin's frame."""
+    """Renders a page in the admin's frame. `template` is a template's name without ".html"."""
     request.current_app = admin.site.name
     context = {**admin.site.each_context(request), "title": title, **content}
     return render(request, f"{template}.html", context, status=status)
@@ -58,6 +60,7 @@ def render_page(
 
 @staff_fragment
 def banner(request: HttpRequest) -> HttpResponse:
+    """Returns whether the store serves, as JSON for the banner on every page."""
     return JsonResponse(availability(collect.status().status)._asdict())
 
 
@@ -73,6 +76,7 @@ def cluster_live(request: HttpRequest) -> HttpResponse:
 
 @staff_page
 def transactions(request: HttpRequest) -> HttpResponse:
+    """Lists the recent transactions, or redirects to the one whose `id` the user has entered."""
     txn_id = request.GET.get("id", "").replace("/", "").strip()
     if txn_id:
         return redirect("monitoring:transaction", id=txn_id)
@@ -88,6 +92,7 @@ def transactions_live(request: HttpRequest) -> HttpResponse:
 
 @staff_page
 def transaction(request: HttpRequest, id: str) -> HttpResponse:
+    """Shows the trace of one transaction, which needs the read permission."""
     if not may_read(request):
         return render_page(request, "monitoring/transaction", "Transaction", {"txn": {"refused": True}}, 403)
     txn = dashboard.transaction(id)

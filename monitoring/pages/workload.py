@@ -18,6 +18,8 @@ DATE_LIMITS = [MinValueValidator(datetime(2000, 1, 1, tzinfo=UTC)), MaxValueVali
 
 
 class PeriodForm(forms.Form):
+    """Chooses the period of the statistics, and the column by which they are ordered."""
+
     minutes = forms.IntegerField(
         label="Period", required=False, min_value=1, max_value=max(MINUTES), widget=forms.Select(choices=MINUTES)
     )
@@ -29,6 +31,7 @@ class PeriodForm(forms.Form):
 
 @staff_page
 def running_page(request: HttpRequest) -> HttpResponse:
+    """Shows the requests and transactions that run now, and who waits for whom."""
     return render_page(request, "monitoring/running", "Running now", _running())
 
 
@@ -39,6 +42,7 @@ def running_live(request: HttpRequest) -> HttpResponse:
 
 @staff_page
 def statements(request: HttpRequest) -> HttpResponse:
+    """Ranks the statements of a period, each with its last plan."""
     chosen = period_context(request)
     rows = usage.statements(chosen["interval"], chosen["order"])
     plans = usage.plans(chosen["interval"], [row["text"] for row in rows])
@@ -51,14 +55,18 @@ def _running() -> dict[str, Any]:
         trees, response = running.wait_trees()
     except StoreError as error:
         return {"error": str(error)}
+    # A tree of one is work that neither waits nor blocks.
     others = [tree[0] for tree in trees if len(tree) == 1]
     return {"trees": [tree for tree in trees if len(tree) > 1], "others": others, "answer": response}
 
 
 def period_context(request: HttpRequest) -> dict[str, Any]:
-    """A wrong field takes its default, and the form shows the error."""
+    """Returns the `form`, and the `interval` and `order` that the URL chooses.
+
+    A wrong field takes its default, and the form shows the error.
+    """
     form = PeriodForm({"minutes": 60, **request.GET.dict()}, label_suffix="")
-    form.is_valid()
+    form.is_valid()  # This fills `cleaned_data` with the valid fields.
     until = form.cleaned_data.get("until") or timezone.now()
     interval = usage.Interval.covering(until - timedelta(minutes=form.cleaned_data.get("minutes") or 60), until)
     return {"form": form, "interval": interval, "order": form.cleaned_data.get("order") or "total_s"}

@@ -33,6 +33,7 @@ class Transfer(NamedTuple):
 
     @classmethod
     def draw(cls, number: int, accounts: range, rng: Random, limit: int = 5) -> Transfer:
+        """Returns a random transfer of 1 to `limit` between two different accounts."""
         source, target = rng.sample(accounts, 2)
         return cls(number, source, target, rng.randint(1, limit))
 
@@ -70,8 +71,12 @@ def wrong_balances(before: dict[int, int], after: dict[int, int], ledger: Iterab
 
 
 class Bank(Workload):
-    """The self-check's workload. It keeps many small books in one pair of tables, and the checker treats each ledger as
-    a set. A read runs on a snapshot, or under locks if a transfer follows it."""
+    """The self-check's workload of transfers.
+
+    Each key set is a *book* of ACCOUNTS accounts with its own ledger, and all books share one pair of tables. The
+    checker treats each ledger as a set. A read runs on a snapshot, or under locks if a transfer follows it in the same
+    transaction.
+    """
 
     name = "bank"
     tables = {"accounts": "accounts", "ledger": "ledger"}
@@ -93,19 +98,24 @@ class Bank(Workload):
         if session.rng.random() < 0.5:
             self._execute(session, self._transfer(session, key_set))
             return
-        more = self._transfer(session, key_set) if session.rng.random() < 0.3 else []
-        self._execute(session, [*self._read(key_set), *more])
+        transfer = self._transfer(session, key_set) if session.rng.random() < 0.3 else []
+        self._execute(session, [*self._read(key_set), *transfer])
 
     def _execute(self, session: RecordingSession, steps: list[tuple[MicroOp | None, Statement]]) -> list[Result] | None:
+        """Runs the steps as one transaction, and audits the book if they read it. Returns None without results.
+
+        A step pairs a statement with the operation that the history records for it, or with None.
+        """
         operations = [operation for operation, _ in steps if operation is not None]
 
         def to_operations(results: list[Result]) -> list[MicroOp]:
             if operations[0].kind != SCAN:
                 return operations
+            # The transaction began with the two statements of `_read`.
             balances = {row[0]: row[1] for row in results[0].rows}
             ledger = results[1].rows
-            message = audit_book(balances, ledger)
-            self.anomalies += [Anomaly(BROKEN_INVARIANT, f"{operations[0].key}: {each}", ()) for each in message]
+            problems = audit_book(balances, ledger)
+            self.anomalies += [Anomaly(BROKEN_INVARIANT, f"{operations[0].key}: {problem}", ()) for problem in problems]
             return [operations[0]._replace(value=frozenset(row[0] for row in ledger)), *operations[1:]]
 
         return session.one_shot(operations, [statement for _, statement in steps], to_operations)
@@ -142,5 +152,5 @@ class Bank(Workload):
 
 def audit_book(balances: dict[int, int], ledger: list[list[int]]) -> list[str]:
     """Describes the wrong balances of one book, each with the ledger that was read with it."""
-    anomalies = wrong_balances(dict.fromkeys(range(ACCOUNTS), INITIAL_BALANCE), balances, ledger)
-    return [f"{each}: {sorted(ledger)}" for each in anomalies]
+    problems = wrong_balances(dict.fromkeys(range(ACCOUNTS), INITIAL_BALANCE), balances, ledger)
+    return [f"{problem}: {sorted(ledger)}" for problem in problems]

@@ -34,14 +34,17 @@ logger = logging.getLogger(__name__)
 
 @dataclass(frozen=True)
 class SavedRun:
-    """Holds a run's findings and the events that they caused."""
+    """Holds the result of each workload of a run, and the health events that they caused."""
 
     results: list[WorkloadResult]
     events: list[HealthEvent]
 
 
 def run_selfcheck(run_id: str, options: Mapping[str, Any]) -> list[HealthEvent]:
-    """Returns the resulting events. Invalid options are recorded as a failed run of all workloads."""
+    """Runs and stores a self-check for Celery's task, and returns the resulting health events.
+
+    `options` has the fields of SelfCheckOptions. If they are invalid, all workloads are recorded as not carried out.
+    """
     try:
         parsed = SelfCheckOptions(**options)
     except (TypeError, ValueError) as error:
@@ -56,24 +59,29 @@ def run_and_save(
     run that is already stored, because its task was delivered twice, is skipped and returns nothing."""
     if SelfCheck.objects.filter(run=run_id).exists():
         return SavedRun([], [])
-    after = record.last_id(SELF_CHECK)
-    at = timezone.now()
+    last_result_id = record.last_id(SELF_CHECK)
+    started_at = timezone.now()
     begun = time.monotonic()
     results = _run_safely(cluster, options, progress)
     for result in results:
         if result.state == FAIL:
             logger.error("self-check: %s: %s\n%s", result.workload, result.message, "\n".join(result.anomalies))
-    finished = results, at, round((time.monotonic() - begun) * 1000), run_id
-    events = save(*finished, after)
+    # These are the arguments of `save`. The other hosts get them too, and store them in `copy_from_peers`.
+    finished = results, started_at, round((time.monotonic() - begun) * 1000), run_id
+    events = save(*finished, last_result_id)
     peers.tell(SELF_CHECK, msgspec.json.encode(finished).decode())
     return SavedRun(results, events)
 
 
 def has_turn() -> bool:
-    """One host runs the scheduled self-checks. Another takes over before their result is stale."""
+    """Returns whether this host should run the scheduled self-check.
+
+    One host runs them all. Another takes over before their result is stale.
+    """
     now = timezone.now()
-    row = schedules().get(SELF_CHECK)
-    lifetime = ((row and stale_at(now, row)) or now + STALE_MIN) - now
+    task = schedules().get(SELF_CHECK)
+    stale_from = (task and stale_at(now, task)) or now + STALE_MIN
+    lifetime = stale_from - now
     return peers.has_turn(SELF_CHECK, lifetime.total_seconds() / 2)
 
 
@@ -111,7 +119,7 @@ def save(results: list[WorkloadResult], at: datetime, took_ms: int, run_id: str,
     """Stores the verdicts, updates the states and returns the events. `after` is as in `record.CheckRun`."""
     with transaction.atomic():
         for result in results:
-            found = {
+            fields = {
                 "at": at,
                 "took_ms": took_ms,
                 "state": result.state,
@@ -121,7 +129,7 @@ def save(results: list[WorkloadResult], at: datetime, took_ms: int, run_id: str,
                 "unknown": result.unknown,
                 "anomalies": "\n\n".join(result.anomalies),
             }
-            SelfCheck.objects.get_or_create(run=run_id, workload=result.workload, defaults=found)
+            SelfCheck.objects.get_or_create(run=run_id, workload=result.workload, defaults=fields)
         samples = health_samples(results, record.load_states(SELF_CHECK))
         check_run = record.CheckRun(run_id, SELF_CHECK, at, took_ms, after)
         events = record.record(check_run, samples, consecutive=1, is_partial=True)
@@ -131,20 +139,25 @@ def save(results: list[WorkloadResult], at: datetime, took_ms: int, run_id: str,
 
 
 def health_samples(results: Iterable[WorkloadResult], previous: SubjectStates) -> list[CheckSample]:
-    """Returns one sample per finding. `previous` has the workloads' previous states."""
-    return [_sample(each, each.workload in previous and previous[each.workload].state == FAIL) for each in results]
+    """Returns one sample per workload. `previous` has the workloads' previous states."""
+    return [
+        _sample(result, result.workload in previous and previous[result.workload].state == FAIL) for result in results
+    ]
 
 
 def _sample(result: WorkloadResult, has_failed: bool) -> CheckSample:
+    """Converts a workload's result to a sample. `has_failed` means that an earlier run found an anomaly that still
+    stands.
+    """
     name = result.workload
     if result.state == FAIL:
         message = f"{name} was not strictly serializable: {result.message}; the proof is among the self-checks"
         return CheckSample(name, FAIL, message, len(result.anomalies), conclusive=True)
     if result.state == OK:
-        before = "; the anomaly that was found before stays among the self-checks" if has_failed else ""
-        return CheckSample(name, OK, f"{name}: {result.message}, {result.happened} transactions happened{before}", 0)
-    before = "; the anomaly that was found before still stands" if has_failed else ""
-    return CheckSample(name, WARN, f"{name}: {result.message}; nothing was judged{before}", conclusive=True)
+        remark = "; the anomaly that was found before stays among the self-checks" if has_failed else ""
+        return CheckSample(name, OK, f"{name}: {result.message}, {result.happened} transactions happened{remark}", 0)
+    remark = "; the anomaly that was found before still stands" if has_failed else ""
+    return CheckSample(name, WARN, f"{name}: {result.message}; nothing was judged{remark}", conclusive=True)
 
 
 def prune(now: datetime) -> int:

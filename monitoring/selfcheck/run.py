@@ -1,5 +1,8 @@
 """Runs the workloads on a live cluster for a while, and then checks the history of each.
 
+This is the *self-check*. A workload (workloads.py) generates transactions on scratch tables, its clients record what
+they see (session.py), and checker/ searches that history for violations of strict serializability.
+
 *Invariants*: a workload that committed nothing or could not run is unknown, never ok. The scratch tables are always
 dropped if the cluster allows it.
 """
@@ -102,6 +105,7 @@ class WorkloadRunner:
     def __init__(self, cluster: Cluster, scratch: ScratchTables, workload: Workload, clients: int) -> None:
         self.workload = workload
         self.recorder = HistoryRecorder()
+        # The last session is the extra one.
         self.sessions = [
             RecordingSession(cluster, scratch, self.recorder, f"{workload.name} {number}", Random())
             for number in range(1, clients + 2)
@@ -109,8 +113,10 @@ class WorkloadRunner:
         self.error: Exception | None = None
 
     def run_client(self, session: RecordingSession, ends_at: float) -> None:
-        """Runs until `ends_at`, and for at least one step. Any error other than a StoreError stops the workload and
-        appears in the finding."""
+        """Runs steps of the workload until the monotonic time `ends_at`, and at least one.
+
+        Any error other than a StoreError stops all clients of the workload, and appears in its result.
+        """
         try:
             while self.error is None:
                 with suppress(StoreError):  # the rows are not there yet, so the next step retries
@@ -121,7 +127,7 @@ class WorkloadRunner:
             self.error = error
 
     def final_read(self) -> None:
-        """Reads the newest groups of rows."""
+        """Reads the two newest key sets, to reveal the writes that no client has read yet."""
         deadline = time.monotonic() + FINAL_READ_TIMEOUT_S
         try:
             for key_set in range(max(0, self.workload.key_set - 1), self.workload.key_set + 1):
@@ -131,6 +137,7 @@ class WorkloadRunner:
             self.error = error
 
     def result(self) -> WorkloadResult:
+        """Checks the recorded history, and returns the verdict on this workload."""
         # The checker loads networkx, which would cost every Django process 0.3 s and 20 MB.
         from monitoring.selfcheck.checker.dependencies import check
 
@@ -138,7 +145,7 @@ class WorkloadRunner:
         happened, did_not, unknown = (sum(txn.outcome == outcome for txn in history) for outcome in OUTCOMES)
 
         def result_of(state: str, message: str, anomalies: Sequence[Anomaly] = ()) -> WorkloadResult:
-            texts = [str(each) for each in anomalies]
+            texts = [str(anomaly) for anomaly in anomalies]
             return WorkloadResult(self.workload.name, state, message, happened, did_not, unknown, texts)
 
         if self.error is not None:
@@ -153,7 +160,7 @@ class WorkloadRunner:
 
 
 def run(cluster: Cluster, options: SelfCheckOptions, progress: Progress = no_progress) -> list[WorkloadResult]:
-    """Returns each workload's finding. Raises StoreError if the tables cannot be created."""
+    """Runs a self-check, and returns each workload's result. Raises StoreError if the tables cannot be created."""
     scratch = ScratchTables(cluster)
     try:
         scratch.drop_orphans()

@@ -20,6 +20,7 @@ from txstore.protocol.requests import Result, Statement
 
 PREFIX = "txstore_selfcheck_"
 ORPHAN_AGE_S = 86_400
+# The group in this pattern is the run's time, in hexadecimal seconds since 1970.
 NAME = re.compile(rf"{PREFIX}([0-9a-f]{{8}})[0-9a-f]{{4}}_\w+")
 DDL_TIMEOUT_S = 10.0
 RETRY_TIMEOUT_S = 30.0
@@ -37,6 +38,8 @@ SCHEMAS = {
     " grp BIGINT REFERENCES {run}parents DEFERRABLE INITIALLY DEFERRED",
 }
 SHARDED_BY_ID = ("sets", "accounts", "ledger")  # sharded by the second key column, so that a group spans many shards
+# The SQL of each kind of operation. A set is all rows with one `grp`. Every inserted `value` is a multiple of three, so
+# a scan has a predicate that all of them match.
 SQL = {
     APPEND: "UPDATE {} SET items = items || $1 WHERE id = $2",
     LIST: "SELECT items FROM {} WHERE id = $1",
@@ -67,6 +70,7 @@ class ScratchTables:
         self._created: list[str] = []
 
     def name(self, table: str) -> str:
+        """Returns the full name of a table of this run."""
         return self.run + table
 
     def create(self, tables: dict[str, str]) -> None:
@@ -78,6 +82,7 @@ class ScratchTables:
             execute_with_retries(self.cluster, f"CREATE TABLE IF NOT EXISTS {self.name(table)} ({columns}){sharding}")
 
     def drop(self) -> None:
+        """Drops this run's tables, the newest first, because it may refer to an older one."""
         for table in reversed(self._created):
             execute_with_retries(self.cluster, f"DROP TABLE IF EXISTS {self.name(table)}")
 
@@ -86,6 +91,7 @@ class ScratchTables:
         oldest = time.time() - ORPHAN_AGE_S
         for table in self.cluster.tables(after=PREFIX, timeout=DDL_TIMEOUT_S):
             match = NAME.fullmatch(table.name)
+            # The tables come in the order of their names, so no later one has the prefix.
             if not table.name.startswith(PREFIX):
                 return
             if match and int(match[1], 16) < oldest:
@@ -94,6 +100,7 @@ class ScratchTables:
     # -- operations
 
     def statement(self, operation: MicroOp) -> Statement:
+        """Returns the SQL for an operation. It must affect exactly one row, except for a scan."""
         key = operation.key
         value = operation.value
         assert isinstance(key, Key), "the keys of workloads are places"
@@ -127,26 +134,29 @@ class RowSeeder:
     """Inserts a table's initial rows in batches, ahead of the workload."""
 
     def __init__(self, scratch: ScratchTables, table: str, columns: str, rows: str, batch: int = 200) -> None:
-        """`rows` is the VALUES text for one number, with `{0}` as its placeholder."""
+        """Prepares to fill `table`. `rows` is the VALUES text for one number, with `{0}` as its placeholder."""
         self._scratch = scratch
         self._table = table
         self._columns = columns
         self._rows = rows
         self._batch = batch
         self._lock = threading.Lock()
-        self._filled = 0
+        self._filled = 0  # The rows of all lower numbers exist.
+        # A retry of a batch uses the same key, so the store applies the batch only once.
         self._idempotency_key = uuid4()
 
     def seed(self, number: int) -> None:
         """Ensures that the rows of all numbers below `number` exist. Retry after a StoreError."""
         with self._lock:
             while self._filled < number:
-                values = ", ".join(self._rows.format(each) for each in range(self._filled, self._filled + self._batch))
+                batch = range(self._filled, self._filled + self._batch)
+                values = ", ".join(self._rows.format(row_number) for row_number in batch)
                 sql = f"INSERT INTO {self._scratch.name(self._table)} ({self._columns}) VALUES {values}"
                 self._scratch.cluster.execute_many(
                     [(sql, [])], timeout=DDL_TIMEOUT_S, idempotency_key=self._idempotency_key
                 )
-                self._filled, self._idempotency_key = self._filled + self._batch, uuid4()
+                self._filled = self._filled + self._batch
+                self._idempotency_key = uuid4()
 
 
 def execute_with_retries(cluster: Cluster, sql: str) -> None:

@@ -1,7 +1,7 @@
 """Runs the transactions of one client, and records their operations, results and times.
 
-An unknown outcome is resolved with a fence if the transaction has an id. If it stays unknown, the checker allows both
-outcomes.
+If a transaction with an unknown outcome has an id, it is resolved with a *fence*: a request that aborts it unless it
+has committed. If the outcome stays unknown, the checker allows both.
 
 *Invariant*: a transaction is recorded before its client begins the next one, and all clients use one clock.
 """
@@ -50,7 +50,10 @@ class HistoryRecorder:
 
 
 class RecordingSession:
-    """Each session belongs to one thread."""
+    """One client of a workload, which records each transaction that it runs. It belongs to one thread.
+
+    `process` is its name in the history.
+    """
 
     def __init__(
         self, cluster: Cluster, scratch: ScratchTables, recorder: HistoryRecorder, process: str, rng: Random
@@ -62,6 +65,7 @@ class RecordingSession:
         self.rng = rng
 
     def value(self) -> int:
+        """Returns a value that no client of this workload has used before."""
         return self.recorder.value()
 
     def one_shot(
@@ -70,11 +74,14 @@ class RecordingSession:
         statements: Sequence[Statement] | None = None,
         to_operations: Callable[[list[Result]], list[MicroOp]] | None = None,
     ) -> list[Result] | None:
-        """Runs all operations in one request, and returns the results or None. Custom `statements` replace the default
-        SQL, and `to_operations` then converts their results to operations."""
+        """Runs all operations in one request. Returns the results, or None if it failed or the results were lost.
+
+        Custom `statements` replace the default SQL. `to_operations` then converts their results to the operations that
+        are recorded; without it, `operations` are recorded as given.
+        """
         recorded = self.recorder.begin(self.process, list(operations))
         requested = statements or [self.scratch.statement(operation) for operation in operations]
-        steps = [(each.sql, each.params, each.expect_rows) for each in requested]
+        steps = [(statement.sql, statement.params, statement.expect_rows) for statement in requested]
         try:
             reply = self.cluster.execute_many(steps, timeout=TIMEOUT_S)
         except StoreError as error:
@@ -94,7 +101,7 @@ class RecordingSession:
         attempts: list[RecordingTxn] = []
 
         def attempt(txn: Transaction) -> None:
-            if attempts:
+            if attempts:  # The client retries only after an attempt that did not happen.
                 self._end(attempts[-1].recorded, DID_NOT_HAPPEN)
             attempts.append(RecordingTxn(self, txn))
             work(attempts[-1])
@@ -112,6 +119,9 @@ class RecordingSession:
             self._end(attempts[-1].recorded, HAPPENED)
 
     def _fail(self, recorded: HistoryTxn, error: StoreError) -> None:
+        """Records the outcome that an error reports, after a fence if it is unknown. Raises WorkloadBug for a bad
+        request.
+        """
         self._raise_if_invalid(error)
         outcome = error.info.outcome
         if outcome == UNKNOWN and error.info.transaction:
@@ -148,8 +158,10 @@ class RecordingTxn:
         """Runs the operations in one round trip, and returns the values that they read or wrote."""
         scratch = self._session.scratch
         start = len(self.recorded.operations)
+        # Record the operations before they are sent, so that the history has the writes even if the request fails.
         self.recorded.operations += [
-            each if each.kind in WRITES else each._replace(value=UNKNOWN_VALUE) for each in operations
+            operation if operation.kind in WRITES else operation._replace(value=UNKNOWN_VALUE)
+            for operation in operations
         ]
         results = self._txn.submit([scratch.statement(operation) for operation in operations])
         self.recorded.operations[start:] = map(with_result, operations, results)

@@ -1,7 +1,8 @@
 """Defines Jepsen's workloads for the self-check, each on its own tables.
 
-A workload concentrates on a few rows so that transactions conflict, and then moves on to the next key set so that lists
-and sets stay short. The history contains everything that the checker needs.
+A workload concentrates on a few rows, a *key set*, so that transactions conflict. After some transactions it moves on
+to the next key set, so that lists and sets stay short. The history contains everything that the checker needs.
+checker/history.py defines lists, registers and sets.
 
 A write that a constraint lets pass proves that certain rows were absent. So the history records it as a scan that found
 nothing, followed by an insert. Two writes that exclude each other then form a cycle, which the checker finds.
@@ -20,7 +21,11 @@ from txstore.protocol.requests import Statement
 
 
 class Workload(ABC):
-    """`tables` maps names to keys of scratch.SCHEMAS. Transactions work on one key set at a time."""
+    """The base class of the workloads, which generate random transactions. All clients of a workload share one object.
+
+    `tables` maps the names of its tables to keys of scratch.SCHEMAS. Transactions work on one key set at a time, and
+    the key sets are numbered from 0.
+    """
 
     name: str
     tables: dict[str, str]
@@ -40,7 +45,7 @@ class Workload(ABC):
 
     @abstractmethod
     def seed(self, end: int) -> None:
-        """Ensures that the rows of all groups below `end` exist, or raises StoreError."""
+        """Ensures that the rows of all key sets below `end` exist, or raises StoreError."""
 
     @abstractmethod
     def run_transaction(self, session: RecordingSession, key_set: int) -> None:
@@ -56,7 +61,10 @@ class Workload(ABC):
 
 
 class RowWorkload(Workload):
-    """Works on lists or registers, with `size` of them per key set."""
+    """The base of the workloads on lists or registers, with `size` of them per key set.
+
+    READ and WRITE are the kinds of its operations. `columns` and `initial_row` are the arguments of its RowSeeder.
+    """
 
     size = 3
     columns = "id, value"
@@ -103,10 +111,12 @@ class ListAppend(RowWorkload):
     WRITE = APPEND
 
     def run_transaction(self, session: RecordingSession, key_set: int) -> None:
+        # A fifth of the transactions only read. In the others, two of three operations write.
         kinds = (self.READ,) if session.rng.random() < 0.2 else (self.READ, self.WRITE, self.WRITE)
         keys = session.rng.choices(self.keys(key_set), k=session.rng.randint(1, 4))
         drawn = [(session.rng.choice(kinds), key) for key in keys]
 
+        # Each attempt calls this again, because no value may be written twice.
         def operations() -> list[MicroOp]:
             return [MicroOp(kind, key, session.value()) if kind == self.WRITE else MicroOp(kind, key)
                     for kind, key in drawn]  # fmt: skip
@@ -204,15 +214,17 @@ class Predicate(SetWorkload):
         keys = self.keys(key_set)
 
         def insert_if_none(txn: RecordingTxn) -> None:
-            found = txn.execute(*(MicroOp(SCAN, key) for key in keys))
-            if not any(found):
+            scanned_sets = txn.execute(*(MicroOp(SCAN, key) for key in keys))
+            if not any(scanned_sets):
                 txn.execute(MicroOp(INSERT, session.rng.choice(keys), session.value()))
 
         session.interactive(insert_if_none)
 
 
 class UniqueWorkload(SetWorkload):
-    """Rows on different shards compete for one unique value, by INSERT, ON CONFLICT or UPDATE. Reads use the index."""
+    """Tests unique constraints. Rows on different shards compete for one unique value, by INSERT, ON CONFLICT or
+    UPDATE. Reads use the index.
+    """
 
     name = "unique"
     tables = {"claims": "claims"}
@@ -227,6 +239,7 @@ class UniqueWorkload(SetWorkload):
         table = self.scratch.name("claims")
         claim = MicroOp(INSERT, key, id)
         insert = self.scratch.statement(claim)
+        # The last variant inserts the row with NULL as its unique value, and then updates it.
         variants = [
             [insert],
             [Statement(f"{insert.sql} ON CONFLICT (grp) DO NOTHING", insert.params, 1)],
@@ -239,8 +252,11 @@ class UniqueWorkload(SetWorkload):
 
 
 class ForeignKeyWorkload(SetWorkload):
-    """Some transactions give a parent a child, and others delete it and note that in `graves`. One foreign key has an
-    index and is checked at once, and the other has none and is checked at the commit."""
+    """Tests foreign keys. Some transactions give a parent a child, and others delete the parent and note that in
+    `graves`.
+
+    One foreign key has an index and is checked at once, and the other has none and is checked at the commit.
+    """
 
     name = "foreign-key"
     tables = {"parents": "registers", "graves": "sets", "children": "children", "late_children": "late children"}
@@ -257,7 +273,8 @@ class ForeignKeyWorkload(SetWorkload):
         return [Key(table, key_set) for table in self.tables if table != "parents"]
 
     def run_transaction(self, session: RecordingSession, key_set: int) -> None:
-        (tombstones, *children), chance = self.keys(key_set), session.rng.random()
+        tombstones, *children = self.keys(key_set)
+        chance = session.rng.random()
         if chance < 0.2:
             self.final_read(session, key_set)
         elif chance < 0.6:
@@ -271,4 +288,5 @@ class ForeignKeyWorkload(SetWorkload):
 
 
 def _empty_scan(key: Key) -> MicroOp:
+    """Returns the operation that records what a constraint has proved: the set had no rows."""
     return MicroOp(SCAN, key, frozenset())

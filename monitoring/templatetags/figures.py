@@ -15,9 +15,11 @@ register.filter("is_transaction", is_transaction)
 
 @register.filter
 def duration(seconds: float) -> str:
+    """Formats seconds like `4.2 ms`."""
     return charts.format_duration(round(seconds * 1e6)) if seconds else "0"
 
 
 @register.filter
 def count(number: int) -> str:
+    """Formats a number with thousands separators."""
     return f"{number:,}"

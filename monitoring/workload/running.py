@@ -13,14 +13,18 @@ from txstore.protocol.workload import TxnLocks, Workload, owner_of
 
 FRESH_S = 0.5  # all viewers share one request to the nodes
 WAITING = "waiting for a lock"
-UNLISTED = "holding locks"
+UNLISTED = "holding locks"  # the state of a transaction that only shards report, and no gateway
 
 _running = CachedCall(lambda: collect.cluster().running())
 
 
 @dataclass
 class WaitNode:
-    """A request or transaction. `age_ms` is None if only shards know it. `blocks` counts all that wait behind it."""
+    """A request or transaction, as a vertex in a tree of waits.
+
+    `node` names a node that runs it. `age_ms` is None if only shards know it. `depth` is 0 for the root of a tree, and
+    `blocks` counts all that wait behind it, directly or not.
+    """
 
     id: str
     node: str
@@ -43,30 +47,37 @@ class WaitNode:
 
     @property
     def waits(self) -> list[TxnLocks]:
-        return sorted((each for each in self.locks if each.blocker), key=lambda each: -each.waited_ms)
+        """Returns its locks at the shards where it waits, the longest wait first."""
+        return sorted((locks for locks in self.locks if locks.blocker), key=lambda locks: -locks.waited_ms)
 
 
 def wait_trees() -> tuple[list[list[WaitNode]], Workload]:
-    """Returns the trees, and the answer that they come from. Raises a StoreError if no node answers."""
+    """Returns the trees of what runs now, with the users' names, and the nodes' answer that they come from.
+
+    Raises a StoreError if no node answers.
+    """
     response = _running.get(FRESH_S)
-    found = trees(response)
-    owners = {work.id: owner_of(work.id) for tree in found for work in tree}
+    forest = trees(response)
+    owners = {work.id: owner_of(work.id) for tree in forest for work in tree}
     names = dict(get_user_model().objects.filter(pk__in=set(owners.values())).values_list("pk", "username"))
-    for work in (work for tree in found for work in tree):
+    for work in (work for tree in forest for work in tree):
         owner = owners[work.id]
         work.user = names.get(owner, f"user {owner}" if owner else "a program")
-    return found, response
+    return forest, response
 
 
 def trees(response: Workload) -> list[list[WaitNode]]:
-    """Returns each tree with its root cause first, and each waiter below the blocker of its longest wait.
-    The largest tree comes first. Work that neither waits nor blocks is a tree of its own."""
+    """Returns each tree as a list in depth-first order: its root cause first, and each waiter below the blocker of its
+    longest wait.
+
+    The largest tree comes first. Work that neither waits nor blocks is a tree of its own.
+    """
     remaining = _wait_nodes(response)
     waiters = defaultdict[str, list[str]](list)
     for work in remaining.values():
         if work.waits:
             waiters[work.waits[0].blocker].append(work.id)
-    found = []
+    forest = []
     # Nodes answer at different moments, so waits can form a cycle. Its oldest member then serves as the root.
     for root in sorted(remaining.values(), key=lambda work: (bool(work.waits), -(work.age_ms or 0))):
         tree = list[WaitNode]()
@@ -79,25 +90,26 @@ def trees(response: Workload) -> list[list[WaitNode]]:
                     blocker.blocks += 1
                 tree.append(work)
                 stack += [(waiter, [*ancestors, work]) for waiter in reversed(waiters[id])]
-        found.append(tree)
-    return sorted(filter(None, found), key=len, reverse=True)
+        forest.append(tree)
+    return sorted(filter(None, forest), key=len, reverse=True)
 
 
 def _wait_nodes(response: Workload) -> dict[str, WaitNode]:
-    found: dict[str, WaitNode] = {}
-    for each in response.running:  # several nodes may list one snapshot
-        node = ids.node_name(each.node)
-        work = found.setdefault(
-            each.id, WaitNode(each.id, node, each.state, statements=each.statements, plans=each.plans)
+    """Returns the work that gateways run, and the other transactions that wait or block at a shard, by id."""
+    by_id: dict[str, WaitNode] = {}
+    for request in response.running:  # several nodes may list one snapshot
+        node = ids.node_name(request.node)
+        work = by_id.setdefault(
+            request.id, WaitNode(request.id, node, request.state, statements=request.statements, plans=request.plans)
         )
-        work.age_ms = max(work.age_ms or 0, each.age_ms)
-        work.rows_read += each.rows_read
-        work.bytes_read += each.bytes_read
-        work.rows_written += each.rows_written
-    blockers = {each.blocker for each in response.locks}
+        work.age_ms = max(work.age_ms or 0, request.age_ms)
+        work.rows_read += request.rows_read
+        work.bytes_read += request.bytes_read
+        work.rows_written += request.rows_written
+    blockers = {locks.blocker for locks in response.locks}
     for locks in response.locks:
-        if locks.id in found or locks.id in blockers or locks.blocker:
-            work = found.setdefault(locks.id, WaitNode(locks.id, ids.node_name(ids.node_of(ids.from_text(locks.id)))))
+        if locks.id in by_id or locks.id in blockers or locks.blocker:
+            work = by_id.setdefault(locks.id, WaitNode(locks.id, ids.node_name(ids.node_of(ids.from_text(locks.id)))))
             work.locks.append(locks)
             work.state = WAITING if locks.blocker else work.state
-    return found
+    return by_id

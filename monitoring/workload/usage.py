@@ -1,5 +1,7 @@
 """Copies the nodes' statistics into Django's database, and ranks statements, tables and keys for a period.
 
+Each node counts in short, numbered periods. The worker adds each of these to the *buckets* of its minute and its hour.
+
 *Invariants*: each period counts once, however many workers copy it. A minute or an hour has at most MAX_ROWS rows.
 """
 
@@ -23,7 +25,9 @@ from txstore.client import Cluster
 from txstore.protocol.workload import OTHER_STATEMENTS, StatisticsPeriod, TableSize
 
 MAX_ROWS = 500
+# The field of a StatisticsPeriod that fills each table.
 PARTS = {StatementUsage: "statements", ShardUsage: "shards", KeyUsage: "keys"}
+# A full bucket keeps the rows with the highest weights. The row that sums up the other statements always stays.
 WEIGHTS = {
     StatementUsage: lambda row: float("inf") if row.text == OTHER_STATEMENTS else row.total_s,
     ShardUsage: lambda row: row.reads + row.writes,
@@ -34,8 +38,8 @@ ORDERS = {
     "total_s": "Total time", "calls": "Calls", "rows": "Rows", "mean_s": "Mean",
     "longest_s": "Longest", "aborts": "Aborts", "lock_wait_s": "Lock waits",
 }  # fmt: skip
-STATEMENTS = 100
-KEYS = 5
+STATEMENTS = 100  # the default length of the ranking
+KEYS = 5  # the hottest keys that are listed for each table
 MERGES = {"longest_s": max, "plan": lambda before, after: after or before}  # the other fields add up
 
 
@@ -51,26 +55,36 @@ def copy(cluster: Cluster, now: datetime) -> None:
         for span_s in USAGE_RETENTION:
             buckets[span_s, start_of(now - timedelta(milliseconds=period.age_ms), span_s)].append(period)
     with transaction.atomic():
+        # The update fails if another worker has copied meanwhile, so no period counts twice.
         if UsageCursor.objects.filter(version=cursor.version).update(
             periods=cursor.periods, version=cursor.version + 1
         ):
-            for (span_s, at), found in buckets.items():
+            for (span_s, at), bucket_periods in buckets.items():
                 for model, part in PARTS.items():
-                    _add(model, span_s, at, (asdict(each) for period in found for each in getattr(period, part)))
+                    _add(
+                        model,
+                        span_s,
+                        at,
+                        (asdict(counts) for period in bucket_periods for counts in getattr(period, part)),
+                    )
 
 
 def prune(now: datetime) -> None:
+    """Deletes the minutes and hours that are older than USAGE_RETENTION."""
     for model in PARTS:
         for span_s, retention in USAGE_RETENTION.items():
             model.objects.filter(span_s=span_s, at__lt=start_of(now - retention, span_s)).delete()
 
 
 def start_of(time: datetime, span_s: int) -> datetime:
+    """Rounds a time down to a multiple of `span_s` seconds."""
     return datetime.fromtimestamp(time.timestamp() // span_s * span_s, UTC)
 
 
 def _add(model: type[UsageRow], span_s: int, at: datetime, counted: Iterable[dict[str, Any]]) -> None:
-    """Writes the bucket anew. If it is full, the lightest rows go."""
+    """Adds the counts to the bucket that begins at `at`, and writes all its rows anew. If it is full, the lightest rows
+    go.
+    """
     stored = model.objects.filter(span_s=span_s, at=at)
     rows = {tuple(getattr(row, field) for field in model.KEY_FIELDS): row for row in stored}
     for counts in counted:
@@ -83,7 +97,7 @@ def _add(model: type[UsageRow], span_s: int, at: datetime, counted: Iterable[dic
 
 
 class Interval(NamedTuple):
-    """Whole minutes or hours, from `since` up to but not including `until`."""
+    """A range of whole minutes or hours (`span_s`), from `since` up to but not including `until`."""
 
     since: datetime
     until: datetime
@@ -91,11 +105,15 @@ class Interval(NamedTuple):
 
     @classmethod
     def covering(cls, since: datetime, until: datetime) -> Interval:
+        """Returns the smallest interval that contains the range. It uses minutes if the range is short and they are
+        still kept.
+        """
         span_s = MINUTE if until - since <= BY_MINUTE and timezone.now() - since <= USAGE_RETENTION[MINUTE] else HOUR
         end = until + timedelta(seconds=span_s, microseconds=-1)
         return cls(start_of(since, span_s), start_of(end, span_s), span_s)
 
     def of(self, model: type[UsageRow]) -> QuerySet[Any]:
+        """Returns the model's rows in this interval, grouped by its KEY_FIELDS for a following `annotate`."""
         rows = model.objects.filter(span_s=self.span_s, at__gte=self.since, at__lt=self.until)
         return rows.values(*model.KEY_FIELDS)
 
@@ -115,7 +133,7 @@ def plans(interval: Interval, texts: list[str]) -> dict[str, str]:
 
 
 def shard_loads(interval: Interval) -> QuerySet[Any]:
-    """Returns `table`, `shard`, `reads` and `writes`."""
+    """Returns the load of each table on each shard, as dicts with `table`, `shard`, `reads` and `writes`."""
     return interval.of(ShardUsage).annotate(reads=Sum("reads"), writes=Sum("writes"))
 
 
@@ -132,13 +150,13 @@ def tables(interval: Interval, sizes: list[TableSize]) -> list[dict[str, Any]]:
     keys = defaultdict[str, list[dict[str, Any]]](list)
     for key in interval.of(KeyUsage).annotate(calls=Sum("calls")).order_by("-calls", "key")[:1_000]:
         keys[key["table"]].append(key)
-    found = [
+    summaries = [
         {
             "name": name,
-            "shards": sorted(by_shard.items(), key=lambda pair: int(pair[0][1:])),
+            "shards": sorted(by_shard.items(), key=lambda pair: int(pair[0][1:])),  # s2 comes before s10
             "total": sum(by_shard.values(), Counter()),
             "keys": keys[name][:KEYS],
         }
         for name, by_shard in shards.items()
     ]
-    return sorted(found, key=lambda table: (-table["total"]["load"], -table["total"]["bytes"], table["name"]))
+    return sorted(summaries, key=lambda table: (-table["total"]["load"], -table["total"]["bytes"], table["name"]))

@@ -6,6 +6,8 @@
       │ BootstrapAck ──────────────────────>    sent once it is durable here
       │ <───────────────── BootstrapComplete    all have it, so elections may begin
 
+An *incarnation* is a random number that a node draws for its data directory, and keeps there.
+
 Every message is repeated until it is answered. A node that has the identity but missed BootstrapComplete announces
 itself to the others. A node that joins later does the same, and is answered once an operator has added it.
 
@@ -37,9 +39,11 @@ RESEND_TICKS = 4
 
 
 class ClusterIdentity(msgspec.Struct, array_like=True, frozen=True, tag=190):
-    """This record and message holds the cluster's permanent settings. `incarnations` and `localities` describe the
-    initial nodes at the bootstrap, by their numbers. `voters` has those with which each group began. A cluster that
-    0.3.0 has created has neither `localities` nor `voters`."""
+    """Holds the cluster's permanent settings, both in the journal and in messages.
+
+    `incarnations` and `localities` describe the initial nodes at the bootstrap, by their numbers. `voters` has the
+    voters with which each group began. A cluster that 0.3.0 has created has neither `localities` nor `voters`.
+    """
 
     cluster_id: bytes
     incarnations: dict[int, bytes]
@@ -55,7 +59,7 @@ class ClusterIdentity(msgspec.Struct, array_like=True, frozen=True, tag=190):
 
 
 def placed(identity: ClusterIdentity, localities: dict[int, Locality]) -> ClusterIdentity:
-    """Completes the identity of a new cluster."""
+    """Completes the identity of a new cluster with the nodes' localities and the voters of each group."""
     voters = initial_placement(len(identity.incarnations), identity.shards, identity.replicas, localities)
     return replace(identity, localities=localities, voters=voters)
 
@@ -64,7 +68,7 @@ def initial_configurations(identity: ClusterIdentity) -> dict[str, Configuration
     """Returns each group's members at the bootstrap. Every node reads the catalog, so it is at least a learner of
     `s0`."""
     voters = identity.voters or placed(identity, identity.localities).voters
-    configurations = {group: initial_configuration(*each) for group, each in voters.items()}
+    configurations = {group: initial_configuration(*nodes) for group, nodes in voters.items()}
     learners = tuple(sorted(set(identity.incarnations).difference(voters[SYSTEM_SHARD])))
     return configurations | {SYSTEM_SHARD: Configuration(0, Members(voters[SYSTEM_SHARD], learners))}
 
@@ -86,7 +90,9 @@ class BootCount(msgspec.Struct, array_like=True, frozen=True, tag=193):
 
 
 class Announce(msgspec.Struct, array_like=True, tag=60):
-    """Announces a node and the address at which it accepts connections."""
+    """Announces a node and the address at which it accepts connections. It has the `cluster_identity` only once that is
+    durable at the sender.
+    """
 
     incarnation: bytes
     cluster_identity: ClusterIdentity | None
@@ -96,14 +102,22 @@ class Announce(msgspec.Struct, array_like=True, tag=60):
 
 
 class BootstrapRequest(msgspec.Struct, array_like=True, tag=61):
+    """The node with the lowest number asks another initial node to make the cluster identity durable."""
+
     cluster_identity: ClusterIdentity
 
 
 class BootstrapAck(msgspec.Struct, array_like=True, tag=62):
+    """Confirms that the sender, with this `incarnation`, has made the cluster identity durable."""
+
     incarnation: bytes
 
 
 class BootstrapComplete(msgspec.Struct, array_like=True, tag=63):
+    """Reports that all initial nodes have the cluster identity. A node that joins later finds in `membership` that it
+    was admitted.
+    """
+
     cluster_identity: ClusterIdentity
     membership: ClusterMembership = ClusterMembership()
 
@@ -119,12 +133,13 @@ Record = ClusterIdentity | Incarnation | Bootstrapped | BootCount
 
 
 class Bootstrapper:
-    """Runs the bootstrap protocol on one node.
+    """Runs the bootstrap protocol on the node `me`. `nodes` are the numbers of the initial nodes.
 
-    `save(record, callback)` must call `callback` once the record is durable. `on_complete` is called once, when
-    elections may begin, and `on_refused` if this node must not take part. `membership()` returns the nodes that joined
-    or left after the bootstrap. `contacts` are not initial nodes, but can admit this node too. `waiting` holds the
-    nodes that ask to join.
+    `cluster_identity` and `is_complete` come from the journal. `new_identity(incarnations)` draws the identity of a new
+    cluster. `save(record, callback)` must call `callback` once the record is durable. `on_complete` is called once,
+    when elections may begin, and `on_refused` if this node must not take part. `membership()` returns the nodes that
+    joined or left after the bootstrap. `contacts` are not initial nodes, but can admit this node too. `waiting` holds
+    the nodes that ask to join.
     """
 
     def __init__(
@@ -176,7 +191,10 @@ class Bootstrapper:
 
     def receive(self, sender: int, message: Any) -> None:
         if isinstance(message, Announce):
-            (self._on_announce if sender in self.nodes else self._on_join_request)(sender, message)
+            if sender in self.nodes:
+                self._on_announce(sender, message)
+            else:
+                self._on_join_request(sender, message)
         elif sender not in self.seeds:
             return
         elif isinstance(message, BootstrapRequest):
@@ -189,6 +207,9 @@ class Bootstrapper:
             self._on_refused(message.reason)
 
     def _on_announce(self, sender: int, message: Announce) -> None:
+        """Handles an initial node: rejects one with another incarnation, tells it of a completed bootstrap, or notes
+        it.
+        """
         if self.cluster_identity is not None and self.cluster_identity.incarnations.get(sender) != message.incarnation:
             self._acknowledged.discard(sender)
             self._send(sender, _unknown_member(sender))
@@ -222,6 +243,9 @@ class Bootstrapper:
             self._coordinate()
 
     def _coordinate(self) -> None:
+        """On the node with the lowest number, takes the next step: creates the identity once all nodes have announced
+        themselves, sends it to them, and completes when all have acknowledged it.
+        """
         if self.me != min(self.nodes) or self.is_complete:
             return
         if self.cluster_identity is None:
@@ -236,8 +260,8 @@ class Bootstrapper:
 
     def _announced_identity(self) -> ClusterIdentity:
         announced = sorted(self._announced.items())
-        identity = self._new_identity({node: each.incarnation for node, each in announced})
-        return placed(identity, {node: each.locality for node, each in announced if each.locality})
+        identity = self._new_identity({node: message.incarnation for node, message in announced})
+        return placed(identity, {node: message.locality for node, message in announced if message.locality})
 
     def _persist(self, cluster_identity: ClusterIdentity, callback: Callable[[], None]) -> None:
         self.cluster_identity = cluster_identity

@@ -33,6 +33,8 @@ class DigestRequest(msgspec.Struct, array_like=True, tag=93):
 
 
 class DigestResponse(msgspec.Struct, array_like=True, tag=94):
+    """A voter answers a DigestRequest with the digest of its own rows."""
+
     request_id: int
     digest: Digest
 

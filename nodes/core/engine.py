@@ -8,6 +8,9 @@ slot. Each local transaction does only one of three kinds of work:
 - **Garbage collection** deletes a small batch of the data below the watermarks. It does not move the applied slot.
 - **Evaluating** runs a user's statements and is always rolled back.
 
+An *image* describes one changed row (nodes/sql/schema.py). In the methods about the schema, an *entry* is an object of
+the catalog, such as a table or an index. A coordinator group has a `DecisionStore` instead of an engine.
+
 *Invariants*: an image replaces exactly the version that it names, or else `install` raises `ReplicaStopped` and nothing
 is committed. A row's `_ts` only rises. Its history intervals `[_ts, _end)` touch and never overlap.
 """
@@ -64,7 +67,7 @@ class Evaluation(msgspec.Struct):
 
 
 class Watermarks(msgspec.Struct, array_like=True, frozen=True):
-    """These oracle timestamps limit how much of the past a shard keeps. They never decrease.
+    """Holds the oracle timestamps that limit how much of the past a shard keeps. They never decrease.
 
     The shard refuses unknown ids created up to `txn_horizon`. It deletes the outcomes of ids created up to
     `outcome_horizon` if it is the transaction's commit group, and up to `txn_horizon` otherwise. It deletes row
@@ -78,8 +81,11 @@ class Watermarks(msgspec.Struct, array_like=True, frozen=True):
 
 
 class SpillInfo:
-    """A transaction has `count` spills that are neither committed nor undone. They change only these `tables`. Those
-    with the numbers in `ddl` are schema changes."""
+    """Describes the uncommitted writes that one transaction has moved into the store.
+
+    It has `count` spills that are neither committed nor undone. They change only these `tables`. The spills whose
+    numbers are in `ddl` are schema changes.
+    """
 
     __slots__ = ("count", "ddl", "tables")
 
@@ -131,7 +137,9 @@ class Store(Protocol):
 
     def begin(self) -> None: ...
     def commit(self) -> None:
-        """Like every call after `begin`, this may raise ReplicaStopped, or StoreBlocked if a retry may succeed."""
+        """Commits the local transaction. Like every call after `begin`, this may raise ReplicaStopped, or StoreBlocked
+        if a retry may succeed.
+        """
 
     def rollback(self) -> None: ...
     def set_members(self, slot: int, members: Members) -> None:
@@ -143,7 +151,9 @@ class Store(Protocol):
     def sync(self) -> int:
         """Makes all earlier commits durable and returns their applied slot. Returns 0 if that was not possible."""
 
-    def copy(self) -> StoreSnapshot: ...
+    def copy(self) -> StoreSnapshot:
+        """Returns a consistent copy of the store, for a replica that is too far behind."""
+
     def close(self) -> None: ...
 
 
@@ -162,7 +172,9 @@ class DecisionStore(Store, Protocol):
     def unacknowledged(self) -> Iterator[tuple[bytes, bytes]]:
         """Yields the id and record of each commit that some shard has yet to acknowledge."""
 
-    def decision(self, txn: bytes) -> bytes | None: ...
+    def decision(self, txn: bytes) -> bytes | None:
+        """Returns the encoded DecideTxn of a transaction, or None."""
+
     def decisions_before(self, txn: bytes) -> list[tuple[bytes, bytes]]:
         """Returns one short page of the ids below `txn` and their decisions, newest first."""
 
@@ -175,8 +187,14 @@ class DecisionStore(Store, Protocol):
         unacked: Iterable[bytes],
         done: Iterable[bytes],
         watermarks: CoordinatorWatermarks,
-    ) -> None: ...
-    def key(self, key: bytes) -> bytes | None: ...
+    ) -> None:
+        """Writes new decisions as (id, record), and the watermarks. `unacked` lists the new commits that are
+        unacknowledged, and `done` the older ones that have been acknowledged since.
+        """
+
+    def key(self, key: bytes) -> bytes | None:
+        """Returns the encoded KeyRecord of an idempotency key, or None."""
+
     def put_keys(self, records: Iterable[tuple[bytes, int, bytes]]) -> None:
         """Stores (idempotency key, timestamp, record) triples. A newer record replaces an older one."""
 
@@ -204,7 +222,7 @@ class IncomingSnapshot(NewStore, Protocol):
 
 
 class ChildStore(NewStore, Protocol):
-    """Receives the rows of some `slots` from a shard that splits (nodes/storage/sqlite/split.py)."""
+    """Receives the rows of some hash `slots` from a shard that splits (nodes/storage/sqlite/split.py)."""
 
     path: str
     slots: range
@@ -219,8 +237,11 @@ class StoreManager(Protocol):
     def open(self, group: str) -> Store:
         """Opens the group's store. Raises StoreDamaged if it is corrupt."""
 
-    def incoming(self, group: str) -> IncomingSnapshot: ...
-    def child(self, parent: str, group: str, slots: range) -> ChildStore: ...
+    def incoming(self, group: str) -> IncomingSnapshot:
+        """Begins to receive a copy of the group's store."""
+
+    def child(self, parent: str, group: str, slots: range) -> ChildStore:
+        """Begins the store of `group`, which gets these hash `slots` when `parent` splits."""
 
     def retire(self, group: str, store: Store) -> None:
         """Closes and deletes a replaced store. Runs in a worker thread, because a read may still be using it."""
@@ -300,17 +321,25 @@ class Engine(Store, Evaluator, Protocol):
         created after `ts`."""
 
     # -- apply
-    def install(self, images: Sequence[Image], commit_ts: int) -> None: ...
+    def install(self, images: Sequence[Image], commit_ts: int) -> None:
+        """Applies the row images of a commit. Raises ReplicaStopped unless each finds the version that it replaces."""
+
     def define(self, ddl: Ddl, commit_ts: int) -> None:
         """Applies a DDL statement. A dropped table keeps its rows for earlier snapshots."""
 
-    def put_prepared(self, records: Iterable[tuple[bytes, bytes]]) -> None: ...
+    def put_prepared(self, records: Iterable[tuple[bytes, bytes]]) -> None:
+        """Stores prepared transactions as (id, encoded PrepareTxn)."""
+
     def drop_prepared(self, txns: Iterable[bytes]) -> None: ...
-    def prepared(self) -> Iterator[tuple[bytes, bytes]]: ...
+    def prepared(self) -> Iterator[tuple[bytes, bytes]]:
+        """Yields (id, encoded PrepareTxn) for each prepared transaction."""
+
     def put_outcomes(self, records: Iterable[tuple[bytes, bytes]], is_commit_group: bool) -> None:
         """Stores outcomes. They are kept longer if this shard is the transactions' commit group (`is_commit_group`)."""
 
-    def outcome(self, txn: bytes, is_commit_group: bool) -> bytes | None: ...
+    def outcome(self, txn: bytes, is_commit_group: bool) -> bytes | None:
+        """Returns the encoded OutcomeRecord of a transaction, or None."""
+
     def own_outcomes_before(self, txn: bytes) -> list[tuple[bytes, bytes]]:
         """Returns one short page of the ids below `txn` whose commit group this shard is, and their outcomes, newest
         first."""
@@ -327,7 +356,7 @@ class Engine(Store, Evaluator, Protocol):
         """Installs images of one table. Evaluations see them, but snapshots do not until `publish_spills`."""
 
     def spill_ddl(self, txn: bytes, number: int, change: Change, ts: int) -> None:
-        """Applies a schema change in the same way. Its entries count as defined at UNCOMMITTED meanwhile."""
+        """Applies a schema change like a spill of images. Its entries count as defined at UNCOMMITTED meanwhile."""
 
     def undo_spill(self, txn: bytes, number: int) -> None:
         """Undoes the transaction's newest spill."""
@@ -335,7 +364,8 @@ class Engine(Store, Evaluator, Protocol):
     def publish_spills(self, txn: bytes, commit_ts: int) -> None:
         """Shows the transaction's spills to all snapshots from `commit_ts` on."""
 
-    def spilled(self) -> dict[bytes, SpillInfo]: ...
+    def spilled(self) -> dict[bytes, SpillInfo]:
+        """Returns the spills that are neither committed nor undone, by transaction id."""
 
     # -- garbage collection
     def collect_garbage(self, limit: int) -> bool:

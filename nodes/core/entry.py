@@ -6,7 +6,9 @@ import msgspec
 
 
 class Entry(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """An entry keeps the `epoch` in which it was first proposed. Empty `data` makes it a no-op."""
+    """Holds the record at one `slot` of a log. It keeps the `epoch` (Raft's term or Paxos' ballot) in which it was
+    first proposed. Empty `data` makes it a no-op.
+    """
 
     slot: int
     epoch: int

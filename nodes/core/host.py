@@ -19,7 +19,12 @@ GATEWAY = "gateway"
 
 
 class Host(Protocol):
-    """Hosts one replica. `now` counts ticks, `clock_ms` is for reports only, and `leader` is a hint (0: unknown)."""
+    """Provides the state machine of one replica with its log, its store, the network and time.
+
+    `node` is the number of this node, and `group` the name of the replica's group. `now` counts ticks. `clock_ms` is
+    the wall time that a majority of the voters has reached, on which the oracle bases its timestamps. No timeout
+    depends on it. `leader` is a hint (0: unknown).
+    """
 
     node: int
     group: str
@@ -29,7 +34,7 @@ class Host(Protocol):
 
     @property
     def store(self) -> Store:
-        """Returns the replica's current store. When a copy replaces that, a new machine replaces the old one."""
+        """Returns the replica's current store. When a copy replaces the store, a new machine replaces the old one."""
 
     @property
     def now(self) -> int: ...
@@ -45,7 +50,9 @@ class Host(Protocol):
     def leader(self) -> int: ...
 
     def propose(self, data: bytes) -> bool:
-        """Appends an entry in the served epoch. Returns False if this replica no longer leads in that epoch."""
+        """Appends an entry in the epoch in which this replica serves as leader. Returns False if it has lost that
+        leadership.
+        """
 
     def read_index(self, callback: Callable[[bool], None], is_read: bool = True) -> None:
         """Calls `callback(True)` after a new quorum round, or `callback(False)` if the leadership is lost. With
@@ -79,7 +86,10 @@ class Host(Protocol):
 
 
 class StateMachine(Protocol):
-    """Each replica runs a state machine. `apply`, `receive`, `tick` and `flush` may raise ReplicaStopped."""
+    """Applies a group's log on one replica, and handles the group's messages. `Shard` and `Coordinator` implement it.
+
+    `apply`, `receive`, `tick` and `flush` may raise ReplicaStopped.
+    """
 
     def apply(self, entries: list[Entry]) -> None:
         """Applies chosen entries in order. After a restart, some may arrive a second time."""

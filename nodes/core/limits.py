@@ -1,4 +1,8 @@
-"""Checks the limits on the time and size of what a transaction evaluates, writes and returns on one shard."""
+"""Checks the limits on the time and size of what a transaction evaluates, writes and returns on one shard.
+
+A statement runs *inline* if the node's event loop evaluates it, and not a worker process. The `check_` functions return
+the error for the client, or None if the limit is kept.
+"""
 
 from __future__ import annotations
 
@@ -10,17 +14,17 @@ from txstore.protocol.limits import MAX_MESSAGE_BYTES, NUMBER_BYTES
 
 INLINE_BUDGET_MS = 5.0  # a statement may block the event loop this long; a worker process runs slower ones
 BATCH_ROW_MS = 0.03  # each row of a batch adds this much; a worker would cost the event loop more than it saves
-MAX_INLINE_FRAGMENTS = 100
-MAX_INLINE_SCANS = 8
+MAX_INLINE_FRAGMENTS = 100  # more fragments go to a worker at once
+MAX_INLINE_SCANS = 8  # the event loop tries up to this many scans of small tables
 MAX_INLINE_VALUES = 2_000  # measured: an INSERT of more values hardly ever ends within INLINE_BUDGET_MS
-MAX_IMAGES = 10_000
+MAX_IMAGES = 10_000  # limits the rows that a one-shot request changes on each shard
 MAX_BYTES = MAX_MESSAGE_BYTES  # limits a transaction's log entry, and the rows that it returns, on each shard
 STATEMENT_TIMEOUT = ErrorInfo("too_large", "canceling statement due to statement timeout: it took too long", "57014")
 
 
 def may_run_inline(fragments: Sequence[Fragment]) -> bool:
     """Returns whether to try the event loop first, because there are few fragments and all use keys."""
-    return is_small_batch(fragments) and all(f.point or f.is_narrow for f in fragments)
+    return is_small_batch(fragments) and all(fragment.point or fragment.is_narrow for fragment in fragments)
 
 
 def budget_ms(fragments: Sequence[Fragment]) -> float:
@@ -29,12 +33,14 @@ def budget_ms(fragments: Sequence[Fragment]) -> float:
 
 
 def is_small_batch(fragments: Sequence[Fragment]) -> bool:
+    """Returns whether the fragments and their parameters are few enough for the event loop."""
     if len(fragments) > 1 and sum([len(fragment.params) for fragment in fragments]) > MAX_INLINE_VALUES:
         return False
     return len(fragments) <= MAX_INLINE_FRAGMENTS
 
 
 def check_limits(images: Sequence[Image], replies: Sequence[ShardRows]) -> ErrorInfo | None:
+    """Returns an error if a transaction changes too many rows, or its statements together return too many bytes."""
     if len(images) > MAX_IMAGES:
         message = f"the transaction changes {len(images)} rows on one shard; at most {MAX_IMAGES} are allowed: split it"
         return ErrorInfo("too_large", message, "54000", detail={"changes": len(images)})
@@ -83,4 +89,5 @@ def overflow(message: str) -> TooLarge:
 
 
 def is_overflow(error: ErrorInfo) -> bool:
+    """Returns whether the error was made by `overflow`."""
     return "overflow" in error.detail

@@ -11,7 +11,9 @@ from txstore.protocol.ids import node_name
 
 
 class Locality(msgspec.Struct, array_like=True, frozen=True):
-    """Nodes with the same `host` share a machine. `zone` is a rack or a data centre, or "" if the node names none."""
+    """Says where a node runs. Nodes with the same `host` share a machine. `zone` is a rack or a data centre, or "" if
+    the node names none.
+    """
 
     host: str
     zone: str = ""
@@ -20,23 +22,28 @@ class Locality(msgspec.Struct, array_like=True, frozen=True):
 def initial_placement(
     nodes: int, shards: int, replicas: int, localities: Mapping[int, Locality] | None = None
 ) -> dict[str, tuple[int, ...]]:
-    """Maps each group to its initial voters, with the preferred leader first. `s0` has one on each of up to five hosts.
-    The shards and the coordinator groups (three, or one per node if there are fewer) are placed round-robin, but skip a
-    node whose host or zone they have. A cluster with fewer nodes than replicas has the groups of a full one, and the
-    nodes that join fill their vacancies.
+    """Maps each group to its initial voters, with the preferred leader first. The arguments `nodes`, `shards` and
+    `replicas` are counts.
 
-    0.3.0 did not record the result, so it must not change for up to five nodes without localities."""
+    `s0` has a voter on each of up to five hosts. The shards and the coordinator groups (three, or one per node if there
+    are fewer) are placed round-robin, but skip a node on whose host or in whose zone they already have a voter. A
+    cluster with fewer nodes than replicas has the groups of a full one, and the nodes that join fill their vacancies.
+
+    0.3.0 did not record the result, so it must not change for up to five nodes without localities.
+    """
     planned = max(nodes, replicas)
-    where = {node: (localities or {}).get(node, Locality(node_name(node))) for node in range(1, planned + 1)}
+    locality_of = {node: (localities or {}).get(node, Locality(node_name(node))) for node in range(1, planned + 1)}
 
     def crowding(others: Sequence[int], node: int) -> tuple[int, int]:
-        hosts = [where[each].host for each in others]
-        zones = [where[each].zone for each in others]
-        return hosts.count(where[node].host), zones.count(where[node].zone) if where[node].zone else 0
+        """Counts how many of the `others` share a host with `node`, and how many share a zone."""
+        hosts = [locality_of[other].host for other in others]
+        zones = [locality_of[other].zone for other in others]
+        return hosts.count(locality_of[node].host), zones.count(locality_of[node].zone) if locality_of[node].zone else 0
 
-    order = sorted(where, key=lambda node: crowding(range(1, node), node))  # hosts and zones take turns
+    order = sorted(locality_of, key=lambda node: crowding(range(1, node), node))  # hosts and zones take turns
 
     def ring(start: int, count: int) -> tuple[int, ...]:
+        """Picks `count` voters from `order`, beginning at the index `start`, each time the least crowded node."""
         places = [order[(start + i) % planned] for i in range(planned)]
         voters: list[int] = []
         for _ in range(min(count, nodes)):
@@ -46,7 +53,7 @@ def initial_placement(
 
     stride = max(1, nodes // 3)  # keeps the coordinator groups apart
     groups = {f"c{i + 1}": ring(i * stride, replicas) for i in range(min(3, planned))}
-    host_count = len({each.host for each in where.values()})  # on one machine, each node counts as a host
+    host_count = len({locality.host for locality in locality_of.values()})  # on one machine, each node counts as a host
     groups["s0"] = ring(0, max(replicas, min(5, host_count if host_count > 1 else nodes)))
     groups.update({f"s{i}": ring(i, replicas) for i in range(1, shards + 1)})
     return groups

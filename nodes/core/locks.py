@@ -1,12 +1,14 @@
 """A shard's leader keeps multi-granularity locks in this table.
 
-Locks form a tree of `(table, key)` nodes, where the key b"" means the whole table on this shard. The modes are IS, IX,
-S, SIX and X (Gray, Lorie, Putzolu, Traiger 1976). A row has two more, which are PostgreSQL's FOR KEY SHARE (KS) and FOR
-NO KEY UPDATE (NX): KS only keeps the key, and NX may change everything else.
+Locks form a tree of `(table, key)` nodes: the whole table on this shard (the key b""), the prefixes of its primary key,
+and single rows. In this module, "node" always means a node of that tree. The modes are IS, IX, S, SIX and X (Gray,
+Lorie, Putzolu, Traiger 1976). A row has two more, which are PostgreSQL's FOR KEY SHARE (KS) and FOR NO KEY UPDATE (NX):
+KS only keeps the key, and NX may change everything else.
 
 A request gets all its locks at once, or waits and keeps its earlier ones. It waits for conflicting holders, and for
 *older* conflicting waiters unless these wait for it. A transaction that gives way in a deadlock leaves a *reservation*,
-which counts as a waiter until it comes back.
+which counts as a waiter until it comes back. Priorities are compared bytewise, and the lower one is the older
+(nodes/core/txn/priorities.py).
 
 *Invariant*: no two transactions hold conflicting modes on a node.
 *Left out*: wounds, which the participant decides on, and deadlocks (nodes/core/txn/deadlocks.py).
@@ -18,7 +20,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import NamedTuple
 
-Resource = tuple[int, bytes]
+Resource = tuple[int, bytes]  # a node of the tree: (table id, encoded key or key prefix)
 
 HIGHEST_PRIORITY = bytes(8)  # nobody wounds a transaction of this priority
 
@@ -29,22 +31,30 @@ MODE_NAMES = ("IS", "IX", "S", "SIX", "X", "KS", "NX")
 MODES = {name: mode for mode, name in enumerate(MODE_NAMES)}
 COARSE = (IS, IX, S, SIX, X, S, X)  # the mode that replaces each one on a node above the row
 _COMPATIBLE = {(IS, IS), (IS, IX), (IS, S), (IS, SIX), (IX, IX), (S, S), (KS, KS), (KS, S), (KS, NX)}
+# CONFLICT[a][b] says whether two transactions cannot hold these modes on one node together.
 CONFLICT = tuple(tuple(not {(a, b), (b, a)} & _COMPATIBLE for b in range(7)) for a in range(7))
+# Maps each mode to those that it includes.
 _WEAKER = {IS: set(), IX: {IS}, S: {IS, KS}, SIX: {IS, IX, S}, X: set(range(7)), KS: set(), NX: {KS, S}}
 
 
 def _join(a: int, b: int) -> int:
     if a == b or b in _WEAKER[a]:
         return a
-    return b if a in _WEAKER[b] else SIX if {a, b} == {IX, S} else X
+    if a in _WEAKER[b]:
+        return b
+    return SIX if {a, b} == {IX, S} else X
 
 
+# JOIN[a][b] is the mode that a transaction holds after it has got both: the weakest one that includes them.
 JOIN = tuple(tuple(_join(a, b) for b in range(7)) for a in range(7))
 
 
 class Waiter:
-    """A transaction waits for `requested`, a list of (node, mode). A client may begin several transactions with the
-    same priority, so the id breaks ties. Otherwise they could wait for each other."""
+    """Holds a transaction's request for the locks in `requested`, a list of (node, mode).
+
+    A client may begin several transactions with the same priority, so the id breaks ties. Otherwise they could wait for
+    each other.
+    """
 
     __slots__ = ("priority", "requested", "skips_queue", "txn")
 
@@ -56,20 +66,28 @@ class Waiter:
 
 
 class Reservation(NamedTuple):
+    """Keeps the place of a transaction that has given way in a deadlock: younger ones do not get these `locks`."""
+
     txn: bytes
     locks: dict[Resource, int]
     until: int  # a tick
 
 
 class LockTable:
+    """Grants and queues the locks of all transactions on one shard.
+
+    It never blocks and calls nobody back. A method that may unblock waiters grants their locks, and returns their ids.
+    """
+
     def __init__(self) -> None:
-        self._holders: dict[Resource, dict[bytes, int]] = {}
-        self._held: dict[bytes, dict[Resource, int]] = {}
-        self._counts: dict[bytes, dict[int, int]] = {}  # of `_held`, by table
+        self._holders: dict[Resource, dict[bytes, int]] = {}  # the modes by node, then by transaction
+        self._held: dict[bytes, dict[Resource, int]] = {}  # the same modes by transaction, then by node
+        self._counts: dict[bytes, dict[int, int]] = {}  # the number of locks by transaction, then by table
         self._priorities: dict[bytes, bytes] = {}
         self._waiters: dict[bytes, Waiter] = {}
         self._queues: dict[Resource, dict[bytes, Waiter]] = {}
-        self._checkpoints: dict[bytes, dict[Resource, int | None]] = {}  # the modes that later grants have replaced
+        # These are the modes that the grants since a transaction's checkpoint have replaced (None: it had no lock).
+        self._checkpoints: dict[bytes, dict[Resource, int | None]] = {}
         self.reservations: dict[bytes, Reservation] = {}  # by priority
 
     # -- acquiring and releasing
@@ -125,6 +143,7 @@ class LockTable:
     # -- breaking deadlocks; a returned list has the transactions that got their locks
 
     def checkpoint(self, txn: bytes) -> None:
+        """Marks the current locks of `txn` as those to which `roll_back` returns."""
         self._checkpoints[txn] = {}
 
     def roll_back(self, txn: bytes) -> list[bytes]:
@@ -149,7 +168,8 @@ class LockTable:
 
     def reserve(self, txn: bytes, priority: bytes, until: int) -> None:
         """Keeps younger transactions from the locks that `txn` has taken or requested since its checkpoint. Otherwise
-        they could push it into the same deadlock each time."""
+        they could push it into the same deadlock each time. The caller must `unreserve` them after the tick `until`.
+        """
         held = self.held_by(txn)
         locks = {resource: held[resource] for resource in self._checkpoints.get(txn, held)}
         for resource, mode in self._waiters[txn].requested if txn in self._waiters else []:
@@ -157,6 +177,7 @@ class LockTable:
         self.reservations.setdefault(priority[:PRIORITY_BYTES], Reservation(txn, locks, until))
 
     def unreserve(self, priority: bytes) -> list[bytes]:
+        """Drops the reservation of this priority, if there is one."""
         reservation = self.reservations.pop(priority[:PRIORITY_BYTES], None)
         return [] if reservation is None else self._grant_waiters(list(reservation.locks))
 
@@ -175,13 +196,13 @@ class LockTable:
     def victims_of(self, txn: bytes) -> dict[bytes, Resource]:
         """Maps each younger holder that blocks `txn` to a node on which they conflict."""
         waiter = self._waiters[txn]
-        found: dict[bytes, Resource] = {}
+        victims: dict[bytes, Resource] = {}
         for resource, mode in waiter.requested:
             target = self._target(txn, resource, mode)
-            for other, held in self._holders.get(resource, {}).items():
-                if other != txn and CONFLICT[held][target] and self._priorities[other] > waiter.priority:
-                    found.setdefault(other, resource)
-        return found
+            for holder, held_mode in self._holders.get(resource, {}).items():
+                if holder != txn and CONFLICT[held_mode][target] and self._priorities[holder] > waiter.priority:
+                    victims.setdefault(holder, resource)
+        return victims
 
     def is_waiting(self, txn: bytes) -> bool:
         return txn in self._waiters
@@ -196,16 +217,16 @@ class LockTable:
 
     def waiting(self) -> list[bytes]:
         """Returns all waiting transactions, oldest first."""
-        return [w.txn for w in sorted(self._waiters.values(), key=lambda w: w.priority)]
+        return [waiter.txn for waiter in sorted(self._waiters.values(), key=lambda waiter: waiter.priority)]
 
     def conflicting(self, requested: Iterable[tuple[Resource, int]]) -> dict[bytes, None]:
         """Returns the holders that conflict with `requested`. Snapshot reads take no locks, but may wait for these."""
-        found: dict[bytes, None] = {}
+        holders: dict[bytes, None] = {}
         for resource, mode in requested:
-            for other, held in self._holders.get(resource, {}).items():
-                if CONFLICT[held][mode]:
-                    found[other] = None
-        return found
+            for holder, held_mode in self._holders.get(resource, {}).items():
+                if CONFLICT[held_mode][mode]:
+                    holders[holder] = None
+        return holders
 
     def blocker_of(self, txn: bytes) -> tuple[bytes, Resource] | None:
         """Returns a transaction that blocks `txn` and the contested node, for error messages. Prefers a holder to an
@@ -215,9 +236,9 @@ class LockTable:
             return None
         for resource, mode in waiter.requested:
             target = self._target(txn, resource, mode)
-            for other, held in self._holders.get(resource, {}).items():
-                if other != txn and CONFLICT[held][target]:
-                    return other, resource
+            for holder, held_mode in self._holders.get(resource, {}).items():
+                if holder != txn and CONFLICT[held_mode][target]:
+                    return holder, resource
         for resource, mode in waiter.requested:
             if ahead := self._ahead_of(waiter, resource, self._target(txn, resource, mode)):
                 return ahead, resource
@@ -225,14 +246,15 @@ class LockTable:
 
     def holders_against(self, txn: bytes) -> dict[bytes, tuple[Resource, bool]]:
         """Maps each holder that blocks `txn` to a contested node, and to whether its `roll_back` would end that."""
-        found: dict[bytes, tuple[Resource, bool]] = {}
+        blockers: dict[bytes, tuple[Resource, bool]] = {}
         for resource, mode in self._waiters[txn].requested:
             target = self._target(txn, resource, mode)
-            for other, held in self._holders.get(resource, {}).items():
-                if other != txn and CONFLICT[held][target] and (other not in found or found[other][1]):
-                    earlier = self._checkpoints.get(other, {}).get(resource, held)
-                    found[other] = resource, earlier is None or not CONFLICT[earlier][target]
-        return found
+            for holder, held_mode in self._holders.get(resource, {}).items():
+                # A conflict that a rollback would not end replaces one that it would.
+                if holder != txn and CONFLICT[held_mode][target] and (holder not in blockers or blockers[holder][1]):
+                    mode_at_checkpoint = self._checkpoints.get(holder, {}).get(resource, held_mode)
+                    blockers[holder] = resource, mode_at_checkpoint is None or not CONFLICT[mode_at_checkpoint][target]
+        return blockers
 
     def count_locked(self) -> int:
         """Returns how many rows, key ranges and tables are locked."""
@@ -244,11 +266,13 @@ class LockTable:
     # -- granting
 
     def _target(self, txn: bytes, resource: Resource, mode: int) -> int:
+        """Returns the mode that `txn` would hold on the node after getting `mode` too."""
         held = self._held.get(txn)
         current = held.get(resource) if held else None
         return mode if current is None else JOIN[current][mode]
 
     def _is_blocked(self, waiter: Waiter) -> bool:
+        """Returns whether a holder, a waiter ahead or a reservation conflicts with any lock of the request."""
         txn = waiter.txn
         for resource, mode in waiter.requested:
             holders = self._holders.get(resource)
@@ -259,8 +283,8 @@ class LockTable:
             if holders:
                 if holders.get(txn) == target:
                     continue
-                for other, held in holders.items():
-                    if other != txn and CONFLICT[held][target]:
+                for holder, held_mode in holders.items():
+                    if holder != txn and CONFLICT[held_mode][target]:
                         return True
             if is_wanted and self._ahead_of(waiter, resource, target):
                 return True
@@ -273,6 +297,7 @@ class LockTable:
             return b""
         for other in self._queues.get(resource, {}).values():
             is_ahead = other.skips_queue or other.priority < waiter.priority
+            # Nobody queues behind a transaction that waits for its locks.
             if is_ahead and self._clashes(other, {resource: target}) and not self._clashes(other, held):
                 return other.txn
         for priority, reservation in self.reservations.items():
@@ -282,6 +307,7 @@ class LockTable:
         return b""
 
     def _clashes(self, waiter: Waiter, locks: dict[Resource, int]) -> bool:
+        """Returns whether the request of `waiter` conflicts with any of these `locks`."""
         for resource, mode in waiter.requested if locks else []:
             if resource in locks and CONFLICT[locks[resource]][self._target(waiter.txn, resource, mode)]:
                 return True
@@ -325,6 +351,7 @@ class LockTable:
             del self._holders[resource]
 
     def _drop_waiter(self, txn: bytes) -> list[Resource]:
+        """Drops the request of `txn`, if it has one, and returns the request's nodes."""
         waiter = self._waiters.pop(txn, None)
         if waiter is None:
             return []
@@ -337,11 +364,14 @@ class LockTable:
         return [resource for resource, _ in waiter.requested]
 
     def _grant_waiters(self, touched: list[Resource]) -> list[bytes]:
+        """Grants the requests for the `touched` nodes that are free, in queue order. Returns their transactions."""
         candidates: dict[bytes, Waiter] = {}
         for resource in touched:
             candidates.update(self._queues.get(resource, {}))
         granted = []
-        for waiter in sorted(candidates.values(), key=lambda w: (not w.skips_queue, w.priority)):
+        for waiter in sorted(
+            candidates.values(), key=lambda candidate: (not candidate.skips_queue, candidate.priority)
+        ):
             if not self._is_blocked(waiter):
                 self._drop_waiter(waiter.txn)
                 self._grant(waiter)

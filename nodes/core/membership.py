@@ -35,8 +35,11 @@ class NodeDescriptor(msgspec.Struct, array_like=True, frozen=True):
 
 
 class Move(msgspec.Struct, array_like=True, frozen=True):
-    """Tells a group to get these `voters`, or to split. If it `hands_over`, the first voter also becomes the leader.
-    `is_retired` says whether the group had split when this was planned. The other fields are as in MoveInfo."""
+    """Describes a decision of the balancer: `group` must get these `voters`, or split.
+
+    If the move `hands_over`, the first voter also becomes the leader. `is_retired` says whether the group had split
+    when this was planned. The other fields are as in MoveInfo (txstore/protocol/placement.py).
+    """
 
     kind: str
     group: str
@@ -53,9 +56,13 @@ class Move(msgspec.Struct, array_like=True, frozen=True):
 
 
 class ClusterMembership(msgspec.Struct, array_like=True, frozen=True):
-    """Lists the changes to the cluster's nodes since the bootstrap. `leaving` maps a node to its successor (0: any node
-    with room). `removed` holds the numbers of all removed nodes, including initial nodes. `deleted` maps each
-    retired shard that no longer has replicas to the timestamp of its split. The rest is the balancer's state."""
+    """Lists the changes to the cluster's nodes since the bootstrap, and holds the balancer's state.
+
+    `leaving` maps a node to its successor (0: any node with room). `removed` holds the numbers of all removed nodes,
+    including initial nodes. `deleted` maps each retired shard that no longer has replicas to the timestamp of its
+    split. The remaining fields belong to the balancer: its `settings`, the `dead` nodes, and the running and latest
+    ended moves.
+    """
 
     joined: tuple[NodeDescriptor, ...] = ()
     leaving: dict[int, int] = {}
@@ -70,7 +77,9 @@ class ClusterMembership(msgspec.Struct, array_like=True, frozen=True):
 
 
 class Split(msgspec.Struct, array_like=True, frozen=True):
-    """A shard has all commits to its slots up to `ts`, and takes no more. Its children begin with these `voters`."""
+    """Records that a shard has split. It has all commits to its hash slots up to `ts`, and takes no more. Its children
+    begin with these `voters`.
+    """
 
     ts: int
     voters: tuple[int, ...]
@@ -110,6 +119,7 @@ class Configuration(NamedTuple):
 
 
 def descriptor_of(membership: ClusterMembership, node: int) -> NodeDescriptor | None:
+    """Returns the descriptor of a node that joined after the bootstrap, or None for any other."""
     return next((descriptor for descriptor in membership.joined if descriptor.node == node), None)
 
 
@@ -152,6 +162,7 @@ def decode_members(data: bytes) -> Members:
 
 
 def newer(one: Configuration, other: Configuration) -> Configuration:
+    """Returns the configuration with the later slot, or the first if the slots are equal."""
     return other if other.slot > one.slot else one
 
 
@@ -172,8 +183,13 @@ def check_change(old: Members, new: Members, leader: int) -> None:
 
 def next_step(members: Members, goal: tuple[int, ...], ready: Collection[int], keeps_learners: bool) -> Members | None:
     """Returns the members that a leader should propose next to get the voters `goal`, or None if it must wait or has
-    them. The `ready` members have a store and have caught up. Without a majority of them, a change of the voters could
-    be neither finished nor undone. `s0` `keeps_learners`, and a voter that it gives up becomes one."""
+    them.
+
+    The steps are, in this order: drop the learners that are not wanted, add a new voter as a learner, promote it,
+    remove a surplus voter, and sort the voters. The `ready` members have a store and have caught up. Without a majority
+    of them, a change of the voters could be neither finished nor undone. `s0` `keeps_learners`, and a voter that it
+    gives up becomes one.
+    """
     unwanted = [node for node in members.learners if node not in goal and not keeps_learners]
     incoming = [node for node in goal if node not in members.voters]
     outgoing = [node for node in members.voters if node not in goal]
@@ -200,11 +216,13 @@ def promoted(members: Members, successor: int, outgoing: int = 0) -> Members:
 
 
 def with_learner(members: Members, node: int) -> Members:
-    former = tuple(each for each in members.former if each != node)
+    """Returns the members with `node` as a further learner. It may be a former member."""
+    former = tuple(member for member in members.former if member != node)
     return replace(members, learners=(*members.learners, node), former=former)
 
 
 def without(members: Members, outgoing: int) -> Members:
+    """Returns the members with `outgoing` as a former member."""
     voters = tuple(node for node in members.voters if node != outgoing)
     learners = tuple(node for node in members.learners if node != outgoing)
     return replace(members, voters=voters, learners=learners, former=(*members.former, outgoing))
@@ -214,7 +232,12 @@ def remove_from_cluster(members: Members, node: int) -> Members:
     """Returns the members of `s0` without a node that has left all other groups."""
     membership = members.membership
     joined = tuple(descriptor for descriptor in membership.joined if descriptor.node != node)
-    leaving = {each: successor * (successor != node) for each, successor in membership.leaving.items() if each != node}
+    # A node that was to be replaced by the removed one may be replaced by any other.
+    leaving = {
+        leaver: 0 if successor == node else successor
+        for leaver, successor in membership.leaving.items()
+        if leaver != node
+    }
     remaining = replace(membership, joined=joined, leaving=leaving, removed=(*membership.removed, node))
     return replace(without(members, node), membership=remaining)
 
@@ -226,8 +249,11 @@ ACTIONS = (ADD, REMOVE, REPLACE)
 
 
 class MembershipCommand(msgspec.Struct, array_like=True, frozen=True, tag="nodes"):
-    """ADD uses `descriptor`, and REPLACE uses `successor`. `allow_fewer` allows leaving fewer nodes than a group has
-    replicas."""
+    """Holds an operator's command to add, remove or replace a `node`.
+
+    ADD uses `descriptor`, and REPLACE uses `successor`. `allow_fewer` allows leaving fewer nodes than a group has
+    replicas.
+    """
 
     action: str
     node: int
@@ -271,6 +297,7 @@ def _apply_add(members: Members, command: MembershipCommand, cluster_nodes: set[
 def _apply_remove(
     members: Members, command: MembershipCommand, cluster_nodes: set[int], replicas: int
 ) -> Members | None:
+    """Marks the node of a REMOVE or REPLACE as leaving. The balancer then moves its replicas."""
     node = command.node
     membership = members.membership
     successor = command.successor if command.action == REPLACE else 0
@@ -281,8 +308,8 @@ def _apply_remove(
     staying = cluster_nodes - set(membership.leaving) - {node}
     if command.action == REPLACE and successor not in staying:
         raise NotFound(f"{node_name(successor)} cannot take the place of {node_name(node)}: add it first")
-    has_replicas = command.action == REMOVE or successor in members.voters  # a voter cannot take a second replica
-    if has_replicas and (not staying or (len(staying) < replicas and not command.allow_fewer)):
+    loses_replicas = command.action == REMOVE or successor in members.voters  # a voter cannot take a second replica
+    if loses_replicas and (not staying or (len(staying) < replicas and not command.allow_fewer)):
         message = f"without {node_name(node)} there are {len(staying)} nodes for {replicas} replicas of each group"
         raise BadRequest(f"{message}: add a node, or ask for fewer replicas with `cluster balancer --replicas`")
     return replace(members, membership=replace(membership, leaving=membership.leaving | {node: successor}))

@@ -44,8 +44,11 @@ class TimestampResponse(msgspec.Struct, array_like=True, tag=18):
 
 
 class Oracle:
-    """Tracks the last timestamp that the leader of `c1` has issued (`last_issued`) and the last it may issue
-    (`limit`)."""
+    """Issues timestamps on the leader of `c1`, within the range that its log has reserved.
+
+    `last_issued` is the last timestamp that it has issued, and `limit` the last that it may issue. `proposed` is the
+    highest reservation that it has asked for, which may not be applied yet.
+    """
 
     def __init__(self) -> None:
         self.last_issued = 0
@@ -64,6 +67,7 @@ class Oracle:
         """Returns the first of `count` consecutive values, or 0 if they do not fit into the reservation."""
         first = max(self.last_issued + 1, at_ms(clock_ms))
         if first + count - 1 > self.limit:
+            # The clock has passed the reservation, but the values before it may still be free.
             first = self.last_issued + 1
         if first + count - 1 > self.limit:
             return 0
@@ -73,18 +77,17 @@ class Oracle:
     def reserve(self, ahead_ms: int, clock_ms: int, extra: int = 0) -> int:
         """Returns a new reservation to propose if less than half of the old one is left, and otherwise 0.
 
+        It reaches `ahead_ms` beyond the clock, and has room for `extra` more values.
+
         Values that are already ahead of the clock get only a small margin. Each new leader starts above the previous
         reservation, so a full margin would push them another `ahead_ms` away from the clock.
         """
 
         def target(divisor: int) -> int:
-            return (
-                max(
-                    at_ms(clock_ms) + at_ms(ahead_ms) // divisor,
-                    self.last_issued + at_ms(MIN_RESERVATION_MS) // divisor,
-                )
-                + extra
-            )
+            """Returns the end of a reservation with the full margin (1), or half of it (2)."""
+            beyond_clock = at_ms(clock_ms) + at_ms(ahead_ms) // divisor
+            beyond_issued = self.last_issued + at_ms(MIN_RESERVATION_MS) // divisor
+            return max(beyond_clock, beyond_issued) + extra
 
         if max(self.limit, self.proposed) >= target(2):
             return 0
@@ -93,20 +96,21 @@ class Oracle:
 
 
 class TimestampBatcher:
-    """Batches a node's requests for timestamps, and resends unanswered ones."""
+    """Batches a node's requests for timestamps, and resends unanswered ones. `boot` counts the node's starts."""
 
     def __init__(self, node: int, boot: int) -> None:
         self._node = node
         self._boot = boot
         self._request_id = 0
         self._queued: list[Callable[[int], None]] = []
+        # Maps each unanswered request to the tick at which it was sent, and to its callers.
         self._waiting: dict[int, tuple[int, list[Callable[[int], None]]]] = {}
 
     def enqueue(self, callback: Callable[[int], None]) -> None:
         self._queued.append(callback)
 
     def flush(self, tick: int) -> TimestampRequest | None:
-        """Returns one request for all calls of `enqueue` since the last flush."""
+        """Returns one request for all calls of `enqueue` since the last flush, or None if there was none."""
         if not self._queued:
             return None
         self._request_id += 1
@@ -125,6 +129,7 @@ class TimestampBatcher:
         return [self._request(request_id) for request_id in due[:1]]
 
     def on_response(self, message: TimestampResponse) -> None:
+        """Gives each caller of the request its own timestamp."""
         if message.boot != self._boot or message.request_id not in self._waiting:
             return  # the reply is a duplicate, or answers a request from before a restart
         _, waiting = self._waiting.pop(message.request_id)

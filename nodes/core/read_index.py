@@ -17,12 +17,18 @@ from collections import deque
 
 
 class ReadIndexQueue:
+    """Holds the tokens that wait for a leader's confirmation. A *token* is a number by which the caller knows its
+    request.
+
+    Raft's and Paxos' leaders each have one queue. `round` is the number of the latest round.
+    """
+
     __slots__ = ("round", "_leadership_checks", "_reads", "_running")
 
     def __init__(self) -> None:
         self.round = 0
         self._reads: list[int] = []  # tokens requested since the last round began
-        self._leadership_checks: list[int] = []
+        self._leadership_checks: list[int] = []  # the same, for tokens that need only the proof
         self._running: deque[tuple[int, int, list[int]]] = deque()  # (round, read index, tokens)
 
     @property
@@ -34,6 +40,7 @@ class ReadIndexQueue:
         return bool(self._running)
 
     def add(self, token: int, is_read: bool) -> None:
+        """Requests a confirmation. Without `is_read`, the token does not wait for the read index."""
         (self._reads if is_read else self._leadership_checks).append(token)
 
     def begin(self, read_slot: int) -> None:
@@ -57,14 +64,15 @@ class ReadIndexQueue:
     def confirmed(self, acked_round: int, delivered_slot: int) -> list[int]:
         """Removes and returns the tokens of answered rounds. A read stays until its index is delivered."""
         tokens: list[int] = []
-        early = []
+        undelivered = []
         while self._running and self._running[0][0] <= acked_round:
             batch = self._running.popleft()
-            if batch[1] <= delivered_slot:
-                tokens += batch[2]
+            _, read_slot, batch_tokens = batch
+            if read_slot <= delivered_slot:
+                tokens += batch_tokens
             else:
-                early.append(batch)
-        self._running.extendleft(reversed(early))
+                undelivered.append(batch)
+        self._running.extendleft(reversed(undelivered))
         return tokens
 
     def all_tokens(self) -> list[int]:

@@ -5,6 +5,10 @@ A log is a pure state machine. It takes events (`receive`, `tick`, `on_durable`,
 randomness from its `rng`. It recovers by being constructed from its saved records. It accepts any well-formed message
 in any state. Time passes in ticks of TICK_MS.
 
+An *epoch* is Raft's term or Paxos' ballot. A *slot* is an entry's place in the log, and an entry is *chosen* once it is
+fixed there for ever. It is *delivered* when `drain` hands it out to be applied to the replica's *store*, its local
+database. *Records* are what the log asks to have written to the node's journal.
+
 Both protocols guarantee the following (docs/architecture/3-replicated-logs.md):
 
 - Every replica gets the same `entries` in slot order, from slot 1 and without gaps. An entry is delivered only when it
@@ -55,9 +59,10 @@ START = LogPosition(0, 0)
 
 @dataclass(slots=True, frozen=True)
 class Timing:
-    """All times are in ticks. Each election timeout is drawn uniformly from [election_min, election_max].
+    """Holds the timeouts of a log and the limits of its messages. All times are in ticks.
 
-    A leader and its followers wait `grace` longer for each other. An election that has failed is repeated without it.
+    Each election timeout is drawn uniformly from [election_min, election_max]. A leader and its followers wait `grace`
+    longer for each other. An election that has failed is repeated without it.
     """
 
     heartbeat: int = 2
@@ -74,7 +79,9 @@ class Timing:
         return self.election_min + self.grace
 
     def is_heartbeat_tick(self, tick: int) -> bool:
-        """Groups that started together send their heartbeats in the same tick, so that they share one message."""
+        """Returns whether heartbeats are due. Groups that started together send theirs in the same tick, so that they
+        share one message.
+        """
         return tick % self.heartbeat == 0
 
 
@@ -84,13 +91,15 @@ def timing_for(election_timeout_ms: int) -> Timing:
 
 
 MAX_LAG_ENTRIES = 100  # a peer that lags by at most this many entries can take over the leadership at once
-NO_STORE = -1
+NO_STORE = -1  # a peer's `deliverable_slot` while it has no store, or has not reported yet
 
 
 def has_usable_store(peer: int, deliverable_slot: int, configuration: Configuration) -> bool:
-    """Judges the slot up to which a peer has reported that it can apply entries, or NO_STORE. A learner must have
-    reached the current members. Otherwise the report may come from its previous replica, or a late announcement of its
-    removal could still delete this one."""
+    """Returns whether a peer has a store, judged by the slot up to which it has reported that it can apply entries.
+
+    A learner must have reached the slot of the current members. Otherwise the report may come from its previous
+    replica, or a late announcement of its removal could still delete this one.
+    """
     return deliverable_slot >= (0 if peer in configuration.members.voters else configuration.slot)
 
 
@@ -103,7 +112,10 @@ class NotLeader(Exception):
 
 
 class LogEffects(msgspec.Struct):
-    """`drain` returns these effects. `write_seq` rises with each drain that has records, and is 0 for the others."""
+    """Lists what a log's caller has to do after a `drain`.
+
+    `write_seq` rises with each drain that has records, and is 0 for the others. The caller passes it to `on_durable`.
+    """
 
     records: list[Any] = []  # members of the protocol's Record union, to be journalled in order
     write_seq: int = 0
@@ -122,7 +134,8 @@ class ReplicatedLog(ABC):
         """Advances time by one tick. `clock_ms` is this node's wall clock, which is reported but decides nothing."""
 
     @abstractmethod
-    def receive(self, sender: int, message: Any) -> None: ...
+    def receive(self, sender: int, message: Any) -> None:
+        """Handles a message from the node `sender`."""
 
     @abstractmethod
     def on_durable(self, write_seq: int) -> None:

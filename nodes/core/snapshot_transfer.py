@@ -25,7 +25,7 @@ from nodes.core.replicated_log import TICK_MS
 
 NOT_STARTED = -1  # a special value of ChunkAck.offset
 WINDOW = 4  # the maximum number of unacknowledged chunks
-RESEND_TICKS = 10
+RESEND_TICKS = 10  # unacknowledged chunks are sent again after this long without progress
 REQUEST_TICKS = 10
 
 
@@ -58,8 +58,11 @@ Message = SnapshotChunk | ChunkAck | SnapshotRequest
 
 
 class RateLimit:
-    """All copies that a node sends share `bytes_per_s` (0: no limit). A chunk may overdraw the allowance of its tick,
-    and the following ticks pay for that. Unused allowance is not saved up."""
+    """Limits the rate at which a node sends copies of stores.
+
+    All its copies share `bytes_per_s` (0: no limit). A chunk may overdraw the allowance of its tick, and the following
+    ticks pay for that. Unused allowance is not saved up.
+    """
 
     def __init__(self) -> None:
         self.bytes_per_s = 0
@@ -81,7 +84,7 @@ class RateLimit:
 
 
 class SnapshotSender:
-    """Decides when the leader sends which chunk."""
+    """Decides when the leader sends which chunk of one copy of `size` bytes. `acknowledged` is an offset in bytes."""
 
     def __init__(self, transfer_id: int, size: int, chunk_bytes: int) -> None:
         self.transfer_id = transfer_id
@@ -132,7 +135,9 @@ class SnapshotReceiver:
         self.received = 0
 
     def matches(self, sender: int, message: SnapshotChunk) -> bool:
-        """A node numbers its transfers anew when it returns to a group, but it then leads in another epoch."""
+        """Returns whether the chunk belongs to this transfer. The epoch counts too, because a node numbers its
+        transfers anew when it returns to a group, but it then leads in another epoch.
+        """
         return (self.sender, self.epoch, self.transfer_id) == (sender, message.epoch, message.transfer_id)
 
     def is_newer_than(self, message: SnapshotChunk) -> bool:

@@ -32,7 +32,10 @@ _encode = msgspec.msgpack.Encoder().encode
 
 
 class Work(Protocol):
-    """`run` returns a value of the type `result_type`, or raises StoreError."""
+    """Describes a job that can be sent to a worker process.
+
+    `run` returns a value of the type `result_type`, or raises StoreError.
+    """
 
     result_type: ClassVar[Any]
 
@@ -49,11 +52,14 @@ class ReadRows(msgspec.Struct, array_like=True, tag="read"):
     ts: int
 
     def run(self, evaluator: Evaluator, budget_ms: float = 0) -> msgspec.Raw:
-        """Raises like `Evaluator.read`, and raises StoreError if the rows of all fragments together are too large."""
+        """Returns the encoded rows. Raises like `Evaluator.read`, and raises StoreError if the rows of all fragments
+        together are too large.
+        """
         rows: list[ShardRows] = []
         size = 0
         for fragment in self.fragments:
             rows.append(evaluator.read(fragment, self.ts, budget_ms))
+            # A single statement has its own limit.
             size += bytes_of(rows[-1]) if len(self.fragments) > 1 else 0
             if error := check_reply_size(size):
                 raise StoreError.of(error)
@@ -61,7 +67,9 @@ class ReadRows(msgspec.Struct, array_like=True, tag="read"):
 
 
 class Evaluate(msgspec.Struct, array_like=True, tag="evaluate"):
-    """Computes the rows and row images of the fragments. The caller holds their locks until the answer arrives."""
+    """Computes the rows and row images of the fragments, on top of the transaction's earlier images in `staged`. The
+    caller holds their locks until the answer arrives.
+    """
 
     result_type: ClassVar[Any] = Evaluation
 
@@ -69,7 +77,10 @@ class Evaluate(msgspec.Struct, array_like=True, tag="evaluate"):
     staged: list[Image]
 
     def run(self, evaluator: Evaluator) -> Evaluation:
-        """The event loop evaluates only short rows, so the limit of a row is enforced here, for every kind of write."""
+        """Returns the evaluation, which has an error instead of rows if a row or the new images together are too large.
+
+        The event loop evaluates only short rows, so the limit of a row is enforced here, for every kind of write.
+        """
         evaluation = evaluator.evaluate(self.fragments, self.staged)
         size = len(_encode(evaluation.images))
         try:

@@ -7,5 +7,5 @@ Each layer imports only those below it:
     one_shot.py, interactive.py, feeds.py   run the three kinds of request
     execution/                              plans and runs statements
     dispatch/                               talks to shards, coordinators and other gateways
-    base/                                   has what all of them use
+    base/                                   provides what all of them use
 """

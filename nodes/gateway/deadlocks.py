@@ -1,4 +1,13 @@
-"""Reports the waits that no shard sees, and makes the transactions give way (nodes/core/txn/deadlocks.py)."""
+"""Reports the waits that no shard sees to the deadlock detector, and carries out its verdicts.
+
+The detector (nodes/core/txn/deadlocks.py) looks for cycles in a graph of who waits for whom. Shards report the waits
+for rows. A gateway adds two kinds of edges:
+
+- A transaction waits for an *internal* one that works on its behalf, to advance a sequence or to fill an index.
+- A client waits for a named lock, such as an advisory lock. A *claim* is one client's hold on such a lock, and is a
+  vertex of the graph. Edges lead from the waiter to the claim, and from the claim to the transaction in which its
+  holder is blocked.
+"""
 
 from __future__ import annotations
 
@@ -15,11 +24,13 @@ from nodes.gateway.interactive import InteractiveTxns
 from nodes.gateway.one_shot import OneShotRequest
 from txstore.protocol import ids
 
-MAX_CLAIMS = 200  # of those that one client holds, and of those that it waits for
-MAX_NAME_CHARACTERS = 100  # of a lock, and of a claim
+MAX_CLAIMS = 200  # limits the claims that one client holds, and those that it waits for
+MAX_NAME_CHARACTERS = 100  # longer names of locks and claims are cut
 
 
 class DeadlockHandler:
+    """The gateway's side of deadlock detection. `requests` is a live view of its running one-shot requests."""
+
     def __init__(self, gateway: Services, interactive: InteractiveTxns, requests: Iterable[OneShotRequest]) -> None:
         self._gateway = gateway
         self._host = gateway.host
@@ -27,62 +38,82 @@ class DeadlockHandler:
         self._requests = requests
 
     def report(self, round: int = 0) -> None:
+        """Sends this gateway's edges to the detector.
+
+        `round` is 0 for the report of each tick. Otherwise the detector has asked, and gets an answer even without
+        edges.
+        """
         edges = self._internal_edges() + self._named_lock_edges()
         if edges or round:
             self._host.to_leader(DETECTOR_GROUP, WaitGraph(self._host.node, GATEWAY, edges, round))
 
     def _internal_edges(self) -> list[WaitEdge]:
-        """A transaction waits for the internal ones that inherit its priority: of a sequence, or of a backfill."""
+        """Returns an edge from each transaction to the internal ones that it waits for, those of a sequence or a
+        backfill.
+
+        An internal transaction inherits the priority of the one that it serves, so equal priorities connect the two.
+        """
         sessions = list(self._gateway.attempts.sessions.values())
-        internal = {each.priority: [each.txn] for each in sessions if each.state == RUNNING}
+        internal_by_priority = {session.priority: [session.txn] for session in sessions if session.state == RUNNING}
         for priority, txn in self._gateway.sequences.slow_txns():
-            internal.setdefault(priority, []).append(txn)
-        if not internal:
+            internal_by_priority.setdefault(priority, []).append(txn)
+        if not internal_by_priority:
             return []
-        sessions += [each.session for each in self._interactive.open.values()]
+        sessions += [transaction.session for transaction in self._interactive.open.values()]
         return [
-            WaitEdge(GATEWAY, each.txn, each.priority, each.is_interactive, INTERNAL_TXN, txn)
-            for each in sessions
-            if each.state == OPEN
-            for txn in internal.get(each.priority, [])
+            WaitEdge(GATEWAY, session.txn, session.priority, session.is_interactive, INTERNAL_TXN, txn)
+            for session in sessions
+            if session.state == OPEN
+            for txn in internal_by_priority.get(session.priority, [])
         ]
 
     def _named_lock_edges(self) -> list[WaitEdge]:
-        """A client releases no claim during a call or a wait, so each edge is as current as the report."""
+        """Returns the edges that lead to and from the claims of named locks.
+
+        A client releases no claim during a call or a wait, so each edge is as current as the report.
+        """
         edges: list[WaitEdge] = []
         for request in self._requests:
             if request.request.held_locks:
                 edges += [edge for txn in request.txns for edge in _claim_edges(request.request.held_locks, txn)]
-        for each in self._interactive.open.values():
-            wait = each.lock_wait
-            if each.held_locks and (each.is_busy or wait is not None):
-                edges += _claim_edges(each.held_locks, each.txn)
+        for transaction in self._interactive.open.values():
+            wait = transaction.lock_wait
+            if transaction.held_locks and (transaction.is_busy or wait is not None):
+                edges += _claim_edges(transaction.held_locks, transaction.txn)
             if wait is not None:
                 kind = QUEUE if wait.is_queued else NAMED_LOCK
                 name = wait.name[:MAX_NAME_CHARACTERS].encode()
                 for claim in _vertices(wait.holders):
-                    edges.append(WaitEdge(GATEWAY, each.txn, each.priority, True, kind, claim, key=name))
+                    edges.append(WaitEdge(GATEWAY, transaction.txn, transaction.priority, True, kind, claim, key=name))
         return edges
 
     def on_skip_queue(self, sender: int, message: SkipQueue) -> None:
+        """Lets a waiter for a named lock pass the other waiters. Its client learns that from its next WAIT call."""
         if (waiter := self._interactive.open.get(message.txn)) is not None:
             waiter.skips_queue = waiter.lock_wait is not None
 
     def on_deadlock(self, sender: int, message: Deadlock) -> None:
-        own = message.cycle[0]
-        victim = own.waiter
+        """Makes the first waiter of the cycle restart its statement or abort, if it is one of this gateway's.
+
+        The gateways of the other members get the message too, and only add to the victim's trace.
+        """
+        victim_edge = message.cycle[0]
+        victim = victim_edge.waiter
         if not message.restarts:
             self._trace(victim, message.cycle)
-        if own.kind == NAMED_LOCK:
+        if victim_edge.kind == NAMED_LOCK:
             if (waiter := self._interactive.open.get(victim)) is not None and waiter.lock_wait is not None:
-                waiter.session.abort_in_deadlock(own)
+                waiter.session.abort_in_deadlock(victim_edge)
         elif (attempt := self._gateway.attempts.running.get(victim)) is not None:
             attempt.give_way()
         elif (session := self._interactive.session_of(victim)) is not None:
             session.on_deadlock(message)
 
     def _trace(self, victim: bytes, cycle: list[WaitEdge]) -> None:
-        """Only its own gateway knows a member's statement, so each one adds its members to the victim's trace."""
+        """Adds this gateway's members of the cycle to the victim's trace.
+
+        Only its own gateway knows a member's statement.
+        """
         for edge in cycle:
             if ids.node_of(edge.waiter) == self._host.node:
                 if edge.kind == NAMED_LOCK:
@@ -96,15 +127,22 @@ class DeadlockHandler:
                 self._host.trace.add_event(trace_events.DEADLOCK, victim, "", detail)
 
     def _statement_of(self, txn: bytes) -> str:
-        """Returns the normalized text, because other users may see it, and constants may be personal data."""
+        """Returns the text of the transaction's first running statements, or "COMMIT" if an interactive one runs none.
+
+        The text is normalized, because other users may see it, and constants may be personal data.
+        """
         bounds = self._gateway.statistics.current.get(txn, [])
-        return "; ".join([each.text for each in bounds[:3]]) or ("COMMIT" if txn in self._interactive.open else "")
+        return "; ".join([bound.text for bound in bounds[:3]]) or ("COMMIT" if txn in self._interactive.open else "")
 
 
 def _claim_edges(claims: list[str], txn: bytes) -> list[WaitEdge]:
+    """Returns an edge from each claim to the transaction `txn`, in which their holder is blocked."""
     return [WaitEdge(GATEWAY, claim, b"", False, CLAIM, txn) for claim in _vertices(claims)]
 
 
 def _vertices(claims: list[str]) -> list[bytes]:
-    """The ids of transactions never begin with this byte, so a client cannot pass one off as a claim."""
-    return [b"\xff" + each[:MAX_NAME_CHARACTERS].encode() for each in claims[:MAX_CLAIMS]]
+    """Returns the ids of the claims in the graph of waits.
+
+    The ids of transactions never begin with the byte 0xff, so a client cannot pass one off as a claim.
+    """
+    return [b"\xff" + claim[:MAX_NAME_CHARACTERS].encode() for claim in claims[:MAX_CLAIMS]]

@@ -2,6 +2,9 @@
 
     find the position ── wait until a shard has a change ── read all shards at one snapshot ── merge
 
+A *position* says how far the client has read. A page merges one or more *streams*, each of which is one read of all
+shards. There are several if the table was replaced by a copy or a TRUNCATE, or if its deletes are read separately.
+
 It also passes on the requests of backups, each of which reads one shard (docs/architecture/18-backups.md).
 
 *Invariant*: the gateway keeps nothing between two pages, so any node can continue a feed.
@@ -37,17 +40,19 @@ from txstore.protocol.messages import ChangesRequest, VersionsRequest
 from txstore.protocol.versions import CATALOG_SHARD, VersionsPage
 from txstore.protocol.workload import SYSTEM_PREFIX
 
-# requests at once; a program with the cluster secret has no limit
+# This many requests may be open at once. A program with the cluster secret has no limit, and is not counted.
 MAX_OPEN_PER_USER = 64
 MAX_OPEN = 1_024
-MAX_STREAMS = 12  # of one page; each takes a round
+MAX_STREAMS = 12  # a page reads about this many streams at most, because each takes a round
 
 
 class FeedServer:
+    """Serves the requests of change feeds and of backups at one gateway."""
+
     def __init__(self, gateway: Services) -> None:
         self._gateway = gateway
         self._catalog = gateway.catalog
-        self._open: Counter[int] = Counter()  # by user
+        self._open: Counter[int] = Counter()  # the number of open requests, by user
 
     def handle(self, request: ChangesRequest | VersionsRequest, callback: Callable[[Any], None]) -> Canceller:
         """Calls `callback` once, with a page or a StoreError. Returns the function to call if the client goes away."""
@@ -61,11 +66,15 @@ class FeedServer:
         return lambda: task.cancel(Unavailable("the client has gone"))
 
     async def _versions(self, request: VersionsRequest) -> Any:
+        """Returns a backup's next VersionsPage of one shard, encoded or not.
+
+        For a shard that has split, the page only names its successors.
+        """
         gateway = self._gateway
         scan = request.scan
         if request.user:
             raise Forbidden("only the cluster's own programs may make backups; nothing happened")
-        if not all(0 <= each <= as_of.MAX_TIMESTAMP for each in (scan.after, scan.until, *scan.tables)):
+        if not all(0 <= number <= as_of.MAX_TIMESTAMP for number in (scan.after, scan.until, *scan.tables)):
             raise BadRequest("a timestamp or the id of a table is out of range")
         deadline = deadline_after(gateway.host.now, request.timeout_ms)
         shard = 0 if scan.shard == CATALOG_SHARD else await gateway.reads.find_shard(scan.shard, deadline)
@@ -76,27 +85,36 @@ class FeedServer:
         while shard not in gateway.host.shards.retired:
             with suppress(StalePlan):  # the fragment has no plan, so the shard has split
                 return await self._read_versions(request, ts, deadline)
-        return VersionsPage(ts, successors=[f"s{each}" for each in gateway.host.shards.live_within(shard)])
+        return VersionsPage(ts, successors=[f"s{child}" for child in gateway.host.shards.live_within(shard)])
 
     async def _read_versions(self, request: VersionsRequest, ts: int, deadline: int) -> msgspec.Raw:
-        """The fragment names locks on whole tables, so that its snapshot waits for the commits in flight."""
+        """Reads one page of row versions from the shard, and returns it encoded.
+
+        The fragment names locks on whole tables, so that its snapshot waits for the commits in flight.
+        """
         gateway = self._gateway
         scan = request.scan
         locks = [Lock(id, b"", "S") for id in ([CATALOG_TABLE] if scan.shard == CATALOG_SHARD else scan.tables)]
         parts = {scan.shard: [Fragment(0, "", [], [], locks, writes=False, versions=scan)]}
         _, rows = await gateway.reads.read(parts, deadline, AsOf(ts=ts, is_recent=True), None, request.user)
-        found = decoded(rows[scan.shard])[0]
-        if scan.after:
+        answer = decoded(rows[scan.shard])[0]
+        page = answer.rows[0][0]  # the shard sends the whole page as one value
+        if scan.after:  # an incremental backup needs the history since that timestamp
             gateway.snapshots.hold(scan.after)
         else:
-            gateway.snapshots.on_read(request.user, ts, "-- a full backup", found.scanned, len(found.rows[0][0]))
-        return msgspec.Raw(found.rows[0][0])
+            gateway.snapshots.on_read(request.user, ts, "-- a full backup", answer.scanned, len(page))
+        return msgspec.Raw(page)
 
     async def _page(self, request: ChangesRequest) -> Any:
+        """Returns a feed's next page of Changes, encoded or not.
+
+        Without `until`, it first waits up to `wait_ms` for a change.
+        """
         host = self._gateway.host
         self._admit(request)
         deadline = deadline_after(host.now, request.timeout_ms)
         waits_until = min(deadline, host.now + request.wait_ms // TICK_MS)
+        # `request.after` is either the position from an earlier page, or a time in the form of `as_of`.
         cursor = feed.read_position(request.after)
         table = await self._readable_table(request, cursor, deadline)
         start = AsOf(ts=cursor.ts) if cursor else as_of.parse(request.after) or AsOf()
@@ -110,6 +128,7 @@ class FeedServer:
                 return Changes(feed.columns_of(table), [], after, position.text)
         elif waits_until > host.now:
             table = await self._table(request, position, deadline)
+            # It waits only if the table has not been replaced since the position, because the shards watch one table.
             if len(self._catalog.lineage.since(table, position)) == 1:
                 changed: Future[None] = Future()
                 changed.cancellers.append(self._gateway.rpc.watch(table.id, after, waits_until, changed.resolve))
@@ -119,7 +138,10 @@ class FeedServer:
     async def _next_changes(
         self, request: ChangesRequest, position: FeedPosition, until: int | None, deadline: int
     ) -> Any:
-        """Skips empty pages while there is time, such as the one at the end of a replaced table."""
+        """Reads the page after `position`.
+
+        For half of the time that is left, it skips empty pages, such as the one at the end of a replaced table.
+        """
         host = self._gateway.host
         skips_until = (host.now + deadline) // 2
         while True:
@@ -134,6 +156,7 @@ class FeedServer:
             await self._gateway.statements.catch_up(version, deadline)
 
     def _admit(self, request: ChangesRequest) -> None:
+        """Raises a StoreError if the table is reserved, the limit is invalid, or too many requests are open."""
         if request.table.startswith(SYSTEM_PREFIX) or request.table == notifications.TABLE:
             check_reserved_table(request.table, request.user)
         if not 1 <= request.limit <= MAX_PAGE_CHANGES:
@@ -144,7 +167,10 @@ class FeedServer:
             raise TooManyRequests(f"{message}; a user may have {MAX_OPEN_PER_USER}. Ask again later")
 
     async def _readable_table(self, request: ChangesRequest, position: FeedPosition | None, deadline: int) -> TableDef:
-        """Refuses a request before it waits. It may miss a recent REVOKE, so each answer needs `_check_privileges`."""
+        """Returns the table, or refuses the request before it waits.
+
+        It may miss a recent REVOKE, so each answer still needs `_check_privileges`.
+        """
         table = await self._table(request, position, deadline)
         with suppress(BadRequest):  # a newer catalog may have the grant
             self._gateway.statements.authorizer.check_feed(table, request)
@@ -154,7 +180,10 @@ class FeedServer:
     async def _check_privileges(
         self, request: ChangesRequest, position: FeedPosition | None, deadline: int
     ) -> TableDef:
-        """Returns the table. A role that relies on grants waits for the newest catalog."""
+        """Returns the table, or raises BadRequest if the user may not read it.
+
+        A role that relies on grants waits for the newest catalog.
+        """
         statements = self._gateway.statements
         if not statements.authorizer.reads_all(request.user, request.role_id):
             await statements.refresh_catalog(deadline)
@@ -163,7 +192,7 @@ class FeedServer:
         return table
 
     async def _table(self, request: ChangesRequest, position: FeedPosition | None, deadline: int) -> TableDef:
-        """Returns the table from a catalog that is at least as new as the position."""
+        """Returns the table from a catalog that is at least as new as the position. Raises NotFound."""
         name = request.table
         table = self._catalog.table_in(request.database, request.table)
         if table is None or position is None or table.id != position.table:
@@ -183,19 +212,21 @@ class FeedServer:
         return time.at(newest)
 
     async def _read(self, request: ChangesRequest, position: FeedPosition, until: int | None, deadline: int) -> Any:
-        """Reads streams until the page may be full, or the next one has other columns."""
+        """Reads and merges one page. It takes streams until the page may be full, or the next one has other columns."""
         gateway = self._gateway
         shards = self._gateway.host.shards.names
         ts = until or await self._timestamp(AsOf(), deadline)
         table = await self._check_privileges(request, position, deadline)
         streams = self._catalog.lineage.streams(table, position, ts)
+        # The role must also be allowed to read the earlier tables that this one has replaced.
         for earlier in [stream.table for stream in streams if stream.table.id != table.id]:
             privileges = privileges_for_past(earlier, table)
             gateway.statements.authorizer.check_feed(replace(table, privileges=privileges), request)
         merge = MergeChanges(table.id, streams[0].columns if streams else feed.columns_of(table), [], ts, request.limit)
         for count, stream in enumerate(streams):
             is_full = count >= MAX_STREAMS or merge.size >= feed.PAGE_BYTES
-            if stream.part != UPSERTS and (is_full or stream.columns != merge.columns):  # they mix with the DELETES
+            # The page cannot end before a stream of UPSERTS, because the merge joins them with the DELETES before.
+            if stream.part != UPSERTS and (is_full or stream.columns != merge.columns):
                 merge.unread = FeedPosition(stream.after, stream.table.id, feed.FIRST_PHASE)
                 break
             fragment = feed.fragment_for(stream, position, request.limit, feed.PAGE_BYTES // len(shards))

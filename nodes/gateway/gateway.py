@@ -1,7 +1,8 @@
 """The gateway admits the requests of clients, and hands each message to the part that waits for it.
 
-one_shot.py runs a one-shot request, and interactive.py holds the interactive transactions
-(docs/architecture/7-node.md).
+Every node has one. The node passes it requests (`submit`), messages (`receive`) and the time (`tick`). one_shot.py runs
+a *one-shot* request, which is a whole transaction in one message. interactive.py holds the transactions that a client
+keeps open over several calls (docs/architecture/7-node.md).
 """
 
 from __future__ import annotations
@@ -66,19 +67,23 @@ from txstore.protocol.applications import limit_of
 from txstore.protocol.requests import ACTIVE, MAX_STALENESS_MS, MAX_TIMEOUT_MS, UNDECIDED, Reply, Request
 from txstore.protocol.workload import SYSTEM_PREFIX
 
-MAX_STATEMENTS = 1_000
-MAX_TEXT = 1_000_000  # characters of different statements
-MAX_IN_FLIGHT = 4_096
+MAX_STATEMENTS = 1_000  # in one request
+MAX_TEXT = 1_000_000  # the characters in a request of several statements; equal texts count once
+MAX_IN_FLIGHT = 4_096  # attempts, reads and other waits of all users together
 MAX_IN_FLIGHT_PER_USER = 256  # user 0, a program that holds the cluster secret, has no limit of its own
 
 
 class Gateway(Services):
-    """`host` is the node, and `catalog` is the node's view of the tables."""
+    """Creates and connects all parts of a node's gateway, and tracks its running one-shot requests.
+
+    `host` is the node, and `catalog` is the node's view of the tables.
+    """
 
     def __init__(self, host: GatewayHost, catalog: Catalog) -> None:
         self.host = host
         self.catalog = catalog
-        self.requests: dict[OneShotRequest, Callable[[Reply | StoreError], None]] = {}  # their clients still wait
+        # These are the requests whose clients still wait, each with the callback for its answer.
+        self.requests: dict[OneShotRequest, Callable[[Reply | StoreError], None]] = {}
         self._deadlines = Deadlines(host)
         self._in_flight: Counter[int] = Counter()  # the number of `requests` by user
         self._request_count = 0
@@ -129,7 +134,11 @@ class Gateway(Services):
         on_started: Callable[[str], None],
         on_end: Callable[[Reply | StoreError], None],
     ) -> Canceller:
-        """Runs a one-shot request and calls `on_end` once. Returns the function to call if the client goes away."""
+        """Runs a one-shot request and calls `on_end` once. Returns the function to call if the client goes away.
+
+        `priority` is that of the client's earlier try, or b"". With `single_attempt`, the client does the retrying, and
+        `on_started` gets the attempt's id before anything is sent to the shards.
+        """
         try:
             one_shot = OneShotRequest(self, request, user, priority, on_started if single_attempt else None)
         except Exception as error:  # an earlier request under the same key would have failed here, too
@@ -139,12 +148,16 @@ class Gateway(Services):
         return partial(self.abandon, one_shot)
 
     def start(self, one_shot: OneShotRequest, on_end: Callable[[Reply | StoreError], None]) -> None:
+        """Runs a request that the caller has created, and calls `on_end` once, unless it is abandoned."""
         self._in_flight[one_shot.user] += 1
         self.requests[one_shot] = on_end
         one_shot.task = Task(one_shot.run(), partial(self._respond, one_shot))
 
     def admit(self, request: Request, user: int | None = None) -> None:
-        """Raises a StoreError if the request is malformed or too large, or the user or the node is at its limit."""
+        """Raises a StoreError if the request is malformed or too large, or the user or the node is at its limit.
+
+        With a `user`, the request has been started, and so is already counted among that user's.
+        """
         if user and self._in_flight[user] > limit_of(user, MAX_IN_FLIGHT_PER_USER):
             message = (
                 f"has {self._in_flight[user] - 1} requests of this user under way, which is the limit; nothing happened"
@@ -154,7 +167,10 @@ class Gateway(Services):
             raise BadRequest("a request needs at least one statement", sqlstate="42601")
         if len(request.statements) > MAX_STATEMENTS:
             raise TooLarge(f"{len(request.statements)} statements; at most {MAX_STATEMENTS} are allowed: split it")
-        if len(request.statements) > 1 and sum(map(len, {each.sql for each in request.statements})) > MAX_TEXT:
+        if (
+            len(request.statements) > 1
+            and sum(map(len, {statement.sql for statement in request.statements})) > MAX_TEXT
+        ):
             message = f"the statements' texts are over {MAX_TEXT} characters; equal ones, with parameters, count once"
             raise TooLarge(message)
         if not 1 <= request.timeout_ms <= MAX_TIMEOUT_MS:
@@ -169,8 +185,10 @@ class Gateway(Services):
             raise Unavailable(f"n{self.host.node} has too many requests under way; nothing happened")
 
     def _respond(self, one_shot: OneShotRequest, result: Reply | StoreError) -> None:
+        """Counts a finished request, and answers its client if that still waits."""
         seconds = (self.host.env.clock_us() - one_shot.begun_us) / 1e6
         outcome = result.info.code if isinstance(result, StoreError) else result.state
+        # A request is not counted if it will come again, as a write or with an advisory lock.
         is_restarted = isinstance(result, SelectWrites) and not one_shot.request.read_only
         if isinstance(result, Reply) or not (is_restarted or missing_lock(result.info)):
             if one_shot.kind != "read" or not one_shot.is_on_system_table():
@@ -194,11 +212,13 @@ class Gateway(Services):
     # -- messages and time
 
     def receive(self, sender: int, message: Any) -> None:
+        """Passes a message from the node `sender` to its handler. Ignores a message of any other type."""
         handler = self._handlers.get(type(message))
         if handler is not None:
             handler(sender, message)
 
     def tick(self) -> None:
+        """Lets every part resend its messages and check its deadlines. The node calls it once per tick."""
         self.attempts.tick()
         self.reads.tick()
         self.rpc.tick()
@@ -222,6 +242,7 @@ class Gateway(Services):
             session.on_step_response(sender, message)
 
     def _on_in_doubt(self, sender: int, message: InDoubt) -> None:
+        """Answers a prepared shard that has not heard the outcome, through the transaction if it is still here."""
         if message.txn in self.attempts.running:
             self.attempts.running[message.txn].on_in_doubt(message)
         elif (session := self.interactive.session_of(message.txn)) is not None:
@@ -230,6 +251,7 @@ class Gateway(Services):
             self.host.send(message.node, message.shard, InDoubtResponse(message.txn, message.shard, False))
 
     def _on_status_request(self, sender: int, message: GatewayStatusRequest) -> None:
+        """Tells another node what this gateway knows of one of its transactions, after fencing it if that is asked."""
         if message.fenced:
             self.interactive.on_fenced(message.txn)
         gateway_status = self._state_of(message.txn)
@@ -237,6 +259,7 @@ class Gateway(Services):
         self.host.send(message.node, GATEWAY, gateway_status)
 
     def _state_of(self, txn: bytes) -> GatewayStatusResponse:
+        """Returns the state of a transaction whose id this gateway has generated. The caller sets the request id."""
         local_node = ids.node_name(self.host.node)
         if (gateway_status := self.interactive.state_of(txn)) is not None:
             return gateway_status

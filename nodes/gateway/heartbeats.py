@@ -1,5 +1,8 @@
 """Tells the groups what this gateway's long work still needs, so that they do not delete it (decision 015).
 
+Three things would otherwise expire: the old row versions of a snapshot, the records of outcomes that an old transaction
+id relies on, and the staged entries of a schema change.
+
 Work is *long* once it has run for the time between two heartbeats. This module looks for such work, so short requests
 pay nothing. Followers get the heartbeats too, because they may lead next.
 
@@ -23,33 +26,36 @@ from nodes.gateway.one_shot import OneShotRequest
 
 
 class HeartbeatSender:
+    """Looks for long work every `hold_every_ms`, and sends the heartbeats for it."""
+
     def __init__(self, gateway: Services) -> None:
         self._gateway = gateway
         self._host = gateway.host
         self._every_ticks = max(1, gateway.host.constants.hold_every_ms // TICK_MS)
-        self._sent_at = 0
-        self._earlier_reads: set[int] = set()  # the reads that ran at that tick
-        self._earlier_txns: set[bytes] = set()
+        self._sent_at = 0  # the tick of the last heartbeats
+        self._earlier_reads: set[int] = set()  # the ids of the reads that ran at that tick
+        self._earlier_txns: set[bytes] = set()  # the same for transactions
 
     def tick(self, requests: Iterable[OneShotRequest], interactive: Mapping[bytes, InteractiveTxn]) -> None:
+        """Sends the heartbeats if they are due. It gets the gateway's running requests and open transactions."""
         if self._host.now - self._sent_at < self._every_ticks:
             return
-        long_requests = [each for each in requests if each.begun_at < self._sent_at]
+        long_requests = [request for request in requests if request.begun_at < self._sent_at]
         self._sent_at = self._host.now
-        self._hold_snapshots(
-            [*long_requests, *[each for txn, each in interactive.items() if txn in self._earlier_txns]]
-        )
+        long_txns = [transaction for txn, transaction in interactive.items() if txn in self._earlier_txns]
+        self._hold_snapshots([*long_requests, *long_txns])
         self._hold_txns(interactive)
         self._hold_staged_entries(long_requests)
         self._cancel_overdue(long_requests)
 
     def _hold_snapshots(self, requests: list[OneShotRequest | InteractiveTxn]) -> None:
-        """A request learns its timestamp from its first round. Until then, only the read of that round knows it."""
+        """Tells all shards the oldest snapshot that is still in use."""
         snapshots = self._gateway.snapshots
         reads = self._gateway.reads.running
         for request in requests:
             if request.snapshot_ts:
                 snapshots.hold(request.snapshot_ts)
+        # A request learns its timestamp from its first round. Until then, only the read of that round knows it.
         for request_id, read in reads.items():
             if request_id in self._earlier_reads and isinstance(read, LeaderRead) and read.ts:
                 snapshots.hold(read.ts)
@@ -58,7 +64,7 @@ class HeartbeatSender:
             self._send(self._shards(), SnapshotHeartbeat(oldest))
 
     def _hold_txns(self, interactive: Iterable[bytes]) -> None:
-        """Any shard may be the next one that a transaction needs."""
+        """Tells all groups the time of the oldest long transaction. Any shard may be the next one that it needs."""
         attempts = self._gateway.attempts
         txns = [*interactive, *attempts.sessions, *attempts.running]
         oldest = attempts.renew([txn for txn in txns if txn in self._earlier_txns])
@@ -68,13 +74,17 @@ class HeartbeatSender:
             self._send(coordinators + self._shards(), TxnHeartbeat(oldest))
 
     def _hold_staged_entries(self, requests: list[OneShotRequest]) -> None:
-        job_ids = [each.changer.job_id for each in requests if each.changer is not None]
+        """Tells the gateway of the node that leads `s0` which schema changes are still running."""
+        job_ids = [request.changer.job_id for request in requests if request.changer is not None]
         leader = self._host.leader_of(SYSTEM_SHARD)
         if job_ids and leader:
             self._host.send(leader, GATEWAY, SchemaChangeHeartbeat(job_ids))
 
     def _cancel_overdue(self, requests: list[OneShotRequest]) -> None:
-        """Keeps a request with a very long timeout from holding locks and watermarks for that long."""
+        """Cancels the requests with an attempt that have run for `txn_timeout_ms`.
+
+        That keeps a request with a very long timeout from holding locks and history for that long.
+        """
         timeout_ms = self._host.constants.txn_timeout_ms
         for request in requests:
             if request.id and (self._host.now - request.begun_at) * TICK_MS >= timeout_ms:

@@ -1,14 +1,18 @@
 """Holds this gateway's open interactive transactions (docs/architecture/5-shard-transactions.md).
 
+A transaction is *interactive* if its client keeps it open over several *calls*: statements, savepoints, and at last a
+commit or a rollback. `InteractiveTxns` finds the transaction for each call, and `InteractiveTxn` runs the call.
+
 Any node forwards a call to the gateway that generated the id. That gateway runs one call at a time, and keeps the last
 answer so that a client can repeat a numbered call.
 
 As in PostgreSQL, a failed statement changes nothing, and only a rollback, whole or to a savepoint, may follow. A
-transaction is rolled back when it is idle for `interactive_idle_ms` or reaches `txn_timeout_ms`. Recent outcomes
-are remembered for late calls; a read-only commit has no other record.
+transaction is rolled back when it is idle for `interactive_idle_ms` or reaches `txn_timeout_ms`. Recent outcomes are
+remembered for late calls; a read-only commit has no other record.
 
 *Invariants*: a transaction that ends with any error but OutcomeUnknown never commits. This gateway never reports both a
 successful fence and a commit for a read-only transaction.
+
 *Left out*: idempotency keys.
 """
 
@@ -83,12 +87,16 @@ CallResult = Reply | Results | StoreError
 Respond = Callable[[CallResult], None]
 MAX_OPEN = 4_000  # as many as an SQL server has connections
 MAX_OPEN_PER_USER = 500  # user 0, a program that holds the cluster secret, has no limit of its own
-MAX_OUTCOMES = 1_000
-BEGIN_MS = 10_000
+MAX_OUTCOMES = 1_000  # of ended transactions, kept for late calls
+BEGIN_MS = 10_000  # a new transaction waits this long for its timestamp
 
 
 class InteractiveTxn:
-    """Runs one call of its client at a time. `seq` and `op` belong to the last call that the client numbered."""
+    """One open transaction, which runs one call of its client at a time.
+
+    `txn` is its id, and `id` the same as text. `session` sends its steps to the shards, and `record` is its trace. Once
+    it `is_done`, `outcome` has the reply to its commit, or the error that ended it.
+    """
 
     def __init__(self, registry: InteractiveTxns, txn: bytes, priority: bytes) -> None:
         self._registry = registry
@@ -103,23 +111,28 @@ class InteractiveTxn:
         self.session.is_interactive = True
         self.record = host.trace.begin(txn, attempt=1, shards=[], statements=[], before=None)
         self._access = LockingAccess(host, self.session, self.record)
-        self.begun_at = self.used_at = host.now
-        self.last: list[Statement] = []  # the beginning of its current or last statements
+        self.begun_at = self.used_at = host.now  # the ticks of its begin and of its last answer
+        self.last: list[Statement] = []  # the beginning of its current or last statements, for reports
+        # These two describe the last call that the client numbered.
         self.seq = 0
         self.op = RUN
-        self.held_locks: list[str] = []  # like `lock_wait`, it comes from the last call
-        self.lock_wait: NamedLockWait | None = None
-        self.is_busy = self.is_done = self.skips_queue = self.only_waits = False
+        self.held_locks: list[str] = []  # its client's claims of named locks, as of the last call
+        self.lock_wait: NamedLockWait | None = None  # the named lock that its client waits for, likewise
+        self.is_busy = False  # a call is running
+        self.is_done = False
+        self.skips_queue = False  # the deadlock detector lets its client pass the other waiters of that lock
+        self.only_waits = False  # it exists only to report such a wait, so the user's limit does not count it
         self.may_idle = False  # only the settings of its SQL session limit its pauses
         self.outcome: Reply | StoreError | None = None
-        self._is_failed = self._is_numbered = False
+        self._is_failed = False  # a statement has failed, so only a rollback may follow
+        self._is_numbered = False  # the running call has a number, so its answer is kept
         self._now_us = host.clock_ms() * 1000  # now() is the same in all its statements, as in PostgreSQL
         self._context: StatementContext | None = None  # of the client's last statement
-        self._repeatable_ts = 0  # the first statement under REPEATABLE READ chooses it
+        self._repeatable_ts = 0  # its snapshot under REPEATABLE READ, which the first statement chooses
         self._task: Task | None = None
         self._ddl: TransactionalDdl | None = None
         self._last_response: CallResult | None = None
-        self._waiting: list[Respond] = []
+        self._waiting: list[Respond] = []  # the callbacks that get the answer to the running call
 
     @property
     def rows_written(self) -> int:
@@ -144,6 +157,7 @@ class InteractiveTxn:
         return self.session.state != DONE if attempt is None else attempt.may_be_withdrawn
 
     def call(self, message: TxnRequest, callback: Respond) -> None:
+        """Runs a call, and passes its answer to `callback`. `InteractiveTxns.call` has checked that it may run."""
         if self.is_busy:  # the client rolls back because a statement takes too long
             self._respond(TransactionAborted("it was rolled back meanwhile", sqlstate="25P01"))
         self.is_busy = True
@@ -166,27 +180,32 @@ class InteractiveTxn:
             self._waiting.append(callback)
 
     def end_of_call(self) -> Future[None]:
+        """Returns a future that ends when the running call is answered."""
         ended: Future[None] = Future()
         self._waiting.append(lambda response: ended.resolve())
         return ended
 
     def _dispatch(self, message: TxnRequest, deadline: int) -> None:
+        """Starts the operation of a call. It either raises a StoreError, or leads to `_respond`."""
         self.held_locks = message.held_locks
         self.lock_wait = None
         self._access.returns_effects = message.op == RUN
         if message.op == RUN:
             self._refuse_if_failed("go back to a savepoint, or roll back")
             self.session.abort_if_split(self._host.shards.retired)
-            if self.is_done:
+            if self.is_done:  # that abort has answered the call
                 return
             self._registry.gateway.admit(Request(message.statements, message.timeout_ms))
             self.record.add_statements(message.statements)
-            self.last = [Statement(each.sql[:STATEMENT_CHARACTERS]) for each in message.statements[:STATEMENTS_KEPT]]
+            self.last = [
+                Statement(statement.sql[:STATEMENT_CHARACTERS]) for statement in message.statements[:STATEMENTS_KEPT]
+            ]
             begun_us = self._host.env.clock_us()
-            for each in message.statements:
-                each.statement_us = each.statement_us or begun_us // 1000 * 1000  # no later now() may be before it
-                if not each.is_internal:
-                    self._context = each.context
+            for statement in message.statements:
+                # now() has whole milliseconds, and no later one may lie before this time.
+                statement.statement_us = statement.statement_us or begun_us // 1000 * 1000
+                if not statement.is_internal:
+                    self._context = statement.context
             on_executed = partial(self._on_executed, begun_us)
             self._task = Task(self._run(message.statements, deadline), on_executed)
         elif message.op == COMMIT:
@@ -202,7 +221,7 @@ class InteractiveTxn:
             self.lock_wait = message.wait
             skips_queue = self.skips_queue
             self.skips_queue = False
-            self._respond([Result(row_count=int(skips_queue))])
+            self._respond([Result(row_count=int(skips_queue))])  # 1 tells the client to skip the lock's queue
         else:
             raise BadRequest(f"{message.op} is not a known operation of a transaction")
 
@@ -211,6 +230,7 @@ class InteractiveTxn:
             raise TransactionAborted(f"a statement of the transaction failed: {advice}", sqlstate="25P02")
 
     def _respond(self, response: CallResult) -> None:
+        """Ends the running call, and gives everybody who waits for it the answer."""
         if isinstance(response, StoreError):
             response.info.transaction = response.info.transaction or self.id
         self.is_busy = False
@@ -226,17 +246,22 @@ class InteractiveTxn:
     # -- statements
 
     def may_read_beside(self, query: BoundStatement) -> bool:
-        """Returns whether a query under READ COMMITTED needs nothing of this transaction."""
+        """Returns whether a query under READ COMMITTED may run outside this transaction, because it cannot meet any of
+        its writes.
+        """
         return not (self.is_done or self.is_busy or self._is_failed or self._access.has_written_for(query))
 
     def note_query(self, sql: str, query: BoundStatement) -> None:
-        """Records such a query for the trace and the list of running work."""
+        """Records a query that has run beside the transaction, for the trace and the list of running work."""
         self.last = [Statement(sql[:STATEMENT_CHARACTERS])]
         self.record.add_statements(self.last)
         self.record.add_plans([query])
 
     def may_run_known(self, bound: BoundStatement) -> bool:
-        """Returns whether `run_known` takes a statement under READ COMMITTED."""
+        """Returns whether `run_known` takes this statement under READ COMMITTED.
+
+        It takes a write, or a read of rows that the transaction itself has written on one shard.
+        """
         if self.is_done or self.is_busy or self._is_failed or self._access.catalog is not None:
             return False
         if not bound.reads_only:
@@ -245,7 +270,10 @@ class InteractiveTxn:
         return bound.is_direct and len(fragments) == 1 and self._access.own_rows.cover(fragments[0])
 
     def run_known(self, step: StepRun, context: StatementContext, timeout_ms: int, callback: Respond) -> None:
-        """Makes a call for an SQL session without advisory locks. It gets no results, because `step` has them."""
+        """Runs a known statement (execution/known_steps.py) as a call of an SQL session that has no advisory locks.
+
+        `callback` gets no results, because `step` has them.
+        """
         self.session.abort_if_split(self._host.shards.retired)
         if self.outcome is not None:
             callback(self.outcome)
@@ -272,6 +300,7 @@ class InteractiveTxn:
         return Executor(self._registry.gateway, self._access, self.user, deadline)
 
     async def _run(self, statements: list[Statement], deadline: int) -> Results:
+        """Plans and runs the statements of one call. Under REPEATABLE READ, they get the transaction's snapshot."""
         gateway = self._registry.gateway
         reads_latest = statements[0].isolation is not Isolation.REPEATABLE_READ
         bounds = await gateway.statements.plan(
@@ -293,6 +322,7 @@ class InteractiveTxn:
             self._access.repeatable_ts = 0
 
     async def _run_planned(self, statements: list[Statement], bounds: list[BoundStatement], deadline: int) -> Results:
+        """Runs the statements, after it has written the buffered index entries that they could not work with."""
         self._access.allows_buffering = _allows_buffering(statements, bounds[0])
         if self._access.buffered and not self._access.allows_buffering:
             self.session.lock_timeout_ms = statements[0].lock_timeout_ms
@@ -305,19 +335,24 @@ class InteractiveTxn:
         return await self._begin_ddl().run(statements, self._now_us, deadline)
 
     def _begin_ddl(self) -> TransactionalDdl:
+        """Returns the runner of this transaction's schema changes, which the first of them creates."""
         if self._ddl is None:
             self._ddl = TransactionalDdl(self._registry.gateway, self._access, self.user)
             self._ddl.on_planned = self._on_planned
         return self._ddl
 
     def _on_planned(self, bounds: list[BoundStatement]) -> None:
+        """Records the plans that are about to run. Raises a StoreError if they would take a forbidden lock."""
         _refuse_catalog_locks(bounds)
         refuse_locks_on_system_tables(bounds, self.user)
         self._registry.gateway.statistics.current[self.txn] = bounds
         self.record.add_plans(bounds)
 
     def _on_executed(self, begun_us: int, results: Results | StoreError) -> None:
-        """After a failure, only a rollback can follow, so the statements have changed nothing."""
+        """Counts the statements of a call, and answers it.
+
+        After a failure, only a rollback can follow, so the statements have changed nothing.
+        """
         self.session.abort_if_split(self._host.shards.retired)  # the node may have learnt of it meanwhile
         statistics = self._registry.gateway.statistics
         bounds = statistics.current.pop(self.txn, [])
@@ -332,14 +367,14 @@ class InteractiveTxn:
             return
         if isinstance(results, StoreError):
             self._is_failed = True
-            results.info.retryable = False
+            results.info.retryable = False  # repeating the call cannot help a failed transaction
         self._respond(results)
 
     # -- savepoints
 
     def _savepoint(self, name: str) -> None:
         self._refuse_if_failed("no savepoint is made")
-        if not name or len(name) > 63:
+        if not name or len(name) > 63:  # PostgreSQL's limit; longer names are left to internal savepoints
             raise BadRequest("a savepoint has a name of 1 to 63 characters", sqlstate="42602")
         if name not in self.session.savepoints and len(self.session.savepoints) >= MAX_SAVEPOINTS:
             raise BadRequest(f"at most {MAX_SAVEPOINTS} savepoints are kept", sqlstate="54000")
@@ -347,9 +382,11 @@ class InteractiveTxn:
         self._respond([])
 
     def _rollback_to(self, name: str) -> None:
+        """Returns to a savepoint, after which even a failed transaction may go on."""
         if name not in self.session.savepoints:
             raise BadRequest(f"savepoint {name[:63]!r} does not exist", sqlstate="3B001")
-        drawn = [each for each in self._access.effects if each.kind in (NEXTVAL, SETVAL)]
+        # As in PostgreSQL, a rollback does not undo nextval and setval.
+        drawn = [effect for effect in self._access.effects if effect.kind in (NEXTVAL, SETVAL)]
         self._access.rollback_to(name)
         self._access.effects = compacted(self._access.effects + drawn)
         self._is_failed = False
@@ -358,6 +395,7 @@ class InteractiveTxn:
     # -- the end
 
     def _check_and_commit(self, conditions: list[Statement], deadline: int) -> None:
+        """Runs what must precede the commit, such as deferred checks and the client's `conditions`, and commits."""
         if self._is_failed:
             reason = "a statement of the transaction failed, so it was rolled back"
             self._roll_back(TransactionAborted(reason, sqlstate="25P02"), ROLLED_BACK)
@@ -382,12 +420,18 @@ class InteractiveTxn:
 
     def _on_checked(self, deadline: int, error: StoreError | None) -> None:
         if not self.is_done:
-            self._commit(deadline) if error is None else self._roll_back(error, ROLLED_BACK)
+            if error is None:
+                self._commit(deadline)
+            else:
+                self._roll_back(error, ROLLED_BACK)
 
     def _commit(self, deadline: int) -> None:
+        """Starts the attempt that commits: in one phase if the transaction has stayed on its anchor shard, and
+        otherwise through its commit group (decision 031).
+        """
         attempts = self._registry.attempts
         shards = last_steps(self.session)
-        if not shards:
+        if not shards:  # it has used no shard, so there is nothing to commit
             self._end(Reply(self.id, COMMITTED, commit_ts=0, attempts=1, shards=[], results=[]))
             return
         at_anchor = self.session.may_commit_at_anchor and attempts.refuse_outdated(self.txn) is None
@@ -407,13 +451,17 @@ class InteractiveTxn:
         attempts.begin(attempt)
 
     def _on_anchor_answer(self, deadline: int, result: Committed | Aborted | Unknown | Unreachable) -> None:
-        """A refusal may come from a deposed leader, while another copy of the last step commits."""
+        """Takes the outcome of a one-phase commit, but confirms an abort with a fence.
+
+        A refusal may come from a deposed leader, while another copy of the last step commits.
+        """
         if isinstance(result, Aborted):
             self._registry.gateway.rpc.fence_at_anchor(self.txn, deadline, partial(self._on_anchor_fenced, result))
         else:
             self._on_outcome(result)
 
     def _on_anchor_fenced(self, refused: Aborted, status: TxnStatus | StoreError) -> None:
+        """Ends the transaction with the status that the fence has found, which overrides the refusal."""
         if isinstance(status, StoreError) or status.state not in (COMMITTED, ABORTED):
             self._on_outcome(Unknown(f"{refused.refusal.shard} has refused the commit, but did not confirm that"))
         elif status.state == COMMITTED:
@@ -422,6 +470,7 @@ class InteractiveTxn:
             self._on_outcome(refused)
 
     def _on_outcome(self, result: Committed | Aborted | Unknown | Unreachable) -> None:
+        """Ends the transaction after its commit has ended, or after a shard has aborted it."""
         if isinstance(result, Committed):
             self._host.counts.add(activity.COMMITTED)
             self._end(Reply(self.id, COMMITTED, result.commit_ts, 1, self.record.shards, results=[], ts=result.seen_ts))
@@ -433,10 +482,12 @@ class InteractiveTxn:
         self._end(error, cause)
 
     def expire(self, error: StoreError) -> None:
+        """Rolls back a transaction that has been idle or open for too long."""
         assert self.may_roll_back, "a commit has a deadline of its own"
         self._roll_back(error, IDLE)
 
     def end_fenced(self) -> None:
+        """Rolls back a transaction that somebody has fenced."""
         assert self.may_roll_back, "a commit learns of a fence from its commit group"
         reason = "the transaction was fenced while it was open: it is rolled back and will never be committed"
         self._roll_back(TransactionAborted(reason), FENCED)
@@ -448,7 +499,11 @@ class InteractiveTxn:
         self._end(result, cause, response)
 
     def _end(self, result: Reply | StoreError, cause: str = "", response: Results | None = None) -> None:
-        """An abort has a `cause`. The current call gets `response` if there is one, and all others get `result`."""
+        """Records the transaction's end, and answers the running call.
+
+        An abort has a `cause`. The running call gets `response` if there is one, and otherwise `result`, as all later
+        calls do.
+        """
         self.is_done = True
         self.outcome = result
         self._registry.attempts.running.pop(self.txn, None)
@@ -466,6 +521,7 @@ class InteractiveTxn:
         seconds = (self.record.ended_us - self.record.begun_us) / 1e6
         self._host.counts.finished("interactive", self.record.code or COMMITTED, seconds)
         self._registry.on_ended(self.txn, result)
+        # After a schema change, the answer waits until this node's catalog has it, for the client's next statement.
         if isinstance(result, Reply) and self._access.catalog is not None:
             waiting = wait_for_catalog(self._registry.gateway, self._host.now + CATALOG_WAIT_TICKS)
             Task(waiting, lambda _: self._respond(result))
@@ -474,8 +530,11 @@ class InteractiveTxn:
 
 
 def _allows_buffering(statements: list[Statement], first: BoundStatement) -> bool:
-    """A call that meets buffered entries runs again, which must not repeat code or use up values of sequences. Under
-    SERIALIZABLE, readers lock ranges of indexes, so late entries would cause more deadlocks."""
+    """Returns whether a call may leave new index entries buffered in the gateway (see `LockingAccess`).
+
+    A call that meets buffered entries runs again, which must not repeat code or use up values of sequences. Under
+    SERIALIZABLE, readers lock ranges of indexes, so late entries would cause more deadlocks.
+    """
     statement = statements[0]
     if len(statements) > 1 or statement.isolation is not Isolation.READ_COMMITTED or statement.fires_triggers:
         return False
@@ -486,7 +545,10 @@ def _allows_buffering(statements: list[Statement], first: BoundStatement) -> boo
 
 
 def _refuse_catalog_locks(bounds: list[BoundStatement]) -> None:
-    """A lock on the catalog would block all changes of tables for as long as the transaction is open."""
+    """Raises NotSupported if a statement reads the catalog's table on `s0`, which is shard 0.
+
+    A lock on the catalog would block all changes of tables for as long as the transaction is open.
+    """
     for number, bound in enumerate(bounds):
         if 0 in bound.fragments or (bound.gathered and any(id == CATALOG_TABLE for _, id, _ in bound.gathered.entries)):
             reason = "a read of txstore_tables within an interactive transaction, because it would block all DDL"
@@ -494,7 +556,10 @@ def _refuse_catalog_locks(bounds: list[BoundStatement]) -> None:
 
 
 class InteractiveTxns:
-    """Each call ends with one `callback`, which gets the result or a StoreError."""
+    """The registry of a gateway's interactive transactions. It begins them, routes their calls, and ends idle ones.
+
+    Each call ends with one `callback`, which gets the result or a StoreError.
+    """
 
     def __init__(self, gateway: Services) -> None:
         self.gateway = gateway
@@ -514,10 +579,15 @@ class InteractiveTxns:
         only_waits: bool = False,
         anchor: int = 0,
     ) -> None:
-        """`anchor` is the number of the shard that the transaction is expected to stay on, or 0."""
+        """Opens a transaction, and calls `callback` with its id and its time limits, or with an error.
+
+        `priority` is that of an earlier try, or b"". A transaction that `only_waits` serves to report a wait for a
+        named lock. `anchor` is the number of the shard that the transaction is expected to stay on, or 0.
+        """
         Task(self._begin(user, priority, only_waits, anchor), callback)
 
     async def _begin(self, user: int, priority: bytes, only_waits: bool, anchor: int) -> OpenTxnInfo:
+        """Fetches a timestamp for the new id, checks the limits, and opens the transaction."""
         node = ids.node_name(self.host.node)
         constants = self.host.constants
         if not self.host.is_ready:  # the client can turn to another node only before the transaction begins
@@ -537,9 +607,10 @@ class InteractiveTxns:
         return OpenTxnInfo(ids.to_text(txn), constants.interactive_idle_ms, constants.txn_timeout_ms)
 
     def _open_count(self, user: int) -> int:
-        return sum(each.user == user and not each.only_waits for each in self.open.values())
+        return sum(transaction.user == user and not transaction.only_waits for transaction in self.open.values())
 
     def handle(self, message: TxnRequest, callback: Respond) -> None:
+        """Takes a call for a transaction of any node. It checks the owner, and then runs or forwards the call."""
         host = self.host
         try:
             txn = ids.from_text(message.id)
@@ -592,20 +663,23 @@ class InteractiveTxns:
         return TransactionAborted(reason, sqlstate="25P01", outcome=outcome, transaction=ids.to_text(txn))
 
     def on_ended(self, txn: bytes, result: Reply | StoreError) -> None:
+        """Moves a transaction from the open ones to the remembered outcomes."""
         del self.open[txn]
         self._outcomes[txn] = result
         if len(self._outcomes) > MAX_OUTCOMES:
             del self._outcomes[next(iter(self._outcomes))]
 
     def on_fenced(self, txn: bytes) -> None:
-        """Rolls back a fenced transaction. Once a transaction that wrote is committing, only its commit group can stop
-        it."""
+        """Rolls back a fenced transaction.
+
+        Once a transaction that wrote is committing, only its commit group can stop it.
+        """
         transaction = self.open.get(txn)
         if transaction is not None and transaction.may_roll_back:
             transaction.end_fenced()
 
     def session_of(self, txn: bytes) -> TxnSession | None:
-        """Also finds the session of a one-shot request that runs in steps."""
+        """Returns the session of an open transaction, or of a one-shot request that runs in steps, or None."""
         transaction = self.open.get(txn)
         return self.attempts.sessions.get(txn) if transaction is None else transaction.session
 
@@ -625,6 +699,7 @@ class InteractiveTxns:
     # -- time
 
     def tick(self) -> None:
+        """Rolls back the transactions that have been open or idle for too long."""
         host = self.host
         idle_ticks = host.constants.interactive_idle_ms // TICK_MS
         age_ticks = host.constants.txn_timeout_ms // TICK_MS

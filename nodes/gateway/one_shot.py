@@ -1,5 +1,9 @@
 """Runs a one-shot request from its arrival to its reply (docs/architecture/7-node.md). Start reading at `run`.
 
+A *one-shot* request brings all statements of its transaction at once. If it only reads, it needs one snapshot and no
+locks. Otherwise it makes *attempts*, each of which tries to commit under an id of its own. An attempt sends the
+statements to the shards in one round if it can, or else runs them in *steps*, as an interactive transaction does.
+
     plan ─┬─ read one snapshot ── merge the rows ───────────────────────────┬─ reply
           ├─ attempt: ask the shards ── merge and check the rows ── decide ─┤
           └─ attempt in steps, for gathered statements (multi_step.py) ─ decide ─┘
@@ -90,16 +94,19 @@ from txstore.protocol.requests import (
 )
 from txstore.protocol.workload import CANARY_TABLE, CREATE_CANARY, SYSTEM_PREFIX
 
-IDEMPOTENT_TIME_SHARE = (
-    0.8  # an attempt with a key gets this share of the time left, so that the key's commit group can still be asked
-)
+# An attempt with a key gets this share of the time left, so that the key's commit group can still be asked.
+IDEMPOTENT_TIME_SHARE = 0.8
 PRIORITY_WAIT_TICKS = 10  # an error waits this long at most for the priority that it carries
 NEEDS_STEPS = "the statement needs more than one round, so it runs again in steps; nothing happened"
 AttemptOutcome = Committed | Aborted | KeyConflict | Unknown | Unreachable
 
 
 class OneShotRequest:
-    """A single-attempt request has `on_started`, which sends the attempt's id to the client or raises a StoreError."""
+    """One request of a client, with the state that lasts over its plans and attempts.
+
+    `priority` is that of the client's earlier try, or b"". Only a single-attempt request, whose client does the
+    retrying, has `on_started`. That sends the attempt's id to the client, or raises a StoreError.
+    """
 
     def __init__(
         self, gateway: Services, request: Request, user: int, priority: bytes, on_started: Callable[[str], None] | None
@@ -107,18 +114,17 @@ class OneShotRequest:
         self.request = request
         self.user = user
         self.id = ""  # the id of the newest attempt
-        self.kind = "write"
+        self.kind = "write"  # becomes "read" if it reads a snapshot
         self.begun_us = gateway.host.env.clock_us()
-        # for the list of running work
-        self.read_id = ""
-        self.begun_at = gateway.host.now
-        self.bounds: list[BoundStatement] = []
+        self.read_id = ""  # the list of running work gives it this id if it has no attempt
+        self.begun_at = gateway.host.now  # in ticks
+        self.bounds: list[BoundStatement] = []  # its planned statements
         self.task: Task | None = None
         self.on_attempt: Callable[[str], None] | None = None  # gets each id before any of its messages leaves
         self.may_commit = True  # if not, a SELECT that writes or locks raises SelectWrites
-        self.changer: SchemaChanger | None = None
-        self.locking: LockingAccess | None = None
-        self.snapshot: SnapshotAccess | None = None
+        self.changer: SchemaChanger | None = None  # if it changes the schema
+        self.locking: LockingAccess | None = None  # if it runs in steps
+        self.snapshot: SnapshotAccess | None = None  # if it only reads
         self._idempotency_key = idempotency_key_of(request, user)
         self._as_of = parse_request(request)
         self._gateway = gateway
@@ -129,9 +135,9 @@ class OneShotRequest:
         self._txn = b""
         self._now_us = 0  # the time with which it was planned; 0 if it needs a plan
         self._record: AttemptRecord | None = None
-        self._checking: Task | None = None
+        self._checking: Task | None = None  # merges and checks the rows once all shards have voted
         self._results: Results | None = None  # merged before the commit was proposed
-        self._cancelled: StoreError | None = None
+        self._cancelled: StoreError | None = None  # the error of `cancel`
         self._ddl: TransactionalDdl | None = None  # of the newest attempt in steps
         self._round: SingleRound | None = None  # what the newest attempt runs, if that is a bound write
 
@@ -149,7 +155,7 @@ class OneShotRequest:
         """Returns the ids under which it may be waiting for a lock."""
         read = b"" if self.snapshot is None else self.snapshot.txn
         internal = b"" if self.changer is None else self.changer.internal_txn
-        return [each for each in (self._txn, read, internal) if each]
+        return [txn for txn in (self._txn, read, internal) if txn]
 
     async def run(self) -> Reply:
         """Returns the reply, or raises the error for the client."""
@@ -159,6 +165,7 @@ class OneShotRequest:
                 return await self._fetch_spooled(page)
             if self.request.session_token or self._as_of is not None or self.request.load_ts:
                 await self._check_timestamps()
+            # The priority identifies the client's retry of a write that was too large (`_use_pages`).
             if self._priority and self._priority in self._gateway.large_writes:
                 self.request = replace_fields(self.request, statements=in_pages(self.request.statements))
             reply = await with_restarts(self._run_once, self._prepare_restart)
@@ -171,8 +178,10 @@ class OneShotRequest:
         raise failure
 
     def cancel(self, error: StoreError, is_awaited: bool) -> None:
-        """Stops the request's work on all nodes. A commit that may have been proposed goes on. `is_awaited` says that
-        the client still waits for the outcome."""
+        """Stops the request's work on all nodes.
+
+        A commit that may have been proposed goes on. `is_awaited` says that the client still waits for the outcome.
+        """
         self._cancelled = error
         if self.task is not None:
             self.task.cancel(error)
@@ -180,6 +189,7 @@ class OneShotRequest:
             attempt.cancel(is_awaited)
 
     async def _check_timestamps(self) -> None:
+        """Validates the timestamps that the request names, and turns `as_of` into a fixed one."""
         if self.request.session_token > self._gateway.attempts.newest_ts:
             await self._gateway.attempts.fetch_timestamp(self._deadline)
         if self._as_of is not None:
@@ -192,8 +202,11 @@ class OneShotRequest:
             self._gateway.snapshots.refuse_cancelled(self.user, self.request.load_ts)
 
     async def _run_once(self) -> Reply | KeyRecord:
-        """Plans the statements if necessary, and reads one snapshot or makes one attempt."""
-        if self._now_us:
+        """Plans the statements if necessary, and reads one snapshot or makes one attempt.
+
+        Returns the record of the idempotency key if an earlier request has that key.
+        """
+        if self._now_us:  # this is a retry, and the plans still hold
             return await self._write(self._now_us)
         statements = self._gateway.statements
         catalog_ts = 0
@@ -213,12 +226,15 @@ class OneShotRequest:
                 raise SelectWrites(seed) if may_write else SelectLocks(seed)
             return await self._write(now_us)
         if self._prefers_cache():
+            # Only a gathered plan can read this node's copy of the table, and `in_pages` asks for such a plan.
             (bound,) = await statements.plan(in_pages(self.request.statements), now_us, self.user, self._deadline)
             if bound.entry_ids[:1] == self.bounds[0].entry_ids[:1]:
-                bound.fragments, self.bounds = self.bounds[0].fragments, [bound]  # in case the copy is lost
+                bound.fragments = self.bounds[0].fragments  # in case the copy is lost
+                self.bounds = [bound]
         return await self._read(catalog_ts)
 
     async def _prepare_restart(self, reason: Reason, failure: Exception) -> bool:
+        """Makes the next run ready, and returns whether there should be one (see `with_restarts`)."""
         request = self.request
         if reason is Reason.NEEDS_STEPS:
             return True
@@ -235,16 +251,20 @@ class OneShotRequest:
             self.request = replace_fields(request, max_staleness_ms=0, read_only=True)
         else:
             return False
-        self._now_us = 0
+        self._now_us = 0  # the next run plans again
         return True
 
     def _become_write(self, failure: SelectWrites) -> None:
+        """Turns the request into a write, because one of its SELECTs has turned out to write or lock rows."""
         self.kind = "write"
         self.snapshot = None
         self.request = replace_fields(self.request, statements=as_writes(self.request.statements, failure))
 
     async def _use_pages(self) -> None:
-        """A session reads a large result from its snapshot page by page, so that a dump needs no temporary files."""
+        """Has the next run go page by page, because the statements were too large for the shards.
+
+        A single attempt that writes raises a retryable error instead, and the client's retry runs in pages.
+        """
         if self._on_started is not None and self.kind != "read":  # only the client may begin another attempt
             await self._assign_priority(self._deadline)
             self._gateway.large_writes.append(self._priority)
@@ -253,13 +273,17 @@ class OneShotRequest:
             )
         self.request = replace_fields(self.request, statements=in_pages(self.request.statements))
         first = self.request.statements[0]
+        # A session reads a large result from its snapshot page by page, so that a dump needs no temporary files.
         if self.kind == "read" and len(self.bounds) == 1 and first.may_spool and first.page is None:
             first.page = PageRequest(PAGE_ROWS)
             self.request.read_only = True
             self.request.needs_snapshot_ts = True
 
     def _needs_locks(self) -> bool:
-        """Raises BadRequest if the options of the request contradict its statements."""
+        """Returns whether the request needs an attempt, or can read a snapshot.
+
+        Raises a StoreError if the options of the request contradict its statements.
+        """
         request = self.request
         newest_ts = self._gateway.attempts.newest_ts
         reads_only = not request.conditions and all(bound.reads_only for bound in self.bounds)
@@ -282,10 +306,12 @@ class OneShotRequest:
     # -- reading
 
     def _prefers_cache(self) -> bool:
+        """Returns whether a single SELECT should read this node's copy of its table (table_cache.py)."""
         is_fresh = len(self.bounds) == 1 and self._as_of is None
         return is_fresh and self._gateway.table_cache.replaces_pushdown(self.bounds[0])
 
     async def _fetch_spooled(self, page: PageRequest) -> Reply:
+        """Answers with the next page of an earlier result, which some node keeps in temporary files."""
         self.kind = "read"
         result: Results = await self._gateway.spool.fetch(page, self.user, self._deadline)
         ts = self.snapshot_ts
@@ -300,17 +326,21 @@ class OneShotRequest:
         If this node's catalog is older than `ts`, the shards refuse the plans, as they do for any other read."""
         plan = partial(self._gateway.statements.plan, self.request.statements, now_us, self.user, self._deadline)
         self.bounds = []
-        needs_whole_catalog = any(each.is_described or not each.context.search_path for each in self.request.statements)
+        needs_whole_catalog = any(
+            statement.is_described or not statement.context.search_path for statement in self.request.statements
+        )
+        # Today's plans are tried first, because they are cached. Their error is final only if the schema is the same.
         try:
             if not needs_whole_catalog or self._gateway.catalog.changed_at <= ts:
                 self.bounds = await plan()
         except StoreError as error:
             if error.info.retryable or self._gateway.catalog.changed_at <= ts:
                 raise
-        if not all(each.reads_only for each in self.bounds):
+        if not all(bound.reads_only for bound in self.bounds):
             return 0  # the caller refuses a write, whether or not its table existed then
         if self.bounds and not self._is_planned_after(ts):
-            return ts if any(each.catalog >= 0 for each in self.bounds) else 0  # the catalog may change during the run
+            # A plan that relies on the whole catalog still runs as of `ts`, because that may change during the run.
+            return ts if any(bound.catalog >= 0 for bound in self.bounds) else 0
         try:
             self.bounds = await plan(ts)
         except BadRequest as error:
@@ -321,6 +351,7 @@ class OneShotRequest:
         return ts
 
     async def _read(self, catalog_ts: int) -> Reply:
+        """Runs the statements at one snapshot, without locks. `catalog_ts` is the result of `_plan_as_of`, or 0."""
         request = self.request
         gateway = self._gateway
         self.kind = "read"
@@ -342,13 +373,20 @@ class OneShotRequest:
         if not self.is_on_system_table():
             self._host.counts.add(activity.READ)
         if self._as_of is not None:
-            rows = sum([each.row_count for each in self.bounds])
+            rows = sum([bound.row_count for bound in self.bounds])
             gateway.snapshots.on_read(self.user, self._as_of.ts, request.statements[0].sql, rows, snapshot.bytes_read)
-        ts = self._as_of.ts if self._as_of else snapshot.ts or max(gateway.attempts.newest_ts, request.session_token)
+        if self._as_of:
+            ts = self._as_of.ts
+        else:  # the snapshot has no timestamp if no shard was read
+            ts = snapshot.ts or max(gateway.attempts.newest_ts, request.session_token)
         return Reply("", COMMITTED, commit_ts=0, attempts=0, shards=sorted(snapshot.shards), results=results, ts=ts)
 
     def _refuse_older_schema(self, ts: int) -> None:
-        """A stale read learns its timestamp after it was planned. This error makes `run` take a fresh snapshot."""
+        """Raises SnapshotTooOld if a stale read's snapshot `ts` is older than its plans, so that `run` takes a fresh
+        one.
+
+        Such a read learns its timestamp only after it was planned.
+        """
         if self.request.max_staleness_ms and ts and self._cancelled is None and self._is_planned_after(ts):
             raise SnapshotTooOld(f"the schema has changed since {ts}")
 
@@ -356,14 +394,17 @@ class OneShotRequest:
         """Returns whether the plans may rely on names or definitions that did not hold at the snapshot."""
         catalog = self._gateway.catalog
         return catalog.changed_at > ts and any(
-            each.catalog >= 0 or catalog.has_changed(each.entry_ids, ts) or catalog.had_any(each.absent, ts)
-            for each in self.bounds
+            bound.catalog >= 0 or catalog.has_changed(bound.entry_ids, ts) or catalog.had_any(bound.absent, ts)
+            for bound in self.bounds
         )
 
     # -- writing
 
     async def _write(self, now_us: int) -> Reply | KeyRecord:
-        """Makes one attempt. Returns the key's record if an earlier request has the key."""
+        """Makes one attempt, and returns the reply, or the key's record if an earlier request has the key.
+
+        Raises StalePlan or Restart if another attempt should follow, and otherwise the error for the client.
+        """
         outcome = await (self._change_schema(now_us) if self.bounds[0].kind == DDL else self._run_statements(now_us))
         if isinstance(outcome, Committed):
             return await self._reply(outcome)
@@ -376,6 +417,9 @@ class OneShotRequest:
         raise Restart(Reason.LOST_CONFLICT)
 
     async def _run_statements(self, now_us: int) -> AttemptOutcome:
+        """Makes an attempt in the cheapest way that works: the shards run the statements as they are, or a bound plan
+        takes a single round, or the statements run in steps.
+        """
         self._round = None
         needs_steps = self._empties_table_on_commit() or self._must_search_snapshot()
         if not needs_steps and not self.request.conditions and all(bound.is_direct for bound in self.bounds):
@@ -388,16 +432,19 @@ class OneShotRequest:
         return outcome
 
     def _must_search_snapshot(self) -> bool:
+        """Returns whether the shards would lock a range, which is not allowed below SERIALIZABLE (isolation.py)."""
         is_serializable = self.request.statements[0].isolation is Isolation.SERIALIZABLE
         return not is_serializable and any(map(isolation.locks_pushed_range, self.bounds))
 
     def _empties_table_on_commit(self) -> bool:
+        """Returns whether the request uses a temporary table with ON COMMIT DELETE ROWS."""
         if not self.request.statements[0].context.temp_schema:
             return False
         tables = [self._gateway.catalog.table_of(id) for bound in self.bounds for id in bound.entry_ids]
-        return any(each is not None and each.on_commit == DELETE_ROWS for each in tables)
+        return any(table is not None and table.on_commit == DELETE_ROWS for table in tables)
 
     async def _run_in_steps(self, now_us: int, access: LockingAccess) -> None:
+        """Is the body of an attempt in steps: it runs the statements and the checks, and keeps the results."""
         self.locking = access
         self._ddl = None
         statements = self.request.statements
@@ -418,10 +465,12 @@ class OneShotRequest:
         return ddl
 
     async def _before_commit(self, execution: Executor, now_us: int) -> None:
-        """If a deferred trigger needs an advisory lock, the whole request comes again. Its key may be a new id."""
+        """Runs the deferred checks and the request's conditions, and the last steps of its schema changes."""
         try:
             await execution.check(self.request.conditions, now_us)
         except NotSupported as error:
+            # If a deferred trigger needs an advisory lock, the whole request comes again. The lock's key may be a new
+            # id, so the next run gets the same values from its sequences.
             if (missing := missing_lock(error.info)) is not None:
                 error.info.statement = 0
                 missing.drawn = self.bounds[0].drawn
@@ -430,8 +479,11 @@ class OneShotRequest:
             await self._ddl.before_commit(self._deadline)
 
     async def _try_single_round(self) -> AttemptOutcome | None:
-        """Returns None if nothing has happened, and the request needs steps. So does every retry, which is known by its
-        priority, because a client may have sent it."""
+        """Tries to run and commit a bound INSERT or UPDATE in one round (single_round.py).
+
+        Returns None if nothing has happened, and the request needs steps. Every retry needs them. A retry is recognized
+        by having a priority, because a client may have sent it.
+        """
         bound = self.bounds[0]
         request = self.request
         if bound.gathered is None or self._priority or len(self.bounds) > 1 or request.conditions or request.key:
@@ -447,15 +499,21 @@ class OneShotRequest:
         return outcome
 
     def _needs_steps(self, outcome: AttemptOutcome) -> bool:
+        """Returns whether a single round has failed for a reason that steps may overcome."""
         error = outcome.refusal.error if isinstance(outcome, Aborted) and outcome.refusal.cause == FAILED else None
         return self._round is not None and error is not None and self._round.needs_steps(error)
 
     def _on_planned(self, txn: bytes, bounds: list[BoundStatement]) -> None:
+        """Records the plans that the attempt `txn` is about to run in steps."""
         refuse_locks_on_system_tables(bounds, self.user)
         if txn in self._gateway.statistics.current:  # the attempt may have ended while it waited for the catalog
             self.bounds = self._gateway.statistics.current[txn] = bounds
 
     async def _change_schema(self, now_us: int) -> AttemptOutcome:
+        """Plans the request's DDL, and makes one attempt to commit it.
+
+        That takes steps unless only the catalog changes.
+        """
         changer = SchemaChanger(self._gateway, self.request.statements, self.user, self._deadline, now_us)
         self.changer = changer
         change = await changer.plan()
@@ -473,14 +531,18 @@ class OneShotRequest:
         return outcome
 
     async def _attempt(self, parts: dict[str, list[Fragment]], work: TxnBody | None) -> AttemptOutcome:
-        """Runs the commit protocol once, under a new id (nodes/core/txn/gateway/attempt.py). The attempt sends `parts`
-        to the shards, or else lets `work` run its steps first."""
+        """Runs the commit protocol once, under a new id (nodes/core/txn/gateway/attempt.py).
+
+        The attempt sends `parts` to the shards, or else lets `work` run its steps first.
+        """
         attempts = self._gateway.attempts
         host = self._host
+        # The id needs a recent timestamp. An attempt in steps that lacks a final priority needs a fresh one for that.
         if not attempts.has_recent_timestamp() or (
             work is not None and not (self._priority and priorities.has_timestamp(self._priority))
         ):
             await attempts.fetch_timestamp(self._deadline)
+        # A single shard is its own commit group, unless the gateway must see its vote first or there is a key.
         needs_votes = len(parts) != 1 if self._round is None else self._round.needs_votes
         commit_group = attempts.choose_coordinator() if needs_votes else next(iter(parts))
         deadline = self._deadline
@@ -517,7 +579,10 @@ class OneShotRequest:
         return outcome
 
     def is_on_system_table(self) -> bool:
-        """The servers poll these tables, which must not look like the work of clients."""
+        """Returns whether the first statement uses a system table.
+
+        The servers poll these tables, which must not look like the work of clients.
+        """
         return bool(self.bounds) and self.bounds[0].reserved_table.startswith(SYSTEM_PREFIX)
 
     def _may_read(self, table: TableDef) -> bool:
@@ -525,7 +590,7 @@ class OneShotRequest:
         return self._gateway.statements.authorizer.may_read(self.user, contexts[0] if contexts else None, table)
 
     def _begin(self, commit_group: str, shards: list[str]) -> AttemptRecord:
-        """Generates the id of an attempt, and tells it to the client."""
+        """Generates the id of an attempt, tells it to the client, and returns the attempt's new trace record."""
         if self._cancelled is not None:
             raise self._cancelled
         self._txn = txn = self._gateway.attempts.new_txn_id(commit_group, self.user)
@@ -553,10 +618,15 @@ class OneShotRequest:
         return self._record
 
     def _on_votes(self, rows: Rows, callback: Callable[[Any], None]) -> None:
+        """Starts `_check` on the rows of the votes. The attempt waits for its verdict before it proposes the commit."""
         self._checking = Task(self._check(rows), callback)
 
     async def _check(self, rows: Rows) -> Refused | KeyBinding | None:
-        """All shards have prepared. Returns a reason not to commit, or else what the commit binds to the key."""
+        """Merges and checks the rows after all shards have prepared.
+
+        Returns a reason not to commit, or else what the commit binds to the idempotency key, or None if there is no
+        key.
+        """
         if outdated := self._gateway.attempts.refuse_outdated(self._txn):
             return outdated
         try:
@@ -599,11 +669,15 @@ class OneShotRequest:
             attempts.remember_outcome(record.txn, ABORTED, message)
 
     def _may_retry(self, refusal: Refused) -> bool:
+        """Returns whether the gateway itself makes another attempt after this refusal."""
         is_transient = refusal.cause in (STALE, RETIRED, WOUNDED, DEADLOCK, TXN_TOO_OLD, ENDED)
         return is_transient and not is_fenced(refusal) and self._on_started is None and self._host.now < self._deadline
 
     async def _assign_priority(self, deadline: int) -> None:
-        """Gives the request a priority. Without one, a retry would lose to every transaction that began meanwhile."""
+        """Gives the request a final priority, unless it has one.
+
+        Without it, a retry would lose to every transaction that began meanwhile.
+        """
         if not priorities.has_timestamp(self._priority):
             await self._gateway.attempts.fetch_timestamp(deadline)
             self._priority = priorities.timestamp_priority(self._gateway.attempts.newest_ts, self._txn)
@@ -611,6 +685,7 @@ class OneShotRequest:
     # -- answering
 
     async def _reply(self, outcome: Committed) -> Reply:
+        """Returns the reply to a commit. It merges the shards' rows, unless `_check` has done that."""
         assert self._record is not None, "a commit has its attempt"
         ts = max(outcome.seen_ts, self.request.session_token)  # a session token never goes back
         reply = Reply(
@@ -646,7 +721,10 @@ class OneShotRequest:
         return error
 
     async def _find_earlier(self, key: IdempotencyKey, failure: StoreError) -> KeyRecord:
-        """This request failed, but an earlier one may have committed under its key. Raises `failure` if none has."""
+        """Returns the record of an earlier request under the same key, after this one has failed.
+
+        Raises `failure` if there is none, or if this request's own outcome is open.
+        """
         if failure.info.outcome != DID_NOT_HAPPEN:
             failure.info.transaction = key.text
             raise failure

@@ -1,5 +1,8 @@
 """Drops the temporary schemas of SQL sessions that have ended without doing that (decision 023).
 
+A session keeps its temporary tables in a schema of its own. While it lives, it holds a named lock for that schema
+(docs/architecture/16-locks.md), which expires if its node dies.
+
 *Invariant*: a session has the lock of its schema before the schema exists, and never takes it a second time. So a
 schema whose lock is free has no session, and will not get one.
 """
@@ -23,7 +26,10 @@ SWEEP_TICKS = 10_000 // TICK_MS
 
 
 class TempSchemaSweeper:
-    """It works on the leader of `s0`."""
+    """Looks for abandoned temporary schemas every ten seconds, and drops them.
+
+    It works only on the node that leads `s0`.
+    """
 
     def __init__(self, gateway: Services) -> None:
         self._gateway = gateway
@@ -40,17 +46,19 @@ class TempSchemaSweeper:
 
     async def _sweep(self) -> None:
         entries = self._gateway.catalog.objects
-        databases = {database_def(each).namespace: each.short_name for each in all_databases(entries)}
-        for each in entries:
-            namespace = namespace_of(each.name)
-            if each.kind == SCHEMA and temporary.schema_of(each.name) and namespace in databases:
+        databases = {database_def(database).namespace: database.short_name for database in all_databases(entries)}
+        for entry in entries:
+            namespace = namespace_of(entry.name)
+            if entry.kind == SCHEMA and temporary.schema_of(entry.name) and namespace in databases:
                 with suppress(StoreError):
-                    await self._drop_if_free(databases[namespace], namespace, each.short_name)
+                    await self._drop_if_free(databases[namespace], namespace, entry.short_name)
 
     async def _drop_if_free(self, database: str, namespace: str, schema: str) -> None:
-        """Raises ExpectationFailed if its session is alive."""
+        """Drops the schema. Raises ExpectationFailed if its session is alive, and so still holds the lock."""
+        # This lists at most one holder of the lock, and expects no row.
         is_free = Statement(library_sql.LOCK_LIST_ONE, [temporary.lock_name(schema), 1], 0, appends_timestamp=True)
         context = StatementContext(database=database, namespace=namespace, temp_schema=schema)
         drop = Statement(temporary.drop_sql(schema), context=context)
-        for each in [is_free, drop] if self._gateway.catalog.table("txstore_locks") else [drop]:
-            await OneShotRequest(self._gateway, Request([each]), 0, b"", None).run()
+        # Without the table of named locks, nobody can hold one.
+        for statement in [is_free, drop] if self._gateway.catalog.table("txstore_locks") else [drop]:
+            await OneShotRequest(self._gateway, Request([statement]), 0, b"", None).run()

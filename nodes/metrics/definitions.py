@@ -10,15 +10,20 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
+# These are the kinds of metrics.
 COUNTER = "counter"
 GAUGE = "gauge"
 HISTOGRAM = "histogram"
+# These are the programs that measure them.
 NODE = "node"
 WEB = "web"
 
 
 class Metric(NamedTuple):
-    """`source` says which program measures it. `help` says what the metric means and how to use it."""
+    """The definition of one metric.
+
+    `help` says what it means and how to use it. `labels` names its labels, and `source` says which program measures it.
+    """
 
     name: str
     kind: str

@@ -28,7 +28,10 @@ log = logging.getLogger("txstore.node")
 
 
 class MetricsEndpoint:
-    """Calls `collect` on `node_loop`. A node whose loop hangs therefore fails its scrapes."""
+    """A minimal HTTP server that answers only `GET /metrics`.
+
+    It calls `collect` on `node_loop`. A node whose loop hangs therefore fails its scrapes.
+    """
 
     def __init__(self, collect: Callable[[], list[Sample]], node_loop: asyncio.AbstractEventLoop) -> None:
         self._collect = collect
@@ -47,7 +50,7 @@ class MetricsEndpoint:
         threading.Thread(target=asyncio.run, args=[self._accept(listening)], name="metrics", daemon=True).start()
 
     async def _accept(self, listening: socket.socket) -> None:
-        handlers: set[asyncio.Task[None]] = set()
+        handlers: set[asyncio.Task[None]] = set()  # the loop does not keep its tasks alive
         while True:
             with suppress(OSError):
                 accepted, _ = await asyncio.get_running_loop().sock_accept(listening)
@@ -68,6 +71,7 @@ class MetricsEndpoint:
                 await asyncio.get_running_loop().sock_sendall(accepted, head.encode() + body)
 
     async def _recent_text(self) -> bytes:
+        """Returns the metrics as text. Requests within CACHE_S share one collection, which outlasts their timeouts."""
         now = asyncio.get_running_loop().time()
         if self._text is None or (self._text.done() and now >= self._stale_at):
             self._text = asyncio.create_task(self._new_text())
@@ -75,6 +79,8 @@ class MetricsEndpoint:
         return await asyncio.shield(self._text)
 
     async def _new_text(self) -> bytes:
+        """Collects the samples on the node's loop, and formats them in this thread."""
+
         async def collect() -> list[Sample]:
             return self._collect()
 

@@ -14,12 +14,15 @@ CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 
 
 class _Samples:
+    """A collector for prometheus-client that yields samples which were already measured."""
+
     def __init__(self, samples: Iterable[Sample]) -> None:
         self._samples = samples
 
     def collect(self) -> Iterable[Family]:
         families: dict[str, Family] = {}
         for name, labels, value in self._samples:
+            # The samples of a histogram add _bucket, _sum or _count to the metric's name.
             metric = METRICS.get(name) or METRICS.get(name.rpartition("_")[0])
             if metric is None:  # A node of a newer version has sent it.
                 continue

@@ -1,11 +1,16 @@
 """Runs one TCP connection of a node, dialled or accepted: TLS, introductions, then messages in and batches out.
 
+The *handshake* is mutual TLS, after which the accepting end sends an `Introduction` with its number and its cluster. A
+dialling node answers with its own, and a client sends none. The connection is then *established*. Each message is a
+*frame*: its length in four bytes, and its body (docs/architecture/2-wire-and-journal.md).
+
 Its `ConnectionOwner` decides who may connect and receives the messages. Bad input from the other end never crashes the
 node: the connection is closed, with one line in the log.
 
 *Invariants*: until the handshake is done, only handshake frames of limited size are read. No message is delivered after
 `close` or a refusal. A connection is closed when its send buffer exceeds a limit, so a slow reader cannot block the
 node or exhaust its memory.
+
 *Left out*: backpressure on a fast sender. The driver refuses excess work instead.
 """
 
@@ -45,9 +50,10 @@ from txstore.protocol.handshake import (
 from txstore.protocol.ids import node_name
 from txstore.protocol.tls import TlsSession
 
-MAX_LOG_LINES = 20
+MAX_LOG_LINES = 20  # in each LOG_PERIOD_S
 LOG_PERIOD_S = 10.0
 _NO_CERTIFICATE = Certificate("")
+# TCP probes a connection after 10 s of silence and then every 5 s, and gives it up after 3 unanswered probes.
 _KEEPALIVE = ((socket.TCP_KEEPIDLE, 10), (socket.TCP_KEEPINTVL, 5), (socket.TCP_KEEPCNT, 3))
 
 
@@ -76,13 +82,13 @@ class ThrottledLog:
 
 @dataclass(frozen=True, slots=True)
 class ConnectionLimits:
-    """These limits apply to all connections of a transport."""
+    """The timeouts, in seconds, and the limits that apply to all connections of a transport."""
 
-    connect_s: float = 2.0
+    connect_s: float = 2.0  # to look up a peer's address and connect to it
     handshake_s: float = 3.0
     closing_s: float = 2.0  # after a close, the other end has this long to read the remaining data
-    retry_min_s: float = 0.05
-    retry_max_s: float = 1.0
+    retry_min_s: float = 0.05  # the pause before a redial doubles from this
+    retry_max_s: float = 1.0  # up to this
     # A node redials when data stays unacknowledged this long. TCP's own retries may take minutes after a partition.
     unacknowledged_s: float = 5.0
     buffer_bytes: int = 2 * MAX_NODE_BYTES  # unsent data per connection; several shards may answer at once
@@ -100,10 +106,12 @@ class ConnectionOwner(ABC):
     received_bytes: int
 
     @abstractmethod
-    def current_bundle(self) -> Bundle: ...
+    def current_bundle(self) -> Bundle:
+        """Returns this node's current certificate and trusted authorities, with which a new connection runs TLS."""
 
     @abstractmethod
-    def introduction(self, connection: Connection) -> Introduction: ...
+    def introduction(self, connection: Connection) -> Introduction:
+        """Returns what this node tells the other end about itself."""
 
     @abstractmethod
     def on_connected(self, connection: Connection) -> None:
@@ -122,7 +130,8 @@ class ConnectionOwner(ABC):
         """Reports that the handshake is done. The owner must call `deliver_to` here."""
 
     @abstractmethod
-    def on_closed(self, connection: Connection, was_established: bool) -> None: ...
+    def on_closed(self, connection: Connection, was_established: bool) -> None:
+        """Reports that the connection has ended, whichever end closed it."""
 
     @abstractmethod
     def on_output(self, connection: Connection) -> None:
@@ -130,9 +139,12 @@ class ConnectionOwner(ABC):
 
 
 class Connection(asyncio.Protocol):
-    """`dialled_node` is the dialled node, or 0 for an accepted connection. `role` is that of the other end, and
-    is "" until the handshake is done. `peer` describes it if it is a node. Use a connection only on the loop's
-    thread."""
+    """One TLS connection to another node or from a client. Use it only on the loop's thread.
+
+    `dialled_node` is the number of the node that was dialled, or 0 for an accepted connection. `role` is that in the
+    other end's certificate, and is "" until the handshake is done. `peer` describes the other end if it is a node.
+    `ended` resolves when the connection is gone.
+    """
 
     __slots__ = (
         "_decode",
@@ -164,7 +176,7 @@ class Connection(asyncio.Protocol):
         self._frame_decoder = FrameDecoder(MAX_HANDSHAKE_BYTES)
         self._decode: Callable[[bytes], object] | None = None
         self._deliver: Callable[[Any], None] | None = None
-        self._output: list[bytes] = []
+        self._output: list[bytes] = []  # the lengths and bodies of the frames that wait for `flush`
         self._is_closed = False
         self._timer: asyncio.TimerHandle | None = None  # of the handshake, later of the closing
         self._transport: asyncio.Transport | None = None
@@ -197,13 +209,13 @@ class Connection(asyncio.Protocol):
 
     # -- for the owner
     def deliver_to(self, decode: Callable[[bytes], object], deliver: Callable[[Any], None], limit: int) -> None:
-        """Starts to decode and deliver frames of up to `limit` bytes."""
+        """Starts to accept frames of up to `limit` bytes. Each body goes through `decode`, and then to `deliver`."""
         self._decode = decode
         self._deliver = deliver
         self._frame_decoder.limit = limit
 
     def flush(self) -> None:
-        """Sends all queued messages in one write."""
+        """Sends all queued messages in one write. Closes the connection if too much is still unsent."""
         if self._is_closed or self._transport is None or not self._output:
             return
         data = self._tls.encrypt(b"".join(self._output))
@@ -222,16 +234,20 @@ class Connection(asyncio.Protocol):
 
     @property
     def descriptor(self) -> int:
+        """Returns the number of the socket's file descriptor."""
         assert self._transport is not None, "the connection has a socket"
         return int(self._transport.get_extra_info("socket").fileno())
 
     def refuse(self, reason: str, is_temporary: bool = False) -> None:
-        """Closes the connection and logs why. A dialler that is refused during the handshake gets the reason."""
+        """Closes the connection and logs why.
+
+        A dialler that is refused during the handshake gets the reason, and whether it `is_temporary`.
+        """
         if self._is_closed:
             return
         warn = self._owner.log.warning if self.role == NODE else self._owner.throttled_log.warn
         warn(f"connection with {self.name} closed: {reason}")
-        if self.role:
+        if self.role:  # the handshake is over
             self.drop()
             return
         if self._tls.is_established and not self.dialled_node:
@@ -259,6 +275,7 @@ class Connection(asyncio.Protocol):
             self._decrypt(b"")  # begins the handshake
 
     def data_received(self, data: bytes) -> None:
+        """Decrypts the bytes, and delivers each complete frame. Bad input closes the connection."""
         self._owner.received_bytes += len(data)
         if self._is_closed:
             return
@@ -278,10 +295,11 @@ class Connection(asyncio.Protocol):
                 return
             if self._deliver is not None:
                 self._deliver(message)
-            else:
+            else:  # the frame was the other node's introduction
                 self._establish()
 
     def connection_lost(self, error: Exception | None) -> None:
+        # A client that closes its connection normally is not worth a line.
         if not self._is_closed and self.role and (error or self.role == NODE):
             self._owner.log.info("connection with %s lost: %s", self.name, error or "closed by the other end")
         self._is_closed = True
@@ -293,6 +311,7 @@ class Connection(asyncio.Protocol):
         self._owner.on_closed(self, was_established)
 
     def _decrypt(self, data: bytes) -> bytes:
+        """Returns the plain bytes in `data`. Until TLS is established, it also sends the answers of its handshake."""
         try:
             plain = self._tls.decrypt(data)
         except ssl.SSLError as error:
@@ -304,6 +323,7 @@ class Connection(asyncio.Protocol):
         return plain
 
     def _on_authenticated(self) -> None:
+        """Checks the other end's certificate once TLS is established. For a client, that completes the handshake."""
         self.certificate = peer_certificate(self._tls, self.dialled_node > 0)
         self._owner.check_certificate(self)
         if not self.dialled_node:
@@ -335,6 +355,7 @@ class Connection(asyncio.Protocol):
         self._owner.on_established(self)
 
     def _close(self) -> None:
+        """Stops receiving, and gives the other end some time to read what is already written."""
         self._is_closed = True
         self._output.clear()
         if self._transport is not None:

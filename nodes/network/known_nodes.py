@@ -1,6 +1,7 @@
 """Tracks the other nodes and their addresses, and decides whose messages are accepted.
 
 The configuration lists the initial nodes. The membership in `s0` lists the nodes that joined or were removed since.
+Each node also has an *incarnation*, a random value on its disk, which changes if it loses its data.
 
 *Invariants*: a node that lost its data counts as unknown, although its number is known. A removed node is ignored, but
 stays connected for a while so that it learns of its removal.
@@ -18,11 +19,11 @@ from nodes.messages import MembersAnnouncement
 from txstore.protocol.ids import group_code
 
 Address = tuple[str, int]
-REMOVED_GRACE_S = 10.0
+REMOVED_GRACE_S = 10.0  # a removed node stays connected for this long
 
 
 class Dialler(Protocol):
-    """The transport implements this interface."""
+    """The part of the transport that starts and stops dialling a node. `Transport` implements it."""
 
     def add_peer(self, peer: int, address: Address) -> None: ...
 
@@ -30,7 +31,10 @@ class Dialler(Protocol):
 
 
 class KnownNodes:
-    """`call_later(seconds, callback)` sets a timer. `cluster_identity()` is None until the cluster exists."""
+    """One node's list of the cluster's members, with their `addresses` by number.
+
+    `call_later(seconds, callback)` sets a timer. `cluster_identity()` is None until the cluster exists.
+    """
 
     def __init__(
         self,
@@ -44,7 +48,10 @@ class KnownNodes:
         self._cluster_identity = cluster_identity
 
     def follow(self, membership: ClusterMembership, transport: Dialler) -> None:
-        """Dials the nodes that joined. Disconnects removed nodes after they have had time to learn of that."""
+        """Adopts a new membership.
+
+        Dials the nodes that joined, and disconnects removed ones after they have had time to learn of that.
+        """
         self.membership = membership
         for descriptor in membership.joined:
             self.addresses[descriptor.node] = (descriptor.host, descriptor.port)
@@ -56,20 +63,24 @@ class KnownNodes:
     def pending_joins(
         self, requests: dict[int, NodeDescriptor], is_active: Callable[[int], bool]
     ) -> dict[int, NodeDescriptor]:
-        """Returns the nodes that `requests` to join, are still connected, and were neither admitted nor removed."""
+        """Returns those `requests` to join whose nodes are still connected, and were neither admitted nor removed."""
         settled = {descriptor.node for descriptor in self.membership.joined}.union(self.membership.removed)
         return {node: descriptor for node, descriptor in requests.items() if is_active(node) and node not in settled}
 
     def accepted_messages(
         self, node: int, incarnation: bytes | None, items: list[tuple[int, Any]]
     ) -> list[tuple[int, Any]]:
-        """Returns the messages to accept. From an unknown node, that is only a membership of `s0` that names the
-        sender. Without this exception, a node would never learn of one that joined while it was down."""
+        """Returns those of a node's `items` to accept, each of which is a group's code and a message.
+
+        From an unknown node, that is only a membership of `s0` that names the sender. Without this exception, a node
+        would never learn of one that joined while it was down.
+        """
         if self.is_known(node, incarnation):
             return items
         return [item for item in items if self._introduces(node, incarnation, *item)]
 
     def _introduces(self, node: int, incarnation: bytes | None, code: int, message: Any) -> bool:
+        """Returns whether the message announces a membership of `s0` in which its sender has joined."""
         if (
             code != group_code(SYSTEM_SHARD)
             or not isinstance(message, MembersAnnouncement)

@@ -25,7 +25,7 @@ BACKLOG = 1024
 ACCEPT_BATCH = 32  # the most connections accepted in one turn of the loop
 RESERVED_FOR_FILES = 48
 RESERVED_FOR_NODES = 24
-PAUSE_S = 0.1
+PAUSE_S = 0.1  # accepting pauses for this long when the system has no descriptors left
 LOG_EVERY_S = 10.0
 _EXHAUSTED = (errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM)
 
@@ -37,28 +37,34 @@ def raise_descriptor_limit() -> None:
 
 
 def descriptors_left(lowest_free: int) -> int:
-    """Reads the soft limit each time, because an operator may change it for a running process."""
+    """Estimates how many more files the process may open, given the descriptor of its newest socket.
+
+    It reads the soft limit each time, because an operator may change that for a running process.
+    """
     soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     return 1 << 30 if soft == resource.RLIM_INFINITY else soft - lowest_free
 
 
 class Listener:
-    """`factory()` creates the protocol object of each connection. All calls run on the loop."""
+    """Owns a node's listening sockets, and limits the connections that have not authenticated yet.
+
+    `factory()` creates the protocol object of each connection. All calls run on the loop.
+    """
 
     def __init__(self, factory: Callable[[], Connection], max_unauthenticated: int, log: logging.Logger) -> None:
         self._factory = factory
         self._max_unauthenticated = max_unauthenticated
         self._log = log
-        self._unauthenticated: dict[Connection, None] = {}  # the oldest first
+        self._unauthenticated: dict[Connection, None] = {}  # an ordered set, the oldest first
         self._listening: list[socket.socket] = []
-        self._admitting: set[asyncio.Task[object]] = set()
-        self._rejected = 0
+        self._admitting: set[asyncio.Task[object]] = set()  # keeps these tasks alive, because the loop does not
+        self._rejected = 0  # since the last line in the log
         self._logged_at = -LOG_EVERY_S
 
     def open(self, host: str, port: int) -> None:
         """Starts listening. Raises OSError if the port is taken or the host is not an address of this machine."""
-        found = socket.getaddrinfo(host or None, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
-        for family, address in dict.fromkeys((family, address) for family, _, _, _, address in found):
+        address_infos = socket.getaddrinfo(host or None, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
+        for family, address in dict.fromkeys((family, address) for family, _, _, _, address in address_infos):
             listening = socket.create_server(address, family=family, backlog=BACKLOG)
             listening.setblocking(False)
             self._listening.append(listening)
@@ -93,6 +99,7 @@ class Listener:
     # -- accepting
 
     def _accept(self, listening: socket.socket) -> None:
+        """Accepts a batch of waiting connections, and closes those that would use up the reserved descriptors."""
         for _ in range(ACCEPT_BATCH):
             try:
                 accepted, _ = listening.accept()
@@ -124,12 +131,14 @@ class Listener:
         self._log_refusal()
 
     def _resume(self, listening: socket.socket) -> None:
-        if listening.fileno() >= 0:
+        if listening.fileno() >= 0:  # it was not closed during the pause
             asyncio.get_running_loop().add_reader(listening, self._accept, listening)
 
     def _log_refusal(self) -> None:
-        """Counts a refused connection. It logs only now and then, so that unauthenticated clients cannot fill the
-        log."""
+        """Counts a refused connection.
+
+        It logs only now and then, so that unauthenticated clients cannot fill the log.
+        """
         self._rejected += 1
         if time.monotonic() - self._logged_at >= LOG_EVERY_S:
             self._log.warning("%d connections turned away: too many wait for their handshake", self._rejected)

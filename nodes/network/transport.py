@@ -45,19 +45,24 @@ from txstore.resolver import resolve
 __all__ = ["Connection", "ConnectionLimits", "Transport"]
 
 Address = tuple[str, int]
-MAX_CLOSE_MESSAGE_BYTES = 1 << 10
-CREDENTIAL_CHECK_S = 1.0
+MAX_CLOSE_MESSAGE_BYTES = 1 << 10  # a dialled peer sends nothing back but its reason to close
+CREDENTIAL_CHECK_S = 1.0  # how often the certificates of all connections are checked
 
 
 class Transport(ConnectionOwner):
-    """All calls and handlers run on the loop that ran `start`. Handlers are called directly while reading.
+    """All connections of one node: it listens, dials its *peers*, which are the other nodes, and serves clients.
 
-    `addresses` has the initially known nodes, and may include this one. Any node with the credential may connect,
-    because it may want to join. A `removed` node receives only a notice, which calls its `on_removed` (set it before
-    `start`). `decode` decodes a peer's frame for `on_peer_message`, and `decode_client` (by default the same) a
-    client's. An exception in a decoder closes the connection; one in a handler goes to the loop's exception handler.
-    After `on_peer_up`, `send` reaches the peer. `on_client_lost` is called once per connection, whichever end closed
-    it.
+    All calls and handlers run on the loop that ran `start`. Handlers are called directly while reading. An exception in
+    a decoder closes the connection; one in a handler goes to the loop's exception handler.
+
+    - `addresses` has the initially known nodes, and may include this one. Any node with the credential may connect,
+      because it may want to join.
+    - `check_revocation` raises AuthenticationFailed for a revoked certificate.
+    - `decode` decodes a peer's frame for `on_peer_message`, and `decode_client` (by default the same) a client's.
+    - After `on_peer_up`, `send` reaches the peer.
+    - `on_client_lost` is called once per connection, whichever end closed it.
+
+    A `removed` node receives only a notice, which calls its `on_removed` (set it before `start`).
     """
 
     def __init__(
@@ -105,17 +110,17 @@ class Transport(ConnectionOwner):
         self._on_client_lost = on_client_lost
         self._rng = rng or random.Random()
         self._connections: dict[Connection, None] = {}  # all connections, oldest first
-        self._outgoing: dict[int, Connection] = {}
+        self._outgoing: dict[int, Connection] = {}  # the dialled connections on which it sends, by peer
         self._outdated: set[Connection] = set()  # outgoing connections whose replacement is being dialled
-        self._incoming: dict[int, Connection] = {}
-        self._is_lost: dict[int, bool] = {}
+        self._incoming: dict[int, Connection] = {}  # the accepted connections on which it receives, by peer
+        self._is_lost: dict[int, bool] = {}  # whether `on_peer_lost` has reported each peer's current outage
         self._clients_to_flush: list[Connection] = []
         self._peers_to_flush: list[Connection] = []
         self._is_flush_due = self._is_started = self._is_stopped = False
         self._listener = Listener(partial(Connection, self), self.limits.unauthenticated, log)
-        self.clients = 0
-        self._clients_of: Counter[int] = Counter()  # by the user of an application, or 0
-        self._retry_now: dict[int, asyncio.Event] = {}
+        self.clients = 0  # the number of established connections of clients
+        self._clients_of: Counter[int] = Counter()  # the same by the user of an application; 0 for all others
+        self._retry_now: dict[int, asyncio.Event] = {}  # ends the pause before a peer is redialled
         self._diallers: dict[int, asyncio.Task[None]] = {}
 
     async def start(self) -> None:
@@ -159,8 +164,8 @@ class Transport(ConnectionOwner):
             connection.send(payload)
 
     def send_now(self, peer: int, payload: bytes) -> None:
-        """Like `send`, for the one frame of a turn."""
-        if self._clients_to_flush:
+        """Works like `send`, but writes at once. Use it for the only frame that the peer gets in this turn."""
+        if self._clients_to_flush:  # clients come first; see the invariants above
             self.flush()
         connection = self._outgoing.get(peer)
         if connection is not None:
@@ -229,6 +234,10 @@ class Transport(ConnectionOwner):
             self._refuse_if_full(connection)
 
     def check_node(self, connection: Connection, peer: Introduction) -> None:
+        """Refuses a node of another cluster, a node other than the dialled one, and this node itself.
+
+        It records the incarnation of any other.
+        """
         name = node_name(peer.node)
         cluster = self._cluster_id()
         if is_rebuilt_from(peer.cluster, cluster):
@@ -242,12 +251,13 @@ class Transport(ConnectionOwner):
         self.incarnations[peer.node] = peer.incarnation
 
     def _refuse_if_full(self, connection: Connection) -> None:
+        """Raises TemporaryRefusal if there is no room for one more connection of this client."""
         if self.clients >= self.limits.clients:
             message = f"{node_name(self._node)} has {self.clients} connections of clients, which is the limit"
             raise TemporaryRefusal(message)
         user = connection.certificate.user
         free = self.limits.clients - self.clients
-        if user and self._clients_of[user] >= free:  # it may take half of what the others leave
+        if user and self._clients_of[user] >= free:  # an application may take half of what the others leave
             message = f"{node_name(self._node)} has {self._clients_of[user]} connections of this application"
             raise TemporaryRefusal(f"{message}, and keeps the rest for others")
         if descriptors_left(connection.descriptor) <= RESERVED_FOR_FILES + RESERVED_FOR_NODES:
@@ -280,7 +290,7 @@ class Transport(ConnectionOwner):
             return
         peer = connection.peer.node
         current = self._outgoing if connection.dialled_node else self._incoming
-        if current.get(peer) is connection:
+        if current.get(peer) is connection:  # the end of a replaced connection is no outage
             del current[peer]
             self._report_lost(peer)
 
@@ -300,6 +310,7 @@ class Transport(ConnectionOwner):
             if connection.role and (reason := self._why_invalid(connection, bundle)):
                 connection.refuse(reason)
         for peer, connection in self._outgoing.items():
+            # The peer's newest certificate shows on the connection that it has dialled.
             is_current = (
                 connection.bundle is bundle
                 and connection.certificate == self._incoming.get(peer, connection).certificate
@@ -310,6 +321,7 @@ class Transport(ConnectionOwner):
                 self._diallers[peer] = asyncio.get_running_loop().create_task(self._keep_dialling(peer))
 
     def _why_invalid(self, connection: Connection, bundle: Bundle) -> str:
+        """Returns why the connection's certificate is no longer valid, or "" if it is."""
         certificate = connection.certificate
         if certificate.expires_at < time.time():
             return "its certificate has expired"
@@ -323,10 +335,11 @@ class Transport(ConnectionOwner):
 
     # -- peers
     def _on_dialled(self, connection: Connection, peer: int) -> None:
+        """Makes an established connection the one on which this node sends to the peer."""
         connection.deliver_to(decode_close_reason, partial(self._on_close_reason, connection), MAX_CLOSE_MESSAGE_BYTES)
         former = self._outgoing.get(peer)
         self._outgoing[peer] = connection
-        if former is not None:  # an outdated one
+        if former is not None:  # it had an outdated certificate
             former.close()
         self._is_lost[peer] = False
         self.log.info("connected to %s", connection.name)
@@ -340,12 +353,17 @@ class Transport(ConnectionOwner):
         connection.close()
 
     def _on_close_reason(self, connection: Connection, message: MemberRemoved | HandshakeRefused) -> None:
+        """Handles the only message that a dialled peer sends back."""
         if isinstance(message, HandshakeRefused):
             connection.refuse(f"it refused this node: {message.reason}")
         else:
             self.on_removed()
 
     def _on_accepted(self, connection: Connection, peer: int, is_renewal: bool) -> None:
+        """Makes an established connection the one on which this node receives from the peer.
+
+        Unless it only `is_renewal` of a certificate, it shows that the older connection has broken, which is an outage.
+        """
         if peer in self.removed:
             self._notify_removed(connection)
             return
@@ -364,6 +382,7 @@ class Transport(ConnectionOwner):
         self._on_peer_message(peer, message)
 
     def _report_lost(self, peer: int) -> None:
+        """Calls `on_peer_lost`, unless this outage has been reported."""
         if not self._is_lost.get(peer, True):
             self._is_lost[peer] = True
             self._on_peer_lost(peer)
@@ -390,6 +409,7 @@ class Transport(ConnectionOwner):
         return await asyncio.shield(connection.ended)
 
     async def _connect(self, peer: int) -> Connection:
+        """Connects to the first address of the peer's host that answers. Raises OSError."""
         loop = asyncio.get_running_loop()
         host, port = self._addresses[peer]
         for address in await asyncio.wrap_future(resolve(host)):

@@ -1,4 +1,9 @@
-"""Splits a client's text into commands, and finds out who runs each: the store, or the session itself."""
+"""Splits a client's text into commands, and finds out who runs each: the store, or the session itself.
+
+The session runs utility statements such as SET and COPY, and a SELECT that only calls functions about the session. All
+other statements go to the store. A session asks `cached` first, and then calls `split`, either on the event loop or in
+a worker process (`SqlSession.split`). The limits below keep one query from holding up the event loop.
+"""
 
 from __future__ import annotations
 
@@ -16,31 +21,35 @@ from txstore.errors import BadRequest, NotSupported, StoreError, TooLarge
 from txstore.protocol.classifier import DDL, READ, UTILITY
 from txstore.protocol.lexer import Token, is_long_string, split_literals, split_statements, tokenize
 
-MAX_CHARACTERS = 1_000_000
+MAX_CHARACTERS = 1_000_000  # in a longer query, long strings become parameters (`_long_command`)
 MAX_PARAMETERS = 32_000
 MAX_TOKENS = 50_000  # the event loop looks at this many tokens of one statement
-SHORT_TOKENS = 100
+SHORT_TOKENS = 100  # only a command with fewer is cached, or taken for a call of a session function
 TOKEN_BYTES = 300  # the memory of a token, and that of a command without any
 CACHED_TEXTS = 2_000
-CACHED_CHARACTERS = 10_000
-# the event loop takes this many from a worker, for one query
+CACHED_CHARACTERS = 10_000  # a longer text is not cached
+# For one query, the event loop takes at most this many commands and tokens from a worker.
 MAX_COMMANDS = 50_000
 MAX_QUERY_TOKENS = 100_000
 MAX_REREAD_CHARACTERS = 20_000  # of a statement that the event loop scans again
 
+# A SELECT that begins with one of these words may be the session's to run (sessions/session_functions.py).
 _SESSION_FUNCTIONS = frozenset((
     "current_setting", "set_config", "txstore", "pg_backend_pid", "pg_advisory_unlock_all", "current_user",
     "session_user", "current_database", "pg_listening_channels", "pg_cancel_backend",
     "pg_terminate_backend",
 ))  # fmt: skip
+# No rollback undoes a call of these.
 _LASTING_FUNCTIONS = frozenset(("pg_cancel_backend", "pg_terminate_backend", "fence"))
 PARAMETER = re.compile(r"\$[0-9]{1,9}")
 _ESCAPE = re.compile(r"''|\\([0-7]{1,3}|x[0-9a-fA-F]{1,2}|.)", re.S)
+# This matches a string constant in any of its three forms: 'plain', E'escaped' and $tag$raw$tag$.
 STRING = re.compile(
     r"'(?P<plain>(?:[^']++|'')*+)'|[eE]'(?P<escaped>(?:[^'\\]++|\\.|'')*+)'|(?P<tag>\$\w{0,63}\$)(?P<raw>.*)(?P=tag)",
     re.S,
 )
 _LETTERS = {"t": "\t", "n": "\n", "r": "\r", "b": "\b", "f": "\f", "v": "\v"}
+# Like the names that begin with pg_, these suggest that a statement reads the system catalogs.
 _CATALOG_NAMES = frozenset((
     "information_schema", "regclass", "regtype", "to_regclass", "to_regtype", "to_regtypemod", "obj_description",
     "col_description", "shobj_description",
@@ -49,8 +58,13 @@ _SESSION_VIEWS = frozenset(("pg_cursors", '"pg_cursors"', "pg_prepared_statement
 
 
 class SqlCommand(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """Holds one statement, which begins at `start` in the client's text. `tag` names it in CommandComplete.
-    `placeholders` are its parameters. Only a statement that the session may run itself keeps its `tokens`."""
+    """One statement of a client's query, with what the session must know in order to run it.
+
+    `sql` is its text, which begins at `start` in the client's text. `kind` is READ, WRITE, DDL or UTILITY
+    (txstore/protocol/classifier.py), and `tag` names the statement in CommandComplete. `placeholders` are the tokens of
+    its parameters, such as `$1`. Only a statement that the session may run itself keeps its `tokens`. The positions of
+    both refer to the statement's text before any casts were added.
+    """
 
     sql: str
     start: int
@@ -60,17 +74,17 @@ class SqlCommand(msgspec.Struct, array_like=True, frozen=True, gc=False):
     tokens: tuple[Token, ...] = ()
     may_read_catalogs: bool = False
     returns_rows: bool = False
-    shifts: tuple[tuple[int, int], ...] = ()  # the end of each cast in `sql`, and its length
+    shifts: tuple[tuple[int, int], ...] = ()  # where each added cast ends in `sql`, and how many characters it added
     literals: tuple[str, ...] = ()  # the values of parameters that follow the client's own (`_long_command`)
     is_concurrent: bool = False  # it creates, rebuilds or drops an index CONCURRENTLY
     locks_rows: bool = False  # it is a SELECT with FOR UPDATE or the like
     creates_temporary: bool = False
     is_internal: bool = False  # the server has written it, and it needs no privileges
     may_read_tables: bool = False  # pools test their connections with `SELECT 1`, which belongs to no shard
-    reads_session_views: bool = False  # see session_views.py
+    reads_session_views: bool = False  # see nodes/gateway/sessions/session_views.py
     has_lasting_call: bool = False  # it calls a function of the session that no rollback undoes
-    is_malformed: bool = False  # see `Syntax`
-    count: int = 0  # of its parameters
+    is_malformed: bool = False  # see `Syntax` in nodes/grammar.py
+    count: int = 0  # the highest number of a parameter
 
     def replace(self, **changes: Any) -> SqlCommand:
         return msgspec.structs.replace(self, **changes)
@@ -86,11 +100,14 @@ class SqlCommand(msgspec.Struct, array_like=True, frozen=True, gc=False):
         return len(self.sql) + sum(map(getsizeof, self.literals)) + TOKEN_BYTES * token_count
 
     def with_casts(self, casts: Sequence[str]) -> SqlCommand:
-        """Gives the parameters these types. "" leaves a type to PostgreSQL."""
+        """Returns the command with a cast around each parameter, as in `($1::"int4")`. Raises TooLarge.
+
+        `casts` has the SQL of each parameter's type, or "" to leave that type to PostgreSQL.
+        """
         if not any(casts):
             return self
-        added = max(len(casts), len(self.placeholders)) * max(map(len, casts))
-        is_short = len(self.sql) + added <= CACHED_CHARACTERS and len(casts) < SHORT_TOKENS
+        max_added_characters = max(len(casts), len(self.placeholders)) * max(map(len, casts))
+        is_short = len(self.sql) + max_added_characters <= CACHED_CHARACTERS and len(casts) < SHORT_TOKENS
         if is_short and len(self.tokens) + len(self.placeholders) < SHORT_TOKENS and not self.literals:
             return _cached_casts(self, tuple(casts))
         return self._add_casts(casts)
@@ -112,11 +129,15 @@ class SqlCommand(msgspec.Struct, array_like=True, frozen=True, gc=False):
         return self.replace(sql="".join(pieces) + self.sql[end:], shifts=tuple(shifts)) if pieces else self
 
     def check_may_reread(self) -> None:
+        """Raises TooLarge if the statement is too long to be tokenized again on the event loop."""
         if len(self.sql) > MAX_REREAD_CHARACTERS:
             raise TooLarge(f"such a statement has at most {MAX_REREAD_CHARACTERS} characters")
 
     def locate_error(self, error: StoreError) -> StoreError:
-        """Makes the position of an error refer to the client's text."""
+        """Makes the position of an error in `sql` refer to the client's text, and returns the error.
+
+        If long strings have become parameters, the position is dropped.
+        """
         if self.literals:
             error.info.detail = {key: value for key, value in error.info.detail.items() if key != "position"}
         elif position := error.info.detail.get("position"):
@@ -129,51 +150,63 @@ _cached_casts = lru_cache(maxsize=CACHED_TEXTS // 4)(SqlCommand._add_casts)
 
 
 class NeedsParser(Exception):
-    """The keywords of a statement do not say what it is."""
+    """Says that the keywords of a statement do not show what it is, so that `split` needs PostgreSQL's parser."""
 
 
 def split(text: str, may_parse: bool = True) -> tuple[SqlCommand, ...]:
-    """Leaves out empty statements. Raises BadRequest or TooLarge, and NeedsParser unless it `may_parse`."""
+    """Returns the commands of a query, without the empty statements.
+
+    Raises BadRequest or TooLarge. Unless it `may_parse`, it raises NeedsParser where it would have to run the parser.
+    """
     is_long = len(text) > MAX_CHARACTERS
     parts = split_statements(text, MAX_CHARACTERS if is_long else 0)
     if len(parts) > MAX_COMMANDS:
         raise TooLarge(f"a query has at most {MAX_COMMANDS} statements: send them in several")
-    found = tuple([_long_command(text, part) if is_long else _command(text, part, 0, may_parse) for part in parts])
-    if sum([len(each.tokens) + len(each.placeholders) for each in found]) > MAX_QUERY_TOKENS:
+    commands = tuple([_long_command(text, part) if is_long else _command(text, part, 0, may_parse) for part in parts])
+    if sum([len(command.tokens) + len(command.placeholders) for command in commands]) > MAX_QUERY_TOKENS:
         raise TooLarge(
             f"the utility statements of a query have at most {MAX_QUERY_TOKENS} tokens: send them in several"
         )
-    return found
+    return commands
 
 
 def cached(user: int, text: str) -> tuple[SqlCommand, ...] | None:
-    """Returns what `split` would, if it is known. No user's text decides how that of another is read."""
+    """Returns what `split` would return, or None if the cache has neither the text nor its shape.
+
+    The *shape* of a text is the text without its literals. Each `user` has entries of their own, so that no user's text
+    decides how that of another is read.
+    """
     if len(text) > CACHED_CHARACTERS:
         return None
-    if (found := _by_text.get((user, text))) is not None:
-        return found
-    if (known := _by_shape.get((user, split_literals(text)[0]))) is None:
+    if (commands := _by_text.get((user, text))) is not None:
+        return commands
+    if (same_shape := _by_shape.get((user, split_literals(text)[0]))) is None:
         return None
-    command, trailing = known
+    command, trailing = same_shape
     return (msgspec.structs.replace(command, sql=text[command.start : len(text) - trailing]),)
 
 
-def remember(user: int, text: str, found: tuple[SqlCommand, ...]) -> None:
-    """Django writes values into its texts. No valid value changes the command of a statement that only the store
-    reads."""
+def remember(user: int, text: str, commands: tuple[SqlCommand, ...]) -> None:
+    """Caches the `commands` into which `split` has turned a text, unless they are too long.
+
+    Django writes values into its texts, so a command is also cached under its shape where that is safe. No valid value
+    changes the command of a statement that only the store reads.
+    """
     if len(text) > CACHED_CHARACTERS:
         return
     shape = split_literals(text)[0]
     if len(_by_text) + len(_by_shape) >= CACHED_TEXTS:
         _by_text.clear()
         _by_shape.clear()
-    if len(shape) + sum([2 + len(each.tokens + each.placeholders) for each in found]) >= SHORT_TOKENS:
+    if len(shape) + sum([2 + len(parsed.tokens + parsed.placeholders) for parsed in commands]) >= SHORT_TOKENS:
         return
-    _by_text[user, text] = found
-    if len(found) != 1:
+    _by_text[user, text] = commands
+    if len(commands) != 1:
         return
-    command = found[0]
+    command = commands[0]
     trailing = len(text) - command.start - len(command.sql)
+    # `cached` cuts the command out of a new text at the same distances from its ends. That is right only if no literal
+    # lies outside the command.
     has_all_literals = command.start <= len(shape[0]) and trailing <= len(shape[-1])
     if (
         has_all_literals
@@ -183,11 +216,13 @@ def remember(user: int, text: str, found: tuple[SqlCommand, ...]) -> None:
         _by_shape[user, shape] = command, trailing
 
 
+# Both keys begin with the user. A shape maps to its command, and to the number of characters that follow the command.
 _by_text: dict[tuple[int, str], tuple[SqlCommand, ...]] = {}
-_by_shape: dict[tuple[int, tuple[str, ...]], tuple[SqlCommand, int]] = {}  # with the length of what follows it
+_by_shape: dict[tuple[int, tuple[str, ...]], tuple[SqlCommand, int]] = {}
 
 
 def _command(text: str, tokens: Sequence[Token], offset: int, may_parse: bool = True) -> SqlCommand:
+    """Returns the command that consists of these `tokens` of `text`, which begins at `offset` in the client's text."""
     start = tokens[0].start
     keywords = [token.text for token in tokens]
     sql = text[start : tokens[-1].end]
@@ -197,24 +232,28 @@ def _command(text: str, tokens: Sequence[Token], offset: int, may_parse: bool = 
     calls_session = (
         keywords[0] == "select" and len(keywords) < SHORT_TOKENS and not _SESSION_FUNCTIONS.isdisjoint(keywords[1:4])
     )
-    is_local = kind == UTILITY or (calls_session and kind != DDL)
-    selected = tokens if is_local else [each for each in tokens if each.text[0] == "$"]
-    if len(selected) > MAX_TOKENS:
-        raise TooLarge(f"a statement has at most {MAX_TOKENS} {'tokens' if is_local else 'parameter marks'}")
-    rebased = tuple([Token(word, first - start, end - start) for word, first, end in selected])
+    may_run_in_session = kind == UTILITY or (calls_session and kind != DDL)
+    kept_tokens = tokens if may_run_in_session else [mark for mark in tokens if mark.text[0] == "$"]
+    if len(kept_tokens) > MAX_TOKENS:
+        raise TooLarge(f"a statement has at most {MAX_TOKENS} {'tokens' if may_run_in_session else 'parameter marks'}")
+    # The positions of the kept tokens must count from the start of the statement.
+    rebased = tuple([Token(word, first - start, end - start) for word, first, end in kept_tokens])
+    # In these statements, `$1` is an argument of what they define, and no parameter that the client binds.
     has_arguments = keywords[0] == "prepare" or tag in ("CREATE FUNCTION", "CREATE PROCEDURE")
-    placeholders = tuple([each for each in rebased if PARAMETER.fullmatch(each.text) and not has_arguments])
+    placeholders = tuple(
+        [candidate for candidate in rebased if PARAMETER.fullmatch(candidate.text) and not has_arguments]
+    )
     words = set(keywords)
-    found = SqlCommand(
+    command = SqlCommand(
         sql,
         offset + start,
         kind,
         tag,
         placeholders,
-        tokens=rebased if is_local else (),
+        tokens=rebased if may_run_in_session else (),
         may_read_catalogs=any(map(_names_catalog, words)),
         returns_rows=tag in ("SELECT", "CALL") or "returning" in words,
-        has_lasting_call=is_local and any(word.strip('"') in _LASTING_FUNCTIONS for word in words),
+        has_lasting_call=may_run_in_session and any(word.strip('"') in _LASTING_FUNCTIONS for word in words),
         count=max([int(placeholder.text[1:]) for placeholder in placeholders], default=0),
         is_concurrent=syntax.is_concurrent,
         is_malformed=syntax.is_malformed,
@@ -223,12 +262,13 @@ def _command(text: str, tokens: Sequence[Token], offset: int, may_parse: bool = 
         may_read_tables="from" in words or "table" in words,
         reads_session_views=(kind, keywords[0]) == (READ, "select") and not _SESSION_VIEWS.isdisjoint(words),
     )
-    if found.count > MAX_PARAMETERS:
-        raise sql_error("42P02", f"there is no parameter ${found.count}")
-    return found
+    if command.count > MAX_PARAMETERS:
+        raise sql_error("42P02", f"there is no parameter ${command.count}")
+    return command
 
 
 def _parsed(sql: str, keywords: list[str], start: int, may_parse: bool) -> Syntax:
+    """Asks the parser about a statement that begins at `start` in the client's text."""
     if not may_parse:
         raise NeedsParser
     try:
@@ -240,45 +280,56 @@ def _parsed(sql: str, keywords: list[str], start: int, may_parse: bool) -> Synta
 
 def _names_catalog(token: str) -> bool:
     word = token.strip('"')
-    return word in _CATALOG_NAMES or (word.startswith("pg_") and word != "pg_c_utf8")
+    return word in _CATALOG_NAMES or (word.startswith("pg_") and word != "pg_c_utf8")  # that is a collation
 
 
 def _long_command(text: str, tokens: Sequence[Token]) -> SqlCommand:
-    """Turns long strings into parameters, whose types PostgreSQL infers in the same way. Django puts values into the
-    text, and a node could not read the typed tree of a constant that has megabytes."""
-    count = max([int(each.text[1:]) for each in tokens if PARAMETER.fullmatch(each.text)], default=0)
+    """Returns a command of a very long query, in which long strings have become parameters.
+
+    Django puts values into the text, and a node could not read the typed tree of a constant that has megabytes.
+    PostgreSQL infers the type of a parameter in the same way as that of a string.
+    """
+    count = max([int(mark.text[1:]) for mark in tokens if PARAMETER.fullmatch(mark.text)], default=0)
     pieces = []
     literals = []
     end = tokens[0].start
-    for token in [each for each in tokens if is_long_string(each.text)]:
+    for token in [candidate for candidate in tokens if is_long_string(candidate.text)]:
         literals.append(string_value(text[token.start : token.end]))
         pieces += [text[end : token.start], f" ${count + len(literals)} "]
         end = token.end
     sql = "".join(pieces) + text[end : tokens[-1].end]
-    found = _command(sql, tokenize(sql), tokens[0].start)
-    if literals and (found.tokens or found.kind == DDL):
+    command = _command(sql, tokenize(sql), tokens[0].start)
+    if literals and (command.tokens or command.kind == DDL):
         raise TooLarge(f"a query with this command has at most {MAX_CHARACTERS} characters")
-    placeholders = tuple([each for each in found.placeholders if int(each.text[1:]) <= count])
-    return found.replace(placeholders=placeholders, literals=tuple(literals), count=count)
+    # The client must see only its own parameters.
+    placeholders = tuple([placeholder for placeholder in command.placeholders if int(placeholder.text[1:]) <= count])
+    return command.replace(placeholders=placeholders, literals=tuple(literals), count=count)
 
 
 def string_value(literal: str) -> str:
-    """Returns the value of a string constant. No query has NUL, so that can stand for an escaped backslash."""
-    if (found := STRING.fullmatch(literal)) is None:
+    """Returns the value of a string constant. Raises BadRequest."""
+    if (match := STRING.fullmatch(literal)) is None:
         raise sql_error("42601", "unterminated quoted string")
-    if found["tag"]:
-        return found["raw"]
-    if found["plain"] is not None:
-        return found["plain"].replace("''", "'")
-    text = found["escaped"].replace("\\\\", "\0")
+    if match["tag"]:
+        return match["raw"]
+    if match["plain"] is not None:
+        return match["plain"].replace("''", "'")
+    # No query contains NUL, so NUL can stand for an escaped backslash meanwhile.
+    text = match["escaped"].replace("\\\\", "\0")
     return (_ESCAPE.sub(_unescaped, text) if "\\" in text else text.replace("''", "'")).replace("\0", "\\")
 
 
-def _unescaped(found: re.Match[str]) -> str:
-    escape = found[1] or "'"
+def _unescaped(match: re.Match[str]) -> str:
+    """Returns the character for a match of _ESCAPE."""
+    escape = match[1] or "'"
     if escape[0] not in "01234567uU" and len(escape) == 1:
         return _LETTERS.get(escape, escape)
-    code = 0 if escape in "uU" else int(escape[1:], 16) if escape[0] == "x" else int(escape, 8)
+    if escape in "uU":
+        code = 0  # so Unicode escapes are refused below
+    elif escape[0] == "x":
+        code = int(escape[1:], 16)
+    else:
+        code = int(escape, 8)
     if not 0 < code < 128:
         raise NotSupported("an escape for another character than one of ASCII in this command: write the character")
     return chr(code)

@@ -1,5 +1,11 @@
-"""Defines the work of a session that grows with what its client sends or gets. A worker does it, unless its `size` in
-bytes is small (`StatementProcessor.compute`). Each `run` raises BadRequest or TooLarge."""
+"""Defines the jobs of a session whose cost grows with what its client sends or gets.
+
+Each job is a struct with a method `run`, so that it can be sent to a worker process, and then does not hold up the
+event loop. The session runs a job itself only if its `size` in bytes is small (`SqlSession.convert`). `result_type`
+says how to decode the worker's answer. A worker passes its `evaluator` to every job, but these need none.
+
+Each `run` raises BadRequest or TooLarge.
+"""
 
 from __future__ import annotations
 
@@ -17,13 +23,16 @@ from nodes.pgwire.types import UserType
 from txstore.errors import TooLarge
 from txstore.protocol.limits import MAX_MESSAGE_BYTES
 
-# of COPY
+# COPY FROM inserts its rows in batches of at most this many rows, and of about this many bytes.
 BATCH_ROWS = 5_000
 BATCH_BYTES = 256 << 10
-CELL_WORK = 8  # a value counts this many bytes besides its own
+
+CELL_WORK = 8  # in the `size` of a job, a value counts this many bytes besides its own
 
 
 class SplitQuery(msgspec.Struct, array_like=True, tag="split query"):
+    """The job that splits a query into its commands."""
+
     result_type: ClassVar[Any] = tuple[SqlCommand, ...]
 
     text: str
@@ -33,7 +42,10 @@ class SplitQuery(msgspec.Struct, array_like=True, tag="split query"):
 
 
 class ValueTypes(msgspec.Struct, array_like=True):
-    """A value in the text format has the id of TEXT, whose binary format is the same."""
+    """The types of a row's values, with all that is needed to convert them from and to the binary format.
+
+    `oids` has an id for each value. A value in the text format has the id of TEXT, whose binary format is the same.
+    """
 
     oids: list[int]
     encoding: Encoding
@@ -44,6 +56,8 @@ class ValueTypes(msgspec.Struct, array_like=True):
 
 
 class DecodeParameters(msgspec.Struct, array_like=True, tag="decode parameters"):
+    """The job that converts the parameters of a Bind message to texts. A cell of None is NULL."""
+
     result_type: ClassVar[Any] = Row
 
     types: ValueTypes
@@ -63,7 +77,7 @@ class DecodeParameters(msgspec.Struct, array_like=True, tag="decode parameters")
 
 
 class EncodeRows(msgspec.Struct, array_like=True, tag="encode rows"):
-    """Makes DataRow messages."""
+    """The job that turns rows of texts into DataRow messages."""
 
     result_type: ClassVar[Any] = bytes
 
@@ -81,17 +95,23 @@ class EncodeRows(msgspec.Struct, array_like=True, tag="encode rows"):
 
 
 class CopyLayout(msgspec.Struct, array_like=True):
+    """Describes the data of one COPY: its options, and the types of its columns."""
+
     options: CopyOptions
     types: ValueTypes
 
     def format(self) -> CopyFormat:
+        """Returns a new reader and writer for this layout."""
         if self.options.format == "binary":
             return BinaryFormat(self.types.oids, self.types.codecs())
         return CsvFormat(self.options) if self.options.format == "csv" else TextFormat(self.options)
 
 
 class WriteCopyData(msgspec.Struct, array_like=True, tag="write copy"):
-    """Makes CopyData messages. Drivers expect the `start` in one message with the first row."""
+    """The job that turns rows of texts into CopyData messages, one for each row.
+
+    `start` is the header of the format, or b"". Drivers expect it in one message with the first row.
+    """
 
     result_type: ClassVar[Any] = bytes
 
@@ -102,7 +122,9 @@ class WriteCopyData(msgspec.Struct, array_like=True, tag="write copy"):
 
     def run(self, evaluator: object = None) -> bytes:
         lines = map(self.layout.format().write, self.rows)
-        return b"".join([messages.framed(b"d", line if at else self.start + line) for at, line in enumerate(lines)])
+        return b"".join(
+            [messages.framed(b"d", line if index else self.start + line) for index, line in enumerate(lines)]
+        )
 
 
 class CopyBatch(msgspec.Struct, array_like=True):
@@ -113,7 +135,11 @@ class CopyBatch(msgspec.Struct, array_like=True):
 
 
 class CopyProgress(msgspec.Struct, array_like=True):
-    """The data has ended with `rest` bytes of an unfinished row, or at a `malformed` row of another width."""
+    """The result of reading one piece of the data of COPY FROM, and the state with which the next piece is read.
+
+    `expects_header` and `is_finished` are as in `CopyFormat`. `batches` has the complete rows. The piece has ended with
+    `rest` bytes of an unfinished row, or at a `malformed` row, which has the wrong number of values.
+    """
 
     expects_header: bool
     is_finished: bool = False
@@ -123,6 +149,12 @@ class CopyProgress(msgspec.Struct, array_like=True):
 
 
 class ReadCopyData(msgspec.Struct, array_like=True, tag="read copy"):
+    """The job that parses a piece of the data of COPY FROM into batches of rows.
+
+    `before` is the result for the previous piece, and `data` begins with the unfinished row that it has left. After a
+    piece that `is_last`, the client sends no more.
+    """
+
     result_type: ClassVar[Any] = CopyProgress
 
     layout: CopyLayout
@@ -144,12 +176,15 @@ class ReadCopyData(msgspec.Struct, array_like=True, tag="read copy"):
             raise TooLarge(f"a row of COPY has at most {MAX_MESSAGE_BYTES} bytes")
         progress = CopyProgress(format.expects_header, format.is_finished, rest=len(data))
         width = len(self.layout.types.oids)
-        end = next((at for at, row in enumerate(rows) if len(row) != width and (width or row != [""])), len(rows))
+        # The batches end before the first row of another width. For a table without columns, an empty line is a valid
+        # row.
+        end = next((index for index, row in enumerate(rows) if len(row) != width and (width or row != [""])), len(rows))
         if end < len(rows):
             progress.malformed = rows[end]
         start = 0
         while start < end:
-            is_long_row = not start and self.before.rest > BATCH_BYTES  # it may fill a request by itself
+            # A long row that began in an earlier piece gets a batch of its own, because it may fill a request.
+            is_long_row = not start and self.before.rest > BATCH_BYTES
             batch = rows[start : min(end, start + (1 if is_long_row else BATCH_ROWS))]
             progress.batches.append(CopyBatch(msgspec.json.encode(batch).decode(), len(batch)))
             start += len(batch)

@@ -1,5 +1,7 @@
 """Reads and writes the text, CSV and binary formats of COPY, as PostgreSQL's manual describes them.
 
+A row is a list of PostgreSQL's texts, with None for NULL. The jobs in conversions.py use these classes.
+
 *Left out*: FORCE_QUOTE, FORCE_NULL, FORCE_NOT_NULL, DEFAULT, ON_ERROR, and an ESCAPE that differs from QUOTE.
 """
 
@@ -19,11 +21,12 @@ from nodes.pgwire.errors import sql_error
 from nodes.pgwire.messages import Row
 from txstore.errors import BadRequest
 
-MALFORMED = "22P04"
+MALFORMED = "22P04"  # bad_copy_file_format
 MAX_FIELDS = 2_000  # no table has as many columns, so the rest of a line need not be split
 END = b"\\."  # old clients end the data with this line
 
 _SIGNATURE = b"PGCOPY\n\xff\r\n\0"
+# The text format writes these characters as a backslash and a letter. _BYTES is the reverse mapping.
 _LETTERS = {"\b": "b", "\f": "f", "\n": "n", "\r": "r", "\t": "t", "\v": "v"}
 _BYTES = {letter.encode(): character.encode() for character, letter in _LETTERS.items()}
 _ESCAPE = re.compile(rb"\\(?:([0-7]{1,3})|x([0-9a-fA-F]{1,2})|(.))", re.S)
@@ -31,7 +34,7 @@ _ESCAPE = re.compile(rb"\\(?:([0-7]{1,3})|x([0-9a-fA-F]{1,2})|(.))", re.S)
 
 @dataclass
 class CopyOptions:
-    """An empty delimiter, and a `null` of None, stand for the format's default."""
+    """The options of a COPY statement. An empty `delimiter`, and a `null` of None, stand for the format's default."""
 
     encoding: Encoding
     format: str = "text"
@@ -43,7 +46,11 @@ class CopyOptions:
 
 
 class CopyFormat(ABC):
-    """`start` and `finish` enclose the written rows. `is_finished` says that the data has marked its own end."""
+    """Reads and writes the rows of one COPY in one of the formats.
+
+    The bytes `start` and `finish` enclose the written rows. While reading, `expects_header` says that the header has
+    not come yet, and `is_finished` says that the data has marked its own end.
+    """
 
     start = b""
     finish = b""
@@ -51,13 +58,18 @@ class CopyFormat(ABC):
     is_finished = False
 
     @abstractmethod
-    def write(self, row: Row) -> bytes: ...
+    def write(self, row: Row) -> bytes:
+        """Returns the bytes of one row."""
 
     @abstractmethod
     def read(self, data: bytearray, is_last: bool) -> list[Row]:
-        """Removes the complete rows from `data`, and returns them. Raises BadRequest."""
+        """Removes the complete rows from `data`, and returns them. Raises BadRequest.
+
+        If the data `is_last`, no more will follow, so an unfinished row is an error.
+        """
 
     def _consume(self, data: bytearray, count: int) -> None:
+        """Removes `count` bytes that were read. Only line ends may follow the marker that ends the data."""
         del data[:count]
         if self.is_finished:
             if data.strip(b"\r\n"):
@@ -66,7 +78,11 @@ class CopyFormat(ABC):
 
 
 class _LineFormat(CopyFormat):
-    """`line` matches one line, with its content as the first group."""
+    """The common part of the text and the CSV format, in which each row is a line.
+
+    `delimiter` and `null` are the format's defaults. The pattern `line` matches one line, with its content as the first
+    group.
+    """
 
     def __init__(self, options: CopyOptions, delimiter: str, null: str, line: bytes) -> None:
         self._delimiter = options.delimiter or delimiter
@@ -79,27 +95,28 @@ class _LineFormat(CopyFormat):
     def _plain_fields(self, line: str) -> Row:
         """Splits a line that has no special characters."""
         texts: Row = list(line.split(self._delimiter, MAX_FIELDS))
-        return [None if each == self._null else each for each in texts] if self._null in texts else texts
+        return [None if text == self._null else text for text in texts] if self._null in texts else texts
 
     def read(self, data: bytearray, is_last: bool) -> list[Row]:
         if is_last and data and not data.endswith(b"\n"):
             data += b"\n"
         rows = []
-        at = 0
+        position = 0
         text = bytes(data[: data.rfind(b"\n") + 1])
+        # Lines without escapes, quotes or carriage returns can all be split at once, without the pattern.
         if self._encoding.is_unicode and not (
-            self.expects_header or self.is_finished or any(each in text for each in self._special_bytes)
+            self.expects_header or self.is_finished or any(special in text for special in self._special_bytes)
         ):
-            rows = [self._plain_fields(each) for each in UTF8.decode(text).split("\n")[:-1]]
-            at = len(text)
-        while not self.is_finished and (found := self._line.match(text, at)):
-            at = found.end()
-            line = found[1]
+            rows = [self._plain_fields(plain_line) for plain_line in UTF8.decode(text).split("\n")[:-1]]
+            position = len(text)
+        while not self.is_finished and (match := self._line.match(text, position)):
+            position = match.end()
+            line = match[1]
             self.is_finished = line == END
             if not self.expects_header and not self.is_finished:
                 rows.append(self._fields(line if self._encoding.is_unicode else self._encoding.decode(line).encode()))
             self.expects_header = False
-        self._consume(data, at)
+        self._consume(data, position)
         if is_last and data:
             raise sql_error(
                 MALFORMED, "a line has a stray carriage return, or a quote or a backslash that nothing ends"
@@ -107,18 +124,21 @@ class _LineFormat(CopyFormat):
         return rows
 
     @abstractmethod
-    def _fields(self, line: bytes) -> Row: ...
+    def _fields(self, line: bytes) -> Row:
+        """Returns the values of one line, which is in UTF-8 and has no line end."""
 
 
 class TextFormat(_LineFormat):
+    r"""COPY's default format: tabs separate the values, `\N` is NULL, and a backslash escapes special characters."""
+
     def __init__(self, options: CopyOptions) -> None:
         super().__init__(options, "\t", "\\N", rb"((?:[^\\\r\n]++|\\.)*+)\r?\n")
         escapes = {self._delimiter: self._delimiter, "\\": "\\", **_LETTERS}
-        self._escapes = str.maketrans({each: f"\\{letter}" for each, letter in escapes.items()})
+        self._escapes = str.maketrans({character: f"\\{letter}" for character, letter in escapes.items()})
         self._field = re.compile(rb"((?:[^\\%s]++|\\.)*+)%s" % ((re.escape(self._delimiter).encode(),) * 2), re.S)
 
     def write(self, row: Row) -> bytes:
-        fields = [self._null if each is None else each.translate(self._escapes) for each in row]
+        fields = [self._null if value is None else value.translate(self._escapes) for value in row]
         return self._encoding.encode(f"{self._delimiter.join(fields)}\n")
 
     def _fields(self, line: bytes) -> Row:
@@ -126,20 +146,24 @@ class TextFormat(_LineFormat):
             return self._plain_fields(UTF8.decode(line))
         null = self._null.encode()
         fields = _split_fields(self._field, line + self._delimiter.encode())
-        return [None if each == null else UTF8.decode(_ESCAPE.sub(_unescaped, each)) for each in fields]
+        return [None if field == null else UTF8.decode(_ESCAPE.sub(_unescaped, field)) for field in fields]
 
 
 def _split_fields(field: re.Pattern[AnyStr], line: AnyStr) -> list[AnyStr]:
-    return [each[1] for each in islice(field.finditer(line), MAX_FIELDS)]
+    """Returns the fields of a line in which a delimiter follows each field, even the last."""
+    return [match[1] for match in islice(field.finditer(line), MAX_FIELDS)]
 
 
-def _unescaped(found: re.Match[bytes]) -> bytes:
-    if found[3] is not None:
-        return _BYTES.get(found[3], found[3])
-    return bytes([int(found[1], 8) & 0xFF if found[1] else int(found[2], 16)])
+def _unescaped(match: re.Match[bytes]) -> bytes:
+    """Returns the byte for a match of _ESCAPE, whose groups are an octal code, a hexadecimal code, and a character."""
+    if match[3] is not None:
+        return _BYTES.get(match[3], match[3])
+    return bytes([int(match[1], 8) & 0xFF if match[1] else int(match[2], 16)])
 
 
 class CsvFormat(_LineFormat):
+    """The CSV format: values with special characters are in quotes, and by default an empty field is NULL."""
+
     def __init__(self, options: CopyOptions) -> None:
         self._quote = options.quote
         quote = re.escape(options.quote)
@@ -150,34 +174,40 @@ class CsvFormat(_LineFormat):
         self._quoted = re.compile(rf"{quote}((?:[^{quote}]++|{quote}{quote})*+){quote}")
 
     def write(self, row: Row) -> bytes:
-        fields = [self._null if each is None else self._text(each) for each in row]
+        fields = [self._null if value is None else self._text(value) for value in row]
         return self._encoding.encode(f"{self._delimiter.join(fields)}\n")
 
     def _text(self, value: str) -> str:
+        """Returns the value as a field, in quotes if it has a special character or looks like NULL or END."""
         if value != self._null and not self._special.search(value):
             return value
         return self._quote + value.replace(self._quote, self._quote * 2) + self._quote
 
     def _fields(self, line: bytes) -> Row:
         fields = _split_fields(self._field, UTF8.decode(line) + self._delimiter)
-        return [None if each == self._null else self._quoted.sub(self._unquoted, each) for each in fields]
+        return [None if field == self._null else self._quoted.sub(self._unquoted, field) for field in fields]
 
-    def _unquoted(self, found: re.Match[str]) -> str:
-        return found[1].replace(self._quote * 2, self._quote)
+    def _unquoted(self, match: re.Match[str]) -> str:
+        return match[1].replace(self._quote * 2, self._quote)
 
 
 class BinaryFormat(CopyFormat):
-    start = _SIGNATURE + bytes(8)
-    finish = b"\xff\xff"
+    """The binary format: after a header, each row has the number of its values, and then each value after its length.
+
+    `oids` are the types of the columns.
+    """
+
+    start = _SIGNATURE + bytes(8)  # no flags are set, and the header has no extension
+    finish = b"\xff\xff"  # -1 in place of a row's number of values
 
     def __init__(self, oids: Sequence[int], codecs: BinaryCodecs) -> None:
         self._oids = oids
         self._codecs = codecs
-        self._packers = [codecs.packer(each) for each in oids]
+        self._packers = [codecs.packer(oid) for oid in oids]
         self.expects_header = True
 
     def write(self, row: Row) -> bytes:
-        cells = [None if each is None else pack(each) for pack, each in zip(self._packers, row, strict=True)]
+        cells = [None if text is None else pack(text) for pack, text in zip(self._packers, row, strict=True)]
         return len(cells).to_bytes(2, "big") + messages.cells(cells)
 
     def read(self, data: bytearray, is_last: bool) -> list[Row]:
@@ -188,21 +218,21 @@ class BinaryFormat(CopyFormat):
             self.expects_header = False
         rows = []
         fields = messages.MessageReader(bytes(data), MALFORMED)
-        at = 0
-        while not self.is_finished and at < len(data):
+        consumed = 0
+        while not self.is_finished and consumed < len(data):
             try:
                 count = fields.count()
                 cells = [fields.cell() for _ in range(count)] if count == len(self._oids) else None
             except BadRequest:
                 if is_last:
                     raise
-                break
-            at = fields.at
-            self.is_finished = count == 0xFFFF
+                break  # the rest of the row comes with the next piece
+            consumed = fields.at
+            self.is_finished = count == 0xFFFF  # see `finish`
             if cells is not None:
                 pairs = zip(self._oids, cells, strict=True)
                 rows.append([None if cell is None else self._codecs.unpacked(oid, cell) for oid, cell in pairs])
             elif not self.is_finished:
                 raise sql_error(MALFORMED, f"row field count is {count}, expected {len(self._oids)}")
-        self._consume(data, at)
+        self._consume(data, consumed)
         return rows

@@ -1,4 +1,4 @@
-"""Converts between a client's encoding and the store's texts.
+"""Converts between a client's encoding, which the setting `client_encoding` chooses, and the store's Unicode texts.
 
 *Left out*: encodings with several bytes for a character, except UTF-8.
 """
@@ -13,7 +13,10 @@ from txstore.errors import NotSupported
 
 
 class Encoding(NamedTuple):
-    """`name` is PostgreSQL's, and `codec` is Python's. The methods raise BadRequest."""
+    """A character encoding of clients, with its `name` in PostgreSQL and its `codec` in Python.
+
+    `decode` and `encode` raise BadRequest with PostgreSQL's sqlstates.
+    """
 
     name: str
     codec: str
@@ -34,7 +37,7 @@ class Encoding(NamedTuple):
         try:
             return text.encode(self.codec)
         except UnicodeEncodeError as error:
-            sequence = " ".join([f"0x{each:02x}" for each in text[error.start].encode(errors="replace")])
+            sequence = " ".join([f"0x{byte:02x}" for byte in text[error.start].encode(errors="replace")])
             message = f'character with byte sequence {sequence} in encoding "UTF8" has no equivalent in encoding'
             raise sql_error("22P05", f'{message} "{self.name}"', "SET client_encoding = 'UTF8'.") from None
 
@@ -52,6 +55,7 @@ _CODECS = {
 ENCODINGS = {name: Encoding(name, codec) for name, codec in _CODECS.items()}
 UTF8 = ENCODINGS["UTF8"]
 
+# This maps each accepted spelling, in lower case and without punctuation, to PostgreSQL's name.
 _SPELLINGS = {
     "unicode": "UTF8",
     **{name.replace("_", "").lower(): name for name in ENCODINGS},
@@ -61,7 +65,10 @@ _SPELLINGS = {
 
 
 def canonical(text: str) -> str:
-    """Returns the name that PostgreSQL shows. It ignores case and punctuation. Raises NotSupported."""
+    """Returns the name that PostgreSQL shows for the encoding that a client calls `text`.
+
+    Case and punctuation do not matter. Raises NotSupported for any other encoding than those in ENCODINGS.
+    """
     if (name := _SPELLINGS.get(re.sub("[^a-z0-9]", "", text.lower()))) is None:
         raise NotSupported(f"the value {text!r:.80}: use UTF8, or an encoding with one byte for each character")
     return name

@@ -1,4 +1,8 @@
-"""Converts the store's errors to the fields of PostgreSQL's ErrorResponse."""
+"""Converts the store's errors to the fields of PostgreSQL's ErrorResponse, and defines those that end a connection.
+
+Each field has a letter, such as S for the severity, C for the sqlstate, M for the message, D for the detail and H for
+the hint. The source is the chapter "Error and Notice Message Fields" of PostgreSQL's manual.
+"""
 
 from txstore import errors
 from txstore.protocol import ids
@@ -6,7 +10,8 @@ from txstore.protocol import ids
 SERIALIZATION_FAILURE = "40001"
 QUERY_CANCELED = "57014"
 DEADLOCK_DETECTED = "40P01"
-STATEMENT_TIMEOUT = "statement timeout"
+STATEMENT_TIMEOUT = "statement timeout"  # a reason for `cancelled`
+# This maps the keys of an error's `detail` to the letters of the fields.
 _FIELDS = {
     "more": "D", "hint": "H", "position": "P", "table": "t", "column": "c", "constraint": "n", "where": "W",
     "routine": "R", "schema": "s", "type": "d",
@@ -18,7 +23,10 @@ class ClientDisconnected(Exception):
 
 
 class FatalError(Exception):
-    """The connection must end. The default sqlstate is that of a violation of the protocol."""
+    """Ends the connection, after its `fields` were sent to the client.
+
+    The default sqlstate is that of a violation of the protocol.
+    """
 
     def __init__(self, message: str, sqlstate: str = "08P01", hint: str = "") -> None:
         super().__init__(message)
@@ -30,15 +38,21 @@ def sql_error(sqlstate: str, message: str, hint: str = "") -> errors.BadRequest:
 
 
 def cancelled(reason: str = "user request") -> errors.BadRequest:
+    """Returns the error of a statement that was cancelled."""
     return sql_error(QUERY_CANCELED, f"canceling statement due to {reason}")
 
 
 def error_fields(error: errors.StoreError) -> dict[str, str]:
-    """Maps the letters of PostgreSQL's fields to their texts."""
+    """Returns the fields of the ErrorResponse for an error, by their letters.
+
+    Any error after which the transaction can simply run again becomes a serialization failure, unless it is a deadlock.
+    """
     info = error.info
+    # The two defaults are undefined_object and internal_error.
     sqlstate = info.sqlstate or ("42704" if isinstance(error, errors.NotFound) else "XX000")
     fields = {"S": "ERROR", "V": "ERROR", "C": sqlstate, "M": info.message}
     fields |= {letter: str(info.detail[name]) for name, letter in _FIELDS.items() if name in info.detail}
+    # The transaction may have committed, so the client is told how to avoid running it twice.
     if info.outcome != errors.DID_NOT_HAPPEN and info.transaction:
         fields["D"] = f"The id of the transaction is {info.transaction}."
         fields["H"] = f"Run it again only if SELECT txstore.fence('{info.transaction}') says that it is aborted."
@@ -47,6 +61,7 @@ def error_fields(error: errors.StoreError) -> dict[str, str]:
     elif sqlstate == QUERY_CANCELED or (info.conflict is not None and info.conflict.cause == errors.LOCK_TIMED_OUT):
         fields["C"] = QUERY_CANCELED
     elif _may_retry(error):
+        # The advice for a conflict moves from the end of the message to the detail.
         advice = info.conflict.help if info.conflict else ""
         fields["M"] = info.message.removesuffix(f": {advice}")
         hint = "The transaction did not happen, and may succeed if it runs again."
@@ -55,13 +70,18 @@ def error_fields(error: errors.StoreError) -> dict[str, str]:
 
 
 def notice_fields(severity: str, sqlstate: str, message: str, details: dict[str, str]) -> dict[str, str]:
+    """Returns the fields of a NoticeResponse, by their letters. `details` has the same keys as an error's `detail`."""
     fields = {"S": severity, "V": severity, "C": sqlstate, "M": message}
     return fields | {letter: details[name] for name, letter in _FIELDS.items() if name in details}
 
 
 def _may_retry(error: errors.StoreError) -> bool:
-    """A user who has reached a limit must first end other work, so that error keeps its own sqlstate."""
-    is_lost = isinstance(error, errors.TransactionAborted) and error.info.sqlstate == "25P01"  # together with its node
+    """Returns whether the transaction certainly did not happen, and may succeed if it runs again.
+
+    A user who has reached a limit must first end other work, so that error keeps its own sqlstate.
+    """
+    # 25P01 means that the transaction was lost together with its node.
+    is_lost = isinstance(error, errors.TransactionAborted) and error.info.sqlstate == "25P01"
     is_transient = error.info.retryable or is_lost or isinstance(error, errors.Unavailable)
     return (
         is_transient and error.info.outcome == errors.DID_NOT_HAPPEN and not isinstance(error, errors.TooManyRequests)

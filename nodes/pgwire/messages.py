@@ -1,5 +1,8 @@
 """Reads and writes the messages of PostgreSQL's protocol 3.0.
 
+A message has one byte for its type, four for its length, and a body. A *cell* is the bytes of one value, or None for
+NULL. The functions that are named after a message return its bytes.
+
 The source is the chapter "Message Formats" of PostgreSQL's manual.
 """
 
@@ -15,7 +18,7 @@ from nodes.pgwire.errors import sql_error
 from txstore.protocol.requests import Column
 
 Cells = list[bytes | None]
-Row = list[str | None]
+Row = list[str | None]  # PostgreSQL's text of each value, or None for NULL
 
 # These are the types of the messages that a client sends.
 QUERY = b"Q"
@@ -28,11 +31,14 @@ FLUSH = b"H"
 SYNC = b"S"
 TERMINATE = b"X"
 
-_NULL = b"\xff\xff\xff\xff"
+_NULL = b"\xff\xff\xff\xff"  # the length -1
 
 
 class MessageReader:
-    """Reads the fields of a message or of a binary value. Raises BadRequest with `sqlstate` if they are malformed."""
+    """Reads the fields of a message's body or of a binary value, one after the other.
+
+    `at` is the offset of the next field. The methods raise BadRequest with `sqlstate` if the bytes are malformed.
+    """
 
     __slots__ = ("at", "_body", "_encoding", "_sqlstate")
 
@@ -43,16 +49,19 @@ class MessageReader:
         self._encoding = encoding
 
     def take(self, count: int) -> bytes:
+        """Reads `count` bytes."""
         if not 0 <= count <= len(self._body) - self.at:
             raise sql_error(self._sqlstate, "insufficient data left in message")
         self.at += count
         return self._body[self.at - count : self.at]
 
     def count(self) -> int:
+        """Reads an unsigned integer of 16 bits."""
         data = self.take(2)
         return data[0] << 8 | data[1]
 
     def integer(self) -> int:
+        """Reads a signed integer of 32 bits."""
         data = self.take(4)  # mypyc compiles these operators, but would have to call `int.from_bytes`
         unsigned = data[0] << 24 | data[1] << 16 | data[2] << 8 | data[3]
         return unsigned - (1 << 32) if unsigned >> 31 else unsigned
@@ -61,43 +70,56 @@ class MessageReader:
         """Reads a count, and so many numbers of the type that has this `code` in the module struct."""
         if not (count := self.count()):
             return []
-        if count == 1 and code == "H":
+        if count == 1 and code == "H":  # a shortcut for a single format code
             return [self.count()]
         layout = f">{count}{code}"
         return list(struct.unpack(layout, self.take(struct.calcsize(layout))))
 
     def string(self) -> str:
-        data = self.take(self._body.find(0, self.at) + 1 - self.at or -1)[:-1]
+        """Reads a text that ends with NUL."""
+        # If there is no NUL, the length is negative, and `take` raises the error.
+        length = self._body.find(0, self.at) + 1 - self.at or -1
+        data = self.take(length)[:-1]
         return data.decode() if data.isascii() else self._encoding.decode(data)
 
     def cell(self) -> bytes | None:
+        """Reads a length, and so many bytes. Returns None for NULL."""
         length = self.integer()
         return None if length == -1 else self.take(length)
 
     def end(self) -> None:
+        """Checks that nothing is left."""
         if self.at < len(self._body):
             raise sql_error(self._sqlstate, "invalid message format")
 
 
 def framed(kind: bytes, body: bytes = b"") -> bytes:
+    """Returns a whole message of the type `kind`. Its length counts itself, but not the type."""
     return kind + (len(body) + 4).to_bytes(4, "big") + body
 
 
 def strings(*texts: str, encoding: Encoding = UTF8) -> bytes:
-    """A character that the encoding lacks becomes a question mark."""
+    """Returns the texts, each ended by NUL. A character that the encoding lacks becomes a question mark."""
     return b"".join([text.replace("\0", "").encode(encoding.codec, "replace") + b"\0" for text in texts])
 
 
-PARSE_COMPLETE, BIND_COMPLETE, CLOSE_COMPLETE, NO_DATA, PORTAL_SUSPENDED, EMPTY_QUERY, COPY_DONE = (
-    framed(bytes([kind])) for kind in b"123nsIc"
-)
+# These are the server's messages that have no body.
+PARSE_COMPLETE = framed(b"1")
+BIND_COMPLETE = framed(b"2")
+CLOSE_COMPLETE = framed(b"3")
+NO_DATA = framed(b"n")
+PORTAL_SUSPENDED = framed(b"s")
+EMPTY_QUERY = framed(b"I")
+COPY_DONE = framed(b"c")
 
 
 def authentication(step: int, data: bytes = b"") -> bytes:
+    """Returns the Authentication message with the code `step`, such as 0 for AuthenticationOk."""
     return framed(b"R", step.to_bytes(4, "big") + data)
 
 
 def error_response(fields: dict[str, str], kind: bytes = b"E", encoding: Encoding = UTF8) -> bytes:
+    """Returns ErrorResponse with these fields, which are keyed by their letters. Empty fields are left out."""
     return framed(kind, strings(*[letter + text for letter, text in fields.items() if text], "", encoding=encoding))
 
 
@@ -106,13 +128,15 @@ def notice_response(fields: dict[str, str], encoding: Encoding = UTF8) -> bytes:
 
 
 def notification(sender: int, channel: str, payload: str) -> bytes:
+    """Returns NotificationResponse in UTF-8. `sender` is the pid of the session that has notified."""
     return framed(b"A", sender.to_bytes(4, "big") + strings(channel, payload))
 
 
 def notification_in(encoding: Encoding, message: bytes) -> bytes:
-    """Converts what `notification` has returned."""
+    """Converts a message that `notification` has returned to a client's encoding."""
     if encoding.is_unicode:
         return message
+    # After five bytes of header come four for the sender, and then the two texts.
     return framed(b"A", message[5:9] + message[9:].decode().encode(encoding.codec, "replace"))
 
 
@@ -124,20 +148,22 @@ def row_description(columns: Sequence[Column] | None, formats: Sequence[int], en
     """Returns RowDescription, or NoData for a statement that returns no rows."""
     if columns is None:
         return NO_DATA
-    fields = [_field(column, formats[at], encoding) for at, column in enumerate(columns)]
+    fields = [_field(column, formats[index], encoding) for index, column in enumerate(columns)]
     return framed(b"T", len(columns).to_bytes(2, "big") + b"".join(fields))
 
 
 @lru_cache(maxsize=4_096)
 def _field(column: Column, format: int, encoding: Encoding) -> bytes:
+    """Returns the part of RowDescription that describes one column."""
     oid = types.oid_of(column)
+    # The two zeros say that the column belongs to no table. A size of -1 means a variable length.
     details = struct.pack(">IHIhiH", 0, 0, oid, types.SIZES.get(oid, -1), column.modifier, format)
     return strings(column.name, encoding=encoding) + details
 
 
 def cells(values: Sequence[bytes | None]) -> bytes:
     """Returns each value after its length."""
-    return b"".join([_NULL if each is None else len(each).to_bytes(4, "big") + each for each in values])
+    return b"".join([_NULL if value is None else len(value).to_bytes(4, "big") + value for value in values])
 
 
 def data_row(values: Cells) -> bytes:
@@ -145,14 +171,15 @@ def data_row(values: Cells) -> bytes:
 
 
 def copy_response(kind: bytes, is_binary: bool, width: int) -> bytes:
-    """`kind` is G if the client sends the rows, and H if the server does."""
+    """Returns CopyInResponse if `kind` is G, or CopyOutResponse if it is H, for rows of `width` columns."""
     return framed(kind, struct.pack(f">BH{width}H", is_binary, width, *[is_binary] * width))
 
 
 def text_rows(rows: list[Row], encoding: Encoding) -> bytes:
+    """Returns a DataRow in the text format for each row. Raises BadRequest if the encoding lacks a character."""
     if encoding is UTF8:
-        return b"".join([data_row([None if each is None else each.encode() for each in row]) for row in rows])
-    return b"".join([data_row([None if each is None else encoding.encode(each) for each in row]) for row in rows])
+        return b"".join([data_row([None if text is None else text.encode() for text in row]) for row in rows])
+    return b"".join([data_row([None if text is None else encoding.encode(text) for text in row]) for row in rows])
 
 
 class Bind:

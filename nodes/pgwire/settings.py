@@ -1,4 +1,8 @@
-"""Keeps a session's settings. Those that concern the shards and the workers travel with each statement."""
+"""Keeps a session's settings, which SET changes and SHOW reads, and validates their values.
+
+Settings that concern the shards and the workers travel with each statement. Other modules import this one as `guc`,
+which is PostgreSQL's word for a setting. docs/how-to/connecting.md lists the settings for users.
+"""
 
 from __future__ import annotations
 
@@ -27,9 +31,11 @@ from txstore.version import VERSION
 
 MAX_DURATION_MS = 2**31 - 1
 OUTCOME_MARGIN_MS = 5_000  # after its timeout, a statement has at least this long to learn whether it has happened
-MAX_CHARACTERS = 200
+MAX_CHARACTERS = 200  # of a value
 MAX_CUSTOM_CHARACTERS = 32_000  # of the names and values of all settings such as app.tenant
-MAX_PATH_CHARACTERS = 2_000
+MAX_PATH_CHARACTERS = 2_000  # of search_path
+
+# These are the names of the settings to which other code refers.
 AS_OF = "txstore.as_of"
 STALENESS = "txstore.max_staleness_ms"
 IDEMPOTENCY_KEY = "txstore.idempotency_key"
@@ -44,21 +50,25 @@ IDLE_IN_TRANSACTION = "idle_in_transaction_session_timeout"
 IDLE_SESSION = "idle_session_timeout"
 LOCK_TIMEOUT = "lock_timeout"
 TRANSACTION_TIMEOUT = "transaction_timeout"
+# The client gets a ParameterStatus message whenever one of these changes.
 REPORTED = (
     "application_name", "client_encoding", "DateStyle", READ_ONLY, "in_hot_standby", "integer_datetimes",
     "IntervalStyle", "is_superuser", "server_encoding", "server_version", "session_authorization",
     "standard_conforming_strings", "TimeZone",
 )  # fmt: skip
 
+# `_timeout` relies on the order, from the largest unit to the smallest.
 _UNITS_MS = {"d": 86_400_000, "h": 3_600_000, "min": 60_000, "s": 1_000, "ms": 1, "": 1, "us": 0.001}
 _BOOLEANS = {
     **dict.fromkeys(("on", "true", "t", "yes", "y", "1"), "on"),
     **dict.fromkeys(("off", "false", "f", "no", "n", "0"), "off"),
 }
 _TIMEOUTS = (LOCK_TIMEOUT, TRANSACTION_TIMEOUT, IDLE_IN_TRANSACTION, IDLE_SESSION)
+# A custom setting has a dot in its name, and a prefix that belongs neither to txstore nor to an extension.
 _CUSTOM = re.compile(r"(?!(txstore|plpgsql|auto_explain|pg_trgm|pgcrypto)\.)[a-z_][a-z0-9_$]*(\.[a-z_][a-z0-9_$]*)+")
 _LEVELS = ("debug5", "debug4", "debug3", "debug2", "debug", "debug1", "log", "info", "notice", "warning", "error")
 _INTERVAL_STYLES = ("postgres", "postgres_verbose", "sql_standard", "iso_8601")
+# These values of TimeZone, DateStyle and IntervalStyle travel as "", which stands for the default.
 _DEFAULT_TIMES = ("UTC", "Etc/UTC", "GMT", "ISO, MDY", "postgres")
 _DATE_FORMS = {"iso": "ISO", "sql": "SQL", "postgres": "Postgres", "german": "German"}
 _DATE_ORDERS = {
@@ -67,10 +77,15 @@ _DATE_ORDERS = {
 }  # fmt: skip
 
 Validator = Callable[[str], str]
-"""Returns the value to keep. Raises ValueError or KeyError for an invalid one, and NotSupported for a valid one."""
+"""Takes the text that a client has given for a setting, and returns the value to keep.
+
+Raises ValueError or KeyError for an invalid text, and NotSupported for one that only PostgreSQL would accept.
+"""
 
 
 def _fixed_value(value: str, pattern: str) -> tuple[str, Validator]:
+    """Returns the default and the validator of a setting that is always `value`. `pattern` matches its spellings."""
+
     def check(text: str) -> str:
         if not re.fullmatch(pattern, text, re.I):
             raise NotSupported(f"the value {text!r}: it is always {value!r}")
@@ -84,6 +99,7 @@ def _boolean(text: str) -> str:
 
 
 def is_on(name: str, text: str) -> bool:
+    """Returns the Boolean value that `text` means. Raises BadRequest, which mentions the setting `name`."""
     if text.lower() not in _BOOLEANS:
         raise sql_error("22023", f'parameter "{name}" requires a Boolean value')
     return _boolean(text) == "on"
@@ -91,20 +107,21 @@ def is_on(name: str, text: str) -> bool:
 
 @lru_cache(maxsize=100)
 def _milliseconds(text: str) -> int:
-    if (found := re.fullmatch(r" *(\d{1,10}(?:\.\d*)?|\.\d+) *([a-z]*) *", text, re.ASCII)) is None:
+    """Reads a duration such as "1.5s". Without a unit, it is in milliseconds."""
+    if (match := re.fullmatch(r" *(\d{1,10}(?:\.\d*)?|\.\d+) *([a-z]*) *", text, re.ASCII)) is None:
         raise ValueError(text)
-    return round(float(found[1]) * _UNITS_MS[found[2]])
+    return round(float(match[1]) * _UNITS_MS[match[2]])
 
 
 def _timeout(text: str) -> str:
-    """Returns it in the largest unit that divides it, as PostgreSQL shows it."""
+    """Validates a timeout, and returns it in the largest unit that divides it, as PostgreSQL shows it."""
     if (ms := _milliseconds(text)) > MAX_DURATION_MS:
         raise ValueError(text)
     return next(f"{int(ms // size)}{unit}" for unit, size in _UNITS_MS.items() if ms % size == 0) if ms else "0"
 
 
 def _float_digits(text: str) -> str:
-    """All positive values mean the shortest text that is exact."""
+    """Validates extra_float_digits. All positive values mean the shortest text that is exact."""
     if not -15 <= int(text) <= 3:
         raise ValueError(text)
     if int(text) < 1:
@@ -119,12 +136,17 @@ def _fraction(text: str) -> str:
 
 
 def _date_style(text: str, current: str) -> str:
-    """The text may name a form, an order or both. A part that it leaves out stays, except that German means DMY."""
-    keywords = {each.strip(' "').lower() for each in text.split(",")}
-    forms, orders = ({names[each] for each in keywords if each in names} for names in (_DATE_FORMS, _DATE_ORDERS))
+    """Returns the DateStyle that results if a client sets `text` while the style is `current`.
+
+    The text may name a form, an order or both. A part that it leaves out stays, except that German means DMY.
+    """
+    keywords = {part.strip(' "').lower() for part in text.split(",")}
+    forms = {_DATE_FORMS[keyword] for keyword in keywords if keyword in _DATE_FORMS}
+    orders = {_DATE_ORDERS[keyword] for keyword in keywords if keyword in _DATE_ORDERS}
     if len(forms) > 1 or len(orders) > 1 or keywords - _DATE_FORMS.keys() - _DATE_ORDERS.keys():
         raise ValueError(text)
     form, order = current.split(", ")
+    # Each set has at most one element, which `min` takes out.
     return f"{min(forms, default=form)}, {min(orders, default='DMY' if 'german' in keywords else order)}"
 
 
@@ -134,29 +156,32 @@ def _one_of(values: tuple[str, ...]) -> Validator:
 
 def _idempotency_key(text: str) -> str:
     if text:
-        ids.key_of(text)
+        ids.key_of(text)  # raises an error for an invalid key
     return text
 
 
 def _search_path(text: str) -> str:
-    schemas_in(text)
+    schemas_in(text)  # raises an error for an invalid list
     return text
 
 
 _schemas = lru_cache(maxsize=1_000)(resolve_search_path)
 
 
+# A client can read these settings, but cannot set them.
 _FIXED = {
     "server_version": f"18.0 (txstore {VERSION})", "server_version_num": "180000", "server_encoding": "UTF8",
     "integer_datetimes": "on", "in_hot_standby": "off", "is_superuser": "off", "max_identifier_length": "63",
 }  # fmt: skip
+# These take any value, and have no effect.
 _TUNING_SETTINGS = {"jit": "off", "synchronize_seqscans": "on", "work_mem": "32MB", "synchronous_commit": "on"}
-# Both values mean the same here, as they do in a PostgreSQL that has no policies, no functions, only standard strings,
-# and no read-only transaction that can fail.
+# For these, "on" and "off" mean the same, as they do in a PostgreSQL that has no policies, only standard strings, and
+# no read-only transaction that can fail. Only check_function_bodies has an effect: it travels in `StatementContext`.
 _NO_OP_SETTINGS = {
     "row_security": "on", "check_function_bodies": "on", "escape_string_warning": "on",
     f"default_{DEFERRABLE}": "off", DEFERRABLE: "off",
 }  # fmt: skip
+# This has the default and the validator of each setting that a client can set. The validator `str` accepts any text.
 _SETTABLE: dict[str, tuple[str, Validator]] = {
     **{name: (value, str) for name, value in _TUNING_SETTINGS.items()},
     **{name: (value, _boolean) for name, value in _NO_OP_SETTINGS.items()},
@@ -188,15 +213,19 @@ _DEFAULTS = {name: default for name, (default, _) in _SETTABLE.items()} | _FIXED
 
 _DEFAULT_DATABASE = DatabaseInfo()
 
-SavedSettings = tuple[dict[str, str], dict[str, str]]
+SavedSettings = tuple[dict[str, str], dict[str, str]]  # the values from SET, and those from SET LOCAL
 
 
 class SessionSettings:
-    """Names are in lower case. `server_values` are settings that the client cannot change. The other attributes follow
-    from the settings, and are kept because every statement needs them.
+    """The settings of one session. `settings[name]` returns the current value, and takes the name in lower case.
+
+    A value comes from the first of these layers that has it: SET LOCAL (`_local`), SET (`_changed`), the start of the
+    session (`_initial`), and the defaults. `server_values` are settings that the client cannot change. The other
+    attributes follow from the settings, and are kept because every statement needs them.
 
     `statement_timeout_ms` limits a whole statement, and is 0 unless the client has set it. `request_timeout_ms` limits
-    each of its requests, such as a batch of COPY. The request gets the longer `timeout_ms`, to learn its outcome."""
+    each of its requests, such as a batch of COPY. The request gets the longer `timeout_ms`, to learn its outcome.
+    """
 
     def __init__(self, user: str, pid: int, database: DatabaseInfo = _DEFAULT_DATABASE, user_id: int = 0) -> None:
         self._user_id = user_id
@@ -207,19 +236,20 @@ class SessionSettings:
         self._initial: dict[str, str] = {}
         self._changed: dict[str, str] = {}  # this and `_local` are replaced, never modified, so that saving is cheap
         self._local: dict[str, str] = {}
-        self._reported: dict[str, str] = {}
+        self._reported: dict[str, str] = {}  # what the client was last told
         self._temp_schema = ""
         self._defaults = _DEFAULTS  # a custom setting stays once it was set, as in PostgreSQL
         self._on_change()
 
     def _on_change(self) -> None:
+        """Computes all attributes that follow from the settings."""
         self._is_dirty = True
         self.version += 1
         self._values = {**self._initial, **self._changed, **self._local}
         self._values.setdefault(DEFERRABLE, self[f"default_{DEFERRABLE}"])
         self.encoding = encodings.ENCODINGS[self["client_encoding"]]
         styles = [self[name] for name in ("timezone", "datestyle", "intervalstyle")]
-        self.times = TimeSettings(*["" if each in _DEFAULT_TIMES else each for each in styles])
+        self.times = TimeSettings(*["" if style in _DEFAULT_TIMES else style for style in styles])
         self.context = StatementContext(
             role="" if self["role"] == "none" else self["role"],
             thresholds=tuple([(name, self[name]) for name in TRIGRAM_THRESHOLDS if name in self._values]),
@@ -229,8 +259,8 @@ class SessionSettings:
             search_path=temporary.on_path(self._temp_schema, _schemas(self["search_path"], self.current_user)),
             temp_schema=self._temp_schema,
         )
-        if new := self._values.keys() - self._defaults.keys():
-            self._defaults = self._defaults | dict.fromkeys(new, "")
+        if new_custom_names := self._values.keys() - self._defaults.keys():
+            self._defaults = self._defaults | dict.fromkeys(new_custom_names, "")
         self.reads_past = bool(self[AS_OF]) or self[STALENESS] != "0"
         self.reads_all_latest = not (self.reads_past or self[SHARD])
         self.plan_scope = msgspec.msgpack.encode((self._user_id, self.context, self.times))  # see `KnownStatements`
@@ -262,23 +292,32 @@ class SessionSettings:
         return self.server_values[name] if name in self.server_values else self._defaults[name]
 
     def facts(self, is_read_only: bool, isolation: str) -> dict[str, object]:
-        """Returns its part of `Statement.session`."""
+        """Returns the settings' part of `Statement.session`, from which the embedded PostgreSQL learns of the session.
+
+        The arguments are the modes of the current transaction.
+        """
         values = {**self._defaults, **self.server_values, **self._values, ISOLATION: isolation}
         values["transaction_read_only"] = "on" if is_read_only else "off"
         return {"pid": self._pid, "settings": values, "initial": self._initial}
 
     def note_commit(self, id: str) -> None:
+        """Shows the id of the transaction that has just committed in txstore.last_transaction."""
         self.server_values[LAST_TRANSACTION] = id
         self.version += 1
 
     def use_temp_schema(self, name: str) -> None:
+        """Makes `name` the session's temporary schema. "" means that it has none."""
         self._temp_schema = name
         self._on_change()
 
     def check_room(self, name: str, text: str) -> None:
         """Raises TooLarge unless a custom setting may get this value."""
-        others = self._defaults.keys() - _DEFAULTS.keys() - {name}
-        sizes = [len(each) + max(len(self[each]), len(self._changed.get(each, ""))) for each in others]
+        other_names = self._defaults.keys() - _DEFAULTS.keys() - {name}
+        # A value that SET LOCAL hides comes back after the transaction, so the longer of the two counts.
+        sizes = [
+            len(other_name) + max(len(self[other_name]), len(self._changed.get(other_name, "")))
+            for other_name in other_names
+        ]
         if sum(sizes) + len(name) + len(text) > MAX_CUSTOM_CHARACTERS:
             raise TooLarge(f"the custom settings of a session have at most {MAX_CUSTOM_CHARACTERS} characters together")
 
@@ -288,18 +327,21 @@ class SessionSettings:
         self._on_change()
 
     def set(self, name: str, text: str | None, is_local: bool = False) -> None:
-        """None resets the value. Raises BadRequest."""
-        value = validate(name, self[name] if text is None and name in self else text or "", self)
-        value = self._initial.get(name, _DEFAULTS.get(name, "")) if text is None else value
-        others = {each: setting for each, setting in self._local.items() if each != name}
+        """Runs SET, or SET LOCAL if the value `is_local`. A `text` of None resets the setting. Raises BadRequest."""
+        # A reset validates the current value, so that an unknown or fixed setting is refused as it is for SET.
+        checked_text = self[name] if text is None and name in self else text or ""
+        value = validate(name, checked_text, self)
+        if text is None:
+            value = self._initial.get(name, _DEFAULTS.get(name, ""))
+        other_locals = {local_name: setting for local_name, setting in self._local.items() if local_name != name}
         changed = self._changed | {name: value}
         if text is None:
             del changed[name]
-        self.restore((self._changed, others | {name: value}) if is_local else (changed, others))
+        self.restore((self._changed, other_locals | {name: value}) if is_local else (changed, other_locals))
 
     def reset_all(self) -> None:
-        """As in PostgreSQL, the role stays."""
-        changed, local = ({name: value for name, value in each.items() if name == "role"} for each in self.saved())
+        """Runs RESET ALL. As in PostgreSQL, the role stays."""
+        changed, local = ({name: value for name, value in layer.items() if name == "role"} for layer in self.saved())
         self.restore((changed, local))
 
     @property
@@ -307,6 +349,7 @@ class SessionSettings:
         return self["session_authorization"] if self["role"] == "none" else self["role"]
 
     def saved(self) -> SavedSettings:
+        """Returns the state to which `restore` goes back after a rollback."""
         return self._changed, self._local
 
     def restore(self, saved: SavedSettings) -> None:
@@ -315,18 +358,19 @@ class SessionSettings:
             self._on_change()
 
     def end_transaction(self) -> None:
+        """Drops the values from SET LOCAL."""
         if self._local:
             self.restore((self._changed, {}))
 
     def unreported_changes(self) -> list[tuple[str, str]]:
-        """Returns the settings that clients follow, if they have changed since the last call."""
+        """Returns the name and the value of each REPORTED setting that has changed since the last call."""
         if not self._is_dirty:
             return []
         values = {name: self[name.lower()] for name in REPORTED}
-        found = [(name, value) for name, value in values.items() if self._reported.get(name) != value]
+        changes = [(name, value) for name, value in values.items() if self._reported.get(name) != value]
         self._reported = values
         self._is_dirty = False
-        return found
+        return changes
 
     def wants(self, severity: str) -> bool:
         """Returns whether the client wants notices of this severity."""
@@ -339,12 +383,14 @@ def is_custom(name: str) -> bool:
 
 
 def validate_initial(name: str, text: str, settings: SessionSettings) -> str:
+    """Works like `validate`, for a value with which a session starts."""
     if name == ISOLATION:
         raise NotSupported(f"{ISOLATION} outside a transaction: set {DEFAULT_ISOLATION}")
     return validate(name, text, settings)
 
 
 def validate(name: str, text: str, settings: SessionSettings) -> str:
+    """Returns the value that the setting `name` keeps for a client's `text`. Raises BadRequest or TooLarge."""
     if is_custom(name):
         settings.check_room(name, text)
         return text
@@ -355,7 +401,10 @@ def validate(name: str, text: str, settings: SessionSettings) -> str:
     try:
         if len(text) > (MAX_PATH_CHARACTERS if name == "search_path" else MAX_CHARACTERS):
             raise ValueError(text)
-        return _date_style(text, settings[name]) if name == "datestyle" else _SETTABLE[name][1](text)
+        if name == "datestyle":  # only this setting depends on its current value
+            return _date_style(text, settings[name])
+        _, validator = _SETTABLE[name]
+        return validator(text)
     except (ValueError, KeyError):
         raise sql_error("22023", f'invalid value for parameter "{name}": "{text:.80}"') from None
     except NotSupported as error:

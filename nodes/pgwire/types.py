@@ -1,6 +1,7 @@
-"""Maps the store's names of types to PostgreSQL's object ids, which psycopg lists.
+"""Maps the store's names of types to PostgreSQL's object ids (oids), by which the protocol names a type.
 
-The nodes tell the ids of users' own types, and of row types.
+psycopg lists the ids of the built-in types. The ids of users' own types, and of row types, come from the nodes with
+each result.
 """
 
 from functools import lru_cache
@@ -11,23 +12,34 @@ from psycopg.postgres import types as pg_types
 from txstore.protocol.requests import Column, Result
 
 TEXT = 25
-TEXTS = 1009
+TEXTS = 1009  # text[]
 VOID = 2278
 MAX_DEPTH = 8  # of types within types, for the binary format
-ARRAY, BASE, COMPOSITE, DOMAIN, ENUM = "abcde"  # only extensions have base types
+# These are the kinds of a `UserType`. Except for ARRAY, they are the letters of `pg_type.typtype`.
+ARRAY = "a"
+BASE = "b"  # only extensions have base types
+COMPOSITE = "c"
+DOMAIN = "d"
+ENUM = "e"
+# This has the size in bytes of the built-in types with a fixed length, by oid, as RowDescription reports it.
 SIZES = {
     16: 1, 18: 1, 19: 64, 20: 8, 21: 2, 23: 4, 26: 4, 700: 4, 701: 8, 1082: 4, 1083: 8, 1114: 8, 1184: 8, 1186: 16,
     1266: 12, 2950: 16,
 }  # fmt: skip
-ELEMENTS = {each.array_oid: each.oid for each in pg_types if each.array_oid}
-NAMES = {each.oid: each.name.strip('"') for each in pg_types}
+# This maps the oid of each array type to that of its elements.
+ELEMENTS = {info.array_oid: info.oid for info in pg_types if info.array_oid}
+NAMES = {info.oid: info.name.strip('"') for info in pg_types}
 
 _ALIASES = {"int": "int4"}
-_UNLISTED = {"VOID": VOID, "ANYARRAY": 2277}
+_UNLISTED = {"VOID": VOID, "ANYARRAY": 2277}  # psycopg does not list these
 
 
 class UserType(NamedTuple):
-    """`parts` are the ids of an ARRAY's elements, of a COMPOSITE's fields, or of a DOMAIN's base type."""
+    """The definition of a type that is not built in, as far as casts and the binary format need it.
+
+    `sql` is its name in SQL. `parts` are the ids of an ARRAY's elements, of a COMPOSITE's fields, or of a DOMAIN's base
+    type. Only the row type of a table or a view, and an array of that, `may_change` under the same id.
+    """
 
     sql: str
     kind: str
@@ -41,22 +53,26 @@ def oid_of(column: Column) -> int:
 
 def of_parameters(described: Result) -> list[int]:
     """Returns the ids of the types that the store has found for a statement's parameters."""
-    found = described.description
-    assert found is not None, "the statement was described"
-    return [found.type_ids.get(at) or _oid_by_name(type) for at, type in enumerate(found.parameters)]
+    description = described.description
+    assert description is not None, "the statement was described"
+    return [description.type_ids.get(index) or _oid_by_name(type) for index, type in enumerate(description.parameters)]
 
 
 @lru_cache(maxsize=1024)
 def _oid_by_name(type: str) -> int:
+    """Returns the id of a type that the store calls `type`. An unknown type counts as text."""
     name = type.removesuffix("[]").lower()
-    found = pg_types.get(_ALIASES.get(name, name)) if type.isupper() else None  # only built-in types are in upper case
+    info = pg_types.get(_ALIASES.get(name, name)) if type.isupper() else None  # only built-in types are in upper case
     if type.endswith("[]"):
-        return TEXTS if found is None else found.array_oid
-    return _UNLISTED.get(type, TEXT) if found is None else found.oid
+        return TEXTS if info is None else info.array_oid
+    return _UNLISTED.get(type, TEXT) if info is None else info.oid
 
 
 def cast_to(oid: int) -> str:
-    """Returns the SQL for a built-in type, or "". Without quotes, `char` and `bit` would mean a length of one."""
+    """Returns the SQL name of the built-in type `oid` for use in a cast, or "" for any other type.
+
+    The name is in quotes, because without them `char` and `bit` would mean a length of one.
+    """
     if oid in ELEMENTS:
         return f'"{NAMES[ELEMENTS[oid]]}"[]'
     return f'"{NAMES[oid]}"' if oid in NAMES else ""

@@ -1,7 +1,11 @@
 """Moves rows into the embedded database's tables, and reads them back together with their index entries.
 
+Rows go in by COPY, and come back by a SELECT that also computes their keys in the store's indexes. A table without a
+usable primary key has a *hidden key* in the store. PostgreSQL does not have that column, so it is put back here.
+
 *Invariant*: loading never validates a stored row. It may have aged, passed its CHECK in another time zone, or be too
-long for an index that did not see it. COPY always applies these rules, so they are suspended where that matters.
+long for an index that did not see it. COPY always applies these *rules* (CHECKs, domains and indexes), so they are
+suspended where that matters.
 """
 
 from __future__ import annotations
@@ -31,7 +35,7 @@ from txstore.protocol.zones import rules_of
 
 ANALYSED_ROWS = 500  # PostgreSQL needs statistics to find a good plan for more rows
 
-STORED_TIMES = TimeSettings("UTC", "ISO, MDY", "postgres")
+STORED_TIMES = TimeSettings("UTC", "ISO, MDY", "postgres")  # stored texts have these settings, whatever the session's
 _GEOMETRIC_INDEX = re.compile(r" USING (sp)?gist .*\b(point|box|polygon|circle)\b", re.I | re.S)
 
 
@@ -44,6 +48,7 @@ class FetchedRow(NamedTuple):
     position: bytes
 
     def entries(self, table: TableDef, index_defs: Sequence[TableDef]) -> list[Row | None]:
+        """Returns the row's entry in each of the indexes, or None where a partial index leaves it out."""
         key = key_of(table, self.row)
         return [
             None if key_values is None else indexes.entry(index, key_values, key)
@@ -52,8 +57,12 @@ class FetchedRow(NamedTuple):
 
 
 def set_clock_sql(now_us: int, session: str, statement_us: int = 0) -> str:
-    """Returns the statements that set what the functions for the clock and the session show (setup/)."""
-    now, statement = (datetimes.timestamptz_to_text(each) for each in (now_us, max(now_us, statement_us)))
+    """Returns the statements that set what the functions for the clock and the session show (setup/).
+
+    `now_us` is the time of the transaction, and `statement_us` that of the statement, in microseconds. `session` is
+    JSON, as in `Statement`.
+    """
+    now, statement = (datetimes.timestamptz_to_text(time_us) for time_us in (now_us, max(now_us, statement_us)))
     times = f"SET LOCAL txstore.now = '{now}'; SET LOCAL txstore.statement_time = '{statement}'"
     return f"{times}; SET LOCAL txstore.session = {quote_literal(session or '{}')}"
 
@@ -61,7 +70,7 @@ def set_clock_sql(now_us: int, session: str, statement_us: int = 0) -> str:
 def time_settings_sql(times: TimeSettings) -> str:
     """Returns the statements that apply a session's settings, or "" if it has the default ones. Raises BadRequest."""
     if times.zone:
-        rules_of(times.zone)
+        rules_of(times.zone)  # this refuses an unknown zone
     values = {"TimeZone": times.zone, "DateStyle": times.date_style, "IntervalStyle": times.interval_style}
     return "; ".join([f"SET LOCAL {name} = {quote_literal(value)}" for name, value in values.items() if value])
 
@@ -70,8 +79,8 @@ def avoid_indexes_sql(entries: Catalog, tables: Iterable[TableDef]) -> str:
     """Returns the statements that turn off index scans if a table may have a GiST index over shapes, or else "". One
     NaN makes such an index lose other rows, even after it was rolled back."""
     for table in tables:
-        for index in [each for each in entries.dependents(table) if "gist (" in each.script]:
-            if _GEOMETRIC_INDEX.search(" ".join([index.script, *(each.type for each in table.columns)])):
+        for index in [dependent for dependent in entries.dependents(table) if "gist (" in dependent.script]:
+            if _GEOMETRIC_INDEX.search(" ".join([index.script, *(column.type for column in table.columns)])):
                 return "SET LOCAL enable_indexscan = off; SET LOCAL enable_bitmapscan = off"
     return ""
 
@@ -94,18 +103,19 @@ def resume_rules_sql(written: Iterable[TableDef] = (), resolves_conflicts: bool 
 
 
 def without_triggers(database: EmbeddedDatabase, tables: list[TableDef], script: list[str]) -> list[str]:
-    """Encloses statements that must not fire the triggers of these tables."""
-    if not (muted := [each for each in tables if has_triggers(database.entries, each)]):
+    """Returns the statements of `script`, enclosed in those that keep the triggers of these tables from firing."""
+    if not (muted := [table for table in tables if has_triggers(database.entries, table)]):
         return script
-    scripts = [part.script for each in muted for part in database.entries.parts(each)]
-    if not any(" ENABLE ALWAYS " in each or " ENABLE REPLICA " in each for each in scripts):  # this changes no catalog
+    scripts = [part.script for table in muted for part in database.entries.parts(table)]
+    # The setting changes no catalog, but it does not stop the triggers that are enabled in these ways.
+    if not any(" ENABLE ALWAYS " in sql or " ENABLE REPLICA " in sql for sql in scripts):
         return ["SET LOCAL session_replication_role = replica", *script, "SET LOCAL session_replication_role = origin"]
     database.count_dead_entries(len(muted))
     return [f"CALL txstore_mute({_array(muted)}::regclass[], false)", *script, "CALL txstore_unmute()"]
 
 
 def _array(entries: Iterable[TableDef]) -> str:
-    return f"ARRAY[{', '.join([quote_literal(each.sql_name) for each in entries])}]"
+    return f"ARRAY[{', '.join([quote_literal(entry.sql_name) for entry in entries])}]"
 
 
 def copy_in(
@@ -122,9 +132,9 @@ def copy_in(
     If an index or a generated column `runs_code`, that runs as the table's owner. A COPY that also computes defaults
     needs `enter_sql`, and a role that may insert."""
     if names is None:
-        names = {at: table.columns[at].name for at in table.loaded_columns}
+        names = {position: table.columns[position].name for position in table.loaded_columns}
     sql_name = sql_name or table.sql_name
-    printed = [_printed(table.columns[at].type, [row[at] for row in rows]) for at in names]
+    printed = [_printed(table.columns[position].type, [row[position] for row in rows]) for position in names]
     data = "\n".join(map("\t".join, zip(*printed, strict=True))) + "\n" if names else "\n" * len(rows)
     column_list = f" ({', '.join(map(quote, names.values()))})" if names else ""
     analyze = f"; ANALYZE {sql_name}" if len(rows) > ANALYSED_ROWS else ""
@@ -134,7 +144,8 @@ def copy_in(
     elif runs_code or (table.calls_routine and len(names) < len(table.visible)):
         script += f" WHERE {_act_as_owner_sql(sql_name)}; SET LOCAL ROLE NONE; SET LOCAL txstore.acts_as_owner = off"
     script = as_table(table, script, sql_name)
-    if generated := [quote_literal(name) for at, name in names.items() if table.columns[at].is_generated]:
+    if generated := [quote_literal(name) for position, name in names.items() if table.columns[position].is_generated]:
+        # COPY refuses generated columns, so they count as ordinary ones meanwhile.
         toggle = f"CALL txstore_toggle_generated({quote_literal(sql_name)}, ARRAY[{', '.join(generated)}])"
         script = f"{toggle}; {script}; {toggle}"
     return script + analyze, data.encode()
@@ -146,11 +157,11 @@ def _act_as_owner_sql(sql_name: str) -> str:
 
 def changes_catalog(table: TableDef) -> bool:
     """Returns whether `copy_in` may leave dead rows in PostgreSQL's catalogs."""
-    return table.is_materialized_view or (table.calls_routine and any(each.is_generated for each in table.columns))
+    return table.is_materialized_view or (table.calls_routine and any(column.is_generated for column in table.columns))
 
 
 def as_table(table: TableDef, statement: str, sql_name: str = "") -> str:
-    """Lets a statement that changes rows work on a materialized view too."""
+    """Adapts a statement that changes the table's rows, so that it also works on a materialized view."""
     if not table.is_materialized_view:
         return statement
     name = quote_literal(sql_name or table.sql_name)
@@ -159,10 +170,16 @@ def as_table(table: TableDef, statement: str, sql_name: str = "") -> str:
 
 def named_in(entries: Catalog, table: TableDef, rows: Sequence[Row]) -> list[TableDef]:
     """Returns the entries that values such as a REGCLASS name. PostgreSQL takes these only while it has the entries."""
-    positions = [at for at in table.visible if re.match(OBJECT_ID_TYPES, table.columns[at].type.lower())]
-    identifiers = {short_name for at in positions for row in rows for short_name in identifiers_in(row[at] or "")}
-    for at in [at for at in table.visible if _has_identifier_field(entries, table.columns[at].type)]:
-        pieces = {piece for row in rows for piece in re.split(r'[\\"]+', row[at] or "")}  # each level adds quotes
+    positions = [
+        position for position in table.visible if re.match(OBJECT_ID_TYPES, table.columns[position].type.lower())
+    ]
+    identifiers = {
+        short_name for position in positions for row in rows for short_name in identifiers_in(row[position] or "")
+    }
+    for position in [
+        position for position in table.visible if _has_identifier_field(entries, table.columns[position].type)
+    ]:
+        pieces = {piece for row in rows for piece in re.split(r'[\\"]+', row[position] or "")}  # each level adds quotes
         identifiers |= pieces | identifiers_in(" ".join(pieces))
     return entries.mentioned(identifiers)
 
@@ -170,11 +187,13 @@ def named_in(entries: Catalog, table: TableDef, rows: Sequence[Row]) -> list[Tab
 def _has_identifier_field(entries: Catalog, type: str) -> bool:
     """Returns whether a user's type has a REGCLASS or the like at any depth. Then all its fields count as names."""
     parts = [] if types.is_built_in(type) else closure(entries.mentioned(identifiers_in(type)), entries.dependencies)
-    return any(re.search(rf" {OBJECT_ID_TYPES}\b", each.script) for each in parts)
+    return any(re.search(rf" {OBJECT_ID_TYPES}\b", entry.script) for entry in parts)
 
 
 def refuse_new_names(entries: Catalog, table: TableDef, rows: Sequence[Row], existing: list[TableDef]) -> None:
-    """Raises NotSupported for a row that would become unreadable if an object were dropped or renamed."""
+    """Raises NotSupported if one of the rows names an entry, in a REGCLASS or the like, that is not among the
+    `existing` ones. Such a row would become unreadable if the object were dropped or renamed.
+    """
     for entry in named_in(entries, table, rows):
         if entry not in existing:
             message = f'storing an object identifier such as regclass for "{entry.short_name}": store it as text'
@@ -198,15 +217,19 @@ def refuse_unreadable(connection: PostgresConnection, table: TableDef) -> None:
 
 def refuse_unstable(database: EmbeddedDatabase, table: TableDef) -> None:
     """Raises NotSupported if a deferred trigger would see other values in a generated column."""
-    if database.connection.is_watched and any(each.is_generated for each in table.columns):
+    if database.connection.is_watched and any(column.is_generated for column in table.columns):
         database.connection.run(f"CALL txstore_refuse_unstable({quote_literal(table.sql_name)})")
 
 
 def refuse_unstable_keys(
     database: EmbeddedDatabase, tables: list[IndexedTable], times: TimeSettings, only_written: bool
 ) -> None:
-    """Ends the session and its clock, so that a later statement will compute the same keys to delete the entries.
-    Raises NotSupported if the writer, who has the settings `times`, would get other ones."""
+    """Raises NotSupported if an index that calls a routine gives other keys without the writer's session and clock.
+
+    A later statement must compute the same keys to delete the entries. So this computes a checksum of the keys twice:
+    with the writer's settings `times`, and with neutral ones. The transaction keeps the neutral ones afterwards. With
+    `only_written`, it skips the rows that were loaded.
+    """
     connection = database.connection
     pairs = [(stored.table, index) for stored in tables for index in stored.indexes if index.calls_routine]
     if not pairs:
@@ -219,22 +242,27 @@ def refuse_unstable_keys(
     except BadRequest as error:
         message = f"an index whose function fails without the session ({error})"
         raise NotSupported(f"{message}: give it a SET clause for the search path") from None
-    for (table, _), own, stored_result in zip(pairs, results, results[len(pairs) :], strict=False):
-        if own.get_value(0, 0) != stored_result.get_value(0, 0):
+    for (table, _), writers_result, neutral_result in zip(pairs, results, results[len(pairs) :], strict=False):
+        if writers_result.get_value(0, 0) != neutral_result.get_value(0, 0):
             message = f"an index on {table.sql_name} whose function depends on the session, the clock or chance"
             raise NotSupported(f"{message}: give it a SET clause for the time zone, or index a column instead")
 
 
 def _key_checksum_sql(table: TableDef, index: TableDef) -> str:
-    """The binary form of a value depends on no setting."""
-    keys = ", ".join(_computed_as_owner(table, ["ctid", *selected_items(table, [index])[1 + len(table.visible) :]]))
+    """Returns a query for a checksum of the index's computed keys in all rows. It hashes their binary form, which
+    depends on no setting.
+    """
+    computed = selected_items(table, [index])[1 + len(table.visible) :]  # these follow the ctid and the columns
+    keys = ", ".join(_computed_as_owner(table, ["ctid", *computed]))
     checksum = f"pg_catalog.sum(pg_catalog.hashbyteaextended(pg_catalog.record_send(ROW({keys})), 0))"
     return f"SELECT {checksum} FROM {table.sql_name}"
 
 
 @contextmanager
 def refusing_virtual_errors(tables: list[TableDef]) -> Iterator[None]:
-    """Encloses the reading of new rows. PostgreSQL computes a virtual column only then, so it takes unreadable rows."""
+    """Encloses the reading of new rows, and turns an error in a virtual column into NotSupported. PostgreSQL computes
+    such a column only when it is read, so it accepts rows that nobody can read.
+    """
     try:
         yield
     except BadRequest as error:
@@ -244,7 +272,9 @@ def refusing_virtual_errors(tables: list[TableDef]) -> Iterator[None]:
 
 
 def _printed(type: str, values: list[Value]) -> list[str]:
+    """Returns the values of one column in the text format of COPY."""
     to_text: Callable[[Value], str] = types.printer(type)
+    # The texts of these types never need escapes.
     if type in types.NATIVE.values() and type not in (*types.TEXTS, BYTEA):
         return ["\\N" if value is None else to_text(value) for value in values]
     texts = [value if value is None else to_text(value) for value in values]
@@ -265,26 +295,33 @@ def select_all_sql(table: TableDef, index_defs: Sequence[TableDef]) -> str:
 
 
 def _may_run_code(index: TableDef) -> bool:
-    """A cast to a domain runs its CHECK. PostgreSQL prints that with parentheses, unlike a constant of an enum."""
+    """Returns whether computing the index's keys may run a user's code. A cast to a domain does, because it runs the
+    domain's CHECK. PostgreSQL prints such a cast with parentheses, unlike a constant of an enum.
+    """
     detail = indexes.detail_of(index)
     has_cast = any(")::" in sql for sql in (detail.condition, *[key.expression for key in detail.keys]))
     return index.calls_routine or (has_cast and not all(name.endswith(".") for name in index.depends_on[1:]))
 
 
 def _computed_as_owner(table: TableDef, items: list[str]) -> list[str]:
-    """PostgreSQL computes a list in its order. This adds one item at the end."""
+    """Returns a select list whose items are computed as the table's owner. PostgreSQL computes a list in its order, so
+    the first item switches the role, and an added one at the end switches it back.
+    """
     first = f"CASE WHEN {_act_as_owner_sql(table.sql_name)} THEN {items[0]} END"
     return [first, *items[1:], "pg_catalog.txstore_act_as_owner(NULL)"]
 
 
 def selected_items(table: TableDef, index_defs: Sequence[TableDef]) -> list[str]:
-    items = ["ctid", *(quote(table.columns[at].name) for at in table.visible)]
+    """Returns the select list that `parse_rows` expects: the ctid, the visible columns, and then for each index its
+    condition, if it has one, and its keys that are expressions.
+    """
+    items = ["ctid", *(quote(table.columns[position].name) for position in table.visible)]
     for index in map(indexes.detail_of, index_defs):
         computed = [key.expression for key in index.keys if key.column < 0]
         if index.condition:
             items += [
                 f"({index.condition}) IS TRUE",
-                *(f"CASE WHEN {index.condition} THEN {each} END" for each in computed),
+                *(f"CASE WHEN {index.condition} THEN {expression} END" for expression in computed),
             ]
         else:
             items += computed
@@ -294,61 +331,70 @@ def selected_items(table: TableDef, index_defs: Sequence[TableDef]) -> list[str]
 def parse_rows(
     result: Result, table: TableDef, index_defs: Sequence[TableDef], skipped: set[bytes | None]
 ) -> list[FetchedRow]:
-    """Converts the result of a `select_all_sql`, except for the rows at the `skipped` places. Hidden columns are
-    NULL."""
+    """Converts the result of a `select_all_sql`, except for the rows whose ctids are `skipped`. Hidden columns are
+    NULL.
+    """
     get = result.get_value
-    numbers = [at for at in range(result.ntuples) if get(at, 0) not in skipped]
+    row_numbers = [at for at in range(result.ntuples) if get(at, 0) not in skipped]
     positions = iter(range(1, result.nfields))
 
-    def column(type: str) -> list[Value]:
+    def next_column(type: str) -> list[Value]:
+        """Parses the next column of the result, for all rows."""
         position = next(positions)
         parse = types.parser(type)
-        return [None if (cell := get(at, position)) is None else parse(cell.decode()) for at in numbers]
+        return [None if (cell := get(at, position)) is None else parse(cell.decode()) for at in row_numbers]
 
-    columns = [[None] * len(numbers) if each.is_hidden else column(each.type) for each in table.columns]
+    columns = [[None] * len(row_numbers) if column.is_hidden else next_column(column.type) for column in table.columns]
     keys = []
     for index in map(indexes.detail_of, index_defs):
-        holds = column("BOOLEAN") if index.condition else [True] * len(numbers)
-        values = [columns[key.column] if key.column >= 0 else column(key.type) for key in index.keys]
+        holds = next_column("BOOLEAN") if index.condition else [True] * len(row_numbers)
+        values = [columns[key.column] if key.column >= 0 else next_column(key.type) for key in index.keys]
         keys.append(
             [key_values if is_indexed else None for is_indexed, *key_values in zip(holds, *values, strict=True)]
         )
     return [
-        FetchedRow(list(row), [each[at] for each in keys], get(numbers[at], 0) or b"")
+        FetchedRow(list(row), [index_keys[at] for index_keys in keys], get(row_numbers[at], 0) or b"")
         for at, row in enumerate(zip(*columns, strict=True))
     ]
 
 
 def ctids_in(result: Result) -> set[bytes | None]:
+    """Returns the ctids in the result of a `select_all_sql`."""
     return {result.get_value(at, 0) for at in range(result.ntuples)}
 
 
-def restore_hidden_keys(table: TableDef, found: list[FetchedRow], stored: Sequence[Row]) -> None:
-    """Gives rows their hidden keys, which PostgreSQL does not have. Rows with the same values are interchangeable."""
+def restore_hidden_keys(table: TableDef, fetched: list[FetchedRow], stored: Sequence[Row]) -> None:
+    """Gives the `fetched` rows the hidden keys of the `stored` rows with the same values, because PostgreSQL does not
+    have these keys. Rows with the same values are interchangeable.
+    """
     (position,) = table.primary_key
     visible = [at for at in table.visible if not table.columns[at].is_generated]
     keys: dict[str, list[Value]] = {}
     for row in stored:
         keys.setdefault(_content(row, visible), []).append(row[position])
-    for each in found:
-        each.row[position] = keys[_content(each.row, visible)].pop()
+    for fetched_row in fetched:
+        fetched_row.row[position] = keys[_content(fetched_row.row, visible)].pop()
 
 
 def _content(row: Row, visible: list[int]) -> str:
+    """Returns a text by which rows with the same values in these columns are matched. True and 1 count as the same."""
     return repr([int(row[at]) if row[at] is True or row[at] is False else row[at] for at in visible])
 
 
-def is_same(copy: TableDef, found: list[FetchedRow], stored: Sequence[Row]) -> bool:
-    """Returns whether the rows of a copy are the `stored` ones of its origin, with one value in each new column."""
+def is_same(copy: TableDef, fetched: list[FetchedRow], stored: Sequence[Row]) -> bool:
+    """Returns whether a schema change has left all values as they were: the rows `fetched` from the table's `copy` are
+    the `stored` ones of its origin, with one value in each new column.
+    """
     if copy.origin is None or copy.origin.columns is None:
         return False
     positions = list(zip(copy.origin.columns, copy.columns, strict=True))
     visible = copy.visible
     expected = [[column.missing_value if at < 0 else row[at] for at, column in positions] for row in stored]
-    in_order = [[row[at] for at in visible] for row in expected], [[new.row[at] for at in visible] for new in found]
+    in_order = [[row[at] for at in visible] for row in expected], [[new.row[at] for at in visible] for new in fetched]
     if msgspec.msgpack.encode(in_order[0]) == msgspec.msgpack.encode(in_order[1]):  # unlike ==, this tells 0 from -0
         return True
-    return sorted(_content(row, visible) for row in expected) == sorted(_content(each.row, visible) for each in found)
+    # PostgreSQL may have returned the rows in another order.
+    return sorted(_content(row, visible) for row in expected) == sorted(_content(new.row, visible) for new in fetched)
 
 
 def keep_hidden_keys(
@@ -356,19 +402,19 @@ def keep_hidden_keys(
 ) -> None:
     """Gives each updated row the hidden key that it had before. PostgreSQL knows where its new version is."""
     if removed and added:
-        positions = b" ".join([each.position for each in removed]).decode()
+        positions = b" ".join([fetched.position for fetched in removed]).decode()
         ((newest,),) = connection.rows(f"CALL txstore_newest({quote_literal(table.sql_name)}, '{positions}')")
         (key,) = table.primary_key
-        by_ctid = {each.position: each.row for each in added}
+        by_ctid = {fetched.position: fetched.row for fetched in added}
         for old, position in zip(removed, newest.encode().split(), strict=True):
             if position in by_ctid:
                 by_ctid[position][key] = old.row[key]
 
 
-def assign_hidden_keys(table: TableDef, found: list[FetchedRow], prefix: bytes) -> None:
+def assign_hidden_keys(table: TableDef, fetched: list[FetchedRow], prefix: bytes) -> None:
     """Gives rows new hidden keys, which begin with `prefix`."""
-    for at, each in enumerate(found):
-        each.row[table.primary_key[0]] = hidden_key(prefix, at)
+    for number, fetched_row in enumerate(fetched):
+        fetched_row.row[table.primary_key[0]] = hidden_key(prefix, number)
 
 
 def hidden_key(prefix: bytes, number: int) -> bytes:
@@ -382,7 +428,9 @@ MAX_SHOWN_COLUMNS = 4  # of a row without a key
 
 
 def report_damage(database: EmbeddedDatabase, table: TableDef, rows: Sequence[Row]) -> None:
-    """Rolls back, and raises BadRequest if one of the rows is damaged."""
+    """Rolls back after a failed load, and searches the rows by bisection for one that PostgreSQL refuses even without
+    its rules. Raises BadRequest with advice if there is one.
+    """
     database.roll_back()
     while len(rows) > 1:
         half = len(rows) // 2
@@ -394,6 +442,7 @@ def report_damage(database: EmbeddedDatabase, table: TableDef, rows: Sequence[Ro
 
 
 def _error_of(database: EmbeddedDatabase, table: TableDef, rows: Sequence[Row]) -> StoreError | None:
+    """Tries to load the rows with the rules suspended, and returns the error if a row is to blame, or else None."""
     script, data = copy_in(table, rows)
     try:
         database.connection.run(f"BEGIN; {suspend_rules_sql([table])}; {script}", [data])
@@ -407,6 +456,7 @@ def _error_of(database: EmbeddedDatabase, table: TableDef, rows: Sequence[Row]) 
 
 
 def _condition(table: TableDef, row: Row) -> str:
+    """Returns a WHERE condition by which the user can find the row."""
     positions = [at for at in table.visible if row[at] is not None][:MAX_SHOWN_COLUMNS]
     return " AND ".join(
         f"{quote(table.columns[at].name)} = {quote_literal(types.printer(table.columns[at].type)(row[at]))}"
@@ -415,7 +465,7 @@ def _condition(table: TableDef, row: Row) -> str:
 
 
 def _remedy(table: TableDef, error: StoreError) -> str:
-    names = [each.name for each in table.columns if not each.is_hidden and may_be_unreadable(each.type)]
+    names = [column.name for column in table.columns if not column.is_hidden and may_be_unreadable(column.type)]
     if isinstance(error, TooLarge) or not names:
         return "Save it with SELECT * and DELETE it, after dropping the table's secondary indexes and foreign keys"
     changes = ", ".join([f"ALTER {quote(name)} TYPE text" for name in names])

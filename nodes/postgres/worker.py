@@ -1,6 +1,8 @@
 """Gives the tasks of a worker process their database, and defines the task that plans a request.
 
-The other tasks that need the database are in execution/ and ddl/.
+A task calls `with_database`, which connects to an embedded database and brings it in step with the catalog. The task's
+`evaluator` is the node's store of `s0`, the shard that has the catalog. The other tasks that need the database are in
+execution/, ddl/ and routines/.
 """
 
 from __future__ import annotations
@@ -35,14 +37,17 @@ MAX_CACHED_CHARACTERS = 10_000
 MAX_CACHED_BYTES = 64 << 10
 MAX_PLANNED_BYTES = 3 << 20  # of the different plans of a request; the event loop decodes them in about 0.1 s
 
-MAX_REPORTED_ENTRIES = 10
+MAX_REPORTED_ENTRIES = 10  # see `report_broken`
 MAX_CONNECTIONS = 8  # of one worker, each for another database
 
 T = TypeVar("T")
 
 
 class _WorkerState:
-    """Holds what this process keeps between tasks."""
+    """Holds what this process keeps between tasks: its connections, the catalog and the plans.
+
+    The `on_*` callbacks send reports to the node.
+    """
 
     def __init__(self) -> None:
         self.on_connected: Callable[[int, list[int]], None] = lambda pid, idle: None  # see `BackendConnected`
@@ -66,12 +71,19 @@ class _WorkerState:
 
     @contextmanager
     def in_database_of(self, user: int, session: str, layer: CatalogLayer) -> Iterator[None]:
-        """Tools such as psql look up an object's id, and use it in their next query. Each database has other ids, so
-        all workers take turns in the user's own one for such queries. pg_dump gets a second one, in which the user's
+        """Makes the enclosed task use the user's own *database for tools*. `session` is as in `Statement`.
+
+        Tools such as psql look up an object's id, and use it in their next query. Each embedded database has other ids,
+        so all workers take turns in the user's own one for such queries. pg_dump gets a second one, in which the user's
         other sessions do not replace the objects of its snapshot. Uncommitted schema changes get a third one.
-        `session` is as in `Statement`."""
+        """
         application = msgspec.json.decode(session or "{}").get("settings", {}).get("application_name")
-        kind = "private" if layer.version else "dump" if application == "pg_dump" else "catalog"
+        if layer.version:
+            kind = "private"
+        elif application == "pg_dump":
+            kind = "dump"
+        else:
+            kind = "catalog"
         self.database_name = f"{kind}{user}"
         try:
             yield
@@ -82,8 +94,11 @@ class _WorkerState:
 
     @contextmanager
     def in_cache(self, evaluator: Evaluator, context: StatementContext) -> Iterator[EmbeddedDatabase]:
-        """Yields the database of table_cache.py, whose lock the caller holds. Other workers add entries to it, and
-        drop some when the catalog has changed. The connection stays, because the next task may well be similar."""
+        """Yields the database of execution/table_cache.py, whose lock the caller holds.
+
+        Other workers add entries to it, and drop some when the catalog has changed. The connection stays open, because
+        the next task may well be similar.
+        """
         self.database_name = CACHE_DATABASE
         try:
             catalog = self.read_catalogs(evaluator, 0).of(context, NO_LAYER)
@@ -98,45 +113,55 @@ class _WorkerState:
                 self.disconnect()
 
     def connected(self, detail: DatabaseDef) -> EmbeddedDatabase:
+        """Returns the embedded database with the current `database_name` for this database of the store, and makes it
+        the one in use. It connects if necessary.
+        """
         key = self.database_name, suffix_of(detail)
         if key in self._open:
             self._open[key].connection.reacquire()
-        self._close([each for each, database in self._open.items() if not database.connection.is_open])
-        if (found := self._open.pop(key, None)) is None:
-            tools_first = sorted(self._open, key=lambda each: each[0] in ("", CACHE_DATABASE))
+        self._close([open_key for open_key, database in self._open.items() if not database.connection.is_open])
+        if (embedded := self._open.pop(key, None)) is None:
+            # Make room for one more connection. Those for tools go first, and then the least recently used.
+            tools_first = sorted(self._open, key=lambda open_key: open_key[0] in ("", CACHE_DATABASE))
             self._close(tools_first[: 1 - MAX_CONNECTIONS])
-            # A user waits only for that user's own queries.
+            # In a database for tools, a user waits only for that user's own queries, so that is no maintenance.
             is_for_tools = self.database_name not in ("", CACHE_DATABASE)
             with nullcontext() if is_for_tools else self.maintenance():
                 connection = PostgresConnection(space.root, *key, detail.locale)
                 self._report(connection)
-                found = EmbeddedDatabase(connection, self.maintenance, is_for_tools)
-        elif found is not self.database:
-            self._report(found.connection)
-        self.database = self._open[key] = found
-        return found
+                embedded = EmbeddedDatabase(connection, self.maintenance, is_for_tools)
+        elif embedded is not self.database:
+            self._report(embedded.connection)
+        self.database = self._open[key] = embedded
+        return embedded
 
     def _report(self, connection: PostgresConnection) -> None:
+        """Tells the node which process of PostgreSQL this worker uses from here on, and which ones are idle."""
         self.database = None
-        self.on_connected(connection.pid, [each.connection.pid for each in self._open.values()])
+        self.on_connected(connection.pid, [database.connection.pid for database in self._open.values()])
 
     def read_catalogs(self, evaluator: Evaluator, catalog_ts: int) -> Catalogs:
-        """Also leaves the databases that were dropped."""
+        """Returns the catalogs as of `catalog_ts`, or the current ones if it is 0, and reads them again if they have
+        changed. It also disconnects from the databases that were dropped.
+        """
         is_for_tools = bool(catalog_ts and self.database_name)
         if not self.catalogs.is_current(evaluator, catalog_ts, is_for_tools):
             with self.maintenance():
                 self.catalogs.read(evaluator, catalog_ts, is_for_tools)
-            suffixes = {suffix_of(database_def(each)) for each in self.catalogs.databases}
+            suffixes = {suffix_of(database_def(entry)) for entry in self.catalogs.databases}
             self._close([key for key in self._open if key[1] not in suffixes and not catalog_ts])
         return self.catalogs
 
     def database_for(
         self, evaluator: Evaluator, catalog_ts: int, layer: CatalogLayer, context: StatementContext
     ) -> EmbeddedDatabase:
+        """Returns the embedded database for a task, in step with the catalog. The arguments are those of
+        `with_database`.
+        """
         catalog = self.read_catalogs(evaluator, catalog_ts).of(context, layer)
         database = self.connected(database_def(catalog.entries.database))
         database.wait_for_vacuum()
-        # Past entries keep their versions when their privileges change.
+        # Past entries keep their versions when their privileges change, so plans for them need the catalog's version.
         source = evaluator, catalog_ts, catalog.entries.version if catalog_ts else layer.version
         if self._planned_for != source:
             self.plans = PlanCache()
@@ -152,6 +177,7 @@ class _WorkerState:
         return database
 
     def report_broken(self) -> None:
+        """Tells the node which entries could not be loaded (catalog/broken.py)."""
         database = self.database
         if database is not None and database.broken:
             where = f"in the database {database.entries.database.short_name}"
@@ -160,7 +186,7 @@ class _WorkerState:
 
     def disconnect(self) -> None:
         """Closes the database that is in use."""
-        self._close([key for key, each in self._open.items() if each is self.database])
+        self._close([key for key, database in self._open.items() if database is self.database])
 
     def _close(self, keys: list[tuple[str, str]]) -> None:
         for database in map(self._open.pop, keys):
@@ -178,9 +204,12 @@ def with_database(
     layer: CatalogLayer = NO_LAYER,
     context: StatementContext = DEFAULT_CONTEXT,
 ) -> T:
-    """Runs the task with a database that has the catalog in this store of `s0`. A nonzero `catalog_ts` selects the
-    catalog as of that timestamp, and `layer` lies over it. If the server dies, the task runs once more when it is
-    back."""
+    """Runs `task` with an embedded database that follows the catalog, and returns its result.
+
+    `evaluator` is the store of `s0` that has the catalog. A nonzero `catalog_ts` selects the catalog as of that
+    timestamp. `layer` has a transaction's uncommitted schema changes, which lie over it. If the server dies, the task
+    runs once more when it is back.
+    """
     try:
         with suppress(PostgresLost):
             return task(process.database_for(evaluator, catalog_ts, layer, context))
@@ -193,7 +222,11 @@ def with_database(
 
 
 class PlanStatements(msgspec.Struct, array_like=True, tag="plan"):
-    """Plans a request's statements and binds their parameters. Also makes the `templates` with these numbers."""
+    """A task that plans a request's statements and binds their parameters.
+
+    It also makes templates (planning/templates.py) for the statements whose numbers are in `templates`. The result
+    includes the small plans, which the node caches. `catalog_ts` and `layer` are as in `with_database`.
+    """
 
     result_type: ClassVar[Any] = PreparedRequest
 
@@ -206,12 +239,12 @@ class PlanStatements(msgspec.Struct, array_like=True, tag="plan"):
 
     def run(self, evaluator: Evaluator) -> PreparedRequest:
         plans: dict[int, msgspec.Raw] = {}
-        firsts: dict[Any, tuple[int, Binder]] = {}
+        firsts: dict[Any, tuple[int, Binder]] = {}  # the first statement with each key, and its plan
         same_plan_as: dict[int, int] = {}
-        planned = 0  # bytes
+        planned_bytes = 0
 
         def binder_of(number: int) -> Binder:
-            nonlocal planned
+            nonlocal planned_bytes
             key = key_of(self.statements[number])
             if key in firsts:
                 same_plan_as[number], binder = firsts[key]
@@ -224,18 +257,23 @@ class PlanStatements(msgspec.Struct, array_like=True, tag="plan"):
                 self.layer,
                 self.statements[number].context,
             )
-            firsts[key], encoded = (number, binder), msgspec.msgpack.encode(binder.plan)
-            planned += len(encoded)
-            if planned > MAX_PLANNED_BYTES and number:
+            encoded = msgspec.msgpack.encode(binder.plan)
+            firsts[key] = (number, binder)
+            planned_bytes += len(encoded)
+            if planned_bytes > MAX_PLANNED_BYTES and number:
                 raise TooLarge(f"the statements' plans have over {MAX_PLANNED_BYTES} bytes together: split the request")
-            is_small = len(encoded) + sum(memoryview(each).nbytes for each in plans.values()) <= MAX_CACHED_BYTES
+            is_small = len(encoded) + sum(memoryview(plan).nbytes for plan in plans.values()) <= MAX_CACHED_BYTES
             if is_small and len(key[0]) <= MAX_CACHED_CHARACTERS and not self.catalog_ts:
                 plans[number] = msgspec.Raw(encoded)
             return binder
 
         prepared = prepare(self.statements, binder_of, self.shards, self.now_us)
         if spread := [at for at, bound in enumerate(prepared.bounds) if _spreads_values(self.statements[at], bound)]:
-            statements = [replace(s, in_pages=True) if at in spread else s for at, s in enumerate(self.statements)]
+            # Plan again, so that these statements are gathered. Such plans are not for the node's cache.
+            statements = [
+                replace(statement, in_pages=True) if at in spread else statement
+                for at, statement in enumerate(self.statements)
+            ]
             return replace(replace(self, statements=statements, templates=[]).run(evaluator), plans={})
         prepared.plans = plans
         for number, binder in firsts.values():
@@ -246,6 +284,7 @@ class PlanStatements(msgspec.Struct, array_like=True, tag="plan"):
         return prepared
 
     def _add_template(self, evaluator: Evaluator, prepared: PreparedRequest, number: int, own: Plan) -> None:
+        """Adds a template for the statement with this number and the plan `own`, if a small one can be made."""
         statement = self.statements[number]
         if len(statement.params) != len(own.parameters):
             return
@@ -262,12 +301,16 @@ class PlanStatements(msgspec.Struct, array_like=True, tag="plan"):
 
 
 def _spreads_values(statement: Statement, bound: BoundStatement) -> bool:
-    """Such an UPDATE is gathered instead, so that only the shards of its rows get the long values."""
+    """Returns whether an UPDATE would send long values to several shards. It is gathered instead, so that only the
+    shards of its rows get them.
+    """
     return bound.kind == "update" and len(bound.fragments) > 1 and has_long_values(statement)
 
 
 class WarmUp(msgspec.Struct, array_like=True, tag="warm"):
-    """Connects a worker to PostgreSQL, so that a node's first statement is not slow. Describes its build."""
+    """A task that connects a worker to PostgreSQL, so that a node's first statement is not slow. It returns a
+    description of PostgreSQL's build, and of the confinement that this machine lacks.
+    """
 
     result_type: ClassVar[Any] = dict[str, str]
 
@@ -277,6 +320,7 @@ class WarmUp(msgspec.Struct, array_like=True, tag="warm"):
 
 
 def _binder(database: EmbeddedDatabase, key: Any, now_us: int) -> Binder:
+    """Returns the plan for a key from this worker's cache, or has PostgreSQL analyse the statement."""
     binder = process.plans.get(key, database.entries)
     if binder is None:
         binder = Binder(analyse(database, key, now_us))

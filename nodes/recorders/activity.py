@@ -17,11 +17,12 @@ from txstore.protocol.samples import Histogram
 
 SECONDS_KEPT = 180
 EVENTS_KEPT = 100
-SAME_EVENT_MS = 10_000
+SAME_EVENT_MS = 10_000  # equal events that different nodes saw within this time count as one
 
-COMMITTED, ABORTED, READ = range(3)
-KINDS = ("read", "write", "interactive")
+COMMITTED, ABORTED, READ = range(3)  # the indexes into a list of counts
+KINDS = ("read", "write", "interactive")  # the kinds of requests in the metrics
 
+# These are the kinds of events, as the status shows them.
 STARTED = "started"
 BECAME_LEADER = "leads"
 STEPPED_DOWN = "leads no more"
@@ -55,6 +56,7 @@ class RequestCounters:
             self.durations[kind].observe(seconds)
 
     def add(self, kind: int) -> None:
+        """Counts a request in the current second. `kind` is COMMITTED, ABORTED or READ."""
         self._current[kind] += 1
 
     def abort(self, cause: str) -> None:
@@ -92,37 +94,39 @@ class EventLog:
         self._events.append(event)
 
     def report(self, offset_ms: int) -> list[dict[str, Any]]:
+        """Returns the events, oldest first, with their times on the wall clock."""
         return [{**event, "at_ms": event["at_ms"] + offset_ms} for event in self._events]
 
 
 def merged_series(series: Iterable[list[list[int]]]) -> list[list[int]]:
     """Sums the series of all nodes, up to the last second that every node has completed."""
-    listed = [one for one in series if one]
-    if not listed:
+    nonempty = [node_series for node_series in series if node_series]
+    if not nonempty:
         return []
-    through = min(one[-1][0] for one in listed)
+    last_second = min(node_series[-1][0] for node_series in nonempty)
     sums: dict[int, list[int]] = {}
-    for second, *counts in (entry for one in listed for entry in one if entry[0] <= through):
+    for second, *counts in (entry for node_series in nonempty for entry in node_series if entry[0] <= last_second):
         totals = sums.setdefault(second, [0, 0, 0])
-        sums[second] = [a + b for a, b in zip(totals, counts, strict=True)]
+        sums[second] = [total + count for total, count in zip(totals, counts, strict=True)]
     return [[second, *sums[second]] for second in sorted(sums)][-SECONDS_KEPT:]
 
 
 def merged_events(events: dict[int, list[dict[str, Any]]]) -> list[dict[str, Any]]:
-    """Returns the events, newest first. `seen_by` lists the nodes that saw one within a few seconds of each other."""
-    every = sorted(
-        ({**event, "seen_by": [node]} for node, listed in events.items() for event in listed),
+    """Merges the events of several nodes, newest first. `seen_by` lists the nodes that saw one within SAME_EVENT_MS."""
+    in_order = sorted(
+        ({**event, "seen_by": [node]} for node, node_events in events.items() for event in node_events),
         key=lambda event: (event["at_ms"], event["seen_by"]),
     )
     merged: list[dict[str, Any]] = []
-    last: dict[tuple[Any, ...], dict[str, Any]] = {}
-    for event in every:
+    last_by_key: dict[tuple[Any, ...], dict[str, Any]] = {}
+    for event in in_order:
         key = (event["kind"], event["node"], event["group"], event["words"])
-        same = last.get(key)
-        is_same = same is not None and event["at_ms"] - same["at_ms"] <= SAME_EVENT_MS
-        if same is not None and is_same and event["seen_by"][0] not in same["seen_by"]:
-            same["seen_by"].append(event["seen_by"][0])
+        earlier = last_by_key.get(key)
+        is_close = earlier is not None and event["at_ms"] - earlier["at_ms"] <= SAME_EVENT_MS
+        # If one node reports an event twice, it has happened twice.
+        if earlier is not None and is_close and event["seen_by"][0] not in earlier["seen_by"]:
+            earlier["seen_by"].append(event["seen_by"][0])
         else:
-            last[key] = event
+            last_by_key[key] = event
             merged.append(event)
     return merged[::-1][:EVENTS_KEPT]

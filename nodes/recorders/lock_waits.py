@@ -24,7 +24,10 @@ def participant_of(machine: StateMachine) -> Participant | None:
 
 
 class LockWaits:
-    """Adds each finished wait to `histogram`, in seconds, and reports it to the transaction's gateway."""
+    """Times the lock waits at one replica.
+
+    It adds each finished wait to `histogram`, in seconds, and reports it to the transaction's gateway.
+    """
 
     def __init__(self, host: Host, histogram: Histogram, monotonic_ms: Callable[[], int]) -> None:
         self.waiters: dict[bytes, int] = {}  # transaction -> when its wait began
@@ -35,9 +38,11 @@ class LockWaits:
         self._monotonic_ms = monotonic_ms
 
     def on_step(self, machine: StateMachine, step: str, txn: bytes, detail: object) -> None:
+        """Starts or ends a wait when the state machine traces a step of `txn`."""
         if step == trace_events.LOCK_WAIT:
             now_ms = self._monotonic_ms()
             self.waiters.setdefault(txn, now_ms)
+            # The detail is (blocker, wanted resource), or only (blocker,) in a wait for a prepared transaction.
             if isinstance(detail, tuple):
                 self._blockers.setdefault(detail[0], now_ms)
                 self._statements[txn] = _waiting_statement(machine, txn, detail[-1])
@@ -49,6 +54,7 @@ class LockWaits:
         return not self.waiters and not self._blockers
 
     def tick(self, machine: StateMachine) -> None:
+        """Ends the waits that are over, and forgets the blockers that hold no lock any more."""
         if self.is_idle:
             return
         participant = participant_of(machine)
@@ -67,7 +73,9 @@ class LockWaits:
         for txn, since_ms in self.waiters.items():
             blocker = participant.locks.blocker_of(txn)
             if blocker is not None:
-                return (self._monotonic_ms() - self._blockers.get(blocker[0], since_ms)) / 1_000, blocker[1][0]
+                blocking_txn = blocker[0]
+                table_id = blocker[1][0]
+                return (self._monotonic_ms() - self._blockers.get(blocking_txn, since_ms)) / 1_000, table_id
         return 0.0, 0
 
     def _end(self, txn: bytes) -> None:

@@ -26,23 +26,26 @@ from nodes.sql.schema import Fragment
 from txstore.protocol import ids
 from txstore.protocol.requests import ABORTED, ACTIVE, SLOW, Statement, StatementText, TraceStep, TxnSummary
 
-LOCKS_KEPT = 100
-ROUTINE_KEPT = 20
-CHARACTERS_SEARCHED = 4_000
+LOCKS_KEPT = 100  # of one attempt
+ROUTINE_KEPT = 20  # attempts of the store's own periodic work, such as canaries and leases
+CHARACTERS_SEARCHED = 4_000  # of an attempt's statements
 RING_EVENTS = RING_ANNOTATIONS = 10_000
+# These three limit the lists of attempts.
 NEWEST_KEPT = 1_000
 ABORTED_KEPT = 500
 SLOW_KEPT = 100
 SLOW_KEPT_US = 3_600_000_000  # the slowest attempts of an hour are kept through the next hour
+# These four limit the record of one attempt.
 STATEMENTS_KEPT = 20
 STATEMENT_CHARACTERS = 2_000
 PARAMS_KEPT = 40
 STEPS_KEPT = 200
-DISTINCT_KEPT = 200
+DISTINCT_KEPT = 200  # sequences of statement texts whose last commit stays on record
 DECISION_INSERT = "INSERT INTO txstore_decisions"  # the in-doubt page links to these while a database is down
-NOTABLE_KEPT = 16
+NOTABLE_KEPT = 16  # attempts that wait for their steps to be fetched
 NOTABLE_AFTER_US = 1_000_000  # this long after its end, the shards have finished an attempt too
 
+# This says in words why a shard has refused an attempt.
 CAUSES = {
     messages.NOT_LEADER: "it does not lead",
     messages.WOUNDED: "wounded by an older transaction",
@@ -64,7 +67,10 @@ Rank = tuple[int, bytes]  # an attempt's position in a list: (sort value, id)
 
 
 class AttemptRecord:
-    """Records one attempt of this node's gateway."""
+    """Records one attempt of this node's gateway. `TxnSummary` describes most of the fields.
+
+    `steps` are the gateway's own, and `remote_steps` are those that the fan-out has copied from the groups.
+    """
 
     __slots__ = (
         "attempt", "begun_us", "cause", "code", "commit_ts", "ended_us", "remote_steps", "omitted", "retried_as",
@@ -88,6 +94,7 @@ class AttemptRecord:
         self.locks: list[int] = []  # hashes of (table, key), so that a search finds keys although no value is kept
 
     def add_locks(self, parts: dict[str, list[Fragment]]) -> None:
+        """Records the first locks that the attempt has planned. `parts` has its fragments by shard."""
         for fragments in parts.values():
             for fragment in fragments:
                 for lock in fragment.locks:
@@ -96,7 +103,7 @@ class AttemptRecord:
                     self.locks.append(hash((lock.table, lock.key)))
 
     def mentions(self, pattern: re.Pattern[str]) -> bool:
-        """Returns whether the beginning of its statements contains `pattern`, which are in lower case."""
+        """Returns whether the beginning of the attempt's statements, in lower case, contains `pattern`."""
         if pattern.pattern and not self.search_text:
             text = "\n".join([sql for sql, _ in self.statements])[:CHARACTERS_SEARCHED]
             self.search_text = text.lower()[:CHARACTERS_SEARCHED]  # lowering can double the length
@@ -121,9 +128,10 @@ class AttemptRecord:
 
     def add_plans(self, bounds: list[BoundStatement]) -> None:
         """Records the plans of the statements that were added last."""
+        # `first` is the position of the first of these statements. Those that were omitted get no plan.
         first = len(self.statements) + self.omitted - len(bounds)
-        for at in range(max(first, 0), len(self.statements)):
-            self.plans[at] = bounds[at - first].outline
+        for position in range(max(first, 0), len(self.statements)):
+            self.plans[position] = bounds[position - first].outline
 
     def rank(self, category: str) -> Rank:
         """Returns the sort key. Lists begin with the highest rank, which is the newest or the slowest attempt."""
@@ -131,8 +139,8 @@ class AttemptRecord:
 
     def summary(self) -> TxnSummary:
         statements = [
-            StatementText(sql, [TYPES.get(kind, kind.__name__) for kind in kinds], self.plans.get(at, ""))
-            for at, (sql, kinds) in enumerate(self.statements)
+            StatementText(sql, [TYPES.get(kind, kind.__name__) for kind in kinds], self.plans.get(position, ""))
+            for position, (sql, kinds) in enumerate(self.statements)
         ]
         return TxnSummary(
             ids.to_text(self.txn), ids.node_of(self.txn), self.state, self.begun_us, self.ended_us, self.attempt,
@@ -150,7 +158,7 @@ class TraceRecorder:
         self._started_us = clock_us()
         self._events: deque[Event] = deque(maxlen=RING_EVENTS)
         self._annotations: deque[tuple[bytes, TraceStep]] = deque(maxlen=RING_ANNOTATIONS)
-        self._records: dict[bytes, AttemptRecord] = {}
+        self._records: dict[bytes, AttemptRecord] = {}  # those in `_newest` and `_routine`, by id
         self._newest: deque[AttemptRecord] = deque()
         self._routine: deque[AttemptRecord] = deque()  # canaries and leases would displace the newest attempts
         self._aborted: deque[AttemptRecord] = deque(maxlen=ABORTED_KEPT)
@@ -197,8 +205,11 @@ class TraceRecorder:
         return record
 
     def _retire(self, record: AttemptRecord) -> None:
-        """Keeps the last commit of each sequence of statement texts. An application repeats a few of them, so a change
-        that somebody made by hand stays on record under load."""
+        """Drops a record from the newest, but keeps the last commit of each sequence of statement texts.
+
+        An application repeats only a few such sequences, so a change that somebody made by hand stays on record under
+        load.
+        """
         del self._records[record.txn]
         if record.commit_ts:
             texts = tuple([statement[0] for statement in record.statements])
@@ -242,19 +253,22 @@ class TraceRecorder:
     def transactions(
         self, category: str, limit: int, after: Rank, matches: Callable[[AttemptRecord], bool] | None = None
     ) -> list[TxnSummary]:
-        """Returns the first newest, slow or aborted attempts behind `after`. A search of the newest looks at all."""
-        found: Iterable[AttemptRecord] = self._newest
+        """Returns up to `limit` of the newest, slow or aborted attempts whose rank is below `after`, highest first.
+
+        With `matches`, it returns only those that pass this test. A search of the newest also looks at the other lists.
+        """
+        candidates: Iterable[AttemptRecord] = self._newest
         if category == SLOW:
-            found = self._slow.records()
+            candidates = self._slow.records()
         elif category == ABORTED:
-            found = self._aborted
+            candidates = self._aborted
         elif matches is not None:
-            found = dict.fromkeys(
+            candidates = dict.fromkeys(
                 [*self._records.values(), *self._decision_inserts, *self._aborted, *self._slow.records()]
             )
-        ranked = ((record.rank(category), record) for record in found if matches is None or matches(record))
-        first = heapq.nlargest(limit, (one for one in ranked if one[0] < after), key=itemgetter(0))
-        return [record.summary() for _, record in first]  # converting is costly, so it comes last
+        ranked = ((record.rank(category), record) for record in candidates if matches is None or matches(record))
+        page = heapq.nlargest(limit, (pair for pair in ranked if pair[0] < after), key=itemgetter(0))
+        return [record.summary() for _, record in page]  # converting is costly, so it comes last
 
     def shards_of(self, txn: bytes) -> list[str]:
         """Returns the shards of one of this gateway's attempts, or [] if it has no record."""
@@ -264,25 +278,28 @@ class TraceRecorder:
     def decisions(self, txns: Iterable[bytes]) -> dict[bytes, tuple[str, int]]:
         """Returns the ballot and slot of each decision that was applied here and is still in the ring."""
         wanted = set(txns)
-        found = dict[bytes, tuple[str, int]]()
+        positions = dict[bytes, tuple[str, int]]()
         for _, step, txn, _, detail in self._events:
             if step == trace_events.DECISION and txn in wanted:
-                found[txn] = (ballot_text(detail[0]), detail[1])
-        return found
+                positions[txn] = (ballot_text(detail[0]), detail[1])  # the detail begins with the epoch and the slot
+        return positions
 
     def find(self, txn: bytes) -> tuple[TxnSummary | None, list[TraceStep]]:
         """Returns the attempt if it ran at this gateway, and all its steps that this node knows."""
         record = self._records.get(txn)
         if record is None:
             retained = [*self._aborted, *self._slow.records(), *self._last_by_sql.values(), *self._decision_inserts]
-            record = next((one for one in retained if one.txn == txn), None)
+            record = next((candidate for candidate in retained if candidate.txn == txn), None)
         events = [event for event in self._events if event[2] == txn]
-        local = [self._to_step(event, "") for event in (record.steps if record else [])]
-        found = local + [self._to_step(event, event[3]) for event in events]
-        found += [step for annotated, step in self._annotations if annotated == txn]
-        return record.summary() if record else None, found + (record.remote_steps if record else [])
+        gateway_steps = [self._to_step(event, "") for event in (record.steps if record else [])]
+        steps = gateway_steps + [self._to_step(event, event[3]) for event in events]
+        steps += [step for annotated, step in self._annotations if annotated == txn]
+        return record.summary() if record else None, steps + (record.remote_steps if record else [])
 
     def _to_step(self, event: Event, role: str) -> TraceStep:
+        """Converts an event for a report, and names its details. `role` is the group that took the step, or "" for the
+        gateway.
+        """
         at_us, step, _, group, detail = event
         values = detail if isinstance(detail, tuple) else (detail,)
         fields = dict(zip(trace_events.DETAILS[step], values, strict=False))

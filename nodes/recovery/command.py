@@ -38,7 +38,11 @@ class Refused(Exception):
 
 
 class Recovery:
-    """`status_at(address)` asks a node for its status, and raises StoreError if that fails."""
+    """One run of the command `recover` on a stopped node.
+
+    `status_at(address)` asks a node for its status, and raises StoreError if that fails. If it `asks`, the operator
+    must confirm the loss. Each sequence skips `skipped_values`, which the lost nodes may have handed out.
+    """
 
     def __init__(
         self, config: Config, status_at: Callable[[Address], Mapping[str, Any]], asks: bool, skipped_values: int
@@ -50,7 +54,9 @@ class Recovery:
         self._name = ids.node_name(config.node)
 
     def run(self) -> int:
-        """Returns the exit status, which is 0 if the node is now the only one of its cluster."""
+        """Recovers the node, and prints the result. Returns the exit status: 0 if it is now its cluster's only node,
+        else 1.
+        """
         try:
             lock = FileSystem().lock(self._config.data)
         except BlockingIOError:
@@ -79,32 +85,38 @@ class Recovery:
         if self._config.removed_file.exists():
             raise Refused(f"{self._name} was removed from its cluster, which has continued without it.")
         records = files.copy(data)
-        local = {type(record): record for record in records.pop(NODE_CODE, [])}
-        if Bootstrapped not in local:
+        own_records = {type(record): record for record in records.pop(NODE_CODE, [])}
+        if Bootstrapped not in own_records:
             raise Unrecoverable("it has no data of a cluster")
-        identity: ClusterIdentity = local[ClusterIdentity]
+        identity: ClusterIdentity = own_records[ClusterIdentity]
         with closing(SqliteStores(data / files.REBUILDING / "engines", open_store)) as stores:
-            check_upgradable(local, data / files.REBUILDING / "engines")  # superseded stores are deleted by now
-            survivor = Survivor(self._config.node, identity, local.get(RecoveryPoint, RecoveryPoint()), records, stores)
+            check_upgradable(own_records, data / files.REBUILDING / "engines")  # superseded stores are deleted by now
+            survivor = Survivor(
+                self._config.node, identity, own_records.get(RecoveryPoint, RecoveryPoint()), records, stores
+            )
             if not survivor.others:
                 print(f"{self._name} is already the only node of its cluster, so there is nothing to rebuild.")
                 return
             self._check_silent(survivor, identity)
             rebuilt = survivor.rebuild(time.time_ns() // 1_000_000, self._skipped_values)
+        # The new id extends the old one, so whoever meets both can tell which cluster was rebuilt from which.
         successor = replace(identity, cluster_id=identity.cluster_id + secrets.token_bytes(4))
-        own = (local[Incarnation], local[BootCount], successor, Bootstrapped(), FormatMarker())
-        files.write_journal(data, [*(encode_record((NODE_CODE, each)) for each in own), *rebuilt.records])
+        new_records = (own_records[Incarnation], own_records[BootCount], successor, Bootstrapped(), FormatMarker())
+        files.write_journal(data, [*(encode_record((NODE_CODE, record)) for record in new_records), *rebuilt.records])
         archive = self._report(survivor, rebuilt.lost, f"{files.ARCHIVE_PREFIX}{successor.cluster_id[-4:].hex()}")
         if self._asks:
             _confirm()
-            self._check_silent(survivor, identity)
+            self._check_silent(survivor, identity)  # a node may have returned while the operator was deciding
         files.commit(data)
         files.install(data)
         print(f"Rebuilt the cluster as {successor.cluster_id.hex()}. The old data and {REPORT} are in {archive}.")
 
     def _check_silent(self, survivor: Survivor, identity: ClusterIdentity) -> None:
-        """Even a node that makes no majority with this one may have one with nodes that this one never heard of."""
-        joined = {each.node: (each.host, each.port) for each in survivor.membership.joined}
+        """Raises Refused if any other node of the cluster still answers, or if the cluster was already rebuilt.
+
+        Even a node that makes no majority with this one may have one with nodes that this one never heard of.
+        """
+        joined = {descriptor.node: (descriptor.host, descriptor.port) for descriptor in survivor.membership.joined}
         addresses = self._config.nodes | joined | self._config.joined
         for node in survivor.others:
             where = "{}:{}".format(*addresses[node])
@@ -114,10 +126,10 @@ class Recovery:
                 raise Refused(f"A node may still run at {where} ({error}): repair or stop it.") from error
             except StoreError:
                 continue
-            found = bytes.fromhex(status["cluster_id"])
-            if ids.is_rebuilt_from(found, identity.cluster_id):
+            cluster_id = bytes.fromhex(status["cluster_id"])
+            if ids.is_rebuilt_from(cluster_id, identity.cluster_id):
                 raise Refused(f"The cluster was already rebuilt, and runs at {where}: join it as a new host.")
-            if found == identity.cluster_id:
+            if cluster_id == identity.cluster_id:
                 raise Refused(
                     f"n{status['node']} still answers at {where}. If the remaining nodes are a majority, start them all"
                     " and replace the lost ones, which loses nothing. Otherwise stop them all, and try again."
@@ -125,6 +137,7 @@ class Recovery:
 
     def _report(self, survivor: Survivor, lost: dict[bytes, int], archive: str) -> Path:
         """Prints and saves what will be lost. Returns where the old data will be."""
+        # The commits come first, by timestamp, and then the transactions whose outcome is unknown (0).
         ordered = sorted(lost, key=lambda txn: (not lost[txn], lost[txn], txn))
         lines = [f"{ids.to_text(txn)}  {_time(lost[txn]) if lost[txn] else 'outcome unknown'}" for txn in ordered]
         summary = [
@@ -154,6 +167,7 @@ def _confirm() -> None:
 
 
 def _time(ts: int) -> str:
+    """Formats an oracle timestamp, whose bits above the lowest 16 are milliseconds since 1970."""
     return datetime.fromtimestamp((ts >> 16) / 1000, UTC).isoformat(" ", "milliseconds")
 
 

@@ -27,6 +27,7 @@ ARCHIVE_PREFIX = "before-recovery-"
 
 
 def _node_files(folder: Path) -> list[Path]:
+    """Returns what a recovery replaces: the journal's files, and the folder of the stores."""
     return [*_journal_files(folder), *folder.glob("engines")]
 
 
@@ -40,16 +41,20 @@ def copy(data: Path) -> dict[int, list[Any]]:
     discard(data)
     work = data / REBUILDING
     work.mkdir()
-    for each in _node_files(data):
-        shutil.copytree(each, work / each.name) if each.is_dir() else shutil.copy(each, work)
+    for path in _node_files(data):
+        if path.is_dir():
+            shutil.copytree(path, work / path.name)
+        else:
+            shutil.copy(path, work)
     with closing(Journal(work, on_durable=lambda _: None, on_failure=lambda _: None)) as journal:
         records = read_records(journal.replay())
-    for each in _journal_files(work):
-        each.unlink()
+    for path in _journal_files(work):
+        path.unlink()
     return records
 
 
 def write_journal(data: Path, records: list[bytes]) -> None:
+    """Writes a new journal with these records in `rebuilding`. Raises OSError unless they are durable."""
     failures: list[BaseException] = []
     with closing(Journal(data / REBUILDING, on_durable=lambda _: None, on_failure=failures.append)) as journal:
         list(journal.replay())
@@ -61,6 +66,7 @@ def write_journal(data: Path, records: list[bytes]) -> None:
 
 
 def discard(data: Path) -> None:
+    """Deletes the copy of a recovery that was not committed."""
     if (data / REBUILDING).exists():
         shutil.rmtree(data / REBUILDING)
 
@@ -75,19 +81,20 @@ def install(data: Path) -> bool:
     """Finishes a recovery that was committed. Returns False if there is none."""
     if (data / REBUILT).exists():
         (archive,) = (data / REBUILT).glob(f"{ARCHIVE_PREFIX}*")
-        for each in _node_files(data):
-            _move(each, archive / each.name)
+        for path in _node_files(data):
+            _move(path, archive / path.name)
         _move(data / REBUILT, data / INSTALLING)
     if not (data / INSTALLING).exists():
         return False
-    for each in sorted((data / INSTALLING).iterdir()):
-        _move(each, data / each.name)
+    for path in sorted((data / INSTALLING).iterdir()):
+        _move(path, data / path.name)
     (data / INSTALLING).rmdir()
     _sync([data])
     return True
 
 
 def _move(source: Path, target: Path) -> None:
+    """Renames a file or folder durably."""
     source.rename(target)
     _sync([target.parent, source.parent])
 

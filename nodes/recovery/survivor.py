@@ -1,5 +1,8 @@
 """Turns the replicas of one node into a whole cluster, as of the node's recovery point (decision 017).
 
+The point is a timestamp up to which the node has every commit, with a slot for each group's log
+(nodes/replicas/recovery_points.py). Such a node is the *survivor* of a cluster that has lost its majority.
+
 Each store applies its log up to the point's slot, is rewound to the point's timestamp, and gets this node as its only
 member. The rest of the logs is dropped. The shards are those of the point, so a later split is undone. This module
 opens no file, so the simulator runs it too.
@@ -74,8 +77,11 @@ class Unrecoverable(Exception):
 
 @dataclass(frozen=True)
 class Rebuilt:
-    """`records` are those of the groups, for a new journal. `lost` maps the ids of the known transactions after the
-    point to their commit timestamps, or to 0 if this node has not learnt their outcome."""
+    """The result of a rebuild.
+
+    `records` are those of the groups, for a new journal. `lost` maps the ids of the known transactions after the point
+    to their commit timestamps, or to 0 if this node has not learnt their outcome.
+    """
 
     records: list[bytes]
     lost: dict[bytes, int]
@@ -83,14 +89,18 @@ class Rebuilt:
 
 def _first_configuration(node: int, initial: Configuration | None, records: list[Any]) -> Configuration | None:
     """Returns the members with which the node's replica of a group began, or None if it has none."""
-    changes = [each for each in records if isinstance(each, ReplicaAdded | ReplicaRemoved)]
+    changes = [record for record in records if isinstance(record, ReplicaAdded | ReplicaRemoved)]
     if changes:
         return changes[-1].configuration if isinstance(changes[-1], ReplicaAdded) else None
     return initial if initial is not None and node in initial.members.all else None
 
 
 class StoppedReplica:
-    """`tail` has the decoded entries that `catch_up` has left out, which may or may not be chosen."""
+    """One group's log and store on the survivor, opened without a running node.
+
+    `first` has the members with which the replica began. `tail` has the decoded entries that `catch_up` has left out,
+    which may or may not be chosen.
+    """
 
     def __init__(self, node: int, name: str, first: Configuration, records: list[Any], stores: StoreManager) -> None:
         self.node = node
@@ -115,23 +125,32 @@ class StoppedReplica:
         if self.store.applied < slot:
             raise Unrecoverable(f"its replica of {self.name} has lost its store")
         decode = decode_shard_entry if is_shard else decode_coordinator_entry
-        self.tail = [decode(each.data) for each in tail if each.data and not each.data.startswith(CONFIG_CHANGE_PREFIX)]
+        self.tail = [
+            decode(entry.data) for entry in tail if entry.data and not entry.data.startswith(CONFIG_CHANGE_PREFIX)
+        ]
 
     def _raft_entries(self, slot: int) -> tuple[list[Entry], list[Entry]]:
+        """Returns the log's unapplied entries up to `slot`, and those after it."""
         raft = RaftReplica(self.node, self.configuration, self.records, random.Random(0), Timing(), False, self.applied)
         self.configuration = raft.log.configuration
         entries = [] if raft.needs_snapshot else raft.log.between(self.store.applied + 1, raft.log.last_slot)
-        return [each for each in entries if each.slot <= slot], [each for each in entries if each.slot > slot]
+        return [entry for entry in entries if entry.slot <= slot], [entry for entry in entries if entry.slot > slot]
 
     def _paxos_entries(self, slot: int) -> tuple[list[Entry], list[Entry]]:
-        known = [ChosenRecord(slot)] if slot > self.store.applied else []
-        acceptor = Acceptor([*self.records, Trimmed(*self._paxos_base()), *known], 0, self.applied)
+        """Returns the unapplied entries that are known to be chosen, which include those up to `slot`, and the later
+        ones.
+        """
+        chosen_records = [ChosenRecord(slot)] if slot > self.store.applied else []
+        acceptor = Acceptor([*self.records, Trimmed(*self._paxos_base()), *chosen_records], 0, self.applied)
         learner = Learner(acceptor, 0, self.applied, self.configuration)
-        return learner.deliver(), [each.entry for each in acceptor.proposals(acceptor.chosen + 1)]
+        return learner.deliver(), [proposal.entry for proposal in acceptor.proposals(acceptor.chosen + 1)]
 
     def _paxos_base(self) -> LogPosition:
-        """The store may be a copy that has replaced a part of the log, before the journal has recorded that."""
-        trimmed = [LogPosition(each.slot, each.epoch) for each in self.records if isinstance(each, Trimmed)]
+        """Returns the position after which the Paxos log begins.
+
+        The store may be a copy that has replaced a part of the log, before the journal has recorded that.
+        """
+        trimmed = [LogPosition(record.slot, record.epoch) for record in self.records if isinstance(record, Trimmed)]
         return max([self.applied, *trimmed])
 
     def _apply(self, entries: list[Entry]) -> None:
@@ -153,12 +172,16 @@ class StoppedReplica:
         log: list[Any] = [PromiseRecord(epoch), Trimmed(slot, epoch)]
         if isinstance(self.store, SqliteEngine):
             log = [HardState(epoch, NO_VOTE), Compacted(slot, epoch, emptied=True)]
-        return [encode_record((ids.group_code(self.name), each)) for each in (ReplicaAdded(slot, members), *log)]
+        return [encode_record((ids.group_code(self.name), record)) for record in (ReplicaAdded(slot, members), *log)]
 
 
 class Survivor:
-    """Changes the `stores`, so they should be copies. `records` are the journal's, by group code. `membership` is the
-    newest that the node has heard of, and `others` are the other nodes in it. Raises Unrecoverable."""
+    """Rebuilds a cluster from one node's stores and journal. It changes the `stores`, so they should be copies.
+
+    `records` are the journal's, by group code. The constructor applies the logs up to the point, and `rebuild` does the
+    rest. Both raise Unrecoverable. `membership` is the newest that the node has heard of, and `others` are the other
+    nodes in it.
+    """
 
     def __init__(
         self,
@@ -176,29 +199,35 @@ class Survivor:
         self._replicas = self._open_replicas(identity, point, records)
         self._later = [name for name in self._replicas if self._is_later(name)]
         self._shards = {
-            name: each.store for name, each in self._replicas.items() if isinstance(each.store, SqliteEngine)
+            name: replica.store for name, replica in self._replicas.items() if isinstance(replica.store, SqliteEngine)
         }
-        self._coordinators = [each.store for each in self._replicas.values() if isinstance(each.store, SqliteDecisions)]
+        self._coordinators = [
+            replica.store for replica in self._replicas.values() if isinstance(replica.store, SqliteDecisions)
+        ]
         create_system_tables(self._shards[SYSTEM_SHARD])
         for name, replica in self._replicas.items():
             replica.catch_up(point.slots.get(name, 0))
         self.membership = self._replicas[SYSTEM_SHARD].configuration.members.membership
-        nodes = {*identity.incarnations, *(each.node for each in self.membership.joined)}
+        nodes = {*identity.incarnations, *(descriptor.node for descriptor in self.membership.joined)}
         self.others = sorted(nodes - {node, *self.membership.removed})
 
     def _open_replicas(
         self, identity: ClusterIdentity, point: RecoveryPoint, records: dict[int, list[Any]]
     ) -> dict[str, StoppedReplica]:
-        """Deletes the other stores, which a later split or move would mistake for its own."""
+        """Opens the replicas that the rebuild uses, by name. Raises Unrecoverable if the node lacks that of a live
+        group.
+
+        It deletes the other stores, which a later split or move would mistake for its own.
+        """
         initial = initial_configurations(identity)
         replicas = {}
         journaled = [ids.group_name(code) for code in sorted(records) if code != NODE_CODE]
         for name in dict.fromkeys([*initial, *self._map.names, *journaled]):
-            own = records.get(ids.group_code(name), [])
+            group_records = records.get(ids.group_code(name), [])
             is_retired = ids.group_code(name) in point.splits
-            first = _first_configuration(self._node, initial.get(name), own)
+            first = _first_configuration(self._node, initial.get(name), group_records)
             if first is not None and (name in point.slots or not is_retired):
-                replicas[name] = StoppedReplica(self._node, name, first, own, self._stores)
+                replicas[name] = StoppedReplica(self._node, name, first, group_records, self._stores)
             elif is_retired or self._is_later(name):
                 self._stores.drop(name, None)
             else:
@@ -206,30 +235,40 @@ class Survivor:
         return replicas
 
     def _is_later(self, group: str) -> bool:
-        """Returns whether a split that the point lacks has made this group. It only tells what is lost."""
+        """Returns whether a split that the point lacks has made this group. Its replica serves only to report what is
+        lost.
+        """
         return group[0] == "s" and self._map.nearest_known(ids.group_code(group)) != ids.group_code(group)
 
     def rebuild(self, clock_ms: int, skipped_values: int) -> Rebuilt:
-        """Each sequence skips `skipped_values`, which the lost nodes may have handed out."""
+        """Rewinds all stores to the point, and returns the new logs and the lost transactions.
+
+        `clock_ms` is the current wall time. Each sequence skips `skipped_values`, which the lost nodes may have handed
+        out.
+        """
         self._check_history()
         lost = dict(self._unfinished())
+        # What must not go back is collected before the rewind. The new oracle continues after `reserved`.
         reserved = max(at_ms(clock_ms), *self._known_timestamps(), *lost.values()) + at_ms(MARGIN_MS)
-        catalog_version = max(each.catalog_version for each in self._shards.values())
+        catalog_version = max(engine.catalog_version for engine in self._shards.values())
         drawn = self._sequence_rows()
         for name in self._later:
             lost |= rewind.commits_after(self._shards.pop(name), self.ts)
             self._stores.drop(name, self._replicas.pop(name).store)
         for name, engine in self._shards.items():
             lost |= rewind.rewind_shard(engine, self.ts, catalog_version)
-            for each in engine.tables():
-                if each.kind == SEQUENCE and sequences.shard_of(each, self._map) == name:
-                    _advance_sequence(engine, each, drawn[each.id], skipped_values, reserved)
+            for table in engine.tables():
+                if table.kind == SEQUENCE and sequences.shard_of(table, self._map) == name:
+                    _advance_sequence(engine, table, drawn[table.id], skipped_values, reserved)
         for store in self._coordinators:
             lost |= rewind.rewind_decisions(store, self.ts, reserved)
-        records = [record for name, each in self._replicas.items() for record in each.restart_log(self._members(name))]
+        records = [
+            record for name, replica in self._replicas.items() for record in replica.restart_log(self._members(name))
+        ]
         return Rebuilt(records, {txn: ts for txn, ts in lost.items() if not self._is_kept(txn)})
 
     def _check_history(self) -> None:
+        """Raises Unrecoverable if there is no point, or if a shard has dropped the history that a rewind needs."""
         if not self.ts:
             raise Unrecoverable("it has never been up to date in all groups at once")
         for name, engine in self._shards.items():
@@ -241,17 +280,20 @@ class Survivor:
         return (entry for replica in self._replicas.values() for entry in replica.tail)
 
     def _unfinished(self) -> Iterator[tuple[bytes, int]]:
-        """Yields the transactions that are prepared, and then the commits in the tails of the logs."""
-        aborted = {each.txn for each in self._tails() if isinstance(each, EndTxn) and not each.commit}
+        """Yields (id, 0) for each prepared transaction, and then (id, commit_ts) for the commits in the logs' tails."""
+        aborted = {entry.txn for entry in self._tails() if isinstance(entry, EndTxn) and not entry.commit}
         prepared = [txn for engine in self._shards.values() for txn, _ in engine.prepared()]
-        prepared += [each.txn for each in self._tails() if isinstance(each, PrepareTxn)]
+        prepared += [entry.txn for entry in self._tails() if isinstance(entry, PrepareTxn)]
         yield from ((txn, 0) for txn in prepared if txn not in aborted)
-        for each in self._tails():
-            if isinstance(each, CommitTxn | EndTxn | DecideTxn) and each.commit_ts > self.ts:
-                yield each.txn, each.commit_ts
+        for entry in self._tails():
+            if isinstance(entry, CommitTxn | EndTxn | DecideTxn) and entry.commit_ts > self.ts:
+                yield entry.txn, entry.commit_ts
 
     def _is_kept(self, txn: bytes) -> bool:
-        """A tail may have a late copy of an entry whose transaction had already committed."""
+        """Returns whether the transaction is still committed after the rewind, and so is not lost.
+
+        A tail may have a late copy of an entry whose transaction had already committed.
+        """
         return any(self._has_committed(group, txn) for group in (ids.commit_group_of(txn), ids.anchor_of(txn)))
 
     def _has_committed(self, group: str, txn: bytes) -> bool:
@@ -264,16 +306,17 @@ class Survivor:
         return record is not None and bool(decode_outcome_head(record).commit)
 
     def _known_timestamps(self) -> Iterator[int]:
-        yield from (max(each.watermarks.largest_ts, each.watermarks.horizon) for each in self._shards.values())
+        """Yields the highest timestamps of which the stores, the splits and the logs' tails know."""
+        yield from (max(engine.watermarks.largest_ts, engine.watermarks.horizon) for engine in self._shards.values())
         yield from self._splits.values()
-        yield from (each.watermarks().reserved for each in self._coordinators)
-        yield from (each.until for each in self._tails() if isinstance(each, ReserveTimestamps))
+        yield from (store.watermarks().reserved for store in self._coordinators)
+        yield from (entry.until for entry in self._tails() if isinstance(entry, ReserveTimestamps))
 
     def _sequence_rows(self) -> dict[int, list[list[int]]]:
         """Returns the newest rows of each sequence, from the stores and from the tails of the logs."""
         rows: dict[int, list[list[int]]] = {}
-        for engine in [each for name, each in self._shards.items() if ids.group_code(name) not in self._splits]:
-            for sequence in [each.table for each in engine.lifetimes() if each.table.kind == SEQUENCE]:
+        for engine in [store for name, store in self._shards.items() if ids.group_code(name) not in self._splits]:
+            for sequence in [lifetime.table for lifetime in engine.lifetimes() if lifetime.table.kind == SEQUENCE]:
                 rows.setdefault(sequence.id, []).extend(list(row[1:]) for row in rewind.current_rows(engine, sequence))
         for entry in self._tails():
             for image in entry.images if isinstance(entry, CommitTxn) else ():
@@ -282,20 +325,26 @@ class Survivor:
         return rows
 
     def _members(self, group: str) -> Members:
-        """A retired shard without a replica here counts as deleted, so its outcomes have expired."""
+        """Returns a group's members in the rebuilt cluster, in which this node is the only voter.
+
+        A retired shard without a replica here counts as deleted, so its outcomes have expired.
+        """
         removed = tuple(sorted({*self.others, *self.membership.removed} - {self._node}))
         members = Members((self._node,), former=removed)
         if split_ts := self._splits.get(ids.group_code(group)):
             return replace(members, split=Split(split_ts, members.voters))
         if group != SYSTEM_SHARD:
             return members
-        joined = tuple(each for each in self.membership.joined if each.node == self._node)
+        joined = tuple(descriptor for descriptor in self.membership.joined if descriptor.node == self._node)
         deleted = {shard: ts for shard, ts in self._splits.items() if ids.group_name(shard) not in self._replicas}
         return replace(members, membership=ClusterMembership(joined, {}, removed, deleted, self.membership.settings))
 
 
 def _advance_sequence(engine: SqliteEngine, sequence: TableDef, drawn: list[list[int]], skipped: int, ts: int) -> None:
-    """Commits the furthest known state, plus `skipped` values but at most a hundredth of those that are left."""
+    """Commits a sequence's furthest known state at `ts`, plus `skipped` values but at most a hundredth of those left.
+
+    `drawn` has the sequence's rows from before the rewind.
+    """
     current = rewind.current_rows(engine, sequence)
     state = sequences.from_row(current[0][2:]) if current else sequences.initial(sequence)
     for later in (sequences.from_row(row[1:]) for row in drawn):

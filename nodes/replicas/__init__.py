@@ -1,1 +1,4 @@
-"""Runs a node's replicas, and carries out what their state machines decide."""
+"""Runs a node's replicas, and carries out what their state machines decide.
+
+Start with `driver.py`. The other modules are jobs that the driver or one of its replicas owns, and calls on each tick.
+"""

@@ -23,23 +23,29 @@ from txstore.errors import StoreError
 from txstore.protocol import ids
 
 DOWN_TICKS = 3 * REPORT_TICKS  # a node is down if it is disconnected, or has not reported for this long
-BUSY_ROUND_TICKS = 8
+BUSY_ROUND_TICKS = 8  # the time between two rounds of decisions while moves run or nodes leave; else REPORT_TICKS
 SMOOTHING_TICKS = 10_000 // TICK_MS  # loads are averaged over about this time
 
 
 class Balancer:
+    """Builds the cluster's state from the nodes' reports, and proposes the decisions that follow as new members of
+    `s0`.
+
+    Every node has one, which acts only while its node leads `s0`.
+    """
+
     def __init__(self, driver: LocalNode, placement: Placement) -> None:
         self._driver = driver
         self._placement = placement
         self._reports: dict[int, NodeReport] = {}
         self._heard_at: dict[int, int] = {}  # the tick of each node's last report
         self._watched_since: dict[int, int] = {}  # the tick since which this leadership has known each node
-        self._epoch = 0
-        self._round_at = 0
+        self._epoch = 0  # the leadership of `s0` in which the following was observed
+        self._round_at = 0  # the tick of the last round of decisions
         self._up: list[int] = []
-        self._steady_since = 0
-        self._loads: dict[str, float] = {}
-        self._hot_since: dict[str, int] = {}
+        self._steady_since = 0  # the tick at which `_up` last changed
+        self._loads: dict[str, float] = {}  # each group's smoothed requests per second
+        self._hot_since: dict[str, int] = {}  # the tick since which a group's load has been above `split_load`
         self._requests: dict[tuple[int, int], AdminRequest] = {}  # these wait, in the order of their arrival
 
     def on_report(self, sender: int, report: NodeReport) -> None:
@@ -48,12 +54,14 @@ class Balancer:
             self._heard_at[sender] = self._driver.now
 
     def on_admin_request(self, group: Replica, message: AdminRequest) -> None:
+        """Queues an operator's request for the next tick, or refers its gateway to the leader of `s0`."""
         if group.served_epoch:
             self._requests[message.gateway, message.request_id] = message
         else:
             self._driver.send(message.gateway, GATEWAY, AdminResponse(message.request_id, group.leader))
 
     def tick(self) -> None:
+        """Answers the waiting requests, and makes a round of decisions if one is due."""
         group = self._driver.groups.get(ids.group_code(SYSTEM_SHARD))
         now = self._driver.now
         if group is None or not group.served_epoch or group.configuration.slot < self._placement.membership_slot:
@@ -81,7 +89,11 @@ class Balancer:
                 self._placement.reconfigure(group, members)
 
     def _answer(self, group: Replica, message: AdminRequest) -> bool:
-        """Returns False if the order must be chosen first."""
+        """Answers a request and returns True. If its order changes the members, it proposes them instead and returns
+        False.
+
+        The request then stays in the queue, and is answered once those members are chosen.
+        """
         state = self.state(group)
         command = message.command
         response = AdminResponse(message.request_id, group.leader, True, state.membership)
@@ -112,15 +124,18 @@ class Balancer:
         return all(node in up or now - self._watched_since[node] > REPORT_TICKS for node in connected)
 
     def _leaders(self) -> dict[str, tuple[int, LeaderReport]]:
-        found: dict[str, tuple[int, LeaderReport]] = {}
+        """Maps each group to its leader and that node's report. If several claim to lead, the newest epoch wins."""
+        leaders: dict[str, tuple[int, LeaderReport]] = {}
         for node in self._up:
             for name, report in self._reports[node].leads.items():
-                if name not in found or found[name][1].epoch < report.epoch:
-                    found[name] = (node, report)
-        return found
+                if name not in leaders or leaders[name][1].epoch < report.epoch:
+                    leaders[name] = (node, report)
+        return leaders
 
     def _measure_loads(self) -> None:
-        """A group keeps its load while it has no leader."""
+        """Updates the moving average of each group's load, and notes the hot groups. One without a leader keeps its
+        load.
+        """
         now = self._driver.now
         limit = self._placement.membership.settings.split_load
         weight = min(1.0, (now - self._round_at) / SMOOTHING_TICKS)
@@ -131,13 +146,14 @@ class Balancer:
         self._hot_since = {name: self._hot_since.get(name, now - 1) for name in hot}
 
     def state(self, system: Replica) -> ClusterState:
+        """Returns the cluster's state for the planner. `system` is the local replica of `s0`."""
         driver = self._driver
         placement = self._placement
         leaders = self._leaders()
         return ClusterState(
             nodes={node: self._node_state(node) for node in placement.nodes()},
             groups={
-                name: self._group_state(name, each, leaders.get(name)) for name, each in placement.configurations()
+                name: self._group_state(name, config, leaders.get(name)) for name, config in placement.configurations()
             },
             membership=system.configuration.members.membership,
             shards=driver.shards,
@@ -149,6 +165,7 @@ class Balancer:
         )
 
     def _node_state(self, node: int) -> NodeState:
+        """Returns a node's state, in which `down_ms` is 0 exactly if the node is up."""
         report = self._reports.get(node)
         now = self._driver.now
         silent_ticks = now - max(self._heard_at.get(node, 0), self._watched_since.get(node, now))
@@ -158,7 +175,10 @@ class Balancer:
         return NodeState(report.locality, report.spare_bytes, down_ms, report.has_clients and not down_ms)
 
     def _group_state(self, name: str, config: Configuration, lead: tuple[int, LeaderReport] | None) -> GroupState:
-        """A group's size is the largest among its voters, so that it does not change with the leader."""
+        """Returns a group's state. `lead` is its leader with that node's report, or None.
+
+        A group's size is the largest among its voters, so that it does not change with the leader.
+        """
         members = config.members
         reports = self._reports
         now = self._driver.now

@@ -17,7 +17,10 @@ JUMP_MS = 500  # the wall clock drifts this far from the monotonic one in a sing
 
 
 class SlewingClock:
-    """Calls `on_jump(ms)` when the wall clock has jumped. A negative value means that it was set back."""
+    """A wall clock that slows down instead of going back. `last_ms` is its latest reading.
+
+    It calls `on_jump(ms)` when the wall clock has jumped. A negative value means that it was set back.
+    """
 
     def __init__(self, env: Environment, on_jump: Callable[[int], None]) -> None:
         self._env = env

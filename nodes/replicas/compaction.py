@@ -26,7 +26,7 @@ from txstore.errors import Corrupt, SyncFailed
 
 CHECK_TICKS = 20
 IDLE_TICKS = 200  # a log that has not grown for this long is compacted early
-IDLE_ENTRIES = 50
+IDLE_ENTRIES = 50  # such a log keeps this many entries
 LAGGING_FACTOR = 3  # a leader's log may grow to this multiple of the usual length for a lagging replica
 SNAPSHOT_FACTOR = 30  # the same limit for a replica that is receiving a store and needs the entries after it
 GRACE_CHECKS = 10  # a log that blocks a segment gets this many checks to compact before it is rewritten
@@ -34,23 +34,26 @@ SMALL_LOG_ENTRIES = 100  # a log with fewer entries is rewritten at once, if the
 
 
 class Compaction:
-    """The driver calls `tick` every tick, and `records` in every turn after draining the logs. `boundaries` come from
-    the journal. Without them, no segment could be released until the logs had dropped all recovered entries."""
+    """Compacts the logs of one node, and releases the old segments of its journal.
+
+    The driver calls `tick` every tick, and `records` in every turn after draining the logs. `boundaries` come from the
+    journal. Without them, no segment could be released until the logs had dropped all recovered entries.
+    """
 
     def __init__(
         self, driver: LocalNode, node_records: Callable[[], list[bytes]], boundaries: list[SegmentBoundary]
     ) -> None:
         self.driver = driver
-        self.released = 0  # segments
+        self.released = 0  # the number of the last released segment
         self._node_records = node_records  # the node's own records, which the journal must always contain
         self._boundaries = boundaries
         self._seen_segment = driver.journal.segment
         self._is_syncing = False
-        self._releasing: SegmentBoundary | None = (
-            None  # the boundary to release once the replacement records are durable
-        )
-        self._is_written = False
+        # The segments before this boundary are released once their replacement records are durable.
+        self._releasing: SegmentBoundary | None = None
+        self._is_written = False  # `records` has returned those records
         self._checks = 0  # checks of the oldest boundary since the journal became too long
+        # The journal may have begun a segment for which no boundary was recorded.
         if self._seen_segment > (boundaries[-1].segment if boundaries else 1):
             self._record_boundary()
 
@@ -124,6 +127,7 @@ class Compaction:
         )
 
     def _sync(self, group: Replica) -> None:
+        """Makes the group's store durable in a thread, and then checks the logs again."""
         group.flush()
         if group.stopped:
             return
@@ -148,12 +152,14 @@ class Compaction:
     # -- segments
 
     def _record_boundary(self) -> None:
+        """Journals how far each log reaches, because the journal has begun a new segment."""
         self._seen_segment = self.driver.journal.segment
         slots = {code: group.log.highest_slot for code, group in self.driver.groups.items()}
         self._boundaries.append(SegmentBoundary(self._seen_segment, slots))
         self.driver.persist(_record_of(self._boundaries))
 
     def _pins(self, group: Replica, boundary: SegmentBoundary) -> bool:
+        """Returns whether the log still has entries that may lie in the segments before `boundary`."""
         return group.log.first_slot <= boundary.slots.get(group.code, 0)
 
     def _blocks_journal(self, group: Replica) -> bool:
@@ -164,11 +170,16 @@ class Compaction:
         return len(self._boundaries) > self.driver.constants.journal_segments
 
     def _choose_segments(self) -> None:
+        """Chooses the newest boundary that no large log pins, for release.
+
+        If there is none and the journal stays too long, it chooses the oldest one, and the logs that pin it are
+        rewritten.
+        """
         if self._releasing is not None:
             return
         groups = self.driver.groups.values()
         large = [group for group in groups if not self._is_small(group)] if self._boundaries else []
-        free = [b for b in self._boundaries if not any(self._pins(group, b) for group in large)]
+        free = [boundary for boundary in self._boundaries if not any(self._pins(group, boundary) for group in large)]
         if free:
             self._releasing = free[-1]
         elif self._is_long() and all(self._snapshot_slot(group) is None for group in large):
@@ -189,17 +200,18 @@ class Compaction:
         if self._releasing is None or self._is_written:
             return []
         self._is_written = True
-        found = [*self._node_records(), _record_of(self._after(self._releasing))]
-        found += self.driver.placement.records() + self.driver.recovery_points.records()
+        replacements = [*self._node_records(), _record_of(self._after(self._releasing))]
+        replacements += self.driver.placement.records() + self.driver.recovery_points.records()
         for code, group in self.driver.groups.items():
             is_rewritten = self._pins(group, self._releasing)
             records: list[Any] = group.log.state_records(entries=is_rewritten)
             if is_rewritten:
                 records.insert(0, LogReset())
-            found += [encode_record((code, record)) for record in records]
-        return found
+            replacements += [encode_record((code, record)) for record in records]
+        return replacements
 
     def on_durable(self) -> None:
+        """Releases the chosen segments, because the journal has synced the records that replace them."""
         boundary = self._releasing
         self._releasing = None
         assert boundary is not None, "no replacement records were being written"
@@ -209,12 +221,12 @@ class Compaction:
         self.released = boundary.segment - 1
 
     def _after(self, boundary: SegmentBoundary) -> list[SegmentBoundary]:
-        return [each for each in self._boundaries if each.segment > boundary.segment]
+        return [later for later in self._boundaries if later.segment > boundary.segment]
 
 
 def read_records(journal: Iterable[bytes]) -> dict[int, list[Any]]:
     """Groups the journal's records by group code, oldest first. A rewritten log discards its earlier records."""
-    found: dict[int, list[Any]] = {}
+    by_group: dict[int, list[Any]] = {}
     for data in journal:
         try:
             code, record = decode_record(data)
@@ -222,10 +234,10 @@ def read_records(journal: Iterable[bytes]) -> dict[int, list[Any]]:
             advice = "start the version of txstore that wrote it"
             raise Corrupt(f"the journal has a record that this version does not know ({error}): {advice}") from error
         if type(record) is LogReset:
-            found[code] = []
+            by_group[code] = []
         else:
-            found.setdefault(code, []).append(record)
-    return found
+            by_group.setdefault(code, []).append(record)
+    return by_group
 
 
 def _record_of(boundaries: list[SegmentBoundary]) -> bytes:

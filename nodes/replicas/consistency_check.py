@@ -35,13 +35,18 @@ IDLE_PARTS = 12  # a node reads about this many parts of idle shards in an inter
 MAX_IDLE_INTERVALS = 12  # less than half the time after which the check `replica_lag` warns
 MAX_TABLES = 100  # limits the tables in one part, because many tables have no rows
 TIMEOUT_MS = 10_000
+# A part begins at a position: (table id, the primary key after which it continues). This one precedes all rows.
 _START: tuple[int, list[Any]] = 0, []
 DAMAGE = "its store is damaged: its rows differ from those that a majority of the replicas agrees on"
 
 
 class ConsistencyChecker:
-    """Runs on every replica. `compared_at` is the tick when a majority last agreed on a part under this node's
-    leadership, and `fully_compared_at` the tick when it last completed all rows. Both are None until then."""
+    """Compares a shard's rows with those of the other replicas. Every replica has one, and the leader's drives the
+    check.
+
+    `compared_at` is the tick when a majority last agreed on a part under this node's leadership, and
+    `fully_compared_at` the tick when it last completed all rows. Both are None until then.
+    """
 
     def __init__(self, group: Replica) -> None:
         self.compared_at: int | None = None
@@ -50,11 +55,10 @@ class ConsistencyChecker:
         self._count = self._request_id = 0  # `_request_id` identifies the current part (0: none)
         self._tables: list[TableRange] = []
         self._digests: dict[int, Digest] = {}  # by node
-        self._next: tuple[int, list[Any]] = _START
-        self._pending: tuple[int, DigestRequest] | None = (
-            None  # a request and its sender, kept until the slot is applied
-        )
-        self._last_request_id = 0
+        self._next: tuple[int, list[Any]] = _START  # where the next part begins
+        # The sender and its request, kept until the request's slot is applied.
+        self._pending: tuple[int, DigestRequest] | None = None
+        self._last_request_id = 0  # the last request that this replica has answered
 
     def tick(self) -> None:
         group = self._group
@@ -70,7 +74,7 @@ class ConsistencyChecker:
                 group.timestamp(self._begin)
 
     def _has_turn(self) -> bool:
-        """Idle shards take turns if the node has many."""
+        """Returns whether to compare a part in this interval. Idle shards take turns if the node has many."""
         group = self._group
         intervals = min(1 + len(group.driver.groups) // IDLE_PARTS, MAX_IDLE_INTERVALS)
         is_idle = group.now - group.applied_at > INTERVAL_TICKS
@@ -98,6 +102,7 @@ class ConsistencyChecker:
     # -- the leader
 
     def _begin(self, ts: int) -> None:
+        """Chooses the tables of the next part, closes `ts`, and asks all voters for their digests."""
         group = self._group
         machine = self._group.machine
         if not isinstance(machine, Shard) or machine.leadership is None:
@@ -105,8 +110,11 @@ class ConsistencyChecker:
         self._count += 1
         self._request_id = request_id = group.served_epoch << 32 | self._count
         first, after = self._next
-        engine = cast(Engine, group.store)  # a replica may undo a definition that is not committed before it reads
-        tables = [each for each in engine.tables() if each.id >= first and engine.defined_at(each.id) != UNCOMMITTED]
+        engine = cast(Engine, group.store)
+        # A definition that is not committed is left out, because a replica may undo it before it reads.
+        tables = [
+            table for table in engine.tables() if table.id >= first and engine.defined_at(table.id) != UNCOMMITTED
+        ]
         self._tables = [_range_of(table, after if table.id == first else []) for table in tables[:MAX_TABLES]]
 
         def closed(ts: int, slot: int) -> None:
@@ -116,6 +124,9 @@ class ConsistencyChecker:
         machine.leadership.snapshots.close(ts, closed)
 
     def _decide(self) -> None:
+        """Ends the current part. If a majority agrees, it tells the replicas that differ, and moves on to the next
+        part.
+        """
         group = self._group
         request_id = self._request_id
         digests = self._digests
@@ -135,17 +146,20 @@ class ConsistencyChecker:
         self._advance(majority)
 
     def _advance(self, majority: Digest) -> None:
+        """Sets the start of the next part, from where the majority's digest has ended."""
         self.compared_at = self._group.now
-        if majority.index < len(self._tables):
+        if majority.index < len(self._tables):  # the digest has ended within a table
             self._next = self._tables[majority.index].table, list(majority.last)
-        elif len(self._tables) == MAX_TABLES:
+        elif len(self._tables) == MAX_TABLES:  # more tables may follow
             self._next = self._tables[-1].table + 1, []
         else:
-            self._next, self.fully_compared_at = _START, self.compared_at
+            self._next = _START
+            self.fully_compared_at = self.compared_at
 
     # -- every voter
 
     def _respond(self, leader: int, message: DigestRequest) -> None:
+        """Has a worker process compute the digest, and sends it to the leader."""
         group = self._group
         self._pending = None
         group.flush()
@@ -162,6 +176,6 @@ class ConsistencyChecker:
 
 
 def _range_of(table: TableDef, after: list[Any]) -> TableRange:
-    keys = [table.columns[at].physical for at in table.primary_key]
+    keys = [table.columns[index].physical for index in table.primary_key]
     columns = [column.physical for column in table.columns if column.physical not in keys]
     return TableRange(table.id, table.physical, columns, keys, after)

@@ -1,4 +1,8 @@
-"""Each node answers its own late messages to a shard that has split and is deleted (docs/architecture/21-splits.md)."""
+"""Answers late messages to a shard that has split and was then deleted (docs/architecture/21-splits.md).
+
+No replica of such a shard is left, so each node answers its own messages. The timestamp of the split is all that it
+needs: an older transaction's outcome has expired, and a younger one never ran there.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +16,11 @@ from txstore.protocol.requests import ABORTED, EXPIRED
 
 
 def answer(node: LocalNode, shard: str, split_ts: int, sender: int, message: Any) -> None:
-    """The shard had ended all its transactions before the split, and has forgotten their outcomes."""
+    """Answers a message in place of the deleted `shard`, which had split at `split_ts`.
+
+    The shard had ended all its transactions before the split, so a commit only needs its acknowledgement. It has
+    forgotten their outcomes.
+    """
     if isinstance(message, messages.Outcome) and message.commit:
         node.to_leader(message.commit_group, messages.Acknowledge([message.txn], shard))
     elif (response := _response(shard, split_ts, message)) is not None:
@@ -20,6 +28,7 @@ def answer(node: LocalNode, shard: str, split_ts: int, sender: int, message: Any
 
 
 def _response(shard: str, split_ts: int, message: Any) -> Any:
+    """Returns the answer for the sender's gateway, or None if the message needs none."""
     if isinstance(message, messages.Execute):
         may_have_committed = message.finish == messages.COMMIT and ids.time_of(message.txn) <= split_ts
         return messages.Refused(message.txn, shard, messages.RETIRED, expired=may_have_committed)

@@ -16,17 +16,22 @@ RETRY_AFTER_S = 5
 
 
 class DiskMonitor:
-    """`write_error` describes the disk's problem, or is "". `refusal` is the error for new writes."""
+    """Tracks whether this node can write, and hands over its leaderships when it cannot.
+
+    `write_error` describes the disk's problem, or is "". `refusal` is the error for new writes, or None.
+    """
 
     def __init__(self, driver: LocalNode) -> None:
         self.write_error = ""
         self.refusal: ErrorInfo | None = None
         self.low_bytes = 0  # the node refuses writes with less free space than this
         self._driver = driver
-        self._since = 0
+        self._since = 0  # the tick at which the problem began or ended
 
     def update(self, error: str) -> None:
-        """Updates the state from the `write_error` of the node and its journal, or else from a store's."""
+        """Updates the state. `error` is the problem of the node's reserve or journal; if it is "", that of any store
+        counts.
+        """
         driver = self._driver
         error = error or next(
             (
@@ -42,10 +47,13 @@ class DiskMonitor:
             driver.log.warning("n%d %s", driver.node, f"refuses writes: {error}" if error else "takes writes again")
             if error:
                 driver.transfer_leadership()
-        self.write_error, self.refusal = error, self._refusal(error) if error else None
+        self.refusal = self._refusal(error) if error else None
+        self.write_error = error
 
     def _refusal(self, error: str) -> ErrorInfo:
-        """Lets clients retry at once while another node may take over, and asks them to wait after that."""
+        """Returns the error for writes. It lets clients retry at once while another node may take over, and later asks
+        them to wait.
+        """
         is_lasting = self._driver.now - self._since >= HAND_OVER_TICKS
         detail = {"retry_after_s": RETRY_AFTER_S} if is_lasting else {}
         return Unavailable(f"n{self._driver.node} refuses writes: {error}", detail=detail).info

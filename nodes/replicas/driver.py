@@ -5,6 +5,11 @@
 Each turn of the event loop makes one journal submission for all groups, and one frame for each peer. The driver is
 synchronous and has no sockets. The node (nodes/runtime/node.py) or the simulator supplies network and journal.
 
+A *group* is one replicated log with its state machine: a shard (`s1`, or `s0` for the catalog and the membership) under
+Raft, or a coordinator group (`c1`) under Multi-Paxos. `Group` runs this node's replica of one, and `Driver` runs all of
+them. An *epoch* is a Raft term or a Paxos ballot, and a *slot* is a position in a log. To *drain* a log is to collect
+its pending effects: journal records, messages, chosen entries and confirmed reads. A *promise* is a message that
+relies on a record, such as a vote or an acknowledgement.
 *Invariants*: a promise is sent only when the records of its drain and all earlier ones are durable. An attempt's id is
 sent to the client before any part of the attempt reaches a peer or the journal. A replica that cannot apply an entry
 stops, reports why, and is never driven again.
@@ -105,15 +110,15 @@ from txstore.errors import ErrorInfo, ReplicaStopped, StoreDamaged, StoreError, 
 from txstore.protocol import ids
 from txstore.protocol.ids import node_name
 
-FOLLOWER_BATCH = 64  # entries
+FOLLOWER_BATCH = 64  # a follower that has collected this many entries applies them without waiting for a tick
 # Writing the largest row blocks the event loop for up to 0.3 s (measured), so a node's followers apply one large entry
 # at a time, with heartbeats in between.
 LARGE_ENTRY_BYTES = 4 << 20
-PAUSE_TICKS = 3
+PAUSE_TICKS = 3  # the pause after such an entry
 APPLY_SPLIT_TICKS = 20  # a follower may hear of a split this long before it applies it
 HANDOVERS_KEPT = 64  # remembered handover requests
-REPEAT_TIMESTAMP_TICKS = 6
-MAX_ROUNDS = 64
+REPEAT_TIMESTAMP_TICKS = 6  # an unanswered request to the oracle is sent again after this long
+MAX_ROUNDS = 64  # of local deliveries and drains in one turn
 MAX_EARLY_MESSAGES = 1_000  # these wait for a replica that is about to start
 
 
@@ -148,7 +153,7 @@ class Group:
         self.configuration = configuration  # the newest members that are known to be chosen
         self.log = log
         self.store = store
-        self.transfer = SnapshotTransfer(self, stores, driver.boot << 40)
+        self.transfer = SnapshotTransfer(self, stores, driver.boot << 40)  # each boot has its own range of ids
         self.splitter = Splitter(self)
         self.consistency = ConsistencyChecker(self)
         self.lock_waits = LockWaits(self, driver.counts.lock_waits, driver.env.monotonic_ms)
@@ -156,23 +161,23 @@ class Group:
         self.elections_won = 0
         self._started_at = driver.now
         self.node = driver.node
-        self.served_epoch = 0
+        self.served_epoch = 0  # the epoch in which this replica serves as the leader, or 0
         self._ready_epoch = 0  # the epoch that this replica leads, once one of its entries is applied
-        self.applied_slot = self.synced_slot = store.applied
+        self.applied_slot = self.synced_slot = store.applied  # the store is durable up to `synced_slot`
         self.sync_begun_at = 0  # the tick of the last sync of the store
         self.applied_at = 0  # the tick when entries were last applied
         self.grown_bytes = 0  # the size of the entries applied since the last compaction
         self.rebalancer = LeaderRebalancer(driver.constants.rebalance_after_ms // TICK_MS)
-        self.stopped = ""
+        self.stopped = ""  # why the replica has stopped for good, or ""
         self._damage = damage  # why the replica has lost its previous store
         self._transfer_epochs: dict[tuple[int, int], int] = {}  # the epoch in which each handover request was tried
-        self._recovered_slot = log.last_slot
+        self._recovered_slot = log.last_slot  # the entries up to here came from the journal
         self._unapplied: list[Entry] = []  # chosen entries that a follower applies by the next tick
         self._is_apply_due = False
-        self._read_callbacks: dict[int, Callable[[bool], None]] = {}
+        self._read_callbacks: dict[int, Callable[[bool], None]] = {}  # by the token of their read index
         self._next_token = 0
 
-    # -- Host of the machine
+    # -- Host of the machine (nodes/core/host.py documents these methods)
 
     @property
     def constants(self) -> Constants:
@@ -269,6 +274,7 @@ class Group:
     # -- driven by the node
 
     def receive_log(self, sender: int, message: Any) -> None:
+        """Passes a Raft or Paxos message to the log."""
         self.wake()
         if type(message) in TAKE_OVERS and self.refusal:
             self.log.decline_transfer(sender)  # a node that refuses writes must not take over
@@ -309,6 +315,7 @@ class Group:
             self.fail(error)
 
     def on_durable(self, write_seq: int) -> None:
+        """Tells the log that the journal has synced its records up to `write_seq`."""
         self.wake()
         self.log.on_durable(write_seq)
         self.check_leadership()
@@ -321,9 +328,13 @@ class Group:
         self.check_leadership()
 
     def tick(self, clock_ms: int) -> None:
+        """Advances the timers of the log, the state machine and the background jobs. `clock_ms` is the node's wall
+        time.
+        """
         self.log.tick(clock_ms)
         self.check_leadership()
         self._serve()
+        # A serving leader returns the group to its preferred leader when the rebalancer says so.
         preferred = self.preferred if self.served_epoch else self.node
         if preferred != self.node:
             is_active = self.log.is_active(preferred)
@@ -338,16 +349,18 @@ class Group:
         self.lock_waits.tick(self.machine)
 
     def idle_until(self) -> int:
-        """Returns when a shard next needs `tick` for anything but its log's timers, or 0 for now. Whatever `tick` does
-        must be considered here."""
+        """Returns the tick at which a shard next needs `tick` for anything but its log's timers, or 0 if it does now.
+
+        quiescence.py stops ticking the replica until then. So whatever `tick` does must be considered here.
+        """
         if self._unapplied or self.needs_drain() or self.splitter.phase:
             return 0
         if not (self.transfer.is_idle and self.lock_waits.is_idle):
             return 0
         if self.log.is_leader:
             preferred = self.preferred
-            stays = preferred == self.node or self.rebalancer.is_idle(self.log.is_active(preferred))
-            if not (self.served_epoch and stays and self.driver.placement.is_announced(self)):
+            keeps_leadership = preferred == self.node or self.rebalancer.is_idle(self.log.is_active(preferred))
+            if not (self.served_epoch and keeps_leadership and self.driver.placement.is_announced(self)):
                 return 0
         return self.consistency.idle_until(cast(Shard, self.machine).idle_until())
 
@@ -408,6 +421,7 @@ class Group:
             self.splitter.wake()
 
     def compact(self, slot: int) -> None:
+        """Drops the log's entries up to `slot`, which the store must hold durably."""
         self.log.compact(slot)
         self._mark_dirty()
 
@@ -428,19 +442,25 @@ class Group:
         self.machine.prepare_handover(lambda: self.transfer_leadership(to) if self.log.is_caught_up(to) else None)
 
     def on_move_leader(self, message: MoveLeaderRequest) -> None:
-        """Handles a handover request, which the gateway repeats until the new leader answers. Each request is tried in
-        only one epoch, so a successor that fails to take over interrupts the group only briefly."""
+        """Handles a request to make the node `message.to` the leader. The gateway repeats it until the new leader
+        answers.
+
+        Each request is tried in only one epoch, so a successor that fails to take over interrupts the group only
+        briefly.
+        """
         response = MoveLeaderResponse(message.request_id, self.group, self.leader)
         request_key = (message.gateway, message.request_id)
         successor = node_name(message.to)
         if not self.served_epoch:
-            self.send(message.gateway, GATEWAY, response)
+            self.send(message.gateway, GATEWAY, response)  # it names the leader to ask instead
         elif message.to == self.node:
+            # The handover is done, if a quorum confirms that this node still leads.
             self.read_index(lambda confirmed: self._report_leadership(message, confirmed))
         elif self._transfer_epochs.get(request_key) == self.served_epoch:
             if self.log.is_caught_up(message.to):
                 self.transfer_leadership(message.to)  # no answer yet, because the successor may still take over
         elif request_key in self._transfer_epochs:
+            # The request was tried in an earlier epoch, and this node leads again.
             response.refusal = f"{successor} did not take {self.group} over from n{self.node}"
             self.send(message.gateway, GATEWAY, response)
         elif message.to in self.configuration.members.voters and self.log.is_caught_up(message.to):
@@ -473,7 +493,10 @@ class Group:
         self.driver.dirty[self] = None
 
     def check_leadership(self) -> None:
-        """Stops serving if an event in the log has ended the served leadership. The replica is awake."""
+        """Stops serving if an event in the log has ended the served leadership, and marks the log for a drain.
+
+        The caller must have woken the replica.
+        """
         self.driver.dirty[self] = None
         if self.served_epoch and not (self.log.is_leader and self.log.epoch == self.served_epoch):
             self._stop_serving()
@@ -536,7 +559,11 @@ class Group:
                 callback(confirmed and self.served_epoch != 0)
 
     def catch_up(self, chosen: LogPosition) -> None:
-        """Applies the entries up to a chosen one now, as far as they are durable here, unless they are many."""
+        """Applies the entries up to a chosen one now, so that a local read can see them.
+
+        It applies only those that are durable here, and nothing if the replica is more than FOLLOWER_BATCH entries
+        behind.
+        """
         if isinstance(self.log, RaftReplica) and 0 < chosen.slot - self.applied_slot <= FOLLOWER_BATCH:
             self.log.on_chosen(chosen)
             self.driver.drain(self)
@@ -546,7 +573,10 @@ class Group:
             self.driver.wake()
 
     def _must_apply(self) -> bool:
-        """A leader applies at once because answers wait for it, and `s0` because every node reads the catalog."""
+        """Returns whether to apply the collected entries now, instead of waiting for more.
+
+        A leader applies at once because answers wait for it, and `s0` because every node reads the catalog.
+        """
         if self.log.is_leader or self.group == "s0":
             return True
         is_due = self._is_apply_due or len(self._unapplied) >= FOLLOWER_BATCH
@@ -558,8 +588,11 @@ class Group:
         self._is_apply_due = False
         end = len(waiting)
         if not self.served_epoch:
+            # The batch ends with the first spill or large entry. The rest follows in a later turn.
             ends = (
-                at for at, each in enumerate(waiting, 1) if is_spill(each.data) or len(each.data) > LARGE_ENTRY_BYTES
+                count
+                for count, entry in enumerate(waiting, 1)
+                if is_spill(entry.data) or len(entry.data) > LARGE_ENTRY_BYTES
             )
             end = next(ends, end)
             if len(waiting[end - 1].data) > LARGE_ENTRY_BYTES:
@@ -575,6 +608,9 @@ class Group:
         self.driver.wake()
 
     def _apply(self, entries: list[Entry]) -> None:
+        """Applies chosen entries to the state machine, adopts the members that they set, and starts serving if that is
+        due.
+        """
         self.machine.apply(entries)
         for entry in entries:
             if entry.data.startswith(CONFIG_CHANGE_PREFIX):
@@ -601,14 +637,20 @@ class Group:
 
 
 def with_child_base(records: list[Any]) -> list[Any]:
-    """Lets the log begin after CHILD_BASE_SLOT if a split has made the replica with these journal records."""
-    if any(isinstance(each, ReplicaAdded) and each.slot == CHILD_BASE_SLOT for each in records):
+    """Returns a replica's journal records. If a split has made it, they first say that its log begins after
+    CHILD_BASE_SLOT.
+    """
+    if any(isinstance(record, ReplicaAdded) and record.slot == CHILD_BASE_SLOT for record in records):
         records = [Compacted(CHILD_BASE_SLOT, 0), *records]
     return records
 
 
 class _AwaitingSync(NamedTuple):
-    """These effects wait until the journal has synced `ticket`."""
+    """The effects of one turn that wait until the journal has synced `ticket`.
+
+    `sends` has (node, group code, message). `write_seqs` has the logs to notify, each with its own number for the
+    write.
+    """
 
     ticket: int
     sends: list[tuple[int, int, Any]]
@@ -617,7 +659,14 @@ class _AwaitingSync(NamedTuple):
 
 
 class Driver:
-    """`records` holds the journal's records by group code, and `node_records()` returns the node's own ones."""
+    """Runs all replicas of one node and its gateway, and connects them with the journal and the network.
+
+    The node calls `receive`, `tick`, `on_durable` and `on_peer_lost`. These only collect effects, and schedule a `turn`
+    that carries them out.
+
+    `boot` counts the node's starts. `records` holds the journal's records by group code, and `boundaries` its segment
+    boundaries (compaction.py). `node_records()` returns the records of the node itself.
+    """
 
     def __init__(
         self,
@@ -645,17 +694,19 @@ class Driver:
         self.replicas = cluster_identity.replicas
         self.constants = constants or Constants()
         self.rng = env.rng
-        self.now = self.followers_apply_at = 0  # ticks; followers pause after a large entry
+        # Both are ticks. After a large entry, the node's followers apply nothing before `followers_apply_at`.
+        self.now = self.followers_apply_at = 0
         self.env = env
         self.journal = journal
         self.stores = stores
         self.network = network
         self.log = log
         self.placement = Placement(self, cluster_identity)
-        initial_members = {name: each.voters for name, each in self.placement.all_members().items()}
+        initial_members = {name: members.voters for name, members in self.placement.all_members().items()}
         self.coordinators = sum(name[0] == "c" for name in initial_members)
         self.router = Router(initial_members)
-        self.loader, self._timing = ReplicaLoader(self), timing or timing_for(self.constants.election_timeout_ms)
+        self.loader = ReplicaLoader(self)
+        self._timing = timing or timing_for(self.constants.election_timeout_ms)
         self.quiescence = Quiescence(self, self._timing)
         self.timestamps = TimestampBatcher(node, boot)
         self.trace = TraceRecorder(node, env.clock_us)
@@ -663,22 +714,24 @@ class Driver:
         self.events = EventLog(node, boot, env.monotonic_ms)
         self.clock = SlewingClock(env, self._on_clock_jump)
         self.disk = DiskMonitor(self)
-        self.groups: dict[int, Group] = {}
+        self.groups: dict[int, Group] = {}  # the local replicas, by group code
         self._create_queues()
         self._load(records)
         self._start_jobs(node_records, boundaries)
 
     def _create_queues(self) -> None:
-        """These collect the work of a turn."""
+        """Creates the queues that collect the work of a turn."""
         self.dirty: dict[Group, None] = {}  # the groups that may need a drain, in order
-        self._outgoing: dict[int, list[tuple[int, Any]]] = {}
-        self._local: deque[tuple[int, Any]] = deque()
+        self._outgoing: dict[int, list[tuple[int, Any]]] = {}  # (group code, message), by peer
+        self._local: deque[tuple[int, Any]] = deque()  # (group code, message) for this node itself
+        # The records for the journal, and the three kinds of effects that wait for them (see `_AwaitingSync`).
         self._records: list[bytes] = []
         self._sends_after_sync: list[tuple[int, int, Any]] = []
         self._write_seqs: list[tuple[Group, int]] = []
         self._callbacks: list[Callable[[], None]] = []
         self._awaiting_sync: deque[_AwaitingSync] = deque()
         self._is_turn_due = False
+        # (sender, group code, message) for replicas that are about to start.
         self._early: deque[tuple[int, int, Any]] = deque(maxlen=MAX_EARLY_MESSAGES)
 
     def _load(self, records: dict[int, list[Any]]) -> None:
@@ -711,9 +764,9 @@ class Driver:
         core: LogFactory = PaxosReplica if name[0] == "c" else RaftReplica
         config = self.placement.configuration_of(name, store, records)
         records = with_child_base(records)
-        preferred = config.members.voters[0] == self.node
+        is_preferred = config.members.voters[0] == self.node
         log = core(
-            self.node, config, records, self.rng, self._timing, preferred, LogPosition(store.applied, store.epoch)
+            self.node, config, records, self.rng, self._timing, is_preferred, LogPosition(store.applied, store.epoch)
         )
         for _ in range(self.now % self._timing.heartbeat):
             log.tick(self.clock.last_ms)  # all replicas of a node send their heartbeats in the same tick
@@ -732,6 +785,7 @@ class Driver:
         self.stores.drop(name, None)
         self.loader.build(name, records)
         self.log.info("%s: this node has started a replica", name)
+        # A message for another replica that has not started returns to the queue.
         for _ in range(len(self._early)):
             self._deliver(*self._early.popleft())
 
@@ -750,12 +804,11 @@ class Driver:
             return
         engine = cast(Engine, group.store)
         group.machine = Shard(engine, group)
-        if (
-            group.group == SYSTEM_SHARD and not group.log.needs_snapshot
-        ):  # without a store, the old catalog stays in use
+        # While `s0` has no store, the old catalog stays in use.
+        if group.group == SYSTEM_SHARD and not group.log.needs_snapshot:
             self.catalog.read_from(engine)
 
-    # -- services for the gateway (`ClientEnvironment`) and the groups
+    # -- services for the gateway and the groups (`GatewayHost` in nodes/gateway/base/host.py documents them)
 
     def send(self, node: int, target: str, message: Any) -> None:
         self._send(node, GATEWAY_CODE if target == GATEWAY else ids.group_code(target), message)
@@ -764,7 +817,7 @@ class Driver:
         if node == self.node:
             self._local.append((code, message))
             self.wake()
-        elif node in self._outgoing:
+        elif node in self._outgoing:  # the first message has already scheduled a turn
             self._outgoing[node].append((code, message))
         else:
             self._outgoing[node] = [(code, message)]
@@ -859,6 +912,7 @@ class Driver:
     # -- events
 
     def receive(self, peer: int, items: list[tuple[int, Any]]) -> None:
+        """Delivers the messages of one frame from a peer. Each item is (group code, message)."""
         for code, message in items:
             self._deliver(peer, code, message)
         self.wake()
@@ -885,6 +939,7 @@ class Driver:
         self.wake()
 
     def tick(self) -> None:
+        """Advances the time by one tick, for the replicas that are awake, the gateway and the background jobs."""
         self.quiescence.before_tick()
         self.now += 1
         self.copy_limit.tick()
@@ -931,6 +986,7 @@ class Driver:
     # -- a turn
 
     def wake(self) -> None:
+        """Schedules a turn, unless one is already due."""
         if not self._is_turn_due:
             self._is_turn_due = True
             self.env.call_soon(self.turn)
@@ -945,6 +1001,7 @@ class Driver:
             self._flush_timestamps()
             self._drain_groups()
         self.network.flush()  # a client gets its attempt's id before any of the attempt is written or sent
+        # Compaction may rewrite the state of the logs only when all of them are drained.
         if rounds < MAX_ROUNDS and (states := self.compaction.records()):
             self._records += states
             self._callbacks.append(self.compaction.on_durable)
@@ -955,6 +1012,7 @@ class Driver:
             self.wake()  # a long chain of local messages must not monopolize the event loop
 
     def _deliver_local(self) -> bool:
+        """Delivers the messages that this node has sent to itself so far. Returns whether there were any."""
         if not self._local:
             return False
         for _ in range(len(self._local)):
@@ -963,6 +1021,7 @@ class Driver:
         return True
 
     def _deliver(self, sender: int, code: int, message: Any) -> None:
+        """Passes a message to the gateway, to a job of the node, or to the replica of the group with this `code`."""
         if code == GATEWAY_CODE:
             if type(message) is ClosedTimestampResponse:
                 self.recovery_points.on_closed(message)
@@ -999,6 +1058,7 @@ class Driver:
             group.fail(error)
 
     def _flush_timestamps(self) -> bool:
+        """Asks the oracle once for all callers that wait for a timestamp. Returns whether there were any."""
         if not self.timestamps.has_queued:
             return False
         request = self.timestamps.flush(self.now)
@@ -1011,7 +1071,10 @@ class Driver:
         self.to_leader(ORACLE_GROUP, request)
 
     def _drain_groups(self) -> bool:
-        """Drains each touched group once. If the effects give its log more to do, the group is touched again."""
+        """Drains each dirty group once, and returns whether any had effects.
+
+        If the effects give a group's log more to do, the group becomes dirty again.
+        """
         dirty = self.dirty
         self.dirty = {}
         is_busy = False
@@ -1022,6 +1085,7 @@ class Driver:
         return is_busy
 
     def drain(self, group: Group) -> None:
+        """Carries out the pending effects of the group's log."""
         self._apply_effects(group, group.log.drain())
 
     def _apply_effects(self, group: Group, effects: LogEffects) -> None:
@@ -1045,6 +1109,7 @@ class Driver:
             self.catalog.refresh()
 
     def _submit(self) -> None:
+        """Hands the turn's records to the journal as one batch, and sets aside the effects that wait for its sync."""
         if self._records:
             self.journal.append(self._records)
             ticket = self.journal.submit()

@@ -1,8 +1,8 @@
 """Passes the leaders' announcements on to the nodes that have missed them (decision 027).
 
-A leader announces a change only once. Each node also sends a digest of the announcements that it has to one peer after
-another, and a peer with other ones answers with all of its own (anti-entropy). At rest that costs a node two small
-messages a second, however many groups and nodes there are.
+An announcement names a group's members and its leader (placement.py). A leader announces a change only once. So each
+node also sends a digest of its announcements to one peer after another. A peer whose digest differs answers with all of
+its own (anti-entropy). At rest that costs a node two small messages a second, however many groups and nodes there are.
 
 *Invariant*: an announcement is passed on unchanged, so its receiver can treat it like a late message of the leader.
 """
@@ -24,6 +24,8 @@ GOSSIP_TICKS = 10
 
 
 class Gossip:
+    """Compares this node's announcements with those of its peers, and answers their comparisons."""
+
     def __init__(self, driver: LocalNode, placement: Placement) -> None:
         self._driver = driver
         self._placement = placement
@@ -31,7 +33,9 @@ class Gossip:
         self._has_asked = False
 
     def tick(self) -> None:
-        """A node that has just started asks as soon as it is connected."""
+        """Sends the digest to the next peer every GOSSIP_TICKS. A node that has just started does so once it is
+        connected.
+        """
         driver = self._driver
         if self._has_asked and driver.now % GOSSIP_TICKS:
             return
@@ -54,5 +58,7 @@ class Gossip:
         driver.send(sender, GATEWAY, LeaderRedirect(b"", group, driver.router.leader_of(group)))
 
     def _digest(self) -> int:
-        versions = sorted([(group, each.version) for group, each in self._placement.announcements().items()])
+        versions = sorted(
+            [(group, announcement.version) for group, announcement in self._placement.announcements().items()]
+        )
         return zlib.crc32(msgspec.msgpack.encode(versions))

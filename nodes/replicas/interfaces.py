@@ -26,26 +26,36 @@ from txstore.errors import ReplicaStopped
 
 
 class SnapshotTransfers(Protocol):
+    """What the jobs need of a replica's `SnapshotTransfer` (snapshot_transfer.py)."""
+
     def oldest_slot(self) -> int | None: ...
     def progress(self) -> dict[int, tuple[int, int]]: ...
     def close(self) -> None: ...
 
 
 class Splitting(Protocol):
+    """What the jobs need of a replica's `Splitter` (splitter.py)."""
+
     @property
     def phase(self) -> str: ...
 
 
 class Journaled(Protocol):
+    """A part of the node whose `records` must be written again before old journal segments are deleted."""
+
     def records(self) -> list[bytes]: ...
 
 
 class LocalPlacement(Journaled, Protocol):
+    """What the jobs need of the node's `Placement` (placement.py)."""
+
     def is_joining(self, code: int) -> bool: ...
     def split_ts(self, shard: int) -> int: ...
 
 
 class Replica(Host, Protocol):
+    """One group's replica on this node, as the jobs see it. `Group` in driver.py implements it."""
+
     code: int
     log: ReplicatedLog
     store: Store
@@ -91,6 +101,8 @@ class Replica(Host, Protocol):
 
 
 class LocalNode(Protocol):
+    """The node with all its replicas, as the jobs see it. `Driver` in driver.py implements it."""
+
     node: int
     now: int
     shards: ShardMap

@@ -65,6 +65,9 @@ class ReplicaLoader:
         self.driver.persist(last, lambda: self._quarantine(group, records))
 
     def _quarantine(self, group: Replica, records: list[Any]) -> None:
+        """Sets the damaged store aside in a thread, and restarts the replica from `records`. If that fails, `tick`
+        retries.
+        """
         driver = self.driver
         name = group.group
 
@@ -92,6 +95,7 @@ class ReplicaLoader:
 
 
 def create_system_tables(store: Store) -> None:
+    """Defines the system table in a store of `s0`, unless it is there."""
     engine = cast(Engine, store)
     if engine.table(SYSTEM_TABLE.id) is None:
         engine.begin()

@@ -20,11 +20,13 @@ from txstore.protocol import ids
 from txstore.protocol.placement import SPLIT
 
 STEP_TICKS = 4
-SWEEP_TICKS = 40  # groups without a move only drop the learners of cancelled ones
-HAND_OVER_TICKS = 40
+SWEEP_TICKS = 40  # groups without a move are visited this often, only to drop the learners of cancelled moves
+HAND_OVER_TICKS = 40  # the pause between two tries to hand a group over
 
 
 class Mover:
+    """Takes each group that this node leads one step closer to the voters or the split that its move asks for."""
+
     def __init__(self, driver: LocalNode, placement: Placement) -> None:
         self._driver = driver
         self._placement = placement
@@ -38,12 +40,14 @@ class Mover:
         driver.copy_limit.bytes_per_s = membership.settings.copy_bytes_per_s
         moves = {ids.group_code(move.group): move for move in membership.moves}
         self._handovers = {move.id: self._handovers.get(move.id, (0, -HAND_OVER_TICKS)) for move in membership.moves}
-        for code in list(moves) if driver.now % SWEEP_TICKS else list(driver.groups):
+        is_sweep = driver.now % SWEEP_TICKS == 0
+        for code in list(driver.groups) if is_sweep else list(moves):
             group = driver.groups.get(code)
             if group is not None and group.served_epoch:
                 self._step(group, moves.get(code))
 
     def _step(self, group: Replica, move: Move | None) -> None:
+        """Requests a split, proposes the next members, or hands the leadership over, whichever the group needs next."""
         members = group.configuration.members
         membership_slot = self._placement.membership_slot
         if members.membership_slot > membership_slot:
@@ -64,8 +68,10 @@ class Mover:
         if step is not None and group.node in step.voters and not self._must_hand_over_first(members, step, goal):
             self._placement.reconfigure(group, replace(step, membership_slot=membership_slot))
         elif move is not None and step is not None:
+            # A leader cannot remove itself, so another voter has to take this step.
             self._hand_over(group, move, [node for node in goal if node in ready and node in members.voters])
         elif move is not None and move.hands_over and members.voters == goal and goal[0] in ready[1:]:
+            # The voters are right, and only the leadership has yet to move to the first of them.
             self._hand_over(group, move, [goal[0]])
 
     def _must_hand_over_first(self, members: Members, step: Members, goal: tuple[int, ...]) -> bool:
@@ -77,7 +83,7 @@ class Mover:
         return is_promotion and self._driver.node not in goal and not neighbors.issuperset(goal)
 
     def _hand_over(self, group: Replica, move: Move, successors: list[int]) -> None:
-        """Tries the successors in turn, because one may fail to take over."""
+        """Hands the leadership to one of the `successors`. It tries them in turn, because one may fail to take over."""
         attempts, tick = self._handovers[move.id]
         if successors and self._driver.now - tick >= HAND_OVER_TICKS:
             self._handovers[move.id] = (attempts + 1, self._driver.now)

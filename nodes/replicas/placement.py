@@ -41,8 +41,8 @@ from nodes.messages import (
 from nodes.replicas.interfaces import LocalNode, Replica
 from txstore.protocol import ids
 
-ANNOUNCE_TICKS = 100
-INTRODUCE_TICKS = 20
+ANNOUNCE_TICKS = 100  # how often `s0` is announced again, and missed announcements are acted on
+INTRODUCE_TICKS = 20  # how often some groups without a leader repeat their members
 NO_MEMBERS = initial_configuration()
 _CHANGES = (ReplicaAdded, ReplicaRemoved)
 NEVER_AGAIN = 1 << 62  # exceeds every slot, so no late announcement starts the replica again
@@ -50,6 +50,11 @@ LEFT = "this node has left the group"
 
 
 class Placement:
+    """Knows the newest members of every group, and keeps this node's replicas in line with them.
+
+    Groups appear by name (`s1`) or by their code (`ids.group_code`). A shard's code is its number.
+    """
+
     def __init__(self, driver: LocalNode, identity: ClusterIdentity) -> None:
         self.driver = driver
         self.removed_at: dict[int, int] = {}  # maps a group code to the slot at which this node left the group
@@ -59,28 +64,32 @@ class Placement:
         self.initial_localities = identity.localities
         self.initial_configs = initial_configurations(identity)
         self._configs = dict(self.initial_configs)
-        self._announced: dict[str, tuple[int, int]] = {}  # the version of each group's last own announcement
-        self._announcements: dict[
-            str, MembersAnnouncement
-        ] = {}  # the newest announcements since startup, including our own
-        self._joining: dict[int, ReplicaAdded] = {}
+        self._announced: dict[str, tuple[int, int]] = {}  # (slot, epoch) of each group's last announcement from here
+        # The newest announcement of each group since startup, including this node's own.
+        self._announcements: dict[str, MembersAnnouncement] = {}
+        self._joining: dict[int, ReplicaAdded] = {}  # the replicas that start once the journal has this record
         self._blocked: list[int] = []  # those of them whose stores could not be created
         self.announced_count = 0  # it rises when this node begins to lead a group, or such a group has new members
         self._connected_slot = 0  # the network knows the nodes that joined up to this slot of `s0`, chosen or not
 
     def local_groups(self, records: Mapping[int, Iterable[Any]]) -> Iterator[str]:
-        """Yields the groups that have a replica on this node, according to the journal."""
-        added = [code for code in sorted(records) if any(isinstance(each, _CHANGES) for each in records[code])]
-        for name in dict.fromkeys([*self.initial_configs, *map(ids.group_name, added)]):
+        """Yields the groups that have a replica on this node, according to the journal's `records` by group code.
+
+        It also restores the tombstones of the groups that the node has left.
+        """
+        changed_codes = [
+            code for code in sorted(records) if any(isinstance(record, _CHANGES) for record in records[code])
+        ]
+        for name in dict.fromkeys([*self.initial_configs, *map(ids.group_name, changed_codes)]):
             code = ids.group_code(name)
             initial = self.initial_configs.get(name, NO_MEMBERS)
             changes = [record for record in records.get(code, ()) if isinstance(record, _CHANGES)]
-            last = changes[-1] if changes else None
-            if isinstance(last, ReplicaRemoved):
-                self.removed_at[code] = last.slot
-                self._tombstones[code] = _after(last, records[code])
+            last_change = changes[-1] if changes else None
+            if isinstance(last_change, ReplicaRemoved):
+                self.removed_at[code] = last_change.slot
+                self._tombstones[code] = _after(last_change, records[code])
                 self.driver.stores.drop(name, None)  # the node may have stopped before it deleted the store
-            elif last is not None or self.driver.node in initial.members.all:
+            elif last_change is not None or self.driver.node in initial.members.all:
                 yield name
 
     # -- queries
@@ -101,7 +110,7 @@ class Placement:
 
     def _records_of(self, code: int) -> list[bytes]:
         change = self._joining.get(code) or ReplicaRemoved(self.removed_at[code])
-        return [encode_record((code, each)) for each in (LogReset(), change, *self._tombstones.get(code, ()))]
+        return [encode_record((code, record)) for record in (LogReset(), change, *self._tombstones.get(code, ()))]
 
     def _persist(self, code: int, callback: Callable[[], None]) -> None:
         """Journals that this node joins or has left a group. The records of one turn become durable together."""
@@ -116,7 +125,7 @@ class Placement:
         return tuple(node for node in (*self._initial_nodes, *joined) if node not in self.membership.removed)
 
     def locality_of(self, node: int) -> Locality:
-        """Returns the last one that was recorded. Without any, the host is ""."""
+        """Returns the host and the zone that were last recorded for a node. Without any record, the host is ""."""
         return self.membership.localities.get(node) or self.initial_localities.get(node, Locality(""))
 
     def configuration_of(self, group: str, store: Store, records: Iterable[Any]) -> Configuration:
@@ -128,6 +137,7 @@ class Placement:
         return config
 
     def members(self, group: str) -> Members:
+        """Returns the newest known members of a group. An unknown group has none."""
         config = self._configs.get(group)
         return config.members if config is not None else Members(())
 
@@ -139,11 +149,12 @@ class Placement:
 
     def announcements(self) -> dict[str, MembersAnnouncement]:
         """Returns the newest announcement of each group that still exists."""
-        return {group: each for group, each in self._announcements.items() if group in self._configs}
+        return {group: announcement for group, announcement in self._announcements.items() if group in self._configs}
 
     def update_members(self, group: str, configuration: Configuration) -> None:
         """Adopts chosen members if they are newer, and passes them to the router and, for `s0`, to the network."""
         if group not in self._configs:
+            # An unknown shard is the child of a split that this node has not heard of, or has been deleted.
             self.on_retired(self.parent_of(group))
         if group not in self._configs or configuration.slot <= self._configs[group].slot:
             return
@@ -162,7 +173,7 @@ class Placement:
         return self.driver.shards.parent_of(ids.group_code(group)) if group[0] == "s" else 0
 
     def split_ts(self, shard: int) -> int:
-        """Returns 0 unless this node knows when the shard has split."""
+        """Returns the timestamp at which the shard has split, or 0 if this node knows none."""
         split = self.members(ids.group_name(shard)).split
         return self.membership.deleted.get(shard, 0) if split is None else split.ts
 
@@ -182,7 +193,10 @@ class Placement:
             self.driver.router.on_members(child, voters)
 
     def _follow_splits(self, group: str, members: Members) -> None:
-        """Replicas start and end in a later turn, because the node may still be loading them."""
+        """Acts on the splits and the deleted shards that a group's new members show.
+
+        Replicas start and end in a later turn, because the node may still be loading them.
+        """
         driver = self.driver
         if members.split is not None:
             for child in driver.shards.children_of(ids.group_code(group)):
@@ -198,6 +212,7 @@ class Placement:
                 driver.env.call_soon(partial(self._delete, shard))
 
     def _is_due_child(self, code: int) -> bool:
+        """Returns whether this node is a first voter of a split's child, and has not started its replica yet."""
         config = self._configs.get(ids.group_name(code), NO_MEMBERS)
         is_new = code not in self.driver.groups and code not in self.removed_at
         return is_new and config.slot == CHILD_BASE_SLOT and self.driver.node in config.members.voters
@@ -207,6 +222,7 @@ class Placement:
             self._begin(code, MembersAnnouncement(*self._configs[ids.group_name(code)]))
 
     def _delete(self, code: int) -> None:
+        """Removes the local replica of a retired shard that `s0` lists as deleted."""
         if code in self.driver.groups:
             self._leave(self.driver.groups[code], NEVER_AGAIN)
         self.driver.router.on_deleted(ids.group_name(code), self.driver.node)
@@ -235,10 +251,13 @@ class Placement:
                 self._announce(group)
 
     def is_announced(self, group: Replica) -> bool:
+        """Returns whether this node has announced the group's current members in the epoch that it serves."""
         return self._announced.get(group.group) == (group.configuration.slot, group.served_epoch)
 
     def _reconcile(self) -> None:
-        """Acts on the announcements that came while a replica was being started or deleted."""
+        """Retries the replicas that could not start, and acts on announcements that came while one was started or
+        deleted.
+        """
         blocked = self._blocked
         self._blocked = []
         for code in blocked:
@@ -249,8 +268,12 @@ class Placement:
                 self.on_announcement(code, message)
 
     def _introduce(self) -> None:
-        """While `s0` has no leader, a node that has joined repeats the chosen members. One that was away then would
-        otherwise ignore it for good, although the two may be a majority."""
+        """Sends the chosen members of `s0` to all nodes, if this node has joined after the bootstrap and `s0` has no
+        leader.
+
+        A node that was away when this one joined would otherwise ignore it for good, although the two may be a
+        majority.
+        """
         group = self.driver.groups.get(ids.group_code(SYSTEM_SHARD))
         if group is None or group.leader or self.driver.node in self._initial_nodes:
             return
@@ -260,8 +283,11 @@ class Placement:
                 self.driver.send(node, SYSTEM_SHARD, message)
 
     def _introduce_children(self) -> None:
-        """A voter that was away from a split until the parent's deletion has no other way to learn of a child without
-        a leader, whose election may need its vote."""
+        """Sends the members of each leaderless child of a deleted shard to its other members.
+
+        A voter that was away from the split until the parent's deletion has no other way to learn of the child, whose
+        election may need its vote.
+        """
         for group in self.driver.awake_groups():
             slot, members = group.configuration
             if not group.leader and slot == CHILD_BASE_SLOT and self.parent_of(group.group) in self.membership.deleted:
@@ -269,6 +295,7 @@ class Placement:
                     self.driver.send(node, group.group, MembersAnnouncement(slot, members))
 
     def is_stable(self, group: Replica) -> bool:
+        """Returns whether no change of the members is under way in a group that this node leads."""
         return group.log.is_config_stable and group.log.configuration == group.configuration
 
     def _announce(self, group: Replica) -> None:
@@ -283,13 +310,16 @@ class Placement:
 
     def _remember(self, name: str, message: MembersAnnouncement) -> MembersAnnouncement:
         """Keeps and returns the group's newest announcement."""
-        known = self._announcements.get(name)
-        if known is None or (known.version, known.applied_slot) < (message.version, message.applied_slot):
+        previous = self._announcements.get(name)
+        if previous is None or (previous.version, previous.applied_slot) < (message.version, message.applied_slot):
             self._announcements[name] = message
             self.driver.router.on_leader(name, message.epoch, message.leader)
         return self._announcements[name]
 
     def on_announcement(self, code: int, message: MembersAnnouncement) -> None:
+        """Adopts the announced members, and starts or deletes the local replica if they have added or removed this
+        node.
+        """
         name = ids.group_name(code)
         self.update_members(name, Configuration(message.slot, message.members))
         if name not in self._configs:
@@ -313,9 +343,11 @@ class Placement:
             self._leave(group, message.slot)
 
     def announce_again(self, group: Replica) -> None:
+        """Makes the next tick repeat the group's announcement, if this node leads it."""
         self._announced.pop(group.group, None)
 
     def _begin(self, code: int, message: MembersAnnouncement) -> None:
+        """Journals that this node has joined the group. The replica starts once that is durable."""
         if code in self._joining or code in self._dropping:
             return
         self._joining[code] = ReplicaAdded(message.slot, message.members)
@@ -337,6 +369,7 @@ class Placement:
             self._delete(code)
 
     def _leave(self, group: Replica, slot: int) -> None:
+        """Stops the replica, journals that this node has left the group at `slot`, and then deletes the store."""
         driver = self.driver
         store = group.store
         driver.log.info("%s: this node is no longer a member and deletes its replica", group.group)
@@ -354,6 +387,7 @@ class Placement:
     # -- changing members
 
     def reconfigure(self, group: Replica, members: Members) -> None:
+        """Proposes new members. A refusal is only logged, because the callers try again."""
         try:
             group.reconfigure(members)
         except (ChangeRefused, NotLeader) as error:
@@ -361,7 +395,8 @@ class Placement:
 
 
 def _after(record: Any, records: Iterable[Any]) -> list[Any]:
-    return list(dropwhile(lambda each: each is not record, records))[1:]
+    """Returns the records that follow `record`."""
+    return list(dropwhile(lambda earlier: earlier is not record, records))[1:]
 
 
 def describe_members(members: Members) -> str:

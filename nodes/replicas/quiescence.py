@@ -2,7 +2,8 @@
 
 A `NodeHeartbeat` has two bits for each shard: "I lead you" and "I follow you". A replica makes this *claim* while all
 its entries are chosen and none is recent. To the election timers, a claim counts as a heartbeat or its reply. A replica
-*quiesces* when it has nothing to do and its partners make their claims. It wakes when
+*quiesces* when it has nothing to do and its partners make their claims. A follower's *partner* is its leader, and a
+leader's partners are all other members. A replica wakes when
 
 - it gets a message or a request, or one of its timers is due,
 - a partner drops its claim, falls silent or loses its connection, or a silent one returns.
@@ -26,21 +27,23 @@ from nodes.messages import NodeHeartbeat
 from nodes.replicas.interfaces import LocalNode, Replica
 
 QUIET_TICKS = 20  # a replica makes no claim for this long after an entry
+# These are the roles in a claim.
 LEADS = 0
 FOLLOWS = 1
 
 
 def claim_bit(code: int, role: int) -> int:
+    """Returns the bit of a heartbeat that claims `role` in the shard with this code."""
     return 1 << (2 * code + role)
 
 
 class _Peer:
-    """Holds sets of claims as bits."""
+    """Tracks the claims between this node and one other. Each set of claims is an integer of `claim_bit`s."""
 
     def __init__(self) -> None:
-        self.sent = 0
-        self.received = 0
-        self.received_at = 0
+        self.sent = 0  # the claims that this node's heartbeats make
+        self.received = 0  # the claims in the peer's last heartbeat
+        self.received_at = 0  # the tick of that heartbeat
         self.expected = 0  # quiescent replicas wake when one of these is missing
         self.excused = 0  # quiescent leaders do without these, and wake when the peer returns
         self.is_live = False
@@ -58,7 +61,10 @@ _NO_CLAIM = _Claim(0, 0, ())
 
 
 class Quiescence:
-    """`awake` has the replicas that need ticks, by their codes."""
+    """Decides which of a node's replicas need ticks, and sends and receives the node's heartbeats.
+
+    `awake` has the replicas that need ticks, by their codes.
+    """
 
     def __init__(self, driver: LocalNode, timing: Timing) -> None:
         self.awake: dict[int, Replica] = {}
@@ -79,7 +85,10 @@ class Quiescence:
         self.awake.pop(code, None)
 
     def wake(self, code: int) -> None:
-        """Must precede an event that reads or sets the timers of the log."""
+        """Resumes a quiescent replica, whose log catches up on the ticks that it has missed.
+
+        This must precede any event that reads or sets the timers of the log.
+        """
         if code not in self._quiesced_at:
             return
         group = self.awake[code] = self._driver.groups[code]
@@ -94,6 +103,9 @@ class Quiescence:
     # -- other nodes
 
     def on_heartbeat(self, sender: int, message: NodeHeartbeat) -> None:
+        """Records a peer's claims. It wakes the replicas that miss a claim, or that had quiesced while the peer was
+        away.
+        """
         peer = self._peers[sender]
         claims = int.from_bytes(message.claims, "little")
         self._wake_all(peer.expected & ~claims)
@@ -109,12 +121,14 @@ class Quiescence:
         peer.is_live = False
 
     def _wake_all(self, claims: int) -> None:
+        """Wakes the shard of each bit in `claims`."""
         while claims:
             position = claims.bit_length() - 1
             claims ^= 1 << position
             self.wake(position // 2)
 
     def _report_contacts(self, log: RaftReplica, claim: _Claim) -> None:
+        """Tells the log when each partner last made its claim, which counts as a heartbeat or a reply."""
         for node in claim.partners:
             peer = self._peers[node]
             if peer.received & claim.answer:
@@ -123,14 +137,18 @@ class Quiescence:
     # -- time
 
     def before_tick(self) -> None:
-        """Runs before the driver's time advances, so that a replica quiesces instead of sending a heartbeat."""
+        """Wakes the replicas that are due. In a heartbeat tick, it also lets replicas quiesce, and sends the claims.
+
+        It runs before the driver's time advances, so that a replica quiesces instead of sending a heartbeat.
+        """
         driver = self._driver
         timing = self._timing
         for code in self._alarms.pop(driver.now + 1, {}):
             self.wake(code)
         if not timing.is_heartbeat_tick(driver.now + 1):
             return
-        silent_since = driver.now - timing.election_min + 2 * timing.heartbeat  # no timeout has ended yet
+        # A peer counts as lost early enough for its partners to wake before their election timeouts end.
+        silent_since = driver.now - timing.election_min + 2 * timing.heartbeat
         for node, peer in self._peers.items():
             if peer.is_live and peer.received_at <= silent_since:
                 self.on_peer_lost(node)
@@ -163,6 +181,7 @@ class Quiescence:
                 self._quiesce(code, claim, due)
 
     def _quiesce(self, code: int, claim: _Claim, due: int) -> None:
+        """Stops ticking a replica until the tick `due`, or until a partner's claim changes."""
         del self.awake[code]
         self._quiesced_at[code] = self._driver.now
         self._alarms.setdefault(due, {})[code] = None

@@ -13,7 +13,10 @@ MAX_BACKOFF_FACTOR = 64
 
 
 class LeaderRebalancer:
-    """Each replica keeps one instance across all its leaderships. Times are in ticks."""
+    """Counts how long the preferred leader has been back, and says when to hand over to it.
+
+    Each replica keeps one instance across all its leaderships. Times are in ticks, and `after` is the first wait.
+    """
 
     def __init__(self, after: int) -> None:
         self._after = self._wait = max(1, after)

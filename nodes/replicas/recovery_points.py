@@ -1,5 +1,8 @@
 """Records in the journal up to which timestamp this node has every commit of the cluster (decision 017).
 
+After a lost majority, nodes/recovery/ rebuilds the cluster as of that *recovery point*. A shard *closes* a timestamp
+at a slot by promising that its log up to that slot has every commit at or below the timestamp.
+
 A log alone cannot tell an idle group from one in which this replica lags. So the node asks the leaders:
 
     draw a timestamp ──> each shard closes it, or less ──> each coordinator group names its slot ──> RecoveryPoint
@@ -30,21 +33,26 @@ POLL_GROUPS = 32  # a poll wakes every shard, so each such number of groups adds
 
 
 class RecoveryPoints:
-    """Does nothing before `start`. `durable_ts` is the timestamp of the newest durable point, or 0."""
+    """Polls the leaders of all groups, and journals each newer recovery point. It does nothing before `start`.
+
+    `durable_ts` is the timestamp of the newest durable point, or 0.
+    """
 
     def __init__(self, driver: LocalNode, groups: Iterable[str]) -> None:
         self.durable_ts = 0
         self._driver = driver
-        self._closed = {name: ClosedTimestampResponse(name, 0, 0) for name in groups}  # their slots are applied
+        # Each group's newest answer whose slot is applied here. `_unapplied` has the answers that still wait for that.
+        self._closed = {name: ClosedTimestampResponse(name, 0, 0) for name in groups}
         self._shards = ShardMap(driver.shards.initial)
         self._unapplied: dict[str, ClosedTimestampResponse] = {}
         self._point = RecoveryPoint()
         self._is_started = False
-        self._is_drawing = False
+        self._is_drawing = False  # a poll waits for its timestamp from the oracle
         self._polled_at = 0
         self._asked_ts = 0  # what the coordinator groups were last asked for
 
     def start(self, recorded: RecoveryPoint) -> None:
+        """Starts polling, from the point that the journal has `recorded`."""
         self._point = recorded
         self.durable_ts = recorded.ts
         self._is_started = True
@@ -54,7 +62,11 @@ class RecoveryPoints:
         return [encode_record((NODE_CODE, self._point))] if self._point.ts else []
 
     def on_closed(self, message: ClosedTimestampResponse) -> None:
-        """Keeps the older answer, because a replica that always lags might never reach the newest one."""
+        """Keeps a leader's answer until its slot is applied here.
+
+        It does not replace an answer that still waits, because a replica that always lags might never reach the newest
+        one.
+        """
         if message.shard in self._closed and message.ts > self._closed[message.shard].ts:
             self._unapplied.setdefault(message.shard, message)
 
@@ -73,6 +85,7 @@ class RecoveryPoints:
             driver.timestamp(self._poll)
 
     def _follow_splits(self) -> None:
+        """Replaces the shards that have split by their children."""
         self._shards = self._driver.shards
         for name in map(ids.group_name, self._shards.retired):
             self._closed.pop(name, None)
@@ -81,7 +94,11 @@ class RecoveryPoints:
             self._closed.setdefault(name, ClosedTimestampResponse(name, 0, 0))
 
     def _is_poll_due(self, intervals: int) -> bool:
-        """The point also advances at rest, so that it stays within the history that the shards keep."""
+        """Returns whether all groups have running replicas here, and there are commits above the point or it is getting
+        old.
+
+        The point also advances at rest, so that it stays within the history that the shards keep.
+        """
         driver = self._driver
         if any(driver.applied_slot(name) < 0 for name in self._closed):
             return False
@@ -89,7 +106,7 @@ class RecoveryPoints:
         if driver.now - self._polled_at >= rest_ms // TICK_MS:
             return True
         machines = [group.machine for group in driver.groups.values()]
-        return any(isinstance(each, Shard) and each.state.largest_ts > self._point.ts for each in machines)
+        return any(isinstance(machine, Shard) and machine.state.largest_ts > self._point.ts for machine in machines)
 
     def _poll(self, ts: int) -> None:
         self._is_drawing = False
@@ -97,11 +114,15 @@ class RecoveryPoints:
         self._ask("s", ts)
 
     def _ask(self, kind: str, ts: int) -> None:
+        """Asks the leaders of all shards (`kind` "s") or of all coordinator groups ("c") to close `ts`."""
         for name in self._closed:
             if name[0] == kind:
                 self._driver.to_leader(name, ClosedTimestampRequest(self._driver.node, ts))
 
     def _advance(self) -> None:
+        """Accepts the answers whose slots are applied, asks the coordinator groups, and records the point if it has
+        moved.
+        """
         for name, answer in list(self._unapplied.items()):
             if answer.slot <= self._driver.applied_slot(name):
                 self._closed[name] = self._unapplied.pop(name)
@@ -114,6 +135,7 @@ class RecoveryPoints:
             self._record(ts)
 
     def _record(self, ts: int) -> None:
+        """Journals the point at `ts`, unless this node does not know the timestamp of some split yet."""
         driver = self._driver
         slots = {name: answer.slot for name, answer in self._closed.items()}
         splits = {shard: driver.placement.split_ts(shard) for shard in self._shards.retired}

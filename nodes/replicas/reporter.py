@@ -19,7 +19,9 @@ NOTICE_TICKS = 1_000 // TICK_MS  # after this, busy clients have heard that thei
 
 
 class Reporter:
-    """Reports every REPORT_TICKS, and sooner when the balancer may be waiting for a change."""
+    """Sends this node's report to the leader of `s0`: every REPORT_TICKS, and sooner when the balancer may await a
+    change.
+    """
 
     def __init__(self, driver: LocalNode, placement: Placement, disk: DiskMonitor, gateway: Gateway, boot: int) -> None:
         self._driver = driver
@@ -29,7 +31,7 @@ class Reporter:
         self._boot = boot
         self._staying_at = 0  # the last tick at which this node was not leaving
         self._sent_at = 0
-        self._reported = (0, 0, 0)
+        self._reported = (0, 0, 0)  # the `version` (see `tick`) of the last report
 
     def tick(self) -> None:
         driver = self._driver
@@ -38,8 +40,9 @@ class Reporter:
             return
         if driver.node not in placement.membership.leaving:
             self._staying_at = driver.now
-        version = (driver.router.leader_of(SYSTEM_SHARD), placement.membership_slot, placement.announced_count)
-        if version[0] and (version != self._reported or driver.now % REPORT_TICKS == 0):
+        system_leader = driver.router.leader_of(SYSTEM_SHARD)
+        version = (system_leader, placement.membership_slot, placement.announced_count)
+        if system_leader and (version != self._reported or driver.now % REPORT_TICKS == 0):
             driver.to_leader(SYSTEM_SHARD, self._report())
             self._reported = version
             self._sent_at = driver.now
@@ -48,7 +51,8 @@ class Reporter:
         driver = self._driver
         stores: dict[str, int] = {}
         leads: dict[str, LeaderReport] = {}
-        for group in [each for each in driver.groups.values() if not each.stop_reason]:
+        for group in [replica for replica in driver.groups.values() if not replica.stop_reason]:
+            # The load is in requests per second since the last report.
             load = group.load.take() * 1_000 // ((driver.now - self._sent_at) * TICK_MS)
             try:
                 stores[group.group] = group.store.used_bytes()
@@ -58,17 +62,21 @@ class Reporter:
                 continue
             except ReplicaStopped as error:
                 group.fail(error)
-        free = driver.journal.free_bytes()
-        spare = 0 if self._disk.write_error else max(0, free - self._disk.low_bytes)
+        free_bytes = driver.journal.free_bytes()
+        spare_bytes = 0 if self._disk.write_error else max(0, free_bytes - self._disk.low_bytes)
         slot = self._placement.membership_slot
         return NodeReport(
-            (self._boot, driver.now), driver.locality, free, spare, slot, stores, leads, self._has_clients()
+            (self._boot, driver.now), driver.locality, free_bytes, spare_bytes, slot, stores, leads, self._has_clients()
         )
 
     def _has_clients(self) -> bool:
-        """Later work does not count, because a client that knows no other node never stops."""
-        begun = [each.begun_at for each in self._gateway.requests]
-        begun += [each.begun_at for each in self._gateway.interactive.open.values()]
+        """Returns whether removing this node would abort work that began before its clients heard that it is leaving.
+
+        Later work does not count, because a client that knows no other node never stops. Nor does any work count after
+        `drain_timeout_ms`.
+        """
+        begun = [request.begun_at for request in self._gateway.requests]
+        begun += [txn.begun_at for txn in self._gateway.interactive.open.values()]
         is_in_time = self._driver.now < self._staying_at + self._driver.constants.drain_timeout_ms // TICK_MS
         return is_in_time and any(tick <= self._staying_at + NOTICE_TICKS for tick in begun)
 

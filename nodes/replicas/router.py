@@ -11,11 +11,11 @@ from collections.abc import Callable, Iterable, Mapping
 
 from txstore.protocol.ids import node_name
 
-HINT_TICKS = 10
+HINT_TICKS = 10  # how long a hint lasts
 
 
 class Router:
-    """`members` maps each group's name to its voters."""
+    """Tells a node where to send a message for a group's leader. `members` maps each group's name to its voters."""
 
     def __init__(self, members: Mapping[str, tuple[int, ...]]) -> None:
         self.members = dict(members)
@@ -46,6 +46,7 @@ class Router:
         self._hints = {group: (leader, ticks - 1) for group, (leader, ticks) in self._hints.items() if ticks > 1}
 
     def add_local(self, group: str, leader: Callable[[], int]) -> None:
+        """Makes `leader()` the answer for this group, in place of any guess. It returns a node's number, or 0."""
         self._local[group] = leader
 
     def remove_local(self, group: str) -> None:
@@ -59,6 +60,7 @@ class Router:
             return local()
         if group in self._hints:
             return self._hints[group][0]
+        # The first voter is the preferred leader.
         return self.leader_after(group, 0) or self.members.get(group, (0,))[0]
 
     def explain_timeout(self, group: str, node: int, is_connected: Callable[[int], bool]) -> str:
@@ -75,10 +77,12 @@ class Router:
         nodes = self.members.get(group)
         if nodes is None or group in self._local or self.leader_of(group) != refused_by:
             return
+        # Without a useful hint, the guess moves on to the next voter.
         following = nodes[(nodes.index(refused_by) + 1) % len(nodes)] if refused_by in nodes else nodes[0]
         self._hints[group] = (following if leader in (0, refused_by) else leader), HINT_TICKS
 
     def on_peer_lost(self, peer: int) -> None:
+        """Moves on from the peer in every group that it was presumed to lead."""
         for group in self.members:
             self.on_leader_hint(group, peer, 0)
 

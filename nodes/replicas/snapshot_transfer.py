@@ -32,7 +32,7 @@ COOLDOWN_TICKS = 40  # the pause between two copies for a peer, in which the log
 
 
 class _Outgoing:
-    """Tracks a copy that is being sent to one peer."""
+    """Tracks a copy that is being sent to one peer. It was begun in the leader's `epoch`, at the applied `slot`."""
 
     def __init__(self, sender: SnapshotSender, copy: StoreSnapshot, epoch: int, slot: int) -> None:
         self.sender = sender
@@ -42,25 +42,31 @@ class _Outgoing:
 
 
 class SnapshotTransfer:
-    """Transfers are numbered after `first_id`, which makes the numbers unique across restarts."""
+    """Sends copies of one replica's store while it leads, and receives a copy when it lags.
+
+    Transfers are numbered after `first_id`, which makes the numbers unique across restarts.
+    """
 
     def __init__(self, group: Replica, stores: StoreManager, first_id: int) -> None:
         self.group = group
         self.stores = stores
         self.installed = 0  # counts the installed copies
         self._last_id = first_id
-        self._copying: set[int] = set()
+        self._copying: set[int] = set()  # the peers for which a thread is copying the store
         self._outgoing: dict[int, _Outgoing] = {}
         self._cooldown_until: dict[int, int] = {}
         self._slots: dict[int, int] = {}  # the applied slot of each peer's last copy
         self._requests: dict[int, tuple[int, int]] = {}  # peer without a store -> (slot it needs, tick it asked)
         self._receiver: SnapshotReceiver | None = None
         self._incoming: IncomingSnapshot | None = None
-        self._is_sealing = False
+        self._is_sealing = False  # a thread is making the complete incoming copy durable
 
     # -- the leader's side
 
     def tick(self) -> None:
+        """Asks the leader for a store if this replica lacks one. On a leader, it starts, continues and drops the
+        copies.
+        """
         group = self.group
         needs_copy = group.log.needs_snapshot and not group.expects_local_store
         if needs_copy and group.leader and group.now % REQUEST_TICKS == 0:
@@ -68,14 +74,16 @@ class SnapshotTransfer:
         lagging_peers = self._lagging_peers()
         if not lagging_peers and not self._outgoing:
             return
-        for peer in [peer for peer, out in self._outgoing.items() if not self._is_wanted(peer, out, lagging_peers)]:
+        for peer in [
+            peer for peer, outgoing in self._outgoing.items() if not self._is_wanted(peer, outgoing, lagging_peers)
+        ]:
             self._outgoing.pop(peer).copy.close()
         for peer in lagging_peers:
             if not self._is_busy_with(peer):
                 self._begin(peer)
-        for peer, out in self._outgoing.items():
-            out.sender.tick()
-            self._send_due(peer, out)
+        for peer, outgoing in self._outgoing.items():
+            outgoing.sender.tick()
+            self._send_due(peer, outgoing)
 
     @property
     def is_idle(self) -> bool:
@@ -88,13 +96,16 @@ class SnapshotTransfer:
 
     def progress(self) -> dict[int, tuple[int, int]]:
         """Maps each peer that is getting a copy to the bytes that have arrived, and the size of the copy."""
-        return {peer: (out.sender.acknowledged, out.sender.size) for peer, out in self._outgoing.items()}
+        return {peer: (outgoing.sender.acknowledged, outgoing.sender.size) for peer, outgoing in self._outgoing.items()}
 
     def needs_snapshot(self, peer: int) -> bool:
         """Returns whether `peer` has asked for a store recently."""
         return peer in self._requests and self.group.now - self._requests[peer][1] < REQUEST_TTL_TICKS
 
     def _lagging_peers(self) -> list[int]:
+        """Returns the peers that need a copy from this leader: those behind the start of its log, and those that have
+        asked.
+        """
         if not self.group.log.is_leader:
             return []
         return list(dict.fromkeys([*self.group.log.lagging_peers(), *filter(self.needs_snapshot, self._requests)]))
@@ -103,13 +114,14 @@ class SnapshotTransfer:
         is_cooling_down = self._cooldown_until.get(peer, 0) > self.group.now
         return self.group.log.is_leader and (peer in self._copying or peer in self._outgoing or is_cooling_down)
 
-    def _is_wanted(self, peer: int, out: _Outgoing, lagging_peers: list[int]) -> bool:
-        return peer in lagging_peers and self._is_led_in(out.epoch)
+    def _is_wanted(self, peer: int, outgoing: _Outgoing, lagging_peers: list[int]) -> bool:
+        return peer in lagging_peers and self._is_led_in(outgoing.epoch)
 
     def _is_led_in(self, epoch: int) -> bool:
         return self.group.log.is_leader and self.group.log.epoch == epoch
 
     def _begin(self, peer: int) -> None:
+        """Copies the store in a thread, and then starts sending it if the peer still needs it."""
         group = self.group
         store = self.group.store
         if self.needs_snapshot(peer) and store.applied < self._requests[peer][0]:
@@ -132,41 +144,44 @@ class SnapshotTransfer:
             else:
                 self._last_id += 1
                 sender = SnapshotSender(self._last_id, copy.size, group.driver.constants.chunk_bytes)
-                out = self._outgoing[peer] = _Outgoing(sender, copy, epoch, slot)
+                outgoing = self._outgoing[peer] = _Outgoing(sender, copy, epoch, slot)
                 group.driver.log.info("%s: sending n%d a store of %d bytes", group.group, peer, copy.size)
-                self._send_due(peer, out)
+                self._send_due(peer, outgoing)
 
         group.in_thread(store.copy, copied)
 
-    def _send_due(self, peer: int, out: _Outgoing) -> None:
-        """The rate limit does not delay a voter's copy, because the group's commits may be waiting for it."""
-        sender = out.sender
+    def _send_due(self, peer: int, outgoing: _Outgoing) -> None:
+        """Sends the chunks that are due, within the node's rate limit.
+
+        The limit does not delay a voter's copy, because the group's commits may be waiting for it.
+        """
+        sender = outgoing.sender
         limit = self.group.driver.copy_limit
         for offset in sender.due():
             if peer not in self.group.configuration.members.voters:
                 if limit.is_reached:
                     return
                 limit.spend(min(sender.chunk_bytes, sender.size - offset))
-            data = out.copy.read(offset, sender.chunk_bytes)
-            chunk = SnapshotChunk(sender.transfer_id, out.epoch, out.slot, sender.size, offset, data)
+            data = outgoing.copy.read(offset, sender.chunk_bytes)
+            chunk = SnapshotChunk(sender.transfer_id, outgoing.epoch, outgoing.slot, sender.size, offset, data)
             self.group.send(peer, self.group.group, chunk)
 
     def _on_ack(self, peer: int, message: ChunkAck) -> None:
-        out = self._outgoing.get(peer)
-        if out is None:
+        outgoing = self._outgoing.get(peer)
+        if outgoing is None:
             return
-        out.sender.on_ack(message)
-        if out.sender.is_done:
+        outgoing.sender.on_ack(message)
+        if outgoing.sender.is_done:
             self._outgoing.pop(peer).copy.close()
             self._cooldown_until[peer] = self.group.now + COOLDOWN_TICKS
             self._requests.pop(peer, None)
         else:
-            self._send_due(peer, out)
+            self._send_due(peer, outgoing)
 
     def close(self) -> None:
         """Discards all copies in transit, because the replica is shutting down."""
-        for out in self._outgoing.values():
-            out.copy.close()
+        for outgoing in self._outgoing.values():
+            outgoing.copy.close()
         self._outgoing.clear()
         if self._incoming is not None and not self._is_sealing:
             self._incoming.discard()
@@ -184,6 +199,7 @@ class SnapshotTransfer:
             except OSError as error:  # out of disk space or descriptors; the sender starts over after a timeout
                 self._drop_incoming(error)
         else:
+            # Acknowledging the whole size ends a transfer that this replica does not need.
             self._acknowledge(sender, message.transfer_id, message.size)
 
     def _is_useful(self, slot: int) -> bool:
@@ -192,11 +208,12 @@ class SnapshotTransfer:
         return not group.log.is_leader and slot > group.delivered_slot and slot >= group.log.first_slot - 1
 
     def _on_chunk(self, sender: int, message: SnapshotChunk) -> None:
+        """Writes and acknowledges a chunk. The first chunk of a newer transfer replaces the running one."""
         receiver = self._receiver
         if receiver is None or not receiver.matches(sender, message):
             if self._is_sealing or (receiver is not None and receiver.is_newer_than(message)):
                 return
-            if message.offset:
+            if message.offset:  # this replica lacks the beginning, so the sender must start over
                 self._acknowledge(sender, message.transfer_id, NOT_STARTED)
                 return
             receiver = self._start(sender, message)
@@ -222,6 +239,7 @@ class SnapshotTransfer:
         return self._receiver
 
     def _seal(self, receiver: SnapshotReceiver, incoming: IncomingSnapshot) -> None:
+        """Makes the complete copy durable in a thread, installs it if it is still useful, and acknowledges its end."""
         self._is_sealing = True
 
         def sealed(_: Any, error: BaseException | None) -> None:
@@ -239,6 +257,7 @@ class SnapshotTransfer:
         self.group.in_thread(incoming.seal, sealed)
 
     def install(self, incoming: NewStore, epoch: int) -> None:
+        """Replaces the replica's store by one from the leader of `epoch`, or from a split (with `epoch` 0)."""
         try:
             self._swap_store(incoming.install(), epoch)
         except ReplicaStopped as error:  # the copy was damaged on its way to the disk, and is already the group's store

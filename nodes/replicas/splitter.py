@@ -3,6 +3,9 @@
     the leader:      copy ── catch up ── drain ── draw a timestamp ── log the split ── catch up ── install
     any other voter:                                                  apply the split ── copy ──── install
 
+The leader *copies* the rows into a file for each child, and *catches up* by repeating the shard's later writes in both.
+To *drain* the shard is to pause new transactions until the open ones have ended.
+
 Only the log entry counts. All else is in memory or in temporary files, and begins again after a failure.
 
 *Invariants*: a child's store is installed only if it has exactly the parent's state at the split, and the child's log
@@ -31,13 +34,17 @@ from txstore.protocol import ids
 REQUEST_TICKS = 10_000 // TICK_MS  # a request lapses unless it is repeated
 RETRY_TICKS = 100
 COPY_TIMEOUT_MS = 3_600_000
-CATCH_UP_IMAGES = 500  # in one turn of the event loop
-MAX_BACKLOG_BYTES = 128 << 20  # of log entries
+CATCH_UP_IMAGES = 500  # catching up writes about this many rows in one turn of the event loop
+MAX_BACKLOG_BYTES = 128 << 20  # a build fails if it is behind by more log entries than this
 _FAILURES = (OSError, ReplicaStopped, StoreBlocked)
 
 
 class _Build:
-    """Holds one try to build both stores from `shard`. `engines` has those that are copied."""
+    """Holds one try to build the stores of both children from the parent `shard`.
+
+    `engines` has the stores whose rows are copied. `backlog` has the parent's writes since the build began, which the
+    children may still lack. Once both stores are complete and durable, the build `is_sealed`.
+    """
 
     def __init__(self, shard: Shard, stores: list[ChildStore]) -> None:
         self.shard = shard
@@ -77,7 +84,9 @@ class _Build:
 
 
 class Splitter:
-    """Each replica has one. It does nothing unless its group is a user shard."""
+    """Takes one replica through the steps of a split. Each replica has one, which does nothing unless it is a user
+    shard.
+    """
 
     def __init__(self, group: Replica) -> None:
         self._group = group
@@ -85,7 +94,7 @@ class Splitter:
         self._failure = ""
         self._build: _Build | None = None
         self._drain: Drain | None = None
-        self._pauses = 0
+        self._pauses = 0  # counts the times that the shard was drained, to recognize the timestamp of an earlier one
         self._is_step_due = False
 
     @property
@@ -105,6 +114,7 @@ class Splitter:
         return not self._failure and not self._group.stop_reason and self._is_wanted()
 
     def on_request(self) -> None:
+        """Starts or continues a split on the leader of a live shard, unless the shard has only one hash slot."""
         group = self._group
         if group.served_epoch and group.group in group.driver.shards.names:
             can_split = len(group.driver.shards.slots_of(group.code)) > 1
@@ -112,6 +122,7 @@ class Splitter:
             group.wake()
 
     def tick(self) -> None:
+        """Takes the next step. It gives up a build that is not wanted, or whose parent has replaced its store."""
         group = self._group
         build = self._build
         if not self._is_wanted() or (build is not None and build.shard is not group.machine):
@@ -139,14 +150,18 @@ class Splitter:
 
     def _fail(self, reason: object) -> None:
         self._group.driver.log.error("%s: the stores of its split could not be built: %s", self._group.group, reason)
-        self._failure, self._retry_at = f"about to try again, because {reason}", self._group.now + RETRY_TICKS
+        self._failure = f"about to try again, because {reason}"
+        self._retry_at = self._group.now + RETRY_TICKS
         self.close()
 
     def _is_wanted(self) -> bool:
+        """Returns whether stores must be built: before the split on a leader that was asked, and after it for local
+        children.
+        """
         group = self._group
         if group.configuration.members.split is None:
             return group.now < self._requested_until and group.served_epoch > 0
-        return any(group.driver.placement.is_joining(each) or self._lacks_store(each) for each in self._children())
+        return any(group.driver.placement.is_joining(child) or self._lacks_store(child) for child in self._children())
 
     def _children(self) -> list[int]:
         return list(self._group.driver.shards.children_of(self._group.code))
@@ -173,14 +188,15 @@ class Splitter:
         group = self._group
         driver = self._group.driver
         stores = [
-            driver.stores.child(group.group, ids.group_name(each), driver.shards.slots_of(each))
-            for each in self._children()
+            driver.stores.child(group.group, ids.group_name(child), driver.shards.slots_of(child))
+            for child in self._children()
         ]
         build = self._build = _Build(cast(Shard, group.machine), stores)
         build.shard.state.on_flush = build.on_flush
         return build
 
     def _advance(self, build: _Build) -> None:
+        """Takes the build's next step: it copies each store, catches up, and finally installs the sealed stores."""
         if build.backlog_bytes > MAX_BACKLOG_BYTES:
             self._fail("the shard was written faster than it was copied")
         elif build.is_busy:
@@ -213,6 +229,9 @@ class Splitter:
         return build is self._build
 
     def _catch_up(self, build: _Build) -> None:
+        """Writes a part of the backlog. Once that is empty, it drains the shard, or seals the stores if the split is
+        applied.
+        """
         state = build.shard.state
         if state.split is not None:
             self._group.flush()
@@ -223,7 +242,7 @@ class Splitter:
             self.wake()
         elif state.split is None:
             self._request_drain(build.shard)
-        elif any(each.applied != state.applied for each in build.engines):
+        elif any(engine.applied != state.applied for engine in build.engines):
             self._fail("the shard's file is behind its log")
         else:
             build.is_busy = True
@@ -233,12 +252,13 @@ class Splitter:
         build.is_sealed = self._resumes(build, error)
 
     def _install(self, build: _Build) -> None:
+        """Gives the stores to the children's replicas, once all of those have started."""
         driver = self._group.driver
-        if any(driver.placement.is_joining(each) for each in self._children()):
+        if any(driver.placement.is_joining(child) for child in self._children()):
             return
-        for at, code in enumerate(self._children()):
+        for index, code in enumerate(self._children()):
             if self._lacks_store(code):
-                driver.groups[code].begin_with(build.stores[at])
+                driver.groups[code].begin_with(build.stores[index])
         self.close()
 
     # -- logging the split
@@ -253,8 +273,11 @@ class Splitter:
         self._group.timestamp(partial(self._propose, drain, self._pauses))
 
     def _propose(self, drain: Drain, pause: int, ts: int) -> None:
-        """The timestamp was drawn in this pause, so it is above all commits of the shard. This node comes first among
-        the children's voters, because only it has their stores."""
+        """Proposes the split at `ts`, unless the shard's `pause` has ended or its members are changing.
+
+        The timestamp was drawn in this pause, so it is above all commits of the shard. This node comes first among the
+        children's voters, because only it has their stores.
+        """
         group = self._group
         members = self._group.configuration.members
         if drain.state != DRAINED or pause != self._pauses or group.log.configuration != group.configuration:

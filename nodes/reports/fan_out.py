@@ -27,14 +27,16 @@ from txstore.protocol.workload import TxnSearch, Workload
 PageCallback = Callable[[TxnSummaryPage | StoreError], None]
 
 WAIT_S = 0.75  # well below PROBE_INTERVAL_S, after which a client turns to another node
-# a status waits this long for a group in transition, to avoid a false alarm
+# While a group is in transition, a status asks again every ASK_AGAIN_S for up to TRANSITION_S, to avoid a false alarm.
 TRANSITION_S = 0.6
 ASK_AGAIN_S = 0.15
 # Fetching a trace makes every node scan its ring buffer. So the whole cluster fetches at most one in this many ticks.
 NOTABLE_TICKS = 7
-PROBE = 0  # no fan-out has this number; the answer ends a node's silence before the next fan-out would leave it out
-STATUS_WAIT_MS = 1_000
-CATALOG_TICKS = 40
+# A node that has missed a deadline gets a status request with this id, which no fan-out has. Its answer ends its
+# silence before the next fan-out would leave it out.
+PROBE = 0
+STATUS_WAIT_MS = 1_000  # a trace waits this long for its transaction's status
+CATALOG_TICKS = 40  # a search waits this long for the catalog to catch up
 RESPONSES = (
     messages.NodeStatusResponse,
     messages.NodeTransactionsResponse,
@@ -45,7 +47,7 @@ RESPONSES = (
     WorkloadResponse,
 )
 
-Responses = dict[int, Any]
+Responses = dict[int, Any]  # the response messages by node, including this one's
 
 
 class FanOutHost(Protocol):
@@ -71,12 +73,17 @@ class FanOutHost(Protocol):
 
 
 class FanOut:
-    """`driver()` is None until the cluster is bootstrapped. `time()` returns monotonic seconds."""
+    """Sends a client's request for a report to all nodes, and answers such requests from other nodes.
+
+    Each result goes to a callback. `driver()` is None until the cluster is bootstrapped. `time()` returns monotonic
+    seconds.
+    """
 
     def __init__(self, host: FanOutHost, driver: Callable[[], Driver | None], time: Callable[[], float]) -> None:
         self._host = host
         self._time = time
         self._driver = driver
+        # The running fan-outs by request id: (responses so far, callback, wall time of the send in ms, asked peers).
         self._pending: dict[int, tuple[Responses, Callable[[Responses], None], int, list[int]]] = {}
         self._workload = WorkloadReport()
         self._request_count = 0
@@ -89,6 +96,7 @@ class FanOut:
     # -- requests of clients
 
     def status(self, wide: bool, callback: Callable[[dict[str, Any] | StoreError], None]) -> None:
+        """Reports this node's status, or with `wide` the merged status of all nodes."""
         if wide and self._driver() is None and self._host.node_id not in self._host.addresses:
             callback(Unavailable("this node asks to be let in, and knows nothing of the cluster yet"))
         elif wide:
@@ -102,11 +110,11 @@ class FanOut:
         def on_gathered(responses: Responses) -> None:
             statuses = {node: response.status for node, response in responses.items()}
             since_ms = self._since(statuses)
-            found = local | status.merged(statuses, self._host.addresses, since_ms, self._host.members())
-            if self._time() < deadline and status.is_in_transition(found):
+            wide = local | status.merged(statuses, self._host.addresses, since_ms, self._host.members())
+            if self._time() < deadline and status.is_in_transition(wide):
                 self._host.call_later(ASK_AGAIN_S, lambda: self._wide_status(deadline, callback))
             else:
-                callback(found)
+                callback(wide)
 
         self._broadcast(messages.NodeStatusRequest, messages.NodeStatusResponse(0, local), on_gathered)
 
@@ -114,7 +122,7 @@ class FanOut:
         """Collects the samples of all nodes that answer."""
 
         def merge(responses: Responses) -> None:
-            callback([each for node in sorted(responses) for each in responses[node].samples])
+            callback([sample for node in sorted(responses) for sample in responses[node].samples])
 
         self._broadcast(messages.NodeMetricsRequest, messages.NodeMetricsResponse(0, self._host.local_metrics()), merge)
 
@@ -139,7 +147,7 @@ class FanOut:
         self._broadcast(
             messages.NodeStatusRequest,
             local,
-            lambda got: callback(status.joining_node((each.status for each in got.values()), node)),
+            lambda responses: callback(status.joining_node((response.status for response in responses.values()), node)),
         )
 
     def search(self, request: TransactionSearchRequest, callback: PageCallback) -> None:
@@ -187,7 +195,7 @@ class FanOut:
 
     def _complete(self, driver: Driver, page: TxnSummaryPage, callback: PageCallback) -> None:
         """Adds what gateways and commit groups know about the transactions in doubt."""
-        txns = [ids.from_text(each.id) for each in page.transactions]
+        txns = [ids.from_text(summary.id) for summary in page.transactions]
 
         def on_gathered(responses: Responses) -> None:
             in_doubt.complete(page.transactions, responses)
@@ -213,11 +221,11 @@ class FanOut:
             if isinstance(txn_status, NotFound):
                 callback(txn_status)
                 return
-            known = txn_status if isinstance(txn_status, TxnStatus) else None
+            known_status = txn_status if isinstance(txn_status, TxnStatus) else None
             self._broadcast(
                 lambda request_id: messages.NodeTraceRequest(request_id, txn),
                 _trace(driver, messages.NodeTraceRequest(0, txn)),
-                lambda responses: callback(transactions.merged_trace(text, known, responses, self._nodes())),
+                lambda responses: callback(transactions.merged_trace(text, known_status, responses, self._nodes())),
             )
 
         driver.gateway.rpc.txn_status(text, fence=False, timeout_ms=STATUS_WAIT_MS, callback=on_status)
@@ -248,7 +256,7 @@ class FanOut:
     # -- messages and time
 
     def receive(self, peer: int, message: Any) -> bool:
-        """Returns False if the message is not for the fan-out."""
+        """Answers a peer's request, or takes its response. Returns False if the message is not for the fan-out."""
         driver = self._driver()
         if isinstance(message, messages.NodeStatusRequest):
             self._host.send_to_node(
@@ -306,6 +314,9 @@ class FanOut:
     # -- gathering
 
     def _broadcast(self, query: Callable[[int], Any], local: Any, callback: Callable[[Responses], None]) -> None:
+        """Sends `query(request_id)` to all peers, and calls `callback` once with their responses and this node's
+        `local` one.
+        """
         self._request_count += 1
         request_id = self._request_count
         message = query(request_id)
@@ -357,13 +368,15 @@ class FanOut:
         from now, because the wall clock may have been set since."""
         now_ms = self._host.clock_ms()
         now = self._time()
-        known = {node: self._connected_at if node in answered else self._last_contact for node in self._nodes()}
-        return {node: now_ms - round(1_000 * (now - at.get(node, self._began_at))) for node, at in known.items()}
+        times_of = {node: self._connected_at if node in answered else self._last_contact for node in self._nodes()}
+        return {
+            node: now_ms - round(1_000 * (now - times.get(node, self._began_at))) for node, times in times_of.items()
+        }
 
 
 def _transactions(driver: Driver, request: messages.NodeTransactionsRequest) -> messages.NodeTransactionsResponse:
-    found = transactions.of_node(driver, request.filter, request.limit, request.after, request.search)
-    return messages.NodeTransactionsResponse(request.request_id, found, driver.trace.since_us)
+    page = transactions.of_node(driver, request.filter, request.limit, request.after, request.search)
+    return messages.NodeTransactionsResponse(request.request_id, page, driver.trace.since_us)
 
 
 def _trace(driver: Driver, request: messages.NodeTraceRequest) -> messages.NodeTraceResponse:

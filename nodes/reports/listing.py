@@ -39,24 +39,31 @@ CatalogRequest = TablesRequest | DefinitionsRequest | DatabasesRequest
 
 
 def answer(catalog: Catalog, request: CatalogRequest) -> TablesResponse | DefinitionsResponse | DatabasesResponse:
-    """Raises BadRequest for an unknown database."""
+    """Returns the response to a request for tables, definitions or databases. Raises BadRequest for an unknown
+    database.
+    """
     if isinstance(request, TablesRequest):
         return TablesResponse(request.request_id, tables(catalog, request))
     if isinstance(request, DefinitionsRequest):
         return DefinitionsResponse(request.request_id, definitions(catalog, request.after))
-    found = [find_database(catalog.table, request.name)] if request.name else [*all_databases(catalog.objects)]
+    databases = [find_database(catalog.table, request.name)] if request.name else [*all_databases(catalog.objects)]
     return DatabasesResponse(
-        request.request_id, [database_info(catalog.table, each) for each in found if each is not None]
+        request.request_id, [database_info(catalog.table, database) for database in databases if database is not None]
     )
 
 
 def tables(catalog: Catalog, request: TablesRequest) -> list[TableInfo]:
-    """Returns the requested page of the catalog, with at most MAX_TABLES tables."""
+    """Returns the one table that the request names, or else its page of at most MAX_TABLES tables in the order of
+    names.
+    """
     namespace = database_def(require_database(catalog.table, request.database)).namespace
     if request.name:
-        found = None if namespace_of(request.name) else catalog.user_tables.get(namespace + request.name)
-        return [] if found is None else [_table(found)]
-    names = [it for it in catalog.user_tables if namespace_of(it) == namespace and not it.startswith(SYSTEM_PREFIX)]
+        # A name with a namespace of its own could reach into another database.
+        table = None if namespace_of(request.name) else catalog.user_tables.get(namespace + request.name)
+        return [] if table is None else [_table(table)]
+    names = [
+        name for name in catalog.user_tables if namespace_of(name) == namespace and not name.startswith(SYSTEM_PREFIX)
+    ]
     first = bisect.bisect_right(names, namespace + request.after)
     page = names[first : first + max(0, min(request.limit, MAX_TABLES))]
     return [_table(catalog.user_tables[name]) for name in page]
@@ -64,10 +71,10 @@ def tables(catalog: Catalog, request: TablesRequest) -> list[TableInfo]:
 
 def definitions(catalog: Catalog, after: int) -> list[SchemaObject]:
     """Returns a page of the objects whose ids are above `after`. It is empty only if there are none."""
-    remaining = [each for each in catalog.objects if each.id > after]
+    remaining = [entry for entry in catalog.objects if entry.id > after]
     page = list[SchemaObject]()
     characters = 0
-    for entry in heapq.nsmallest(MAX_TABLES, remaining, key=lambda each: each.id):
+    for entry in heapq.nsmallest(MAX_TABLES, remaining, key=lambda candidate: candidate.id):
         page.append(schema_object(entry))
         characters += len(page[-1].script)
         if characters > PAGE_CHARACTERS:
@@ -78,7 +85,7 @@ def definitions(catalog: Catalog, after: int) -> list[SchemaObject]:
 def shards(host: GatewayHost) -> list[ShardInfo]:
     """Returns every live shard, `s0` first."""
     ranges = {number: host.shards.slots_of(number) for number in sorted(host.shards.live)}
-    slots = {f"s{number}": [(each[0], each[-1])] for number, each in ranges.items()}
+    slots = {f"s{number}": [(slot_range[0], slot_range[-1])] for number, slot_range in ranges.items()}
     return [_shard(name, owned, host) for name, owned in {"s0": [], **slots}.items()]
 
 
@@ -88,9 +95,10 @@ def _shard(name: str, slots: list[tuple[int, int]], host: GatewayHost) -> ShardI
 
 def _table(table: TableDef) -> TableInfo:
     names = [column.name for column in table.columns]
-    columns = [_column(table.columns[at]) for at in table.visible]
+    columns = [_column(table.columns[index]) for index in table.visible]
+    # A table that was created without a primary key has a hidden one, which clients do not see.
     primary_key, shard_by = (
-        [] if table.has_hidden_key else [names[at] for at in key] for key in (table.primary_key, table.shard_by)
+        [] if table.has_hidden_key else [names[index] for index in key] for key in (table.primary_key, table.shard_by)
     )
     return TableInfo(
         table.local_name, table.version, columns, primary_key, shard_by, [check.name for check in table.checks]

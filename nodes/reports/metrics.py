@@ -23,11 +23,15 @@ from txstore.protocol.ids import node_name
 from txstore.protocol.samples import Histogram, Sample, sample, with_label
 from txstore.version import VERSION
 
-USUAL_CAUSES = ("wounded", "timed_out")  # Prometheus misses the first events of a series that did not begin at zero.
+# These causes of aborts are reported even at zero. Prometheus misses the first events of a series that begins higher.
+USUAL_CAUSES = ("wounded", "timed_out")
 
 
 class NodeMetrics:
-    """`boot` counts the starts of the node. Its ticker fills `loop_delays`."""
+    """Reads the current value of each metric from the parts of one node.
+
+    `boot` counts the starts of the node. The node's ticker fills `loop_delays`.
+    """
 
     def __init__(self, node: int, boot: int, journal: Journal, transport: Transport, workers: WorkerPool) -> None:
         self.loop_delays = Histogram()
@@ -40,13 +44,13 @@ class NodeMetrics:
 
     def collect(self, driver: Driver | None) -> list[Sample]:
         """Returns all samples, each with the label `node`. `driver` is None until the cluster is bootstrapped."""
-        found = [sample("txstore_node_ready", int(driver is not None and driver.is_ready))]
-        found += [*self._of_process(), *_of_journal(self._journal)]
+        samples = [sample("txstore_node_ready", int(driver is not None and driver.is_ready))]
+        samples += [*self._of_process(), *_of_journal(self._journal)]
         if driver is not None:
-            found += [*_of_gateway(driver), *_of_locks(driver)]
+            samples += [*_of_gateway(driver), *_of_locks(driver)]
             for group in driver.groups.values():
-                found += with_label(_of_replica(group), "group", group.group)
-        return with_label(found, "node", node_name(self._node))
+                samples += with_label(_of_replica(group), "group", group.group)
+        return with_label(samples, "node", node_name(self._node))
 
     def _of_process(self) -> Iterator[Sample]:
         transport = self._transport
@@ -63,20 +67,20 @@ class NodeMetrics:
         yield sample("txstore_helper_tasks_waiting", self._workers.count_waiting())
         yield from self.loop_delays.samples("txstore_event_loop_delay_seconds")
         for family in PROCESS_COLLECTOR.collect():
-            for each in family.samples:
-                yield sample(each.name, each.value)
+            for measured in family.samples:
+                yield sample(measured.name, measured.value)
 
 
 def _of_journal(journal: Journal) -> list[Sample]:
-    found = [
+    samples = [
         *journal.sync_times.samples("txstore_journal_sync_duration_seconds"),
         sample("txstore_journal_sync_running_seconds", journal.sync_running_s()),
         sample("txstore_journal_written_bytes_total", journal.written_bytes),
     ]
     with suppress(OSError):  # A failing disk must not end the node because somebody asked for metrics.
-        found.append(sample("txstore_disk_free_bytes", journal.free_bytes()))
+        samples.append(sample("txstore_disk_free_bytes", journal.free_bytes()))
     sizes = journal.segment_sizes()
-    return [*found, sample("txstore_journal_segments", len(sizes)), sample("txstore_journal_bytes", sum(sizes))]
+    return [*samples, sample("txstore_journal_segments", len(sizes)), sample("txstore_journal_bytes", sum(sizes))]
 
 
 def _of_gateway(driver: Driver) -> Iterator[Sample]:
@@ -99,7 +103,7 @@ def _of_gateway(driver: Driver) -> Iterator[Sample]:
 def _of_locks(driver: Driver) -> Iterator[Sample]:
     held = 0
     waiters = 0
-    longest = [(0.0, 0)]
+    longest = [(0.0, 0)]  # (seconds, table id) of the longest blocking at each leader
     for group in driver.groups.values():
         participant = participant_of(group.machine)
         if participant is not None:
@@ -120,7 +124,7 @@ def _of_locks(driver: Driver) -> Iterator[Sample]:
 def _of_replica(group: Group) -> list[Sample]:
     log = group.log
     path = group.store.path
-    found = [
+    samples = [
         sample("txstore_replica_is_leader", int(group.served_epoch != 0)),
         sample("txstore_replica_is_stopped", int(bool(group.failure))),
         sample("txstore_replica_epoch", log.epoch),
@@ -131,5 +135,5 @@ def _of_replica(group: Group) -> list[Sample]:
     ]
     if path is not None:
         with suppress(OSError):
-            found.append(sample("txstore_store_bytes", path.stat().st_size))
-    return found
+            samples.append(sample("txstore_store_bytes", path.stat().st_size))
+    return samples

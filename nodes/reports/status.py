@@ -21,7 +21,7 @@ Only a wide status has `nodes`, other nodes' groups, `per_second` (second, commi
 
 - `nodes` omits waiting and gone nodes. `since_ms` is when a node connected or, if it is down, was last heard. `boot`
   counts its starts. `refusal` says why its disk makes it refuse writes. `clock_ahead_ms` is its clock's offset from the
-  answering node's, accurate to half a round trip. The last seven fields are null for a node that is down.
+  answering node's, accurate to half a round trip. The fields from `version` on are null if it is down.
 - `waiting` has the number, address and incarnation of each node that asks to join. `leaving` pairs a node with its
   successor, or with 0 for any node with room.
 - A group's `leader` is null until it has applied its own first entry. `members` are the voters. `compared_ago_ms` is
@@ -71,7 +71,7 @@ def before_bootstrap() -> Status:
 
 
 def of_node(driver: Driver, wide: bool) -> Status:
-    """Returns the status of this node's replicas and gateway."""
+    """Returns the status of this node's replicas and gateway. With `wide`, it also has `per_second` and `changes`."""
     live = len(driver.gateway.attempts.running) + len(driver.gateway.reads.running)
     local = {
         "groups": [_of_group(group) for group in driver.groups.values()],
@@ -98,7 +98,12 @@ def of_journal(journal: Journal, released: int) -> Status:
 
 def _of_group(group: Group) -> Status:
     log = group.log
-    role = "leader" if group.served_epoch else "candidate" if log.is_leader else "follower"
+    if group.served_epoch:
+        role = "leader"
+    elif log.is_leader:  # it is elected, but does not serve yet
+        role = "candidate"
+    else:
+        role = "follower"
     if group.is_new_child:
         role = "building"
     replica = {
@@ -132,13 +137,13 @@ def _ago_ms(group: Group, tick: int | None) -> int | None:
 
 def in_doubt_summary(driver: Driver) -> dict[str, int]:
     """Returns `count` and `oldest_ms` of the transactions that are in doubt at this node's leaders."""
-    leaderships = [
+    resolvers = [
         group.machine.leadership.resolver
         for group in driver.groups.values()
         if isinstance(group.machine, Shard) and group.machine.leadership is not None
     ]
-    oldest = max((doubts.oldest_ticks() for doubts in leaderships), default=0)
-    return {"count": sum(len(doubts) for doubts in leaderships), "oldest_ms": oldest * TICK_MS}
+    oldest_ticks = max((resolver.oldest_ticks() for resolver in resolvers), default=0)
+    return {"count": sum(len(resolver) for resolver in resolvers), "oldest_ms": oldest_ticks * TICK_MS}
 
 
 def merged(
@@ -187,8 +192,8 @@ def is_in_transition(wide: Status) -> bool:
     for group in wide["groups"]:
         voters = set(group["members"])
         replicas = group["replicas"]
-        is_whole = group["leader"] and voters <= {each["node"] for each in replicas}
-        if not is_whole and voters <= up and not any(each["stopped"] for each in replicas):
+        is_whole = group["leader"] and voters <= {replica["node"] for replica in replicas}
+        if not is_whole and voters <= up and not any(replica["stopped"] for replica in replicas):
             return True
     return False
 
@@ -206,8 +211,8 @@ def _changes_by_our_clock(response: Status) -> list[dict[str, Any]]:
 
 def _merged_counts(counts: list[dict[str, int]]) -> dict[str, int]:
     total: Counter[str] = Counter()
-    for each in counts:
-        total.update(each)
+    for node_counts in counts:
+        total.update(node_counts)
     return dict(sorted(total.items()))
 
 
@@ -269,21 +274,24 @@ def _node_details(response: Status | None) -> Status:
 
 
 def _merged_group(name: str, statuses: dict[int, Status], members: Members) -> Status:
-    found = [g for status in statuses.values() for g in status["groups"] if g["group"] == name]
-    replicas = [replica for group in found for replica in group["replicas"]]
-    leading = max((group for group in found if group["leader"]), key=lambda g: int(g["epoch"]), default=None)
+    """Merges what the replicas of one group report. The leader with the newest epoch counts, and so does the furthest
+    log.
+    """
+    reports = [group for status in statuses.values() for group in status["groups"] if group["group"] == name]
+    replicas = [replica for group in reports for replica in group["replicas"]]
+    leading = max((group for group in reports if group["leader"]), key=lambda group: int(group["epoch"]), default=None)
     chosen = max((replica["chosen_slot"] for replica in replicas), default=0)
-    ages = {name: [group[name] for group in found if group.get(name) is not None] for name in COMPARED}
+    ages = {field: [group[field] for group in reports if group.get(field) is not None] for field in COMPARED}
     for replica in replicas:
         replica["lag"] = max(0, chosen - replica["applied_slot"])
     return {
         "group": name,
         "kind": "coordinator" if name[0] == "c" else "shard",
         "leader": leading["leader"] if leading else None,
-        "epoch": max((group["epoch"] for group in found), default=0),
+        "epoch": max((group["epoch"] for group in reports), default=0),
         "members": list(members.voters),
         "learners": list(members.learners),
         "retired": members.split is not None,
-        **{name: min(known, default=None) for name, known in ages.items()},
+        **{field: min(reported, default=None) for field, reported in ages.items()},
         "replicas": sorted(replicas, key=lambda replica: int(replica["node"])),
     }

@@ -36,6 +36,7 @@ def _step_of(annotation: TraceAnnotation, cluster_id: bytes, user: int) -> tuple
 
 
 def _refusal(txn: bytes, annotation: TraceAnnotation, cluster_id: bytes, user: int) -> StoreError | None:
+    """Returns the error for an annotation that is invalid or not this user's to make, or else None."""
     if not ids.belongs_to(txn, cluster_id):
         return NotFound("no such transaction: the id was issued by another cluster; no note was kept")
     if user != SYSTEM_USER and (refusal := ownership_error(txn, user)):

@@ -1,7 +1,7 @@
 """Builds one node's page of transactions, and merges the pages and traces of several nodes. It changes no state.
 
-A page is sorted by `rank`, highest first. A cursor is the last rank of the previous page, as text. Steps from several
-nodes are sorted by each node's own clock.
+A `category` is the client's filter: newest, slow, aborted or in doubt. A page is sorted by `rank`, highest first. A
+cursor is the last rank of the previous page, as text. Steps from several nodes are sorted by each node's own clock.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from txstore.protocol.requests import TxnSummaryPage as Page
 from txstore.protocol.workload import TxnSearch
 
 SEARCH_CHARACTERS = 200
-FIRST_PAGE: Rank = (1 << 80, b"")
+FIRST_PAGE: Rank = (1 << 80, b"")  # a cursor above every rank
 
 
 def check(category: str, limit: int, after: str) -> None:
@@ -71,11 +71,12 @@ def matcher(driver: Driver, category: str, search: TxnSearch) -> Callable[[Attem
 
 
 def _key(table: TableDef, text: str) -> bytes:
+    """Encodes a primary key, or its first columns, from one line of CSV. An empty text gives b"": the whole table."""
     types = [table.columns[number].type for number in table.primary_key]
     texts = next(csv.reader(check_text(text).splitlines(), skipinitialspace=True), [])
     if len(texts) > len(types):
-        pattern = f"the key has {len(texts)} values, and the primary key of {table.name} has {len(types)}"
-        raise BadRequest(pattern, sqlstate="22023")
+        message = f"the key has {len(texts)} values, and the primary key of {table.name} has {len(types)}"
+        raise BadRequest(message, sqlstate="22023")
     values = [from_text(value, kind) for value, kind in zip(texts, types, strict=False)]
     return keys.encode(types[: len(values)], values) if values else b""
 
@@ -91,24 +92,29 @@ def of_node(driver: Driver, category: str, limit: int, after: str, search: TxnSe
     return driver.trace.transactions(category, limit + 1, rank_of_cursor(after), matches)
 
 
-def _page(found: list[TxnSummary], category: str, limit: int, after: Rank) -> list[TxnSummary]:
-    ranked = sorted(((rank(one, category), one) for one in found), key=lambda pair: pair[0], reverse=True)
-    return [one for place, one in ranked if place < after][:limit]
+def _page(summaries: list[TxnSummary], category: str, limit: int, after: Rank) -> list[TxnSummary]:
+    """Returns the first `limit` transactions whose rank is below `after`, highest first."""
+    ranked = sorted(
+        ((rank(summary, category), summary) for summary in summaries), key=lambda pair: pair[0], reverse=True
+    )
+    return [summary for place, summary in ranked if place < after][:limit]
 
 
 def merged(responses: dict[int, Any], nodes: list[int], category: str, limit: int, after: str) -> Page:
-    """`responses` are NodeTransactionsResponse, by node."""
-    found: dict[str, TxnSummary] = {}
+    """Merges the nodes' pages. `responses` are NodeTransactionsResponse by node, and `nodes` lists all nodes."""
+    by_id: dict[str, TxnSummary] = {}
     for response in responses.values():
-        for one in response.transactions:
-            other = found.get(one.id)
-            if other is None:
-                found[one.id] = one
-            else:
-                other.in_doubt = other.in_doubt | one.in_doubt
-                other.prepared = sorted([*other.prepared, *one.prepared], key=lambda each: each.shard)
-                other.begun_us = min(other.begun_us, one.begun_us)
-    page = _page(list(found.values()), category, limit + 1, rank_of_cursor(after))
+        for summary in response.transactions:
+            earlier = by_id.get(summary.id)
+            if earlier is None:
+                by_id[summary.id] = summary
+            else:  # a transaction may be in doubt at shards that different nodes lead
+                earlier.in_doubt = earlier.in_doubt | summary.in_doubt
+                earlier.prepared = sorted(
+                    [*earlier.prepared, *summary.prepared], key=lambda participant: participant.shard
+                )
+                earlier.begun_us = min(earlier.begun_us, summary.begun_us)
+    page = _page(list(by_id.values()), category, limit + 1, rank_of_cursor(after))
     next_cursor = f"{rank(page[limit - 1], category)[0]}.{page[limit - 1].id}" if len(page) > limit else ""
     since = {node: response.since_us for node, response in sorted(responses.items())}
     return Page(page[:limit], next_cursor, since, [node for node in nodes if node not in responses])
@@ -125,7 +131,7 @@ def merged_steps(responses: dict[int, Any]) -> list[TraceStep]:
 
 
 def merged_trace(text: str, status: TxnStatus | None, responses: dict[int, Any], nodes: list[int]) -> Trace:
-    """`responses` are NodeTraceResponse, by node."""
+    """Merges what the nodes know of the transaction with the id `text`. `responses` are NodeTraceResponse by node."""
     transaction = next((response.transaction for response in responses.values() if response.transaction), None)
     steps = merged_steps(responses)
     since = {node: response.since_us for node, response in sorted(responses.items())}

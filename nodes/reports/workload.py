@@ -40,32 +40,37 @@ from txstore.protocol.workload import (
     Workload,
 )
 
-MAX_LISTED = 100
+MAX_LISTED = 100  # each of requests, open transactions and snapshots
 MAX_LISTED_PER_SHARD = 50
 LOCKS_SHOWN = 4
 STATEMENTS_SHOWN = 3
 CHARACTERS_SHOWN = 500
 KEY_BYTES_SHOWN = 1_000  # a key can have a megabyte, and decoding many of those would block the event loop
-# the pause is a multiple of the time it took
-MEASURE_MS = 600_000
+MEASURE_MS = 600_000  # the timeout for measuring the tables of one shard
+# The next measurement waits for MEASURE_AGAIN_TICKS, plus MEASURE_PAUSE times as long as the last one took.
 MEASURE_AGAIN_TICKS = 200
 MEASURE_PAUSE = 20
 
 
 class WorkloadReport:
-    """Table sizes cost a pass over the store, so they are measured only while somebody asks for them."""
+    """Answers the workload requests for one node, and keeps the last table sizes of the shards that it leads.
+
+    Table sizes cost a pass over the store, so they are measured only while somebody asks for them.
+    """
 
     def __init__(self) -> None:
         self._sizes: dict[str, list[TableSize]] = {}
         self._measure_at: dict[str, int] = {}
 
     def respond(self, driver: Driver, query: WorkloadRequest) -> Workload:
+        """Returns this node's part of the answer."""
         if isinstance(query, ActivityRequest):
             return _running(driver)
         if isinstance(query, CancelRequest):
             return _cancel(driver, query)
         if isinstance(query, StatisticsRequest):
             return Workload(periods=driver.gateway.statistics.periods(query.after.get(driver.node, 0), driver.now))
+        # The request is for table sizes. It gets the last ones, and starts the measurements that are due.
         live = set(driver.shards.names)
         self._sizes = {name: sizes for name, sizes in self._sizes.items() if name in live}
         led = [group for group in driver.groups.values() if participant_of(group.machine) and group.group in live]
@@ -83,23 +88,27 @@ class WorkloadReport:
 
 
 def merged(responses: Iterable[Workload], unreachable: list[int]) -> Workload:
+    """Concatenates the answers of several nodes. `unreachable` lists the nodes that gave none."""
     total = Workload(unreachable=unreachable)
-    for each in responses:
-        total.running += each.running
-        total.locks += each.locks
-        total.periods += each.periods
-        total.sizes += each.sizes
-        total.omitted += each.omitted
+    for response in responses:
+        total.running += response.running
+        total.locks += response.locks
+        total.periods += response.periods
+        total.sizes += response.sizes
+        total.omitted += response.omitted
     return total
 
 
 def _running(driver: Driver) -> Workload:
+    """Lists this gateway's oldest requests, transactions and snapshots, and the locks at the shards that this node
+    leads.
+    """
     requests = driver.gateway.requests
     transactions = driver.gateway.interactive.open
-    running = [_request(driver, each) for each in islice(requests, MAX_LISTED)]
-    running += [_transaction(driver, each) for each in islice(transactions.values(), MAX_LISTED)]
+    running = [_request(driver, request) for request in islice(requests, MAX_LISTED)]
+    running += [_transaction(driver, txn) for txn in islice(transactions.values(), MAX_LISTED)]
     snapshots = driver.gateway.snapshots.in_long_use()
-    running += [_snapshot(driver, each) for each in snapshots[:MAX_LISTED]]
+    running += [_snapshot(driver, usage) for usage in snapshots[:MAX_LISTED]]
     locks = []
     for group in driver.groups.values():
         if (participant := participant_of(group.machine)) is not None:
@@ -108,17 +117,18 @@ def _running(driver: Driver) -> Workload:
 
 
 def _cancel(driver: Driver, query: CancelRequest) -> Workload:
-    """Returns the request that was cancelled here, if any."""
+    """Cancels the request or the snapshot with the query's id, and returns it in `running` if this node had it."""
+    # The id of a read or a snapshot has the form of a transaction id, with "r" in place of "t".
     decoded = ids.from_text(f"t{query.id[1:]}")
     user = ids.owner_of(decoded)
     ts = ids.time_of(decoded)
     if query.id == _snapshot_id(driver, user, ts):
         return _cancel_snapshot(driver, user, ts)
-    for each in driver.gateway.requests:
-        if query.id in (each.id, each.read_id):
-            found = _request(driver, each)
-            _cancel_request(each)
-            return Workload([found])
+    for request in driver.gateway.requests:
+        if query.id in (request.id, request.read_id):
+            listed = _request(driver, request)
+            _cancel_request(request)
+            return Workload([listed])
     return Workload()
 
 
@@ -128,15 +138,16 @@ def _cancel_request(request: OneShotRequest) -> None:
 
 
 def _cancel_snapshot(driver: Driver, user: int, ts: int) -> Workload:
+    """Cancels a user's snapshot or load at `ts`, and the running requests that belong to it."""
     usage = driver.gateway.snapshots.cancel(user, ts)
-    for each in list(driver.gateway.requests):
-        if ts and each.user == user and ts in (each.snapshot_ts, each.request.load_ts):
-            _cancel_request(each)
+    for request in list(driver.gateway.requests):
+        if ts and request.user == user and ts in (request.snapshot_ts, request.request.load_ts):
+            _cancel_request(request)
     return Workload([] if usage is None else [_snapshot(driver, usage)])
 
 
 def _snapshot_id(driver: Driver, user: int, ts: int) -> str:
-    """The id names no node, so all nodes give a snapshot the same one."""
+    """Returns the id under which a user's snapshot is listed. It names no node, so all nodes give it the same one."""
     return f"r{ids.to_text(ids.new_txn_id(ts, 0, 0, 0, ORACLE_GROUP, driver.cluster_id, user))[1:]}"
 
 
@@ -150,7 +161,9 @@ def _snapshot(driver: Driver, usage: SnapshotUsage) -> ActiveRequest:
 
 
 def _request(driver: Driver, request: OneShotRequest) -> ActiveRequest:
-    """A read gets its id only here, so that reads which nobody looks at pay nothing for it."""
+    """Describes a running request. A read gets its id only here, so that reads which nobody looks at pay nothing for
+    it.
+    """
     attempts = driver.gateway.attempts
     state = READING if request.kind == "read" else PLANNING
     if request.id:
@@ -160,53 +173,62 @@ def _request(driver: Driver, request: OneShotRequest) -> ActiveRequest:
         request.read_id = f"r{ids.to_text(attempts.new_txn_id(ORACLE_GROUP, request.user))[1:]}"
     age_ms = (driver.now - request.begun_at) * TICK_MS
     texts = _texts(request.request.statements)
-    found = ActiveRequest(request.id or request.read_id, driver.node, request.user, state, age_ms, texts)
-    found.plans = [each.outline for each in request.bounds[:STATEMENTS_SHOWN]]
-    found.rows_read = request.changer.rows_read if request.changer else 0
-    found.bytes_read = request.snapshot.bytes_read if request.snapshot else 0
-    found.rows_written = request.locking.rows_written if request.locking else 0
-    return found
+    listed = ActiveRequest(request.id or request.read_id, driver.node, request.user, state, age_ms, texts)
+    listed.plans = [bound.outline for bound in request.bounds[:STATEMENTS_SHOWN]]
+    listed.rows_read = request.changer.rows_read if request.changer else 0
+    listed.bytes_read = request.snapshot.bytes_read if request.snapshot else 0
+    listed.rows_written = request.locking.rows_written if request.locking else 0
+    return listed
 
 
 def _transaction(driver: Driver, txn: InteractiveTxn) -> ActiveRequest:
-    state = COMMITTING if txn.txn in driver.gateway.attempts.running else EXECUTING if txn.is_busy else IDLE
+    if txn.txn in driver.gateway.attempts.running:
+        state = COMMITTING
+    else:
+        state = EXECUTING if txn.is_busy else IDLE
     age_ms = (driver.now - txn.begun_at) * TICK_MS
-    found = ActiveRequest(txn.id, driver.node, txn.user, state, age_ms, _texts(txn.last), rows_written=txn.rows_written)
-    found.plans = [each.outline for each in driver.gateway.statistics.current.get(txn.txn, [])[:STATEMENTS_SHOWN]]
-    return found
+    listed = ActiveRequest(
+        txn.id, driver.node, txn.user, state, age_ms, _texts(txn.last), rows_written=txn.rows_written
+    )
+    listed.plans = [bound.outline for bound in driver.gateway.statistics.current.get(txn.txn, [])[:STATEMENTS_SHOWN]]
+    return listed
 
 
 def _texts(statements: list[Statement]) -> list[str]:
-    return [each.sql[:CHARACTERS_SHOWN] for each in statements[:STATEMENTS_SHOWN]]
+    return [statement.sql[:CHARACTERS_SHOWN] for statement in statements[:STATEMENTS_SHOWN]]
 
 
 def _locks(group: Group, participant: Participant) -> list[TxnLocks]:
     """Lists the longest waits with their blockers, and the oldest other transactions."""
-    table = participant.locks
+    lock_table = participant.locks
     now_ms = group.driver.env.monotonic_ms()
-    waits = {txn: table.blocker_of(txn) for txn in islice(group.lock_waits.waiters, MAX_LISTED_PER_SHARD)}
+    # Each wait is (blocker, wanted resource), or None if it has just ended.
+    waits = {txn: lock_table.blocker_of(txn) for txn in islice(group.lock_waits.waiters, MAX_LISTED_PER_SHARD)}
     listed = [*waits, *(wait[0] for wait in waits.values() if wait)]
     listed += [
         *islice(participant.active, MAX_LISTED_PER_SHARD),
         *islice(participant.state.prepared, MAX_LISTED_PER_SHARD),
     ]
     listed += islice(participant.state.spilled, MAX_LISTED_PER_SHARD)
-    found = []
+    reports = []
     for txn in dict.fromkeys(listed):
-        held = table.held_by(txn)
+        held = lock_table.held_by(txn)
         shown = [
-            f"{MODE_NAMES[mode]} on {_describe(participant, node)}" for node, mode in islice(held.items(), LOCKS_SHOWN)
+            f"{MODE_NAMES[mode]} on {_describe(participant, resource)}"
+            for resource, mode in islice(held.items(), LOCKS_SHOWN)
         ]
         locks = TxnLocks(ids.to_text(txn), group.group, len(held), shown)
         if wait := waits.get(txn):
-            locks.blocker, locks.wanted = ids.to_text(wait[0]), _describe(participant, wait[1])
+            locks.blocker = ids.to_text(wait[0])
+            locks.wanted = _describe(participant, wait[1])
             locks.waited_ms = now_ms - group.lock_waits.waiters[txn]
-        found.append(locks)
-    return found
+        reports.append(locks)
+    return reports
 
 
-def _describe(participant: Participant, node: Resource) -> str:
-    table = participant.state.engine.table(node[0])
-    if len(node[1]) > KEY_BYTES_SHOWN:
+def _describe(participant: Participant, resource: Resource) -> str:
+    """Describes a locked resource, which is (table id, encoded key), in words."""
+    table = participant.state.engine.table(resource[0])
+    if len(resource[1]) > KEY_BYTES_SHOWN:
         return f"a long key of {describe_lock(table, [])}"
-    return describe_lock(table, [] if table is None else key_values(table, node[1]))
+    return describe_lock(table, [] if table is None else key_values(table, resource[1]))

@@ -1,4 +1,11 @@
-"""Checks each message from a client, passes it to the gateway or the fan-out, and sends the answer."""
+"""Checks each message from a client, passes it to the gateway or the fan-out, and sends the answer.
+
+The gateway (nodes/gateway/) runs statements and asks the leaders of groups. The fan-out (nodes/reports/fan_out.py)
+collects reports from all nodes.
+
+A connection's role comes from its certificate. Only an operator may change the cluster, and an application is held to
+its rights (rights.py).
+"""
 
 from __future__ import annotations
 
@@ -52,7 +59,11 @@ _ADMIN_COMMANDS = (messages.TransferLeaderRequest, messages.ChangeNodesRequest, 
 
 
 class ClientHandler:
-    """`gateway()` is None until the cluster is bootstrapped. The fan-out answers requests that concern all nodes."""
+    """Serves the messages of all clients of one node. The transport calls `receive` and `on_lost`.
+
+    `gateway()` and `sessions()` are None until the cluster is bootstrapped. The fan-out answers requests that concern
+    all nodes. `nodes()` returns the list of nodes that replies pass on to clients.
+    """
 
     def __init__(
         self,
@@ -65,12 +76,13 @@ class ClientHandler:
     ) -> None:
         self._sessions = sessions
         self._nodes = nodes
-        self._sent_nodes: dict[Connection, NodeList] = {}
+        self._sent_nodes: dict[Connection, NodeList] = {}  # the last list that each connection got
         self._gateway = gateway
         self._fan_out = fan_out
         self._load = load or LoopLoad()
         self._priority_secret = priority_secret
-        self._running: dict[Connection, dict[int, Canceller]] = {}  # by the number of the call
+        # The functions that stop each connection's unanswered requests, by request id.
+        self._running: dict[Connection, dict[int, Canceller]] = {}
 
     def receive(self, connection: Connection, message: Any) -> None:
         """Handles one message. An unexpected exception in a request becomes an error reply, because a client that
@@ -89,7 +101,7 @@ class ClientHandler:
             return
         if connection.role == OPERATOR:
             if isinstance(message, TxnRequest | TxnLookupRequest | CancelRequest) and message.user == SYSTEM_USER:
-                message.user = ANY_USER
+                message.user = ANY_USER  # an operator may use or end the transactions of all users
         elif isinstance(message, _ADMIN_COMMANDS):
             reason = "only operators may ask for this: it needs their credential, not that of clients; nothing happened"
             _send_error(connection, message.request_id, Forbidden(reason))
@@ -117,6 +129,7 @@ class ClientHandler:
             sessions.on_lost(connection)
 
     def _on_relay(self, connection: Connection, message: messages.RelayRequest) -> None:
+        """Passes on a batch from an SQL server, which relays its clients' sessions (txstore/protocol/relay.py)."""
         if (sessions := self._sessions()) is None:
             _send(connection, messages.RelayResponse([NodeState()]))
         else:
@@ -126,6 +139,9 @@ class ClientHandler:
         connection.send_now(response_codec.encode(messages.RelayResponse(items, self._unsent_nodes(connection))))
 
     def _unsent_nodes(self, connection: Connection) -> NodeList | None:
+        """Returns the list of nodes if this connection has not got it yet, and notes it as sent. Otherwise returns
+        None.
+        """
         nodes = self._nodes()
         if self._sent_nodes.get(connection) is nodes or not connection.is_open:
             return None
@@ -144,6 +160,7 @@ class ClientHandler:
             self._on_txn_request(gateway, connection, message)
 
     def _on_query(self, connection: Connection, message: Any) -> None:
+        """Dispatches a request that runs no statements."""
         if isinstance(message, messages.StatusRequest):
             response = partial(_status_response, message.user if connection.role == APPLICATION else 0)
             self._fan_out.status(message.wide, self._responder(connection, message.request_id, response))
@@ -182,7 +199,7 @@ class ClientHandler:
             self._fan_out.workload(message, self._responder(connection, message.request_id, messages.WorkloadResponse))
         elif isinstance(message, messages.AnnotateRequest):
             _on_annotate(gateway, connection, message)
-        else:
+        else:  # a TxnLookupRequest
             callback = self._responder(connection, message.request_id, messages.TxnLookupResponse)
             gateway.rpc.txn_status(message.id, message.fence, message.timeout_ms, callback, message.since, message.user)
 
@@ -219,6 +236,7 @@ class ClientHandler:
             gateway.interactive.handle(message, callback)
 
     def _on_execute(self, gateway: Gateway, connection: Connection, message: ExecuteRequest) -> None:
+        """Submits a one-shot request. The client gets each attempt's id before that attempt begins."""
         priority = self._priority(connection, message)
         if priority is None or not _validate_params(connection, message.request_id, message.request.statements):
             return
@@ -230,6 +248,7 @@ class ClientHandler:
 
         callback = self._responder(connection, message.request_id, self._execute_response)
         running = self._running.setdefault(connection, {})
+        # The gateway may answer before `submit` returns. The answer then removes this placeholder.
         running[message.request_id] = lambda: None
         stop = gateway.submit(message.request, message.user, message.single_attempt, priority, on_started, callback)
         if message.request_id in running:  # it is not over yet
@@ -239,6 +258,7 @@ class ClientHandler:
         self, gateway: Gateway, connection: Connection, message: messages.ChangesRequest | messages.VersionsRequest
     ) -> None:
         running = self._running.setdefault(connection, {})
+        # As in `_on_execute`, an immediate answer removes this placeholder.
         running[message.request_id] = lambda: None
         is_feed = isinstance(message, messages.ChangesRequest)
         response = messages.ChangesResponse if is_feed else messages.VersionsResponse
@@ -247,8 +267,11 @@ class ClientHandler:
             running[message.request_id] = stop
 
     def _execute_response(self, request_id: int, reply: Reply) -> ExecuteResponse:
-        """In a small cluster, recommends the oracle's leader as gateway unless it is busy. It gets timestamps and
-        decisions locally."""
+        """Returns the response for a reply, with the gateway that the client should use next.
+
+        A small cluster recommends the oracle's leader unless that is busy, because it gets timestamps and decisions
+        locally.
+        """
         gateway = self._gateway()
         nodes = self._nodes()
         if gateway is None or len(nodes.addresses) - len(nodes.leaving) > MAX_NODES_WITH_HINT:
@@ -258,8 +281,10 @@ class ClientHandler:
         return ExecuteResponse(request_id, reply, 0 if is_busy else leader)
 
     def _on_change_nodes(self, gateway: Gateway, connection: Connection, message: messages.ChangeNodesRequest) -> None:
-        """Passes an admin command to the gateway. The joining node may have contacted another node, so all are
-        asked."""
+        """Passes a command to add, remove or replace a node to the gateway.
+
+        A joining node may have contacted any node, so all are first asked for its descriptor.
+        """
 
         def submit(descriptor: NodeDescriptor | None) -> None:
             command = MembershipCommand(
@@ -274,6 +299,8 @@ class ClientHandler:
             submit(None)
 
     def _on_schema(self, gateway: Gateway, connection: Connection, message: SchemaRequest) -> None:
+        """Answers a request about the schema or the roles, once this node's catalog has caught up."""
+
         def callback(error: StoreError | None) -> None:
             try:
                 if error is not None:
@@ -335,13 +362,17 @@ class ClientHandler:
 
 
 def _from_catalog(gateway: Gateway, connection: Connection, message: SchemaRequest) -> Any:
-    """Raises StoreError. Whoever may connect to a database sees its schema."""
+    """Returns the response to a request about the schema or the roles. Raises StoreError, such as Forbidden.
+
+    Whoever may connect to a database sees its schema.
+    """
     authorizer = gateway.statements.authorizer
     role = role_of(connection.certificate.rights) if connection.role == APPLICATION else ADMIN
     if isinstance(message, messages.AccessRequest):
         return messages.AccessResponse(message.request_id, authorizer.summary(message.roles))
     if isinstance(message, messages.RolesRequest):
         return messages.RolesResponse(message.request_id, authorizer.roles_version())
+    # The table of decisions belongs to the library. rights.py checks which applications may ask for it.
     if isinstance(message, messages.TablesRequest) and message.name != "txstore_decisions":
         authorizer.connect(message.user, role, message.database)
     if isinstance(message, messages.DefinitionsRequest) and not authorizer.reads_all(message.user, role):
@@ -350,7 +381,7 @@ def _from_catalog(gateway: Gateway, connection: Connection, message: SchemaReque
 
 
 def _status_response(application: int, request_id: int, status: dict[str, Any]) -> messages.StatusResponse:
-    """Tells an application its user number, too."""
+    """Returns the response for a status. An application also learns its user number, which is 0 for other clients."""
     return messages.StatusResponse(request_id, {**status, "user": application} if application else status)
 
 

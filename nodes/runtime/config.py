@@ -7,6 +7,7 @@ secrets = "…"                          the folder of the credentials (txstore/
 shards = 6
 replicas = 3
 engine = "sqlite"
+advertise = "db4.example:7101"         optional: where others dial a joining node; defaults to `listen`
 metrics = "127.0.0.1:9101"             optional: where the node serves /metrics
 host = "db1"                           optional: its machine; defaults to the host at which others dial it
 zone = "east"                          optional: its rack or data centre
@@ -16,7 +17,6 @@ zone = "east"                          optional: its rack or data centre
 4 = "127.0.0.1:7104"
 [constants]                            optional: overrides the defaults in nodes/constants.py
 outcomes_kept_ms = 3600000
-advertise = "db4.example:7101"         optional: where others dial a joining node; defaults to `listen`
 
 VARIABLES has the names in the environment. There the initial nodes form one list, `host:port,host:port`, numbered from
 1, and constants cannot be set. A host is an address or a name, which is resolved at each dial.
@@ -41,7 +41,8 @@ from txstore.protocol.ids import MAX_NODE, node_name
 from txstore.protocol.placement import MAX_REPLICAS
 
 MAX_SHARDS = 999
-NUMBERS = ("node", "shards", "replicas")
+NUMBERS = ("node", "shards", "replicas")  # the settings that are integers
+# This maps each required setting to its variable in the environment.
 VARIABLES = {
     "node": "TXSTORE_NODE",
     "listen": "TXSTORE_LISTEN",
@@ -52,7 +53,7 @@ VARIABLES = {
     "engine": "TXSTORE_ENGINE",
     "nodes": "TXSTORE_NODES_AT",
 }
-# the folders of an unfinished recovery (nodes/recovery/files.py)
+# These two folders in the data directory mean that a recovery is unfinished (nodes/recovery/files.py).
 REBUILT = "rebuilt"
 INSTALLING = "installing"
 OPTIONAL_VARIABLES = {
@@ -61,7 +62,7 @@ OPTIONAL_VARIABLES = {
     "host": "TXSTORE_NODE_HOST",
     "zone": "TXSTORE_ZONE",
 }
-LABEL = re.compile(r"[A-Za-z0-9_.:-]{0,253}")
+LABEL = re.compile(r"[A-Za-z0-9_.:-]{0,253}")  # the form of the settings `host` and `zone`
 # This enforces the length limits of DNS, because resolving a longer name raises an unexpected exception.
 HOST = re.compile(r"(?=.{1,253}$)[A-Za-z0-9_-]{1,63}(\.[A-Za-z0-9_-]{1,63})*\.?$|\[[0-9A-Fa-f:.]+\]$")
 
@@ -72,6 +73,11 @@ class ConfigError(ValueError):
 
 @dataclass(frozen=True)
 class Config:
+    """A node's checked settings, which the module's docstring describes. An address is (host, port).
+
+    `credential` is the node's own, from the folder `secrets`.
+    """
+
     node: int
     listen: tuple[str, int]
     data: Path
@@ -90,7 +96,11 @@ class Config:
 
     @property
     def locality(self) -> Locality:
-        """A loopback address means a trial cluster on one machine, in which each node stands for a host."""
+        """Returns the node's host and zone, by which the balancer spreads replicas.
+
+        The host defaults to the one at which others dial the node. A loopback address means a trial cluster on one
+        machine, in which each node stands for a host.
+        """
         dialled, _ = self.nodes.get(self.node, self.advertise)
         return Locality(self.host or (dialled.lower() if _names_machine(dialled) else node_name(self.node)), self.zone)
 
@@ -106,14 +116,14 @@ def load(path: Path) -> Config:
         raw = tomllib.loads(path.read_text())
     except (OSError, tomllib.TOMLDecodeError) as error:
         raise ConfigError(f"{path}: {error}") from error
-    rest = {
+    optional = {
         "constants": raw.pop("constants", {}),
         "joined": raw.pop("joined", {}),
         **{name: raw.pop(name, "") for name in OPTIONAL_VARIABLES},
     }
     if raw.keys() != VARIABLES.keys():
         raise ConfigError(f"{path}: these settings are missing or unknown: {sorted(raw.keys() ^ VARIABLES.keys())}")
-    return _validate(str(path), raw | rest)
+    return _validate(str(path), raw | optional)
 
 
 def from_environment(environment: Mapping[str, str]) -> Config:
@@ -131,6 +141,7 @@ def from_environment(environment: Mapping[str, str]) -> Config:
 
 
 def _validate(path: str, raw: dict[str, Any]) -> Config:
+    """Checks and converts the settings. Here and below, `path` names their source in the messages of errors."""
     nodes = _addresses(path, "nodes", raw["nodes"])
     joined = _addresses(path, "joined", raw.get("joined", {}))
     if sorted(nodes) != list(range(1, len(nodes) + 1)) or len(nodes) > MAX_NODE:
@@ -182,6 +193,7 @@ def _label(path: str, raw: dict[str, Any], name: str) -> str:
 
 
 def _names_machine(host: str) -> bool:
+    """Returns whether a host identifies one machine, unlike localhost or 0.0.0.0."""
     try:
         address = ipaddress.ip_address(host)
     except ValueError:

@@ -1,7 +1,8 @@
 """Wires together a node's journal, transport, bootstrap, driver, clients and clock (docs/architecture/7-node.md).
 
-A node recovers its incarnation, the cluster's identity, its boot number and every group's records from its journal.
-Until the cluster is bootstrapped, it answers clients with *unavailable*.
+A node recovers from its journal the cluster's identity, every group's records, and two facts about itself. Its
+*incarnation* is a random id from its first start, by which others notice if it has lost its data. Its *boot number*
+counts its starts. Until the cluster is bootstrapped, it answers clients with *unavailable*.
 
 *Invariants*: the boot number is durable before an id is generated. A failed sync ends the process at once, without
 another write. So does an unexpected exception, because a half-finished turn must not continue.
@@ -74,7 +75,7 @@ from txstore.protocol.messages import NodeList
 from txstore.protocol.samples import Sample
 from txstore.version import VERSION
 
-HAND_OVER_S = 1.0
+HAND_OVER_S = 1.0  # a stopping node waits at most this long for others to take over its leaderships
 EXIT_NOT_A_MEMBER = 3  # the exit status of a node that no longer belongs to its cluster
 REMOVED = "was removed from its cluster: it exits, and its data is no longer needed"
 SHUT_OUT = (
@@ -82,13 +83,17 @@ SHUT_OUT = (
     "that were lost then. To use this host again, let it join with an empty data directory"
 )
 TICKS_PER_SECOND = 1000 // TICK_MS
-DISK_TICKS = 5
+DISK_TICKS = 5  # how often the disk is checked
 
 log = logging.getLogger("txstore.node")
 
 
 class Node:
-    """`run` returns the exit status of the process."""
+    """One process of the cluster. It owns the journal, the stores and the connections, and passes their events on.
+
+    `driver` runs the replicas and the gateway, and is None until the cluster is bootstrapped. The node serves as its
+    `Network`, and as the `FanOutHost`.
+    """
 
     def __init__(self, config: Config, fork_server: ForkServer) -> None:
         self.config = config
@@ -100,7 +105,7 @@ class Node:
         self._records: dict[int, list[Any]] = {}
         self._peers = KnownNodes(config.nodes, self.call_later, lambda: self._bootstrapper.cluster_identity)
         self.addresses = self._peers.addresses
-        self._sync_waiters: list[tuple[int, Callable[[], None]]] = []
+        self._sync_waiters: list[tuple[int, Callable[[], None]]] = []  # (journal ticket, what to call after its sync)
         self._ticks = 0
         self._journal = Journal(
             config.data,
@@ -126,6 +131,7 @@ class Node:
     # -- start
 
     async def run(self) -> int:
+        """Recovers the node, serves until it is stopped, and returns the exit status of the process."""
         self._loop.set_exception_handler(self._on_unhandled_error)
         for signum in (signal.SIGTERM, signal.SIGINT):
             self._loop.add_signal_handler(signum, self._stop)
@@ -156,36 +162,39 @@ class Node:
     def _replay(self) -> dict[type, Any]:
         """Fills `_records`, submits a new BootCount to the journal, and returns the newest node record of each type."""
         self._records = read_records(self._journal.replay())
-        local: dict[type, Any] = {type(record): record for record in self._records.pop(NODE_CODE, [])}
-        new: list[Any] = []
-        if Incarnation not in local:
-            new += [Incarnation(secrets.token_bytes(16)), FormatMarker()]
-        elif FormatMarker not in local:
-            check_upgradable(local, self.config.data / "engines")
-            new.append(FormatMarker())
-        new.append(BootCount(local[BootCount].count + 1 if BootCount in local else 1))
-        local.update({type(record): record for record in new})
-        for record in new:
+        own_records: dict[type, Any] = {type(record): record for record in self._records.pop(NODE_CODE, [])}
+        new_records: list[Any] = []
+        if Incarnation not in own_records:  # this is the first start
+            new_records += [Incarnation(secrets.token_bytes(16)), FormatMarker()]
+        elif FormatMarker not in own_records:  # an earlier version has written the data
+            check_upgradable(own_records, self.config.data / "engines")
+            new_records.append(FormatMarker())
+        new_records.append(BootCount(own_records[BootCount].count + 1 if BootCount in own_records else 1))
+        own_records.update({type(record): record for record in new_records})
+        for record in new_records:
             self._journal.append([encode_record((NODE_CODE, record))])
         self._durable_start = self._journal.submit()
-        return local
+        return own_records
 
-    def _make_bootstrapper(self, local: dict[type, Any]) -> Bootstrapper:
-        identity: ClusterIdentity | None = local.get(ClusterIdentity)
+    def _make_bootstrapper(self, own_records: dict[type, Any]) -> Bootstrapper:
+        """Restores the node's state from the result of `_replay`, and returns the bootstrapper that continues from
+        there.
+        """
+        identity: ClusterIdentity | None = own_records.get(ClusterIdentity)
         if identity is not None:
             self._check_topology(identity)
-        self._boot: int = local[BootCount].count
-        self._incarnation: bytes = local[Incarnation].incarnation
-        self._recovery_point: RecoveryPoint = local.get(RecoveryPoint, RecoveryPoint())
+        self._boot: int = own_records[BootCount].count
+        self._incarnation: bytes = own_records[Incarnation].incarnation
+        self._recovery_point: RecoveryPoint = own_records.get(RecoveryPoint, RecoveryPoint())
         self._boundaries: list[SegmentBoundary] = (
-            local[SegmentBoundaries].boundaries if SegmentBoundaries in local else []
+            own_records[SegmentBoundaries].boundaries if SegmentBoundaries in own_records else []
         )
         return Bootstrapper(
             me=self.config.node,
             nodes=tuple(sorted(self.config.nodes)),
             incarnation=self._incarnation,
             cluster_identity=identity,
-            is_complete=Bootstrapped in local,
+            is_complete=Bootstrapped in own_records,
             new_identity=self._new_identity,
             send=lambda node, message: self.send(node, [(NODE_CODE, message)]),
             save=self._save,
@@ -198,6 +207,7 @@ class Node:
         )
 
     def _check_topology(self, identity: ClusterIdentity) -> None:
+        """Raises ConfigError if the configuration contradicts the numbers with which the cluster was bootstrapped."""
         stored = (len(identity.incarnations), identity.shards, identity.replicas)
         configured = (len(self.config.nodes), self.config.shards, self.config.replicas)
         if stored != configured:
@@ -257,8 +267,8 @@ class Node:
 
     def _node_records(self, identity: ClusterIdentity) -> list[bytes]:
         """Returns the node's own records, which must survive when old journal segments are deleted."""
-        local = (Incarnation(self._incarnation), BootCount(self._boot), identity, Bootstrapped(), FormatMarker())
-        return [encode_record((NODE_CODE, record)) for record in local]
+        own_records = (Incarnation(self._incarnation), BootCount(self._boot), identity, Bootstrapped(), FormatMarker())
+        return [encode_record((NODE_CODE, record)) for record in own_records]
 
     # -- the driver's Network interface
 
@@ -279,6 +289,7 @@ class Node:
             self._on_removed()
 
     def _on_removed(self) -> None:
+        """Marks the data as that of a removed node, and exits after one more tick."""
         self.config.removed_file.touch()
         log.critical("n%d %s", self.node_id, REMOVED)
         if self.driver is not None:
@@ -286,6 +297,7 @@ class Node:
         self._loop.call_later(TICK_MS / 1000, self._end, EXIT_NOT_A_MEMBER)
 
     def _on_rebuilt(self) -> None:
+        """Exits for good, because a peer belongs to a cluster that `recover` has rebuilt without this node."""
         if not self._ended.done():
             log.critical("n%d %s", self.node_id, SHUT_OUT)
             self._end(EXIT_NOT_A_MEMBER)
@@ -297,10 +309,12 @@ class Node:
         if self.driver is not None:
             return self.driver.placement.all_members()
         identity = self._bootstrapper.cluster_identity or self._new_identity(dict.fromkeys(self.config.nodes, b""))
-        return {name: each.members for name, each in initial_configurations(identity).items()}
+        return {name: config.members for name, config in initial_configurations(identity).items()}
 
     def _list_nodes(self) -> NodeList:
-        """Returns the same object until the membership changes."""
+        """Returns the list of nodes for clients. It is the same object until the membership changes, so each is sent
+        only once.
+        """
         if self.driver is not None and self.driver.placement.membership_slot != self._node_list.slot:
             placement = self.driver.placement
             addresses = {node: self.addresses[node] for node in placement.nodes() if node in self.addresses}
@@ -313,6 +327,7 @@ class Node:
         return [status.waiting_entry(descriptor) for descriptor in pending.values()]
 
     def _on_peer_message(self, peer: int, items: list[tuple[int, Any]]) -> None:
+        """Passes a frame of (group code, message) to the driver, unless its messages are for the node itself."""
         self._fan_out.record_contact(peer)
         if items and items[0][0] == NODE_CODE:
             for _, message in items:
@@ -322,6 +337,7 @@ class Node:
             self.driver.receive(peer, self._peers.accepted_messages(peer, incarnation, items))
 
     def _on_node_message(self, peer: int, message: Any) -> None:
+        """Handles a message that belongs to no group: one of the bootstrap, or of a report."""
         if isinstance(message, Announce) and peer in self._peers.membership.removed:
             self._transport.remove_peer(peer)  # notifies the removed node, even if it has also lost its data
             return
@@ -347,6 +363,7 @@ class Node:
             self.driver.on_peer_lost(peer)
 
     def _tick(self, phase: int) -> None:
+        """Runs one tick. `phase` is its position in the heartbeat interval (ticker.py)."""
         self._ticks += 1
         self._bootstrapper.tick(self._ticks)
         if self.driver is not None and not self.driver.groups and self._ticks % TICKS_PER_SECOND == 0:
@@ -354,7 +371,8 @@ class Node:
         self._fan_out.tick()
         self._gc.poll()
         self._scheduling.update(self._env.workers.has_heavy_load())
-        if self.driver is not None and (self.driver.now or phase == 1):  # starts in phase with other nodes' heartbeats
+        # The driver's first tick waits for phase 1, so that its heartbeats coincide with those of the other nodes.
+        if self.driver is not None and (self.driver.now or phase == 1):
             if self._ticks % DISK_TICKS == 0:
                 self.driver.disk.update(self._reserve.check() or self._journal.write_error)
                 self.driver.disk.low_bytes = self._reserve.low_bytes
@@ -362,11 +380,12 @@ class Node:
             self._revocations.tick(self.driver.gateway)
 
     def _save(self, record: Any, callback: Callable[[], None]) -> None:
+        """Journals a record of the node itself, and calls `callback` once it is durable."""
         self._journal.append([encode_record((NODE_CODE, record))])
         self._sync_waiters.append((self._journal.submit(), callback))
 
     def _synced(self, ticket: int) -> None:
-        """Runs on the journal's thread."""
+        """Passes a sync on to the event loop. It runs on the journal's thread."""
         with suppress(RuntimeError):  # The loop is closed: nobody waits for it any more.
             self._loop.call_soon_threadsafe(self._on_durable, ticket)
 
@@ -405,6 +424,7 @@ class Node:
         return descriptions
 
     def local_status(self, wide: bool) -> dict[str, Any]:
+        """Returns this node's status (nodes/reports/status.py). With `wide`, it has what a merged status needs too."""
         local = status.of_node(self.driver, wide) if self.driver else status.before_bootstrap()
         identity = self._bootstrapper.cluster_identity
         return local | {
@@ -438,6 +458,7 @@ class Node:
             self._end(0)
 
     def _await_handover(self) -> None:
+        """Checks once a tick whether this node still leads a group, and exits when it does not."""
         if self.driver is not None and not any(group.served_epoch for group in self.driver.groups.values()):
             self._loop.call_later(TICK_MS / 1000, self._end, 0)
         else:
@@ -448,17 +469,20 @@ class Node:
             self._ended.set_result(code)
 
     def _on_refused(self, message: str) -> None:
+        """Exits, because the bootstrap has found that this node cannot be a member."""
         log.critical("n%d must not take part: %s", self.config.node, message)
         self._end(EXIT_NOT_A_MEMBER)
 
     def _on_unhandled_error(self, loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
         log.critical("n%d ends: %s", self.config.node, context.get("message"), exc_info=context.get("exception"))
-        os._exit(70)
+        os._exit(70)  # EX_SOFTWARE in sysexits.h
 
     def _journal_failed(self, error: BaseException) -> None:
-        """Runs on the journal's thread. The node must not write, promise or answer anything after this."""
+        """Ends the process, because the node must not write, promise or answer anything more. It runs on the journal's
+        thread.
+        """
         log.critical("n%d ends: the journal failed: %s", self.config.node, error)
-        os._exit(74)
+        os._exit(74)  # EX_IOERR in sysexits.h
 
     def close(self) -> None:
         """Closes the files. Call it after the loop has closed, because until then the loop may still use them."""
@@ -468,11 +492,15 @@ class Node:
 
 
 def open_store(group: str, path: Path) -> Store:
+    """Opens a group's SQLite file: decisions for a coordinator group, and rows for a shard."""
     return SqliteDecisions(path) if group[0] == "c" else SqliteEngine(path)
 
 
 def serve(config: Config) -> int:
-    """Runs a node until SIGTERM or a failure, and returns the exit status."""
+    """Runs a node until SIGTERM or a failure, and returns the exit status.
+
+    That is 0 after a signal, 2 for a wrong configuration, EXIT_NOT_A_MEMBER, or 74 if the node cannot start otherwise.
+    """
     if config.removed_file.exists():
         log.critical("n%d %s", config.node, config.removed_file.read_text() or REMOVED)
         return EXIT_NOT_A_MEMBER

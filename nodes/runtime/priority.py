@@ -1,5 +1,7 @@
 """Signs the priority of a transaction, so that a caller can send it back but cannot forge one to win locks.
 
+A priority says how old a transaction is. The older one wins a conflict, and a retry keeps its first attempt's priority.
+
 The text is the priority and the first 12 bytes of its HMAC-SHA256, in hexadecimal. Only nodes know the key.
 A priority ends with its user's number, so the signature covers that too. REST and the details of errors call this text
 `age`.
@@ -19,7 +21,7 @@ _PURPOSE = b"txstore: the age of a transaction"
 
 
 class PrioritySigner:
-    """All nodes of a cluster pass the same `secret`."""
+    """Converts priorities to signed texts and back. All nodes of a cluster pass the same `secret`."""
 
     def __init__(self, secret: bytes) -> None:
         self._key = hmac.digest(secret, _PURPOSE, "sha256")

@@ -32,6 +32,11 @@ log = logging.getLogger("txstore.node")
 
 
 class Revocations:
+    """Knows which certificates are revoked. The transport calls `check`, and `tick` reads the table once a second.
+
+    `file` is the node's own copy, with one serial number in each line.
+    """
+
     def __init__(self, file: Path) -> None:
         self._file = file
         self._serials: set[str] = set(file.read_text(errors="replace").split()) if file.exists() else set()
@@ -48,6 +53,7 @@ class Revocations:
             raise TemporaryRefusal("the node has not yet read which credentials are revoked; that needs a majority")
 
     def tick(self, gateway: Gateway) -> None:
+        """Starts a read of the table if one is due. Until the first has succeeded, one is always due."""
         if self._is_reading:
             return
         if not self._is_loaded:  # the table may have been created while this node was down
@@ -79,6 +85,7 @@ class Revocations:
                 self._save()
 
     def _save(self) -> None:
+        """Replaces the file atomically and durably."""
         temporary = self._file.with_suffix(".new")
         with temporary.open("w") as file:
             file.write("\n".join(sorted(self._serials)))

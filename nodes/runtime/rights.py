@@ -1,8 +1,10 @@
 """Holds the messages of an application to the rights in its certificate (docs/how-to/access.md).
 
-An application is one user. The library's tables are reserved, so it reaches them only with the library's own
-statements, whose parameters are checked here. Whether another statement writes or changes the schema shows in its
-plan, so the gateway checks that against `Statement.lacks`. Its role may limit it further.
+An application is one user. The *library* is txstore's Python package, which keeps locks, feeds, jobs and the decisions
+of distributed transactions in reserved tables. An application reaches those only with the library's own statements
+(txstore/protocol/library_sql.py), whose parameters are checked here. Whether another statement writes or changes the
+schema shows in its plan, so the gateway checks that against `Statement.lacks`. The application's role may limit it
+further.
 
 *Invariant*: a kind of message that is not listed here is refused.
 *Left out*: applications with the same right share the names of locks, feeds and jobs.
@@ -36,7 +38,8 @@ from txstore.protocol.requests import Statement
 
 MAX_FENCES = 1_000
 
-# The gateway keeps those that need no right to the user's own transactions.
+# This maps each allowed message to the right that it needs, or to "" for none. The gateway limits those without a right
+# to the user's own transactions.
 _MESSAGES: dict[type, str] = {
     messages.StatusRequest: "",
     messages.TxnLookupRequest: "",
@@ -57,7 +60,7 @@ _MESSAGES: dict[type, str] = {
     messages.StatisticsRequest: MONITOR,
     messages.TableSizesRequest: MONITOR,
 }
-# These may have any parameters, and need one of the rights.
+# These library statements may have any parameters, and need one of the listed rights.
 _STATEMENTS: dict[str, tuple[str, ...]] = {
     library_sql.LOCK_CREATE: (LOCKS, FEEDS, MAPREDUCE),
     **dict.fromkeys((library_sql.DECISION_CREATE, library_sql.DECISION_FIND, library_sql.DECISION_OLD), (ATOMIC,)),
@@ -65,7 +68,8 @@ _STATEMENTS: dict[str, tuple[str, ...]] = {
     library_sql.FEED_FIND: (FEEDS,),
     **dict.fromkeys(library_sql.MAP_WRITES, (MAPREDUCE,)),
 }
-# These have the lock's name first. The numbers are the count of parameters, and the index of the owner or 0.
+# The first parameter of these statements is the lock's name. Each maps to its number of parameters, and to the index of
+# the parameter that names the owner, or 0 if none does.
 _LOCK_STATEMENTS: dict[str, tuple[int, int]] = {
     library_sql.LOCK_CLEAR: (2, 0),
     library_sql.LOCK_AHEAD: (4, 0),
@@ -82,7 +86,10 @@ _SCANS_AND_LOCKS = _SCANS | set(_LOCK_STATEMENTS)
 
 
 def restrict(message: Any, application: Certificate) -> None:
-    """Makes the message one of the application's user, with no more than its rights. Raises Forbidden."""
+    """Changes the message in place, so that it acts as the application's user with no more than its rights.
+
+    Raises Forbidden if the application may not send it.
+    """
     if message.user in (0, application.user):
         message.user = application.user
     else:
@@ -90,13 +97,13 @@ def restrict(message: Any, application: Certificate) -> None:
     if isinstance(message, ExecuteRequest):
         if len(message.request.statements) > 1 or message.request.conditions:
             _refuse(message.request.statements, _SCANS)
-        message.request.statements = [_restricted(each, application) for each in message.request.statements]
+        message.request.statements = [_restricted(statement, application) for statement in message.request.statements]
         message.request.conditions = _fences(message.request.conditions, application)
     elif isinstance(message, TxnRequest) and message.op == messages.COMMIT:
         message.statements = _fences(message.statements, application)
     elif isinstance(message, TxnRequest):
         _refuse(message.statements, _SCANS_AND_LOCKS)
-        message.statements = [_restricted(each, application) for each in message.statements]
+        message.statements = [_restricted(statement, application) for statement in message.statements]
     elif isinstance(message, messages.TablesRequest) and message.name == "txstore_decisions":
         _require(application, ATOMIC, READ)
     elif isinstance(message, messages.ChangesRequest):
@@ -109,8 +116,11 @@ def restrict(message: Any, application: Certificate) -> None:
 
 
 def _check_other_user(message: Any, application: Certificate) -> None:
-    """With `txstore.backend`, an application adds its decision to the transaction of its SQL connection, and its
-    times to the trace of that."""
+    """Raises Forbidden unless the application may send this message in the name of another user.
+
+    There are two such cases, both for `txstore.backend`: an application adds its decision to the transaction of its SQL
+    connection, and its times to that transaction's trace.
+    """
     is_allowed = isinstance(message, messages.AnnotateRequest) or (
         isinstance(message, TxnRequest)
         and (message.op, message.seq, len(message.statements)) == (messages.RUN, 0, 1)
@@ -126,23 +136,28 @@ def _check_other_user(message: Any, application: Certificate) -> None:
 
 
 def _refuse(statements: list[Statement], texts: set[str]) -> None:
-    if any(each.sql in texts for each in statements):
+    """Raises Forbidden if a statement has one of these SQL texts."""
+    if any(statement.sql in texts for statement in statements):
         raise Forbidden("an application may not run this library statement in a larger transaction; nothing happened")
 
 
 def _fences(conditions: list[Statement], application: Certificate) -> list[Statement]:
-    """The gateway applies none of its limits on statements to conditions."""
+    """Returns the restricted conditions of a commit. Raises Forbidden unless all of them are checks of named locks.
+
+    They are limited here, because the gateway applies none of its limits on statements to conditions.
+    """
     if len(conditions) > MAX_FENCES or not all(map(_is_fence, conditions)):
         raise Forbidden(f"an application's conditions may only be up to {MAX_FENCES} fences; nothing happened")
-    return [_restricted(each, application) for each in conditions]
+    return [_restricted(condition, application) for condition in conditions]
 
 
 def _is_fence(statement: Statement) -> bool:
-    types = [type(each) for each in statement.params] if isinstance(statement.params, list) else []
+    types = [type(param) for param in statement.params] if isinstance(statement.params, list) else []
     return statement.sql == library_sql.LOCK_FENCE and types == [str, str, str]
 
 
 def _restricted(statement: Statement, application: Certificate) -> Statement:
+    """Returns the statement as the application may run it. Raises Forbidden for an option that needs more trust."""
     if "txstore_" in statement.sql and (checked := _library_statement(statement, application)) is not None:
         return checked
     if statement.context.temp_schema or statement.context.refilled:
@@ -159,7 +174,11 @@ def _restricted(statement: Statement, application: Certificate) -> Statement:
 
 
 def _library_statement(statement: Statement, application: Certificate) -> Statement | None:
-    """Returns a trusted copy, without the options that could change its meaning, or None for another statement."""
+    """Returns a trusted copy of a library statement, or None for any other statement. Raises Forbidden without its
+    right.
+
+    The copy lacks the options that could change its meaning.
+    """
     sql = statement.sql
     params = statement.params
     if not isinstance(params, list):
@@ -170,9 +189,10 @@ def _library_statement(statement: Statement, application: Certificate) -> Statem
     elif sql in _LOCK_STATEMENTS and len(params) == _LOCK_STATEMENTS[sql][0]:
         _require(application, _lock_right(params[0]))
         checked.appends_timestamp = sql != library_sql.LOCK_RELEASE
-        if owner := _LOCK_STATEMENTS[sql][1]:
-            params[owner] = application.user
+        if owner_index := _LOCK_STATEMENTS[sql][1]:
+            params[owner_index] = application.user
     elif _is_decision_insert(statement):
+        # The first value of each inserted row is the decision's id.
         _check_decisions(params[:: len(library_sql.DECISION_COLUMNS)], application)
     elif len(params) <= library_sql.MAX_PARAMETERS and sql == library_sql.decision_delete(len(params) - 1):
         _check_decisions(params[:1], application)
@@ -188,13 +208,15 @@ def _is_decision_insert(statement: Statement) -> bool:
 
 
 def _check_decisions(decision_ids: list[Any], application: Certificate) -> None:
+    """Raises Forbidden unless the application may write decisions, and all these ids are its own."""
     _require(application, ATOMIC)
     prefix = decision_prefix(application.user)
-    if not all(isinstance(each, str) and each.startswith(prefix) for each in decision_ids):
+    if not all(isinstance(decision_id, str) and decision_id.startswith(prefix) for decision_id in decision_ids):
         raise Forbidden("an application may change only its own decisions; nothing happened")
 
 
 def _lock_right(name: Any) -> str:
+    """Returns the right that the lock with this name needs. Raises Forbidden for the store's own locks."""
     if isinstance(name, str):
         if not name.startswith(library_sql.OWN_LOCKS):
             return LOCKS

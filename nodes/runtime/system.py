@@ -1,4 +1,4 @@
-"""Implements `Environment` on the operating system."""
+"""Implements `Environment` (nodes/environment.py) on the operating system. The simulator has its own implementation."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from nodes.workers.fork_server import ForkServer
 from nodes.workers.pool import WorkerPool
 from nodes.workers.tasks import WorkerTask
 
-WARM_UP_MS = 60_000
+WARM_UP_MS = 60_000  # the timeout of a warm-up, and the pause before a failed one is repeated
 
 
 class SystemEnvironment:
@@ -28,10 +28,11 @@ class SystemEnvironment:
         self._loop = loop
         self._threads = ThreadPoolExecutor(max_workers=2, thread_name_prefix="stores")
         self.workers = WorkerPool(fork_server, loop)
-        self.postgres_build: dict[str, str] | None = None
+        self.postgres_build: dict[str, str] | None = None  # for the status; None until the warm-up has ended
         self._warm_up()
 
     def _warm_up(self) -> None:
+        """Has a worker connect to PostgreSQL, so that the first statement is not slow. It also reports the build."""
         self.work(None, WarmUp(), 0, WARM_UP_MS, self._on_warm)
 
     def _on_warm(self, build: Any, error: object) -> None:

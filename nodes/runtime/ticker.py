@@ -23,8 +23,11 @@ _EARLY = 0.1  # a timer of the loop may fire early by this fraction of a tick
 
 
 class Ticker:
-    """Calls `tick(phase)`, where phase 0 is the heartbeat. `ticket` returns the journal's last ticket. `delays` records
-    how late the loop wakes the ticker."""
+    """Calls `tick(phase)` for each tick. The phase is the position in the heartbeat interval, and 0 is the heartbeat.
+
+    `ticket` returns the number of the journal's last submission, which shows whether the node is idle. `delays` records
+    how many seconds late the loop wakes the ticker.
+    """
 
     def __init__(
         self, loop: asyncio.AbstractEventLoop, tick: Callable[[int], None], ticket: Callable[[], int], delays: Histogram
@@ -46,15 +49,19 @@ class Ticker:
         return int(self._loop.time() / _TICK_S + _EARLY)
 
     def _wait(self) -> None:
-        before = self._last_ticket
+        """Schedules the next wake-up: at the next tick, or at the next heartbeat if nothing was journalled since the
+        last one.
+        """
+        previous_ticket = self._last_ticket
         self._last_ticket = self._ticket()
-        steps = _HEARTBEAT_TICKS - self._last_tick % _HEARTBEAT_TICKS if self._last_ticket == before else 1
+        steps = _HEARTBEAT_TICKS - self._last_tick % _HEARTBEAT_TICKS if self._last_ticket == previous_ticket else 1
         self._wakes_at = (self._last_tick + steps) * _TICK_S
         self._loop.call_at(self._wakes_at, self._run)
 
     def _run(self) -> None:
         self._delays.observe(max(0.0, self._loop.time() - self._wakes_at))
         due = self._due()
+        # After a pause, whole heartbeat intervals are skipped, which keeps the phase.
         self._last_tick += max(0, due - self._last_tick - 1) // _HEARTBEAT_TICKS * _HEARTBEAT_TICKS
         while self._last_tick < due:
             self._last_tick += 1

@@ -23,7 +23,11 @@ class DataTooOld(Exception):
 
 
 def check_upgradable(record_types: Collection[type], engines: Path) -> None:
-    """Takes the types of the node's own journal records, and the folder of its stores. Raises DataTooOld."""
+    """Raises DataTooOld unless this version can open the node's data.
+
+    `record_types` are the types of the node's own journal records, whose markers tell the format. `engines` is the
+    folder of its stores.
+    """
     if FormatMarker in record_types:
         return
     if PreviousFormatMarker not in record_types:
@@ -42,7 +46,9 @@ def check_upgradable(record_types: Collection[type], engines: Path) -> None:
 
 
 def has_obsolete_form(entry: TableDef) -> bool:
-    """Recognizes what 0.4.0 has taken over from earlier versions without converting it, and never wrote itself."""
+    """Returns whether a catalog entry has a form from before 0.4.0, which that version kept unconverted but never
+    wrote.
+    """
     if entry.job_id:  # a schema change is still filling it, so it has no script yet
         return False
     if entry.kind == TABLE and entry.id != CATALOG_TABLE:
@@ -53,5 +59,6 @@ def has_obsolete_form(entry: TableDef) -> bool:
         return is_schema_first or len(entry.columns) < len(sequences.COLUMNS)
     if isinstance(entry.detail, IndexDef) and entry.detail.keys and " USING hash (" in entry.script:
         key = entry.detail.keys[0]
-        return not entry.detail.is_unique and key.column < 0 and key.type == INT  # it took any expression for an INT
+        # Those versions took any expression in a hash index for an INT.
+        return not entry.detail.is_unique and key.column < 0 and key.type == INT
     return False

@@ -1,6 +1,7 @@
 """Binds a plan to its parameters and returns the shards' fragments. Every statement takes this hot path.
 
-Binding checks the parameters, picks the shards and lists the locks; the plan has precomputed the rest (plan.py).
+Binding checks the parameters, picks the shards and lists the locks; the plan has precomputed the rest. Start reading at
+`Binder`, which prepare.py keeps for each plan. plan.py explains the *pool* of values and the *lock tree*.
 
 *Invariants*: only `nodes.sql.keys` maps keys to slots. A key that contains NULL matches no row and is not locked.
 """
@@ -44,12 +45,13 @@ MAX_LOCKED_KEYS = 1_000  # a statement that names more keys locks their parent i
 MAX_KEY_COMBINATIONS = 100  # the same limit for combinations of several lists, where a short text can name many keys
 MAX_KEY_BYTES = 2_000  # such a key fits in an index of PostgreSQL; a longer one only if it can be compressed
 LONG_KEY = "long_key"  # marks the error after which an INSERT is planned again, for PostgreSQL to run it
-_MAX = (1 << 63) - 1
+_MAX = (1 << 63) - 1  # the largest LIMIT that the engine takes
 _NATIVE_ARRAYS = frozenset([f"{name}[]" for name in types.NATIVE.values()])
 
 
 @lru_cache(maxsize=128)
 def column_list(table: TableDef) -> str:
+    """Returns the engine's names of all columns, including hidden ones, separated by commas."""
     return ", ".join([column.sql for column in table.columns])
 
 
@@ -81,7 +83,12 @@ class ParameterEncoder:
                 raise BadRequest("a parameter of type bytea takes bytes, not a text", sqlstate="22P02")
 
     def values(self, params: Params, now: int, statement_us: int, as_text: bool) -> list[Value]:
-        """Returns the values in order, in the engine's form. Raises 42P02 for too few and 08P01 for too many."""
+        """Returns the parameters in order and in the engine's form, followed by the two clocks (`plan.CLOCKS`).
+
+        `now` is the transaction's time and `statement_us` the statement's, in microseconds since 1970. With `as_text`,
+        the parameters are PostgreSQL's texts. Raises BadRequest for an invalid value, with 42P02 for too few and 08P01
+        for too many.
+        """
         if self.names is not None:
             params = self._named(params)
         elif isinstance(params, dict):
@@ -92,7 +99,7 @@ class ParameterEncoder:
             sqlstate = "42P02" if len(params) < len(self.encoders) else "08P01"
             raise BadRequest(f"{len(params)} parameters given, {len(self.encoders)} needed", sqlstate=sqlstate)
         encoders = self.readers if as_text else self.encoders
-        values = [encoders[at](value) for at, value in enumerate(params)]
+        values = [encoders[position](value) for position, value in enumerate(params)]
         values += [max(now, statement_us), now]
         return values
 
@@ -111,27 +118,32 @@ LocksByShard = dict[int, list[Lock]]
 
 
 class KeyLocator:
-    """Locates rows. `key_columns` lists column positions: the first `depth` columns of the primary key, and then the
-    remaining columns of the shard key."""
+    """Finds the shard of a key or a key prefix, and its path in the lock tree.
+
+    `key_columns` lists column positions: the first `depth` columns of the primary key, and then the remaining columns
+    of the shard key. The methods take values in this order.
+    """
 
     __slots__ = ("encode_shard", "path", "shard_at", "shard_depth", "table")
 
     def __init__(self, table: TableDef, key_columns: Sequence[int], depth: int) -> None:
         self.table = table.id
-        self.path = keys.path_encoder(tuple(table.columns[i].type for i in key_columns[:depth]))
+        self.path = keys.path_encoder(tuple(table.columns[column].type for column in key_columns[:depth]))
         width = len(table.shard_by)
+        # If the shard key is a prefix on the path, it need not be encoded again. Otherwise `shard_depth` is 0, and
+        # `shard_at` says where its values are.
         self.shard_depth = width if width <= depth and table.shard_by == tuple(key_columns[:width]) else 0
-        self.encode_shard = keys.encoder(tuple(table.columns[i].type for i in table.shard_by))
-        self.shard_at = [key_columns.index(i) for i in table.shard_by if i in key_columns]
+        self.encode_shard = keys.encoder(tuple(table.columns[column].type for column in table.shard_by))
+        self.shard_at = [key_columns.index(column) for column in table.shard_by if column in key_columns]
 
     def locate(self, values: Sequence[Value], shards: ShardMap) -> tuple[list[bytes], int]:
         """Returns the lock-tree path over the first `depth` values, and the number of the shard."""
         path = self.path(values)
         if self.shard_depth:
-            part = path[self.shard_depth - 1]
+            shard_key = path[self.shard_depth - 1]
         else:
-            part = self.encode_shard([values[i] for i in self.shard_at])
-        return path, shards.shard_of(keys.slot_of(part))
+            shard_key = self.encode_shard([values[position] for position in self.shard_at])
+        return path, shards.shard_of(keys.slot_of(shard_key))
 
     def locks(self, table_lock: Lock, path: list[bytes], intention: str, mode: str) -> list[Lock]:
         """Returns `table_lock`, `intention` locks along the path, and a `mode` lock on its last node."""
@@ -173,25 +185,32 @@ class KeyRouter:
         self.every_shard = not set(table.shard_by) <= set(key_columns)
         self.keys = KeyLocator(table, key_columns, depth)
         self.parts = [list(dict.fromkeys(part)) for part in parts]
+        # Usually each column has one value. `single` then has their pool positions, and is None otherwise.
         self.single = [part[0] for part in parts] if all(len(part) == 1 for part in parts) else None
         self.is_narrow = depth > 0 and self.single is not None and not self.every_shard
         self.intention = intention
         self.mode = mode
         self.intention_lock = Lock(table.id, b"", intention)  # a NULL key matches nothing, so no row needs a lock
+        # This is the lock on the table itself.
         self.table = self.intention_lock if depth else Lock(table.id, b"", mode)
 
     def targets(self, pool: Sequence[Value], shards: ShardMap) -> LocksByShard:
+        """Returns the shards that the statement needs with these values, each with its locks.
+
+        A statement that can match no row still goes to one shard. Raises BudgetExceeded or TooLarge if the keys are too
+        long.
+        """
         if self.single is not None:
-            values: Sequence[Value] = [pool[i] for i in self.single]
+            values: Sequence[Value] = [pool[position] for position in self.single]
             return {shards.live[0]: [self.intention_lock]} if None in values else self._targets(values, shards)
-        found: dict[int, dict[bytes, Lock]] = {}
+        locks_by_shard: dict[int, dict[bytes, Lock]] = {}
         combinations = list(product(*[_values_at(pool, part) for part in self.parts]))
         check_copies(chain.from_iterable(combinations))
         for values in combinations:
             if None not in values:
                 for shard, locks in self._targets(values, shards).items():
-                    found.setdefault(shard, {}).update([(lock.key, lock) for lock in locks])
-        return {shard: list(locks.values()) for shard, locks in found.items()} or {
+                    locks_by_shard.setdefault(shard, {}).update([(lock.key, lock) for lock in locks])
+        return {shard: list(locks.values()) for shard, locks in locks_by_shard.items()} or {
             shards.live[0]: [self.intention_lock]
         }
 
@@ -205,9 +224,9 @@ class KeyRouter:
 
 
 def _values_at(pool: Sequence[Value], positions: list[int]) -> list[Value]:
-    """A whole IN list may have a single position."""
+    """Returns the values at these positions of the pool. A whole IN list may have a single position."""
     first = pool[positions[0]]
-    return first if isinstance(first, list) else [pool[at] for at in positions]
+    return first if isinstance(first, list) else [pool[position] for position in positions]
 
 
 class FixedShardRouter:
@@ -243,6 +262,7 @@ class SearchBinder:
             )
 
     def bind(self, statement: int, values: list[Value], shards: ShardMap, expect_rows: int) -> BoundStatement:
+        """Returns the statement with the number `statement`, bound to the `values` of its parameters and clocks."""
         search = self._search
         merge = self._merge
         pool = values + search.constants if search.constants else values
@@ -256,19 +276,25 @@ class SearchBinder:
         if len(targets) > 1 and search.merged.current:
             merge = MergePlan(merge.decode, search.merged.current, search.names, values[: search.merged.values])
             if search.bounds is not None:
+                # Only the merge can skip rows. So each shard returns its first LIMIT + OFFSET ones.
                 values = [*values[:-2], limit if limit < 0 else min(limit + offset, _MAX), 0]
         values = values[: texts.values]
-        rows = search.locking
-        if rows is not None and rows.wait == SKIP_LOCKED:  # the shard itself finds the free rows
-            rows = RowLocks(rows.mode, rows.wait, rows.keys, limit)
+        row_locks = search.locking
+        if row_locks is not None and row_locks.wait == SKIP_LOCKED:  # the shard itself finds the free rows
+            row_locks = RowLocks(row_locks.mode, row_locks.wait, row_locks.keys, limit)
             targets = {shard: [lock for lock in locks if not lock.key] for shard, locks in targets.items()}
-        fragments = {shard: self._fragment(statement, texts, values, locks, rows) for shard, locks in targets.items()}
+        fragments = {
+            shard: self._fragment(statement, texts, values, locks, row_locks) for shard, locks in targets.items()
+        }
         return BoundStatement(self._plan.kind, fragments, merge, self._plan.columns, expect_rows)
 
-    def _fragment(self, statement: int, texts: ShardSql, values: list[Value], locks: list[Lock], rows: Any) -> Fragment:
+    def _fragment(
+        self, statement: int, texts: ShardSql, values: list[Value], locks: list[Lock], row_locks: Any
+    ) -> Fragment:
         sql = texts.current
         point = self.route.point
-        snapshot = texts.snapshot if rows is None else ""
+        snapshot = texts.snapshot if row_locks is None else ""
+        # The three arguments after `snapshot` are the defaults of `ddl`, `catalog` and `expect_rows`.
         fragment = Fragment(
             statement,
             sql,
@@ -281,7 +307,7 @@ class SearchBinder:
             -1,
             -1,
             point,
-            rows,
+            row_locks,
             texts.condition,
         )
         fragment.is_narrow = self.route.is_narrow
@@ -314,17 +340,21 @@ class InsertBinder:
         self._head = insert_head(table)
 
     def bind(self, statement: int, values: list[Value], shards: ShardMap, expect_rows: int) -> BoundStatement:
+        """Computes the complete rows, and returns a statement with a fragment for each shard that gets some of them.
+
+        Raises ConstraintViolation for NULL in a key, and TooLarge with LONG_KEY if PostgreSQL must run the INSERT.
+        """
         insert = self._insert
         width = len(self._table.columns)
         pool = values + insert.constants
         for computed in insert.computed:
             pool += evaluate(computed.current, values[: computed.values])
-        check_copies([pool[at] for sources in insert.rows for at in sources])
+        check_copies([pool[position] for sources in insert.rows for position in sources])
         values_of: dict[int, list[Value]] = {}
         locks_of: dict[int, dict[bytes, Lock]] = {}
         order = []
         for sources in insert.rows:
-            row = [pool[at] for at in sources]
+            row = [pool[position] for position in sources]
             path, shard = self._keys.locate(self._key_of(row), shards)
             if len(path[-1]) > MAX_KEY_BYTES:
                 raise TooLarge("only PostgreSQL can judge a key of this length", detail={LONG_KEY: True})
@@ -340,8 +370,9 @@ class InsertBinder:
         return BoundStatement("insert", fragments, merge, self._plan.columns, expect_rows)
 
     def _key_of(self, row: list[Value]) -> list[Value]:
+        """Returns the row's primary key. Raises ConstraintViolation if it contains NULL."""
         table = self._table
-        key = [row[at] for at in table.primary_key]
+        key = [row[position] for position in table.primary_key]
         if None in key:
             message = f'null value in column "{table.columns[table.primary_key[key.index(None)]].name}"'
             reason = f'{message} of relation "{table.local_name}" violates not-null constraint'
@@ -349,7 +380,10 @@ class InsertBinder:
         return key
 
     def _fragment(self, statement: int, values: list[Value], rows: list[Value], locks: list[Lock]) -> Fragment:
-        """`rows` holds the values of all rows as one flat list. The parameters of RETURNING come before them."""
+        """Returns the INSERT for one shard.
+
+        `rows` holds the values of all its rows as one flat list. The parameters of RETURNING come before them.
+        """
         returning = self._insert.returning
         width = len(self._table.columns)
         if len(rows) + returning.values > MAX_PARAMETERS:
@@ -360,23 +394,30 @@ class InsertBinder:
 
 
 def insert_head(table: TableDef) -> str:
+    """Returns the engine's INSERT of all columns, up to and including VALUES."""
     return f"INSERT INTO {table.physical} ({column_list(table)}) VALUES "
 
 
 @lru_cache(maxsize=256)
 def placeholders(width: int, rows: int, before: int) -> str:
     """Returns placeholders such as `(?1, ?2), (?3, ?4)`, numbered from `before + 1`."""
-    groups = (", ".join([f"?{before + row * width + at + 1}" for at in range(width)]) for row in range(rows))
+    groups = (
+        ", ".join([f"?{before + row * width + position + 1}" for position in range(width)]) for row in range(rows)
+    )
     return ", ".join([f"({group})" for group in groups])
 
 
 def _with_row_count(plan: GatherPlan, values: list[Value]) -> GatherPlan:
-    """An INSERT that knows its number of rows needs no run that only counts the values of its sequences."""
+    """Returns the plan with the number of rows that its INSERT unnests from these values. Other plans stay as they are.
+
+    An INSERT that knows its number of rows needs no run that only counts the values of its sequences.
+    """
     bound_plan = plan.bound_plan
     if isinstance(bound_plan, BoundInsert) and bound_plan.arrays:
-        counts = {len(values[at]) if isinstance(values[at], list) else 0 for at in bound_plan.arrays}
+        counts = {len(values[position]) if isinstance(values[position], list) else 0 for position in bound_plan.arrays}
         count = counts.pop()
-        if counts or not count or any(list in map(type, values[at]) for at in bound_plan.arrays):
+        # PostgreSQL evaluates arrays that differ in length, are empty or no lists, or have several dimensions.
+        if counts or not count or any(list in map(type, values[position]) for position in bound_plan.arrays):
             return replace(plan, bound_plan=None)
         sequences = plan.sequences_for(count, is_bound=True)
         return replace(plan, bound_plan=bound_plan if count <= MAX_INSERTED_ROWS else None, sequences=sequences)
@@ -406,8 +447,10 @@ class Binder:
         self.plan = plan
         self.valid_version = -1  # the catalog version for which the plan was last found valid
         self.arguments = ParameterEncoder(plan.parameters, plan.names, plan.times.zone)
-        self.has_lists = any(name not in types.NATIVE.values() for name in plan.parameters)
-        self._merge = MergePlan(tuple([at for at, column in enumerate(plan.columns) if types.decoder(column.type)]))
+        self.has_lists = any(type_name not in types.NATIVE.values() for type_name in plan.parameters)
+        self._merge = MergePlan(
+            tuple([position for position, column in enumerate(plan.columns) if types.decoder(column.type)])
+        )
         self._grants = plan.grants if _is_checked_first(plan) else []
         self._has_integer_literals = _has_integer_literals(plan)
         self.pushdown: SearchBinder | InsertBinder | None = None
@@ -426,8 +469,11 @@ class Binder:
         as_text: bool = False,
         statement_us: int = 0,
     ) -> BoundStatement:
-        """`now` is the transaction's time in microseconds since 1970, and `statement_us` the statement's.
-        Raises BadRequest for missing or invalid parameters."""
+        """Returns the plan bound to `params`, as the statement with the number `statement` in its request.
+
+        `now` is the transaction's time in microseconds since 1970, and `statement_us` the statement's. `expect_rows` is
+        -1 unless the statement must have that row count. Raises BadRequest for missing or invalid parameters.
+        """
         plan = self.plan
         values = self.arguments.values(params, now, statement_us, as_text)
         if self.pushdown is not None:
@@ -465,14 +511,19 @@ class Binder:
         try:
             values = [read(text) for read, text in zip(self.arguments.readers[-count:], texts, strict=True)]
             if casts.current:
-                evaluate(casts.current, [None if isinstance(each, list) else each for each in values[: casts.values]])
+                evaluate(
+                    casts.current, [None if isinstance(value, list) else value for value in values[: casts.values]]
+                )
         except StoreError:
             return False
         pairs = zip(self.plan.parameters[-count:], values, strict=True)  # an array with a wrong element stays a text
         return all(isinstance(value, list) for name, value in pairs if name in _NATIVE_ARRAYS)
 
     def describe(self) -> BoundStatement:
-        """Returns a read that runs nothing. It waits for the newest catalog, because no shard checks its plan."""
+        """Returns a read that runs nothing, and only tells the types of the statement's parameters and columns.
+
+        It waits for the newest catalog, because no shard checks its plan.
+        """
         plan = self.plan
         reads_catalogs = plan.gathered is not None and plan.gathered.reads_catalogs
         bound = BoundStatement(

@@ -1,4 +1,8 @@
-"""Finds the catalog's entries by name, by the identifiers of a statement, and by what they depend on."""
+"""Finds the catalog's entries by name, by the identifiers of a statement, and by what they depend on.
+
+An entry is one schema object (schema.py). Its full name begins with the *namespace* of its database. A *marker* is an
+entry that only serves to make older plans stale (txstore/protocol/namespaces.py).
+"""
 
 from __future__ import annotations
 
@@ -38,6 +42,8 @@ class Catalog:
         self.by_name: dict[str, TableDef] = {}
         self.by_id: dict[int, TableDef] = {}
         self._by_first_id: dict[int, TableDef] = {}
+        # These two map a short name, or the name of a dependency, to the names of entries. Each inner dict is an
+        # ordered set.
         self._by_short_name: dict[str, dict[str, None]] = {}
         self._dependents: dict[str, dict[str, None]] = {}
         self._code: set[str] = set()  # the names of routines and triggers
@@ -62,10 +68,11 @@ class Catalog:
             self.shared[entry.name] = entry
         if entry.job_id:
             self.of_jobs[entry.name] = entry
-        for dep in entry.depends_on:
-            self._dependents.setdefault(dep, {})[entry.name] = None
+        for dependency in entry.depends_on:
+            self._dependents.setdefault(dependency, {})[entry.name] = None
 
     def remove(self, name: str) -> None:
+        """Removes the entry with this name, if there is one."""
         entry = self.by_name.pop(name, None)
         self._code.discard(name)
         if entry is not None:
@@ -76,14 +83,16 @@ class Catalog:
                 del self.by_id[entry.id]
             if self._by_first_id.get(entry.first_id) is entry:
                 del self._by_first_id[entry.first_id]
-            dependents = ((self._dependents, each) for each in entry.depends_on)
-            for lists, key in [(self._by_short_name, entry.short_name or name), *dependents]:
-                lists.get(key, {}).pop(name, None)
-                if not lists.get(key, True):
-                    del lists[key]
+            dependents = ((self._dependents, dependency) for dependency in entry.depends_on)
+            for names_by_key, key in [(self._by_short_name, entry.short_name or name), *dependents]:
+                names_by_key.get(key, {}).pop(name, None)
+                # An empty set of names is removed too.
+                if not names_by_key.get(key, True):
+                    del names_by_key[key]
 
     @property
     def has_code(self) -> bool:
+        """Returns whether there is any routine or trigger."""
         return bool(self._code)
 
     @property
@@ -91,6 +100,7 @@ class Catalog:
         return {self.by_name[name].short_name for name in self._code if self.by_name[name].kind in ROUTINES}
 
     def table(self, name: str) -> TableDef | None:
+        """Returns the entry with this full name, which may be of any kind, or None."""
         return self.by_name.get(name)
 
     def created_as(self, id: int) -> TableDef | None:
@@ -102,20 +112,32 @@ class Catalog:
         return database_def(self.database).namespace
 
     def schema(self, name: str) -> TableDef | None:
+        """Returns the entry of a schema of the current database, or None."""
         return self.by_name.get(self.namespace + name_in_catalog(SCHEMA, name, name))
 
     @property
     def path_schemas(self) -> list[TableDef]:
-        return [each for each in map(self.schema, self.search_path) if each is not None]
+        """Returns the entries of the schemas on the search path, as far as they have entries."""
+        return [schema for schema in map(self.schema, self.search_path) if schema is not None]
 
     def mentioned(self, identifiers: Collection[str]) -> list[TableDef]:
-        """Leaves out the objects of schemas that are neither mentioned nor on the search path."""
-        found = [self.by_name[name] for short_name in identifiers for name in self._by_short_name.get(short_name, ())]
+        """Returns the entries that a statement with these identifiers may mean, ordered by id.
+
+        It leaves out databases, roles, and the objects of schemas that are neither mentioned nor on the search path.
+        """
+        candidates = [
+            self.by_name[name] for short_name in identifiers for name in self._by_short_name.get(short_name, ())
+        ]
         schemas = {name.partition(".")[0] for name in (*identifiers, *self.search_path)}
-        return _ordered(each for each in found if each.kind not in SHARED_KINDS and not self._is_outside(each, schemas))
+        return _ordered(
+            entry for entry in candidates if entry.kind not in SHARED_KINDS and not self._is_outside(entry, schemas)
+        )
 
     def _is_outside(self, entry: TableDef, schemas: set[str]) -> bool:
-        """A dot within a name can only make this False."""
+        """Returns whether the entry certainly lies in a schema that is not among `schemas`.
+
+        A dot within a name can only make this False, which is the safe answer.
+        """
         head, dot, _ = entry.local_name.partition(".")
         return bool(dot) and head not in schemas and self.schema(head) is not None
 
@@ -123,59 +145,77 @@ class Catalog:
         """Returns the names under which a new entry could give a statement with these identifiers another meaning: the
         marker of the database, and what would come earlier on the search path."""
         detail = database_def(self.database)
-        found = set[str]()
+        absent = set[str]()
         if self.database.short_name not in BUILT_IN:
-            found.add(marker_name(detail.namespace, detail.renames))
-        path = [each for each in self.search_path if each != "pg_catalog"]
+            absent.add(marker_name(detail.namespace, detail.renames))
+        path = [schema for schema in self.search_path if schema != "pg_catalog"]
+        # Nothing in the last schema of the path can hide another entry.
         for entry, schema in product(self.mentioned(identifiers), path[:-1]):
             if schema != "public" and self.schema(schema) is None:
                 name = name_in_catalog(SCHEMA, schema, schema)
             else:
                 name = name_in_catalog(entry.kind, schema, entry.short_name)
             if not namespace_of(name) and detail.namespace + name not in self.by_name:
-                found.add(detail.namespace + name)
-        return tuple(sorted(found - self.dropped_names))
+                absent.add(detail.namespace + name)
+        return tuple(sorted(absent - self.dropped_names))
 
     def overload_markers(self, namespace: str) -> list[TableDef]:
-        found: list[TableDef] = []
-        while (marker := self.table(overload_marker_name(namespace, len(found)))) is not None:
-            found.append(marker)
-        return found
+        """Returns a database's markers for overloads: one for each change that has overloaded a built-in function."""
+        markers: list[TableDef] = []
+        while (marker := self.table(overload_marker_name(namespace, len(markers)))) is not None:
+            markers.append(marker)
+        return markers
 
     @property
     def next_overload_marker(self) -> str:
-        """A plan with a call needs this name to stay absent, because it cannot list all possible overloads."""
+        """Returns the name that the current database's next marker for overloads will get.
+
+        A plan with a call needs this name to stay absent, because it cannot list all possible overloads.
+        """
         return overload_marker_name(self.namespace, len(self.overload_markers(self.namespace)))
 
     def dependents(self, entry: TableDef) -> list[TableDef]:
+        """Returns the entries that depend directly on this one, ordered by id."""
         return _ordered(self.by_name[name] for name in self._dependents.get(entry.name, ()))
 
     def dependencies(self, entry: TableDef) -> list[TableDef]:
+        """Returns the entries on which this one depends directly, as far as this catalog has them."""
         return [self.by_name[name] for name in entry.depends_on if name in self.by_name]
 
     def parts(self, entry: TableDef) -> list[TableDef]:
         """Returns the indexes, triggers and identity sequences of a table, which exist wherever the table does."""
-        return [each for each in self._owned(entry) if not each.job_id]
+        return [part for part in self._owned(entry) if not part.job_id]
 
     def indexes(self, table: TableDef) -> list[TableDef]:
         """Returns the indexes that have rows, including those that are still being built."""
-        return [each for each in self._owned(table) if each.is_stored_index]
+        return [part for part in self._owned(table) if part.is_stored_index]
 
     def staged(self, table: TableDef) -> list[TableDef]:
         """Returns the indexes that are still being built, and that may refuse a value."""
-        return [each for each in self._owned(table) if each.job_id and each.script]
+        return [part for part in self._owned(table) if part.job_id and part.script]
 
     def _owned(self, table: TableDef) -> list[TableDef]:
-        """An index needs its table first. It may also need types, and other tables for the types of their rows."""
-        found = self.dependents(table) if table.kind in (TABLE, VIEW) else []
-        return [each for each in found if each.kind in (INDEX, SEQUENCE, TRIGGER) and each.depends_on[0] == table.name]
+        """Returns the indexes, sequences and triggers that belong to a table or a view, including staged ones.
+
+        They have it as their first dependency. An index may also depend on types, and on other tables for the types of
+        their rows.
+        """
+        dependents = self.dependents(table) if table.kind in (TABLE, VIEW) else []
+        return [
+            entry
+            for entry in dependents
+            if entry.kind in (INDEX, SEQUENCE, TRIGGER) and entry.depends_on[0] == table.name
+        ]
 
     def foreign_keys(self, table: TableDef) -> list[TableDef]:
         """Returns the foreign keys in which the table is the child or the parent."""
-        return [each for each in self.dependents(table) if each.kind == FOREIGN_KEY]
+        return [entry for entry in self.dependents(table) if entry.kind == FOREIGN_KEY]
 
     def cascades(self, entry: TableDef) -> list[TableDef]:
-        """Leads from a table to the foreign keys that act when its rows change, and from these to their children."""
+        """Returns the entries that a change reaches next, as one step of a `closure`.
+
+        For a table, these are the foreign keys that act when its rows change. For a foreign key, it is the child table.
+        """
         if entry.kind == FOREIGN_KEY:
             return [self.by_name[entry.depends_on[0]]]
         keys = [key for key in self.foreign_keys(entry) if key.depends_on[1] == entry.name]
@@ -193,14 +233,14 @@ def name_in_catalog(kind: str, schema_name: str, short_name: str) -> str:
 
 def closure(entries: Iterable[TableDef], follow: Callable[[TableDef], Iterable[TableDef]]) -> list[TableDef]:
     """Returns the entries together with all that `follow` leads to, directly or not."""
-    found = {entry.name: entry for entry in entries}
-    pending = list(found.values())
+    reached = {entry.name: entry for entry in entries}
+    pending = list(reached.values())
     while pending:
         for entry in follow(pending.pop()):
-            if entry.name not in found:
-                found[entry.name] = entry
+            if entry.name not in reached:
+                reached[entry.name] = entry
                 pending.append(entry)
-    return list(found.values())
+    return list(reached.values())
 
 
 def _ordered(entries: Iterable[TableDef]) -> list[TableDef]:

@@ -1,4 +1,8 @@
-"""Makes and finds the entries of databases (decision 019)."""
+"""Makes and finds the catalog's entries for databases (decision 019 in docs/decisions/).
+
+A database is a namespace: a prefix of the names of its objects (txstore/protocol/namespaces.py). The built-in databases
+have no entry until they are altered, so the functions here supply one. Each `lookup` finds an entry by its full name.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +26,9 @@ def database_def(entry: TableDef) -> DatabaseDef:
 
 
 def database_entry(name: str, detail: DatabaseDef, old: TableDef = _EMPTY) -> TableDef:
-    """Returns an entry that has the id of the `old` one."""
+    """Returns the entry of a database with this name and definition. It keeps the id and the privileges of the `old`
+    one.
+    """
     script = "; ".join(_statements(name, detail))
     return replace(
         old, name=DATABASE_PREFIX + name, short_name=name, sql_name=quote(name), script=script, detail=detail, job_id=""
@@ -30,20 +36,23 @@ def database_entry(name: str, detail: DatabaseDef, old: TableDef = _EMPTY) -> Ta
 
 
 def _statements(name: str, detail: DatabaseDef) -> list[str]:
-    """A restore runs the first one before it fills the database, and the others afterwards."""
+    """Returns the statements that create the database again.
+
+    A restore runs the first one before it fills the database, and the others afterwards.
+    """
     target = f"DATABASE {quote(name)}"
     locale = asdict(detail.locale)
     options = "".join([f" {option.upper()} {literal(value)}" for option, value in locale.items() if value])
-    found = [f"ALTER {target} RESET ALL" if name in BUILT_IN else f"CREATE {target} TEMPLATE template0{options}"]
+    statements = [f"ALTER {target} RESET ALL" if name in BUILT_IN else f"CREATE {target} TEMPLATE template0{options}"]
     if name == DEFAULT_DATABASE:  # the second one fails if a starting server has changed the locale in between
-        found[:0] = [set_locale_sql(detail.locale == DEFAULT_LOCALE)] * 2
-    found.append(f"ALTER {target} IS_TEMPLATE {detail.is_template} ALLOW_CONNECTIONS {detail.allows_connections}")
+        statements[:0] = [set_locale_sql(detail.locale == DEFAULT_LOCALE)] * 2
+    statements.append(f"ALTER {target} IS_TEMPLATE {detail.is_template} ALLOW_CONNECTIONS {detail.allows_connections}")
     if detail.reads_committed:
-        found[-1] += " READ_COMMITTED true"
+        statements[-1] += " READ_COMMITTED true"
     for setting, text in detail.settings:
         values = (schemas_in(text) or [""]) if setting == "search_path" else [text]
-        found.append(f"ALTER {target} SET {quote(setting)} TO {', '.join(map(literal, values))}")
-    return found + ([f"COMMENT ON {target} IS {literal(detail.comment)}"] if detail.comment else [])
+        statements.append(f"ALTER {target} SET {quote(setting)} TO {', '.join(map(literal, values))}")
+    return statements + ([f"COMMENT ON {target} IS {literal(detail.comment)}"] if detail.comment else [])
 
 
 def _built_in(name: str) -> TableDef:
@@ -55,37 +64,51 @@ _BUILT_IN = {name: _built_in(name) for name in BUILT_IN}
 
 
 def find_database(lookup: Callable[[str], TableDef | None], name: str) -> TableDef | None:
-    """A built-in database has the id 0 until it is altered."""
-    found = lookup(DATABASE_PREFIX + name)
-    return found if found is not None and _is_database(found) else _BUILT_IN.get(name)
+    """Returns the entry of the database with this name, or None.
+
+    A built-in database has the id 0 until it is altered.
+    """
+    entry = lookup(DATABASE_PREFIX + name)
+    return entry if entry is not None and _is_database(entry) else _BUILT_IN.get(name)
 
 
 def _is_database(entry: TableDef) -> bool:
-    """Early builds of 0.3.0 allowed such a name for any object."""
+    """Returns whether the entry is a database.
+
+    Its name is no proof: early builds of 0.3.0 allowed it for any object.
+    """
     return entry.kind == DATABASE and entry.name.startswith(DATABASE_PREFIX)
 
 
 def require_database(lookup: Callable[[str], TableDef | None], name: str, namespace: str = "") -> TableDef:
-    """Raises BadRequest. `namespace` is as in `StatementContext`."""
-    found = find_database(lookup, name)
-    if found is None or namespace not in ("", database_def(found).namespace):
+    """Returns the entry of the database with this name, or raises BadRequest.
+
+    `namespace` is as in `StatementContext`. Unless it is "", the database must still have that one.
+    """
+    entry = find_database(lookup, name)
+    if entry is None or namespace not in ("", database_def(entry).namespace):
         hint = {"hint": "It was dropped or renamed after this session began. Connect again."} if namespace else {}
         raise BadRequest(f'database "{name[:80]}" does not exist', sqlstate="3D000", detail=hint)
-    return found
+    return entry
 
 
 def session_defaults(lookup: Callable[[str], TableDef | None], entry: TableDef) -> dict[str, str]:
-    """The built-in databases are as old as their cluster, so they share the default isolation level of one."""
+    """Returns the settings with which the sessions of a database begin.
+
+    The built-in databases are as old as their cluster, so they share the default isolation level of one.
+    """
     origin = require_database(lookup, DEFAULT_DATABASE) if entry.short_name in BUILT_IN else entry
     level = Isolation.READ_COMMITTED if database_def(origin).reads_committed else Isolation.SERIALIZABLE
     return {"default_transaction_isolation": level.value, **dict(database_def(entry).settings)}
 
 
 def all_databases(entries: Iterable[TableDef]) -> list[TableDef]:
-    found = _BUILT_IN | {each.short_name: each for each in entries if _is_database(each)}
-    return [found[name] for name in sorted(found)]
+    """Returns the databases among the entries together with the built-in ones, ordered by name."""
+    by_name = _BUILT_IN | {entry.short_name: entry for entry in entries if _is_database(entry)}
+    return [by_name[name] for name in sorted(by_name)]
 
 
 def database_info(lookup: Callable[[str], TableDef | None], entry: TableDef) -> DatabaseInfo:
+    """Returns what a session must know of its database."""
     detail = database_def(entry)
     return DatabaseInfo(entry.short_name, detail.namespace, detail.allows_connections, session_defaults(lookup, entry))

@@ -1,7 +1,9 @@
 """Builds the fragments that read a table's changes, and merges them into a page (docs/architecture/17-change-feeds.md).
 
-A feed consists of streams. Most have one, but a hidden key, a TRUNCATE and a copy of the table add more. Changes are
-ordered by commit timestamp, then by stream, and then by key. So a position does not depend on the shards, which split.
+A feed consists of *streams*, each of which reads one part of the changes of one entry of the catalog. Most have one. A
+table with a hidden key has one stream for its deletes, and one for its inserts and updates. A TRUNCATE or a copy of the
+table makes a new entry, and so adds more. Changes are ordered by commit timestamp, then by stream, and then by key. So
+a position does not depend on the shards, which split.
 
 *Invariant*: consecutive pages have each change once. A page ends within a transaction only if it has no other.
 """
@@ -23,7 +25,7 @@ from txstore.protocol.feed import Changes, RowChange
 from txstore.protocol.requests import Column, Value
 
 PAGE_BYTES = 2 << 20
-# order the streams that an entry has within one commit
+# The phases order the streams that an entry has within one commit.
 FIRST_PHASE = "a"
 UPSERT_PHASE = "b"
 
@@ -33,8 +35,11 @@ _decode_rows = msgspec.msgpack.Decoder(list[schema.ShardRows]).decode
 
 
 class FeedPosition(msgspec.Struct, array_like=True, frozen=True):
-    """Follows all commits to the table with this id up to `ts`. With a `phase`, it also follows the changes of the
-    commit `ts + 1` up to the row `key` in that phase."""
+    """Marks how far a client has read a feed.
+
+    It follows all commits to the table with this id up to `ts`. With a `phase`, it also follows the changes of the
+    commit `ts + 1` up to the row `key` in that phase.
+    """
 
     ts: int
     table: int
@@ -43,26 +48,32 @@ class FeedPosition(msgspec.Struct, array_like=True, frozen=True):
 
     @property
     def text(self) -> str:
+        """Returns the form that clients get, which `read_position` parses."""
         key = base64.urlsafe_b64encode(msgspec.msgpack.encode(self.key)).decode().rstrip("=")
         return f"{self.ts}_{self.table}_{self.phase}_{key}" if self.phase else f"{self.ts}_{self.table}"
 
 
 def read_position(text: str) -> FeedPosition | None:
-    """Returns None if the text does not look like a position. Raises BadRequest for a garbled one."""
-    if (found := _POSITION.fullmatch(text)) is None:
+    """Parses `FeedPosition.text`. Returns None if the text does not look like one, and raises BadRequest if it is
+    garbled.
+    """
+    if (match := _POSITION.fullmatch(text)) is None:
         return None
     try:
-        key = msgspec.msgpack.decode(base64.urlsafe_b64decode(f"{found[4]}=="), type=list) if found[4] else []
+        key = msgspec.msgpack.decode(base64.urlsafe_b64decode(f"{match[4]}=="), type=list) if match[4] else []
     except (ValueError, TypeError, OverflowError, RecursionError):
         raise invalid_position() from None
-    if not all(type(each) in (str, bytes, float) or (type(each) is int and each < 1 << 63) for each in key):
+    if not all(type(value) in (str, bytes, float) or (type(value) is int and value < 1 << 63) for value in key):
         raise invalid_position()
-    return FeedPosition(int(found[1]), int(found[2]), found[3] or "", key)
+    return FeedPosition(int(match[1]), int(match[2]), match[3] or "", key)
 
 
 def after_empty(page: msgspec.Raw) -> FeedPosition | None:
-    """Returns the position of an encoded `Changes` that has no changes, although more are ready."""
+    """Returns the position of an encoded `Changes` that has no changes, although more are ready. Otherwise returns
+    None.
+    """
     _, changes, _, position, has_more = _decode_page(page)
+    # MessagePack encodes an empty list in one byte.
     return read_position(position) if has_more and memoryview(changes).nbytes == 1 else None
 
 
@@ -96,40 +107,47 @@ class Lineage:
     """Knows which entries have held the rows of each table, as far as the history reaches."""
 
     def __init__(self, lifetimes: list[schema.TableLifetime]) -> None:
-        self._lifetimes = {each.table.id: each for each in lifetimes}
+        self._lifetimes = {lifetime.table.id: lifetime for lifetime in lifetimes}
+        # This maps the name of a table and the end of its lifetime to the columns of its declared primary key.
         self._primary_keys = {
-            (each.table.depends_on[0], each.end): each.table.detail.columns
-            for each in lifetimes
-            if isinstance(each.table.detail, schema.IndexDef) and each.table.detail.is_primary and not each.table.job_id
+            (lifetime.table.depends_on[0], lifetime.end): lifetime.table.detail.columns
+            for lifetime in lifetimes
+            if isinstance(lifetime.table.detail, schema.IndexDef)
+            and lifetime.table.detail.is_primary
+            and not lifetime.table.job_id
         }
 
     def since(self, table: TableDef, position: FeedPosition) -> list[schema.TableLifetime]:
         """Returns the table's entries back to the position, newest first. Raises SnapshotTooOld or BadRequest."""
-        found = [self._lifetimes[table.id]]
-        while found[-1].begin > position.ts or found[-1].table.id > position.table:
-            if (origin := found[-1].table.origin) is None or origin.table not in self._lifetimes:
+        lifetimes = [self._lifetimes[table.id]]
+        while lifetimes[-1].begin > position.ts or lifetimes[-1].table.id > position.table:
+            if (origin := lifetimes[-1].table.origin) is None or origin.table not in self._lifetimes:
                 break
-            found.append(self._lifetimes[origin.table])
-        matching = [each.table for each in found if each.table.id == position.table]
-        if not matching or found[-1].begin > position.ts:
+            lifetimes.append(self._lifetimes[origin.table])
+        matching = [lifetime.table for lifetime in lifetimes if lifetime.table.id == position.table]
+        if not matching or lifetimes[-1].begin > position.ts:
             message = f"the position is older than {table.name} or its history, or it belongs to another table"
             raise SnapshotTooOld(f"{message}: read the whole table again, and follow it from that snapshot")
         if len(position.key) not in (0, len(matching[0].primary_key)):
             raise invalid_position()
-        return found
+        return lifetimes
 
     def streams(self, table: TableDef, position: FeedPosition, ts: int) -> list[FeedStream]:
         """Returns the streams between the position and `ts`, in order."""
-        found: list[FeedStream] = []
+        streams: list[FeedStream] = []
+        # The loop goes back in time. Clients see the columns of `shown`. For each of them, `positions` says where the
+        # current entry has it, or else has the SQL of its value (see `_in_origin`).
         shown = table
         positions = list[int | str](table.visible)
         newer: TableDef | None = None
         for lifetime in self.since(table, position):
             entry = lifetime.table
-            parts = []
+            parts = []  # the `part`, `after` and `until` of each stream, latest first
             if newer is not None and newer.origin is not None and newer.origin.columns is not None:
-                positions = [_in_origin(newer, newer.origin.columns, each) for each in positions]
+                # The copy has kept all values, so it shows no changes.
+                positions = [_in_origin(newer, newer.origin.columns, column) for column in positions]
             elif newer is not None:
+                # The newer entry has other rows, so the feed deletes all rows of this one at its end.
                 shown = entry
                 positions = list[int | str](entry.visible)
                 parts.append((schema.LAST_ROWS, lifetime.end - 1, lifetime.end))
@@ -138,15 +156,16 @@ class Lineage:
             parts += [(part, lifetime.begin, last) for part in kinds]
             if entry.origin is not None and entry.origin.columns is None:
                 parts.append((schema.FIRST_ROWS, lifetime.begin - 1, lifetime.begin))
-            values = [each if isinstance(each, str) else entry.columns[each].sql for each in positions]
+            values = [column if isinstance(column, str) else entry.columns[column].sql for column in positions]
             key = self._primary_keys.get((entry.name, lifetime.end), ())
-            identity = [positions.index(at) for at in key] if all(at in positions for at in key) else []
-            done = position.ts + int(position.phase != "" and entry.id < position.table)
+            identity = [positions.index(column) for column in key] if all(column in positions for column in key) else []
+            # A position within a commit has already passed that commit's streams of older entries.
+            read_until = position.ts + int(position.phase != "" and entry.id < position.table)
             for part, after, until in parts:
-                if max(after, done) < until <= ts:
-                    found.append(FeedStream(entry, part, after, until, columns_of(shown), values, identity))
+                if max(after, read_until) < until <= ts:
+                    streams.append(FeedStream(entry, part, after, until, columns_of(shown), values, identity))
             newer = entry
-        return found[::-1]
+        return streams[::-1]
 
 
 def _in_origin(copy: TableDef, origins: tuple[int, ...], position: int | str) -> int | str:
@@ -159,13 +178,18 @@ def _in_origin(copy: TableDef, origins: tuple[int, ...], position: int | str) ->
 
 
 def fragment_for(stream: FeedStream, position: FeedPosition, limit: int, max_bytes: int) -> schema.Fragment:
-    """It names a lock on the whole table, so that its snapshot waits for the commits in flight."""
+    """Returns the fragment that reads a stream from the position on. Each shard runs the same one.
+
+    It names a lock on the whole table, so that its snapshot waits for the commits in flight.
+    """
     table = stream.table
     source = (table.id, stream.phase)
     reached = (position.table, position.phase)
+    # A position within the commit `ts + 1` has passed all of that commit in earlier streams, and up to its key in its
+    # own.
     ts = max(stream.after, position.ts + int(position.phase != "" and source < reached))
     key = position.key if source == reached and ts == position.ts else []
-    keys = [table.columns[at].sql for at in table.primary_key]
+    keys = [table.columns[position].sql for position in table.primary_key]
     since = schema.FeedScan(
         ts, key, table.physical, keys, stream.values, limit, max_bytes, stream.part, stream.identity
     )
@@ -175,7 +199,8 @@ def fragment_for(stream: FeedStream, position: FeedPosition, limit: int, max_byt
 
 
 def columns_of(table: TableDef) -> list[Column]:
-    return [Column(table.columns[at].name, table.columns[at].type) for at in table.visible]
+    """Returns the names and types of the columns that clients see."""
+    return [Column(table.columns[position].name, table.columns[position].type) for position in table.visible]
 
 
 class StreamChanges(msgspec.Struct, array_like=True):
@@ -188,6 +213,8 @@ class StreamChanges(msgspec.Struct, array_like=True):
 
 
 class _RawChange(NamedTuple):
+    """Holds one change as a shard has sent it, in the engine's form. `size` is its size in bytes."""
+
     source: int  # the number of its stream
     commit_ts: int
     key: list[Value]
@@ -200,8 +227,11 @@ _Order = tuple[int, int, list[tuple[bool, Any]]]
 
 
 def _order(change: _RawChange) -> _Order:
-    """Keys compare as in SQLite. Only a column of floats mixes types, because NaN is a text."""
-    return change.commit_ts, change.source, [(isinstance(each, str), each) for each in change.key]
+    """Returns the sort key of a change: its commit timestamp, its stream and its key.
+
+    Keys compare as in SQLite. Only a column of floats mixes types, because NaN is a text.
+    """
+    return change.commit_ts, change.source, [(isinstance(value, str), value) for value in change.key]
 
 
 class MergeChanges(msgspec.Struct, array_like=True, tag="merge changes"):
@@ -219,9 +249,10 @@ class MergeChanges(msgspec.Struct, array_like=True, tag="merge changes"):
 
     @property
     def size(self) -> int:
-        return sum([memoryview(rows).nbytes for each in self.responses for rows in each.rows])
+        return sum([memoryview(rows).nbytes for response in self.responses for rows in response.rows])
 
     def run(self, evaluator: object = None) -> msgspec.Raw:
+        """Returns the encoded page. Unless a single transaction fills it, it ends with a whole transaction."""
         selected, next_ts = self._first_changes()
         if not next_ts:
             end = FeedPosition(self.ts, self.table)
@@ -229,9 +260,10 @@ class MergeChanges(msgspec.Struct, array_like=True, tag="merge changes"):
             assert self.unread is not None, "a shard that has more changes sends some"
             end = self.unread
         elif selected[0].commit_ts < next_ts:
-            selected = [each for each in selected if each.commit_ts < next_ts]
+            selected = [change for change in selected if change.commit_ts < next_ts]
             end = FeedPosition(next_ts - 1, self.table)
         else:
+            # All selected changes belong to a transaction that has more, so the position lies within its commit.
             last = self.responses[selected[-1].source]
             end = FeedPosition(next_ts - 1, last.table, last.phase, selected[-1].key)
         page = Changes(self.columns, self._paired(selected), end.ts, end.text, next_ts > 0)
@@ -239,44 +271,45 @@ class MergeChanges(msgspec.Struct, array_like=True, tag="merge changes"):
 
     def _first_changes(self) -> tuple[list[_RawChange], int]:
         """Returns the changes that certainly come next, and the commit timestamp of the one after them, or 0."""
-        found = list[_RawChange]()
+        candidates = list[_RawChange]()
+        # No change can be missing up to the frontier.
         frontier: _Order = ((self.ts if self.unread is None else self.unread.ts) + 1, len(self.responses), [])
         for source, response in enumerate(self.responses):
             for rows in response.rows:
                 ((changes, next_ts),) = _decode_rows(rows)[0].rows
-                found += [_RawChange(source, *each) for each in changes]
+                candidates += [_RawChange(source, *fields) for fields in changes]
                 if next_ts:  # the shard's next change may be anywhere after its last one
-                    frontier = min(frontier, max(_order(found[-1]), (next_ts, source, [])))
-        found.sort(key=_order)
-        del found[bisect_right(found, frontier, key=_order) :]
+                    frontier = min(frontier, max(_order(candidates[-1]), (next_ts, source, [])))
+        candidates.sort(key=_order)
+        del candidates[bisect_right(candidates, frontier, key=_order) :]
         count = size = 0
-        for at, each in enumerate(found):
+        for number, change in enumerate(candidates):
             if count == self.limit or size >= PAGE_BYTES:
-                return found[:at], each.commit_ts
-            if each.before is not None or each.after is not None:
+                return candidates[:number], change.commit_ts
+            if change.before is not None or change.after is not None:
                 count += 1
-                size += each.size
-        return found, frontier[0] if frontier[0] <= self.ts else 0
+                size += change.size
+        return candidates, frontier[0] if frontier[0] <= self.ts else 0
 
     def _paired(self, selected: list[_RawChange]) -> list[RowChange]:
         """Makes one change of a commit's delete and insert that have the same primary key, but other hidden keys."""
         changes: dict[int, RowChange] = {}
         deleted: dict[tuple[Value, ...], int] = {}
-        for number, each in enumerate(selected):
-            response = self.responses[each.source]
-            row = each.before if each.after is None else each.after
+        for number, change in enumerate(selected):
+            response = self.responses[change.source]
+            row = change.before if change.after is None else change.after
             if row is None:  # it belongs to another stream, or a large transaction has inserted and deleted it
                 continue
-            changes[number] = RowChange(each.commit_ts, self._row(each.before), self._row(each.after))
+            changes[number] = RowChange(change.commit_ts, self._row(change.before), self._row(change.after))
             if response.identity:
-                key = (each.commit_ts, response.table, *[row[at] for at in response.identity])
-                if each.after is None:
+                key = (change.commit_ts, response.table, *[row[position] for position in response.identity])
+                if change.after is None:
                     deleted[key] = number
-                elif each.before is None and key in deleted:
+                elif change.before is None and key in deleted:
                     changes[number].before = changes.pop(deleted.pop(key)).before
         return list(changes.values())
 
     def _row(self, values: list[Value] | None) -> dict[str, Value] | None:
         if values is None:
             return None
-        return {each.name: to_client(each.type, value) for each, value in zip(self.columns, values, strict=True)}
+        return {column.name: to_client(column.type, value) for column, value in zip(self.columns, values, strict=True)}

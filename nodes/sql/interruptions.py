@@ -1,6 +1,7 @@
-"""Defines how a statement stops when it needs more than its run has got (nodes/gateway/base/restarts.py).
+"""Defines how a statement stops when it needs more than its run has got: the right to write, or an advisory lock.
 
-A client sees these errors only where the statement cannot run again.
+The gateway provides what was missing, and restarts the statement (nodes/gateway/base/restarts.py). A client sees these
+errors only where the statement cannot run again.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ MISSING_LOCK = "missing_lock"  # an error carries it from the worker to the sess
 
 
 class SelectWrites(BadRequest):
-    """A SELECT writes or locks, perhaps in a function. The run has drawn its random values from `seed`."""
+    """Reports that a SELECT writes or locks, perhaps in a function. The run has drawn its random values from `seed`."""
 
     def __init__(self, seed: RandomSeed) -> None:
         super().__init__("cannot write or lock rows in a read-only transaction", sqlstate="25006")
@@ -23,24 +24,32 @@ class SelectWrites(BadRequest):
 
 
 class SelectLocks(SelectWrites):
-    """The plan of a SELECT locks rows, perhaps through a view, and can change nothing. It has not run."""
+    """Reports that the plan of a SELECT locks rows, perhaps through a view, and can change nothing. It has not run."""
 
 
 class MissingLock(msgspec.Struct, array_like=True):
-    """A statement has stopped at an advisory lock, and is undone. Its next run gets `drawn` and `seed`."""
+    """Describes a statement that has stopped at an advisory lock, and is undone.
+
+    `request` asks for that lock. The next run gets the values that this one has `drawn` from sequences
+    (`Statement.drawn`), and the same random `seed`.
+    """
 
     request: Effect
     drawn: dict[int, tuple[int, bool, int]] | None = None
     seed: RandomSeed = NO_SEED
 
     def as_error(self) -> NotSupported:
+        """Returns the error that carries this record. Its message is for a client whose statement cannot run again."""
         return NotSupported(
             "an advisory lock at this place: take it in an earlier statement", detail={MISSING_LOCK: self}
         )
 
 
 def missing_lock(error: ErrorInfo | None) -> MissingLock | None:
-    """Returns the part of the error that the caller may complete, or None for any other error."""
+    """Returns the `MissingLock` that an error carries, or None for any other error.
+
+    The result stays part of the error, so the caller may complete it.
+    """
     if error is None or MISSING_LOCK not in error.detail:
         return None
     missing = error.detail[MISSING_LOCK] = msgspec.convert(error.detail[MISSING_LOCK], MissingLock)

@@ -29,6 +29,7 @@ PathEncoder = Callable[[Sequence[Value]], list[bytes]]
 
 
 def _integer(value: Value) -> bytes:
+    """Adds 2**63, so that the bytes of negative numbers sort first."""
     return int(value + _SIGN).to_bytes(8, "big")
 
 
@@ -69,10 +70,11 @@ _PARTS: dict[str, Callable[[Value], bytes]] = {
 TYPES = frozenset(_PARTS)  # the types that a key can have
 
 
-Reader = Callable[[bytes], tuple[Value, bytes]]
+Reader = Callable[[bytes], tuple[Value, bytes]]  # returns the first value of a key, and the rest of the key
 
 
 def _fixed(width: int, value_of: Callable[[bytes], Value]) -> Reader:
+    """Returns the reader for values of `width` bytes."""
     return lambda key: (value_of(key[:width]), key[width:])
 
 
@@ -132,11 +134,11 @@ def path_encoder(types: tuple[str, ...]) -> PathEncoder:
 
     def path(values: Sequence[Value]) -> list[bytes]:
         key = b""
-        found: list[bytes] = []
+        prefixes: list[bytes] = []
         for encode_part, value in zip(parts, values, strict=False):
             key += encode_part(value)
-            found.append(key)
-        return found
+            prefixes.append(key)
+        return prefixes
 
     return path
 
@@ -158,4 +160,5 @@ def slot_of(key: bytes) -> int:
 
 
 def shard_slot(types: Sequence[str], values: Sequence[Value]) -> int:
+    """Returns the slot of the shard key with these values."""
     return slot_of(encode(types, values))

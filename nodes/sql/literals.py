@@ -19,7 +19,7 @@ from nodes.sql.values import arrays, inet, intervals, types
 from nodes.sql.values.text_format import is_small_number
 from txstore.protocol.lexer import split_literals
 
-MAX_ELEMENTS = 200
+MAX_ELEMENTS = 200  # of an array or an IN list that becomes a parameter
 MAX_JSON_CONTAINERS = 5_000
 STRING = "string"
 INET = "INET"
@@ -42,13 +42,18 @@ _FORMS = {
     schema.TIMESTAMPTZ: re.compile(f"{_DATE}(?:[T ]{_TIME}(?:Z|[+-](?:0[0-9]|1[0-4])(?::[0-5][0-9])?)?)?"),
 }
 _REFUSED_IN_JSONB = re.compile(r"\\u0000|[eE][-+]?[0-9]{4,}+\s*+(?:[,\]}]|\Z)")
+# These match the text before the first literal of an IN list, and that between two of its literals.
 _LIST_START = re.compile(r"(?<!NOT) IN ?\( ?\Z", re.I)
 _LIST_SEPARATOR = re.compile("(::uuid)?, {0,2}")
 _INTEGER_KINDS = frozenset([sign + type for sign in ("", "-") for type in (schema.INT, schema.BIGINT)])
 
 
 class SplitText:
-    """Holds a text as its `literals`, and the `pieces` before each. A literal's kind is "" if it cannot be replaced."""
+    """Holds a text as its `literals`, and the `pieces` before each.
+
+    For `a = 1 AND b = 'x'`, the pieces are `a = `, ` AND b = ` and "", the literals are `1`, `'x'` and "", and the
+    `kinds` are INT, STRING and "". A literal's kind is "" if it cannot be replaced.
+    """
 
     __slots__ = ("kinds", "literals", "pieces")
 
@@ -61,17 +66,25 @@ class SplitText:
         return hash((*self.pieces, *self.kinds))
 
     def replaced(self, replacements: dict[int, str]) -> str:
-        return "".join([piece + replacements.get(at, self.literals[at]) for at, piece in enumerate(self.pieces)])
+        """Returns the text with other strings in place of the literals at these positions."""
+        return "".join(
+            [piece + replacements.get(position, self.literals[position]) for position, piece in enumerate(self.pieces)]
+        )
 
     def masked(self, mask: int) -> str:
         """Returns the text with only the kinds of the literals whose bits are set. No valid statement has NUL."""
-        return self.replaced({at: f"\0{kind}\0" for at, kind in enumerate(self.kinds) if mask >> at & 1})
+        return self.replaced(
+            {position: f"\0{kind}\0" for position, kind in enumerate(self.kinds) if mask >> position & 1}
+        )
 
     def value(self, at: int) -> str:
+        """Returns the literal at this position, without its quotes and escapes if it is a string."""
         literal = self.literals[at]
         if self.kinds[at] != STRING:
             return literal
-        return (literal[1:-1] if literal[0] == "'" else literal[2:-1].replace("\\\\", "\\")).replace("''", "'")
+        # A string is '…', or else E'…' whose only escape is a doubled backslash.
+        content = literal[1:-1] if literal[0] == "'" else literal[2:-1].replace("\\\\", "\\")
+        return content.replace("''", "'")
 
     def with_lists_as_arrays(self) -> str:
         """Returns the text with `= ANY('{1,2}')` for each `IN (1, 2)`, so that lists of all lengths share a template.
@@ -80,6 +93,7 @@ class SplitText:
         literals = list(self.literals)
         has_lists = False
         for first in range(len(pieces) - 2):
+            # A list begins with this literal if a comma follows it, and `IN (` is among the last characters before it.
             separator = _LIST_SEPARATOR.fullmatch(pieces[first + 1])
             start = _LIST_START.search(pieces[first], max(0, len(pieces[first]) - 6)) if separator else None
             if separator is None or start is None:
@@ -90,16 +104,19 @@ class SplitText:
                 end += 1
             if pieces[end].startswith(f"{cast})") and (array := self._array(range(first, end), cast)):
                 has_lists = True
+                # The array takes the place of the first literal. The others become empty, so that all positions stay.
                 blanks = [""] * (end - first - 1)
                 pieces[first:end] = [f"{pieces[first][: start.start()]} = ANY(", *blanks]
                 literals[first:end] = [array, *blanks]
                 pieces[end] = pieces[end].removeprefix(cast)
-        return "".join([piece + literals[at] for at, piece in enumerate(pieces)]) if has_lists else ""
+        return "".join([piece + literals[position] for position, piece in enumerate(pieces)]) if has_lists else ""
 
     def _array(self, elements: range, cast: str) -> str:
-        """Returns "" unless the literals are all integers or all strings."""
-        kinds = {self.kinds[at] for at in elements}
-        values = [self.value(at) for at in elements]
+        """Returns the array constant of the literals at these positions, or "" unless they are all integers or all
+        strings.
+        """
+        kinds = {self.kinds[position] for position in elements}
+        values = [self.value(position) for position in elements]
         if kinds <= _INTEGER_KINDS and not cast:
             return "'{" + ",".join(values) + "}'::bigint[]"
         if kinds == {STRING}:
@@ -108,7 +125,10 @@ class SplitText:
 
 
 def _kind(literal: str) -> str:
-    """Literals of one kind are parsed and typed alike. A number's size gives its type, and its sign is an operator."""
+    """Returns STRING, a number's sign and type, or "" for a literal that cannot be replaced.
+
+    Literals of one kind are parsed and typed alike. A number's size gives its type, and its sign is an operator.
+    """
     if is_small_number(literal):
         return schema.INT
     if not _DECIMAL.fullmatch(literal):
@@ -133,22 +153,26 @@ def has_plain_form(type: str, value: str) -> bool:
 
 
 def as_parameter(type: str, value: str) -> str:
-    """The engine computes with an interval only in the form that PostgreSQL prints (pushdown/operators.py)."""
+    """Returns the text that a template gets for a literal's value.
+
+    The engine computes with an interval only in the form that PostgreSQL prints (pushdown/operators.py).
+    """
     return (intervals.normalized(value) or value) if type == INTERVAL else value
 
 
 def _is_plain_array(element: str, value: str) -> bool:
-    """May raise BudgetExceeded, because a text may have many arrays."""
+    """Does `has_plain_form` for an array. May raise BudgetExceeded, because a text may have many arrays."""
     LOOP_BUDGET.check(())
     if value.count(",") >= MAX_ELEMENTS or not arrays.is_plain(value):
         return False
-    values = [each for each in arrays.parse(value, str) if each is not None]
+    values = [item for item in arrays.parse(value, str) if item is not None]
     if element == schema.BOOLEAN:  # a single one stays a literal, because PostgreSQL simplifies its comparison
         return {"t", "f"}.issuperset(values)
-    return all(has_plain_form(element, each) for each in values)
+    return all(has_plain_form(element, item) for item in values)
 
 
 def _is_json(value: str) -> bool:
+    """Returns whether PostgreSQL certainly accepts the text as JSON and as JSONB."""
     if value.count("[") + value.count("{") > MAX_JSON_CONTAINERS:  # it may be nested too deeply for PostgreSQL
         return False
     try:

@@ -1,10 +1,12 @@
 """Defines plans and bound statements as plain data, so that a worker process can send them to the node.
 
-PostgreSQL analyses a text once (nodes/postgres/planning/analysis.py). A plan then says how the shards run the statement
-themselves (`pushdown`), or which rows PostgreSQL needs to run it (`gathered`). It has both if an index may spare the
-shards a scan.
+PostgreSQL analyses a text once (nodes/postgres/planning/analysis.py). A `Plan` then says how the shards run the
+statement themselves (`pushdown`), or which rows PostgreSQL needs to run it (`gathered`). It has both if an index may
+spare the shards a scan. A `BoundStatement` is a plan together with the values of one execution (binding.py). A
+`BoundPlan` is something else: the part of a gathered plan by which the gateway can do without PostgreSQL.
 
-A plan refers to values by their position in its *pool*: the parameters, the CLOCKS, and its constants.
+A plan refers to values by their position in its *pool*: the parameters, the CLOCKS, and its constants. The *lock tree*
+has a table at its root, and below that the prefixes of its primary key (docs/architecture/5-shard-transactions.md).
 """
 
 from __future__ import annotations
@@ -50,7 +52,11 @@ class KeyRoute(msgspec.Struct, array_like=True):
 
 
 class ShardSql(msgspec.Struct, array_like=True):
-    """Holds SQL for current rows and for a snapshot, the position of its WHERE, and how many values it takes."""
+    """Holds SQL in the engine's dialect, which may be a whole statement or only some expressions.
+
+    `current` reads the current rows, and `snapshot` those as of a timestamp. `condition` is the start and the end of
+    the WHERE clause in `current`. `values` is the number of parameters that it takes.
+    """
 
     current: str = ""
     snapshot: str = ""
@@ -81,7 +87,11 @@ class SearchPlan(msgspec.Struct, array_like=True, tag="search"):
 
 
 class InsertPlan(msgspec.Struct, array_like=True, tag="insert"):
-    """`rows` has a pool position for each column of each row. The values of `computed` follow the constants."""
+    """Plans an INSERT that the shards run.
+
+    `rows` has a pool position for each column of each row. The gateway evaluates the `computed` expressions, whose
+    values follow the constants in the pool. `returning` is the RETURNING clause, or empty.
+    """
 
     table: TableDef
     rows: list[list[int]]
@@ -119,23 +129,30 @@ class EqualityFilter(msgspec.Struct, array_like=True):
 
 
 class RangeFilter(msgspec.Struct, array_like=True):
+    """Says that a scan only needs rows in which `compared` `operator` `computed` holds, such as `price < ?1`.
+
+    `compared` is the engine's expression over the row, and `computed` gives the bound from the parameters.
+    """
+
     compared: str
     operator: str
     computed: ShardSql
 
 
 class SortKey(msgspec.Struct, array_like=True):
+    """Describes one key of an ORDER BY. `column` is a position in the table."""
+
     column: int
     is_descending: bool
     nulls_first: bool
 
 
 class Scan(msgspec.Struct, array_like=True):
-    """Describes the rows that one scan of PostgreSQL's plan needs from `tables[table]`.
+    """Describes the rows that one scan of PostgreSQL's plan needs from the table `GatherPlan.tables[table]`.
 
-    They satisfy all `equal` and all `conjuncts`, which include the `ranges`. A scan that `writes` finds rows that may
-    be changed, or that the statement locks for update. `wait` is WAIT, NOWAIT or SKIP_LOCKED. If `first_by` is not
-    None, the `first_count` first rows in that order are enough.
+    They satisfy all `equal` and all `conjuncts`, which are conditions in the engine's SQL and include the `ranges`. A
+    scan that `writes` finds rows that may be changed, or that the statement locks for update. `wait` is WAIT, NOWAIT or
+    SKIP_LOCKED. If `first_by` is not None, the `first_count` first rows in that order are enough.
     """
 
     table: int
@@ -186,7 +203,7 @@ class ForeignKeyRef(msgspec.Struct, array_like=True):
 
 
 MAX_INSERTED_ROWS = 50  # by a bound plan
-MAX_COUNTED_ROWS = 50_000
+MAX_COUNTED_ROWS = 50_000  # see `GatherPlan.sequences_for`
 
 
 class BoundPlan(msgspec.Struct, array_like=True, dict=True):
@@ -194,19 +211,25 @@ class BoundPlan(msgspec.Struct, array_like=True, dict=True):
 
 
 class BoundSelect(BoundPlan, tag="select"):
-    """The `query` runs over the rows that the plan's operators find (nodes/sql/bound/searches.py)."""
+    """Plans a SELECT for the event loop.
+
+    The `query` runs over the rows that the plan's operators find (nodes/sql/bound/searches.py).
+    """
 
     query: ShardSql
     folded: ShardSql  # see `BoundUpdate`
 
 
 class BoundInsert(BoundPlan, tag="insert"):
-    """The `query` returns each of the `count` new rows that is valid, followed by its RETURNING. After the
-    CLOCKS, it takes a value from each of the `draws`, which are positions in `GatherPlan.sequences`. An
-    index limits the length of the `sized` columns.
+    """Plans an INSERT for the event loop.
+
+    The `query` returns each of the `count` new rows that is valid, followed by its RETURNING. After the CLOCKS, it
+    takes a value from each of the `draws`, which are positions in `GatherPlan.sequences`. An index limits the length of
+    the `sized` columns.
 
     `arrays` are the positions of the parameters that the INSERT unnests. If there are any, the query makes one row from
-    an element of each."""
+    an element of each.
+    """
 
     query: ShardSql
     count: int
@@ -216,7 +239,11 @@ class BoundInsert(BoundPlan, tag="insert"):
 
 
 class BoundUpdate(BoundPlan, tag="update"):
-    """Holds the pieces of SQL with which a shard updates one row, and tells what that means for other rows."""
+    """Plans an UPDATE of one row by its key, for the event loop.
+
+    It holds the pieces of SQL with which the row's shard updates it, and tells what that means for indexes and foreign
+    keys. A *plain* index has an entry for every row, which consists of columns and needs no later check.
+    """
 
     route: KeyRoute
     constants: list[Any]
@@ -232,8 +259,11 @@ class BoundUpdate(BoundPlan, tag="update"):
 
 
 class BoundChange(BoundPlan, tag="change"):
-    """An UPDATE or a DELETE that searches its rows first. `search` returns each of them, followed by its new version
-    unless it `is_delete`. `returning` runs over the new versions, or the deleted rows. See also `BoundUpdate`."""
+    """Plans an UPDATE or a DELETE that searches its rows first, for the event loop.
+
+    `search` returns each of the rows, followed by its new version unless the statement `is_delete`. `returning` runs
+    over the new versions, or the deleted rows. `indexes` and `sized` are as in `BoundUpdate`.
+    """
 
     search: BoundSelect
     is_delete: bool
@@ -245,13 +275,18 @@ class BoundChange(BoundPlan, tag="change"):
 class GatherPlan(msgspec.Struct, array_like=True):
     """Plans a statement that PostgreSQL runs on gathered rows.
 
-    `rounds` lists the scans that are read together, in order. `written` lists the tables that may change, and
-    `references` their foreign keys. `sequences` are those that the statement may use, each with the number of values
-    that it certainly takes: 0 if it only looks at it, and -1 if that is unknown. A write may run page by page over the
-    rows of the scan `paged_scan`, unless that is -1. If it `may_replace_rows`, a row that looks updated may have been
-    deleted and inserted again. If it `reads_catalogs`, it uses no table of a user, and changes nothing.
-    `projections` has the positions of the columns that it uses, for the tables of which it needs only these. With
-    a `bound_plan`, the event loop tries to evaluate it first.
+    - `parameters` has the types of the parameters of `sql`.
+    - `rounds` lists the positions of the `scans` that are read together, in order.
+    - `written` lists the positions of the `tables` that may change, and `references` their foreign keys.
+    - `sequences` are those that the statement may use, each with the number of values that it certainly takes: 0 if it
+      only looks at the sequence, and -1 if the number is unknown.
+    - A write may run page by page over the rows of the scan `paged_scan`, unless that is -1. `stream` says the same for
+      the result of a SELECT.
+    - It `resolves_conflicts` if it has ON CONFLICT.
+    - If it `may_replace_rows`, a row that looks updated may have been deleted and inserted again.
+    - If it `reads_catalogs`, it uses no table of a user, and changes nothing.
+    - `projections` has the positions of the columns that it uses, for the tables of which it needs only these.
+    - With a `bound_plan`, the event loop tries to evaluate it first.
     """
 
     sql: str
@@ -280,11 +315,17 @@ class GatherPlan(msgspec.Struct, array_like=True):
     draws_per_row: list[int] = []  # from each of the `sequences`, if it inserts all rows of one function
 
     def sequences_for(self, row_count: int, is_bound: bool = False) -> list[tuple[TableDef, int]]:
-        """Returns `sequences` for a function with this many rows. That saves the run which would count the values. A
-        small INSERT that is not bound keeps that run, so that an error uses up as few values as in PostgreSQL."""
+        """Returns `sequences` with their numbers of values, if the statement inserts `row_count` rows of one function.
+
+        Knowing these numbers saves the run which would count the values. A small INSERT without a bound plan keeps that
+        run, so that an error uses up as few values as in PostgreSQL.
+        """
         if not self.draws_per_row or not (is_bound or MAX_INSERTED_ROWS < row_count <= MAX_COUNTED_ROWS):
             return self.sequences
-        return [(sequence, self.draws_per_row[at] * row_count) for at, (sequence, _) in enumerate(self.sequences)]
+        return [
+            (sequence, self.draws_per_row[position] * row_count)
+            for position, (sequence, _) in enumerate(self.sequences)
+        ]
 
     @property
     def skip_locked_scans(self) -> list[Scan]:
@@ -292,7 +333,10 @@ class GatherPlan(msgspec.Struct, array_like=True):
 
 
 class TriggerEvent(msgspec.Struct, array_like=True, frozen=True):
-    """A deferred trigger will fire as `role`, for the rows with these texts. The first two fields name entries."""
+    """Records that a deferred trigger has yet to fire.
+
+    `trigger` and `table` name entries. The trigger will fire as `role`, with the rows whose texts are `old` and `new`.
+    """
 
     trigger: str
     table: str
@@ -302,20 +346,24 @@ class TriggerEvent(msgspec.Struct, array_like=True, frozen=True):
 
     @property
     def size(self) -> int:
+        """Estimates the bytes that the event takes in memory."""
         return 400 + len(self.old or "") + len(self.new or "")
 
 
 # -- both
 
-# More kinds of plans:
+# Besides the kinds that `Plan` lists, there are DO blocks, calls of procedures, and the rows that a restore inserts.
 BLOCK = "do"
 CALL = "call"
 RESTORE = "restore"
 
 
 class Template(msgspec.Struct, array_like=True):
-    """Says which `literals` of a text are a plan's last parameters (literals.py). `casts` computes those casts of
-    their values that may fail. PostgreSQL reports such a failure even if the statement finds no row."""
+    """Marks a plan in which literals have become parameters, so that it serves many texts (literals.py).
+
+    `literals` says which literals of the text are the plan's last parameters. `casts` computes those casts of their
+    values that may fail. PostgreSQL reports such a failure even if the statement finds no row.
+    """
 
     literals: list[int]
     casts: ShardSql
@@ -325,8 +373,11 @@ class Template(msgspec.Struct, array_like=True):
 class Plan(msgspec.Struct, array_like=True):
     """Describes one statement. `kind` is "select", "insert", "update", "delete", "merge", "ddl" or "constraints".
 
-    `names` are those of `:name` parameters. The plan is valid while its `entries` keep their ids and versions, and, if
-    `catalog` is not -1, while the catalog has that version. `changed` names the tables that it writes or locks.
+    `parameters` has the types of the parameters, and `names` their names if they are written as `:name`. `changed`
+    names the tables that it writes or locks.
+
+    `entries` has the name, id and version of each entry that the plan relies on. The plan is valid while these keep
+    their ids and versions, and, if `catalog` is not -1, while the catalog has that version.
     """
 
     kind: str
@@ -397,11 +448,12 @@ class GatherStatement(msgspec.Struct, array_like=True):
 
 
 class BoundStatement(msgspec.Struct, array_like=True):
-    """A bound plan holds each shard's fragment (0 is `s0`) and says how to merge the answers.
+    """Holds a statement that is ready to run: each shard's fragment (0 is `s0`), and how to merge the answers.
 
-    `reads_only` comes from the plan, and `from_json` and `as_text` from the statement. `reserved_table`
-    names the changed table if that table is reserved for programs that hold the cluster secret. A statement with a
-    `gathered` plan runs in PostgreSQL, and its `fragments` are only the alternative.
+    `expect_rows` is -1 unless the client demands that count. `reads_only` comes from the plan, and `from_json` and
+    `as_text` from the statement. `reserved_table` names the changed table if that table is reserved for programs that
+    hold the cluster secret. A statement with a `gathered` plan runs in PostgreSQL, and its `fragments` are only the
+    alternative.
     """
 
     kind: str
@@ -430,6 +482,7 @@ class BoundStatement(msgspec.Struct, array_like=True):
     grants: list[tuple[str, int, int]] = []  # those of its plan, if a shard can confirm them before they matter
 
     def have_shards_check_grants(self) -> None:
+        """Sends the `grants` along to the shards, which then confirm that the role's privileges are unchanged."""
         for fragment in self.fragments.values():
             fragment.grants = self.grants
         if self.gathered is not None:
@@ -455,11 +508,14 @@ class BoundStatement(msgspec.Struct, array_like=True):
 
 
 class PreparedRequest(msgspec.Struct, array_like=True):
-    """`error` says which statement cannot run, and why. With `may_be_stale`, a newer catalog might accept it. A worker
+    """Holds the bound statements of a request, or the error that prevents it (prepare.py).
+
+    `error` says which statement cannot run, and why. With `may_be_stale`, a newer catalog might accept it. A worker
     process returns the `plans` and `templates` that the node should keep, by the number of their statement.
 
     Many statements may have the same large plan, which the node's event loop must not decode for each of them. So
-    `pack` removes the repeats, and `same_plan_as` maps each such statement to the first one that has its plan."""
+    `pack` removes the repeats, and `same_plan_as` maps each such statement to the first one that has its plan.
+    """
 
     bounds: list[BoundStatement]
     error: ErrorInfo | None = None
@@ -469,6 +525,7 @@ class PreparedRequest(msgspec.Struct, array_like=True):
     templates: dict[int, msgspec.Raw] = {}
 
     def pack(self, same_plan_as: dict[int, int]) -> None:
+        """Removes the columns and the gathered plan from each statement whose number is a key of `same_plan_as`."""
         self.same_plan_as = same_plan_as
         for bound in [self.bounds[number] for number in same_plan_as]:
             bound.columns = ()
@@ -477,6 +534,7 @@ class PreparedRequest(msgspec.Struct, array_like=True):
                 bound.gathered.entries = []
 
     def unpack(self) -> None:
+        """Restores what `pack` has removed."""
         for bound, first in [(self.bounds[number], self.bounds[first]) for number, first in self.same_plan_as.items()]:
             bound.columns = first.columns
             if bound.gathered is not None and first.gathered is not None:

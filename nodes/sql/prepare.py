@@ -1,4 +1,9 @@
-"""Keeps plans, and binds the statements of a request to their parameters."""
+"""Keeps plans, and binds the statements of a request to their parameters.
+
+`PlanCache` finds a plan by the statement's text. It also keeps *templates*, in which literals have become parameters
+(literals.py). Texts that differ only in the values of their literals have the same *shape*. `prepare` binds a whole
+request, on the event loop or in a worker process.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +32,7 @@ RESERVED_PREFIX = "txstore_"
 """Only programs that hold the cluster secret may define or change tables with this prefix, because they rely on the
 contents. Everybody may read them, except those with SYSTEM_PREFIX."""
 
-LONG_BYTES = 2 << 20
+LONG_BYTES = 2 << 20  # see `has_long_values`
 MAX_TEMPLATE_CHARACTERS = 10_000  # outside of strings; measured: 1.5 ms. The gateway limits the whole text.
 # A template costs a second analysis. If this many in a row have not helped a shape, only every 32nd text gets one.
 TEMPLATE_ATTEMPTS = 4
@@ -35,6 +40,7 @@ TEMPLATE_RETRY = 32
 
 _UNDEFINED = ("42P01", "42703", "42704")  # a table, a column or a type does not exist
 
+# The text, the style of its parameters (text.py), whether it runs in pages, and the settings of its session.
 PlanKey = tuple[str, int, bool, TimeSettings, StatementContext]
 
 
@@ -61,7 +67,10 @@ def has_long_values(statement: Statement) -> bool:
 
 
 def _split(statement: Statement) -> SplitText | None:
-    """Returns None unless it has literals, and comes from an SQL session, whose clients put values into the text."""
+    """Splits the statement's text at its literals, or returns None if it gets no template.
+
+    It gets one only if it has literals, and comes from an SQL session, whose clients put values into the text.
+    """
     if not (statement.as_text or statement.is_described) or statement.page is not None:
         return None
     if "\0" in statement.sql or isinstance(statement.params, dict):
@@ -74,7 +83,10 @@ def _split(statement: Statement) -> SplitText | None:
 
 
 def _template_key(statement: Statement, split: SplitText, literals: int) -> PlanKey:
-    """No statement's own key has a negative style."""
+    """Returns the key of the template that replaces the literals whose bits are set in `literals`.
+
+    It has a negative number for the style, which no statement's own key has.
+    """
     return split.masked(literals), -1 - len(statement.params), statement.in_pages, statement.times, statement.context
 
 
@@ -95,6 +107,7 @@ class PlanCache:
         self._size = size
         self._is_short_lived = is_short_lived
         self._free_bytes = weight
+        # Each plan is stored with its weight. `misses` counts the plans that had to be made, for the metrics.
         self._plans: OrderedDict[PlanKey, tuple[Binder, int]] = OrderedDict()
         self._shapes: dict[int, _Shape] = {}
         self.misses = 0
@@ -103,36 +116,45 @@ class PlanCache:
         return len(self._plans)
 
     def get(self, key: PlanKey, catalog: CatalogLookup) -> Binder | None:
-        found = self._plans.get(key)
-        if found is None or (found[0].valid_version != catalog.version and not _is_valid(found[0], catalog)):
+        """Returns the plan under this key, or None if there is none or the catalog has made it stale."""
+        cached = self._plans.get(key)
+        if cached is None or (cached[0].valid_version != catalog.version and not _is_valid(cached[0], catalog)):
             return None
         self._plans.move_to_end(key)
-        return found[0]
+        return cached[0]
 
     def put(self, key: PlanKey, binder: Binder, size: int) -> None:
+        """Keeps a new plan, whose encoded form has `size` bytes."""
         self.misses += 1
         self._store(key, binder, size)
 
     def get_template(self, statement: Statement, catalog: CatalogLookup) -> tuple[Statement, Binder] | None:
-        """Also returns the statement with its literals as further parameters. May raise BudgetExceeded."""
+        """Returns the statement with its literals as further parameters, and the template that can run it, or else
+        None.
+
+        May raise BudgetExceeded.
+        """
         split = _split(statement)
         if split is None:
             return None
-        found = self._template_for(statement, split, catalog, has_lists=False)
-        if found is None and (with_arrays := split.with_lists_as_arrays()):
+        templated = self._template_for(statement, split, catalog, has_lists=False)
+        if templated is None and (with_arrays := split.with_lists_as_arrays()):
             return self._template_for(statement, SplitText(with_arrays), catalog, has_lists=True)
-        return found
+        return templated
 
     def _template_for(
         self, statement: Statement, split: SplitText, catalog: CatalogLookup, has_lists: bool
     ) -> tuple[Statement, Binder] | None:
+        """Does the work of `get_template` for one form of the text: as it is, or with its IN lists as arrays
+        (`has_lists`).
+        """
         shape = self._shapes.get(split.shape())
         if shape is None:
             return None
         binder = self.get(_template_key(statement, split, shape.literals), catalog)
         if binder is None or binder.plan.template is None or binder.plan.template.has_lists != has_lists:
             return None
-        values = [split.value(at) for at in binder.plan.template.literals]
+        values = [split.value(position) for position in binder.plan.template.literals]
         if not binder.takes_literals(values):
             return None
         shape.misses = 0
@@ -140,8 +162,11 @@ class PlanCache:
         return replace(statement, params=[*statement.params, *values]), binder
 
     def wants_template(self, statement: Statement, catalog: CatalogLookup) -> bool:
-        """Call it before a worker plans the statement. A text with parameters must miss twice, because its literals
-        seldom change. So must every text in a short-lived cache."""
+        """Returns whether the worker should also make a template. Call it before a worker plans the statement.
+
+        A text with parameters must miss twice, because its literals seldom change. So must every text in a short-lived
+        cache.
+        """
         split = _split(statement)
         if split is None or self.get(key_of(statement), catalog) is not None:
             return False
@@ -149,13 +174,14 @@ class PlanCache:
         if self.get(_template_key(statement, split, shape.literals), catalog) is not None:
             return False
         shape.misses += 1
-        ignored = 1 if statement.params or self._is_short_lived else 0
-        return ignored < shape.misses <= TEMPLATE_ATTEMPTS or shape.misses % TEMPLATE_RETRY == 0
+        ignored_misses = 1 if statement.params or self._is_short_lived else 0
+        return ignored_misses < shape.misses <= TEMPLATE_ATTEMPTS or shape.misses % TEMPLATE_RETRY == 0
 
     def put_template(self, statement: Statement, binder: Binder, size: int) -> None:
+        """Keeps the template that was made for this statement. Its encoded form has `size` bytes."""
         assert binder.plan.template is not None, "the plan is a template"
         split = SplitText(statement.sql)
-        literals = sum([1 << at for at in binder.plan.template.literals])
+        literals = sum([1 << position for position in binder.plan.template.literals])
         if binder.plan.template.has_lists:
             self._shape_of(split).misses = 0  # its hits count for the other shape
             split = SplitText(split.with_lists_as_arrays())
@@ -168,6 +194,7 @@ class PlanCache:
         return self._shapes.setdefault(split.shape(), _Shape())
 
     def _store(self, key: PlanKey, binder: Binder, size: int) -> None:
+        """Replaces the plan under this key, and evicts the least recently used ones until the rest fit."""
         self._free_bytes += self._plans.pop(key, (binder, 0))[1]
         if binder.plan.is_reusable:
             self._plans[key] = binder, size + len(key[0])
@@ -177,11 +204,15 @@ class PlanCache:
 
 
 def _is_valid(binder: Binder, catalog: CatalogLookup) -> bool:
+    """Returns whether the plan still holds for this catalog. If so, the binder remembers the catalog's version."""
     if any(catalog.table(name) is not None for name in binder.plan.absent):
         return False
     for name, id, version in binder.plan.entries + binder.plan.database:
         entry = catalog.table(name)
-        if id if entry is None else (entry.id, entry.version) != (id, version):  # a database may lack its entry
+        if entry is None:
+            if id:  # a built-in database may lack its entry, and then has the id 0
+                return False
+        elif (entry.id, entry.version) != (id, version):
             return False
     for name, _, version in binder.plan.grants:
         entry = catalog.table(name)
@@ -196,8 +227,11 @@ def _is_valid(binder: Binder, catalog: CatalogLookup) -> bool:
 def prepare(
     statements: Sequence[Statement], binder_of: Callable[[int], Binder], shards: ShardMap, now_us: int
 ) -> PreparedRequest:
-    """`binder_of` returns the plan of the statement with that number. `now_us` is the transaction's time. Errors are
-    returned in the result; only BudgetExceeded is raised."""
+    """Binds all statements of a request.
+
+    `binder_of` returns the plan of the statement with that number. `now_us` is the transaction's time. Errors are
+    returned in the result; only BudgetExceeded is raised.
+    """
     bounds: list[BoundStatement] = []
     for number, statement in enumerate(statements):
         try:
@@ -206,9 +240,8 @@ def prepare(
                 raise _mixed_ddl_error()
         except StoreError as error:
             # A query that follows a schema change cannot find what that would create.
-            reported = (
-                _mixed_ddl_error() if bounds and bounds[0].kind == DDL and error.info.sqlstate in _UNDEFINED else error
-            )
+            follows_ddl = bool(bounds) and bounds[0].kind == DDL
+            reported = _mixed_ddl_error() if follows_ddl and error.info.sqlstate in _UNDEFINED else error
             reported.info.statement = number
             return PreparedRequest([], reported.info, may_be_stale(reported))
         except BudgetExceeded:
@@ -224,6 +257,7 @@ def _mixed_ddl_error() -> NotSupported:
 
 
 def _bind(number: int, statement: Statement, binder: Binder, shards: ShardMap, now_us: int) -> BoundStatement:
+    """Binds one statement, and adds what its request and its session say about it. Raises StoreError."""
     if statement.is_described:
         return binder.describe()
     if binder.plan.denial is not None:
@@ -252,6 +286,7 @@ def _bind(number: int, statement: Statement, binder: Binder, shards: ShardMap, n
     bound.from_json = statement.from_json and not statement.as_text
     if statement.page is not None or statement.in_pages:
         _choose_paging(statement, bound)
+    # The caller knows the user, and refuses these uses (`check_reserved_table`, `refuse_locks_on_system_tables`).
     for name in binder.plan.changed:
         if statement.is_restore or (name.startswith(RESERVED_PREFIX) and not statement.is_internal):
             bound.reserved_table = name
@@ -265,7 +300,10 @@ def _bind(number: int, statement: Statement, binder: Binder, shards: ShardMap, n
 
 
 def _choose_paging(statement: Statement, bound: BoundStatement) -> None:
-    """Such a SELECT has a gathered plan even if the shards could run it."""
+    """Chooses between the fragments and the gathered plan, for a statement that asks for pages or is too large.
+
+    Such a SELECT has a gathered plan even if the shards could run it.
+    """
     page = statement.page
     gathered = bound.gathered
     if page is not None and page.shard:
@@ -282,12 +320,16 @@ def _choose_paging(statement: Statement, bound: BoundStatement) -> None:
 
 
 def _is_streamed(plan: GatherPlan, may_spool: bool) -> bool:
-    """In another order than that of the key, the shards would sort the table again for each page."""
+    """Returns whether each page is computed by itself (gather/pages.py), and not kept in files (*spooled*).
+
+    In another order than that of the key, the shards would sort the table again for each page. So such a result is
+    spooled if that is allowed.
+    """
     if plan.stream is None:
         return False
     key = plan.tables[plan.scans[plan.stream.scan].table].table.primary_key
     order = plan.stream.order
-    return not may_spool or tuple([each.column for each in order]) == key
+    return not may_spool or tuple([sort_key.column for sort_key in order]) == key
 
 
 def may_be_stale(error: StoreError) -> bool:
@@ -302,7 +344,7 @@ def check_reserved_table(reserved_table: str, user: int) -> None:
 
 
 def refuse_locks_on_system_tables(bounds: list[BoundStatement], user: int) -> None:
-    """Call it for statements that take locks. Raises NotSupported if a user reads one of COORDINATION_TABLES."""
+    """Raises NotSupported if a user reads one of COORDINATION_TABLES. Call it for statements that take locks."""
     for number, bound in enumerate(bounds):
         if user and bound.unlockable_table:
             message = f"a read of {bound.unlockable_table} that takes locks, because it would stop everybody else"

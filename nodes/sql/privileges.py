@@ -1,4 +1,7 @@
-"""Looks up roles, and says which privileges hold for an entry (decision 020).
+"""Looks up roles, and says which privileges hold for an entry of the catalog (decision 020 in docs/decisions/).
+
+PostgreSQL checks the privileges of statements. This module serves where it cannot: for connections, feeds, schema
+changes and reads of the past. Roles are ids. An *ACL* is a tuple of grants, or None for PostgreSQL's defaults.
 
 One entry of the catalog has all roles. A cluster that stores no users lacks it, and there every user is ADMIN.
 
@@ -51,10 +54,12 @@ from txstore.protocol.roles import (
 ROLES_ENTRY = "txstore_system_roles"
 FIRST_UNPINNED_ID = 12_000  # PUBLIC and PostgreSQL's predefined roles have lower ids
 DENIED_WRITE = "writes"  # this detail marks the denial of a statement that also needs the right to write at all
-PUBLIC_SCHEMA = "public."
+PUBLIC_SCHEMA = "public."  # the name of its entry within a database
 PUBLIC_DROPPED = "DROP SCHEMA public"  # as its script (nodes/postgres/catalog/public_schema.py)
 
+# By default, everybody has these privileges on objects of these kinds.
 _PUBLIC_DEFAULTS = {DATABASE: "CONNECT,TEMPORARY", TYPE: "USAGE", DOMAIN: "USAGE"} | dict.fromkeys(ROUTINES, "EXECUTE")
+# These describe the schema `public` of a database in which nobody has changed it.
 _PUBLIC_ACL = (Grant(DATABASE_OWNER, DATABASE_OWNER, "USAGE,CREATE"), Grant(PUBLIC, DATABASE_OWNER, "USAGE"))
 _PUBLIC = TableDef(
     0, "", 0, 1, (ColumnDef("one", BIGINT, True),), (0,), (0,), kind=SCHEMA, short_name="public", sql_name="public",
@@ -68,24 +73,28 @@ class Roles:
     def __init__(self, entry: TableDef | None) -> None:
         self.version = 0 if entry is None else entry.version
         self.all = entry.detail.roles if entry is not None and isinstance(entry.detail, RolesDef) else BUILT_IN
-        self.by_id = {each.id: each for each in self.all}
-        self.by_name = {each.name: each for each in self.all}
+        self.by_id = {role.id: role for role in self.all}
+        self.by_name = {role.name: role for role in self.all}
         self._memberships: dict[int, frozenset[int]] = {}
 
     def following(self, entry: TableDef | None) -> Roles:
+        """Returns the roles of this entry. These are the same object if the entry's version is unchanged."""
         return self if self.version == (0 if entry is None else entry.version) else Roles(entry)
 
     def of(self, role: int) -> frozenset[int]:
-        """Returns the roles whose privileges it has. ADMIN stands for all."""
+        """Returns the roles whose privileges `role` has. ADMIN stands for all."""
         if role not in self._memberships:
             self._memberships[role] = memberships(self.by_id, role)
         return self._memberships[role]
 
     def is_member(self, role: int, other: int) -> bool:
+        """Returns whether `role` has the privileges of `other`."""
         return other in self.of(role) or ADMIN in self.of(role)
 
     def named(self, name: str, context: StatementContext) -> int:
-        """Raises BadRequest."""
+        """Returns the id of the role with this name, which may also be a keyword such as `current_user`. Raises
+        BadRequest.
+        """
         if name in ("current_user", "current_role", "session_user"):
             return context.session_role_id if name == "session_user" else context.role_id
         if name not in self.by_name:
@@ -106,30 +115,42 @@ class Roles:
             (role, kind, self._valid_grants(acl, {})) for role, kind, acl in stored.defaults if self.exists(role)
         ]
         acl = None if stored.acl is None else self._valid_grants(stored.acl, new_owners)
-        return Privileges(owner, acl, tuple([each for each in columns if each[1]]), tuple(defaults))
+        return Privileges(owner, acl, tuple([column_acl for column_acl in columns if column_acl[1]]), tuple(defaults))
 
     def _valid_grants(self, acl: Acl, new_owners: dict[int, int]) -> Acl:
         """Leaves out the grants that a deleted role has received or made, as REVOKE … CASCADE does."""
-        grants = [_reassigned(each, new_owners) for each in acl]
-        return tuple([each for each in grants if self.exists(each.grantee) and self.exists(each.grantor)])
+        grants = [_reassigned(grant, new_owners) for grant in acl]
+        return tuple([grant for grant in grants if self.exists(grant.grantee) and self.exists(grant.grantor)])
 
     def holds(self, role: int, privilege: str, entry: TableDef, database: TableDef) -> bool:
-        """Checks a privilege without PostgreSQL, for connections and feeds."""
-        found = self.effective(entry.privileges)
-        own = self.of(role)
-        if database.privileges.owner in own:
-            own |= {DATABASE_OWNER}
-        if ADMIN in own or (READ_ALL in own and privilege in ("SELECT", "USAGE")):
+        """Returns whether the role has a privilege such as "SELECT" on an entry of this database.
+
+        It checks that without PostgreSQL, for connections and feeds.
+        """
+        effective = self.effective(entry.privileges)
+        own_roles = self.of(role)
+        if database.privileges.owner in own_roles:
+            own_roles |= {DATABASE_OWNER}
+        if ADMIN in own_roles or (READ_ALL in own_roles and privilege in ("SELECT", "USAGE")):
             return True
-        if found.acl is None:
-            return privilege in ("CONNECT", "TEMPORARY") or found.owner in own
-        return any((it.grantee == PUBLIC or it.grantee in own) and privilege in it.privileges for it in found.acl)
+        if effective.acl is None:
+            # By default, everybody may use a database, and only its owner any other entry.
+            return privilege in ("CONNECT", "TEMPORARY") or effective.owner in own_roles
+        return any(
+            (grant.grantee == PUBLIC or grant.grantee in own_roles) and privilege in grant.privileges
+            for grant in effective.acl
+        )
 
     def may_select(self, role: int, table: TableDef, columns: tuple[int, ...], database: TableDef) -> bool:
         """Returns whether the role has SELECT on the table, or on each of these columns."""
         acls = dict(table.privileges.columns)
-        own = [Privileges(table.privileges.owner, acls.get(table.columns[at].name, ())) for at in columns]
-        has_columns = all(self.holds(role, "SELECT", replace(table, privileges=each), database) for each in own)
+        column_privileges = [
+            Privileges(table.privileges.owner, acls.get(table.columns[position].name, ())) for position in columns
+        ]
+        has_columns = all(
+            self.holds(role, "SELECT", replace(table, privileges=privileges), database)
+            for privileges in column_privileges
+        )
         return has_columns or self.holds(role, "SELECT", table, database)
 
     def may_write(self, role: int, privileges: tuple[str, ...], table: TableDef, database: TableDef) -> bool:
@@ -173,14 +194,16 @@ def _rights(privileges: Privileges) -> set[tuple[int, str, str]]:
 
 
 def public_schema(lookup: Callable[[str], TableDef | None], namespace: str) -> TableDef:
-    """It has the id 0 until it is changed."""
+    """Returns the entry of the schema `public` in a namespace. Until it is changed, that is a default with the id 0."""
     return lookup(namespace + PUBLIC_SCHEMA) or replace(_PUBLIC, name=namespace + PUBLIC_SCHEMA)
 
 
 def with_owner(old: Privileges, owner: int) -> Privileges:
-    """Does for a database what OWNER TO does."""
-    kept = [each for each in old.acl or () if each.grantee != owner or owner == old.owner]
-    return replace(old, owner=owner, acl=old.acl and tuple([_reassigned(each, {old.owner: owner}) for each in kept]))
+    """Returns a database's privileges after OWNER TO, in which the new owner takes the place of the old one."""
+    grants = [grant for grant in old.acl or () if grant.grantee != owner or owner == old.owner]
+    return replace(
+        old, owner=owner, acl=old.acl and tuple([_reassigned(grant, {old.owner: owner}) for grant in grants])
+    )
 
 
 def _reassigned(grant: Grant, new_owners: dict[int, int]) -> Grant:
@@ -194,19 +217,24 @@ def _reassigned(grant: Grant, new_owners: dict[int, int]) -> Grant:
 def past_catalog(past: list[TableDef], today: list[TableDef], is_for_tools: bool) -> list[TableDef]:
     """Returns the past entries with today's roles, owners and privileges. A dump shows the privileges of its snapshot
     instead, because the database for tools has no rows to protect."""
-    found = {each.name: each for each in past}
-    current = {each.first_id or each.id: each for each in today}
+    by_name = {entry.name: entry for entry in past}
+    current = {entry.first_id or entry.id: entry for entry in today}
     pairs = [] if is_for_tools else [(old, current.get(old.first_id or old.id)) for old in past]
     reshaped = {namespace_of(old.name) for old, new in pairs if new and _may_have_lost_column(old, new)}
     for old, new in pairs:
         privileges = privileges_for_past(old, new, namespace_of(old.name) in reshaped)
         if privileges != old.privileges:
-            found[old.name] = replace(old, privileges=privileges)
-    for each in today:
-        if each.name == ROLES_ENTRY or (each.kind == SCHEMA and each.local_name == PUBLIC_SCHEMA and not is_for_tools):
-            then = public_schema(found.get, namespace_of(each.name)) if each.kind == SCHEMA else each
-            found[each.name] = each if then.script == each.script else replace(each, script=then.script)
-    return list(found.values())
+            by_name[old.name] = replace(old, privileges=privileges)
+    # The roles and the grants on `public` are today's, even if they had no entry then. `public` keeps its past script.
+    for entry in today:
+        if entry.name == ROLES_ENTRY or (
+            entry.kind == SCHEMA and entry.local_name == PUBLIC_SCHEMA and not is_for_tools
+        ):
+            past_entry = public_schema(by_name.get, namespace_of(entry.name)) if entry.kind == SCHEMA else entry
+            by_name[entry.name] = (
+                entry if past_entry.script == entry.script else replace(entry, script=past_entry.script)
+            )
+    return list(by_name.values())
 
 
 def _may_have_lost_column(old: TableDef, new: TableDef) -> bool:
@@ -214,8 +242,16 @@ def _may_have_lost_column(old: TableDef, new: TableDef) -> bool:
 
 
 def privileges_for_past(old: TableDef, new: TableDef | None, are_tables_reshaped: bool = False) -> Privileges:
-    """Nobody can revoke anything on a dropped object, so only its owner keeps it. A view or a function may have shown
-    more with its old definition or the old columns of any table, and a column's name may have meant another column."""
+    """Returns the privileges that hold for reading the `old` version of an entry, which is `new` today, or None if
+    dropped.
+
+    Today's privileges count, except where they could show more than they were meant to:
+
+    - Nobody can revoke anything on a dropped object, so only its owner keeps it.
+    - A view or a function may have shown more with its old definition, or with the old columns of any table
+      (`are_tables_reshaped`).
+    - A column's name may have meant another column.
+    """
     then = old.privileges
     if new is None:
         return _narrowed(old, ())
@@ -223,7 +259,11 @@ def privileges_for_past(old: TableDef, new: TableDef | None, are_tables_reshaped
     if old.version == new.version:
         return now
     if old.kind == TABLE:
-        same = {old.columns[at].name for at in old.visible if old.id == new.id and old.columns[at] == new.columns[at]}
+        same_columns = {
+            old.columns[position].name
+            for position in old.visible
+            if old.id == new.id and old.columns[position] == new.columns[position]
+        }
         if now.acl and _may_have_lost_column(old, new):
             # A later grant was not meant to show that column.
             readers = {
@@ -232,7 +272,7 @@ def privileges_for_past(old: TableDef, new: TableDef | None, are_tables_reshaped
                 *[grant.grantee for grant in then.acl or () if "SELECT" in grant.privileges],
             }
             now = replace(now, acl=tuple([grant for grant in now.acl if grant.grantee in readers]))
-        return replace(now, columns=tuple([each for each in now.columns if each[0] in same]))
+        return replace(now, columns=tuple([column_acl for column_acl in now.columns if column_acl[0] in same_columns]))
     reads_as_owner = old.kind == VIEW or "SECURITY DEFINER" in old.script
     shows_the_same = old.script == new.script and not (reads_as_owner and are_tables_reshaped)
     if shows_the_same or then == now:
@@ -241,9 +281,10 @@ def privileges_for_past(old: TableDef, new: TableDef | None, are_tables_reshaped
 
 
 def _narrowed(old: TableDef, kept: Acl) -> Privileges:
-    """Leaves the owner's privileges, and the `kept` ones. By default, everybody may run a routine."""
+    """Returns the old privileges with only the owner's grants, and those that are also among the `kept` ones."""
     owner = old.privileges.owner
     acl = old.privileges.acl
+    # By default, everybody may run a routine. So one that runs as its owner needs an explicit ACL.
     if acl is None and old.kind in ROUTINES and "SECURITY DEFINER" in old.script:
         acl = (Grant(owner, owner, "EXECUTE"),)
-    return Privileges(owner, acl and tuple([each for each in acl if each.grantee == owner or each in kept]))
+    return Privileges(owner, acl and tuple([grant for grant in acl if grant.grantee == owner or grant in kept]))

@@ -1,6 +1,7 @@
-"""Finds out from the catalog what the routines of users may do.
+"""Finds out from the catalog what the routines of users may do. A routine is a function, a procedure or an aggregate.
 
-PostgreSQL does not record what a body needs, so every word in it counts as a name.
+PostgreSQL does not record what a body needs, so every word in it counts as a name. The answers are therefore cautious:
+a routine may do less than they say.
 """
 
 from __future__ import annotations
@@ -14,6 +15,7 @@ from nodes.sql.schema import DOMAIN, INDEX, ROUTINES, TABLE, TRIGGER, TYPE, VIEW
 from nodes.sql.text import identifiers_in
 from txstore.protocol.lexer import name, tokenize
 
+# An exception handler with one of these words may catch the violation of a constraint, or the failure to get a lock.
 _CATCHING = {"others", "sqlstate", "integrity_constraint_violation", "unique_violation", "foreign_key_violation",
              "exclusion_violation"}  # fmt: skip
 _CATCHING_LOCKS = {"others", "sqlstate", "lock_not_available", "object_not_in_prerequisite_state"}
@@ -25,11 +27,17 @@ _WRITING = {"insert", "update", "delete", "merge", "execute"}
 
 @lru_cache(maxsize=1_000)
 def names_in(code: str) -> frozenset[str]:
+    """Returns every word that may name a schema object, in the code or in its dollar-quoted bodies."""
     return frozenset().union(*map(identifiers_in, [code, *_bodies(code)]))
 
 
 def _bodies(code: str) -> list[str]:
-    return [code[it.start : it.end].split("$", 2)[-1].rsplit("$", 2)[0] for it in tokenize(code) if it.text[0] == "$"]
+    """Returns the contents of the dollar-quoted strings."""
+    return [
+        code[token.start : token.end].split("$", 2)[-1].rsplit("$", 2)[0]
+        for token in tokenize(code)
+        if token.text[0] == "$"
+    ]
 
 
 def unrecorded_names(script: str) -> set[str]:
@@ -38,6 +46,7 @@ def unrecorded_names(script: str) -> set[str]:
 
 
 def named_by(entries: Catalog, entry: TableDef) -> list[TableDef]:
+    """Returns the entries that a routine's script may name, or [] for an entry that is no routine."""
     return entries.mentioned(names_in(entry.script)) if entry.kind in ROUTINES else []
 
 
@@ -45,16 +54,20 @@ def may_undo_setting(entries: Catalog, routine: TableDef, setting: str) -> bool:
     """Returns whether the routine has a SET clause for the setting, and may call `set_config` under it."""
     if not re.search(rf'^ SET "?{re.escape(setting)}"? TO ', routine.script.partition("\nAS $")[0], re.M | re.I):
         return False
-    return any("set_config" in names_in(each.script) for each in closure([routine], lambda it: named_by(entries, it)))
+    return any(
+        "set_config" in names_in(reached.script)
+        for reached in closure([routine], lambda caller: named_by(entries, caller))
+    )
 
 
 def has_triggers(entries: Catalog, table: TableDef) -> bool:
-    return entries.has_code and any(each.kind == TRIGGER for each in entries.parts(table))
+    return entries.has_code and any(part.kind == TRIGGER for part in entries.parts(table))
 
 
 def needs_routine(entries: Catalog, dependents: Iterable[TableDef]) -> bool:
+    """Returns whether one of these entries is a routine, or may need one directly or indirectly."""
     needed = closure(dependents, entries.dependencies) if entries.has_code else []
-    return any(each.kind in ROUTINES or (each.kind == DOMAIN and _may_use_any_domain(each)) for each in needed)
+    return any(entry.kind in ROUTINES or (entry.kind == DOMAIN and _may_use_any_domain(entry)) for entry in needed)
 
 
 def _may_use_any_domain(entry: TableDef) -> bool:
@@ -62,7 +75,9 @@ def _may_use_any_domain(entry: TableDef) -> bool:
 
 
 def has_index_with_code(entries: Catalog, table: TableDef) -> bool:
+    """Returns whether the keys or the condition of one of the table's indexes may call a routine."""
     indexes = [entry for entry in entries.dependents(table) if entry.kind == INDEX] if entries.has_code else []
+    # The first dependency of an index is its table.
     return needs_routine(entries, [needed for index in indexes for needed in entries.dependencies(index)[1:]])
 
 
@@ -72,8 +87,11 @@ def is_checked_by_routine(entries: Catalog, table: TableDef) -> bool:
         return False
     if _may_use_any_domain(entries.by_name[table.name]):
         return True
-    has_check = any(not each.expression for each in entries.by_name[table.name].checks)
-    return needs_routine(entries, [e for e in entries.dependencies(table) if has_check or e.kind not in ROUTINES])
+    # A routine on which the table depends directly only counts if there is a CHECK that the engine cannot evaluate.
+    has_check = any(not check.expression for check in entries.by_name[table.name].checks)
+    return needs_routine(
+        entries, [needed for needed in entries.dependencies(table) if has_check or needed.kind not in ROUTINES]
+    )
 
 
 def with_stored_results(entries: Catalog, callers: Iterable[TableDef]) -> list[TableDef]:
@@ -81,25 +99,33 @@ def with_stored_results(entries: Catalog, callers: Iterable[TableDef]) -> list[T
 
     def called_by(entry: TableDef) -> list[TableDef]:
         used = [*entries.dependencies(entry), *named_by(entries, entry)]
-        return [each for each in used if each.kind in (*ROUTINES, DOMAIN, TYPE)]
+        return [needed for needed in used if needed.kind in (*ROUTINES, DOMAIN, TYPE)]
 
-    found = []
-    for entry in [each for each in callers if each.kind in (INDEX, TABLE)]:
-        generated = names_in(" ".join([each.default_sql for each in entry.columns if each.is_generated]))
-        found += [each for each in called_by(entry) if entry.kind == INDEX or each.short_name in generated]
-    return [each for each in closure(found, called_by) if each.kind in ROUTINES]
+    called = []
+    for entry in [caller for caller in callers if caller.kind in (INDEX, TABLE)]:
+        generated = names_in(" ".join([column.default_sql for column in entry.columns if column.is_generated]))
+        called += [needed for needed in called_by(entry) if entry.kind == INDEX or needed.short_name in generated]
+    return [reached for reached in closure(called, called_by) if reached.kind in ROUTINES]
 
 
 def unrecorded_relations(entries: Catalog, routine: TableDef) -> list[TableDef]:
-    """Returns the tables and views that only its body names, with their schemas. An index has no search path."""
+    """Returns the tables and views that a routine's body names, without PostgreSQL recording a dependency.
+
+    Only names with their schemas count, because the routine of an index runs without a search path.
+    """
     words = [name(token.text) for body in _bodies(routine.script) for token in tokenize(body)]
-    paths = [words[at - 1 : at + 2] for at in range(1, len(words) - 1) if words[at] == "."]
-    found = [entries.table(entries.namespace + name_in_catalog(TABLE, path[0], path[2])) for path in paths]
-    return [it for it in found if it is not None and it.kind in (TABLE, VIEW) and it.name not in routine.depends_on]
+    paths = [words[position - 1 : position + 2] for position in range(1, len(words) - 1) if words[position] == "."]
+    named = [entries.table(entries.namespace + name_in_catalog(TABLE, path[0], path[2])) for path in paths]
+    return [
+        entry
+        for entry in named
+        if entry is not None and entry.kind in (TABLE, VIEW) and entry.name not in routine.depends_on
+    ]
 
 
 def needs_no_table(entries: Catalog, entry: TableDef) -> bool:
-    return all(each.kind not in (TABLE, VIEW) for each in closure([entry], entries.dependencies))
+    """Returns whether the entry is no table or view, and depends on none, not even indirectly."""
+    return all(needed.kind not in (TABLE, VIEW) for needed in closure([entry], entries.dependencies))
 
 
 def may_catch_violations(entries: Catalog, code: str) -> bool:
@@ -107,10 +133,13 @@ def may_catch_violations(entries: Catalog, code: str) -> bool:
     names = names_in(code)
     if "exception" not in names or names.isdisjoint(_CATCHING):
         return False
-    called = closure(entries.mentioned(names), lambda each: named_by(entries, each))
-    return any(_WRITING & names_in(each) for each in [code, *[e.script for e in called if e.kind in ROUTINES]])
+    called = closure(entries.mentioned(names), lambda caller: named_by(entries, caller))
+    return any(
+        _WRITING & names_in(script) for script in [code, *[entry.script for entry in called if entry.kind in ROUTINES]]
+    )
 
 
 def may_catch_lock_errors(code: str) -> bool:
+    """Returns whether the code may have an exception handler for a lock that is not available."""
     names = names_in(code)
     return "exception" in names and not names.isdisjoint(_CATCHING_LOCKS)

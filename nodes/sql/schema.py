@@ -19,6 +19,7 @@ from txstore.protocol.namespaces import local_name
 from txstore.protocol.roles import NO_GRANTS, Privileges, Role
 from txstore.protocol.versions import VersionScan
 
+# The types that the engine compares and computes with (values/types.py).
 SMALLINT = "SMALLINT"
 INT = "INT"
 BIGINT = "BIGINT"
@@ -35,6 +36,7 @@ TIME = "TIME"
 TIMESTAMP = "TIMESTAMP"
 TIMESTAMPTZ = "TIMESTAMPTZ"
 
+# The kinds of entries.
 TABLE = "table"
 INDEX = "index"
 SEQUENCE = "sequence"
@@ -57,12 +59,13 @@ SHARED_KINDS = (DATABASE, ROLE)  # these belong to the cluster, and every databa
 OBJECT_ID_TYPES = "reg(class|type|namespace|collation|config|dictionary|proc|procedure)"  # their values name entries
 IMMEDIATE, DEFERRABLE, DEFERRED = range(3)  # when a constraint is checked, unless SET CONSTRAINTS says otherwise
 
-SHARD_SLOTS = 1024
+SHARD_SLOTS = 1024  # a shard key is hashed to one of these, and each shard owns a range of them (shard_map.py)
 CATALOG_TABLE = 1  # the id of the system table on s0 that lists all others
 UNCOMMITTED = (1 << 63) - 1  # stands for the commit timestamp of a transaction that is still open
 
 
 def quote(name: str) -> str:
+    """Returns the name as a quoted identifier, for the engine or for PostgreSQL."""
     return '"' + name.replace('"', '""') + '"'
 
 
@@ -76,6 +79,7 @@ def literal(value: Any) -> str:
         return f"x'{value.hex()}'"
     if not isinstance(value, float):
         return f"({int(value)})" if value < 0 else str(int(value))
+    # SQLite has no literal for infinity, but reads this number as it.
     text = "9e999" if math.isinf(value) else repr(abs(value))
     return f"(-{text})" if math.copysign(1.0, value) < 0 else text
 
@@ -103,14 +107,17 @@ class ColumnDef(msgspec.Struct, array_like=True, frozen=True):
 
     @property
     def physical(self) -> str:
+        """Returns the column's name in the engine."""
         return self.stored_as or self.name
 
     @property
     def sql(self) -> str:
+        """Returns the quoted name by which the engine's SQL refers to the column."""
         return quote(self.stored_as or self.name)
 
     @property
     def missing_value(self) -> Any:
+        """Returns the value that the column has in rows which are older than it."""
         return self.default if self.before is None else self.before[0]
 
 
@@ -122,9 +129,12 @@ class CheckDef(msgspec.Struct, array_like=True, frozen=True):
 
 
 class IndexKey(msgspec.Struct, array_like=True, frozen=True):
-    """PostgreSQL computes the key from a row by `expression`, as a value of `type`. `compared` is the engine's SQL by
-    which a search compares it, or "" if searches cannot use it. `column` is its position in the table, or -1.
-    With a `folding`, the index holds the folded value (values/collations.py)."""
+    """Describes one key of an index.
+
+    PostgreSQL computes the key from a row by `expression`, as a value of `type`. `compared` is the engine's SQL by
+    which a search compares it, or "" if searches cannot use it. `column` is its position in the table, or -1 if it is
+    not a plain column. With a `folding`, the index holds the folded value (values/collations.py).
+    """
 
     expression: str
     type: str
@@ -154,8 +164,11 @@ class IndexDef(msgspec.Struct, array_like=True, frozen=True, tag="index"):
 
 
 class ForeignKeyDef(msgspec.Struct, array_like=True, frozen=True, tag="foreign key"):
-    """Its entry needs the child table and then the parent table. Columns are positions. It `has_action` if deleting or
-    changing a parent does anything but NO ACTION."""
+    """Describes a foreign key. The `depends_on` of its entry has the child table first, and then the parent table.
+
+    `columns` and `parent_columns` are positions in these tables. The key `has_action` if deleting or changing a parent
+    does anything but NO ACTION. `timing` is IMMEDIATE, DEFERRABLE or DEFERRED.
+    """
 
     columns: tuple[int, ...]
     parent_columns: tuple[int, ...]
@@ -178,6 +191,8 @@ class SequenceDef(msgspec.Struct, array_like=True, frozen=True, tag="sequence"):
 
 
 class RolesDef(msgspec.Struct, array_like=True, frozen=True, tag="roles"):
+    """Holds all roles of the cluster, which share one entry (privileges.py)."""
+
     roles: tuple[Role, ...]
 
 
@@ -189,7 +204,7 @@ class SequenceState(msgspec.Struct, array_like=True, frozen=True):
 
 
 class Locale(msgspec.Struct, array_like=True, frozen=True):
-    """Holds the options of CREATE DATABASE with these names."""
+    """Holds the locale of a database. The fields have the names of the options of CREATE DATABASE."""
 
     locale_provider: str = "libc"
     lc_collate: str = "C"
@@ -200,7 +215,7 @@ class Locale(msgspec.Struct, array_like=True, frozen=True):
 
     @property
     def columns(self) -> dict[str, str | None]:
-        """Returns it as pg_database has it."""
+        """Returns the locale as values of the columns of pg_database."""
         return {
             "datlocprovider": self.locale_provider.removeprefix("lib")[0],
             "datcollate": self.lc_collate,
@@ -211,7 +226,11 @@ class Locale(msgspec.Struct, array_like=True, frozen=True):
 
 
 class DatabaseDef(msgspec.Struct, array_like=True, frozen=True, tag="database"):
-    """The names of its objects begin with its `namespace` (txstore/protocol/namespaces.py)."""
+    """Describes a database. The names of its objects begin with its `namespace` (txstore/protocol/namespaces.py).
+
+    `settings` has the pairs of name and value from ALTER DATABASE … SET. `renames` counts how often it has been
+    renamed.
+    """
 
     namespace: str = ""
     locale: Locale = Locale()
@@ -248,13 +267,16 @@ class TableOrigin(msgspec.Struct, array_like=True, frozen=True):
 
 
 class TableDef(msgspec.Struct, array_like=True, frozen=True):
-    """Describes an entry of the catalog. `primary_key` and `shard_by` hold positions in `columns`, in key order.
+    """Describes an entry of the catalog, which may be any kind of schema object.
 
     `name` is unique, and has the schema in front unless that is `public`. Statements mention the entry as `short_name`.
-    `script` creates it in PostgreSQL as `sql_name`, after the entries that it `depends_on`. Its rows are complete from
-    the version `complete_at` on. An entry with a `job_id` is still being filled for a schema change, and only that
-    change knows it. A table gets a new `id` when it is emptied or copied, and then has its `first_id` too.
-    Only a shard's own copy has `gaps` (sqlite/layout.py).
+    `script` creates it in PostgreSQL as `sql_name`, after the entries that it `depends_on`. `detail` has what only its
+    `kind` needs. `version` is the catalog version of its last change, and `shape` is part of its `physical` name.
+
+    `primary_key` and `shard_by` hold positions in `columns`, in key order. The rows are complete from the version
+    `complete_at` on. An entry with a `job_id` is *staged*: it is still being filled for a schema change, and only that
+    change knows it. A table gets a new `id` when it is emptied or copied, and then has its `first_id` and its `origin`
+    too. Only a shard's own copy has `gaps` (nodes/storage/sqlite/layout.py).
     """
 
     id: int
@@ -298,15 +320,20 @@ class TableDef(msgspec.Struct, array_like=True, frozen=True):
     @property
     def visible(self) -> list[int]:
         """Returns the positions of the columns that PostgreSQL has, in its order."""
-        return [at for at, column in enumerate(self.columns) if not column.is_hidden]
+        return [position for position, column in enumerate(self.columns) if not column.is_hidden]
 
     @property
     def loaded_columns(self) -> list[int]:
-        """Leaves out the generated columns, if PostgreSQL can compute these again without the code of a user."""
+        """Returns the positions of the columns whose values are sent when rows are loaded into PostgreSQL.
+
+        It leaves out the generated columns, if PostgreSQL can compute these again without the code of a user.
+        """
         keeps_generated = self.calls_routine
         columns = self.columns
         return [
-            at for at in self.visible if not columns[at].is_generated or (keeps_generated and columns[at].is_stored)
+            position
+            for position in self.visible
+            if not columns[position].is_generated or (keeps_generated and columns[position].is_stored)
         ]
 
     @property
@@ -315,30 +342,39 @@ class TableDef(msgspec.Struct, array_like=True, frozen=True):
 
     @property
     def on_commit(self) -> str:
+        """Returns DROP or DELETE_ROWS for a temporary table with that ON COMMIT clause, or else ""."""
         return self.detail.action if isinstance(self.detail, OnCommitDef) else ""
 
     @property
     def is_stored_index(self) -> bool:
-        """Returns whether this is an index with rows of its own. That of a table's own key has none."""
+        """Returns whether this is an index with rows of its own. The index of the key that orders a table has none."""
         return isinstance(self.detail, IndexDef) and bool(self.detail.keys)
 
     @property
     def calls_routine(self) -> bool:
-        """Returns whether an expression of its own may call a routine. The names of these end with their arguments."""
+        """Returns whether an expression of this entry may call a routine of a user.
+
+        A routine's name ends with its arguments in parentheses. The only other names that end so have one of
+        _KIND_SUFFIXES.
+        """
         return any(name.endswith(")") and not name.endswith(_KIND_SUFFIXES) for name in self.depends_on)
 
     @property
     def may_have_orphans(self) -> bool:
-        """Returns whether a foreign key is NOT VALID. These words in a name or a comment only cause needless checks."""
+        """Returns whether this foreign key is NOT VALID, so that some children may lack their parent.
+
+        If these words only occur in a name or a comment, they cause needless checks, but no harm.
+        """
         return " NOT VALID" in self.script
 
     @property
     def unbounded_key(self) -> list[int]:
         """Returns the positions of the key's columns whose values may be too long for an index of PostgreSQL."""
-        return [at for at in self.primary_key if self.columns[at].type in (TEXT, VARCHAR, BYTEA)]
+        return [position for position in self.primary_key if self.columns[position].type in (TEXT, VARCHAR, BYTEA)]
 
     @property
     def has_hidden_key(self) -> bool:
+        """Returns whether the rows are stored under a generated key, because the table has no usable primary key."""
         return self.columns[self.primary_key[0]].is_hidden
 
 
@@ -367,7 +403,10 @@ SYSTEM_TABLE = TableDef(
 
 
 class Change(msgspec.Struct, array_like=True, frozen=True, tag=4):
-    """Drops the entries with the ids in `dropped`, and then creates or replaces the entries in `put`."""
+    """Describes a schema change, which leads to the catalog `version`.
+
+    Drops the entries with the ids in `dropped`, and then creates or replaces the entries in `put`.
+    """
 
     version: int
     put: tuple[TableDef, ...] = ()
@@ -375,7 +414,8 @@ class Change(msgspec.Struct, array_like=True, frozen=True, tag=4):
 
     @property
     def ids(self) -> list[int]:
-        return [*self.dropped, *[each.id for each in self.put]]
+        """Returns the ids of all entries that it drops, creates or replaces."""
+        return [*self.dropped, *[entry.id for entry in self.put]]
 
 
 class CatalogLayer(msgspec.Struct, array_like=True, frozen=True):
@@ -395,6 +435,8 @@ NO_LAYER = CatalogLayer()
 
 
 class CreateTable(msgspec.Struct, array_like=True, frozen=True, tag=1):
+    """Describes a schema change that creates one table, in the form of old logs."""
+
     table: TableDef
 
     @property
@@ -403,7 +445,10 @@ class CreateTable(msgspec.Struct, array_like=True, frozen=True, tag=1):
 
 
 class AddColumns(msgspec.Struct, array_like=True, frozen=True, tag=2):
-    """`table` is the new definition, whose last `added` columns are new."""
+    """Describes a schema change that adds columns, in the form of old logs.
+
+    `table` is the new definition, whose last `added` columns are new.
+    """
 
     table: TableDef
     added: int
@@ -414,6 +459,8 @@ class AddColumns(msgspec.Struct, array_like=True, frozen=True, tag=2):
 
 
 class DropTable(msgspec.Struct, array_like=True, frozen=True, tag=3):
+    """Describes a schema change that drops one table, in the form of old logs."""
+
     table_id: int
     version: int
 
@@ -422,13 +469,18 @@ Ddl = Change | CreateTable | AddColumns | DropTable
 
 
 def as_change(ddl: Ddl) -> Change:
+    """Converts the forms of old logs to a `Change`, and returns a `Change` as it is."""
     if isinstance(ddl, DropTable):
         return Change(ddl.version, dropped=(ddl.table_id,))
     return ddl if isinstance(ddl, Change) else Change(ddl.version, (ddl.table,))
 
 
 class Lock(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """`key` is an encoded key or key prefix (`keys.encode`), or b"" for the whole table on that shard."""
+    """Names a lock on a table, a key prefix or a row of one shard (docs/architecture/5-shard-transactions.md).
+
+    `table` is an id. `key` is an encoded key or key prefix (`keys.encode`), or b"" for the whole table on that shard.
+    The modes are those of multiple granularity locking. KS and NX are PostgreSQL's FOR KEY SHARE and FOR NO KEY UPDATE.
+    """
 
     table: int
     key: bytes
@@ -439,7 +491,7 @@ class Lock(msgspec.Struct, array_like=True, frozen=True, gc=False):
         return self.mode in ("IS", "IX")
 
 
-WAIT, NOWAIT, SKIP_LOCKED = range(3)
+WAIT, NOWAIT, SKIP_LOCKED = range(3)  # what a statement does about a row that another transaction has locked
 
 
 class RowLocks(msgspec.Struct, array_like=True, frozen=True):
@@ -465,9 +517,13 @@ ALL_CHANGES, DELETES, UPSERTS, FIRST_ROWS, LAST_ROWS = range(5)
 
 
 class FeedScan(msgspec.Struct, array_like=True, frozen=True):
-    """Asks a shard for the changes of a table that were committed after `ts`, except for those of the commit `ts + 1`
-    up to `key`. Names are the engine's. It stops after `limit` changes, or when it has `max_bytes` and
-    a whole transaction. `identity` has the positions in `columns` of a primary key that is not the engine's."""
+    """Asks a shard for the changes of a table, for a change feed (feed.py).
+
+    The changes are those committed after `ts`, except for those of the commit `ts + 1` up to the row `key`. `table`,
+    `keys` (the primary key) and `columns` are the engine's SQL. The shard stops after `limit` changes, or when it has
+    `max_bytes` and a whole transaction. `identity` has the positions in `columns` of a primary key that is not the
+    engine's.
+    """
 
     ts: int
     key: list[Any]
@@ -484,7 +540,10 @@ ALL_APPLICATIONS = -1  # as a user; the id of a transaction does not tell the ro
 
 
 class Revocation(msgspec.Struct, array_like=True, frozen=True):
-    """A change takes privileges on the `entries` with these ids from the `users`, so it does not wait long for them."""
+    """Marks a schema change that takes privileges away, on the `entries` with these ids and from these `users`.
+
+    Such a change does not wait long for the transactions of these users, but aborts them.
+    """
 
     entries: tuple[int, ...]
     users: tuple[int, ...]
@@ -493,7 +552,7 @@ class Revocation(msgspec.Struct, array_like=True, frozen=True):
 class Fragment(msgspec.Struct, array_like=True):
     """A fragment is the part of a bound statement that one shard runs."""
 
-    statement: int
+    statement: int  # the number of the statement within its request
     sql: str  # in the engine's dialect, over the physical tables; `?1`..`?n` are `params`
     params: list[Any]
     tables: list[tuple[int, int]]  # the (table id, version) pairs that it was planned with
@@ -524,6 +583,7 @@ class Fragment(msgspec.Struct, array_like=True):
 
     @property
     def is_insert(self) -> bool:
+        """Returns whether this is an INSERT, which is the only write by key that has no WHERE clause."""
         return self.writes and self.point and self.condition[0] == self.condition[1]
 
     def locked_keys(self, table: int) -> list[bytes]:
@@ -532,6 +592,7 @@ class Fragment(msgspec.Struct, array_like=True):
 
 
 def has_only_ready_rows(fragments: Sequence[Fragment]) -> bool:
+    """Returns whether every write among the fragments only inserts finished rows (`Fragment.is_ready`)."""
     return all(fragment.is_ready or not fragment.writes for fragment in fragments)
 
 

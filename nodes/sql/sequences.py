@@ -1,7 +1,7 @@
 """Computes with the state of a sequence, and writes the SQL for the row that keeps it.
 
-The row has what PostgreSQL keeps: the last value, and whether it was given out. So it stays valid when the sequence is
-altered.
+A sequence is stored like a table with one row, whose key is the sequence's id. That row is created on first use. It has
+what PostgreSQL keeps: the last value, and whether it was given out. So it stays valid when the sequence is altered.
 """
 
 from __future__ import annotations
@@ -31,12 +31,14 @@ def definition_of(sequence: TableDef) -> SequenceDef:
 
 
 def initial(sequence: TableDef) -> SequenceState:
+    """Returns the state that the sequence has until its row exists."""
     return SequenceState(definition_of(sequence).first, definition_of(sequence).is_called)
 
 
 def after(sequence: TableDef, state: SequenceState, count: int) -> SequenceState:
     """Returns the state after `count` more values, or after as many as are left."""
     increment = definition_of(sequence).increment
+    # Unless the last value has been given out, the first of the values takes no step.
     steps = min(count - 1 + state.is_called, (_end(sequence) - state.last_value) // increment)
     return SequenceState(state.last_value + increment * max(steps, 0), True) if count else state
 
@@ -45,6 +47,7 @@ def arbitrary_value(sequence: TableDef, fraction: float = 0.0) -> int:
     """Returns a value that rows are unlikely to have. Each `fraction` from 0 to 1 gives another one."""
     definition = definition_of(sequence)
     span = definition.max_value - definition.min_value
+    # The values lie between four and five sevenths of the range.
     return definition.min_value + span * 5 // 7 - int(span // 7 * fraction)
 
 
@@ -54,11 +57,13 @@ def distance(sequence: TableDef, start: SequenceState, end: SequenceState) -> in
 
 
 def is_ahead(sequence: TableDef, state: SequenceState, other: SequenceState) -> bool:
+    """Returns whether `state` has come further than `other`, in the direction in which the sequence counts."""
     increment = definition_of(sequence).increment
     return (state.last_value * increment, state.is_called) > (other.last_value * increment, other.is_called)
 
 
 def _end(sequence: TableDef) -> int:
+    """Returns the limit towards which the sequence counts."""
     definition = definition_of(sequence)
     return definition.max_value if definition.increment > 0 else definition.min_value
 
@@ -72,12 +77,17 @@ def to_row(state: SequenceState) -> list[int]:
 
 
 def from_row(row: Sequence[int]) -> SequenceState:
-    """The history of a sequence that was dropped just before the upgrade from 0.4.0 may have only its next value."""
+    """Reverses `to_row`.
+
+    The history of a sequence that was dropped just before the upgrade from 0.4.0 may have only its next value.
+    """
     return SequenceState(row[0], len(row) > 1 and bool(row[1]))
 
 
 def update_to_advance(sequence: TableDef, count: int) -> SequenceUpdate:
-    """Does to the row what `after` computes."""
+    """Returns the update that does to the row what `after` computes. ?2 is the count, ?3 the increment and ?4 the
+    limit.
+    """
     increment = definition_of(sequence).increment
     steps = "max(0, min(?2 - 1 + is_called, (?4 - last_value) / ?3))"  # an overflow gives a large float, which loses
     assignments = f"last_value = last_value + ?3 * {steps}, is_called = 1"
@@ -85,26 +95,29 @@ def update_to_advance(sequence: TableDef, count: int) -> SequenceUpdate:
 
 
 def update_to_set(sequence: TableDef, state: SequenceState, only_ahead: bool) -> SequenceUpdate:
+    """Returns the update that gives the row this state. With `only_ahead`, it never moves the sequence back."""
     behind = "<" if definition_of(sequence).increment > 0 else ">"
     condition = f"last_value {behind} ?2 OR last_value = ?2 AND NOT is_called" if only_ahead else "1"
     return SequenceUpdate("last_value = ?2, is_called = ?3", to_row(state), condition)
 
 
 def shard_of(sequence: TableDef, shards: ShardMap) -> str:
+    """Returns the name of the shard that has the sequence's row."""
     return f"s{KeyLocator(sequence, (0,), 1).locate([sequence.id], shards)[1]}"
 
 
 def locks_of(sequence: TableDef) -> list[Lock]:
+    """Returns the locks for writing the sequence's row."""
     keys = KeyLocator(sequence, (0,), 1)
     return keys.locks(Lock(sequence.id, b"", "IX"), keys.path([sequence.id]), "IX", "X")
 
 
 def fragments_of(sequence: TableDef, update: SequenceUpdate) -> list[Fragment]:
-    """The fragments create the row if it is missing, read it, and update it."""
+    """Returns three fragments, which create the row if it is missing, read it, and then update it."""
     name = sequence.physical
     tables = [(sequence.id, sequence.version)]
     locks = locks_of(sequence)
-    columns = ", ".join([each.sql for each in sequence.columns[1:]])
+    columns = ", ".join([column.sql for column in sequence.columns[1:]])
     row = [sequence.id, *to_row(initial(sequence))]
     params_sql = placeholders(len(row), 1, 0)[1:-1]
     create = f'INSERT INTO {name} ("one", {columns}) SELECT {params_sql} WHERE NOT EXISTS (SELECT 1 FROM {name})'

@@ -20,7 +20,10 @@ from nodes.sql.schema import SHARD_SLOTS
 
 
 class ShardMap(msgspec.Struct, array_like=True, frozen=True, cache_hash=True):
-    """`initial` counts the shards at the bootstrap, and `retired` has the numbers of those known to have split."""
+    """Says which user shards exist, and which slots each one owns. Shards are numbered from 1.
+
+    `initial` counts the shards at the bootstrap, and `retired` has the numbers of those known to have split.
+    """
 
     initial: int
     retired: tuple[int, ...] = ()
@@ -36,19 +39,24 @@ class ShardMap(msgspec.Struct, array_like=True, frozen=True, cache_hash=True):
         return [f"s{shard}" for shard in _live(self)]
 
     def shard_of(self, slot: int) -> int:
+        """Returns the number of the live shard that owns the slot."""
         return _owners(self)[slot]
 
     def children_of(self, shard: int) -> tuple[int, int]:
+        """Returns the numbers of the two shards into which this one splits, the one with the lower slots first."""
         return self.initial + 2 * shard - 1, self.initial + 2 * shard
 
     def parent_of(self, shard: int) -> int:
-        """Returns 0 for an initial shard."""
+        """Returns the number of the shard whose split makes this one, or 0 for an initial shard."""
         return max(0, (shard - self.initial + 1) // 2)
 
     def slots_of(self, shard: int) -> range:
-        """Also works for a shard that is retired, or does not exist yet. One with a single slot cannot split."""
+        """Returns the slots of a shard, even if it is retired or does not exist yet. One with a single slot cannot
+        split.
+        """
         parent = self.parent_of(shard)
         if not parent:
+            # Both divisions round up.
             return range(-(-(shard - 1) * SHARD_SLOTS // self.initial), -(-shard * SHARD_SLOTS // self.initial))
         slots = self.slots_of(parent)
         middle = (slots.start + slots.stop) // 2
@@ -58,7 +66,7 @@ class ShardMap(msgspec.Struct, array_like=True, frozen=True, cache_hash=True):
         """Returns the shard itself, or the live shards that have its slots by now."""
         if shard not in self.retired:
             return [shard]
-        return [each for child in self.children_of(shard) for each in self.live_within(child)]
+        return [descendant for child in self.children_of(shard) for descendant in self.live_within(child)]
 
     def nearest_known(self, shard: int) -> int:
         """Returns the shard itself if it is live or retired, or else its live ancestor."""
@@ -74,9 +82,10 @@ class ShardMap(msgspec.Struct, array_like=True, frozen=True, cache_hash=True):
 
 @lru_cache(maxsize=64)
 def _live(shards: ShardMap) -> tuple[int, ...]:
-    return tuple([each for shard in range(1, shards.initial + 1) for each in shards.live_within(shard)])
+    return tuple([descendant for shard in range(1, shards.initial + 1) for descendant in shards.live_within(shard)])
 
 
 @lru_cache(maxsize=64)
 def _owners(shards: ShardMap) -> list[int]:
+    """Returns the number of the live shard for each slot."""
     return [shard for shard in _live(shards) for _ in shards.slots_of(shard)]

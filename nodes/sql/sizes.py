@@ -18,7 +18,7 @@ from txstore.protocol.limits import MAX_ROW_BYTES
 
 SAFE_BYTES = MAX_ROW_BYTES // 4  # a row with fewer bytes of texts is within the limit, whatever characters they have
 NARROW_BYTES = 2 << 10  # `byte_limit_sql` saves the call of a Python function for smaller rows
-COUNT_BYTES = "count_bytes"
+COUNT_BYTES = "count_bytes"  # the name of that function in the engine's SQL
 
 _NUMBERS = frozenset((*STORED_AS_INTEGERS, *FLOATS, BOOLEAN))
 
@@ -32,7 +32,10 @@ def check_row(row: Sequence[Any]) -> None:
 
 
 def _size(value: Any) -> int:
-    """JSON takes six bytes for most control characters, so a text counts at least half of its length there."""
+    """Returns the bytes that a value counts as.
+
+    JSON takes six bytes for most control characters, so a text counts at least half of its length there.
+    """
     if isinstance(value, str):
         return max(len(value.encode()), len(msgspec.json.encode(value)) // 2 - 1)
     return len(value) if isinstance(value, bytes) else 8
@@ -40,7 +43,7 @@ def _size(value: Any) -> int:
 
 def bytes_sql(columns: Iterable[ColumnDef]) -> str:
     """Returns the engine's expression for the bytes of a row's texts."""
-    lengths = [f"ifnull(octet_length({each.sql}), 0)" for each in columns if each.type not in _NUMBERS]
+    lengths = [f"ifnull(octet_length({column.sql}), 0)" for column in columns if column.type not in _NUMBERS]
     return joined("+", lengths or ["0"])
 
 

@@ -1,7 +1,9 @@
 """Turns a client's text into the one that PostgreSQL gets, and refuses the commands that the store does not run.
 
-It only splits the text into tokens. It numbers `?` and `:name` parameters, and removes what PostgreSQL must not see:
-EXPLAIN, SHARD BY, CONCURRENTLY and UNLOGGED.
+Start reading at `read`. It builds no tree, but only splits the text into tokens. It numbers `?` and `:name` parameters,
+and removes what PostgreSQL must not see: EXPLAIN, SHARD BY, CONCURRENTLY and UNLOGGED.
+
+`identifiers_in` finds the words that may name schema objects, so that the embedded database can load these.
 """
 
 from __future__ import annotations
@@ -21,6 +23,7 @@ from txstore.protocol.requests import Params
 MAX_LENGTH = 1_000_000
 MAX_PARAMETERS = 32_000
 NUMBERED, QUESTION_MARKS, NAMED, SAVED_ROWS = range(4)  # the styles of parameters; only a restore has the last
+# With DDL, these are the kinds of a `StatementText`.
 QUERY = "query"
 CONSTRAINTS = "constraints"
 LOCK_TABLE = "lock"
@@ -33,6 +36,7 @@ _E_ESCAPE = re.compile(rb"\\(?:([0-7]{1,3})|x([0-9a-fA-F]{1,2})|u([0-9a-fA-F]{4}
 _CONTROLS = {b"b": b"\b", b"f": b"\f", b"n": b"\n", b"r": b"\r", b"t": b"\t", b"v": b"\v"}
 _UNICODE_ESCAPE = re.compile(r"\0(?:([0-9a-fA-F]{4})|\+([0-9a-fA-F]{6})|\0)")  # NUL stands for the escape character
 _DOLLAR_TAG = re.compile(r"\$(?:[^\W\d]\w*+)?\$")
+# `quoted_parts` turns each token into one character (`_kind_of_token`), and searches these for _QUOTED.
 _PREFIXES = {"u": "u", "&": "&", "uescape": "e"}
 _QUOTED = re.compile(r"""u&('+|")(e')?|'+|"|\$""")  # over the kinds of tokens
 _NUMBERED = re.compile(r"\$[0-9]+")
@@ -40,9 +44,12 @@ _UNLOGGED = (["create", "unlogged", "table"], ["create", "unlogged", "sequence"]
 
 
 class StatementText(NamedTuple):
-    """`sql` is for PostgreSQL. `names` lists the `:name` parameters by first use, and is None for positional ones.
-    `name_list` holds the columns of SHARD BY, or the names after SET CONSTRAINTS. `shifts` undo
-    the changes of length, for each round of edits."""
+    """Holds a statement's text as PostgreSQL gets it, and what was removed from the client's text.
+
+    `names` lists the `:name` parameters by first use, and is None for positional ones. `name_list` holds the columns of
+    SHARD BY, or the names after SET CONSTRAINTS. `shifts` undo the changes of length. For each round of edits, they
+    have the start of each edit (-1 for a removal), and by how many characters it has made the text longer.
+    """
 
     sql: str
     kind: str
@@ -58,7 +65,7 @@ class StatementText(NamedTuple):
         return position
 
     def edited(self, edits: list[tuple[Token, str]]) -> StatementText:
-        """Replaces these tokens of `sql`."""
+        """Returns the text in which each of these tokens of `sql` is replaced by the string beside it."""
         pieces = []
         shifts = []
         end = 0
@@ -72,21 +79,29 @@ class StatementText(NamedTuple):
 
 
 def style_of(params: Params) -> int:
-    """`?` and `:` also have a meaning in PostgreSQL, so they mark parameters only if the request has such ones."""
-    return NUMBERED if not params else NAMED if isinstance(params, dict) else QUESTION_MARKS
+    """Returns how a statement with these parameters marks them: NUMBERED, QUESTION_MARKS or NAMED.
+
+    `?` and `:` also have a meaning in PostgreSQL, so they mark parameters only if the request has such ones.
+    """
+    if not params:
+        return NUMBERED
+    return NAMED if isinstance(params, dict) else QUESTION_MARKS
 
 
 def read(sql: str, style: int) -> StatementText:
-    """Raises BadRequest for a text that is too long, or that is a kind of statement which the store does not run."""
+    """Converts the text of one statement, whose parameters have this `style`, for PostgreSQL.
+
+    Raises BadRequest for a text that is too long, or that is a kind of statement which the store does not run.
+    """
     if len(sql) > MAX_LENGTH:
         raise TooLarge(f"a statement has over {MAX_LENGTH} characters: send many rows in several statements")
     tokens = _one_statement(tokenize(check_text(sql)))
-    skipped = _explain_length(tokens)
-    edits = [(Token("", 0, tokens[skipped].start), "")] if skipped else []
-    tokens = tokens[skipped:]
+    explain_tokens = _explain_length(tokens)
+    edits = [(Token("", 0, tokens[explain_tokens].start), "")] if explain_tokens else []
+    tokens = tokens[explain_tokens:]
     if [token.text for token in tokens[:3]] in _UNLOGGED:  # the store logs everything
         edits.append((tokens.pop(1), ""))
-    kind = _kind(_syntax(sql, tokens, style), tokens, bool(skipped))
+    kind = _kind(_syntax(sql, tokens, style), tokens, bool(explain_tokens))
     name_list = None
     names = None
     if kind == CONSTRAINTS:
@@ -95,14 +110,14 @@ def read(sql: str, style: int) -> StatementText:
         name_list = _strip_ddl_clauses(tokens, edits)
     else:
         names = _number_parameters(sql, tokens, style, edits)
-    return StatementText(sql, kind, names, name_list, bool(skipped)).edited(edits)
+    return StatementText(sql, kind, names, name_list, bool(explain_tokens)).edited(edits)
 
 
 def identifiers_in(sql: str) -> set[str]:
     """Returns every word that may name a schema object, even within a string such as in `nextval('name')`."""
     names = set(map(name, set(_WORD.findall(sql))))
     tokens = tokenize(sql) if '"' in sql or "'" in sql or _DOLLAR_TAG.search(sql) else []
-    for lexeme in {each.text for each in tokens if '"' in each.text}:
+    for lexeme in {token.text for token in tokens if '"' in token.text}:
         names.update(_quoted_names(lexeme))
     for parts in quoted_parts(tokens):
         plain_name = parts[0].text[0] == parts[0].text[-1] == '"'  # has no escapes, and was found above
@@ -115,12 +130,15 @@ def identifiers_in(sql: str) -> set[str]:
         for spelling in {value, _ELEMENT_QUOTING.sub(r"\1", value)}:
             paths = spelling.strip().split(".")[-2:]  # within a string, even a name such as a-b needs no quotes
             names.update(_quoted_names(spelling), map(name, filter(None, [*_WORD.findall(spelling), *paths])))
-    return names | {each[1:] for each in names if each.startswith("_")}  # `_x` is the array of the type x
+    return names | {word[1:] for word in names if word.startswith("_")}  # `_x` is the array of the type x
 
 
 def uses_name(sql: str, names: re.Pattern[str], followed_by: str = "") -> bool:
-    """Returns whether a statement or a definition has one of these names. Comments do not count, and strings only
-    within code, which may execute them."""
+    """Returns whether a statement or a definition has one of these names, before a token that begins with
+    `followed_by`.
+
+    Comments do not count, and strings only within code, which may execute them.
+    """
     if not names.search(sql):
         return False
     tokens = tokenize(sql)
@@ -133,6 +151,7 @@ def uses_name(sql: str, names: re.Pattern[str], followed_by: str = "") -> bool:
 
 
 def _words_with_code(sql: str, tokens: list[Token], depth: int) -> list[str]:
+    """Returns the texts of the tokens, followed by those within strings, down to `depth` levels of quoting."""
     words = [token.text for token in tokens]
     for parts in quoted_parts(tokens) if depth else ():
         code = value_of(sql, parts)[1]
@@ -141,22 +160,31 @@ def _words_with_code(sql: str, tokens: list[Token], depth: int) -> list[str]:
 
 
 def _quoted_names(sql: str) -> list[str]:
-    return [name(f'"{each}"') for each in _QUOTED_NAME.findall(sql)]
+    return [name(f'"{content}"') for content in _QUOTED_NAME.findall(sql)]
 
 
 def quoted_parts(tokens: list[Token]) -> list[list[Token]]:
     """Returns the tokens of each string and quoted name, together with its U&, its further lines and its UESCAPE."""
-    kinds = "".join([_kind_of_token(each.text) for each in tokens])
-    return [tokens[found.start() : found.end()] for found in _QUOTED.finditer(kinds)]
+    kinds = "".join([_kind_of_token(token.text) for token in tokens])
+    return [tokens[match.start() : match.end()] for match in _QUOTED.finditer(kinds)]
 
 
 def value_of(sql: str, tokens: list[Token]) -> tuple[str, str]:
-    """Returns the quote and the value."""
-    parts = [sql[each.start : each.end] for each in tokens]
+    """Returns the quote character and the unescaped value of a string or a quoted name.
+
+    `tokens` is one item of `quoted_parts`.
+    """
+    parts = [sql[token.start : token.end] for token in tokens]
     escape = ""
     if tokens[0].text == "u":
-        parts, escape = (parts[2:-2], parts[-1][-2]) if tokens[-2].text == "uescape" else (parts[2:], "\\")
-    if (quote := parts[0][-1]) == "$":
+        # The form is U&'…', perhaps followed by UESCAPE '!'. Its first two tokens are U and &.
+        if tokens[-2].text == "uescape":
+            escape = parts[-1][-2]
+            parts = parts[2:-2]
+        else:
+            escape = "\\"
+            parts = parts[2:]
+    if (quote := parts[0][-1]) == "$":  # $tag$…$tag$ has no escapes
         return quote, parts[0].split("$", 2)[-1].rsplit("$", 2)[0]
     value = "".join([part.partition(quote)[2][:-1].replace(2 * quote, quote) for part in parts])
     if parts[0][0] in "eE":
@@ -165,10 +193,12 @@ def value_of(sql: str, tokens: list[Token]) -> tuple[str, str]:
 
 
 def _kind_of_token(lexeme: str) -> str:
+    """Returns one character: the closing quote of a string or a name, the sign for one of _PREFIXES, or a space."""
     return lexeme[-1] if len(lexeme) > 1 and lexeme[-1] in "'\"$" else _PREFIXES.get(lexeme, " ")
 
 
 def _unescaped(escape: re.Match[bytes]) -> bytes:
+    """Returns the bytes for one backslash escape of an E'…' string."""
     octal, byte, short, long, other = escape.groups()
     if octal or byte:
         return bytes([(int(octal, 8) if octal else int(byte, 16)) & 0xFF])
@@ -176,8 +206,9 @@ def _unescaped(escape: re.Match[bytes]) -> bytes:
 
 
 def _without_unicode_escapes(value: str, escape: str) -> str:
+    """Decodes the content of a U&'…' string whose escape character is `escape`."""
     marked = value.replace(escape, "\0")
-    value = _UNICODE_ESCAPE.sub(lambda found: _character(found[1] or found[2]) if found.lastindex else escape, marked)
+    value = _UNICODE_ESCAPE.sub(lambda match: _character(match[1] or match[2]) if match.lastindex else escape, marked)
     return _joined(value.encode(errors="surrogatepass"))
 
 
@@ -194,13 +225,15 @@ def _joined(data: bytes) -> str:
 
 
 def with_conflict_target(sql: str, target: str) -> str:
-    """Replaces the parentheses after each ON CONFLICT that parameters follow."""
+    """Returns the text with `target` in place of the parentheses after each ON CONFLICT that parameters follow."""
     tokens = tokenize(sql)
     lexemes = [token.text for token in tokens]
-    for at in reversed(range(2, len(lexemes))):
-        if lexemes[at - 2 : at + 1] == ["on", "conflict", "("] and any(map(_NUMBERED.fullmatch, lexemes[at:])):
-            depths = list(accumulate([(lexeme == "(") - (lexeme == ")") for lexeme in lexemes[at:]]))
-            sql = sql[: tokens[at].start] + target + sql[tokens[at + depths.index(0)].end :]
+    for position in reversed(range(2, len(lexemes))):
+        if lexemes[position - 2 : position + 1] == ["on", "conflict", "("] and any(
+            map(_NUMBERED.fullmatch, lexemes[position:])
+        ):
+            depths = list(accumulate([(lexeme == "(") - (lexeme == ")") for lexeme in lexemes[position:]]))
+            sql = sql[: tokens[position].start] + target + sql[tokens[position + depths.index(0)].end :]
     return sql
 
 
@@ -208,10 +241,10 @@ def explain_format(sql: str) -> str:
     """Returns the FORMAT of an EXPLAIN. Raises BadRequest."""
     tokens = tokenize(sql)
     options = [token.text.strip("'\"") for token in tokens[: _explain_length(tokens)]]
-    found = dict(pairwise(options)).get("format", "text")
-    if found not in ("text", "json", "xml", "yaml"):
-        raise BadRequest(f'unrecognized value for EXPLAIN option "format": "{found:.80}"', sqlstate="22023")
-    return found
+    format_name = dict(pairwise(options)).get("format", "text")
+    if format_name not in ("text", "json", "xml", "yaml"):
+        raise BadRequest(f'unrecognized value for EXPLAIN option "format": "{format_name:.80}"', sqlstate="22023")
+    return format_name
 
 
 def asks_to_analyze(sql: str) -> bool:
@@ -222,6 +255,7 @@ def asks_to_analyze(sql: str) -> bool:
 
 
 def _one_statement(tokens: list[Token]) -> list[Token]:
+    """Returns the tokens without final semicolons. Raises BadRequest unless they are exactly one statement."""
     while tokens and tokens[-1].text == ";":
         tokens.pop()
     if not tokens:
@@ -238,16 +272,19 @@ def _explain_length(tokens: list[Token]) -> int:
     lexemes = [token.text for token in tokens[:50]]
     if lexemes[0] != "explain" or len(lexemes) < 3:
         return 0
-    at = lexemes.index(")") + 1 if lexemes[1] == "(" and ")" in lexemes and lexemes[2] not in ("select", "with") else 1
-    while at < len(lexemes) and lexemes[at] in ("analyze", "analyse", "verbose"):
-        at += 1
-    return min(at, len(tokens) - 1)
+    has_option_list = lexemes[1] == "(" and ")" in lexemes and lexemes[2] not in ("select", "with")
+    length = lexemes.index(")") + 1 if has_option_list else 1
+    while length < len(lexemes) and lexemes[length] in ("analyze", "analyse", "verbose"):
+        length += 1
+    return min(length, len(tokens) - 1)
 
 
 def _syntax(sql: str, tokens: list[Token], style: int) -> Syntax:
+    """Classifies the statement, by its keywords if they suffice, and otherwise by PostgreSQL's grammar."""
     words = [token.text for token in tokens]
-    if (known := by_keywords(words)) is not None:
-        return known
+    if (syntax := by_keywords(words)) is not None:
+        return syntax
+    # The parser gets blanks for what precedes the tokens, such as EXPLAIN.
     edits = [(Token("", 0, tokens[0].start), " " * tokens[0].start)]
     if not command_name(words):
         _number_parameters(sql, tokens, style, edits)
@@ -264,6 +301,7 @@ def _not_supported(command: str) -> NotSupported:
 
 
 def _kind(syntax: Syntax, tokens: list[Token], is_explained: bool) -> str:
+    """Returns the `kind` of a `StatementText`. Raises NotSupported for a command that the store does not run."""
     head = [token.text for token in tokens[:8]]
     if syntax.is_supported_ddl and not is_explained:
         return DDL
@@ -279,6 +317,10 @@ def _kind(syntax: Syntax, tokens: list[Token], is_explained: bool) -> str:
 
 
 def _number_parameters(sql: str, tokens: list[Token], style: int, edits: list[tuple[Token, str]]) -> list[str] | None:
+    """Appends the `edits` that turn `?` or `:name` into `$1`, `$2` and so on.
+
+    Returns the names in the order of their numbers, or None if the parameters have no names.
+    """
     numbered = [token.text[1:] for token in tokens if _NUMBERED.fullmatch(token.text)]
     if wrong := [number for number in numbered if len(number) > 9 or int(number) > MAX_PARAMETERS]:
         sqlstate = "42601" if float(wrong[0]) >= 2**31 else "42P02"
@@ -288,7 +330,9 @@ def _number_parameters(sql: str, tokens: list[Token], style: int, edits: list[tu
     numbers: dict[str, int] = {}
     for token in tokens:
         is_name = token.text[0] == ":" and token.text[1:].isidentifier()
-        if is_name if style == NAMED else token.text == "?":
+        is_parameter = is_name if style == NAMED else token.text == "?"
+        if is_parameter:
+            # A name keeps its number when it occurs again, while each question mark gets a new one.
             key = sql[token.start + 1 : token.end] if is_name else str(token.start)
             edits.append((token, f" ${numbers.setdefault(key, len(numbers) + 1)} "))
     if not numbers and any(token.text == "%" and sql.startswith(("s", "("), token.end) for token in tokens):
@@ -299,7 +343,10 @@ def _number_parameters(sql: str, tokens: list[Token], style: int, edits: list[tu
 
 
 def _strip_ddl_clauses(tokens: list[Token], edits: list[tuple[Token, str]]) -> tuple[str, ...] | None:
-    """Returns the columns of SHARD BY. No index blocks writers, so CONCURRENTLY makes no difference."""
+    """Appends the `edits` that remove SHARD BY and CONCURRENTLY, and returns the columns of SHARD BY or None.
+
+    No index blocks writers, so CONCURRENTLY makes no difference. Raises NotSupported for some forms of DDL.
+    """
     lexemes = [token.text for token in tokens]
     if lexemes[:2] == ["comment", "on"] and lexemes[2] == "rule":
         raise NotSupported(f"COMMENT ON {lexemes[2].upper()}")
@@ -316,18 +363,26 @@ def _strip_ddl_clauses(tokens: list[Token], edits: list[tuple[Token, str]]) -> t
         cascades = lexemes[-1] == "cascade" and lexemes[-2] not in ("concurrently", "exists", ".")
         if cascades or "," in lexemes:
             raise NotSupported("DROP INDEX CONCURRENTLY with CASCADE, or of several indexes")
-    edits += [(tokens[at], "") for at in (2, 3) if lexemes[at - 1 : at + 1] == ["index", "concurrently"]]
-    for at in range(len(lexemes) if lexemes[:2] == ["create", "table"] else 0):
-        if lexemes[at : at + 3] == [")", "shard", "by"]:
-            if lexemes[at + 3 : at + 4] != ["("] or lexemes[-1] != ")":
+    # CONCURRENTLY is the third token, or the fourth in CREATE UNIQUE INDEX.
+    edits += [
+        (tokens[position], "")
+        for position in (2, 3)
+        if lexemes[position - 1 : position + 1] == ["index", "concurrently"]
+    ]
+    for position in range(len(lexemes) if lexemes[:2] == ["create", "table"] else 0):
+        if lexemes[position : position + 3] == [")", "shard", "by"]:
+            if lexemes[position + 3 : position + 4] != ["("] or lexemes[-1] != ")":
                 raise BadRequest("SHARD BY takes a list of columns in parentheses", sqlstate="42601")
-            edits.append((Token("", tokens[at + 1].start, tokens[-1].end), ""))
-            return _name_list(tokens[at + 4 : -1])
+            edits.append((Token("", tokens[position + 1].start, tokens[-1].end), ""))
+            return _name_list(tokens[position + 4 : -1])
     return None
 
 
 def _constraint_names(tokens: list[Token]) -> tuple[str, ...]:
-    """Returns each name with its schema in front, if it is written so. ALL has the empty name."""
+    """Returns the names in SET CONSTRAINTS, each with its schema in front if it is written so.
+
+    ALL has the empty name.
+    """
     lexemes = [token.text for token in tokens]
     if "&" in lexemes:
         raise NotSupported("a name with Unicode escapes in SET CONSTRAINTS")
@@ -338,8 +393,9 @@ def _constraint_names(tokens: list[Token]) -> tuple[str, ...]:
 
 
 def _name_list(tokens: list[Token]) -> tuple[str, ...]:
+    """Returns the names in a list that is separated by commas. Raises BadRequest."""
     lexemes = [token.text for token in tokens]
-    are_names = all(_WORD.fullmatch(each) or _QUOTED_NAME.fullmatch(each) for each in lexemes[::2])
+    are_names = all(_WORD.fullmatch(lexeme) or _QUOTED_NAME.fullmatch(lexeme) for lexeme in lexemes[::2])
     if len(lexemes) % 2 == 0 or set(lexemes[1::2]) - {","} or not are_names:
         raise BadRequest("syntax error in a list of names", sqlstate="42601")
     return tuple([name(lexeme) for lexeme in lexemes[::2]])

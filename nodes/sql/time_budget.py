@@ -17,12 +17,11 @@ from typing import Any
 from txstore.errors import TooLarge
 from txstore.protocol.limits import MAX_MESSAGE_BYTES
 
-# bytes; see `check_copies`
+# These two are bytes; see `check_copies`.
 MAX_COPIED_ON_LOOP = 256 << 10
 MAX_COPIED = MAX_MESSAGE_BYTES
-MAX_ARGUMENT_BYTES = (
-    1_000  # total characters or bytes of a call's arguments; measured: no function takes over 1 ms at this size
-)
+# The total characters or bytes of a call's arguments. Measured: no function takes over 1 ms at this size.
+MAX_ARGUMENT_BYTES = 1_000
 
 
 class BudgetExceeded(Exception):
@@ -65,6 +64,7 @@ class TimeBudget:
         return self._seconds != 0.0
 
     def is_exhausted(self) -> bool:
+        """Returns whether the time is up. The first call after `begin` starts the clock."""
         if self._seconds == 0.0:
             return False
         now = self.clock()
@@ -98,8 +98,11 @@ def length_of(values: Iterable[Any]) -> int:
 
 
 def check_copies(values: Iterable[Any]) -> None:
-    """A short statement can repeat a long value in many keys or rows, and each becomes a copy. Raises BudgetExceeded if
-    these are too long for the event loop, and TooLarge if they are too long for any process."""
+    """Checks the total length of the values that a statement is about to copy.
+
+    A short statement can repeat a long value in many keys or rows, and each becomes a copy. Raises BudgetExceeded if
+    these are too long for the event loop, and TooLarge if they are too long for any process.
+    """
     size = length_of(values)
     if size > MAX_COPIED_ON_LOOP and LOOP_BUDGET.is_limited:
         raise BudgetExceeded

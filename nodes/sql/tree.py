@@ -1,7 +1,13 @@
 """Parses the typed trees that PostgreSQL prints of a statement, a plan or a stored expression (`nodeToString`).
 
 A node becomes a dict of its fields, with its kind under "". A list becomes a list, `<>` becomes None, and everything
-else stays a string. Names in a tree are not reliable, because PostgreSQL wraps its lines. Only ids are used.
+else stays a string, even numbers and booleans. The value of a constant becomes the bytes of its "datum":
+
+    {CONST :consttype 23 :location 7 :constvalue 4 [ 5 0 0 0 ]}
+    {"": "CONST", "consttype": "23", "location": "7", "datum": bytes([5, 0, 0, 0])}
+
+Names in a tree are not reliable, because PostgreSQL wraps its lines. Only ids are used. PostgreSQL explains the fields
+in primnodes.h, parsenodes.h and plannodes.h.
 """
 
 from __future__ import annotations
@@ -22,15 +28,39 @@ from txstore.protocol.requests import Value
 
 Node = dict[str, Any]
 
+# A tree has the values of PostgreSQL's enums as numbers. These constants have PostgreSQL's names.
+# ParamKind, in `paramkind`
+PARAM_EXTERN = "0"  # a parameter of the client, such as $1
+PARAM_EXEC = "1"  # a value that another node of the plan sets
+# CoercionForm, in `funcformat`
+COERCE_EXPLICIT_CALL = "0"
+COERCE_EXPLICIT_CAST = "1"
+COERCE_IMPLICIT_CAST = "2"
+# LockClauseStrength, in the `strength` of a row mark: the statement has no FOR UPDATE or FOR SHARE for that table
+LCS_NONE = "0"
+# OnConflictAction, in `onConflictAction`
+ONCONFLICT_NONE = "0"
+# LimitOption, in `limitOption`
+LIMIT_OPTION_WITH_TIES = "1"
+# NullTestType, in `nulltesttype`
+IS_NULL = "0"
+# InvalidOid, in any field that may name an object
+INVALID_OID = "0"
+
 _TOKEN = re.compile(r":constvalue\s\d+\s\[[^\]]*+\]|[(){}]|(?:[^ \n(){}\\]++|\\.)++", re.S)
 _BYTES = re.compile(r"(.{1,100000})\s", re.S)
+# PostgreSQL wraps a line after 78 characters, and within a word if the line has no space.
 _CUT_WORD = re.compile(r"^[^ \n]{78}\n", re.M)
 _SINCE_2000 = 946_684_800_000_000  # PostgreSQL counts microseconds from this moment
+# The widths in bytes of the types that are integers in PostgreSQL's memory.
 _BY_VALUE = {**dict.fromkeys((*types.STORED_AS_INTEGERS, BOOLEAN), 8), DATE: 4, REAL: 4, SMALLINT: 2, INT: 4}
 
 
 def parse(text: str, is_wrapped: bool = True) -> Any:
-    """Returns the node or the list in `text`. A stored expression is not wrapped into lines."""
+    """Returns the node or the list in `text`. Raises NotSupported if the wrapping of lines has cut a word.
+
+    `is_wrapped` is False for a stored expression, which PostgreSQL prints in one line.
+    """
     if is_wrapped and _CUT_WORD.search(text):
         raise NotSupported("a long name with this many special characters")
     parents: list[tuple[Any, str]] = []
@@ -48,6 +78,7 @@ def parse(text: str, is_wrapped: bool = True) -> Any:
             value = current
             current, field = parents.pop()
         elif not field and type(current) is dict:
+            # Within a node, a token is a constant's whole value, or else the name of the next field.
             if token[-1] == "]":
                 current["datum"] = parse_datum(token)
             else:
@@ -64,10 +95,15 @@ def parse(text: str, is_wrapped: bool = True) -> Any:
 
 
 def parse_datum(token: str) -> bytes:
-    """Reads `[ 1 -2 3 ]` in pieces, because a plan has a call such as `repeat` as a constant, which may fill a row."""
+    """Returns the bytes of a constant that is printed as `:constvalue 3 [ 1 -2 3 ]`.
+
+    It reads them in pieces, because a plan has the result of a call such as `repeat` as a constant, which may fill a
+    row.
+    """
     numbers = array("h")
     for piece in _BYTES.finditer(token, token.index("[") + 2):
         numbers.fromlist(msgspec.json.decode(f"[{piece[1]}]".replace(" ", ",").replace("\n", ",")))
+    # The low byte of each 16-bit number is the same, whether PostgreSQL has printed it with a sign or without.
     return numbers.tobytes()[::2]
 
 
@@ -77,7 +113,7 @@ def constants(tree: Node) -> list[Node]:
 
 
 def bind(nodes: list[Node], printed: Sequence[str]) -> None:
-    """Gives constants other values, which is much faster than parsing their tree again."""
+    """Gives the constants in `nodes` the `printed` values, which is much faster than parsing their tree again."""
     for node, value in zip(nodes, printed, strict=True):
         node["datum"] = parse_datum(value)
 
@@ -95,7 +131,10 @@ def walk(tree: Any) -> Iterator[Node]:
 
 
 def numbers(items: list[str] | None) -> list[int]:
-    """Returns a list of integers, ids or bits, without the letter in front that says which."""
+    """Converts a printed list of integers, ids or bits, such as `(i 1 2)`.
+
+    Its first item is a letter that says which.
+    """
     return [int(item) for item in items or () if not item.isalpha()]
 
 
@@ -107,21 +146,27 @@ def constant(type: str, datum: bytes) -> Value:
         return _from_number(type, int.from_bytes(datum[: _BY_VALUE[type]], "little", signed=True))
     if type == UUID:
         return str(uuid.UUID(bytes=datum[:16]))
+    # A value of variable size has a header of one byte if its lowest bit is set, and otherwise of four.
     content = datum[1 if datum[0] & 1 else 4 : _length(datum)]
-    return _numeric(content) if type == NUMERIC else content if type == BYTEA else content.decode()
+    if type == NUMERIC:
+        return _numeric(content)
+    return content if type == BYTEA else content.decode()
 
 
 def elements(type: str, datum: bytes) -> list[Value]:
     """Converts a constant array to a flat list of its elements, without the NULLs."""
-    dimensions, offset = struct.unpack_from("<ii", datum, 4)
-    at = offset or -(-(16 + 8 * dimensions) // 8) * 8
+    # The layout is PostgreSQL's ArrayType. An array with NULLs records where its data begin. Otherwise they follow a
+    # header of 16 bytes and 8 bytes for each dimension, rounded up to a multiple of 8.
+    dimensions, data_offset = struct.unpack_from("<ii", datum, 4)
+    start = data_offset or -(-(16 + 8 * dimensions) // 8) * 8
     width = 1 if type == BOOLEAN else 16 if type == UUID else 8 if type == DOUBLE else _BY_VALUE.get(type)
-    found = []
-    while at < len(datum):
-        size = width or -(-_length(datum[at : at + 4]) // 4) * 4
-        found.append(constant(type, datum[at : at + size]))
-        at += size
-    return found
+    values = []
+    while start < len(datum):
+        # An element of variable size is padded to a multiple of 4 bytes.
+        size = width or -(-_length(datum[start : start + 4]) // 4) * 4
+        values.append(constant(type, datum[start : start + size]))
+        start += size
+    return values
 
 
 def _length(datum: bytes) -> int:
@@ -130,10 +175,12 @@ def _length(datum: bytes) -> int:
 
 
 def _from_number(type: str, number: int) -> Value:
+    """Converts a value that PostgreSQL holds as an integer to the engine's form."""
     if type == BOOLEAN:
         return bool(number)
     if type not in types.DATETIMES:
         return number
+    # The largest and the smallest integer of the type's width stand for the infinities.
     if abs(number) >= (1 << 8 * _BY_VALUE[type] - 1) - 1:
         return datetimes.INFINITE["infinity" if number > 0 else "-infinity"]
     return datetimes.check(number * (datetimes.DAY if type == DATE else 1) + _SINCE_2000)
@@ -142,9 +189,9 @@ def _from_number(type: str, number: int) -> Value:
 def _numeric(content: bytes) -> str:
     """Decodes a header and digits in base 10,000 (PostgreSQL's numeric.c)."""
     (head,) = struct.unpack_from("<H", content)
-    if head >= 0xC000:
+    if head >= 0xC000:  # NUMERIC_SPECIAL
         return {0xC000: numerics.NAN, 0xD000: "Infinity", 0xF000: "-Infinity"}[head]
-    if head & 0x8000:
+    if head & 0x8000:  # NUMERIC_SHORT: the header has a sign bit, 6 bits of scale, and a signed weight of 7 bits
         is_negative = head & 0x2000
         scale = head >> 7 & 63
         weight = (head & 63) - (head & 64)
@@ -157,6 +204,7 @@ def _numeric(content: bytes) -> str:
     units = 0
     for (digit,) in struct.iter_unpack("<h", rest):
         units = units * 10_000 + digit
+    # The weight is the power of 10,000 of the first digit. The shift turns the digits into units of 10**-scale.
     shift = 4 * (weight + 1 - len(rest) // 2) + scale
     units = units * 10**shift if shift >= 0 else units // 10**-shift
     return numerics.stored(numerics.Number(-units if is_negative else units, scale))

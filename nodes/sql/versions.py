@@ -1,4 +1,7 @@
-"""Converts the catalog's entries and their rows to the form that backups hold (txstore/protocol/versions.py)."""
+"""Converts the catalog's entries and their rows to the form that backups hold (txstore/protocol/versions.py).
+
+A backup consists of versions: what a definition or a row has become at a timestamp. Its values are texts.
+"""
 
 from __future__ import annotations
 
@@ -16,10 +19,11 @@ from txstore.protocol.versions import DefinitionVersion, RowVersion, StoredColum
 
 
 def schema_object(stored: TableDef) -> SchemaObject:
+    """Describes an entry for clients and backups, with a script that PostgreSQL can run."""
     entry = with_loadable_script(stored)
     kind = "primary key" if isinstance(entry.detail, IndexDef) and entry.detail.is_primary else entry.kind
     has_shard_key = entry.kind == TABLE and not entry.has_hidden_key
-    shard_by = [entry.columns[at].name for at in entry.shard_by] if has_shard_key else []
+    shard_by = [entry.columns[position].name for position in entry.shard_by] if has_shard_key else []
     needs = list(entry.depends_on)
     namespace = entry.detail.namespace if isinstance(entry.detail, DatabaseDef) else ""
     return SchemaObject(
@@ -37,10 +41,12 @@ def schema_object(stored: TableDef) -> SchemaObject:
 
 
 def definition_version(entry: TableDef, ts: int, is_dropped: bool) -> DefinitionVersion:
+    """Returns the record which says that the entry has got this definition, or was dropped, at the timestamp `ts`."""
     return DefinitionVersion(ts, schema_object(entry), _stored_columns(entry), bool(entry.job_id), is_dropped)
 
 
 def _stored_columns(entry: TableDef) -> list[StoredColumn]:
+    """Lists the columns of the entry's rows that a backup holds, each with its text for rows that lack it."""
     if entry.kind == SEQUENCE:
         last_value, is_called = _sequence_texts(sequences.initial(entry))
         return [StoredColumn("last_value", 0, last_value), StoredColumn("is_called", 1, is_called)]
@@ -49,9 +55,11 @@ def _stored_columns(entry: TableDef) -> list[StoredColumn]:
         has_rows = len(entry.primary_key) > 1
         return [StoredColumn("keys", 1, None)] if may_call_routine and has_rows else []
     return [
-        StoredColumn(each.name, at, None if each.missing_value is None else _printer(each.type)(each.missing_value))
-        for at, each in enumerate(entry.columns)
-        if entry.kind == TABLE and not each.is_hidden
+        StoredColumn(
+            column.name, position, None if column.missing_value is None else _printer(column.type)(column.missing_value)
+        )
+        for position, column in enumerate(entry.columns)
+        if entry.kind == TABLE and not column.is_hidden
     ]
 
 
@@ -60,22 +68,25 @@ class RowConverter:
 
     def __init__(self, entry: TableDef) -> None:
         self._entry = entry
-        self._printers = [_printer(each.type) for each in entry.columns]
+        self._printers = [_printer(column.type) for column in entry.columns]
 
     def version(self, ts: int, key: list[Any], row: list[Any] | None) -> RowVersion:
+        """Returns the version that the row with this primary key has got at `ts`. `row` is None for a deletion."""
         return RowVersion(self._entry.id, _identity(key), ts, None if row is None else self._texts(row))
 
     def _texts(self, row: list[Any]) -> list[str | None]:
         if self._entry.kind == SEQUENCE:
             return _sequence_texts(sequences.from_row(row[1:]))
         if self._entry.kind == INDEX:
+            # An index entry becomes the key of the indexed row, followed by its own encoded keys (gather/indexes.py).
             parts = row[: len(self._entry.primary_key) - 1]
             return [_identity(list(indexes.row_key(self._entry, row))).hex(), *[part.hex() for part in parts]]
-        return [None if each is None else write(each) for write, each in zip(self._printers, row, strict=True)]
+        return [None if value is None else write(value) for write, value in zip(self._printers, row, strict=True)]
 
 
 def _identity(key: list[Any]) -> bytes:
-    return msgspec.msgpack.encode([each if each != 0 else 0 for each in key])  # the key -0 is the key 0
+    """Returns the bytes that identify the row with this key in a backup."""
+    return msgspec.msgpack.encode([value if value != 0 else 0 for value in key])  # the key -0 is the key 0
 
 
 def _sequence_texts(state: SequenceState) -> list[str | None]:
@@ -83,7 +94,10 @@ def _sequence_texts(state: SequenceState) -> list[str | None]:
 
 
 def _printer(type: str) -> types.Converter:
-    """Equal values must get the same text, because a restore compares the texts that it reads back."""
+    """Returns the function that gives a value its text for a backup.
+
+    Equal values must get the same text, because a restore compares the texts that it reads back.
+    """
     if type in types.FLOATS:
         return lambda value: str(float(value))
     return (lambda value: str(int(value))) if type == BOOLEAN else types.printer(type)

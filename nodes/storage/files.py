@@ -14,13 +14,14 @@ WRITE_BYTES = 64 << 10
 
 
 class FileSystem:
-    """Every method that touches the disk may raise OSError."""
+    """Gives the journal the real disk and a real thread. Every method that touches the disk may raise OSError."""
 
     def start(self, run: Callable[[], None]) -> threading.Thread:
         """Starts the writer thread."""
         thread = threading.Thread(target=run, name="journal", daemon=True)
         thread.start()
-        # Otherwise it preempts the event loop that has woken it, only to wait for that one's interpreter lock.
+        # The thread is scheduled as a batch job. Otherwise it would preempt the event loop that has woken it, only to
+        # wait for the interpreter lock, which that loop holds.
         if thread.native_id is not None and os.sched_getscheduler(0) == os.SCHED_OTHER:
             with suppress(OSError):
                 os.sched_setscheduler(thread.native_id, os.SCHED_BATCH, os.sched_param(0))
@@ -80,5 +81,5 @@ class FileSystem:
         os.close(fd)
 
     def free_bytes(self, directory: Path) -> int:
-        state = os.statvfs(directory)
-        return state.f_bavail * state.f_frsize
+        disk = os.statvfs(directory)
+        return disk.f_bavail * disk.f_frsize

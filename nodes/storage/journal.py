@@ -1,7 +1,8 @@
 """The journal makes the records of all groups on a node durable (docs/architecture/2-wire-and-journal.md).
 
 The caller appends records to a batch and submits it. A writer thread writes and syncs it while the next batch fills
-(group commit). segments.py defines the file format. The journal does not interpret records.
+(group commit). Each submitted batch gets a *ticket*, a rising number by which the caller learns that it is durable. The
+journal is a series of numbered files, the *segments*, whose format segments.py defines. It does not interpret records.
 
 *Invariants*: a batch is written only after the previous one is synced. `on_durable(ticket)` is called only when
 everything that the ticket covers is synced. Nothing is written after a failed sync, because the kernel may have dropped
@@ -13,8 +14,8 @@ The caller names the first segment that it still needs (`release`). The next seg
 once it is durable the older segments are deleted. A new segment starts early if that frees several old ones, because
 startup reads them all.
 
-The older segments cannot show that the newest one, and the promises in it, are lost. So an empty file `begun-N` names
-the newest segment. It is created when that segment is durable, before its first batch.
+The older segments cannot show that the newest one is lost, and with it this node's votes and promises. So an empty
+*marker* file `begun-N` names the newest segment. It is created when that segment is durable, before its first batch.
 """
 
 from __future__ import annotations
@@ -48,18 +49,19 @@ MISSING = (
 MAX_OBSOLETE_SEGMENTS = 2  # a new segment starts as soon as this many old ones can be deleted
 RETRY_S = 0.1  # the pause after a write that found the disk full
 
-_CLOSE: tuple[list[bytes], int] = ([], 0)
+_CLOSE: tuple[list[bytes], int] = ([], 0)  # in the writer's queue, this tells it to stop
 
 _NAME = re.compile(r"segment-([0-9]{12})")
 _MARKER = re.compile(r"begun-([0-9]{12})")
 
 
 class Journal:
-    """Locks its directory, and raises Unavailable if another process holds it.
+    """A node's write-ahead log, which one thread appends to and a writer thread syncs.
 
-    The caller first consumes all of `replay`, and then calls `append` and `submit` from a single thread. The writer
-    thread calls `on_durable(ticket)` and `on_failure(error)`. After `on_failure` the process must exit. `write_error`
-    explains why writes are blocked, or is "".
+    The constructor locks the directory, and raises Unavailable if another process holds it. The caller first consumes
+    all of `replay`, and then calls `append` and `submit` from a single thread. The writer thread calls
+    `on_durable(ticket)` and `on_failure(error)`. After `on_failure` the process must exit. `write_error` explains why
+    writes are blocked, or is "".
     """
 
     def __init__(
@@ -76,7 +78,7 @@ class Journal:
         self.syncs = 0  # how many batches were synced
         self.written_bytes = 0
         self.sync_times = Histogram()  # only metrics read the clock here, so the simulator stays deterministic
-        self._writing_since = 0.0
+        self._writing_since = 0.0  # when the writer began its current write, or 0 between writes
         self.write_error = ""
         self._directory = directory
         self._on_durable = on_durable
@@ -90,12 +92,12 @@ class Journal:
         # This queue passes (records, ticket) to the writer. Ticket 0 stops the writer.
         self._submitted: queue.SimpleQueue[tuple[list[bytes], int]] = queue.SimpleQueue()
         # The writer owns these. They give the position of the next batch.
-        self._number = 0
+        self._number = 0  # of the current segment
         self._oldest = 1  # the first segment on the disk
         self._needed = 1  # the first segment that must be kept
-        self._sequence = 0
+        self._sequence = 0  # the sequence number of the next batch
         self._fd = -1
-        self._end = 0
+        self._end = 0  # the offset at which the next batch goes
         self._written = 0  # batches or zeros fill the file up to this offset
         self._is_partly_written = False  # part of the next batch may already be in the file
         self._is_closing = threading.Event()
@@ -114,8 +116,10 @@ class Journal:
             for records in segment.batches():
                 yield from records
             self._sequence = segment.next_sequence
+        # A new journal numbers its batches from 1.
         self._sequence = self._sequence or 1
         if segment is None or segment.is_blank:
+            # The journal is new, or a crash interrupted the writing of the last segment's header.
             self._begin_segment(numbers[-1] if numbers else 1)
         else:
             self._resume(segment)
@@ -176,7 +180,7 @@ class Journal:
         return sizes
 
     def sync_running_s(self) -> float:
-        """Returns for how long the current batch has been waiting for the disk, or 0."""
+        """Returns for how many seconds the current batch has been waiting for the disk, or 0 if the writer is idle."""
         since = self._writing_since
         return time.monotonic() - since if since else 0.0
 
@@ -188,7 +192,7 @@ class Journal:
             raise Unavailable(f"another process uses the journal in {self._directory}") from error
 
     def _segment_numbers(self) -> list[int]:
-        """Returns the needed segments, ignoring older leftovers. Raises Corrupt if one is missing."""
+        """Returns the numbers of the needed segments, ignoring older leftovers. Raises Corrupt if one is missing."""
         numbers = self._numbers(_NAME)
         self._needed = self._find_needed(numbers)
         self._oldest = min([*numbers, self._needed])
@@ -199,8 +203,9 @@ class Journal:
                 raise Corrupt(f"journal segment {number} is missing: {self._path(number)} {MISSING}")
         return list(range(self._needed, last + 1))
 
-    def _numbers(self, kind: re.Pattern[str]) -> list[int]:
-        matches = (kind.fullmatch(name) for name in self._files.names(self._directory))
+    def _numbers(self, pattern: re.Pattern[str]) -> list[int]:
+        """Returns the sorted numbers of the segments (`_NAME`) or the markers (`_MARKER`) in the directory."""
+        matches = (pattern.fullmatch(name) for name in self._files.names(self._directory))
         return sorted(int(match[1]) for match in matches if match)
 
     def _find_needed(self, numbers: list[int]) -> int:
@@ -226,6 +231,7 @@ class Journal:
 
     # -- the writer
     def _run(self) -> None:
+        """Writes, syncs and reports each batch in the writer thread, until the journal closes."""
         try:
             while work := self._take():
                 records, ticket = work
@@ -238,15 +244,17 @@ class Journal:
             self._on_failure(error)
 
     def _take(self) -> tuple[list[bytes], int] | None:
-        """Waits for records and returns all that are queued. Returns None when closing and none are left."""
+        """Waits for records, and returns all that are queued as one batch, with the newest of their tickets. Returns
+        None when closing and none are left.
+        """
         records, ticket = self._submitted.get()
         while ticket and not self._submitted.empty():
-            more, newer = self._submitted.get()
-            if not newer:
+            more_records, newer_ticket = self._submitted.get()
+            if not newer_ticket:
                 self._submitted.put(_CLOSE)  # the next call handles it
                 break
-            records = records + more
-            ticket = newer
+            records = records + more_records
+            ticket = newer_ticket
         return (records, ticket) if ticket else None
 
     def _try_write(self, records: list[bytes]) -> bool:
@@ -270,10 +278,11 @@ class Journal:
         return self._is_closing.wait(RETRY_S)
 
     def _write_batch(self, records: list[bytes]) -> None:
+        """Appends one batch and syncs it, in a new segment if one is due. Raises OSError or SyncFailed."""
         batch = encode_batch(records, self._sequence, self._number)
         if self._wants_segment(len(batch)):
             self._begin_segment(self._number + 1)
-            batch = encode_batch(records, self._sequence, self._number)
+            batch = encode_batch(records, self._sequence, self._number)  # a batch names its segment
         self._is_partly_written = True
         self._written = self._write(self._fd, batch, self._end, self._written)
         self._sync(self._files.sync_data, self._fd)
@@ -284,7 +293,8 @@ class Journal:
         self.written_bytes += len(batch)
 
     def _wants_segment(self, size: int) -> bool:
-        """A partly written batch must stay in its segment, or its remains would look like damage."""
+        """Returns whether a batch of `size` bytes should begin a new segment."""
+        # A partly written batch must stay in its segment, or its remains would look like damage.
         if self._is_partly_written or not self._has_batches():
             return False
         return self._end + size > self._segment_bytes or self._count_obsolete() >= MAX_OBSOLETE_SEGMENTS
@@ -338,17 +348,20 @@ class Journal:
             self._files.sync_directory(self._directory)
 
     def _write(self, fd: int, data: bytes, start: int, written: int) -> int:
-        """Writes `data`, padded with zeros to a full step if it passes `written`. Returns the new `written`."""
+        """Writes `data` at the offset `start` of a file that is filled up to `written`, and returns how far it is
+        filled afterwards. Data that extends the file is padded with zeros to a multiple of `preallocate_bytes`.
+        """
         end = start + len(data)
         if end > written:
-            written = -(-end // self._preallocate_bytes) * self._preallocate_bytes
+            written = -(-end // self._preallocate_bytes) * self._preallocate_bytes  # rounds up
             data += bytes(written - end)
         self._files.write(fd, data, start)
         return written
 
-    def _sync(self, sync: Callable[[Any], None], what: int | Path) -> None:
+    def _sync(self, sync: Callable[[Any], None], target: int | Path) -> None:
+        """Calls `sync` on a descriptor or a directory. Raises SyncFailed, which is fatal, if data may be lost."""
         try:
-            sync(what)
+            sync(target)
         except OSError as error:
             if error.errno in (errno.EMFILE, errno.ENFILE):
                 raise  # The directory could not be opened: nothing was synced, so nothing was lost.

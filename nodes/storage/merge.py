@@ -20,50 +20,58 @@ from txstore.protocol.requests import Result, Value
 
 
 def results_of(bounds: Sequence[BoundStatement], rows: dict[str, list[ShardRows]]) -> list[Result]:
-    """Returns each statement's result from the shards' rows. Raises StoreError for the first statement that fails or
-    misses its `expect_rows`."""
-    found: list[dict[int, ShardRows]] = [{} for _ in bounds]
+    """Returns each statement's result from the shards' rows.
+
+    `rows` maps a shard's name, such as `s1`, to the results of its fragments, in the order of the statements. Raises
+    StoreError for the first statement that fails or misses its `expect_rows`, and BudgetExceeded if merging takes too
+    long for the event loop.
+    """
+    rows_by_statement: list[dict[int, ShardRows]] = [{} for _ in bounds]
     remaining = {shard: iter(shard_rows) for shard, shard_rows in rows.items()}
     results = []
     for number, bound in enumerate(bounds):
         for shard in bound.fragments:
-            found[number][shard] = next(remaining[f"s{shard}"])
+            rows_by_statement[number][shard] = next(remaining[f"s{shard}"])
         try:
-            results.append(check_row_count(bound, merge(bound, found[number])))
+            results.append(check_row_count(bound, merge(bound, rows_by_statement[number])))
         except StoreError as error:
             error.info.statement = number
             raise
         except BudgetExceeded:
-            raise
+            raise  # This is no failure of the statement, so it must not become an internal error.
         except Exception as error:  # Users' values can cause any error here.
             raise internal_error(error) from error
     return results
 
 
 def check_row_count(bound: BoundStatement, result: Result) -> Result:
+    """Returns `result`. Raises ExpectationFailed if the client expects another number of rows."""
+    # An `expect_rows` of -1 accepts any number.
     if 0 <= bound.expect_rows != result.row_count:
         raise ExpectationFailed.of_rows(bound.expect_rows, result.row_count)
     return result
 
 
 def merge(bound: BoundStatement, rows: dict[int, ShardRows]) -> Result:
-    """Merges one statement's fragments. Raises StoreError if the remaining query fails or its result is too large."""
+    """Merges the results of one statement's fragments, which `rows` has by shard number. Raises StoreError if the
+    remaining query fails or its result is too large.
+    """
     plan = bound.merge
     if len(rows) == 1:
         (response,) = rows.values()
-        found = response.rows
+        merged = response.rows
         count = response.row_count
     elif plan.sql:
-        found = _query(plan, rows)
-        count = len(found)
+        merged = _query(plan, rows)
+        count = len(merged)
     else:
-        found = _concatenate(plan, rows)
+        merged = _concatenate(plan, rows)
         count = sum(response.row_count for response in rows.values())
     if bound.as_text:
-        found = format_rows(found, [column.type for column in bound.columns], bound.zone)
+        merged = format_rows(merged, [column.type for column in bound.columns], bound.zone)
     elif plan.decode:
-        found = [_to_client_row(row, bound) for row in found]
-    return Result(list(bound.columns), found, count)
+        merged = [_to_client_row(row, bound) for row in merged]
+    return Result(list(bound.columns), merged, count)
 
 
 def _to_client_row(row: list[Value], bound: BoundStatement) -> list[Value]:
@@ -75,20 +83,22 @@ def _to_client_row(row: list[Value], bound: BoundStatement) -> list[Value]:
 
 
 def _concatenate(plan: MergePlan, rows: dict[int, ShardRows]) -> list[list[Value]]:
+    """Joins the rows by shard number, or in the order of the inserted rows if they come from an INSERT's RETURNING."""
     if plan.order is not None and any(response.rows for response in rows.values()):
-        return collect_rows(rows[shard].rows[place] for shard, place in plan.order)
+        return collect_rows(rows[shard].rows[index] for shard, index in plan.order)
     return collect_rows(row for shard in sorted(rows) for row in rows[shard].rows)
 
 
 def _query(plan: MergePlan, rows: dict[int, ShardRows]) -> list[list[Value]]:
+    """Runs the plan's remaining query over the rows of all shards."""
     connection = scratch_connection()
     names = ", ".join(quote(name) for name in plan.names)
     placeholders = ", ".join("?" * len(plan.names))
     connection.execute(f"CREATE TABLE gathered ({names})")
     cursor = connection.cursor()
     try:
-        every = [row for shard in sorted(rows) for row in rows[shard].rows]
-        connection.executemany(f"INSERT INTO gathered VALUES ({placeholders})", every)
+        all_rows = [row for shard in sorted(rows) for row in rows[shard].rows]
+        connection.executemany(f"INSERT INTO gathered VALUES ({placeholders})", all_rows)
         return collect_rows(cursor.execute(plan.sql, tuple(plan.params)))
     finally:
         cursor.close(True)  # a result that is too large is not read to its end

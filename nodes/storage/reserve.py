@@ -14,16 +14,20 @@ import os
 from contextlib import suppress
 from pathlib import Path
 
-LOW_BYTES = 512 << 20
+LOW_BYTES = 512 << 20  # a node refuses writes when less than this is free
 LOW_DIVISOR = 4  # on a small disk, a node refuses writes when less than a quarter is free
-RESERVE_BYTES = 32 << 20
+RESERVE_BYTES = 32 << 20  # the size of the placeholder file
 RESERVE_DIVISOR = 8  # the reserve is at most an eighth of the low-space threshold
 
 MIB = 1 << 20
 
 
 class DiskReserve:
-    """Checks the disk on construction, because the node may need the reserve in order to start."""
+    """Manages the placeholder file in a directory, and decides whether the disk has room for new writes.
+
+    It checks the disk on construction, because the node may need the reserve in order to start. `low_bytes` is the
+    threshold of free space for this disk, as of the last `check`.
+    """
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory
@@ -46,6 +50,7 @@ class DiskReserve:
             self._release()
         elif not is_held and free >= low + reserve:
             self._allocate(reserve)
+        # Without the file, the space that it should take does not count as free.
         threshold = low if is_held else low + reserve
         resume_at = threshold + reserve  # the margin keeps a compaction from lifting the refusal for just a moment
         self._is_low = free < (resume_at if self._is_low else threshold)

@@ -26,14 +26,14 @@ from txstore.errors import Corrupt
 
 FORMAT = 2
 
-_MAGIC = b"txstjrnl"
-_MARK = b"\xd7btc"
-_HEADER = struct.Struct(">8sIQQQ")
+_MAGIC = b"txstjrnl"  # begins a segment
+_MARK = b"\xd7btc"  # begins a batch, so that a search can find the batches after damaged bytes
+_HEADER = struct.Struct(">8sIQQQ")  # a segment's header without its CRC
 _BATCH = struct.Struct(">IQQ")  # the part of a batch's header that the CRC covers
 _CRC = struct.Struct(">I")
 _HEADER_BYTES = _HEADER.size + _CRC.size
-_PREFIX_BYTES = len(_MARK) + _CRC.size
-_OVERHEAD_BYTES = _PREFIX_BYTES + _BATCH.size
+_PREFIX_BYTES = len(_MARK) + _CRC.size  # of a batch, before the part that its CRC covers
+_OVERHEAD_BYTES = _PREFIX_BYTES + _BATCH.size  # of a batch, before its payload
 
 _encoder = msgspec.msgpack.Encoder()
 _decoder = msgspec.msgpack.Decoder(list[bytes])
@@ -50,7 +50,8 @@ def oldest_needed(data: bytes) -> int:
     header = data[: _HEADER.size]
     if len(data) < _HEADER_BYTES or _CRC.pack(google_crc32c.value(header)) != data[_HEADER.size : _HEADER_BYTES]:
         return 0
-    return int(_HEADER.unpack(header)[4])
+    _, _, _, _, oldest = _HEADER.unpack(header)
+    return int(oldest)
 
 
 def encode_batch(records: list[bytes], sequence: int, number: int) -> bytes:
@@ -87,7 +88,9 @@ class Segment:
             if length < 0:
                 break
             body = memoryview(self._data)[self.end + _OVERHEAD_BYTES : self.end + length]
-            self.last_start, self.end, self.next_sequence = self.end, self.end + length, self.next_sequence + 1
+            self.last_start = self.end
+            self.end += length
+            self.next_sequence += 1
             yield self._decode(body)
         self._check_tail()
 
@@ -102,9 +105,11 @@ class Segment:
             raise self._corrupt(f"a batch with a valid checksum holds no records: {error}") from error
 
     def _check_header(self) -> None:
+        """Accepts the expected header, marks the segment as blank for a torn one, and otherwise raises Corrupt."""
         header = self._data[: _HEADER.size]
         if self._has_header():
             return
+        # A header is synced before any batch is written, so it can be torn only if nothing follows it.
         is_torn = self._is_last and not _has_nonzero(self._data, _HEADER_BYTES)
         if header.startswith(_MAGIC) and len(header) == _HEADER.size:
             self._check_fields(header, is_torn)
@@ -117,7 +122,8 @@ class Segment:
         """Returns whether the header is intact and as expected. Adopts its first sequence if that was unknown."""
         oldest = oldest_needed(self._data)
         if oldest and not self.next_sequence:
-            self.next_sequence = int(_HEADER.unpack_from(self._data)[3])
+            _, _, _, first_sequence, _ = _HEADER.unpack_from(self._data)
+            self.next_sequence = int(first_sequence)
         return self._data[:_HEADER_BYTES] == encode_header(self.number, self.next_sequence, oldest)
 
     def _check_fields(self, header: bytes, is_torn: bool) -> None:
@@ -134,29 +140,33 @@ class Segment:
             )
 
     def _valid_length(self, start: int, sequence: int) -> int:
-        """Returns the full length of the batch at `start`, or -1. Raises Corrupt if it has another sequence number."""
-        found = self._sequence_at(start)
-        if found < 0:
+        """Returns the full length of the batch at `start`, or -1 if no valid batch is there. Raises Corrupt if the
+        batch has another sequence number.
+        """
+        stored_sequence = self._sequence_at(start)
+        if stored_sequence < 0:
             return -1
-        if found != sequence:
-            raise self._corrupt(f"batch {found} is at byte {start}, where batch {sequence} belongs")
+        if stored_sequence != sequence:
+            raise self._corrupt(f"batch {stored_sequence} is at byte {start}, where batch {sequence} belongs")
         return self._length_at(start)
 
     def _length_at(self, start: int) -> int:
+        """Returns the full length of the valid batch at `start`."""
+        # The length field has the same format as a CRC.
         return _OVERHEAD_BYTES + int(_CRC.unpack_from(self._data, start + _PREFIX_BYTES)[0])
 
     def _sequence_at(self, start: int) -> int:
         """Returns the sequence number of the valid batch at `start`, or -1."""
         data = self._data
-        head_at = start + _PREFIX_BYTES
+        head_start = start + _PREFIX_BYTES
         if not data.startswith(_MARK, start) or len(data) < start + _OVERHEAD_BYTES:
             return -1
-        length, sequence, number = _BATCH.unpack_from(data, head_at)
+        length, sequence, number = _BATCH.unpack_from(data, head_start)
         stop = start + _OVERHEAD_BYTES + length
         if number != self.number or stop > len(data):
             return -1
         (crc,) = _CRC.unpack_from(data, start + len(_MARK))
-        return int(sequence) if google_crc32c.value(data[head_at:stop]) == crc else -1
+        return int(sequence) if google_crc32c.value(data[head_start:stop]) == crc else -1
 
     def _check_tail(self) -> None:
         """Classifies the bytes after the last batch as zeros, a torn batch, or damage."""
@@ -164,6 +174,7 @@ class Segment:
             return
         if not self._is_last:
             raise self._corrupt(f"batch {self.next_sequence} at byte {self.end} is bad, and a later segment follows")
+        # A later batch would prove that the bad one had been synced, and so is damaged and not torn.
         start = self._data.find(_MARK, self.end + 1)
         while start >= 0:
             if self._sequence_at(start) > self.next_sequence:

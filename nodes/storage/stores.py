@@ -2,7 +2,8 @@
 
 A copy from another replica is written to `GROUP.incoming`, and renamed to the next N. The replaced store is closed and
 deleted separately, because a read may still be using it. A damaged store is renamed to `GROUP.damaged`. It is kept
-until a sound copy has arrived, because it may hold the last copy of some row.
+until a sound copy has arrived, because it may hold the last copy of some row. The store of a shard that a split creates
+is built as `PARENT.split-N`, and is then installed like a copy.
 
 *Invariants*: after any crash, the highest N is a complete store, and an older one is never opened again. A process
 never reuses a number, because worker processes identify stores by their paths.
@@ -20,30 +21,35 @@ from nodes.storage.files import FileSystem
 from nodes.storage.sqlite.child import ChildEngine
 
 _NAME = re.compile(r"(?P<group>[cs]\d+)\.(?P<number>\d+)\.db")
+# This matches every file that belongs to a store or to an unfinished copy, but not a damaged store.
 _STORE_FILE = re.compile(r"[cs]\d+\.(\d+\.db(-wal|-shm|\.copy-\d+)?|incoming|split-\d+(-wal|-shm)?)")
 
 
 class SqliteStores:
-    """Implements `StoreManager` (nodes/core/engine.py). `open_file(group, path)` opens the group's kind of store."""
+    """Opens, replaces and deletes the stores of a node. `StoreManager` (nodes/core/engine.py) documents the methods.
+
+    `open_file(group, path)` opens the group's kind of store.
+    """
 
     def __init__(self, directory: Path, open_file: Callable[[str, Path], Store]) -> None:
         directory.mkdir(parents=True, exist_ok=True)
         self._directory = directory
         self._open_file = open_file
-        self._numbers: dict[str, int] = {}
+        self._numbers: dict[str, int] = {}  # the current N of each group
         self._open: list[Store] = []
-        self._children = 0
+        self._children = 0  # counts the files for splits, so that each has its own name
         self._remove_leftovers()
 
     def _remove_leftovers(self) -> None:
+        """Finds the current store of each group, and deletes replaced stores and unfinished copies."""
         newest: dict[str, int] = {}
-        names = [(match, path) for path in self._directory.iterdir() if (match := _NAME.fullmatch(path.name))]
-        for match, _ in names:
+        stores = [(match, path) for path in self._directory.iterdir() if (match := _NAME.fullmatch(path.name))]
+        for match, _ in stores:
             newest[match["group"]] = max(newest.get(match["group"], 0), int(match["number"]))
-        kept = {self._path(group, number).name for group, number in newest.items()}
+        current_names = {self._path(group, number).name for group, number in newest.items()}
         for path in self._directory.iterdir():
-            is_kept = path.name.removesuffix("-wal").removesuffix("-shm") in kept
-            if _STORE_FILE.fullmatch(path.name) and not is_kept:
+            is_current = path.name.removesuffix("-wal").removesuffix("-shm") in current_names
+            if _STORE_FILE.fullmatch(path.name) and not is_current:
                 path.unlink()
         self._numbers = newest
 
@@ -62,21 +68,21 @@ class SqliteStores:
 
     def install(self, group: str, file: Path) -> Store:
         """Makes `file` the group's store. After StoreBlocked or OSError, the group keeps its old store."""
-        former = self._numbers.get(group, 0)
-        path = self._path(group, former + 1)
-        fd = os.open(self._directory, os.O_RDONLY | os.O_DIRECTORY)
+        old_number = self._numbers.get(group, 0)
+        path = self._path(group, old_number + 1)
+        directory_fd = os.open(self._directory, os.O_RDONLY | os.O_DIRECTORY)
         try:
             file.rename(path)
-            os.fsync(fd)
-            self._numbers[group] = former + 1
+            os.fsync(directory_fd)
+            self._numbers[group] = old_number + 1
             return self.open(group)
         except (StoreBlocked, OSError):
-            self._numbers[group] = former
-            for left in (path, Path(f"{path}-wal"), Path(f"{path}-shm")):
-                left.unlink(missing_ok=True)
+            self._numbers[group] = old_number
+            for leftover in (path, Path(f"{path}-wal"), Path(f"{path}-shm")):
+                leftover.unlink(missing_ok=True)
             raise
         finally:
-            os.close(fd)
+            os.close(directory_fd)
 
     def quarantine(self, group: str) -> None:
         path = self._path(group, self._numbers[group])
@@ -84,11 +90,11 @@ class SqliteStores:
             self._open.remove(store)
             store.close()
         if path.exists():
-            kept = self._damaged(group)
-            if kept.exists() and kept.stat().st_size >= path.stat().st_size:
+            damaged = self._damaged(group)
+            if damaged.exists() and damaged.stat().st_size >= path.stat().st_size:
                 path.unlink()  # a restart that has failed leaves an empty store, which must not replace the data
             else:
-                path.rename(kept)
+                path.rename(damaged)
             self._numbers[group] += 1
 
     def retire(self, group: str, store: Store) -> None:
@@ -122,7 +128,9 @@ class SqliteStores:
 
 
 class IncomingFile:
-    """Implements `IncomingSnapshot`. It replaces any unfinished copy for the same group."""
+    """Receives a copy of another replica's store, as an `IncomingSnapshot` (nodes/core/engine.py). It replaces any
+    unfinished copy for the same group.
+    """
 
     def __init__(self, stores: SqliteStores, group: str, path: Path) -> None:
         self._stores = stores
@@ -150,7 +158,9 @@ class IncomingFile:
 
 
 class ChildFile:
-    """Implements `ChildStore`."""
+    """Holds the file in which a split builds a new shard's store, as a `ChildStore` (nodes/core/engine.py). `slots` are
+    the hash slots that the new shard takes over.
+    """
 
     def __init__(self, stores: SqliteStores, group: str, path: str, slots: range) -> None:
         self.path = path
@@ -160,6 +170,7 @@ class ChildFile:
         self._engine: ChildEngine | None = None
 
     def open(self, content: bytes) -> ChildEngine:
+        """Opens the file that `CopySlots` has written. `content` is unused, because only a store in memory has one."""
         self._engine = ChildEngine(Path(self.path), self.slots)
         return self._engine
 

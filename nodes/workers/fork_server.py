@@ -29,15 +29,19 @@ CLOSE_TIMEOUT_MS = 60_000  # only against a hang; PostgreSQL alone gives its pro
 
 
 class ForkServer:
-    """It must be created while the process has only one thread. Raises OSError if PostgreSQL is missing."""
+    """The node's handle on the fork server process, which the constructor starts.
+
+    It must be created while the process has only one thread. Raises OSError if PostgreSQL is missing.
+    """
 
     def __init__(self, constants: Constants) -> None:
         server = PostgresServer()
         space.root = server.socket_dir
         space.constants = constants
         ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-        self._exit_pipe, write_fd = os.pipe()  # the fork server and its children hold this end while they run
-        gc.freeze()  # a collection would write to every shared page
+        # The fork server and its children inherit `write_fd`, so the pipe ends when the last of them has exited.
+        self._exit_pipe, write_fd = os.pipe()
+        gc.freeze()  # a garbage collection in a child would write to every shared page
         if os.fork() == 0:
             ours.close()
             _run(theirs, server)
@@ -63,7 +67,7 @@ class ForkServer:
 
 def _run(channel: socket.socket, server: PostgresServer) -> None:
     """Runs the fork server process, and never returns."""
-    os.setpgrp()
+    os.setpgrp()  # the workers join this group, so that one signal kills them all
     os.nice(NICENESS)
     set_batch_scheduling(True)
     set_process_name("txstore-forksrv")
@@ -78,7 +82,7 @@ def _run(channel: socket.socket, server: PostgresServer) -> None:
             supervisor_socket = _fork_postgres_supervisor(channel, server)
             continue
         request, descriptors, _, _ = socket.recv_fds(channel, 16, 1)
-        if not request:
+        if not request:  # the node has closed the channel, or has died
             os.killpg(0, signal.SIGKILL)
         if os.fork() == 0:
             channel.close()
@@ -101,7 +105,7 @@ def _fork_postgres_supervisor(channel: socket.socket, server: PostgresServer) ->
     if os.fork() == 0:
         channel.close()
         supervisor_socket.close()
-        os.setpgrp()  # it cleans up after the fork server
+        os.setpgrp()  # it must survive the fork server's group, to clean up after it
         set_process_name("txstore-pgctl")
         signal.signal(signal.SIGCHLD, signal.SIG_DFL)
         try:

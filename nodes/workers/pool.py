@@ -1,18 +1,19 @@
 """Schedules a node's tasks on its worker processes by fair queueing (decision 011).
 
-Each user has two *flows*: one for scans of a shard, and one for all other tasks, so that the user's own scans do not
-hold up planning and joins. The flow with the fewest busy workers gets the next one. On a tie, the least usage wins.
+The node calls `WorkerPool.submit`. Tasks wait in the queue of their *flow*. Each user has two flows: one for scans of a
+shard, and one for all other tasks, so that the user's own scans do not hold up planning and joins. The flow with the
+fewest busy workers gets the next one. On a tie, the least usage wins. By its recent usage (nodes/fairness.py), a flow
+is *heavy* or *light*, and a light one is *interactive* if all its latest tasks were short.
 
-A worker starts with almost the node's priority, so that short statements stay fast on a busy machine. A *heavy* flow
-(nodes/fairness.py) gets *background* workers instead, which have the lowest priority. A task that turns out to be
-*long* moves its worker to the background, which cannot be undone. If enough long tasks run already, it is stopped and
-waits for one of them to end. No task has side effects, so it can start again. A cancelled or late task gets a moment
-to end, and then it is killed.
+A worker starts with almost the node's priority, so that short statements stay fast on a busy machine. A heavy flow gets
+*background* workers instead, which have the lowest priority. A task that turns out to be *long* moves its worker to the
+background, which cannot be undone. If enough long tasks run already, it is stopped and waits for one of them to end. No
+task has side effects, so it can start again. A cancelled or late task gets a moment to end, and then it is killed.
 
-Many users could keep all workers busy with tasks that are not yet known to be long. So under contention only a few such
-*foreground* tasks run at once, and they count as long sooner. While there are background workers, theirs are *demoted*
-to a lower priority. Interactive flows are exempt, and have their own quota. A new worker is slow until PostgreSQL has
-filled its caches, so one warm worker is reserved for interactive flows.
+Many users could keep all workers busy with tasks that are not yet known to be long. So under *contention*, when several
+users have tasks, only a few such *foreground* tasks run at once, and they count as long sooner. While there are
+background workers, theirs are *demoted* to a lower priority. Interactive flows are exempt, and have their own quota. A
+new worker is slow until PostgreSQL has filled its caches, so one warm worker is reserved for interactive flows.
 
 An application has only one user, so its few slow statements must not stop its other ones. A long task that is *slow*
 leaves its place in the flow to the next one. If its flow has enough slow tasks already, it is stopped and waits.
@@ -59,11 +60,11 @@ from txstore.protocol.frames import MAX_NODE_BYTES, FrameDecoder, FrameError
 
 MAX_WORKERS = 16  # per node; they share the CPU time that the node itself leaves
 MAX_BACKGROUND = 12  # no more background workers are started, so that light flows find a worker
-MAX_LONG = 10
+MAX_LONG = 10  # long tasks that run at once
 MAX_FOREGROUND = max(1, (os.cpu_count() or 1) // 2)  # under contention; interactive flows have as many again
 SCHED_IDLE_THRESHOLD = 5  # this many busy background workers would delay the node even at the lowest priority
 CONTENTION_USERS = 3  # the pool is contended if this many users have tasks
-MAX_PER_FLOW = 2
+MAX_PER_FLOW = 2  # running tasks that are not slow
 MAX_SLOW_PER_FLOW = 3
 MAX_WAITING = 64  # queued tasks per flow; user 0, a program with the cluster secret, has no limit
 RETRY_DELAY_S = 0.1  # the pause after a worker failed to start
@@ -92,13 +93,15 @@ class Priority(Enum):
 
 
 class Flow(NamedTuple):
+    """The unit of fair queueing: one user's tasks of one kind. One that `must_keep_up` serves a backup or a split."""
+
     user: int
     is_for_scans: bool
     must_keep_up: bool = False
 
 
 class QueueKey(NamedTuple):
-    """A flow has one queue for new tasks, and one for those that were stopped because they are long."""
+    """Names one of a flow's two queues: that of new tasks, or that of tasks that were stopped for being long."""
 
     flow: Flow
     is_long: bool
@@ -115,19 +118,23 @@ class PendingTask:
         self.flow = Flow(user, isinstance(task.work, (ReadRows, Evaluate)), _must_keep_up(task))
         self.callback = callback
         self.worker: Worker | None = None
-        self.timer: asyncio.TimerHandle | None = None
+        self.timer: asyncio.TimerHandle | None = None  # of its timeout
         self.is_long = False
         self.is_slow = False
         self.is_done = False
 
     def end(self, value: Any, error: StoreError | None) -> None:
+        """Calls the callback, unless the task has already ended or was cancelled."""
         if not self.is_done:
             callback = self.callback
             self.cancel()
             callback(value, error)
 
     def cancel(self) -> None:
-        """Ends the task and drops its callback. The caller may keep the task, which would form a reference cycle."""
+        """Ends the task without calling its callback.
+
+        It drops the callback, because the caller may keep the task, which would form a reference cycle.
+        """
         self.is_done = True
         self.callback = _ignore_result
         if self.timer is not None:
@@ -135,25 +142,32 @@ class PendingTask:
 
 
 def _must_keep_up(task: WorkerTask) -> bool:
+    """Returns whether the task copies rows for a split, or reads them for a continuous backup."""
     work = task.work
     if isinstance(work, CopySlots):
         return True
-    return isinstance(work, ReadRows) and any(f.versions is not None and f.versions.is_urgent for f in work.fragments)
+    return isinstance(work, ReadRows) and any(
+        fragment.versions is not None and fragment.versions.is_urgent for fragment in work.fragments
+    )
 
 
 class Worker(asyncio.Protocol):
-    """Represents one process. It gets a task (`pending`) only after it has reported its pid, so it can be killed."""
+    """The node's end of the connection to one worker process. It also measures and sets the priority of that process.
+
+    The worker's *backends* are its processes in the embedded PostgreSQL. It gets a task (`pending`) only after it has
+    reported its pid, so that it can be killed.
+    """
 
     def __init__(self, pool: WorkerPool, is_background: bool) -> None:
         self.pending: PendingTask | None = None
         self.priority = Priority.BACKGROUND if is_background else Priority.NORMAL
-        self.since = 0.0  # when it became idle or busy
+        self.since = 0.0  # when it became idle or busy, on the loop's clock
         self.slept_s = 0.0  # during the current task
-        self.timer: asyncio.TimerHandle | None = None  # lowers it when it is busy, and dismisses it when it is idle
+        self.timer: asyncio.TimerHandle | None = None  # polls it when it is busy, and stops it when it is idle
         self._pool = pool
-        self._processes: list[ProcessHandle] = []  # its own, and its process in the embedded PostgreSQL
-        self._cpu_s = self._maintenance_s = 0.0
-        self._backends: dict[int, PostgresBackend] = {}  # it keeps one for each database that it has served lately
+        self._processes: list[ProcessHandle] = []  # its own process, and then the backend that it uses, if any
+        self._cpu_s = self._maintenance_s = 0.0  # CPU seconds of the current task, and of maintenance within it
+        self._backends: dict[int, PostgresBackend] = {}  # by pid; one for each database that it has served lately
         self._is_in_maintenance = False
         self._is_stopped = False
         self._frame_decoder = FrameDecoder(MAX_NODE_BYTES)
@@ -178,7 +192,7 @@ class Worker(asyncio.Protocol):
                 self._switch_backend(reply)
             elif isinstance(reply, Maintenance):
                 if not reply.begins:
-                    self.cpu_s()
+                    self.cpu_s()  # books the time so far as maintenance
                 self._is_in_maintenance = reply.begins
             elif isinstance(reply, BrokenEntries):
                 self._pool.broken_entries |= {(id, version): text for id, version, text in reply.entries}
@@ -200,7 +214,8 @@ class Worker(asyncio.Protocol):
 
     @property
     def is_sched_idle(self) -> bool:
-        return any(each.is_sched_idle for each in self._processes)
+        """Returns whether it runs only when no other process wants the CPU."""
+        return any(process.is_sched_idle for process in self._processes)
 
     @property
     def foreground_flow(self) -> Flow | None:
@@ -209,11 +224,12 @@ class Worker(asyncio.Protocol):
 
     def is_sleeping(self) -> bool:
         """Returns whether its task sleeps, in PostgreSQL or for a lock. Its process in PostgreSQL may have ended."""
-        states = (each.state() for each in reversed(self._processes))
+        states = (process.state() for process in reversed(self._processes))
         return not self._is_in_maintenance and all(state in (SLEEPING, EXITED) for state in states)
 
     def _switch_backend(self, reply: BackendConnected) -> None:
-        self.cpu_s()
+        """Starts to measure the backend that the worker uses from now on, and gives up those that it has closed."""
+        self.cpu_s()  # books the time of the previous backend
         self._abandon_backends([reply.pid, *reply.idle])
         with suppress(ProcessLookupError):
             if reply.pid not in self._backends:
@@ -222,29 +238,33 @@ class Worker(asyncio.Protocol):
             self._processes.append(self._backends[reply.pid])
         self.apply_priority()
 
-    def _abandon_backends(self, kept: list[int]) -> None:
+    def _abandon_backends(self, kept_pids: list[int]) -> None:
+        """Stops measuring the current backend. All but those with the `kept_pids` are killed unless they end soon."""
         del self._processes[1:]
-        for pid in [each for each in self._backends if each not in kept]:
+        for pid in [backend_pid for backend_pid in self._backends if backend_pid not in kept_pids]:
             self._backends.pop(pid).abandon(asyncio.get_running_loop())
 
     def work(self, pending: PendingTask) -> None:
-        self.cpu_s()  # PostgreSQL has cleaned up after the last task meanwhile
-        self.pending, pending.worker = pending, self
+        """Sends the worker a task, and starts to count its time."""
+        self.cpu_s()  # skips the time in which PostgreSQL has cleaned up after the last task
+        self.pending = pending
+        pending.worker = self
         self.slept_s = self._cpu_s = self._maintenance_s = 0.0
         self.apply_priority()
         assert self._transport is not None, "a worker must be connected before it gets a task"
         self._transport.write(task_frame(pending.task))
 
     def cpu_s(self) -> float:
-        """Returns the CPU seconds that the current task is charged."""
-        used = sum([each.cpu_delta_s() for each in self._processes])
+        """Books the CPU time since the last call, and returns the seconds that the current task is charged so far."""
+        used_s = sum([process.cpu_delta_s() for process in self._processes])
         if self._is_in_maintenance:
-            self._maintenance_s += used
+            self._maintenance_s += used_s
         else:
-            self._cpu_s += used
+            self._cpu_s += used_s
         return max(0.0, self._cpu_s + max(0.0, self._maintenance_s - MAINTENANCE_ALLOWANCE_S))
 
     def apply_priority(self) -> None:
+        """Tells the operating system the `priority` of the worker and its backend."""
         for process in self._processes:
             if self.is_background:
                 process.lower_priority()
@@ -252,8 +272,8 @@ class Worker(asyncio.Protocol):
                 process.demote()
 
     def set_sched_idle(self) -> None:
-        for each in self._processes:
-            each.set_sched_idle()
+        for process in self._processes:
+            process.set_sched_idle()
 
     def stop(self) -> None:
         """Kills the process. A worker that is not ready yet exits when it finds its socket closed."""
@@ -278,9 +298,9 @@ class WorkerPool:
         self._loop = loop
         self._workers: set[Worker] = set()
         self._idle: list[Worker] = []
-        self._reserved: Worker | None = None
+        self._reserved: Worker | None = None  # under contention, only interactive flows get this warm worker
         self._waiting: OrderedDict[QueueKey, deque[PendingTask]] = OrderedDict()  # longest wait first
-        self._busy: dict[Flow, int] = {}  # the numbers of busy workers
+        self._busy: dict[Flow, int] = {}  # the number of busy workers of each flow that has any
         self._starting = Counter[bool]()  # processes that are starting, by `is_background`
         self._usage = WorkerUsage(loop.time())
         self._is_contended = False
@@ -288,8 +308,11 @@ class WorkerPool:
     def submit(
         self, task: WorkerTask, result_type: Any, user: int, seconds: float, callback: WorkCallback
     ) -> Callable[[], None]:
-        """Queues a task that ends with `callback(result, None)` or `callback(None, error)`. Returns a cancel
-        function."""
+        """Queues a user's task, and returns the function that cancels it.
+
+        It ends with `callback(result, None)`, where the result has the `result_type`, or with `callback(None, error)`.
+        It fails if it has not ended within `seconds`, or if the user has too many waiting.
+        """
         pending = PendingTask(task, result_type, user, callback)
         waiting = self._waiting.setdefault(QueueKey(pending.flow, False), deque())
         limit = limit_of(user, MAX_WAITING)
@@ -307,7 +330,9 @@ class WorkerPool:
 
     def has_heavy_load(self) -> bool:
         """Returns whether a background worker is busy, or any worker under contention."""
-        return any(each.pending is not None and (each.is_background or self._is_contended) for each in self._workers)
+        return any(
+            worker.pending is not None and (worker.is_background or self._is_contended) for worker in self._workers
+        )
 
     def count_waiting(self) -> int:
         return sum(not pending.is_done for queue in self._waiting.values() for pending in queue)
@@ -319,6 +344,7 @@ class WorkerPool:
     # -- scheduling
 
     def _dispatch(self) -> None:
+        """Gives waiting tasks to idle workers, and starts more workers if tasks are left that could run."""
         self._usage.pay(self._loop.time())
         flows = [*self._busy, *(queue.flow for queue in self._waiting)]
         self._is_contended = len({flow.user for flow in flows}) >= CONTENTION_USERS
@@ -342,6 +368,7 @@ class WorkerPool:
                 self._start_worker(is_background)
 
     def _demotes(self, flow: Flow) -> bool:
+        """Returns whether a worker gets a lower priority when it takes a task of this flow."""
         return self._is_contended and not self._is_exempt(flow) and self._count_background() > 0
 
     def _is_exempt(self, flow: Flow) -> bool:
@@ -349,9 +376,12 @@ class WorkerPool:
         return flow.must_keep_up or self._usage.is_interactive(flow)
 
     def _next(self) -> tuple[QueueKey, Worker] | None:
-        """Returns the queue whose turn it is, and an idle worker for it."""
-        value: tuple[QueueKey, Worker] | None = None
-        best_rank = (MAX_WORKERS, 0.0)
+        """Returns the queue whose turn it is, and an idle worker for it, or None.
+
+        It also drops the tasks that have ended.
+        """
+        best: tuple[QueueKey, Worker] | None = None
+        best_rank = (MAX_WORKERS, 0.0)  # (busy workers, debt); the lowest wins
         for queue, tasks in list(self._waiting.items()):
             while tasks and tasks[0].is_done:
                 tasks.popleft()
@@ -360,9 +390,9 @@ class WorkerPool:
             elif self._idle and self._count_startable(queue):
                 rank = (self._busy.get(queue.flow, 0), self._usage.debt(queue.flow))
                 if rank < best_rank and (worker := self._idle_for(queue)) is not None:
-                    value = (queue, worker)
+                    best = (queue, worker)
                     best_rank = rank
-        return value
+        return best
 
     def _count_startable(self, queue: QueueKey) -> int:
         """Returns how many of the queue's tasks may start now, if there are workers."""
@@ -374,9 +404,10 @@ class WorkerPool:
         count = min(waiting, MAX_PER_FLOW - (busy - slow))
         if not self._is_contended or self._needs_background(queue) or queue.flow.must_keep_up:
             return count
-        flows = [each.foreground_flow for each in self._workers if each.foreground_flow is not None]
+        # Under contention, the interactive flows and the others each have a quota of foreground tasks.
+        foreground_flows = [worker.foreground_flow for worker in self._workers if worker.foreground_flow is not None]
         is_interactive = self._usage.is_interactive(queue.flow)
-        running = sum(self._usage.is_interactive(it) == is_interactive for it in flows)
+        running = sum(self._usage.is_interactive(flow) == is_interactive for flow in foreground_flows)
         return max(0, min(count, MAX_FOREGROUND - running))
 
     def _count_slow(self, flow: Flow) -> int:
@@ -384,33 +415,37 @@ class WorkerPool:
         return sum(task is not None and task.is_slow and task.flow == flow for task in tasks)
 
     def _count_long(self) -> int:
-        return sum(each.pending is not None and each.pending.is_long for each in self._workers)
+        return sum(worker.pending is not None and worker.pending.is_long for worker in self._workers)
 
     def _count_background(self) -> int:
-        return sum(each.is_background for each in self._workers)
+        return sum(worker.is_background for worker in self._workers)
 
     def _needs_background(self, queue: QueueKey) -> bool:
         return queue.is_long or (self._usage.is_heavy(queue.flow) and not queue.flow.must_keep_up)
 
     def _idle_for(self, queue: QueueKey) -> Worker | None:
-        """Returns an idle worker of the right priority. Scans leave the connected ones to other tasks."""
+        """Returns an idle worker of the right priority, or None. It prefers the one that has worked last."""
         is_background = self._needs_background(queue)
         if self._reserved in self._idle and self._may_use_reserved(queue.flow) and not is_background:
             return self._reserved
-        candidates = [each for each in reversed(self._spare()) if each.is_background == is_background]
+        candidates = [worker for worker in reversed(self._spare()) if worker.is_background == is_background]
         if self._is_exempt(queue.flow):
-            candidates = [each for each in candidates if each.priority is not Priority.DEMOTED]
-        return min(candidates, key=lambda each: each.is_connected == queue.flow.is_for_scans, default=None)
+            candidates = [worker for worker in candidates if worker.priority is not Priority.DEMOTED]
+        # Scans prefer a worker without a backend, and leave the connected ones to the other tasks, which prefer those.
+        return min(candidates, key=lambda worker: worker.is_connected == queue.flow.is_for_scans, default=None)
 
     def _may_use_reserved(self, flow: Flow) -> bool:
         return not flow.is_for_scans and self._usage.is_interactive(flow)
 
     def _spare(self) -> list[Worker]:
         """Returns the idle workers that any flow may use."""
-        return [each for each in self._idle if each is not self._reserved or not self._is_contended]
+        return [worker for worker in self._idle if worker is not self._reserved or not self._is_contended]
 
     def _start_worker(self, is_background: bool) -> None:
-        """Starts one if there is room. An idle worker of the other priority makes room when it has exited."""
+        """Starts a worker if there is room.
+
+        Otherwise it stops an idle one of another priority, which makes room when it has exited.
+        """
         if is_background and self._count_background() + self._starting[True] >= MAX_BACKGROUND:
             return
         if len(self._workers) + self._starting.total() < MAX_WORKERS:
@@ -423,6 +458,7 @@ class WorkerPool:
             spare[0].stop()
 
     async def _connect(self, is_background: bool) -> None:
+        """Has a worker forked, and connects to it. It then reports itself through `on_ready`."""
         try:
             channel = self._fork_server.fork_worker()
             channel.setblocking(False)
@@ -440,17 +476,21 @@ class WorkerPool:
         """Notes that the worker has become busy or idle, and calls `callback` if it still is after `seconds`."""
         if worker.timer is not None:
             worker.timer.cancel()
-        worker.since, worker.timer = self._loop.time(), self._loop.call_later(seconds, callback, worker)
+        worker.since = self._loop.time()
+        worker.timer = self._loop.call_later(seconds, callback, worker)
 
     def _poll_worker(self, worker: Worker) -> None:
-        """Lowers a busy worker whose task has become long, or has that task wait."""
+        """Checks a busy worker, and schedules the next check.
+
+        If its task has become long or slow, it lowers the worker's priority, or stops the task and has it wait.
+        """
         if (pending := worker.pending) is None:
             return
         was_foreground = worker.foreground_flow is not None
         if not pending.is_long and worker.is_sleeping():
             worker.slept_s += POLL_INTERVAL_S
         if not pending.is_long and not pending.flow.must_keep_up and self._is_long(worker):
-            self._usage.charge(pending.flow, 2 * HEAVY_S, self._loop.time())
+            self._usage.charge(pending.flow, 2 * HEAVY_S, self._loop.time())  # this makes the flow heavy at once
             pending.is_long = True
             self._unreserve(worker)
             if self._count_long() > MAX_LONG:
@@ -463,38 +503,43 @@ class WorkerPool:
             return
         pending.is_slow |= becomes_slow
         worker.apply_priority()
-        if (
-            worker.is_background
-            and sum(each.is_background and each.pending is not None for each in self._workers) >= SCHED_IDLE_THRESHOLD
-        ):
-            worker.set_sched_idle()
+        if worker.is_background:
+            busy_in_background = sum(other.is_background and other.pending is not None for other in self._workers)
+            if busy_in_background >= SCHED_IDLE_THRESHOLD:
+                worker.set_sched_idle()
         interval_s = LONG_POLL_INTERVAL_S if pending.is_long else POLL_INTERVAL_S
         worker.timer = self._loop.call_later(interval_s, self._poll_worker, worker)
+        # In both cases the task has left its place to a waiting one.
         if becomes_slow or (was_foreground and worker.foreground_flow is None):
             self._dispatch()
 
     def _postpone(self, worker: Worker, pending: PendingTask) -> None:
+        """Kills the worker, and puts its task into the flow's queue of long tasks, from which it starts again."""
         self._kill(worker, pending)
         pending.is_slow = True
         self._waiting.setdefault(QueueKey(pending.flow, True), deque()).append(pending)
 
     def _is_long(self, worker: Worker) -> bool:
+        """Returns whether the worker's task has run or slept long enough to count as long."""
         cpu_s = worker.cpu_s()
         if cpu_s > LONG_CPU_S or worker.slept_s > LONG_SLEEP_S:
             return True
         if not self._is_contended or worker.is_background:
             return False
+        # The limit is lower while a flow that needs a foreground worker has none at all.
         starved = (queue for queue in self._waiting if queue.flow not in self._busy)
         return cpu_s > CONTENDED_LONG_CPU_S and not all(map(self._needs_background, starved))
 
     # -- events from workers
 
     def on_ready(self, worker: Worker) -> None:
+        """Takes a new worker, which has reported its pid."""
         self._starting[worker.is_background] -= 1
         self._workers.add(worker)
         self._make_idle(worker)
 
     def on_result(self, worker: Worker, result: TaskResult) -> None:
+        """Frees or stops the worker, and ends its task with the result."""
         pending = worker.pending
         assert pending is not None, "a worker answered without having a task"
         self._detach_task(worker)
@@ -541,6 +586,7 @@ class WorkerPool:
             self._reserved = None
 
     def _detach_task(self, worker: Worker, is_killed: bool = False) -> None:
+        """Takes its task from the worker, and charges the task's flow."""
         pending = worker.pending
         worker.pending = None
         assert pending is not None, "the worker has no task"
@@ -549,7 +595,9 @@ class WorkerPool:
             del self._busy[pending.flow]
         now = self._loop.time()
         cpu_s = worker.cpu_s()
-        self._usage.charge(pending.flow, now - worker.since if is_killed or cpu_s > LONG_CPU_S else cpu_s, now)
+        # A task that was killed or has used much CPU time pays for all the time that it has occupied the worker.
+        charged_s = now - worker.since if is_killed or cpu_s > LONG_CPU_S else cpu_s
+        self._usage.charge(pending.flow, charged_s, now)
 
     def _make_idle(self, worker: Worker) -> None:
         self._idle.append(worker)
@@ -557,7 +605,8 @@ class WorkerPool:
         self._dispatch()
 
     def _stop_if_idle(self, worker: Worker) -> None:
-        if worker in self._idle and (worker.is_background or sum(not each.is_background for each in self._idle) > 1):
+        """Stops an idle worker, unless it is the last idle one outside the background."""
+        if worker in self._idle and (worker.is_background or sum(not idle.is_background for idle in self._idle) > 1):
             self._idle.remove(worker)
             worker.stop()
 
@@ -578,6 +627,7 @@ class WorkerPool:
             self._loop.call_later(GRACE_S, self._kill, pending.worker, pending)
 
     def _kill(self, worker: Worker, pending: PendingTask) -> None:
+        """Kills the worker, if it still runs this task."""
         if worker.pending is pending:
             self._detach_task(worker, is_killed=True)
             worker.stop()

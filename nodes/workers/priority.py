@@ -1,4 +1,9 @@
-"""Measures the CPU time of other processes, lowers their priority, and kills stuck backends. It needs Linux."""
+"""Measures the CPU time of other processes, lowers their priority, and kills stuck backends. It needs Linux.
+
+pool.py uses it for its workers and their *backends*, which are their processes in the embedded PostgreSQL. A higher
+*niceness* means a lower priority. A *session* here is that of Unix: Linux may schedule each one as a group (autogroup),
+and each process of PostgreSQL has a session of its own.
+"""
 
 from __future__ import annotations
 
@@ -16,24 +21,25 @@ from nodes.pidfd import pidfd_open, pidfd_send_signal
 
 NICENESS = 5  # of workers and the embedded PostgreSQL, so that they leave the node a good share of the CPU
 SESSION_NICENESS = 10  # a session competes with all of the node's processes together
-CONTENDED_NICENESS = 12
-MAX_NICENESS = 19
-KEEP_PRIORITY = "TXSTORE_KEEP_PRIORITY"  # set this variable on a host that other programs keep busy
+CONTENDED_NICENESS = 12  # of a demoted worker
+MAX_NICENESS = 19  # of a background worker
+# On a host that other programs keep busy, set this environment variable. Busy workers then keep their priority.
+KEEP_PRIORITY = "TXSTORE_KEEP_PRIORITY"
 RUNNABLE = psutil.STATUS_RUNNING
 SLEEPING = psutil.STATUS_SLEEPING
 EXITED = ""
-# an abandoned backend is killed after either
+# An abandoned backend is killed after this much time in which it is not runnable, or after this much CPU time.
 KILL_AFTER_S = 5.0
 KILL_AFTER_CPU_S = 3.0
 POLL_INTERVAL_S = 0.25
 
 
 class ProcessHandle:
-    """Represents a process, which may end at any time."""
+    """A handle on another process, which may end at any time. The methods then do nothing."""
 
     def __init__(self, pid: int) -> None:
         self.pid = pid
-        self._counted = 0.0
+        self._counted = 0.0  # its CPU seconds at the last reading
         self._process: psutil.Process | None = None
         self.is_sched_idle = False  # it runs only when no other process wants the CPU
         self._is_lowered = False
@@ -45,7 +51,8 @@ class ProcessHandle:
         """Returns the CPU seconds since the last call."""
         before = self._counted
         with suppress(OSError):
-            self._counted = time.clock_gettime((~self.pid << 3) | 2)  # the clock that clock_getcpuclockid returns
+            # This is how Linux encodes the id of a process's CPU clock, which C gets from clock_getcpuclockid.
+            self._counted = time.clock_gettime((~self.pid << 3) | 2)
         return self._counted - before
 
     def state(self) -> str:
@@ -56,13 +63,13 @@ class ProcessHandle:
         return EXITED
 
     def demote(self) -> None:
-        """Gives it a priority between the first and the lowest one."""
+        """Gives the process a priority between the first and the lowest one."""
         if not self._keeps_priority:
             with suppress(PermissionError, ProcessLookupError):
                 os.setpriority(os.PRIO_PROCESS, self.pid, CONTENDED_NICENESS)
 
     def lower_priority(self) -> None:
-        """This may fail, so it must be called again and again."""
+        """Gives the process the lowest priority. This may fail, so it must be called again and again."""
         if not self._is_lowered and not self._keeps_priority:
             with suppress(OSError):  # the limit on changes of groups is reached, or the node has no descriptor left
                 with suppress(PermissionError, ProcessLookupError, FileNotFoundError):
@@ -71,12 +78,15 @@ class ProcessHandle:
                 self._is_lowered = True
 
     def _set_session_priority(self, niceness: int) -> None:
-        """Linux may schedule a session as a group, and allows only ten changes of groups a second. Raises OSError."""
+        """Sets the niceness of the process's session, if it leads one. Raises OSError.
+
+        Linux may schedule a session as a group, and allows only ten changes of groups a second.
+        """
         if os.getsid(self.pid) == self.pid:  # each process of PostgreSQL has a session of its own
             Path(f"/proc/{self.pid}/autogroup").write_text(str(niceness))
 
     def set_sched_idle(self) -> None:
-        """Lets every other process preempt it at once. The lowest priority alone lets it finish its time slice."""
+        """Lets every other process preempt this one at once. At the lowest priority, it would finish its time slice."""
         if not self.is_sched_idle and not self._keeps_priority:
             self.is_sched_idle = True
             with suppress(PermissionError, ProcessLookupError):
@@ -97,10 +107,14 @@ class PostgresBackend(ProcessHandle):
 
     def abandon(self, loop: asyncio.AbstractEventLoop) -> None:
         """Kills the process unless it ends soon. Call it once."""
-        self.cpu_delta_s()
+        self.cpu_delta_s()  # its CPU time counts from here
         self._poll(loop, KILL_AFTER_S, KILL_AFTER_CPU_S)
 
     def _poll(self, loop: asyncio.AbstractEventLoop, seconds: float, cpu_s: float) -> None:
+        """Kills the process if it has used up the `seconds` or the `cpu_s` that it has left, or else schedules the next
+        check.
+        """
+        # A pidfd becomes readable when its process has exited.
         ended = select.poll()
         ended.register(self._handle)
         if not ended.poll(0) and seconds > 0 and cpu_s > 0:

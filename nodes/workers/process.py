@@ -1,4 +1,8 @@
-"""A worker process runs one task at a time, until the node closes its socket or kills it."""
+"""A worker process runs one task at a time, until the node closes its socket or kills it.
+
+This is the code inside the worker: fork_server.py calls `serve` in each new child. tasks.py defines the messages, and
+pool.py is the other end of the socket.
+"""
 
 from __future__ import annotations
 
@@ -32,7 +36,7 @@ from txstore.protocol.frames import MAX_NODE_BYTES, encode_frame
 
 MAX_SQLITE_BYTES = 512 << 20  # limits SQLite's memory, so that a huge statement fails instead of exhausting the machine
 MAX_PROCESS_BYTES = 1 << 30  # the same for the whole process
-MAX_RESULT_BYTES = MAX_NODE_BYTES - (64 << 10)  # leaves room for the messages around it
+MAX_RESULT_BYTES = MAX_NODE_BYTES - (64 << 10)  # leaves room in a frame for the messages around the result
 MAX_OPEN_STORES = 8
 GC_THRESHOLD = 50_000  # a task makes several objects for each row, and they form no cycles
 
@@ -40,6 +44,7 @@ _encode = msgspec.msgpack.Encoder().encode
 
 
 def serve(channel: socket.socket) -> None:
+    """Limits the process's memory, reports its pid, and answers tasks until the node closes `channel`."""
     apsw.hard_heap_limit(MAX_SQLITE_BYTES)
     resource.setrlimit(resource.RLIMIT_DATA, (MAX_PROCESS_BYTES, MAX_PROCESS_BYTES))
     gc.set_threshold(GC_THRESHOLD)
@@ -51,6 +56,7 @@ def serve(channel: socket.socket) -> None:
         except ConnectionError:
             os._exit(0)  # the node has gone; within a task, an exception would be logged as a bug
 
+    # The pool learns of these events in the embedded PostgreSQL while a task runs.
     process.on_connected = lambda pid, idle: send(BackendConnected(pid, idle))
     process.on_maintenance = lambda begins: send(Maintenance(begins))
     process.on_broken = lambda entries: send(BrokenEntries(entries))
@@ -62,13 +68,13 @@ def serve(channel: socket.socket) -> None:
 
 
 class TaskRunner:
-    """Keeps a worker's stores open between tasks."""
+    """Runs a worker's tasks, and keeps the stores of shards open between them."""
 
     def __init__(self) -> None:
-        self._views: OrderedDict[str, StoreView] = OrderedDict()
+        self._views: OrderedDict[str, StoreView] = OrderedDict()  # by path, least recently used first
 
     def run(self, body: bytes) -> TaskResult:
-        """Runs a task. Every error becomes an answer, so a failing task does not end the worker."""
+        """Runs an encoded WorkerTask. Every error becomes an answer, so a failing task does not end the worker."""
         try:
             value = _encode(self._execute(tasks.decode(body)))
             if len(value) > MAX_RESULT_BYTES:
@@ -90,8 +96,8 @@ class TaskRunner:
 
     def _view(self, path: str) -> StoreView:
         """Returns the view of a store. Closes views of deleted stores first, because they would hold disk space."""
-        for each in [each for each in self._views if not os.path.exists(each)]:
-            self._views.pop(each).close()
+        for deleted in [open_path for open_path in self._views if not os.path.exists(open_path)]:
+            self._views.pop(deleted).close()
         if path not in self._views:
             self._views[path] = StoreView(Path(path))
             if len(self._views) > MAX_OPEN_STORES:

@@ -1,4 +1,11 @@
-"""Defines the messages between a node and its workers. A frame is a four-byte length followed by MessagePack."""
+"""Defines the messages between a node and its workers. A frame is a four-byte length followed by MessagePack.
+
+The node sends a `WorkerTask`, and the worker answers with a `TaskResult`. A new worker first sends `WorkerReady`. While
+a task runs, it may also send `BackendConnected`, `Maintenance` and `BrokenEntries`.
+
+A task's *work* is a struct with a method `run`, and a `result_type` by which the node decodes the answer. Most kinds of
+work are defined beside the code that they serve, and `WorkerTask` lists them all.
+"""
 
 from __future__ import annotations
 
@@ -50,8 +57,10 @@ MAX_MEASURED_TABLES = 2_000  # including indexes
 
 
 class MergeRows(msgspec.Struct, array_like=True, tag="merge"):
-    """Merges the shards' encoded list[ShardRows] into a request's results. This `Work` needs no store. The node
-    forwards the results to the client without decoding them."""
+    """Merges the shards' encoded list[ShardRows] into a request's results.
+
+    This `Work` needs no store. The node forwards the results to the client without decoding them.
+    """
 
     result_type: ClassVar[Any] = tuple[msgspec.Raw, list[int]]  # results and row counts
 
@@ -59,6 +68,10 @@ class MergeRows(msgspec.Struct, array_like=True, tag="merge"):
     rows: dict[str, msgspec.Raw]
 
     def run(self, evaluator: Evaluator | None) -> tuple[list[Result] | msgspec.Raw, list[int]]:
+        """Returns the results and their row counts.
+
+        The results are one encoded list, unless a large one may go out as JSON text.
+        """
         results = results_of(self.bounds, {shard: decode_rows(rows) for shard, rows in self.rows.items()})
         encoded = msgspec.msgpack.encode(results)
         counts = [result.row_count for result in results]
@@ -120,13 +133,17 @@ class BackendConnected(msgspec.Struct, array_like=True, tag="connected"):
 
 
 class Maintenance(msgspec.Struct, array_like=True, tag="maintenance"):
-    """A worker begins or ends work on its database that any task could have met, and that later tasks profit from."""
+    """A worker begins or ends work on its embedded database that any task could have met, and that later tasks profit
+    from.
+
+    The pool does not charge that time to the task's user, up to a limit.
+    """
 
     begins: bool
 
 
 class BrokenEntries(msgspec.Struct, array_like=True, tag="broken"):
-    """A worker reports the id, the version and a description of each entry that it could not load."""
+    """A worker reports the id, the version and a description of each catalog entry that it could not load."""
 
     entries: list[tuple[int, int, str]]
 
@@ -147,4 +164,5 @@ replies: Codec[Any] = Codec(WorkerReady | BackendConnected | Maintenance | Broke
 
 
 def task_frame(task: WorkerTask) -> bytes:
+    """Returns the bytes that send a task to a worker."""
     return encode_frame(tasks.encode(task))

@@ -31,12 +31,15 @@ P = ParamSpec("P")
 T = TypeVar("T")
 
 RETRY_TIMEOUT_S = 10.0  # no retry begins later than this after the first attempt
+# The pause before a retry is random. Its upper bound begins at PAUSE_S, and doubles up to MAX_PAUSE_S.
 PAUSE_S = 0.02
 MAX_PAUSE_S = 1.0
 RETRYABLE_SQLSTATES = ("40001", "40P01")  # serialization failure, deadlock
 
 
 class _MultiDatabaseDecorator(TransactionDecorator[None]):
+    """The base class of the decorators that take a list of database aliases. It ignores an alias that is repeated."""
+
     def __init__(self, using: Sequence[str]) -> None:
         if isinstance(using, str) or not using:
             raise TypeError('`using` must be a list of databases, such as ["default", "billing"]')
@@ -50,11 +53,35 @@ class _MultiDatabaseDecorator(TransactionDecorator[None]):
 
 
 class distributed_atomic(_MultiDatabaseDecorator):  # noqa: N801 (it is used as a function)
-    """Runs a function or a `with` block in one transaction over the database aliases in `using`. A nested block joins
-    the outer one, and rolls back only its own changes if it raises. `savepoint` and `durable` work as in `atomic`.
+    """Runs a function or a `with` block in one transaction over several PostgreSQL databases.
+
+        @distributed_atomic(using=["default", "billing"])
+        def check_out(order): ...
+
+    All databases commit or none does, even after a crash. What you write to the store with `current_transaction()`
+    commits with them. Callbacks of Django's `transaction.on_commit` run after all have committed.
+
+    - `using`: a list of aliases from the setting `DATABASES`. Each database must allow prepared transactions
+      (`max_prepared_transactions`). One alias may instead be the store itself, with `"ENGINE": "txstore.backend"`.
+    - `savepoint`: whether a nested block makes savepoints, as in Django's `atomic`.
+    - `durable`: whether the block must be the outermost one, as in `atomic`.
+
+    A nested block joins the outer one, and rolls back only its own changes if it raises. It may name only databases
+    that the outer one names.
 
     After a deadlock, a serialization failure or a conflict in the store, the outermost decorated function is retried
-    for up to RETRY_TIMEOUT_S. A `with` block raises the error instead."""
+    for up to ten seconds (`RETRY_TIMEOUT_S`). A `with` block raises the error instead.
+
+    Besides the exceptions of your own code and Django's database errors, it raises:
+
+    - `TypeError` if `using` is empty or a string, or if the function is a coroutine function, a generator or a Celery
+      task object.
+    - `RuntimeError` if a database is not PostgreSQL or is already in a transaction, if the block lies within
+      `transactional`, or if a nested block is `durable` or names a further database.
+    - `BadRequest` if a database has no free slot for a prepared transaction.
+    - another `StoreError` if the store does not confirm the decision to commit. `info.outcome` says whether the
+      transaction happened. If that is unknown, recovery later commits it in all databases or in none.
+    """
 
     def __init__(self, using: Sequence[str], *, savepoint: bool = True, durable: bool = False) -> None:
         super().__init__(using)
@@ -72,8 +99,20 @@ class distributed_atomic(_MultiDatabaseDecorator):  # noqa: N801 (it is used as 
 
 
 class distributed_snapshot(_MultiDatabaseDecorator):  # noqa: N801 (it is used as a function)
-    """Runs a function or a `with` block on one read-only snapshot of the databases. Each distributed transaction is
-    visible in all of them or in none."""
+    """Runs a function or a `with` block on one read-only snapshot of several PostgreSQL databases.
+
+        with distributed_snapshot(using=["default", "billing"]): ...
+
+    `using` is a list of aliases from the setting `DATABASES`. Each transaction of `distributed_atomic` is visible in
+    all of these databases or in none. Their commits wait only while the snapshot is being taken. The snapshot does not
+    cover the store's own tables.
+
+    It raises:
+
+    - `TypeError` if `using` is empty or a string.
+    - `RuntimeError` if a database is not PostgreSQL, is a standby, or is already in a transaction.
+    - Django's `OperationalError` if an unsettled distributed transaction prevents the snapshot for ten seconds.
+    """
 
     def _call(self, function: Callable[[], T]) -> T:
         with consistent_snapshot(self._using):
@@ -84,19 +123,32 @@ class distributed_snapshot(_MultiDatabaseDecorator):  # noqa: N801 (it is used a
 
 
 def retrying_atomic(using: str | Callable[P, T] = DEFAULT_DB_ALIAS) -> Any:
-    """Decorates a view or a task like `atomic`, with or without a database alias. After a deadlock, a serialization
-    failure or a connection that breaks before COMMIT, it runs the function again, for up to RETRY_TIMEOUT_S. Within
-    another atomic block it only makes a savepoint. It works with any PostgreSQL backend, and needs no settings."""
-    if callable(using):
+    """Decorates a view or a task like Django's `atomic`, and runs it again if a retry may succeed.
+
+        @retrying_atomic  # or @retrying_atomic("alias")
+        def cancel(request, pk): ...
+
+    `using` is an alias from the setting `DATABASES`. The decorator works with any PostgreSQL backend, and needs no
+    settings of txstore. It is not a context manager.
+
+    After a deadlock, a serialization failure or a connection that breaks before COMMIT, it runs the function again, for
+    up to ten seconds (`RETRY_TIMEOUT_S`). Then it raises the last error. So send mails and start tasks with
+    `transaction.on_commit`. Within another atomic block it only makes a savepoint, and does not retry.
+
+    Raises `TypeError` for a coroutine function, a generator or a Celery task object; put it below `@shared_task`.
+    """
+    if callable(using):  # the decorator is used without parentheses
         return retrying_atomic()(using)
 
     @contextmanager
     def begin(retry: RetryState) -> Iterator[None]:
         with transaction.atomic(using):
-            transaction.on_commit(lambda: setattr(retry, "is_committed", True), using)  # a later hook may fail
+            # This hook runs first, so the failure of a later hook cannot cause a retry of committed work.
+            transaction.on_commit(lambda: setattr(retry, "is_committed", True), using)
             try:
                 yield
             except Error:
+                # COMMIT is sent outside this `try`, so a connection that is broken here has committed nothing.
                 retry.is_disconnected = bool(getattr(transaction.get_connection(using).connection, "broken", False))
                 raise
 
@@ -106,11 +158,12 @@ def retrying_atomic(using: str | Callable[P, T] = DEFAULT_DB_ALIAS) -> Any:
         @wraps(function)
         def wrapper(*args: P.args, **kwargs: P.kwargs) -> T:
             call = partial(function, *args, **kwargs)
-            if transaction.get_autocommit(using):
+            if transaction.get_autocommit(using):  # there is no outer transaction
                 return _with_retries(begin, call)
             with transaction.atomic(using):
                 return call()
 
+        # With ATOMIC_REQUESTS, Django would wrap the view in an outer transaction, which rules out retries.
         transaction.non_atomic_requests(using=using)(wrapper)
         return wrapper
 
@@ -118,9 +171,10 @@ def retrying_atomic(using: str | Callable[P, T] = DEFAULT_DB_ALIAS) -> Any:
 
 
 def _with_retries(begin: Callable[[RetryState], AbstractContextManager[None]], function: Callable[[], T]) -> T:
+    """Calls the function within the block that `begin` opens, and repeats both while a retry is safe and may help."""
     retry = RetryState()
     deadline = time.monotonic() + RETRY_TIMEOUT_S
-    pause = PAUSE_S
+    pause_s = PAUSE_S
     while True:
         retry.is_disconnected = False
         try:
@@ -129,8 +183,8 @@ def _with_retries(begin: Callable[[RetryState], AbstractContextManager[None]], f
         except (Error, StoreError) as error:
             if retry.is_committed or not (retry.is_disconnected or _is_retryable(error)) or time.monotonic() > deadline:
                 raise
-        time.sleep(random.uniform(0, pause))
-        pause = min(2 * pause, MAX_PAUSE_S)
+        time.sleep(random.uniform(0, pause_s))
+        pause_s = min(2 * pause_s, MAX_PAUSE_S)
 
 
 def _is_retryable(error: Error | StoreError) -> bool:

@@ -8,11 +8,16 @@ from django.core.signals import request_started
 
 
 class AtomicConfig(AppConfig):
+    """The app `"txstore.atomic"` in INSTALLED_APPS."""
+
     name = "txstore.atomic"
     label = "txstore_atomic"
 
     def ready(self) -> None:
-        """Defers recovery to the first request, because web servers fork and commands like `migrate` do not need it."""
+        """Registers the check of the databases, and lets requests start the recovery threads.
+
+        Recovery waits for the first request, because web servers fork and commands like `migrate` do not need it.
+        """
         from txstore.atomic.checks import check_databases
         from txstore.atomic.recovery import watch
 

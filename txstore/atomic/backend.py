@@ -21,16 +21,19 @@ from txstore.transactions import TxnScope
 
 
 class BackendBranch:
-    """This branch holds the work done through the database `alias`. It has no key, so recovery ends it with an abort
-    record."""
+    """The store's part of a distributed transaction, when the work is done through Django's database `alias`.
+
+    It implements `coordinator.StoreBranch`. Its transaction has no key that recovery could fence, so recovery ends it
+    with an abort record (see decisions.py).
+    """
 
     key = ""
 
     def __init__(self, alias: str) -> None:
         check_no_transaction(alias, "distributed_atomic")
         self._alias = alias
-        self._id = ""
-        self._atomic = ExitStack()
+        self._id = ""  # the id of the store's transaction, once it is known to have written or locked something
+        self._atomic = ExitStack()  # holds Django's atomic block, so closing it commits
 
     @property
     def participates(self) -> bool:
@@ -38,8 +41,11 @@ class BackendBranch:
 
     @contextmanager
     def running(self, scope: TxnScope, other: str) -> Iterator[None]:
-        """Encloses the user's code. The transaction stays open afterwards, and passes its hooks and its rollback
-        flag on to the database `other`."""
+        """Encloses the user's code in a transaction of the store, which stays open afterwards.
+
+        It passes its `on_commit` hooks and its rollback flag on to the database with the alias `other`, because the
+        coordinator looks for them only in the PostgreSQL databases.
+        """
         self._atomic.enter_context(transaction.atomic(self._alias))
         yield
         connection = connections[self._alias]
@@ -56,6 +62,7 @@ class BackendBranch:
             self._atomic.close()
 
     def check_single_transaction(self, scope: TxnScope) -> None:
+        """Raises RuntimeError if the block has also used `current_transaction()`."""
         if scope.has_begun:
             message = f"the database {self._alias} and current_transaction() are two transactions of the store"
             raise RuntimeError(f"{message}: use only one of them; nothing was done")

@@ -16,13 +16,17 @@ from django.db import Error, connections
 from txstore.atomic.databases import is_postgresql
 from txstore.atomic.decisions import GID_PREFIX
 
-# the same states as those of health checks
+# These are the same states as those of health checks.
 WARN = "warn"
 FAIL = "fail"
+
+# `manage.py check` passes these thresholds to `find_problems`.
 MIN_SLOTS = 25
 WARN_S = 60
 FAIL_S = 600
 WARN_XID_AGE_MILLIONS = 10
+
+# This query always returns one row. Without a prepared transaction, all its columns but the first are NULL.
 HEALTH_QUERY = """SELECT current_setting('max_prepared_transactions')::int, gid, owner::text,
         extract(epoch FROM clock_timestamp() - prepared)::float8, age(transaction)
     FROM (SELECT) AS one LEFT JOIN pg_prepared_xacts ON database = current_database()
@@ -31,7 +35,10 @@ HEALTH_QUERY = """SELECT current_setting('max_prepared_transactions')::int, gid,
 
 @dataclass(frozen=True)
 class PreparedTxn:
-    """Describes the oldest prepared transaction. Vacuum must keep the rows that the `xid_age` transactions deleted."""
+    """Describes the oldest prepared transaction of a database.
+
+    `xid_age` counts the transactions that have begun to write since. Vacuum must keep the rows that they deleted.
+    """
 
     name: str
     owner: str
@@ -41,7 +48,11 @@ class PreparedTxn:
 
 @dataclass(frozen=True)
 class DatabaseHealth:
-    """`reason` is the error if the database is unreachable. `slots` is its `max_prepared_transactions`."""
+    """Says how fit a PostgreSQL database is for two-phase commit.
+
+    `reason` is the error if the database is unreachable, or else "". `slots` is its `max_prepared_transactions`, and
+    `oldest` is None if it has no prepared transaction.
+    """
 
     name: str
     reason: str = ""
@@ -52,34 +63,41 @@ class DatabaseHealth:
 def find_problems(
     database: DatabaseHealth, slots: float, warn_s: float, fail_s: float, xid_age_millions: float
 ) -> Iterator[tuple[str, str]]:
-    """Yields a state and a message for each problem. The numbers are the health check's thresholds."""
+    """Yields a state (WARN or FAIL) and a message for each problem of the database.
+
+    The numbers are thresholds. The database should allow at least `slots` prepared transactions. Its oldest one causes
+    a warning after `warn_s` seconds or `xid_age_millions` million transactions, and a failure after `fail_s` seconds.
+    """
     if database.reason:
         yield FAIL, f"{database.name} cannot be reached: {database.reason}"
         return
     if database.slots < slots:
         state = WARN if database.slots else FAIL
-        line = "`max_prepared_transactions = 100`"
+        setting = "`max_prepared_transactions = 100`"
         message = f"{database.name} allows only {database.slots} prepared transactions"
-        yield state, f"{message}: set {line} in its postgresql.conf, and restart it"
+        yield state, f"{message}: set {setting} in its postgresql.conf, and restart it"
     oldest = database.oldest
     if oldest is None:
         return
     if oldest.age_s >= warn_s:
         message = f"{database.name} holds the prepared transaction {oldest.name!r} of {oldest.owner}"
-        yield FAIL if oldest.age_s >= fail_s else WARN, f"{message} for {oldest.age_s:.0f} s: {_advice(oldest.name)}"
+        state = FAIL if oldest.age_s >= fail_s else WARN
+        yield state, f"{message} for {oldest.age_s:.0f} s: {_advice(oldest.name)}"
     if oldest.xid_age >= xid_age_millions * 1_000_000:
         message = f"vacuum of {database.name} is held back by a prepared transaction (age {oldest.xid_age:,})"
+        # The advice is given only once.
         yield WARN, message if oldest.age_s >= warn_s else f"{message}: {_advice(oldest.name)}"
 
 
 def _advice(name: str) -> str:
+    """Says who will end the prepared transaction with this name."""
     if name.startswith(GID_PREFIX):
         return "txstore ends it as soon as a majority of its nodes answers"
     return "its program, or you, must end it with COMMIT PREPARED or ROLLBACK PREPARED"
 
 
 def read_health(alias: str, name: str) -> DatabaseHealth:
-    """Returns `max_prepared_transactions` and the oldest prepared transaction. Raises Django's database errors."""
+    """Reads the health of the database `alias`, which messages will call `name`. Raises Django's database errors."""
     with connections[alias].cursor() as cursor:
         cursor.execute(HEALTH_QUERY)
         slots, *oldest = cursor.fetchone()
@@ -88,7 +106,7 @@ def read_health(alias: str, name: str) -> DatabaseHealth:
 
 def check_databases(databases: Sequence[str] | None = None, **_: Any) -> list[checks.CheckMessage]:
     """Returns warnings about the databases that the command names."""
-    found = []
+    messages = []
     for alias in databases or ():
         if is_postgresql(alias):
             try:
@@ -96,5 +114,5 @@ def check_databases(databases: Sequence[str] | None = None, **_: Any) -> list[ch
             except Error as error:
                 health = DatabaseHealth(alias, str(error).strip())
             problems = find_problems(health, MIN_SLOTS, WARN_S, FAIL_S, WARN_XID_AGE_MILLIONS)
-            found.append("; ".join(message for _, message in problems))
-    return [checks.Warning(message, id="txstore.W001") for message in found if message]
+            messages.append("; ".join(message for _, message in problems))
+    return [checks.Warning(message, id="txstore.W001") for message in messages if message]

@@ -1,7 +1,8 @@
 """Sends the commands of two-phase commit on Django's connections.
 
 They go to libpq as plain text, because a psycopg cursor takes several times the CPU time for each. Django still
-translates their errors and calls its execute wrappers.
+translates their errors and calls its execute wrappers. An argument `connection: Any` is Django's wrapper, and its
+attribute `connection` is that of psycopg.
 """
 
 from __future__ import annotations
@@ -20,6 +21,7 @@ from txstore.atomic.snapshot import LOCK_SHARED
 # Deferred constraints run before the first PREPARE, so that deadlocks.py sees their waits and recovery does not abort
 # a transaction that waits for them.
 CURRENT_XID = "SET CONSTRAINTS ALL IMMEDIATE; SELECT pg_current_xact_id_if_assigned()"
+# With these sqlstates, PostgreSQL says that a prepared transaction is gone, or that another session is finishing it.
 UNDEFINED_OBJECT = "42704"
 OBJECT_BUSY = "55000"
 
@@ -27,7 +29,8 @@ _identities = WeakKeyDictionary[Connection[Any], str]()
 
 
 def has_written(connection: Any) -> bool:
-    """Returns whether the transaction has changed anything. psycopg begins it only with its first statement."""
+    """Returns whether the transaction has changed anything, which is when PostgreSQL assigns it an id."""
+    # psycopg begins the transaction only with its first statement.
     is_unused = connection.connection.info.transaction_status == TransactionStatus.IDLE
     return not is_unused and bool(_run(connection, CURRENT_XID))
 
@@ -40,7 +43,11 @@ def identity(connection: Any) -> str:
 
 
 def prepare(connection: Any, name: str) -> None:
-    """Prepares under the role of a new session, because only that role may finish the branch in recovery."""
+    """Prepares the connection's transaction under this name, after taking the shared lock of snapshot.py.
+
+    It first returns to the role that a new session has, because recovery can finish the branch only if that role owns
+    it.
+    """
     role = connection.settings_dict["OPTIONS"].get("assume_role")
     _run(
         connection,
@@ -60,7 +67,7 @@ def finish(connection: Any, command: str, name: str) -> bool:
 
 
 def _run(connection: Any, sql: str) -> str:
-    """Returns the first value of the last command, or "" if there is none."""
+    """Runs one or several commands, and returns the first value of the last one, or "" if there is none."""
     if connection.connection is None:
         connection.ensure_connection()
     cursor = _TextCursor(connection.connection)
@@ -69,7 +76,9 @@ def _run(connection: Any, sql: str) -> str:
 
 
 class _TextCursor:
-    # execute wrappers may read these
+    """A minimal cursor for Django to wrap. It sends plain text, and keeps only the first `value` of the last result."""
+
+    # Execute wrappers may read these attributes.
     rowcount = -1
     description = None
 
@@ -86,4 +95,6 @@ class _TextCursor:
         for result in results:
             if result.status not in (ExecStatus.COMMAND_OK, ExecStatus.TUPLES_OK):
                 raise errors.error_from_result(result, encoding)
-        self.value = ((results[-1].ntuples and results[-1].get_value(0, 0)) or b"").decode()
+        last = results[-1]
+        first_value = last.get_value(0, 0) if last.ntuples else None
+        self.value = (first_value or b"").decode()

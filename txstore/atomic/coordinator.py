@@ -7,8 +7,8 @@
     4. COMMIT PREPARED in each of them                      a decision that nobody needs    recovery deletes it
     5. the functions of `transaction.on_commit` run         functions that have not run     lost, as with `atomic`
 
-Databases that were only read commit before step 3. If only one database was written, it commits alone, and steps 2 to 4
-do not take place.
+A *branch* is the part of the transaction in one database. Databases that were only read commit before step 3. If only
+one database was written, it commits alone, and steps 2 to 4 do not take place.
 
 *Invariants*: nothing is committed before step 3, and nothing is rolled back after it. If the outcome of step 3 is
 unknown, the branches stay prepared, and recovery settles them.
@@ -39,14 +39,18 @@ from txstore.transactions import TxnScope, activate, in_transaction, nested_bloc
 logger = logging.getLogger(__name__)
 
 NO_FREE_SLOT = ("55000", "53200")  # max_prepared_transactions is 0, or its limit is reached
-# After an error of these classes, a COMMIT of the backend certainly did not happen.
+# After an error of these sqlstate classes, a COMMIT through `txstore.backend` certainly did not happen. They are: a
+# violated constraint, an invalid transaction state, a rollback, and a syntax or access error.
 DEFINITE_FAILURES = ("23", "25", "40", "42")
 
 _open: ContextVar[_OpenBlock | None] = ContextVar("txstore.atomic", default=None)
 
 
 class RetryState:
-    """One call of a function may take several attempts. They share a label, so a retry keeps its age in a deadlock."""
+    """Holds what the attempts of one call of a function share, and what decides about a further attempt.
+
+    All attempts have the same `label` (see statements.py), so a retry keeps its age in a deadlock.
+    """
 
     def __init__(self) -> None:
         self.label = new_label()
@@ -55,10 +59,11 @@ class RetryState:
 
 
 class StoreBranch(Protocol):
-    """This branch is the store's own work in the transaction, besides keeping the decision."""
+    """The interface of the store's own work in a distributed transaction. Its commit also writes the decision."""
 
     @property
-    def participates(self) -> bool: ...
+    def participates(self) -> bool:
+        """Returns whether the store has work of its own to commit, besides the decision."""
 
     @property
     def key(self) -> str:
@@ -73,7 +78,7 @@ class StoreBranch(Protocol):
 
 
 class ClientBranch:
-    """This branch holds the work done through `txstore.transactions.current_transaction()`."""
+    """The `StoreBranch` for work that is done through `txstore.transactions.current_transaction()`."""
 
     def __init__(self, scope: TxnScope) -> None:
         self._scope = scope
@@ -108,15 +113,16 @@ class _OpenBlock(NamedTuple):
 
 
 def is_open() -> bool:
+    """Returns whether this thread is within a `distributed_atomic` block."""
     return _outer() is not None
 
 
 def _outer() -> _OpenBlock | None:
     """Returns this thread's open block. It checks the connection too, because an interrupt can leave `_open` stale."""
-    found = _open.get()
-    if found is None or found.thread != get_ident() or not connections[found.aliases[0]].in_atomic_block:
+    outer = _open.get()
+    if outer is None or outer.thread != get_ident() or not connections[outer.aliases[0]].in_atomic_block:
         return None
-    return found
+    return outer
 
 
 class _RolledBack(Exception):
@@ -127,7 +133,10 @@ class _RolledBack(Exception):
 def block(
     aliases: Sequence[str], retry: RetryState | None = None, savepoint: bool = True, durable: bool = False
 ) -> Iterator[None]:
-    """Opens a transaction, or savepoints if this thread has one. `savepoint` and `durable` work as in `atomic`."""
+    """Runs a `distributed_atomic` block: opens a transaction, or savepoints if this thread already has one.
+
+    `savepoint` and `durable` work as in Django's `atomic`. A caller that retries the block passes its `retry` state.
+    """
     outer = _outer()
     if outer is not None:
         if durable:
@@ -188,6 +197,7 @@ def _with_backend(backend_alias: str, others: Sequence[str], scope: TxnScope, re
             with two_phase_commit(others, scope, store, retry), store.running(scope, others[0]):
                 yield
             return
+        # The store is the only database, so its ordinary transaction is enough.
         with transaction.atomic(backend_alias), activate(scope):
             transaction.on_commit(lambda: setattr(retry, "is_committed", True), backend_alias)
             yield
@@ -201,13 +211,17 @@ def _with_backend(backend_alias: str, others: Sequence[str], scope: TxnScope, re
 
 @contextmanager
 def two_phase_commit(aliases: Sequence[str], scope: TxnScope, store: StoreBranch, retry: RetryState) -> Iterator[None]:
-    """Runs the five steps in the module docstring."""
+    """Runs the five steps in the module docstring. The body of the `with` statement is step 1.
+
+    `aliases` are the PostgreSQL databases, and `store` is the store's own part.
+    """
     for alias in aliases:
         check_can_participate(alias, "distributed_atomic")
     recovery.watch()  # start it first, because the block may wait for rows that a dead process has locked
     branches = list[Branch]()
     try:
         with ExitStack() as transactions:
+            # Each database gets its own stack, so that its atomic block can end before the others.
             stacks = {alias: transactions.enter_context(ExitStack()) for alias in aliases}
             for alias in aliases:
                 stacks[alias].enter_context(transaction.atomic(alias))
@@ -218,6 +232,7 @@ def two_phase_commit(aliases: Sequence[str], scope: TxnScope, store: StoreBranch
                 written = [
                     alias for alias in aliases if not needs_rollback and commands.has_written(connections[alias])
                 ]
+            # If Django has marked one database for rollback, as after a caught error, all roll back.
             if needs_rollback:
                 for alias in aliases:
                     transaction.set_rollback(True, alias)
@@ -227,6 +242,8 @@ def two_phase_commit(aliases: Sequence[str], scope: TxnScope, store: StoreBranch
             hooks = _take_hooks(aliases)
             for alias in stacks.keys() - written:
                 stacks[alias].close()  # readers commit first, so their failure still aborts all writes
+            # A single writer needs no PREPARE, and commits when its atomic block ends. After a PREPARE, the session has
+            # no transaction left for that block to commit.
             if len(written) + store.participates > 1:
                 _prepare(written, store, branches)
     except BaseException:
@@ -237,6 +254,7 @@ def two_phase_commit(aliases: Sequence[str], scope: TxnScope, store: StoreBranch
         _decide(branches, store)
     retry.is_committed = True
     _open.set(None)  # a hook may begin a new transaction, and must not join this one
+    # Step 5: Django runs the hooks of all databases as if they belonged to the first.
     first = connections[aliases[0]]
     first.run_on_commit = hooks
     try:
@@ -246,7 +264,10 @@ def two_phase_commit(aliases: Sequence[str], scope: TxnScope, store: StoreBranch
 
 
 def _prepare(aliases: Sequence[str], store: StoreBranch, branches: list[Branch]) -> None:
-    """Adds each branch to `branches` before its PREPARE, so that the caller can roll it back whatever happens."""
+    """Prepares the transaction in each of these databases (step 2). Raises BadRequest if one has no free slot.
+
+    It adds each branch to `branches` before its PREPARE, so that the caller can roll it back whatever happens.
+    """
     prefix = decisions.prefix(library_cluster())
     user = decisions.user(library_cluster())
     for alias in sorted(aliases):  # snapshot.py locks in the same order
@@ -279,11 +300,12 @@ def _decide(branches: Sequence[Branch], store: StoreBranch) -> None:
     try:
         decision = store.commit(branches)
     except (StoreError, DatabaseError) as error:
-        if (
-            error.info.outcome == DID_NOT_HAPPEN
-            if isinstance(error, StoreError)
-            else sqlstate(error)[:2] in DEFINITE_FAILURES
-        ):
+        if isinstance(error, StoreError):
+            did_not_happen = error.info.outcome == DID_NOT_HAPPEN
+        else:
+            did_not_happen = sqlstate(error)[:2] in DEFINITE_FAILURES
+        # After an unknown outcome, the branches stay prepared, and recovery settles them.
+        if did_not_happen:
             _finish(branches, decision=None)
             store.rollback()
         raise

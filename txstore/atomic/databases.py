@@ -11,7 +11,7 @@ REGISTERED = "registered."  # the alias prefix of databases that an admin has re
 
 
 def name_of(alias: str) -> str:
-    """Returns the name that users see."""
+    """Returns the name by which users know the database: its alias without the prefix of registered databases."""
     return alias.removeprefix(REGISTERED)
 
 
@@ -31,6 +31,7 @@ def is_backend(alias: str) -> bool:
 
 
 def is_postgresql(alias: str) -> bool:
+    """Returns whether the database uses Django's backend for PostgreSQL, and is not marked as the store."""
     return connections[alias].vendor == "postgresql" and not is_backend(alias)
 
 
@@ -41,14 +42,17 @@ def is_within_test(alias: str) -> bool:
 
 
 def check_can_participate(alias: str, caller: str) -> None:
-    """Raises RuntimeError if the caller, named `caller`, cannot begin its own transaction in this PostgreSQL
-    database."""
+    """Raises RuntimeError unless the database is PostgreSQL, and a new transaction can begin in it.
+
+    `caller` is the name of the decorator, for the message.
+    """
     if not is_postgresql(alias):
         raise RuntimeError(f"the database {alias} is not PostgreSQL; nothing was done")
     check_no_transaction(alias, caller)
 
 
 def check_no_transaction(alias: str, caller: str) -> None:
+    """Raises RuntimeError if the database is in an atomic block, or has autocommit switched off."""
     connection = connections[alias]
     if connection.in_atomic_block:
         raise RuntimeError(

@@ -1,12 +1,14 @@
-"""A table of the store holds the decisions of distributed transactions, with one row for each prepared branch.
+"""Keeps the decisions of distributed transactions in a table of the store, with one row for each prepared branch.
 
-One transaction of the store inserts all rows of a decision. From then on, every branch must be committed. A row stays
-while its database holds the branch, so a database may be down for days.
+A *branch* is the part of a transaction in one database. One transaction of the store inserts all rows of a decision.
+From then on, every branch must be committed. A row stays while its database holds the branch, so a database may be down
+for days.
 
-Recovery forbids a decision that has not arrived. It fences the key of the store's transaction, or, if that has no key,
-it inserts an abort record under the primary key of the branch's row. That record stays forever. A fence lasts for an
-hour, so the table refuses a decision that arrives over EXPIRES after the first PREPARE. *Assumes*: clocks differ by
-less than EXPIRES.
+Recovery forbids a decision that has not arrived. It *fences* the key of the store's transaction, which aborts that
+transaction unless it has committed. If there is no key, it inserts an *abort record* under the primary key of the
+branch's row, so that a late decision fails as a duplicate. That record stays forever. A fence lasts only for an hour,
+so the table refuses a decision that arrives more than EXPIRES after the first PREPARE. *Assumes*: clocks differ by less
+than EXPIRES.
 
 The ids of an application's rows begin with its user number, and the nodes let it change no others.
 """
@@ -33,20 +35,22 @@ from txstore.protocol.workload import TxnSearch
 
 GID_PREFIX = "txstore:"  # begins the names of txstore's prepared transactions
 EXPIRES = timedelta(minutes=10)
-ABORT_MARKER = "veto"  # stands in the column `database`
-NEVER = datetime(9999, 1, 1, tzinfo=UTC)
-PAGE = 500
+ABORT_MARKER = "veto"  # an abort record has this in the column `database`
+NEVER = datetime(9999, 1, 1, tzinfo=UTC)  # when an abort record expires
+PAGE = 500  # the most rows that `older_than` returns
 DELETE_BATCH_SIZE = 64
 
 Insert = tuple[str, list[str | int | datetime]]  # a statement and its parameters
-DecisionKey = tuple[str, int]  # the primary key
+DecisionKey = tuple[str, int]  # the primary key of a row: its id and its number
 
 
 class Branch(NamedTuple):
     """One database's part of a distributed transaction.
 
-    `key` can fence the store's transaction; it is "" if that only inserts the decision. `database` is the same text
-    for all programs that use this database. `prepared` is the time when its PREPARE began.
+    `prefix` begins the names of all branches of this cluster. `key` can fence the store's transaction; it is "" if that
+    transaction only inserts the decision. `row` is the primary key of the branch's row in the decision. `alias` is this
+    program's name for the database, whereas `database` is the same text for all programs that use it. `prepared` is the
+    time when its PREPARE began.
     """
 
     prefix: str
@@ -58,12 +62,15 @@ class Branch(NamedTuple):
 
     @property
     def name(self) -> str:
-        """Returns its name in pg_prepared_xacts."""
+        """Returns the name of the prepared transaction, as pg_prepared_xacts shows it. `parse` takes it apart."""
         return f"{self.prefix}{self.key}:{self.row[0]}:{self.row[1]}"
 
 
 class DecisionRef(NamedTuple):
-    """The store's `transaction` has inserted a decision, after `position` other ones."""
+    """Says which transaction of the store has inserted a decision.
+
+    One transaction may insert several (see group_commit.py), and `position` is the index of this one among them.
+    """
 
     transaction: str
     position: int = 0
@@ -75,9 +82,15 @@ def is_branch(name: str, prefix: str) -> bool:
 
 
 def is_inherited(name: str, prefix: str) -> bool:
-    """Returns whether a branch was prepared before this cluster was rebuilt from one node."""
-    found = re.match(rf"{GID_PREFIX}[0-9a-f]{{32,}}:", name)
-    return found is not None and found[0] != prefix and prefix.startswith(found[0][:-1]) and is_branch(name, found[0])
+    """Returns whether a branch was prepared before this cluster was rebuilt from one node.
+
+    The id of a rebuilt cluster begins with its former id, so the branch's prefix is a shorter form of `prefix`.
+    """
+    match = re.match(rf"{GID_PREFIX}[0-9a-f]{{32,}}:", name)
+    if match is None:
+        return False
+    old_prefix = match[0]
+    return old_prefix != prefix and prefix.startswith(old_prefix[:-1]) and is_branch(name, old_prefix)
 
 
 def parse(name: str) -> tuple[str, DecisionKey]:
@@ -89,14 +102,14 @@ def parse(name: str) -> tuple[str, DecisionKey]:
 @lru_cache(maxsize=1)
 def prefix(cluster: Cluster) -> str:
     """Returns the beginning of the names of this cluster's branches, and creates the table if it is missing."""
-    id = cluster.status(wide=False)["cluster_id"]
-    if not id:
+    cluster_id = cluster.status(wide=False)["cluster_id"]
+    if not cluster_id:
         raise Unavailable("the cluster has not begun its work yet; nothing happened")
     try:
         cluster.table("txstore_decisions")
     except NotFound:  # under load, CREATE TABLE waits for seconds, even if the table exists
         cluster.execute(library_sql.DECISION_CREATE)
-    return f"{GID_PREFIX}{id}:"
+    return f"{GID_PREFIX}{cluster_id}:"
 
 
 @lru_cache(maxsize=1)
@@ -111,14 +124,19 @@ def may_settle(cluster: Cluster, name: str) -> bool:
 
 
 def new_row(user: int = 0) -> DecisionKey:
-    """Returns an unused key. The rows of a process share their id, and thus a shard, which can commit them alone."""
+    """Returns an unused primary key for a row of this user.
+
+    The rows of a process share their id, and thus a shard, which can commit them alone.
+    """
     id, numbers = _key_sequence(os.getpid())
+    # The number must fit into a 32-bit column, so the id changes whenever it wraps around.
     overflows, number = divmod(next(numbers), 1 << 31)
     return f"{decision_prefix(user)}{id}-{overflows}", number
 
 
 @lru_cache(maxsize=1)
 def _key_sequence(pid: int) -> tuple[str, Iterator[int]]:
+    """Returns the random id and the counter from which this process makes its keys. `pid` is only the cache's key."""
     return uuid4().hex, itertools.count()
 
 
@@ -134,40 +152,44 @@ def insert(branches: Sequence[Branch]) -> Insert:
 
 
 def record_abort(cluster: Cluster, row: DecisionKey, alias: str) -> None:
-    """Takes the row's place unless it is taken, so that no decision can arrive afterwards."""
+    """Inserts an abort record unless the row exists already, so that no decision can arrive afterwards."""
     try:
         cluster.execute_many([(library_sql.decision_insert(1), [*row, ABORT_MARKER, name_of(alias), now(), NEVER])])
     except ConstraintViolation as error:
-        if error.info.sqlstate != "23505":
+        if error.info.sqlstate != "23505":  # a duplicate key: a decision or another abort record was first
             raise
 
 
 def is_commit(cluster: Cluster, row: DecisionKey) -> bool:
-    found = cluster.query(library_sql.DECISION_FIND, list(row))
-    return any(database != ABORT_MARKER for (database,) in found)
+    """Returns whether the row exists and is no abort record, so that its branch must be committed."""
+    rows = cluster.query(library_sql.DECISION_FIND, list(row))
+    return any(database != ABORT_MARKER for (database,) in rows)
 
 
 def transaction_of(cluster: Cluster, row: DecisionKey) -> str:
     """Returns the transaction that inserted the row, or "" if no node remembers it."""
     with suppress(StoreError):
-        found = cluster.transactions(search=TxnSearch("INSERT", "txstore_decisions", f"{row[0]},{row[1]}")).transactions
-        return next((each.id for each in found if each.state == COMMITTED), "")
+        summaries = cluster.transactions(
+            search=TxnSearch("INSERT", "txstore_decisions", f"{row[0]},{row[1]}")
+        ).transactions
+        return next((summary.id for summary in summaries if summary.state == COMMITTED), "")
     return ""
 
 
 def older_than(cluster: Cluster, age: timedelta, database: str) -> set[DecisionKey]:
-    """Returns up to a page of the rows of a database that this program may delete."""
+    """Returns the keys of up to PAGE rows of a database that are older than `age`, and that this program may delete."""
     params = [database, now() - age, f"{decision_prefix(user(cluster))}%", PAGE]
     return {(id, number) for id, number in cluster.query(library_sql.DECISION_OLD, params)}
 
 
 def delete(cluster: Cluster, rows: Collection[DecisionKey]) -> None:
-    """Deletes in small transactions, which lock single rows and never wait for a worker process."""
+    """Deletes these rows in small transactions, which lock single rows and never wait for a worker process."""
     for id, group in itertools.groupby(sorted(rows), key=lambda row: row[0]):
         numbers = [number for _, number in group]
         for start in range(0, len(numbers), DELETE_BATCH_SIZE):
             batch = numbers[start : start + DELETE_BATCH_SIZE]
-            batch += batch[:1] * (-len(batch) % 16)  # few lengths mean few texts to plan
+            # Repeating a number pads the batch to a multiple of 16, so the nodes have few different texts to plan.
+            batch += batch[:1] * (-len(batch) % 16)
             cluster.execute_many([(library_sql.decision_delete(len(batch)), [id, *batch])])
 
 

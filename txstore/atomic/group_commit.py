@@ -26,6 +26,11 @@ TOO_SLOW = "it took so long to commit that recovery has rolled it back; nothing 
 
 
 class _PendingDecision(NamedTuple):
+    """A decision that waits for the writing thread.
+
+    `deadline` is a value of `time.monotonic()`. The deciding thread blocks until `result` gets its one item.
+    """
+
     branches: Sequence[Branch]
     deadline: float
     result: SimpleQueue[DecisionRef | StoreError]
@@ -35,7 +40,10 @@ _queue = SimpleQueue[_PendingDecision]()
 
 
 def decide(branches: Sequence[Branch]) -> DecisionRef:
-    """Inserts the decision for these branches. Raises Conflict if recovery was first, or another StoreError."""
+    """Has the decision for these branches inserted, and waits for that.
+
+    Raises Conflict if recovery was first, or another StoreError.
+    """
     pending = _PendingDecision(branches, time.monotonic() + TIMEOUT_S, SimpleQueue())
     _queue.put(pending)
     result = pending.result.get()
@@ -45,35 +53,38 @@ def decide(branches: Sequence[Branch]) -> DecisionRef:
 
 
 def write_forever() -> None:
+    """Writes the waiting decisions, group by group. `recovery.watch` runs this in one thread of each process."""
     while True:
         group = [_queue.get()]
-        while sum(len(each.branches) for each in group) < MAX_GROUP_BRANCHES and not _queue.empty():
+        while sum(len(pending.branches) for pending in group) < MAX_GROUP_BRANCHES and not _queue.empty():
             group.append(_queue.get())
         _write(group)
 
 
 def _write(group: Sequence[_PendingDecision]) -> None:
+    """Inserts the group's decisions in one transaction, and gives each its result or its own copy of the error."""
     timeout = max(MIN_TIMEOUT_S, group[0].deadline - time.monotonic())
     try:
-        insert = decisions.insert([branch for each in group for branch in each.branches])
-        id = library_cluster().execute_many([insert], timeout=timeout).id
+        insert = decisions.insert([branch for pending in group for branch in pending.branches])
+        txn_id = library_cluster().execute_many([insert], timeout=timeout).id
     except ConstraintViolation:
-        for each in group:  # one late decision must not fail the others
+        # A row has expired, or recovery has put an abort record in its place.
+        for pending in group:  # one late decision must not fail the others
             if len(group) > 1:
-                _write([each])
+                _write([pending])
             else:
-                each.result.put(Conflict(TOO_SLOW))
+                pending.result.put(Conflict(TOO_SLOW))
     except Exception as error:
         failure = error if isinstance(error, StoreError) else OutcomeUnknown(f"the decision met a fault: {error!r}")
-        for each in group:
-            each.result.put(StoreError.of(deepcopy(failure.info)))
+        for pending in group:
+            pending.result.put(StoreError.of(deepcopy(failure.info)))
     else:
-        for position, each in enumerate(group):
-            each.result.put(DecisionRef(id, position))
+        for position, pending in enumerate(group):
+            pending.result.put(DecisionRef(txn_id, position))
 
 
 def _reset_after_fork() -> None:
-    """The parent process still writes the decisions that were waiting at the fork."""
+    """Gives a child process an empty queue. The parent still writes the decisions that were waiting at the fork."""
     global _queue
     _queue = SimpleQueue()
 

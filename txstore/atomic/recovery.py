@@ -1,6 +1,8 @@
 """Commits or rolls back the branches that dead processes left prepared. Any number of processes may do so at once.
 Those of one machine take turns, so that together they check about once a second.
 
+A *branch* is the part of a distributed transaction in one database. decisions.py explains fences and abort records.
+
 For each prepared branch that is older than GRACE_S, recovery fences its key or records an abort. Afterwards no decision
 can arrive, so the branch is committed if its decision exists, and rolled back otherwise. A coordinator that is alive
 but slower than GRACE_S learns that its transaction did not happen.
@@ -52,7 +54,7 @@ GRACE_S = 2.5
 FOREIGN_S = 60.0  # older prepared transactions of other programs are reported, because they block writers and vacuum
 ROUND_S = 1.0
 ROUNDS_PER_GC = 15  # old decisions are deleted once in this many rounds, on average
-PRIMARY_IDENTITY = f"{IDENTITY} AND NOT pg_is_in_recovery()"
+PRIMARY_IDENTITY = f"{IDENTITY} AND NOT pg_is_in_recovery()"  # returns no row on a standby
 # PostgreSQL lets only the owner or a superuser finish a prepared transaction; `is_ours` checks that.
 PREPARED = """SELECT gid, prepared, extract(epoch FROM clock_timestamp() - prepared)::float8,
         owner = current_user OR (SELECT rolsuper FROM pg_roles WHERE rolname = current_user) AS is_ours
@@ -63,7 +65,11 @@ _lock = threading.Lock()
 
 
 class CommittedBranch(NamedTuple):
-    """The database `alias` has committed a branch. `by` is "by recovery", or "" if the program committed it."""
+    """A branch that its database has committed, so that its row of the decision can be deleted.
+
+    `prepared` and `at` are the times of its PREPARE and its commit, for the trace of the transaction `decided`. `by` is
+    "by recovery", or "" if the program committed it.
+    """
 
     row: decisions.DecisionKey
     decided: decisions.DecisionRef
@@ -77,6 +83,7 @@ cleanup_queue: deque[CommittedBranch] = deque()
 
 
 def clean_up_forever() -> None:
+    """Calls `clean_up` every CLEANUP_INTERVAL_S, in a background thread."""
     while True:
         time.sleep(CLEANUP_INTERVAL_S)
         try:
@@ -95,24 +102,30 @@ def clean_up() -> None:
         annotations = defaultdict[int, list[Any]](list)
         decisions.delete(library_cluster(), [branch.row for branch in branches])
         for branch in branches:
-            id, position = branch.decided
+            txn_id, position = branch.decided
+            # Several decisions may share a transaction. Its trace shows the second one's database as "billing (2)".
             name = f"{name_of(branch.alias)} ({position + 1})" if position else name_of(branch.alias)
-            if id:
-                annotations[owner_of(id) if decision_owner(branch.row[0]) else 0] += [
-                    (id, _us(branch.prepared), "prepared", name, ""),
-                    (id, _us(branch.at), "committed", name, branch.by),
+            if txn_id:  # recovery may not have found the transaction
+                owner = owner_of(txn_id) if decision_owner(branch.row[0]) else 0
+                annotations[owner] += [
+                    (txn_id, _us(branch.prepared), "prepared", name, ""),
+                    (txn_id, _us(branch.at), "committed", name, branch.by),
                 ]
         for owner, steps in annotations.items():  # an application names the owner, who may be its SQL user
             library_cluster().on_behalf_of(owner).annotate(steps)
 
 
 def _us(at: datetime) -> int:
+    """Returns the time in microseconds since 1970."""
     return int(at.timestamp() * 1_000_000)
 
 
 class SharedSchedule:
-    """The `task` is due unless a process of this machine finished it in the last `every_s` seconds. A file's
-    modification time records that. If the file is unusable or belongs to another user, each process runs the task."""
+    """Lets the processes of one machine take turns at a periodic task.
+
+    The `task` is due unless one of them finished it in the last `every_s` seconds. A file's modification time records
+    that. If the file is unusable or belongs to another user, each process runs the task.
+    """
 
     def __init__(self, task: str, every_s: float) -> None:
         name = f"txstore-{os.getuid()}-{sha256(task.encode()).hexdigest()[:16]}"
@@ -120,12 +133,14 @@ class SharedSchedule:
         self._every_s = every_s
 
     def is_due(self) -> bool:
+        """Returns whether this process should run the task now."""
         with suppress(OSError):
-            found = self._file.lstat()
-            return found.st_uid != os.getuid() or not 0 <= time.time() - found.st_mtime < self._every_s
+            stat = self._file.lstat()
+            return stat.st_uid != os.getuid() or not 0 <= time.time() - stat.st_mtime < self._every_s
         return True
 
     def done(self) -> None:
+        """Records that this process has just finished the task."""
         with suppress(OSError):
             file = os.open(self._file, os.O_CREAT | os.O_WRONLY | os.O_NOFOLLOW, 0o600)
             try:
@@ -143,16 +158,21 @@ class RecoveryResult(NamedTuple):
 
 
 def settle(alias: str, grace_s: float = GRACE_S) -> RecoveryResult:
-    """Commits or rolls back the branches in this database that are older than `grace_s`."""
+    """Commits or rolls back the branches in this database that are older than `grace_s` seconds.
+
+    Raises Django's database errors, or a StoreError.
+    """
     store = library_cluster()
     counts = Counter[str]()
     foreign = dict[str, datetime]()
     with connections[alias].cursor() as cursor:
         cursor.execute(PREPARED)
-        found = cursor.fetchall()
-        prefix = decisions.prefix(store) if found else ""
-        for name, since, age_s, is_ours in found:
+        prepared = cursor.fetchall()
+        prefix = decisions.prefix(store) if prepared else ""
+        for name, since, age_s, is_ours in prepared:
             if is_ours and decisions.is_inherited(name, prefix):
+                # The branch is from before the cluster was rebuilt. Its decision may be lost, so it is never rolled
+                # back.
                 if decisions.is_commit(store, decisions.parse(name)[1]):
                     counts["COMMIT"] += commands.finish(connections[alias], "COMMIT", name)
                 else:
@@ -166,7 +186,10 @@ def settle(alias: str, grace_s: float = GRACE_S) -> RecoveryResult:
 
 
 def _settle(store: Cluster, alias: str, name: str, since: datetime) -> str:
-    """Returns COMMIT or ROLLBACK, or "" if the outcome is not final yet or another process was quicker."""
+    """Makes the outcome of one branch final, and then finishes the branch. `since` is when it was prepared.
+
+    Returns "COMMIT" or "ROLLBACK", or "" if the outcome is not final yet or another process was quicker.
+    """
     key, row = decisions.parse(name)
     status = store.on_behalf_of(decision_owner(row[0])).fence(key) if key else None
     if status is None:
@@ -177,9 +200,8 @@ def _settle(store: Cluster, alias: str, name: str, since: datetime) -> str:
     if not commands.finish(connections[alias], command, name):
         return ""
     if command == "COMMIT":
-        decided = decisions.DecisionRef(
-            status.transaction or status.id if status else decisions.transaction_of(store, row)
-        )
+        txn_id = (status.transaction or status.id) if status else decisions.transaction_of(store, row)
+        decided = decisions.DecisionRef(txn_id)
         cleanup_queue.append(CommittedBranch(row, decided, alias, since, decisions.now(), "by recovery"))
     return command
 
@@ -191,6 +213,7 @@ def delete_decisions(alias: str) -> None:
         cursor.execute(PRIMARY_IDENTITY)
         for (database,) in cursor.fetchall():
             prefix = decisions.prefix(store)
+            # The decisions must be read before the branches (see the module docstring).
             decided = decisions.older_than(store, timedelta(seconds=GRACE_S), database)
             cursor.execute(PREPARED)
             prepared = {
@@ -213,7 +236,7 @@ def watch(**_: Any) -> None:
 
 
 def _start(name: str, work: Callable[..., None], *args: Any) -> None:
-    """Starts the thread unless it is running. After a fork or a failed start, it is not."""
+    """Starts the thread with this name unless it is running. It is not running after a fork or a failed start."""
     if name not in _threads or not _threads[name].is_alive():
         check_no_gevent()
         _threads[name] = threading.Thread(target=work, args=args, name=name, daemon=True)
@@ -249,8 +272,9 @@ def _recover_forever(alias: str) -> None:
             logger.exception("prepared transactions in %s cannot be settled", alias)
         finally:
             connections[alias].close()
-        for each in set(warnings) - logged:
-            logger.warning(each)
+        # A warning that lasts for many rounds is logged once.
+        for warning in set(warnings) - logged:
+            logger.warning(warning)
         logged = set(warnings)
     watch()  # takes the alias off the list
 

@@ -19,16 +19,15 @@ from django.db import Error, OperationalError, connections, transaction
 
 from txstore.atomic.databases import check_can_participate, is_within_test, sqlstate
 
-LOCK = int.from_bytes(b"txstore")
+LOCK = int.from_bytes(b"txstore")  # the key of the advisory lock
 LOCK_SHARED = f"pg_advisory_xact_lock_shared({LOCK})"
-LOCK_EXCLUSIVE = (
-    f"SET LOCAL lock_timeout = {{}}; SELECT pg_advisory_lock({LOCK})"  # one transaction, which ends at once
-)
+# Both commands form one transaction. The timeout ends with it, whereas the lock belongs to the session and stays.
+LOCK_EXCLUSIVE = f"SET LOCAL lock_timeout = {{}}; SELECT pg_advisory_lock({LOCK})"
 # The SELECT takes the snapshot.
 BEGIN = "SET TRANSACTION ISOLATION LEVEL REPEATABLE READ, READ ONLY; SELECT pg_is_in_recovery()"
 UNLOCK = f"SELECT pg_advisory_unlock({LOCK})"
-LOCK_TIMEOUT = "55P03"
-# the first and the longest lock timeout; new commits wait that long
+LOCK_TIMEOUT = "55P03"  # a sqlstate
+# These are the first and the longest lock timeout of a reader. New commits may have to wait that long.
 LOCK_WAIT_MS = 200
 MAX_LOCK_WAIT_MS = 1_000
 TIMEOUT_S = 10.0
@@ -67,10 +66,14 @@ def _distinct_databases(aliases: Sequence[str]) -> list[str]:
 
 
 def _lock(aliases: Sequence[str], locks: ExitStack) -> None:
-    """Locks all databases in the same order as writers do. Raises OperationalError after TIMEOUT_S."""
+    """Locks all databases in the same order as writers do, and leaves the releases in `locks`.
+
+    Raises OperationalError after TIMEOUT_S.
+    """
     deadline = time.monotonic() + TIMEOUT_S
     timeout_ms = LOCK_WAIT_MS
     while blocked := next((alias for alias in aliases if not _try_lock(alias, timeout_ms, locks)), ""):
+        # The locks taken so far are released, so that waiting commits can pass during the pause.
         locks.close()
         if time.monotonic() > deadline:
             message = f"no snapshot of {', '.join(aliases)} could be taken within {TIMEOUT_S:.0f} s"

@@ -23,7 +23,13 @@ from psycopg.sql import Composable
 
 from txstore.protocol.classifier import is_transaction_boundary
 
-_ORDINARY = ("SELECT ", "INSERT ", "UPDATE ", "DELETE ", "SET ")  # these need not be scanned
+_ORDINARY = (
+    "SELECT ",
+    "INSERT ",
+    "UPDATE ",
+    "DELETE ",
+    "SET ",
+)  # these cannot end a transaction, so they are not parsed
 DEADLOCK = (
     "deadlock detected between databases: this transaction was the youngest and was aborted; nothing happened."
     " Run it again, as the decorator does by itself"
@@ -31,8 +37,11 @@ DEADLOCK = (
 
 
 class StatementTracker:
-    """Tracks the statements of one transaction. `label` names it and sorts by age. `since` is the time.monotonic() at
-    which the running statement began, or None. `is_victim` is set when it is cancelled to end a deadlock."""
+    """Tracks the statements of one distributed transaction, in all its databases.
+
+    `label` names the transaction and sorts by age. `since` is the time.monotonic() at which the running statement
+    began, or None between statements. deadlocks.py sets `is_victim` when it cancels that statement to end a deadlock.
+    """
 
     def __init__(self, label: str) -> None:
         self.label = label
@@ -49,9 +58,10 @@ class StatementTracker:
             raise transaction.TransactionManagementError(f"{message}; the statement was not executed")
         self.since = time.monotonic()
         try:
-            found = execute(f"/*txstore:{self.label}*/ {sql}", params, many, context)
+            result = execute(f"/*txstore:{self.label}*/ {sql}", params, many, context)
         except OperationalError as error:
             if self.is_victim:
+                # The cause gives the error the sqlstate of a deadlock, by which callers decide to retry.
                 raise OperationalError(DEADLOCK) from DeadlockDetected(str(error))
             raise
         finally:
@@ -61,15 +71,16 @@ class StatementTracker:
             message = f"a command within {sql.strip()!r} has ended the transaction of the database"
             reason = f"{message} {context['connection'].alias}; the other databases are rolled back"
             raise transaction.TransactionManagementError(reason)
-        return found
+        return result
 
 
 def _has_restarted(cursor: Any, sql: str) -> bool:
     """Returns whether a text with several commands has ended the transaction and begun another."""
     if ";" not in sql or not isinstance(cursor, Cursor) or not cursor.nextset():
         return False
-    tags = {each.statusmessage for each in cursor.results()}
+    tags = {result.statusmessage for result in cursor.results()}
     cursor.set_result(0)
+    # A rollback to a savepoint has the tag ROLLBACK too, so that tag counts only if the text may say AND CHAIN.
     return bool(tags & {"COMMIT", "BEGIN", "START TRANSACTION"}) or ("ROLLBACK" in tags and "CHAIN" in sql.upper())
 
 
@@ -77,6 +88,7 @@ active_trackers: set[StatementTracker] = set()  # one entry for each open transa
 
 
 def new_label() -> str:
+    """Returns a unique label for a transaction. It begins with the time, so a younger transaction has a greater one."""
     return f"{time.time_ns():016x}-{secrets.token_hex(4)}"
 
 

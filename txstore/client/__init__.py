@@ -1,4 +1,8 @@
-"""Every program reaches the store through this client (docs/reference/client.md). `aio` is for asyncio."""
+"""Provides the Python client, through which programs reach the store (docs/reference/client.md).
+
+This module exports the blocking form. The asyncio form is `AsyncCluster` in `aio.py`. Both get their calls from
+`base.py`.
+"""
 
 from txstore.client.blocking import Cluster as Cluster
 from txstore.client.blocking import Lock as Lock

@@ -29,8 +29,10 @@ _CHUNK_BYTES = 32 << 10
 
 
 class AsyncioEnvironment(ClientEnvironment):
+    """Gives the client the sockets, sleep and tasks of the running event loop."""
+
     def __init__(self) -> None:
-        self._owner: tuple[asyncio.AbstractEventLoop, int] | None = None  # the loop, and the process
+        self._owner: tuple[asyncio.AbstractEventLoop, int] | None = None  # the loop, and the process id
         self._tasks: set[asyncio.Task[None]] = set()  # the loop does not keep them alive
 
     async def sleep(self, seconds: float) -> None:
@@ -44,6 +46,7 @@ class AsyncioEnvironment(ClientEnvironment):
             raise TimeoutError("timed out") from error
 
     async def _dial(self, host: str, port: int) -> AsyncSocket:
+        """Connects to the first of the host's IP addresses that accepts. Raises the last OSError if none does."""
         failure = OSError(f"no address was found for {host}")
         for ip_address in await asyncio.wrap_future(resolve(host)):
             try:
@@ -67,14 +70,18 @@ class AsyncioEnvironment(ClientEnvironment):
             self._owner = (loop, process)
         if self._owner == (loop, process):
             return False
-        if self._owner[1] == process and not self._owner[0].is_closed():
+        owner_loop, owner_process = self._owner
+        if owner_process == process and not owner_loop.is_closed():
             raise RuntimeError("this client belongs to another event loop, which is still open: give each loop its own")
         self._owner = (loop, process)
         return True
 
 
 class AsyncSocket(asyncio.BufferedProtocol):
-    """Wraps one transport. It reuses its read buffer, because allocating one per read took a third of a call's time."""
+    """Implements the client's `Socket` on one asyncio transport.
+
+    It reuses its read buffer, because allocating one per read took a third of a call's time.
+    """
 
     def __init__(self) -> None:
         self._loop = asyncio.get_running_loop()
@@ -82,7 +89,7 @@ class AsyncSocket(asyncio.BufferedProtocol):
         self._chunks: deque[bytes] = deque()
         self._error: OSError | None = None  # the error that broke the connection
         self._at_eof = False  # the peer closed the stream cleanly
-        self._is_full = False
+        self._is_full = False  # the transport has asked for a pause in writing
         self._timed_out = False  # the current wait has timed out
         self._waiter: asyncio.Future[None] | None = None
 
@@ -94,6 +101,7 @@ class AsyncSocket(asyncio.BufferedProtocol):
         try:
             await self._wait_until(lambda: not self._is_full or self._error is not None, seconds)
         except BaseException:
+            # Aborting discards the buffer, so the rest of the frame is never sent.
             self._transport.abort()
             raise
         if self._is_full and self._error is not None:
@@ -108,7 +116,9 @@ class AsyncSocket(asyncio.BufferedProtocol):
         return b""
 
     def is_idle(self) -> bool:
-        """Also polls the kernel, because the loop may not have read the pending data yet."""
+        """Returns whether the socket is open and has nothing to read. It also polls the kernel, because the loop may
+        not have read the pending data yet.
+        """
         return not (self._chunks or self._at_eof or self._transport.is_closing() or self._readable.poll(0))
 
     def close(self) -> None:
@@ -178,6 +188,8 @@ class AsyncSocket(asyncio.BufferedProtocol):
 
 
 class AsyncWakeup:
+    """Implements `Wakeup` with a future of the running loop."""
+
     def __init__(self) -> None:
         self._future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
 
@@ -190,7 +202,18 @@ class AsyncWakeup:
 
 
 class AsyncCluster(BaseCluster):
-    """Talks to one cluster. Create it with `connect`."""
+    """The asyncio client of one cluster. Create it with `AsyncCluster.connect`, and end it with `close` or `async
+    with`.
+
+    It has the options, calls and errors of `Cluster`. Await the calls, and use `async with` for transactions and locks,
+    and `async for` for `stream`, `follow` and `watch_leader`.
+
+    The tasks of an event loop share one client. It belongs to the first loop that uses it, and raises `RuntimeError` in
+    any other until that loop has closed.
+
+    A cancelled call ends at once, but its transaction may still happen. So give writes an idempotency key if you cancel
+    them, or rely on their `timeout`, which reports the outcome.
+    """
 
     _env = AsyncioEnvironment
 

@@ -12,11 +12,13 @@ from txstore.protocol import ids
 
 NOW = "-0ms"  # as `as_of`, this gives a fresh snapshot even to a query that reads no table
 
+# A point in time: a timestamp, an aware datetime, or an age as a timedelta or a text such as "-5s". "" is the present.
 AsOf = str | int | datetime | timedelta
-Duration = float | timedelta
+Duration = float | timedelta  # a float is in seconds
 
 
 def address(text: str) -> Address:
+    """Parses "host:port", where an IPv6 host may be in brackets. Raises ValueError."""
     host, colon, port = text.rpartition(":")
     if not colon or not host or not port.isdecimal() or not 0 < int(port) < 65536:
         raise ValueError(f"{text!r} is not host:port")
@@ -24,8 +26,14 @@ def address(text: str) -> Address:
 
 
 def checked_id(id: str, allows_key: bool = True) -> str:
+    """Returns `id` if it has the form of a transaction id, or of an idempotency key if allowed. Otherwise raises
+    NotFound.
+    """
     try:
-        ids.key_of(id) if allows_key and ids.is_key(id) else ids.from_text(id)
+        if allows_key and ids.is_key(id):
+            ids.key_of(id)
+        else:
+            ids.from_text(id)
     except ValueError as error:
         raise NotFound(f"no such transaction: {error}") from error
     return id
@@ -55,7 +63,9 @@ def as_of_text(as_of: AsOf) -> str:
 
 
 def token(token: int | str) -> int:
-    """Accepts a number, or a string as REST returns it. Raises BadRequest for anything else."""
+    """Returns a session token as a number. It also accepts a string, as REST returns it, and otherwise raises
+    BadRequest.
+    """
     try:
         number = int(token)
     except (TypeError, ValueError):
@@ -66,7 +76,7 @@ def token(token: int | str) -> int:
 
 
 def staleness_ms(staleness: Duration) -> int:
-    """Rounds up to whole milliseconds. Raises BadRequest unless the age is finite and not negative."""
+    """Returns `max_staleness` in milliseconds, rounded up. Raises BadRequest unless it is finite and not negative."""
     seconds = staleness.total_seconds() if isinstance(staleness, timedelta) else staleness
     if not 0 <= seconds < math.inf:
         raise BadRequest(f"`max_staleness` must be 0 or more seconds, not {staleness}; nothing was asked")
@@ -74,6 +84,7 @@ def staleness_ms(staleness: Duration) -> int:
 
 
 def timestamp(since: int | datetime) -> int:
+    """Returns `since` as a cluster timestamp. Raises BadRequest if it is negative, or a datetime without a zone."""
     if isinstance(since, int):
         if since < 0:
             raise BadRequest(f"{since} is not a timestamp; nothing was asked")

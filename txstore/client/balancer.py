@@ -1,14 +1,18 @@
-"""Orders the nodes that a call tries (decisions 007 and 028).
+"""Orders the nodes that a call tries (decisions 007 and 028 in docs/decisions/).
 
-Statements go to a *local* node, so that the failure of another host leaves no call unanswered. Without one, they go to
-the gateway that replies recommend. If that withdraws its recommendation, the client ignores others for SPREAD_S.
-Otherwise each client and each session has a *home* gateway, which knows its plans and its latest schema changes. A
-session stays there. Other calls overflow to the nodes with the fewest running calls, BATCH_CALLS at a time.
+The *gateway* is the node that takes a request and runs its statements. It is chosen by the first rule that applies:
+
+1. A *local* node, if the application has named any. The failure of another host then leaves no call unanswered.
+2. The *preferred* node, which replies recommend. If it withdraws its recommendation, the client ignores others for
+  SPREAD_S.
+3. The *home* node of the client or the session, which knows its plans and its latest schema changes. A session stays
+  there. Other calls overflow to the nodes with the fewest running calls, BATCH_CALLS at a time.
+
 Calls that run no statements go round robin.
 
 A node that failed or fell silent is *suspect*, and comes last until it answers again. Every SUSPECT_S, one call may try
-it to see whether it is back. For AVOID_S it is nobody's home, and neither is a node that has answered *unavailable*.
-A discovered address that has never answered is tried ever less often, because a firewall may hide it for good.
+it to see whether it is back. For AVOID_S it is nobody's home, and neither is a node that has answered *unavailable*. A
+discovered address that has never answered is tried ever less often, because a firewall may hide it for good.
 
 *Invariant*: a call's candidates contain each node at most once, and each address that the application gave.
 """
@@ -48,7 +52,10 @@ class Candidates:
 
 
 class LoadBalancer:
-    """Names nodes by their indexes in the directory, and is thread-safe. `running` counts the calls at a node."""
+    """Chooses the nodes for each call of one client, and remembers which have failed. It is thread-safe.
+
+    It names nodes by their indexes in the directory. `running` returns the number of calls at a node.
+    """
 
     def __init__(
         self, directory: NodeDirectory, env: ClientEnvironment, local: Sequence[int], running: Callable[[int], int]
@@ -57,12 +64,12 @@ class LoadBalancer:
         self._local = local
         self._running = running
         self._now = env.now
-        self._home = env.random()  # as a share of the list of nodes
+        self._home = env.random()  # the home's position in a list of nodes, as a fraction of its length
         self._round_robin = itertools.count(int(self._home * len(directory.serving)))
         self._lock = threading.Lock()
-        self._probe_at: dict[int, float] = {}  # of the suspects
-        self._reachable = set(directory.seeds)  # and those that have answered
-        self._first_failed_at: dict[int, float] = {}  # of the others
+        self._probe_at: dict[int, float] = {}  # the suspects, with the time at which a call may try each again
+        self._reachable = set(directory.seeds)  # the application's addresses, and all that have ever answered
+        self._first_failed_at: dict[int, float] = {}  # for the addresses that are not in `_reachable`
         self._avoid_until: dict[int, float] = {}  # oldest first
         self._preferred = ANY
         self._is_searching = True  # the client lacks the list of nodes, or has not met the recommended one
@@ -81,12 +88,15 @@ class LoadBalancer:
         return [node for node in self._local if node in self._directory.serving]
 
     def _choose(self, nodes: list[int], session: int) -> int:
+        """Returns the gateway among `nodes` for a session, or for a call without a session (0)."""
         now = self._now()
         lap, home = divmod(int(self._home * len(nodes)) + session, len(nodes))
         ring = nodes[home:] + nodes[:home]
         usable = [node for node in ring if self._avoid_until.get(node, 0.0) <= now] or ring
         if not session:
+            # Of several equally busy nodes, `min` returns the first, so calls fill the home before they overflow.
             return min(usable, key=lambda node: self._running(node) // BATCH_CALLS)
+        # Sessions with the same home differ in `lap`, so they spread over the other nodes while their home is avoided.
         return ring[0] if ring[0] in usable else usable[lap % len(usable)]
 
     def on_gateway_hint(self, sender: int, number: int) -> None:
@@ -99,7 +109,9 @@ class LoadBalancer:
             if self._now() >= self._spread_until:
                 self._preferred = node
         elif sender == self._preferred or self.is_suspect(self._preferred):
-            self._preferred, self._spread_until = ANY, self._now() + SPREAD_S
+            # The preferred node has withdrawn its recommendation, or has failed.
+            self._preferred = ANY
+            self._spread_until = self._now() + SPREAD_S
 
     def candidates(self, first: int = ANY) -> Candidates:
         """Returns all nodes, beginning with `first` unless it is suspect. That may be a node that is leaving."""
@@ -113,6 +125,9 @@ class LoadBalancer:
         return self._starting_at(0, ANY)
 
     def _starting_at(self, turn: int, first: int) -> Candidates:
+        """Returns the serving nodes, rotated by `turn`, with `first` in front. The suspects and the spare addresses
+        come last.
+        """
         serving = self._directory.serving
         start = turn % len(serving)
         nodes = serving[start:] + serving[:start]
@@ -124,13 +139,17 @@ class LoadBalancer:
         now = self._now()
         with self._lock:
             suspects = [node for node in nodes if node in self._probe_at]
+            # A suspect that is due for another try goes to the front, unless the call wants another node first.
             probes = [node for node in suspects if first in (ANY, node) and self._probe_at[node] <= now]
             self._probe_at.update(dict.fromkeys(probes, now + SUSPECT_S))
         healthy = [node for node in nodes if node not in suspects]
         return Candidates(probes + healthy, [node for node in suspects if node not in probes] + spare)
 
     def avoid(self, node: int) -> None:
-        """Avoids at most half of the nodes, because a shard without a leader makes all answer *unavailable*."""
+        """Keeps the node from being a home for AVOID_S.
+
+        At most half of the nodes are avoided, because a shard without a leader makes all of them answer *unavailable*.
+        """
         with self._lock:
             self._avoid_until.pop(node, None)
             self._avoid_until[node] = self._now() + AVOID_S
@@ -138,12 +157,15 @@ class LoadBalancer:
                 del self._avoid_until[next(iter(self._avoid_until))]
 
     def suspect(self, node: int) -> None:
+        """Marks a node that has failed or fallen silent, and sets the time of its next try."""
         self.avoid(node)
         now = self._now()
+        # An address that has never answered waits for as long as it has been failing, which doubles each pause.
         failing_s = 0.0 if node in self._reachable else now - self._first_failed_at.setdefault(node, now)
         self._probe_at[node] = now + min(max(SUSPECT_S, failing_s), MAX_SUSPECT_S)
 
     def clear(self, node: int) -> None:
+        """Records that the node has answered, so that it is not suspect."""
         with self._lock:
             self._probe_at.pop(node, None)
             self._reachable.add(node)

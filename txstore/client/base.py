@@ -44,7 +44,16 @@ T = TypeVar("T")
 
 
 class BaseCluster(BulkMixin, FeedMixin, LockMixin):
-    """Talks to one cluster. `timeout` is the default for each call, in seconds."""
+    """Defines the calls that `Cluster` and `AsyncCluster` share. Create a client with `connect`.
+
+    These rules hold for all calls:
+
+    - `timeout` is in seconds, and None stands for the default that `connect` was given.
+    - An error is a `StoreError`, whose `info.outcome` says whether the request happened.
+    - `Unavailable` means that the cluster could not serve the request in time, and that nothing happened.
+    - `BadRequest` means that an argument is invalid, and `Forbidden` that the credential or the user lacks a right.
+    - A timestamp is an integer from the cluster's clock, such as the `commit_ts` of a reply.
+    """
 
     _env: type[ClientEnvironment]  # the default, which the blocking and the asyncio subclass each set
 
@@ -76,15 +85,21 @@ class BaseCluster(BulkMixin, FeedMixin, LockMixin):
         discover: bool = True,
         env: ClientEnvironment | None = None,
     ) -> Self:
-        """Returns a client for the nodes at `"host:port,host:port"`, without connecting yet. Raises ValueError for a
-        malformed address, an unusable credential, or a limit that is not positive.
+        """Returns a client for a cluster. It opens no connection until its first call.
 
-        `secret` is a credential, whose certificate decides what the client may do. Pass the contents of its file,
-        or its path, which is reread when the file changes. `timeout` is the default for each call. A call waits if
-        all `max_connections` connections to each node are busy. An idle connection is kept for `idle_timeout`, and a
-        node that does not answer within `connect_timeout` is skipped. All times are in seconds. `local_node` has one
-        or more of the addresses, which get all calls while they answer. Without `discover`, the client uses only the
-        given addresses, and not those that it learns from the nodes.
+        - `addresses` lists some or all of the nodes, as `"host:port,host:port"`.
+        - `secret` is a credential, whose certificate decides what the client may do. Pass the contents of its file, or
+          its path, which is read again when the file changes.
+        - `timeout` is the default for each call.
+        - `max_connections` limits the connections to each node. A call waits if all of them are busy.
+        - `idle_timeout` is how long an unused connection is kept.
+        - `connect_timeout` is the time to connect and authenticate, after which the client skips a node.
+        - `local_node` has one or more of the `addresses`, separated by commas. These get all calls while they answer.
+        - `discover` lets the client also use the addresses that it learns from the nodes.
+        - `env` replaces the clock and the sockets, for tests.
+
+        All times are in seconds. Raises `ValueError` for a malformed address, an unusable credential, or a limit that
+        is not positive.
         """
         credential = load_credential(secret)
         nodes = [arguments.address(part.strip()) for part in addresses.split(",")]
@@ -93,33 +108,49 @@ class BaseCluster(BulkMixin, FeedMixin, LockMixin):
         return cls(ConnectionPool(nodes, credential, env or cls._env(), limits, local, discover), timeout)
 
     def on_behalf_of(self, user: int) -> Self:
-        """Returns a client whose transactions belong to `user`. It is cheap to create, shares this client's
-        connections, and closes with it. The program numbers its users from 1 to 16,777,215, and 0 is the program
-        itself. Other numbers raise BadRequest."""
+        """Returns a client that acts for one user of the program.
+
+        `user` is the primary key of a user in the admin, from 1 to 16,777,215, or 0 for the program itself. Other
+        numbers raise `BadRequest`. Statements run with that user's privileges, and each user has separate transactions
+        and idempotency keys. The new client is cheap to create, shares this client's connections, and closes with it.
+        """
         return type(self)(self._pool, self._timeout, user, self._channel.database, self._channel.session)
 
     def for_session(self, number: int) -> Self:
-        """Returns a client that stays at one gateway, however many other calls run there. Consecutive numbers, from 1,
-        get different gateways. It shares the connections, like `on_behalf_of`."""
+        """Returns a client that sends its requests to the same node, however many other calls run there.
+
+        Number the sessions from 1: consecutive numbers get different nodes. The new client shares this client's
+        connections, and closes with it.
+        """
         return type(self)(self._pool, self._timeout, self._channel.user, self._channel.database, number)
 
     @property
     def database(self) -> str:
+        """The name of the database that this client uses. `in_database` gives a client for another one."""
         return self._channel.database
 
     def in_database(self, name: str) -> Self:
-        """Returns a client whose statements, tables and feeds are those of this database. It shares the connections,
-        like `on_behalf_of`. Its calls raise BadRequest (3D000) if there is no such database."""
+        """Returns a client whose statements, tables and change feeds are those of the database `name`.
+
+        The new client shares this client's connections, and closes with it. Its calls raise `BadRequest` (3D000) if
+        there is no such database.
+        """
         return type(self)(self._pool, self._timeout, self._channel.user, name, self._channel.session)
 
     async def close(self) -> None:
-        """Closes the idle connections. Later calls raise Unavailable."""
+        """Closes the idle connections. Running calls still finish, and later calls raise `Unavailable`."""
         self._pool.close()
 
     async def submit(self, request: requests.Request, in_order: bool = False, fence: Fence = "") -> requests.Reply:
-        """Runs a one-shot request within its `timeout_ms`. Raises OutcomeUnknown only if its status stays unknown. With
-        `in_order`, it goes to the first address that answers, instead of the best gateway. With a `fence`, which is a
-        lock or the id of its lease, it raises LockLost unless that lock is held."""
+        """Runs a `Request` as one transaction, and returns its `Reply`. `execute`, `execute_many` and `query` build on
+        this.
+
+        The call ends within `request.timeout_ms`. Until then it retries each attempt that certainly did not happen.
+        With `in_order`, the request goes to the first address that answers, instead of the best node.
+
+        See `execute` for `fence` and the errors. If the transaction committed but its answer was lost, the reply has
+        `results_lost` and no results.
+        """
         if fence not in ("", ()):
             request = msgspec.structs.replace(request, conditions=conditions_of(fence))
         if self._channel.database != requests.DEFAULT_DATABASE:
@@ -135,8 +166,26 @@ class BaseCluster(BulkMixin, FeedMixin, LockMixin):
         idempotency_key: str | UUID = "",
         fence: Fence = "",
     ) -> requests.Result:
-        """Runs one statement as a transaction. Raises ResultsLost if it committed but the reply was lost. With an
-        `idempotency_key` it happens at most once, and every repeat returns the same result."""
+        """Runs one statement as a transaction, and returns its `Result`: `columns`, `rows`, `row_count` and `notices`.
+
+        - `params` is a list for the placeholders `$1` and `?`, or a dict for `:name`.
+        - `expect_rows` is how many rows the statement must change or return, or -1 for any number.
+        - `idempotency_key` is a UUID. A statement with a key happens at most once, and every repeat returns the first
+          result.
+        - `fence` is a named lock, the id of its lease, or a tuple of these. The transaction commits only while they are
+          held.
+
+        The client retries after conflicts and failures of nodes until `timeout` seconds have passed. It raises:
+
+        - `BadRequest` for invalid SQL or parameters. Nothing happened.
+        - `ConstraintViolation`, or `ExpectationFailed` if `expect_rows` is not met. Nothing happened.
+        - `LockLost` if a lock of `fence` is not held, or `KeyReused` if the key belongs to another request. Nothing
+          happened.
+        - `Conflict` or `Unavailable` if no retry succeeded in time. Nothing happened.
+        - `ResultsLost` if the transaction committed, but the answer with its rows was lost.
+        - `OutcomeUnknown` if the transaction may have committed. Repeat the call under its key, or pass the error's
+          `info.transaction` to the method `fence`.
+        """
         request = self._request([statement(sql, params, expect_rows)], timeout, idempotency_key)
         return _only_result(await self.submit(request, fence=fence))
 
@@ -151,9 +200,18 @@ class BaseCluster(BulkMixin, FeedMixin, LockMixin):
         session_token: int | str = 0,
         fence: Fence = "",
     ) -> requests.Reply:
-        """Runs several statements as one transaction, in one round trip. `expect_rows` is the default for each. With an
-        `idempotency_key` they happen at most once, and the reply's `repeated` says that an earlier call ran them. See
-        `query` for `session_token`, and for `as_of` and `max_staleness`, which allow only SELECTs."""
+        """Runs several statements as one transaction, in one round trip, and returns the `Reply`.
+
+        Each of the `statements` is `(sql, params)` or `(sql, params, expect_rows)`. The argument `expect_rows` is the
+        default for each. See `execute` for `idempotency_key` and `fence`. See `query` for `session_token`, and for
+        `as_of` and `max_staleness`, which allow only SELECTs.
+
+        The reply has a `Result` for each statement in `results`, and the transaction's `id`, `commit_ts` and
+        `session_token`. Its `repeated` says that an earlier call with the same key ran the statements.
+
+        The errors are those of `execute`, and `info.statement` is the index of the statement that failed. Instead of
+        raising `ResultsLost`, this call returns a reply with `results_lost` and no results.
+        """
         steps = build_statements(statements, expect_rows)
         staleness_ms = arguments.staleness_ms(max_staleness)
         request = self._request(steps, timeout, idempotency_key, as_of, staleness_ms, session_token)
@@ -168,12 +226,19 @@ class BaseCluster(BulkMixin, FeedMixin, LockMixin):
         max_staleness: Duration = 0,
         session_token: int | str = 0,
     ) -> Rows:
-        """Runs a SELECT on a snapshot and returns its rows.
+        """Runs a SELECT on a snapshot, without locks, and returns its `Rows`.
 
-        `as_of` reads the past: pass a timestamp from a reply, an aware datetime, or an age ("-5s" or a timedelta).
-        Raises SnapshotTooOld if that history is gone. `max_staleness` (seconds or a timedelta) accepts data of that
-        age, so that nearby replicas can answer. With the `session_token` of an earlier reply or `Rows`, the query sees
-        everything that the earlier request read or wrote.
+        By default, the query sees everything that was committed before it began.
+
+        - `params` is a list for the placeholders `$1` and `?`, or a dict for `:name`.
+        - `as_of` reads the past. Pass a timestamp from a reply, an aware `datetime`, or an age: a `timedelta`, or a
+          text such as `"-5s"` with the unit `ms`, `s`, `m` or `h`.
+        - `max_staleness`, in seconds or as a `timedelta`, accepts data of that age, so that nearby replicas can answer.
+        - `session_token` comes from an earlier `Reply` or `Rows`. The query sees everything that the earlier request
+          read or wrote.
+
+        Raises `BadRequest` for invalid SQL or a statement that writes, and `SnapshotTooOld` if the history at `as_of`
+        is gone. Use `stream` for a result that is too long for one reply.
         """
         steps = [statement(sql, params)]
         staleness_ms = arguments.staleness_ms(max_staleness)
@@ -183,14 +248,26 @@ class BaseCluster(BulkMixin, FeedMixin, LockMixin):
         return Rows(_only_result(reply), reply.session_token)
 
     def transaction(self, timeout: float | None = None, priority: str = "", fence: Fence = "") -> AsyncTransaction:
-        """Returns an interactive transaction, which `with` begins and commits. `timeout` applies to each call in it. To
-        keep the priority of an aborted transaction, pass its error's `info.detail["age"]` as `priority`."""
+        """Returns an interactive transaction, which has not begun yet.
+
+        `async with` begins it, and commits it at the end of the block, or rolls it back if the block raises. A
+        transaction that loses a conflict raises `Conflict`; use `run` to have it retried.
+
+        - `timeout` applies to each call in the transaction, in seconds.
+        - `priority` keeps the priority of an aborted transaction for its retry. Pass the error's `info.detail["age"]`.
+        - `fence` is a named lock, the id of its lease, or a tuple of these. The commit raises `LockLost` unless they
+          are held.
+        """
         seconds = self._seconds(timeout)
         return AsyncTransaction(self._channel, lambda: seconds, priority, fence=fence)
 
     def attach(self, id: str, timeout: float | None = None, fence: Fence = "") -> AsyncTransaction:
-        """Attaches to an open transaction, which another client may have begun. Raises NotFound for an invalid id. Its
-        requests are not numbered, so a statement whose reply is lost raises Unavailable and may have run."""
+        """Returns the open transaction with this `id`, which another client may have begun.
+
+        See `transaction` for `timeout` and `fence`. This call contacts no node, and raises `NotFound` only for a
+        malformed id. An attached transaction does not number its requests and so cannot resend them: a statement whose
+        reply is lost raises `Unavailable`, and may have run.
+        """
         seconds = self._seconds(timeout)
         txn_id = arguments.checked_id(id, allows_key=False)
         return AsyncTransaction(self._channel, lambda: seconds, id=txn_id, fence=fence)
@@ -203,63 +280,105 @@ class BaseCluster(BulkMixin, FeedMixin, LockMixin):
         fence: Fence = "",
         **kwargs: Any,
     ) -> T:
-        """Calls `function(txn, *args, **kwargs)` in an interactive transaction, commits, and returns its result. If the
-        transaction loses a conflict or its node, the function runs again in a new one of the same priority, until the
-        timeout. So it should have no other side effects."""
+        """Awaits `function(txn, *args, **kwargs)` in an interactive transaction, commits, and returns the function's
+        result.
+
+        If the transaction loses a conflict or its node, the function runs again in a new transaction of the same
+        priority. So it should have no other side effects. Any other exception rolls the transaction back, and is
+        raised.
+
+        `timeout` covers all runs together, in seconds; after it, the last error is raised. See `transaction` for
+        `fence`.
+        """
         return await run_with_retries(
             self._channel, self._seconds(timeout), lambda txn: function(txn, *args, **kwargs), fence
         )
 
     async def txn_status(self, id: str, timeout: float | None = None, since: int | datetime = 0) -> requests.TxnStatus:
-        """Returns the status of a transaction, by id or key. Raises NotFound for an id that is not from this cluster,
-        or an unknown key. For a key, pass as `since` a time or cluster timestamp from before its first use: the state
-        is then *expired* if its record may have been deleted."""
+        """Returns the `TxnStatus` of a transaction: its `state`, `outcome`, `commit_ts` and `reason`.
+
+        `id` is the id of a transaction, or an idempotency key as text. The state is `active`, `undecided`, `committed`,
+        `aborted` or `expired`. For a key, pass as `since` an aware `datetime` or a timestamp from before its first use:
+        the state is then `expired` if its record may have been deleted.
+
+        Raises `NotFound` for an id that is not from this cluster or for an unknown key, and `OutcomeUnknown` if the
+        cluster gives no answer in time.
+        """
         id = arguments.checked_id(id)
         seconds = self._seconds(timeout)
         return await look_up_status(self._channel, id, fence=False, seconds=seconds, since=arguments.timestamp(since))
 
     async def fence(self, id: str, timeout: float | None = None, since: int | datetime = 0) -> requests.TxnStatus:
-        """Works like `txn_status`, and guarantees that a transaction that has not committed yet never will. For a key,
-        this holds as long as its record is kept. An expired key is not fenced."""
+        """Aborts a transaction unless it has committed, and returns its `TxnStatus`. Use it after `OutcomeUnknown`.
+
+        Afterwards the transaction is committed or never will be. For an idempotency key, this holds as long as its
+        record is kept, and an expired key is not fenced. The arguments are those of `txn_status`.
+
+        Raises `NotFound` for an id that is not from this cluster, `Forbidden` for another user's transaction, and
+        `OutcomeUnknown` if the fence was not confirmed in time.
+        """
         id = arguments.checked_id(id)
         seconds = self._seconds(timeout)
         return await look_up_status(self._channel, id, fence=True, seconds=seconds, since=arguments.timestamp(since))
 
     async def status(self, wide: bool = True, timeout: float | None = None) -> dict[str, Any]:
-        """Returns the nodes, groups, leaders and lag. With `wide`, the contacted node also asks all others."""
+        """Returns the cluster's nodes, groups, leaders and lag, in the form of `GET /api/v1/cluster`.
+
+        With `wide`, the contacted node also asks all others. Without it, the result is only that node's own status.
+        """
         response = await self._call(lambda n, ms: messages.StatusRequest(n, wide), messages.StatusResponse, timeout)
         return response.status
 
     async def metrics(self, timeout: float | None = None) -> list[Sample]:
-        """Returns the samples of all nodes that answer, each with the label `node` (docs/reference/metrics.md)."""
+        """Returns the current metrics of all nodes that answer (docs/reference/metrics.md). Each `Sample` has the label
+        `node`.
+        """
         return (await self._call(lambda n, ms: messages.MetricsRequest(n), messages.MetricsResponse, timeout)).samples
 
     async def running(self, timeout: float | None = None) -> Workload:
-        """Returns the oldest requests and open transactions of each node in `running`, and their `locks`."""
+        """Returns a `Workload` with each node's oldest requests and open transactions in `running`, and their `locks`.
+
+        Its `omitted` counts the younger ones that are not listed, and `unreachable` lists the nodes that did not
+        answer.
+        """
         return await self._workload(lambda n, ms: messages.ActivityRequest(n), timeout)
 
     async def cancel(self, id: str, timeout: float | None = None) -> bool:
-        """Ends the transaction or read that `running` lists under `id`. Returns False if that came too late: the
-        transaction has committed, or the read is over. Only its user and operators may end it."""
+        """Ends the transaction or read that `running` lists under `id`, and returns True.
+
+        Returns False if the call came too late: the transaction has committed, or the read is over. A retry that a
+        conflict has started before has a new id, and goes on.
+
+        Raises `Forbidden` unless the caller is its user or an operator. If the cluster cannot confirm the end in time,
+        the call raises `OutcomeUnknown` for a transaction, and `Unavailable` for a read.
+        """
         try:
-            found = await self._workload(lambda n, ms: messages.CancelRequest(n, id), timeout)
+            cancelled = await self._workload(lambda n, ms: messages.CancelRequest(n, id), timeout)
         except Unavailable:
             if not is_transaction(id):
                 raise
-            found = Workload()  # the fence decides, or says that the outcome is unknown
-        newest = found.running[0].id if found.running else id  # it may have been listed before its first attempt
-        if is_transaction(newest):
-            return (await self.fence(newest, timeout)).state == requests.ABORTED
-        if found.unreachable and not found.running:
-            raise Unavailable(f"n{found.unreachable[0]} did not answer, so the read may still run there; ask again")
-        return bool(found.running)
+            cancelled = Workload()  # the fence decides, or says that the outcome is unknown
+        # A request that was listed before its first attempt may have that attempt's id by now.
+        current_id = cancelled.running[0].id if cancelled.running else id
+        if is_transaction(current_id):
+            return (await self.fence(current_id, timeout)).state == requests.ABORTED
+        if cancelled.unreachable and not cancelled.running:
+            raise Unavailable(f"n{cancelled.unreachable[0]} did not answer, so the read may still run there; ask again")
+        return bool(cancelled.running)
 
     async def statistics(self, after: Mapping[int, int] | None = None, timeout: float | None = None) -> Workload:
-        """Returns recent statistics in `periods`. `after` maps nodes to the last period that the caller has."""
+        """Returns a `Workload` whose `periods` have the nodes' recent statistics of statements, shards and keys.
+
+        To get only new periods, pass as `after` a dict from each node's number to the last period that you have of it.
+        """
         return await self._workload(lambda n, ms: messages.StatisticsRequest(n, dict(after or {})), timeout)
 
     async def table_sizes(self, timeout: float | None = None) -> Workload:
-        """Returns the last measured `sizes`, and starts a new measurement if one is due. The first call finds none."""
+        """Returns a `Workload` with the last measured `sizes` of the tables, and starts a new measurement if one is
+        due.
+
+        The call does not wait for that measurement, so the first call finds no sizes.
+        """
         return await self._workload(lambda n, ms: messages.TableSizesRequest(n), timeout)
 
     async def transactions(
@@ -270,8 +389,14 @@ class BaseCluster(BulkMixin, FeedMixin, LockMixin):
         timeout: float | None = None,
         search: TxnSearch | None = None,
     ) -> requests.TxnSummaryPage:
-        """Returns a page of the `newest`, `slow`, `aborted` or `in_doubt` transactions that the nodes remember.
-        `after` is the `next` of the previous page. Raises BadRequest for a wrong filter, limit, cursor or search."""
+        """Returns a `TxnSummaryPage` with up to `limit` (at most 200) of the transactions that the nodes remember.
+
+        - `filter` is `"newest"`, `"slow"`, `"aborted"` or `"in_doubt"`.
+        - `after` is the `next` of the previous page, which is `""` on the last page.
+        - `search` selects transactions by the text of a statement, by a table or by a key.
+
+        Raises `BadRequest` for an invalid filter, limit, cursor or search.
+        """
 
         def make_request(request_id: int, ms: int) -> messages.TransactionsRequest:
             if search is None or search == TxnSearch():
@@ -281,8 +406,11 @@ class BaseCluster(BulkMixin, FeedMixin, LockMixin):
         return (await self._call(make_request, messages.TransactionsResponse, timeout)).page
 
     async def trace(self, id: str, timeout: float | None = None) -> requests.Trace:
-        """Returns the remembered steps and the status of a transaction, by id or key. Raises NotFound for an id that is
-        not from this cluster, or a key under which nothing was committed."""
+        """Returns the `Trace` of a transaction: its `status`, and the `steps` that the nodes still remember.
+
+        `id` is the id of a transaction, or an idempotency key as text. Raises `NotFound` for an id that is not from
+        this cluster, or for a key under which nothing was committed.
+        """
         txn_id = arguments.checked_id(id)
         if ids.is_key(txn_id):
             txn_id = (await self.txn_status(txn_id, timeout)).transaction
@@ -293,9 +421,14 @@ class BaseCluster(BulkMixin, FeedMixin, LockMixin):
     async def commits(
         self, commit_group: str, first_ts: int, last_ts: int, after: str = "", timeout: float | None = None
     ) -> requests.CommitsPage:
-        """Returns a page of the transactions that the group `commit_group` committed from `first_ts` to `last_ts`.
-        `after` is the `next` of the previous page. Raises NotFound for an unknown group, BadRequest for a wrong
-        range."""
+        """Returns a `CommitsPage` of the transactions that one group committed from the timestamp `first_ts` to
+        `last_ts`.
+
+        `commit_group` names the group, such as `"c1"`. The page's `ids` maps commit timestamps to transaction ids. Pass
+        its `next` as `after` until that is `""`; a page may be empty although more follow.
+
+        Raises `NotFound` for an unknown group, and `BadRequest` for an invalid range.
+        """
         response = await self._call(
             lambda n, ms: messages.CommitsRequest(n, commit_group, first_ts, last_ts, after),
             messages.CommitsResponse,
@@ -306,9 +439,14 @@ class BaseCluster(BulkMixin, FeedMixin, LockMixin):
     async def annotate(
         self, annotations: Iterable[tuple[str, int, str, str, str]], timeout: float | None = None
     ) -> None:
-        """Adds steps that this program took elsewhere, such as in its own databases, to the traces of transactions. An
-        annotation is (id, microseconds since 1970, step, group, detail): `(reply.id, at_us, "prepared", "billing",
-        "")`. A call takes at most 500 of them. If it raises an error, the nodes keep none of them."""
+        """Adds steps that this program took elsewhere, such as in its own databases, to the traces of transactions.
+
+        An annotation is (transaction id, microseconds since 1970, step, group, detail), for example `(reply.id, at_us,
+        "prepared", "billing", "")`. The group names the place of the step. A call takes at most 500 annotations, and
+        each text has at most 200 characters.
+
+        Raises `BadRequest` for a malformed annotation. If the nodes refuse one annotation, they keep none.
+        """
         try:
             checked = msgspec.convert(list(annotations), list[requests.TraceAnnotation])
         except msgspec.ValidationError as error:
@@ -316,7 +454,10 @@ class BaseCluster(BulkMixin, FeedMixin, LockMixin):
         await self._call(lambda n, ms: messages.AnnotateRequest(n, checked), messages.AnnotateResponse, timeout)
 
     async def databases(self, name: str = "", timeout: float | None = None) -> list[requests.DatabaseInfo]:
-        """Returns all databases in the order of their names, or only the one with this `name`, if it exists."""
+        """Returns a `DatabaseInfo` for each database, in the order of their names.
+
+        With a `name`, the list has only that database, and is empty if there is none.
+        """
         response = await self._call(
             lambda n, ms: messages.DatabasesRequest(n, name, ms), messages.DatabasesResponse, timeout
         )
@@ -325,61 +466,93 @@ class BaseCluster(BulkMixin, FeedMixin, LockMixin):
     async def tables(
         self, after: str = "", limit: int | None = None, timeout: float | None = None
     ) -> list[requests.TableInfo]:
-        """Returns up to `limit` tables whose names come after `after`, in bytewise order."""
-        found: list[requests.TableInfo] = []
-        while limit is None or len(found) < limit:
-            page_size = TABLES_PER_PAGE if limit is None else min(TABLES_PER_PAGE, limit - len(found))
-            page = await self._tables("", found[-1].name if found else after, page_size, timeout)
-            found += page
+        """Returns a `TableInfo` for each table of this client's database, in the bytewise order of their names.
+
+        The list begins after the name `after`, and has at most `limit` tables unless that is None. The client fetches
+        500 tables at a time, and `timeout` applies to each fetch.
+        """
+        tables: list[requests.TableInfo] = []
+        while limit is None or len(tables) < limit:
+            page_size = TABLES_PER_PAGE if limit is None else min(TABLES_PER_PAGE, limit - len(tables))
+            page = await self._tables("", tables[-1].name if tables else after, page_size, timeout)
+            tables += page
             if len(page) < page_size:
                 break
-        return found
+        return tables
 
     async def table(self, name: str, timeout: float | None = None) -> requests.TableInfo:
-        """Returns a table by its name in the catalog (`accounts`, without quotes). Raises NotFound."""
-        found = await self._tables(name, after="", page_size=1, timeout=timeout) if name else []
-        if not found:
+        """Returns a table's `TableInfo`: its `name`, `version`, `columns`, `primary_key`, `shard_by` and `checks`.
+
+        `name` is spelled as in the catalog, such as `accounts`, without quotes. Raises `NotFound` if there is no such
+        table.
+        """
+        matches = await self._tables(name, after="", page_size=1, timeout=timeout) if name else []
+        if not matches:
             raise NotFound(f'relation "{name}" does not exist', sqlstate="42P01")
-        return found[0]
+        return matches[0]
 
     async def definitions(self, timeout: float | None = None) -> list[requests.SchemaObject]:
-        """Returns the objects of all databases, by their ids. A schema change between two pages may show in part."""
-        found: list[requests.SchemaObject] = []
+        """Returns a `SchemaObject` for each table, index, view and other object of all databases, in the order of their
+        ids.
+
+        Each has its `name`, its `kind`, the `script` that creates it, and the names of the objects that it `needs`. The
+        client fetches them in pages, so a concurrent schema change may show in part. Raises `Forbidden` unless the
+        caller may read all tables.
+        """
+        objects: list[requests.SchemaObject] = []
 
         def make_request(request_id: int, ms: int) -> messages.DefinitionsRequest:
-            return messages.DefinitionsRequest(request_id, found[-1].id if found else 0, ms)
+            return messages.DefinitionsRequest(request_id, objects[-1].id if objects else 0, ms)
 
         while page := (await self._call(make_request, messages.DefinitionsResponse, timeout)).definitions:
-            found.extend(page)
-        return found
+            objects.extend(page)
+        return objects
 
     async def access_summary(self, roles: list[int], timeout: float | None = None) -> AccessSummary:
-        """Tells the cluster's own programs what the roles with these ids own or were granted."""
+        """Returns an `AccessSummary` of the roles with these ids. Only the cluster's own programs use this.
+
+        It names an `object` that one of the roles owns or was granted, and says whether they `may_write`.
+        """
         response = await self._call(
             lambda n, ms: messages.AccessRequest(n, roles, ms), messages.AccessResponse, timeout
         )
         return response.summary
 
     async def roles_version(self, timeout: float | None = None) -> RolesVersion:
-        """Tells the cluster's own programs which list of roles the nodes have."""
+        """Returns the `version` and the `digest` of the nodes' list of roles.
+
+        Only the cluster's own programs use this.
+        """
         response = await self._call(messages.RolesRequest, messages.RolesResponse, timeout)
         return response.roles
 
     async def versions(self, scan: VersionScan, timeout: float | None = None) -> VersionsPage:
-        """Returns a page of what backups consist of. Raises SnapshotTooOld, or Forbidden for any user but 0."""
+        """Returns the page of row versions that `scan` asks for. Backups consist of these pages.
+
+        Only the cluster's own programs use this: it raises `Forbidden` for any user but 0. Raises `SnapshotTooOld` if
+        the history that `scan` needs is gone.
+        """
         response = await self._call(
             lambda n, ms: messages.VersionsRequest(n, scan, ms), messages.VersionsResponse, timeout
         )
         return response.page
 
     async def shards(self, timeout: float | None = None) -> list[requests.ShardInfo]:
-        """Returns every shard with its slots and nodes, `s0` first."""
+        """Returns a `ShardInfo` for each shard: its `name`, its hash `slots`, its `members` and its `leader`.
+
+        The list begins with `s0`, which holds the catalog and has no slots.
+        """
         return (await self._call(lambda n, ms: messages.ShardsRequest(n), messages.ShardsResponse, timeout)).shards
 
     async def transfer_leader(self, group: str, node: int, timeout: float | None = None) -> requests.Leadership:
-        """Makes the node the group's leader, and returns once it leads. Raises NotFound if the group does not exist or
-        has no replica there, and Unavailable while the node is down or far behind. The group's preferred leader takes
-        over again the next time that it returns from an outage."""
+        """Makes the node with the number `node` the leader of `group`, such as `"s1"`, and returns once it leads.
+
+        The result has the `group`, its `leader`, and the leader's `epoch`. The group's preferred leader takes over
+        again the next time that it returns from an outage.
+
+        The call needs the operators' credential. Raises `NotFound` if the group does not exist or has no replica on
+        that node, and `Unavailable` while the node is down or far behind.
+        """
 
         def make_request(request_id: int, ms: int) -> messages.TransferLeaderRequest:
             return messages.TransferLeaderRequest(request_id, group, node, ms)
@@ -387,37 +560,66 @@ class BaseCluster(BulkMixin, FeedMixin, LockMixin):
         return (await self._call(make_request, messages.TransferLeaderResponse, timeout)).leadership
 
     async def add_node(self, node: int, timeout: float | None = None) -> requests.NodeRemovals:
-        """Admits a node, and returns once that is recorded. Raises NotFound if the node has not asked to join."""
+        """Admits the node with the number `node` to the cluster, and returns once that is recorded.
+
+        The result lists the nodes that are `leaving` and those that were `removed`. The call needs the operators'
+        credential. Raises `NotFound` if the node has not asked to join.
+        """
         return await self._change_nodes("add", node, successor=0, fewer_replicas=False, timeout=timeout)
 
     async def remove_node(
         self, node: int, fewer_replicas: bool = False, timeout: float | None = None
     ) -> requests.NodeRemovals:
-        """Removes a node, and returns once that is recorded; its replicas then move in the background. Raises
-        BadRequest if too few nodes would remain for all replicas, unless `fewer_replicas` is set."""
+        """Removes the node with the number `node`, and returns once that is recorded. Its replicas move in the
+        background.
+
+        The result lists the nodes that are `leaving` and those that were `removed`. The call needs the operators'
+        credential. Raises `BadRequest` if too few nodes would remain for all replicas, unless `fewer_replicas` is set.
+        """
         return await self._change_nodes("remove", node, successor=0, fewer_replicas=fewer_replicas, timeout=timeout)
 
     async def replace_node(self, node: int, successor: int, timeout: float | None = None) -> requests.NodeRemovals:
-        """Replaces a live or dead node with `successor`, which must have been added. Returns once that is recorded; the
-        replicas then move in the background."""
+        """Replaces a live or dead `node` with `successor`, and returns once that is recorded.
+
+        Both are numbers of nodes, and the successor must have been added with `add_node`. The replicas move in the
+        background. The result lists the nodes that are `leaving` and those that were `removed`. The call needs the
+        operators' credential.
+        """
         return await self._change_nodes("replace", node, successor, fewer_replicas=False, timeout=timeout)
 
     async def placement(self, timeout: float | None = None) -> PlacementView:
-        """Returns the nodes, the groups with their sizes and loads, and the balancer's moves and settings."""
+        """Returns a `PlacementView`, which shows where the replicas are and what the balancer does.
+
+        It has the `nodes`, the `groups` with their sizes and loads, the running and recent `moves`, the `obstacles`,
+        and the balancer's `settings`.
+        """
         return (await self._call(messages.PlacementRequest, messages.PlacementResponse, timeout)).view
 
     async def split_shard(self, shard: str, timeout: float | None = None) -> PlacementView:
-        """Orders a split, and returns once that is recorded. A shard that has split already is no error. Raises
-        NotFound, or BadRequest with the reason why the shard cannot split now."""
+        """Orders a split of `shard`, such as `"s1"`, and returns the `PlacementView` once the order is recorded.
+
+        The split runs in the background, and a shard that has split already is no error. The call needs the operators'
+        credential. Raises `NotFound` for an unknown shard, or `BadRequest` with the reason why the shard cannot split
+        now.
+        """
         return await self._order(SplitShard(shard), timeout)
 
     async def move_replica(self, group: str, source: int, target: int, timeout: float | None = None) -> PlacementView:
-        """Orders a replica from the node `source` to `target`, and returns once that is recorded. Raises NotFound, or
-        BadRequest with the reason. Unless the balancer is paused, it evens out an imbalance that this causes."""
+        """Orders the replica of `group` on the node `source` to move to the node `target`.
+
+        Returns the `PlacementView` once the order is recorded; the move runs in the background. Unless the balancer is
+        paused, it evens out an imbalance that the move causes.
+
+        The call needs the operators' credential. Raises `NotFound`, or `BadRequest` with the reason for a refusal.
+        """
         return await self._order(MoveReplica(group, source, target), timeout)
 
     async def configure_balancer(self, /, timeout: float | None = None, **changes: int) -> PlacementView:
-        """Changes fields of BalancerSettings, as in `is_paused=True` or `replicas=5`. Raises BadRequest."""
+        """Changes settings of the balancer, and returns the `PlacementView` once the change is recorded.
+
+        The keywords are fields of `BalancerSettings`, as in `is_paused=True` or `replicas=5`. The call needs the
+        operators' credential. Raises `BadRequest` for an unknown setting or an invalid value.
+        """
         if not all(type(value) in (int, bool) and 0 <= value < 1 << 63 for value in changes.values()):
             raise BadRequest(f"the balancer's settings are whole numbers from 0 on, unlike {changes}; nothing happened")
         return await self._order(ChangeSettings(changes), timeout)
@@ -437,6 +639,8 @@ class BaseCluster(BulkMixin, FeedMixin, LockMixin):
         return (await self._call(make_request, messages.ChangeNodesResponse, timeout)).nodes
 
     async def _tables(self, name: str, after: str, page_size: int, timeout: float | None) -> list[requests.TableInfo]:
+        """Fetches one page of the tables after `after`, or only the table `name` unless that is ""."""
+
         def make_request(request_id: int, ms: int) -> messages.TablesRequest:
             return messages.TablesRequest(request_id, name, after, page_size, ms, self._channel.database)
 
@@ -446,7 +650,11 @@ class BaseCluster(BulkMixin, FeedMixin, LockMixin):
         return (await self._call(make_request, messages.WorkloadResponse, timeout)).workload
 
     async def _call(self, make_request: RequestFactory, response: type[Response], timeout: float | None) -> Response:
-        """Sends a request that is safe to repeat."""
+        """Sends a request that is safe to repeat, and returns the answer of the type `response`.
+
+        `make_request` gets the request's id and the milliseconds that are left. The lambdas above call them `n` and
+        `ms`.
+        """
         return await call_any_node(self._channel, make_request, response, self._seconds(timeout))
 
     def _request(
@@ -458,6 +666,7 @@ class BaseCluster(BulkMixin, FeedMixin, LockMixin):
         staleness_ms: int = 0,
         session_token: int | str = 0,
     ) -> requests.Request:
+        """Checks the caller's arguments, and builds a one-shot request from them."""
         key = arguments.key(key)
         timeout_ms = round(self._seconds(timeout) * 1000)
         return requests.Request(
@@ -465,6 +674,7 @@ class BaseCluster(BulkMixin, FeedMixin, LockMixin):
         )
 
     def _seconds(self, timeout: float | None) -> float:
+        """Returns `timeout`, or the client's default for None. Raises BadRequest unless it is positive and finite."""
         if timeout is None:
             return self._timeout
         if not 0 < timeout < math.inf:
@@ -473,6 +683,7 @@ class BaseCluster(BulkMixin, FeedMixin, LockMixin):
 
 
 def _only_result(reply: requests.Reply) -> requests.Result:
+    """Returns the result of a request's single statement. Raises ResultsLost if the reply lacks it."""
     if reply.results_lost:
         raise ResultsLost("the transaction is committed, but its answer was lost", transaction=reply.id)
     return reply.results[0]

@@ -29,7 +29,15 @@ T = TypeVar("T")
 
 
 class Lock:
-    """`with` acquires and releases it. A thread renews its lease. `AsyncLock` describes the methods."""
+    """A named lock, which `Cluster.lock` and `Cluster.campaign` return.
+
+    `with` acquires it, or raises `LockNotAvailable` if it is not free in time. A background thread renews its lease.
+    The end of the block releases it, and raises `LockLost` if it was lost within the block, unless the block has raised
+    an error of its own.
+
+    Pass the lock as the `fence` of a transaction, which then commits only while the lock is held. One thread uses a
+    lock at a time, and it is not reentrant.
+    """
 
     def __init__(self, inner: AsyncLock) -> None:
         self._inner = inner
@@ -43,30 +51,50 @@ class Lock:
 
     @property
     def is_held(self) -> bool:
+        """Whether the lock was acquired, and has been neither released nor lost since."""
         return self._inner.is_held
 
     @property
     def is_lost(self) -> bool:
+        """Whether the last lease ended before its release, so that another may have held the lock."""
         return self._inner.is_lost
 
     @property
     def lease(self) -> str:
+        """The id of the last lease, which another process can use as a `fence`. Raises `BadRequest` before the first
+        `acquire`.
+        """
         return self._inner.lease
 
     @property
     def token(self) -> int:
+        """A number that is greater for every later holder, so that other systems can refuse former holders.
+
+        Raises `BadRequest` before the first `acquire`.
+        """
         return self._inner.token
 
     def acquire(self, blocking: bool = True, timeout: float | None = None) -> bool:
+        """Takes the lock and returns True, or returns False if it is not free in time.
+
+        The call waits for up to `timeout` seconds, or not at all unless it is `blocking`. Without arguments, it waits
+        as `Cluster.lock` was told to. Raises `BadRequest` if this object already holds the lock.
+        """
         return run(self._inner.acquire(blocking, timeout))
 
     def release(self) -> None:
+        """Releases the lock. Does nothing if it was not acquired, or is already released.
+
+        Raises `LockLost` if the lock was lost before. If no node answers, the lease just expires.
+        """
         run(self._inner.release())
 
 
 def _blocking_in_txn(
     call: Callable[Concatenate[AsyncTransaction, P], Coroutine[Any, Any, T]],
 ) -> Callable[Concatenate[Transaction, P], T]:
+    """Turns a coroutine method of `AsyncTransaction` into a method of `Transaction`, with the same docstring."""
+
     @wraps(call)
     def blocking(txn: Transaction, /, *args: P.args, **kwargs: P.kwargs) -> T:
         return run(call(txn._inner, *args, **kwargs))
@@ -75,7 +103,15 @@ def _blocking_in_txn(
 
 
 class Transaction:
-    """`with` begins the transaction, and commits or rolls back at the end. Use it from one thread at a time."""
+    """An interactive transaction, which `Cluster.transaction` returns and `Cluster.run` passes to its function.
+
+    `with` begins the transaction, and commits it at the end of the block, or rolls it back if the block raises. It sees
+    its own writes, and locks what it reads and writes until it ends. Use it from one thread at a time.
+
+    A failed statement changes nothing, and further statements raise `TransactionAborted` (25P02) until a `rollback_to`.
+    After a lost conflict, every call but `rollback` raises the same `Conflict`. After the end, every call raises
+    `BadRequest`.
+    """
 
     def __init__(self, inner: AsyncTransaction) -> None:
         self._inner = inner
@@ -89,17 +125,17 @@ class Transaction:
 
     @property
     def id(self) -> str:
-        """Returns the id, which is empty before `begin`."""
+        """The transaction's id, which `txn_status`, `fence` and `attach` take. It is `""` before `begin`."""
         return self._inner.id
 
     @property
     def info(self) -> OpenTxnInfo | None:
-        """Returns the time limits, or None before `begin` and if another program began the transaction."""
+        """The time limits `idle_ms` and `lifetime_ms`, or None before `begin` and for a transaction from `attach`."""
         return self._inner.info
 
     @property
     def reply(self) -> Reply | None:
-        """Returns the result of `commit`, or None before it."""
+        """The result of `commit`, or None before it."""
         return self._inner.reply
 
     begin = _blocking_in_txn(AsyncTransaction.begin)
@@ -114,12 +150,16 @@ class Transaction:
 
 
 class _BlockingCluster(BaseCluster):
+    """Holds the coroutines behind a `Cluster`. In its environment they block, and never suspend."""
+
     _env = BlockingEnvironment
 
 
 def _blocking(
     call: Callable[Concatenate[BaseCluster, P], Coroutine[Any, Any, T]],
 ) -> Callable[Concatenate[Cluster, P], T]:
+    """Turns a coroutine method of `BaseCluster` into a method of `Cluster`, with the same docstring."""
+
     @wraps(call)
     def blocking(cluster: Cluster, /, *args: P.args, **kwargs: P.kwargs) -> T:
         return run(call(cluster._base, *args, **kwargs))
@@ -128,6 +168,8 @@ def _blocking(
 
 
 def _blocking_lock(call: Callable[Concatenate[BaseCluster, P], AsyncLock]) -> Callable[Concatenate[Cluster, P], Lock]:
+    """Turns a method that returns an `AsyncLock` into one that returns a `Lock`."""
+
     @wraps(call)
     def blocking(cluster: Cluster, /, *args: P.args, **kwargs: P.kwargs) -> Lock:
         return Lock(call(cluster._base, *args, **kwargs))
@@ -136,7 +178,17 @@ def _blocking_lock(call: Callable[Concatenate[BaseCluster, P], AsyncLock]) -> Ca
 
 
 class Cluster:
-    """Talks to one cluster. Create it with `connect`."""
+    """The blocking client of one cluster. Create it with `Cluster.connect`, and end it with `close` or a `with` block.
+
+    One client serves a whole process: any number of threads may share it, and it survives a fork. These rules hold for
+    all calls:
+
+    - `timeout` is in seconds, and None stands for the default that `connect` was given.
+    - An error is a `StoreError`, whose `info.outcome` says whether the request happened.
+    - `Unavailable` means that the cluster could not serve the request in time, and that nothing happened.
+    - `BadRequest` means that an argument is invalid, and `Forbidden` that the credential or the user lacks a right.
+    - A timestamp is an integer from the cluster's clock, such as the `commit_ts` of a reply.
+    """
 
     def __init__(self, base: BaseCluster) -> None:
         self._base = base
@@ -155,7 +207,22 @@ class Cluster:
         discover: bool = True,
         env: ClientEnvironment | None = None,
     ) -> Cluster:
-        """Returns a client for the nodes at `"host:port,host:port"`. `BaseCluster.connect` describes the options."""
+        """Returns a client for a cluster. It opens no connection until its first call.
+
+        - `addresses` lists some or all of the nodes, as `"host:port,host:port"`.
+        - `secret` is a credential, whose certificate decides what the client may do. Pass the contents of its file, or
+          its path, which is read again when the file changes.
+        - `timeout` is the default for each call.
+        - `max_connections` limits the connections to each node. A call waits if all of them are busy.
+        - `idle_timeout` is how long an unused connection is kept.
+        - `connect_timeout` is the time to connect and authenticate, after which the client skips a node.
+        - `local_node` has one or more of the `addresses`, separated by commas. These get all calls while they answer.
+        - `discover` lets the client also use the addresses that it learns from the nodes.
+        - `env` replaces the clock and the sockets, for tests.
+
+        All times are in seconds. Raises `ValueError` for a malformed address, an unusable credential, or a limit that
+        is not positive.
+        """
         return cls(
             _BlockingCluster.connect(
                 addresses,
@@ -177,33 +244,70 @@ class Cluster:
         self.close()
 
     def on_behalf_of(self, user: int) -> Cluster:
-        """See `BaseCluster.on_behalf_of`."""
+        """Returns a client that acts for one user of the program.
+
+        `user` is the primary key of a user in the admin, from 1 to 16,777,215, or 0 for the program itself. Other
+        numbers raise `BadRequest`. Statements run with that user's privileges, and each user has separate transactions
+        and idempotency keys. The new client is cheap to create, shares this client's connections, and closes with it.
+        """
         return Cluster(self._base.on_behalf_of(user))
 
     def for_session(self, number: int) -> Cluster:
-        """See `BaseCluster.for_session`."""
+        """Returns a client that sends its requests to the same node, however many other calls run there.
+
+        Number the sessions from 1: consecutive numbers get different nodes. The new client shares this client's
+        connections, and closes with it.
+        """
         return Cluster(self._base.for_session(number))
 
     @property
     def database(self) -> str:
+        """The name of the database that this client uses. `in_database` gives a client for another one."""
         return self._base.database
 
     def in_database(self, name: str) -> Cluster:
-        """See `BaseCluster.in_database`."""
+        """Returns a client whose statements, tables and change feeds are those of the database `name`.
+
+        The new client shares this client's connections, and closes with it. Its calls raise `BadRequest` (3D000) if
+        there is no such database.
+        """
         return Cluster(self._base.in_database(name))
 
     def transaction(self, timeout: float | None = None, priority: str = "", fence: Fence = "") -> Transaction:
-        """See `BaseCluster.transaction`."""
+        """Returns an interactive transaction, which has not begun yet.
+
+        `with` begins it, and commits it at the end of the block, or rolls it back if the block raises. A transaction
+        that loses a conflict raises `Conflict`; use `run` to have it retried.
+
+        - `timeout` applies to each call in the transaction, in seconds.
+        - `priority` keeps the priority of an aborted transaction for its retry. Pass the error's `info.detail["age"]`.
+        - `fence` is a named lock, the id of its lease, or a tuple of these. The commit raises `LockLost` unless they
+          are held.
+        """
         return Transaction(self._base.transaction(timeout, priority, fence))
 
     def attach(self, id: str, timeout: float | None = None, fence: Fence = "") -> Transaction:
-        """See `BaseCluster.attach`."""
+        """Returns the open transaction with this `id`, which another client may have begun.
+
+        See `transaction` for `timeout` and `fence`. This call contacts no node, and raises `NotFound` only for a
+        malformed id. An attached transaction does not number its requests and so cannot resend them: a statement whose
+        reply is lost raises `Unavailable`, and may have run.
+        """
         return Transaction(self._base.attach(id, timeout, fence))
 
     def run(
         self, function: Callable[..., T], *args: Any, timeout: float | None = None, fence: Fence = "", **kwargs: Any
     ) -> T:
-        """See `BaseCluster.run`."""
+        """Calls `function(txn, *args, **kwargs)` in an interactive transaction, commits, and returns the function's
+        result.
+
+        If the transaction loses a conflict or its node, the function runs again in a new transaction of the same
+        priority. So it should have no other side effects. Any other exception rolls the transaction back, and is
+        raised.
+
+        `timeout` covers all runs together, in seconds; after it, the last error is raised. See `transaction` for
+        `fence`.
+        """
 
         async def work(txn: AsyncTransaction) -> T:
             return function(Transaction(txn), *args, **kwargs)
@@ -219,7 +323,11 @@ class Cluster:
         as_of: AsOf = "",
         shard: str = "",
     ) -> Iterator[list[Value]]:
-        """See `BaseCluster.stream`."""
+        """Yields the rows of a SELECT's result of any length, each as a list, from one snapshot.
+
+        It fetches them with `page`, which describes the arguments and errors. `timeout` applies to each page. The
+        iterator holds nothing on the nodes, so the caller may stop at any time.
+        """
         page = None
         while page is None or page.next:
             page = self.page(sql, params, "" if page is None else page.next, page_rows, timeout, as_of, shard)
@@ -228,11 +336,18 @@ class Cluster:
     def follow(
         self, table: str, after: AsOf = "", limit: int = PAGE_CHANGES, timeout: float | None = None
     ) -> Iterator[Changes]:
-        """See `FeedMixin.follow`."""
+        """Yields the pages of a table's changes for ever, and an empty one each second while nothing changes.
+
+        See `changes` for the arguments and the pages; `timeout` applies to each page. The iterator outlasts an
+        unavailable cluster, and raises the other errors of `changes`.
+        """
         return read_feed(lambda: self, table, after, limit=limit, timeout=timeout)
 
     def watch_leader(self, name: str, timeout: float | None = None) -> Iterator[Claim | None]:
-        """See `LockMixin.watch_leader`."""
+        """Yields the leader of the election `name`, as `leader` returns it, and then each change, for ever.
+
+        It polls four times a second, so it may miss a shorter term. `timeout` applies to each poll.
+        """
         current = self.leader(name, timeout)
         while True:
             yield current
@@ -285,7 +400,9 @@ class Cluster:
 
 
 def read_feed(client: Callable[[], Cluster], table: str, position: AsOf, **options: Any) -> Iterator[Changes]:
-    """Runs a `FeedReader` in the caller's thread."""
+    """Yields the pages of a `FeedReader` with these arguments, in the caller's thread. It calls `client` for each
+    request.
+    """
     reader = FeedReader(lambda: client()._base, table, position, **options)
     while True:
         yield run(reader.__anext__())

@@ -17,11 +17,19 @@ T = TypeVar("T")
 
 
 class Cancelled(BaseException):
-    """This thread's scope was cancelled. Like asyncio's CancelledError, it passes through `except Exception`."""
+    """Raised by a blocking call whose `CancelScope` was cancelled.
+
+    Like asyncio's `CancelledError`, it passes through `except Exception`. A transaction that was committing may have
+    happened.
+    """
 
 
 class CancelScope:
-    """Covers the calls that one thread makes in one `with` block."""
+    """Lets another thread stop the blocking calls that one thread makes inside `with scope:`.
+
+    After `cancel`, the current call and all later ones in the block raise `Cancelled`, and `is_cancelled` is True. The
+    client does not look up the outcome of a cancelled call. With asyncio, cancel the task instead.
+    """
 
     def __init__(self) -> None:
         self.is_cancelled = False
@@ -43,6 +51,9 @@ class CancelScope:
                 self._interrupt()
 
     def wait(self, wait: Callable[[], T], interrupt: Callable[[], object]) -> T:
+        """Returns `wait()`, or raises `Cancelled`. Meanwhile, `cancel` calls `interrupt()` to end the wait. The client
+        calls this.
+        """
         with self._lock:
             if self.is_cancelled:
                 raise Cancelled

@@ -38,8 +38,11 @@ class EndOfStream(ConnectionError):
 
 
 class Connection:
-    """Create it with `open`. `bytes_received` lets a caller see that a long message is still arriving. `node_id` is the
-    node number from the handshake, and `bundle` is the credential that the handshake used."""
+    """An authenticated TLS connection to one node. Create it with `open`.
+
+    `bytes_received` lets a caller see that a long message is still arriving. `node_id` and `cluster_id` come from the
+    handshake, before which they are 0 and b"". `bundle` is the credential that the handshake used.
+    """
 
     __slots__ = (
         "__weakref__",
@@ -102,6 +105,7 @@ class Connection:
         caller need not be woken before `min_bytes` bytes have arrived or the time is up."""
         if not self._bodies:
             deadline = Deadline(self._env, seconds)
+            # The socket counts encrypted bytes. The rest of a message that has begun to arrive may be of any length.
             wanted = 1 if min_bytes == 1 or self._is_within_message() else min_bytes + RECORD_OVERHEAD_BYTES
             self._feed(await self._receive_chunk(seconds, wanted))
             while not self._bodies:
@@ -121,8 +125,9 @@ class Connection:
         self._socket.abandon()
 
     async def _run_handshake(self, deadline: Deadline, grace_s: float) -> None:
+        """Runs the TLS handshake, checks that the peer has a node's certificate, and reads the node's introduction."""
         try:
-            self._feed(b"")
+            self._feed(b"")  # makes TLS produce its first message
             while not self._tls.is_established:
                 if output := self._tls.output():
                     await self._socket.send(output, deadline.left())
@@ -157,10 +162,12 @@ class Connection:
         return chunk
 
     def _feed(self, chunk: bytes) -> None:
+        """Decrypts received bytes, and queues the messages that they complete."""
         try:
             self._bodies.extend(self._decoder.feed(self._tls.decrypt(chunk)))
         except ssl.SSLError as error:
-            failure = explain(error, is_dialler=True)  # after the handshake, a request may have been sent
+            failure = explain(error, is_dialler=True)
+            # After the handshake, a request may have been sent, so the error must count as a lost connection.
             raise (self._fail(str(failure)) if self.node_id else failure) from error
         except FrameError as error:
             raise self._fail(str(error)) from error
@@ -172,5 +179,6 @@ class Connection:
         return EndOfStream(f"the connection to {self._name} is lost: closed by the other end")
 
     def _fail(self, reason: str) -> ConnectionError:
+        """Closes the connection, and returns the error for the caller to raise."""
         self.close()
         return ConnectionError(f"the connection to {self._name} is lost: {reason}")

@@ -15,8 +15,11 @@ from txstore.protocol.messages import NodeList
 
 
 class NodeDirectory:
-    """`serving` has the indexes of the addresses that should get new work. `spare` has the other addresses that the
-    application gave, which are the last resort. Readers need no lock, but callers of `update` do."""
+    """Lists the addresses that a client knows. The pool and the balancer name each by its index in `addresses`.
+
+    `seeds` has the indexes of the addresses that the application gave. `serving` has those that should get new work,
+    and `spare` has the other seeds, which are the last resort. Readers need no lock, but callers of `update` do.
+    """
 
     def __init__(self, seeds: Sequence[Address], discovers: bool) -> None:
         self.addresses = list(seeds)
@@ -27,7 +30,7 @@ class NodeDirectory:
         self._discovers = discovers
         self._adopts_addresses = False
         self._cluster_id = b""
-        self._slot = -1
+        self._slot = -1  # the version of the newest list, which is a slot in the log of `s0`; -1 before any
 
     @property
     def has_list(self) -> bool:
@@ -41,14 +44,18 @@ class NodeDirectory:
         self._slot = nodes.slot
         self._adopts_addresses |= self._discovers and self.addresses[sender] in nodes.addresses.values()
         if self._adopts_addresses:
-            known = {self._index(node, address) for node, address in nodes.addresses.items()}
+            listed = {self._index(node, address) for node, address in nodes.addresses.items()}
         else:
-            known = set(self.seeds)
-        self.serving = sorted(known.difference(map(self.index_of.get, nodes.leaving)) or known)
+            listed = set(self.seeds)
+        # Leaving nodes get no new work, unless no others are left.
+        self.serving = sorted(listed.difference(map(self.index_of.get, nodes.leaving)) or listed)
         self.spare = [index for index in self.seeds if index not in self.serving]
 
     def _index(self, node: int, address: Address) -> int:
-        """A given address at which the client has met the node goes before the listed one."""
+        """Returns the index at which to reach a listed node, and adds its address if that is new.
+
+        A seed at which the client has met the node takes precedence over the listed address.
+        """
         if self.index_of.get(node) not in self.seeds:
             if address not in self.addresses:
                 self.addresses.append(address)

@@ -1,7 +1,7 @@
 """Defines what the client needs from its environment: a clock, randomness, sleep, sockets, wake-ups and tasks.
 
 The client's logic is written once, as coroutines over these interfaces, whose implementations make no decisions. In
-`threads.py` they block instead of suspending, so a coroutine finishes in one step. In `aio/` they suspend.
+`threads.py` they block instead of suspending, so a coroutine finishes in one step. In `aio.py` they suspend.
 
 *Invariant*: every wait has a timeout.
 """
@@ -20,7 +20,7 @@ Address = tuple[str, int]
 
 
 class Socket(Protocol):
-    """One call at a time uses a socket. `close` may be called twice."""
+    """A TCP connection to a node. One call uses it at a time, and `close` may be called twice."""
 
     async def send(self, data: bytes, seconds: float) -> None:
         """Sends all the data. After an OSError, including TimeoutError, the remainder is never sent."""
@@ -39,7 +39,10 @@ class Socket(Protocol):
 
 
 class ClientEnvironment(ABC):
-    """Each client has one instance. Tests supply their own."""
+    """Provides a client with time, randomness, sockets and background work.
+
+    Each client has one instance. Tests supply their own.
+    """
 
     def now(self) -> float:
         """Returns monotonic seconds."""

@@ -7,8 +7,10 @@ A node never acts on a partial frame, so a failed send raises `NotSent`. After a
 
 After PROBE_INTERVAL_S without a byte, the client probes the node with a status request on the same connection. A live
 node answers at once, which distinguishes a slow request from a stopped node. After each further PROBE_INTERVAL_S the
-caller may give up. To save a wake-up for `AttemptStarted`, the first COALESCE_S wait for more bytes than it has
-(txstore/protocol/messages.py).
+caller may give up.
+
+The client *coalesces* `AttemptStarted` with the final answer, which saves a wake-up: for the first COALESCE_S, it asks
+the socket for more bytes than `AttemptStarted` has (txstore/protocol/messages.py).
 
 *Invariants*: an answer must carry its request's id. A connection that failed or owes an answer is never reused.
 """
@@ -31,7 +33,7 @@ from txstore.protocol.messages import AttemptStarted, ErrorResponse, ExecuteRequ
 from txstore.protocol.timing import Deadline
 
 PROBE_INTERVAL_S = 1.0
-# A node may be silent for PROBE_INTERVAL_S longer for this much of a request, while it writes it.
+# A node may be silent while it writes a large request. So each of these many bytes adds one more PROBE_INTERVAL_S.
 BYTES_PER_PROBE_INTERVAL = 5 << 20
 COALESCE_S = 0.1
 MAX_VALUES = 4 << 20  # in one request, because a node decodes each of them on its event loop
@@ -108,7 +110,8 @@ class Exchange:
         while True:
             message = await self._next(until, should_give_up)
             if message.request_id != self._request.request_id:
-                self._pending_probes -= message.request_id == PROBE_ID
+                if message.request_id == PROBE_ID:
+                    self._pending_probes -= 1
             elif isinstance(message, AttemptStarted):
                 self.attempt_id = message.id
                 if (collected := attempt_ids.get()) is not None:
@@ -120,8 +123,9 @@ class Exchange:
                 raise ResponseLost(self.attempt_id, kinds)
 
     async def _next(self, until: Deadline, should_give_up: GiveUpPolicy) -> ToClient:
+        """Returns the next message on the connection, and probes the node while it is silent. Raises ResponseLost."""
         while True:
-            before = self._connection.bytes_received
+            bytes_before = self._connection.bytes_received
             left = until.left()
             if left <= 0:
                 raise ResponseLost(self.attempt_id, "the node gave no answer in time", timed_out=True)
@@ -132,7 +136,7 @@ class Exchange:
             except TimeoutError:
                 if self._is_coalescing:
                     self._is_coalescing = False
-                elif self._connection.bytes_received == before and until.left() > 0:
+                elif self._connection.bytes_received == bytes_before and until.left() > 0:
                     await self._on_silence(until, should_give_up)
             except (OSError, FrameError) as error:
                 raise ResponseLost(
@@ -159,22 +163,29 @@ class Exchange:
 
 
 def _encode(request: FromClient) -> bytes:
+    """Returns the request's bytes. Raises BadRequest if a value cannot be encoded, and TooLarge if a node would refuse
+    the size.
+    """
     try:
         payload: bytes = _codec.encode(request)
     except (TypeError, ValueError, OverflowError, RecursionError) as error:
         raise BadRequest(f"a value of the request cannot be sent: {error}", sqlstate="22P02") from error
     if len(payload) > MAX_CLIENT_BYTES:
         raise TooLarge(f"the request has {len(payload)} bytes; at most {MAX_CLIENT_BYTES} are allowed")
+    # Each value takes at least one byte, so a shorter request needs no counting.
     if len(payload) > MAX_VALUES and _count_values(to_builtins(request, builtin_types=[bytes])) > MAX_VALUES:
         raise TooLarge(f"the request has over {MAX_VALUES} values: split it, or send arrays and JSON as texts")
     return payload
 
 
 def _count_values(message: Any) -> int:
+    """Counts the items of nested lists, tuples and dicts, level by level. It stops once they exceed MAX_VALUES."""
     count = 0
     level = [message]
     while level:
         count += sum(map(len, level))
-        values = chain.from_iterable(each.values() if isinstance(each, dict) else each for each in level)
-        level = [each for each in values if type(each) in (list, tuple, dict)] if count <= MAX_VALUES else []
+        values = chain.from_iterable(
+            container.values() if isinstance(container, dict) else container for container in level
+        )
+        level = [value for value in values if type(value) in (list, tuple, dict)] if count <= MAX_VALUES else []
     return count

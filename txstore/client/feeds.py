@@ -17,11 +17,11 @@ from txstore.protocol.messages import ChangesRequest, ChangesResponse
 MAX_WAIT_S = 60.0
 HEARTBEAT_S = 1.0  # a followed table that does not change gives an empty page this often
 MIN_POLL_S = 0.005  # a reader that has caught up asks at most this often, so that changes come together
-RETRY_S = 0.25
+RETRY_S = 0.25  # the pause after a retryable error
 
 
 class FeedMixin(ABC):
-    """All times are in seconds."""
+    """Adds the calls for change feeds to the client. All times are in seconds."""
 
     _channel: UserChannel
 
@@ -37,9 +37,19 @@ class FeedMixin(ABC):
         wait: float = 0.0,
         timeout: float | None = None,
     ) -> Changes:
-        """Returns the next page of a table's changes. `after` is the `position` of a page, a time as for `as_of`, or ""
-        for now. The page has no commit after the time `until`. Without that, the call first waits for a change, for up
-        to `wait`. Raises NotFound for an unknown table, and SnapshotTooOld if the history does not reach back."""
+        """Returns the next page of a table's changes, in commit order.
+
+        - `after` is the `position` of the previous page, a time in the forms of `as_of` (see `query`), or `""` for now.
+        - `until` is a time after which the page has no commit.
+        - `limit` is the most changes in the page, from 1 to 10,000.
+        - `wait` is how long a call without `until` first waits for a change, from 0 to 60 seconds. It adds to
+          `timeout`.
+
+        Each of the page's `changes` has a `commit_ts`, and the row `before` and `after` as a dict or None. The next
+        page begins at its `position`, and is ready if it `has_more`.
+
+        Raises `NotFound` for an unknown table, and `SnapshotTooOld` if the history does not reach back to `after`.
+        """
         if type(limit) is not int or not 1 <= limit <= MAX_PAGE_CHANGES:
             raise BadRequest(f"a page has 1 to {MAX_PAGE_CHANGES} changes, not {limit!r:.40}; nothing was asked")
         if not 0 <= wait <= MAX_WAIT_S:
@@ -49,16 +59,21 @@ class FeedMixin(ABC):
         seconds = self._seconds(timeout)
 
         def make_request(request_id: int, ms: int) -> ChangesRequest:
-            wait_ms = max(0, min(round(wait * 1_000), ms - round(seconds * 250)))  # the rest is for the read
+            # The wait leaves a quarter of the timeout for the read.
+            wait_ms = max(0, min(round(wait * 1_000), ms - round(seconds * 250)))
             return ChangesRequest(request_id, table, first, last, limit, wait_ms, ms, self._channel.database)
 
+        # The wait counts twice, because `call_any_node` gives each node only half of the remaining time.
         return (await call_any_node(self._channel, make_request, ChangesResponse, seconds + 2 * wait)).page
 
     async def follow(
         self, table: str, after: AsOf = "", limit: int = PAGE_CHANGES, timeout: float | None = None
     ) -> AsyncIterator[Changes]:
-        """Yields one page after the other for ever, and an empty one each second while nothing changes. It outlasts an
-        unavailable cluster, and raises the other errors of `changes`."""
+        """Yields the pages of a table's changes for ever, and an empty one each second while nothing changes.
+
+        See `changes` for the arguments and the pages; `timeout` applies to each page. The iterator outlasts an
+        unavailable cluster, and raises the other errors of `changes`.
+        """
         async for page in FeedReader(lambda: self, table, after, limit, timeout):
             yield page
 
@@ -81,6 +96,7 @@ class FeedReader:
 
     def __post_init__(self) -> None:
         self._env = self.client()._channel.env
+        # The next request waits `_wait` seconds for a change, and is not sent before the monotonic time `_next_at`.
         self._wait = self._next_at = 0.0
 
     def __aiter__(self) -> FeedReader:
@@ -99,5 +115,10 @@ class FeedReader:
                 self._next_at = self._env.now() + RETRY_S
                 continue
             self.position = page.position
-            self._wait, self._next_at = (0.0, 0.0) if page.has_more else (HEARTBEAT_S, sent_at + self.min_poll_s)
+            if page.has_more:
+                self._wait = 0.0
+                self._next_at = 0.0
+            else:
+                self._wait = HEARTBEAT_S
+                self._next_at = sent_at + self.min_poll_s
             return page

@@ -1,6 +1,8 @@
-"""Defines the client's calls for more rows than one request carries. `BaseCluster` inherits them.
+"""Defines the client's calls for more rows than one request carries (docs/how-to/loading.md). `BaseCluster` inherits
+them.
 
-A load commits each batch of records as one transaction, and finds the line that the store has refused.
+`page` and `stream` read a long result in parts, `unload` writes a table to a file, and `load` inserts the rows of one.
+A load commits each batch of records as one transaction. If the store refuses a batch, the load finds the line at fault.
 
 *Invariant*: batches commit in the order of the file, each under an idempotency key that follows from the load's key and
 the number of rows before it. So the committed rows are always the file's first ones, and none is committed twice.
@@ -40,23 +42,31 @@ Progress = Callable[[int], object]
 
 
 class LoadBatch(NamedTuple):
-    """`texts` are those of `TableLayout.insert_sql`. Those after the first need only the `serial_columns` columns."""
+    """The records that one transaction of a load inserts.
+
+    `texts` has the SQL from `TableLayout.insert_sql`: the INSERT, and perhaps a statement that advances sequences. That
+    one needs only the columns that `serial_columns` names.
+    """
 
     texts: list[str]
     records: list[Record]
     serial_columns: Collection[str] = ()
 
     def statements(self) -> list[Statement]:
-        rows = serial_columns = b"[%b]" % b",".join([record.text for record in self.records])
+        """Returns the batch's statements, each with a JSON array of the records as its parameter."""
+        rows = serial_rows = b"[%b]" % b",".join([record.text for record in self.records])
         if len(rows) > 2 * BATCH_BYTES and len(self.texts) > 1:  # a request has no room for a long row twice
-            serial_columns = json.encode(
+            serial_rows = json.encode(
                 [{name: row.get(name) for name in self.serial_columns} for row in _decode_rows(rows)]
             )
-        return [Statement(text, [(serial_columns if at else rows).decode()]) for at, text in enumerate(self.texts)]
+        return [Statement(text, [(serial_rows if index else rows).decode()]) for index, text in enumerate(self.texts)]
 
 
 def batches(layout: TableLayout, records: Iterator[Record], skip: int, max_rows: int) -> Iterator[LoadBatch]:
-    """The first record decides which columns get their defaults. If `max_rows` is 0, there is only one batch."""
+    """Groups the records after the first `skip` into batches of up to `max_rows` rows and about BATCH_BYTES.
+
+    If `max_rows` is 0, there is only one batch. The first record decides which columns get their defaults.
+    """
     first = next(records, None)
     if first is None:
         return
@@ -80,25 +90,29 @@ def batches(layout: TableLayout, records: Iterator[Record], skip: int, max_rows:
 
 
 def _check_columns(layout: TableLayout, first: Record, others: Iterable[Record]) -> Iterator[Record]:
-    """Raises BadRequest for a value that the INSERT would ignore."""
+    """Yields all records. Raises BadRequest for one with a value that the INSERT would ignore."""
     loaded = {column.name for column in layout.loaded(first.names)}
-    checked: Collection[str] = ()
+    checked_names: Collection[str] = ()
     for record in chain([first], others):
-        if record.names != checked and not loaded.issuperset(record.names):
+        if record.names != checked_names and not loaded.issuperset(record.names):
             name = next(name for name in record.names if name not in loaded)
             message = f"the table {layout.name} has no column {name!r:.80}"
             if any(column.name == name for column in layout.columns):
                 message = f"the first row leaves the column {name!r} to its default, so all other rows must do that too"
             raise BadRequest(message, sqlstate="42703", detail={"line": record.line})
-        checked = record.names
+        checked_names = record.names
         yield record
 
 
 def batch_key(key: UUID, rows_before: int) -> UUID:
+    """Returns the idempotency key of the batch that follows `rows_before` rows, in the load with this `key`."""
     return uuid5(key, str(rows_before)) if rows_before else key
 
 
 def is_row_error(error: StoreError) -> bool:
+    """Returns whether the values of a row may have caused the error. The sqlstate class 42 blames the statement
+    instead.
+    """
     return error.info.code in ("bad_request", "not_supported", "constraint") and error.info.sqlstate[:2] != "42"
 
 
@@ -109,14 +123,14 @@ async def locate_bad_row(error: StoreError, batch: LoadBatch, txn: AsyncTransact
         await txn.begin()
         try:
             await txn.execute("SET CONSTRAINTS ALL IMMEDIATE")
-            left = batch.records
-            while left:
-                half = left[: (len(left) + 1) // 2]
+            remaining = batch.records
+            while remaining:
+                half = remaining[: (len(remaining) + 1) // 2]
                 failure = await _try_batch(LoadBatch(batch.texts[:1], half), txn)
                 if failure is not None and len(half) == 1:
                     detail = {**failure.info.detail, "line": half[0].line}
                     return StoreError.of(replace(failure.info, transaction=error.info.transaction, detail=detail))
-                left = left[len(half) :] if failure is None else half
+                remaining = remaining[len(half) :] if failure is None else half
         finally:
             with suppress(StoreError):
                 await txn.rollback()
@@ -124,6 +138,7 @@ async def locate_bad_row(error: StoreError, batch: LoadBatch, txn: AsyncTransact
 
 
 async def _try_batch(batch: LoadBatch, txn: AsyncTransaction) -> StoreError | None:
+    """Inserts the batch and returns None, or undoes it and returns the error of a row. Other errors are raised."""
     await txn.savepoint("good")
     try:
         await txn.submit(batch.statements())
@@ -143,19 +158,22 @@ def with_resume_info(error: StoreError, committed: int, key: UUID) -> StoreError
     suffix = ", and the next batch may be" if info.outcome == UNKNOWN else ""
     rows = f"the first {committed} rows are committed" if committed else "no row is committed"
     detail = {**info.detail, "committed_rows": committed, "key": str(key)}
-    detail.pop("position", None)
+    detail.pop("position", None)  # it refers to SQL that the caller has not written
     return StoreError.of(replace(info, message=f"{prefix}{info.message}; {rows}{suffix}", statement=-1, detail=detail))
 
 
 class UnloadResult(NamedTuple):
-    """`ts` is the snapshot's timestamp. As `as_of`, it gives other tables at the same moment."""
+    """The result of `unload`: the number of `rows` written, and the timestamp `ts` of their snapshot.
+
+    Pass `ts` as `as_of` to read other tables at the same moment.
+    """
 
     rows: int
     ts: int
 
 
 class BulkMixin(ABC):
-    """Each `timeout` applies to one page or one batch."""
+    """Adds the calls for long results and for files to the client. Each `timeout` applies to one page or one batch."""
 
     @abstractmethod
     async def submit(self, request: Request) -> Reply: ...
@@ -178,11 +196,16 @@ class BulkMixin(ABC):
         as_of: AsOf = "",
         shard: str = "",
     ) -> Rows:
-        """Returns a part of a SELECT's result, which may be empty although more follow. Pass its `next` as `cursor`,
-        with the same query, until that is "". All pages read the snapshot of the first, or raise SnapshotTooOld.
+        """Returns one page of a SELECT's result, as `Rows`. The page may be empty although more follow.
 
-        With a `shard`, such as "s1", the result is the part that this shard's rows of the paged table give. A query
-        that cannot be paged then raises NotSupported.
+        - `cursor` is `""` for the first page. Then pass each page's `next`, with the same query, until that is `""`.
+        - `page_rows`, from 1 to 50,000, is how many rows of the paged table make up a page. A filter can make the page
+          shorter, and a join longer.
+        - `shard`, such as `"s1"`, limits the result to the part that this shard's rows of the paged table give.
+
+        See `query` for `params` and `as_of`. All pages read the snapshot of the first, or raise `SnapshotTooOld`. A
+        cursor of another query raises `BadRequest` (24000). With a `shard`, an unknown name raises `NotFound`, and a
+        query that cannot be paged raises `NotSupported`.
         """
         request = self._request([statement(sql, params)], timeout, as_of=as_of)
         reply = await self.submit(pages.page_request(request, page_rows, cursor, shard))
@@ -197,7 +220,11 @@ class BulkMixin(ABC):
         as_of: AsOf = "",
         shard: str = "",
     ) -> AsyncIterator[list[Value]]:
-        """Yields the rows of all pages. It holds nothing on the nodes, so the caller may stop at any time."""
+        """Yields the rows of a SELECT's result of any length, each as a list, from one snapshot.
+
+        It fetches them with `page`, which describes the arguments and errors. `timeout` applies to each page. The
+        iterator holds nothing on the nodes, so the caller may stop at any time.
+        """
         page = None
         while page is None or page.next:
             page = await self.page(sql, params, "" if page is None else page.next, page_rows, timeout, as_of, shard)
@@ -215,10 +242,19 @@ class BulkMixin(ABC):
         timeout: float | None = None,
         idempotency_key: str | UUID = "",
     ) -> int:
-        """Inserts the rows of a file, or dicts, in batches, and returns their number with the `skip` first ones, which
-        it leaves out. `progress` gets that number after each batch. With `batch_rows=0`, all rows commit together.
+        """Inserts rows into an existing `table`, in batches that commit one after the other. Returns the number of
+        rows.
 
-        The `info.detail` of an error has the `line` at fault if there is one. To continue, pass its `committed_rows` as
+        - `source` is a path, a binary file, or an iterable of dicts.
+        - `format` is `"csv"`, `"jsonl"` or `"parquet"`. By default it follows from the file's name.
+        - `skip` is how many of the first rows to leave out. They still count in the result.
+        - `batch_rows` is the most rows in one transaction. With 0, all rows commit together.
+        - `progress` is called after each batch, with the number of rows so far.
+        - `timeout` applies to each batch, in seconds.
+        - `idempotency_key` is a UUID, from which the batches get their keys. The default is a random one.
+
+        An error, such as `BadRequest` for a malformed line or `ConstraintViolation`, leaves the earlier batches
+        committed. Its `info.detail` has the `line` at fault if there is one. To continue, pass its `committed_rows` as
         `skip`, and its `key` as `idempotency_key`.
         """
         if skip < 0 or batch_rows < 0:
@@ -228,7 +264,7 @@ class BulkMixin(ABC):
         with _open_source(source, format) as records:
             try:
                 layout, _ = await self._layout(table, timeout)
-                load_ts = 0
+                load_ts = 0  # the nodes know a load by the commit timestamp of its first batch
                 for batch in batches(layout, records, skip, batch_rows):
                     reply = await self._commit(batch, batch_key(key, committed), load_ts, timeout)
                     load_ts = load_ts or reply.commit_ts
@@ -249,7 +285,17 @@ class BulkMixin(ABC):
         as_of: AsOf = "",
         shard: str = "",
     ) -> UnloadResult:
-        """Writes a table or a view to a file, as of one snapshot. A path gets its file only once that is complete."""
+        """Writes a table or a view to a file, as of one snapshot. Returns the number of `rows`, and the snapshot's
+        `ts`.
+
+        - `target` is a path or a binary file. A path gets its file only once that is complete.
+        - `format` is `"csv"`, `"jsonl"` or `"parquet"`. By default it follows from the file's name.
+        - `progress` is called after each page, with the number of rows so far.
+        - `timeout` applies to each page, in seconds.
+
+        See `query` for `as_of`, and `page` for `shard`. Raises `NotFound` for an unknown table, `BadRequest` for an
+        unknown format, and `SnapshotTooOld` if the snapshot's history is gone.
+        """
         format = formats.format_of(format, _name_of(target))
         layout, ts = await self._layout(table, timeout, as_of or arguments.NOW)
         sql = layout.select_sql(format)
@@ -259,20 +305,26 @@ class BulkMixin(ABC):
             while True:
                 page = await self.page(sql, (), cursor, layout.page_rows, timeout, ts, shard)
                 is_written = writer.add(page[:])
-                cursor, count = (page.next, count + len(page)) if is_written else ("", 0)
+                if is_written:
+                    cursor = page.next
+                    count += len(page)
+                else:  # the writer has emptied the file, and needs all rows again
+                    cursor = ""
+                    count = 0
                 if progress is not None:
                     progress(count)
                 if is_written and not cursor:
                     return UnloadResult(count, ts)
 
     async def _layout(self, table: str, timeout: float | None, as_of: AsOf = "") -> tuple[TableLayout, int]:
-        """Also returns the timestamp that `as_of` stands for."""
+        """Returns the table's layout at `as_of`, and the timestamp that `as_of` stands for."""
         request = self._request([statement(DESCRIBE, [table])], timeout, as_of=as_of)
         request.read_only = True  # so it is sent again after a lost answer
         reply = await self.submit(request)
         return TableLayout(table, reply.results[0].rows), reply.ts
 
     async def _commit(self, batch: LoadBatch, key: UUID, load_ts: int, timeout: float | None) -> Reply:
+        """Commits one batch. If the store refuses a row, the error names its line."""
         try:
             return await self.submit(replace(self._request(batch.statements(), timeout, key), load_ts=load_ts))
         except StoreError as error:
@@ -287,6 +339,7 @@ def _name_of(file: object) -> object:
 
 @contextmanager
 def _open_source(source: Source, format: str) -> Iterator[Iterator[Record]]:
+    """Provides the records of a path, a file or an iterable. It closes only a file that it has opened."""
     with ExitStack() as files:
         if isinstance(source, str | PathLike) or hasattr(source, "read"):
             format = formats.format_of(format, _name_of(source))
@@ -298,6 +351,7 @@ def _open_source(source: Source, format: str) -> Iterator[Iterator[Record]]:
 
 @contextmanager
 def _create_target(target: File) -> Iterator[IO[bytes]]:
+    """Provides the file to write. A path is written as `NAME.part`, and renamed if the block succeeds."""
     if not isinstance(target, str | PathLike):
         yield target
         return

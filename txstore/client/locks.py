@@ -16,7 +16,7 @@ from txstore.protocol.requests import Reply, Request
 
 
 class LockMixin(ABC):
-    """All times are in seconds."""
+    """Adds the calls for named locks, leases and elections to the client. All times are in seconds."""
 
     _channel: UserChannel
 
@@ -34,11 +34,18 @@ class LockMixin(ABC):
         holder: str = "",
         on_lost: Callable[[], object] | None = None,
     ) -> AsyncLock:
-        """Returns a lock, which `with` acquires and releases. It is lost if its lease is not renewed for `ttl`.
+        """Returns the named lock `name`, which is not acquired yet. A `with` block acquires and releases it.
 
-        `with` waits in a fair queue for up to `timeout`, or not at all unless it is `blocking`, and then raises
-        LockNotAvailable. Any number of `shared` holders may have the lock together. Others see `holder`, which is by
-        default this machine and process. The renewing thread or task calls `on_lost` when it notices a loss.
+        - `name` is any printable text of up to 300 bytes.
+        - `ttl` is how long a lease lasts, from 0.1 seconds to a day. A thread or task renews the lease, and the lock is
+          lost if that fails for `ttl`.
+        - `shared` lets any number of shared holders have the lock together.
+        - `blocking` and `timeout` say whether `with` waits in a fair queue, and for how many seconds, before it raises
+          `LockNotAvailable`. Here a `timeout` of None means for ever.
+        - `holder` is the text that others see in `locks`. By default it names this machine and process.
+        - `on_lost` is called without arguments by the renewing thread or task when it notices a loss.
+
+        Pass the lock as the `fence` of a transaction, which then commits only while the lock is held.
         """
         holder = holder or f"{socket.gethostname()}:{os.getpid()}"
         return AsyncLock(self._leases, LockOptions(name, ttl, shared, holder, wait_timeout(blocking, timeout), on_lost))
@@ -46,44 +53,66 @@ class LockMixin(ABC):
     def campaign(
         self, name: str, ttl: float = 10.0, *, holder: str = "", on_lost: Callable[[], object] | None = None
     ) -> AsyncLock:
-        """Returns the leadership of an election, which is the exclusive lock `name`. Its release resigns."""
+        """Returns the leadership of the election `name`, which is the exclusive lock of that name.
+
+        A `with` block waits until this candidate is the leader, and resigns at its end. See `lock` for `ttl` (in
+        seconds), `holder` and `on_lost`.
+        """
         return self.lock(name, ttl, holder=holder, on_lost=on_lost)
 
     async def leader(self, name: str, timeout: float | None = None) -> Claim | None:
-        """Returns the exclusive holder of the lock, if it has one."""
+        """Returns the `Claim` of the leader of the election `name`, with its `holder` and `expires_at`.
+
+        The leader is the exclusive holder of the lock of that name. Returns None if there is none.
+        """
         lock_table.check_text("name", name)
-        found = await self.locks(name, limit=1, timeout=timeout)
-        return found[0] if found and found[0].is_held and not found[0].is_shared else None
+        claims = await self.locks(name, limit=1, timeout=timeout)
+        return claims[0] if claims and claims[0].is_held and not claims[0].is_shared else None
 
     async def _next_leader(self, name: str, current: Claim | None, timeout: float | None = None) -> Claim | None:
-        """Waits until the leader is not the known one, and returns it. `timeout` applies to each poll."""
-        while ((found := await self.leader(name, timeout)) and found.id) == (current and current.id):
+        """Waits until the leader is not `current`, and returns the new one or None. `timeout` applies to each poll."""
+        while ((leader := await self.leader(name, timeout)) and leader.id) == (current and current.id):
             await self._channel.env.sleep(MAX_POLL_S)
-        return found
+        return leader
 
     async def watch_leader(self, name: str, timeout: float | None = None) -> AsyncIterator[Claim | None]:
-        """Yields the leader, and then each change. It polls four times a second, so it may miss a shorter term."""
+        """Yields the leader of the election `name`, as `leader` returns it, and then each change, for ever.
+
+        It polls four times a second, so it may miss a shorter term. `timeout` applies to each poll.
+        """
         current = await self.leader(name, timeout)
         while True:
             yield current
             current = await self._next_leader(name, current, timeout)
 
     async def locks(self, name: str = "", limit: int = 1_000, timeout: float | None = None) -> list[Claim]:
-        """Returns the claims to one lock, or to all in the order of their names. Holders come before their queue."""
+        """Returns up to `limit` `Claim`s, each of which holds a named lock or waits for it.
+
+        With a `name`, the claims are those to that lock. Otherwise they are those to all locks, in the order of their
+        names. Holders come before their queue, and have `is_held`.
+        """
         return await self._leases(timeout).claims(name, limit)
 
     async def take_lease(
         self, name: str, ttl: float, shared: bool = False, holder: str = "", wait: float = 0.0
     ) -> Lease:
-        """Takes a lock whose lease the caller must renew. Raises LockNotAvailable after waiting for `wait`."""
+        """Takes the lock `name` for `ttl` seconds, and returns its `Lease`, which the caller must renew and release.
+
+        Pass the lease's `id` to `renew_lease` and `release_lease`, or as a `fence`. Its `token` is greater for every
+        later holder. See `lock` for `shared` and `holder`. Raises `LockNotAvailable` if the lock is not free within
+        `wait` seconds.
+        """
         return await self._leases(None).take(name, ttl, shared, holder, wait)
 
     async def renew_lease(self, lease: str, ttl: float, timeout: float | None = None) -> None:
-        """Makes the lease last for `ttl` from now. Raises LockLost if it has ended, or belongs to another user."""
+        """Makes the lease with the id `lease` last for `ttl` seconds from now.
+
+        Raises `LockLost` if the lease has ended, or belongs to another user.
+        """
         await self._leases(timeout).renew(lease, ttl)
 
     async def release_lease(self, lease: str, timeout: float | None = None) -> bool:
-        """Returns False if this user had no such lease."""
+        """Releases the lease with the id `lease`, and returns True. Returns False if this user had no such lease."""
         return await self._leases(timeout).release(lease)
 
     def _leases(self, timeout: float | None) -> LeaseClient:

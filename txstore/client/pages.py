@@ -1,6 +1,7 @@
 """Turns a query into requests for its pages. The cursor is all that connects them (docs/how-to/loading.md).
 
-A cursor has the snapshot's timestamp, a checksum of the query, and the node's own cursor, which the node checks.
+A cursor has three parts, separated by dots: the snapshot's timestamp, a checksum of the query, and the node's own
+cursor in base64, which the node checks.
 """
 
 from __future__ import annotations
@@ -26,11 +27,14 @@ def page_request(request: Request, rows: int, cursor: str, shard: str = "") -> R
     after = b""
     if cursor:
         match = re.fullmatch(CURSOR, cursor)
+        # No base64 text has a length of 4n + 1.
         if match is None or match[2] != _checksum(request, shard) or len(match[3]) % 4 == 1:
             message = "the cursor belongs to another query, shard or parameters: begin again"
             raise BadRequest(message, sqlstate="24000")
-        request.as_of, after = match[1], base64.urlsafe_b64decode(match[3] + "==")
-    request.read_only, request.statements[0].page = True, PageRequest(rows, after, shard)
+        request.as_of = match[1]
+        after = base64.urlsafe_b64decode(match[3] + "==")  # the decoder ignores surplus padding
+    request.read_only = True
+    request.statements[0].page = PageRequest(rows, after, shard)
     return request
 
 
@@ -40,7 +44,7 @@ def snapshot_of(cursor: str) -> str:
 
 
 def next_cursor(request: Request, reply: Reply, shard: str = "") -> str:
-    """Returns "" after the last page."""
+    """Returns the cursor of the page that follows the one in `reply`, or "" after the last page."""
     following = reply.results[0].next
     after = "" if following == END_OF_SHARD else base64.urlsafe_b64encode(following).decode().rstrip("=")
     return after and f"{reply.ts or 1}.{_checksum(request, shard)}.{after}"

@@ -1,5 +1,8 @@
 """Pools a client's connections, and sends each request over one of them.
 
+In this module, `node` is an index into the directory's addresses (discovery.py), and `node_id` is the node's number in
+the cluster. balancer.py decides which nodes a call tries, and which are *suspect*.
+
 A call that is sent over a dead connection has an unknown outcome, so the pool checks a connection before it lends it.
 It discards the connection if the node has closed it, or if the credential file has changed since the handshake (nodes
 may stop accepting the old one). If it was idle for PROBE_AFTER_S or its node is suspect, the pool first asks for
@@ -49,6 +52,7 @@ from txstore.protocol.timing import Deadline, Wakeup
 PROBE_AFTER_S = 0.5
 # A handshake takes milliseconds of CPU time. If hundreds shared that, as after a failover, none would finish in time.
 MAX_DIALS = 4  # to one node at once
+# This completes the message "all 64 connections …".
 IN_USE = "that a node may have stayed in use (max_connections)"
 FORKED = (
     "the cluster was rebuilt with `recover`, and this client has also met it as it was before, so it may have seen "
@@ -72,7 +76,10 @@ class _Waiter:
 
 
 class ConnectionSlots:
-    """Counts the connections in use to each node, and is thread-safe."""
+    """Limits the connections in use to each node, and queues the calls that find none free. It is thread-safe.
+
+    `why_busy` ends the message of the error that a call gets when its wait times out.
+    """
 
     def __init__(self, max_in_use: int, new_wakeup: Callable[[], Wakeup], why_busy: str = IN_USE) -> None:
         self.is_closed = False
@@ -123,6 +130,7 @@ class ConnectionSlots:
     async def _wait(self, waiter: _Waiter, deadline: Deadline) -> int:
         try:
             await waiter.wakeup.wait(deadline.left())
+        # A cancelled call passes on a connection that it was granted in the meantime.
         except BaseException:
             if self._dequeue(waiter) >= 0:
                 self.release(waiter.node)
@@ -160,7 +168,11 @@ class PoolLimits:
 
 
 class ConnectionPool:
-    """Holds connections to the nodes at `addresses`. It is thread-safe, and safe to fork at any time."""
+    """Holds connections to the nodes at `addresses`. It is thread-safe, and safe to fork at any time.
+
+    `local` has the indexes of the addresses that get all calls while they answer. If it `discovers`, it also uses the
+    addresses that the nodes list.
+    """
 
     def __init__(
         self,
@@ -178,7 +190,7 @@ class ConnectionPool:
         self._local = local
         self._request_ids = itertools.count(1)
         self._cluster_id = b""
-        self._has_seen_fork = False
+        self._has_seen_fork = False  # a fork of the cluster's history (see FORKED), not of this process
         self._reset()
         _pools.add(self)
 
@@ -189,6 +201,7 @@ class ConnectionPool:
         self._dials = ConnectionSlots(MAX_DIALS, self.env.new_wakeup, "are still in their handshake")
         self._dial_errors: dict[int, NodeDown] = {}  # the latest of each node
         self._lock = threading.Lock()
+        # Each node's idle connections, oldest first, with the time at which they became idle.
         self._idle: defaultdict[int, deque[tuple[float, Connection]]] = defaultdict(deque)
         self._open: weakref.WeakSet[Connection] = weakref.WeakSet()
 
@@ -201,6 +214,7 @@ class ConnectionPool:
         return self._balancer.gateways(session)
 
     def in_order(self) -> Candidates:
+        """Returns the nodes in the order of their addresses, with the suspects last."""
         return self._balancer.in_order()
 
     async def call(
@@ -267,14 +281,17 @@ class ConnectionPool:
             reply = await exchange.run(response_type, until, timed_out)
             self._on_reply(node, connection, reply)
             is_reusable = exchange.is_reusable
-        except (BadRequest, TooLarge, NodeDown):
+        except (BadRequest, TooLarge, NodeDown):  # nothing was sent
             is_reusable = True
             raise
         except (NotSent, ResponseLost) as error:
             self._on_failure(node, error)
             raise
-        finally:  # after a cancellation the node is not suspect, but its answer may still arrive
-            self._release(node, connection) if is_reusable else connection.close()
+        finally:
+            if is_reusable:
+                self._release(node, connection)
+            else:  # this includes a cancellation: the node is not suspect, but its answer may still arrive
+                connection.close()
         return reply, exchange.attempt_id
 
     def _on_reply(self, node: int, connection: Connection, reply: object) -> None:
@@ -284,8 +301,8 @@ class ConnectionPool:
             with self._lock:
                 self._directory.update(reply.nodes, node, connection.cluster_id)
                 unused = self._idle.keys() - self._directory.serving
-            for each in unused:
-                self._close_idle(each)
+            for unused_node in unused:
+                self._close_idle(unused_node)
         if isinstance(reply, ExecuteResponse):
             self._balancer.on_gateway_hint(node, reply.gateway)
         elif isinstance(reply, ErrorResponse) and reply.error.code == Unavailable.code:
@@ -296,25 +313,26 @@ class ConnectionPool:
         if (connection := await self._take_idle(node, deadline)) is not None:
             return connection
         dials = self._dials
-        earlier = self._dial_errors.get(node)
+        earlier_error = self._dial_errors.get(node)
         await dials.acquire([node], deadline)
         try:
-            if (error := self._dial_errors.get(node)) is not earlier:  # a dial ahead in the queue has failed
+            if (error := self._dial_errors.get(node)) is not earlier_error:  # a dial ahead in the queue has failed
                 raise NodeDown(str(error))
             return await self._take_idle(node, deadline) or await self._dial(node, deadline)
         finally:
             dials.release(node)
 
     async def _take_idle(self, node: int, deadline: Deadline) -> Connection | None:
+        """Returns the node's most recently used idle connection, or None if there is none or it fails the checks."""
         if self._has_seen_fork:
             raise NodeDown(FORKED)
         with self._lock:
             idle = self._idle[node].pop() if self._idle[node] else None
         if idle is not None:
             since, connection = idle
-            if connection.bundle is not self._credential():
+            if connection.bundle is not self._credential():  # the credential's file has changed
                 connection.close()
-            elif not connection.is_idle():
+            elif not connection.is_idle():  # it is broken, so the others probably are too
                 connection.close()
                 self._close_idle(node)
             elif not self._needs_probe(node, since) or await self._is_alive(node, connection, deadline):
@@ -322,6 +340,9 @@ class ConnectionPool:
         return None
 
     async def _dial(self, node: int, deadline: Deadline) -> Connection:
+        """Opens a connection. Raises NodeDown, or AuthenticationFailed if that fails at an address that the application
+        gave.
+        """
         address = self._directory.addresses[node]
         seconds = self._seconds(deadline)
         grace_s = max(0.0, min(seconds, (deadline.left() - seconds) / 4))  # leaves time to try other nodes
@@ -329,8 +350,9 @@ class ConnectionPool:
             connection = await Connection.open(self.env, address, self._credential(), seconds, grace_s)
         except (OSError, FrameError, StoreError) as error:
             self._balancer.suspect(node)
+            # A discovered address may belong to another cluster by now, so a refusal there only means "down".
             if not isinstance(error, OSError | FrameError) and node in self._directory.seeds:
-                raise  # but a discovered address may belong to another cluster by now
+                raise
             reason = "{}:{}: {}".format(*address, error)
             self._dial_errors[node] = NodeDown(reason)
             raise NodeDown(reason) from error
@@ -371,6 +393,7 @@ class ConnectionPool:
         return is_alive
 
     def _seconds(self, deadline: Deadline) -> float:
+        """Returns the time limit of a dial or a probe. Raises NodeDown if the deadline has passed."""
         seconds = min(deadline.left(), self._limits.connect_s)
         if seconds <= 0:
             raise NodeDown("no time is left")
@@ -385,8 +408,8 @@ class ConnectionPool:
             (closing if self._slots.is_closed else idle).append((now, connection))
             while idle and now - idle[0][0] > self._limits.idle_s:
                 closing.append(idle.popleft())
-        for _, each in closing:
-            each.close()
+        for _, unwanted in closing:
+            unwanted.close()
 
     def _on_failure(self, node: int, error: NotSent | ResponseLost) -> None:
         """Marks the node as suspect. If the connection broke, closes the idle ones, which probably broke too."""
@@ -429,14 +452,16 @@ class UserChannel:
         self.session = session
 
     def in_database(self, statements: Sequence[Statement]) -> list[Statement]:
-        """Sends them to the channel's database, unless they name another one or are for the store's own tables."""
+        """Returns the statements, directed to this channel's database unless they name another one or are for the
+        store's own tables.
+        """
         if self.database == DEFAULT_DATABASE:
             return list(statements)
         return [
-            each
-            if each.is_internal or each.context.database != DEFAULT_DATABASE
-            else replace(each, context=replace(each.context, database=self.database))
-            for each in statements
+            statement
+            if statement.is_internal or statement.context.database != DEFAULT_DATABASE
+            else replace(statement, context=replace(statement.context, database=self.database))
+            for statement in statements
         ]
 
     def candidates(self, node_id: int = 0) -> Candidates:
@@ -457,6 +482,7 @@ class UserChannel:
         until: Deadline,
         should_give_up: GiveUpPolicy,
     ) -> Coroutine[Any, Any, tuple[Response | ErrorResponse, str]]:
+        """Works like `ConnectionPool.call`, and marks the message with this channel's user."""
 
         def with_user(request_id: int) -> FromClient:
             message = make_request(request_id)

@@ -14,7 +14,7 @@ from txstore.protocol.messages import ErrorResponse, FromClient, TxnLookupReques
 from txstore.protocol.requests import ABORTED, COMMITTED, TxnStatus
 from txstore.protocol.timing import Backoff, Deadline
 
-RESPONSE_MARGIN_S = 0.1
+RESPONSE_MARGIN_S = 0.1  # a node's timeout ends this much before the client's, so that its error can still arrive
 REASONS_SHOWN = 3
 
 RequestFactory = Callable[[int, int], FromClient]
@@ -103,4 +103,5 @@ def summarize(reasons: list[str]) -> str:
 
 
 def milliseconds(seconds: float) -> int:
+    """Converts seconds to the timeout that a message carries, which is at least 1 ms."""
     return max(1, int(seconds * 1000))

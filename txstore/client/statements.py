@@ -19,9 +19,14 @@ _codec: Codec[Any] = Codec(Any)
 
 
 class Rows(Sequence[list[Value]]):
-    """Holds the rows of a query, each a list of values in the order of `columns`. `session_token` comes from the reply.
-    Inside an interactive transaction it is 0, because only the commit returns a token. `next` is the cursor of the
-    following page, if these rows are a page and not the last."""
+    """The result of a query: a sequence of rows, each a list of values in the order of `columns`.
+
+    - `columns` has the names of the columns.
+    - `result` is the whole `Result`, which also has the columns' types and the `notices`.
+    - `session_token` lets a later read see everything that this one saw. Inside an interactive transaction it is 0,
+      because only the commit returns a token.
+    - `next` is the cursor of the following page, if these rows are a page and not the last. Otherwise it is `""`.
+    """
 
     def __init__(self, result: Result, session_token: int = 0, next: str = "") -> None:
         self.columns = [column.name for column in result.columns]
@@ -86,6 +91,7 @@ def _from_tuple(index: int, step: Any, expect_rows: int) -> Statement:
 
 
 def _check_values(values: Collection[Any], names: Iterable[Any]) -> None:
+    """Raises BadRequest for a parameter that no column can hold. `names` has the parameters' names or numbers."""
     if VALUE_TYPES.issuperset(map(type, values)):
         return
     for name, value in zip(names, values, strict=True):
@@ -95,7 +101,9 @@ def _check_values(values: Collection[Any], names: Iterable[Any]) -> None:
 
 
 def _is_encodable(value: object) -> bool:
-    """Checks the type that the node would receive. A UUID, a date or a Decimal arrives as text."""
+    """Returns whether a node would receive the value as one of a supported type. A UUID, a date or a Decimal arrives as
+    text.
+    """
     try:
         return are_values([_codec.decode(_codec.encode(value))])
     except (TypeError, ValueError, OverflowError, RecursionError, FrameError):

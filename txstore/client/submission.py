@@ -1,8 +1,11 @@
 """Retries one request until its outcome is known or its time is up (docs/architecture/7-node.md).
 
-Every request sets `single_attempt`: the gateway sends its id first, and makes no other attempt. The client retries an
-attempt that certainly did not happen, with the first attempt's priority and at another node if necessary (see
-`may_retry`).
+The *gateway* is the node that takes the request, and an *attempt* is one try to commit it, under its own transaction
+id. To *fence* an attempt is to abort it unless it has committed.
+
+Every request sets `single_attempt`: the gateway sends the attempt's id first, and makes no other attempt. The client
+retries an attempt that certainly did not happen, with the first attempt's priority and at another node if necessary
+(see `may_retry`).
 
 If an answer is lost, the client fences the attempt at another node. Then it has either committed, and the reply lacks
 its results, or it never will and can be retried. The client leaves a silent node if it knows the attempt's id or the
@@ -52,24 +55,33 @@ from txstore.protocol.timing import Backoff, Deadline
 RESERVE_S = 1.0
 RESERVE_SHARE = 0.2
 MIN_ATTEMPT_S = 0.25
-READ_ONLY_TRANSACTION = "25006"
+READ_ONLY_TRANSACTION = "25006"  # the sqlstate of a write in a read-only transaction
 
 
 class Submission:
+    """Drives one request through its attempts. Create one for each request, and await `run`.
+
+    With `in_order`, the request goes to the first address that answers, instead of the best gateway.
+    """
+
     def __init__(self, channel: UserChannel, request: Request, in_order: bool = False) -> None:
         self._channel = channel
         self._in_order = in_order
         self._request = request
         self._read_only = _is_read_only(request)
+        # If `read_only` is only inferred, the request may have to run again as a write.
         if self._read_only and not request.read_only:
             self._request = replace(request, statements=list(map(_seeded, request.statements)))
         seconds = request.timeout_ms / 1000
         reserve = fence_reserve(seconds)
+        # The gateway's time ends at `_begin_by`. Its answer gets a little longer to arrive, until `_respond_by`, and
+        # the rest of the time until `_deadline` is for the fence.
         self._deadline = Deadline(channel.env, seconds)
         self._begin_by = self._deadline.minus(reserve)
         self._respond_by = self._deadline.minus(reserve - min(reserve / 2, RESPONSE_MARGIN_S))
         self._attempts = 0
-        self._rotates = request.max_staleness_ms > 0  # any node's replicas can answer a stale read
+        # Whether attempts go round robin instead of to the best gateway. Any node's replicas can answer a stale read.
+        self._rotates = request.max_staleness_ms > 0
         self._priority = ""
         # Ids of idempotent attempts whose answers were lost; "" if the id never arrived.
         self._unresolved: list[str] = []
@@ -81,13 +93,15 @@ class Submission:
             try:
                 return await self._attempt()
             except StoreError as error:
+                # The detail "age" is the aborted attempt's priority. Retries keep the first one, so that they cannot
+                # starve.
                 self._priority = self._priority or str(error.info.detail.get("age", ""))
                 if self._read_only and not self._request.read_only and error.info.sqlstate == READ_ONLY_TRANSACTION:
                     self._read_only = None  # a function of the SELECT writes
                     continue
                 is_aborted = isinstance(error, TransactionAborted) and may_retry(error, self._begin_by.left())
-                if is_aborted and self._attempts == 1 and self._priority:  # it has met nobody to wait for
-                    continue
+                if is_aborted and self._attempts == 1 and self._priority:
+                    continue  # the attempt lost no conflict, so there is nobody to wait for with a backoff
                 self._rotates |= isinstance(error, Unavailable)  # the gateway may be the cause
                 left = self._begin_by.left() - MIN_ATTEMPT_S
                 if not may_retry(error, left) or not await backoff.pause(left):
@@ -128,6 +142,7 @@ class Submission:
         return ExecuteRequest(request_id, request, True, self._priority)
 
     def _should_give_up(self, attempt_id: str) -> bool:
+        """Returns whether it is safe to leave a silent node: the attempt can be fenced, or the request resent."""
         return bool(attempt_id or self._read_only or self._request.key)
 
     async def _on_response(self, response: ExecuteResponse | ErrorResponse, attempt_id: str) -> Reply:
@@ -149,6 +164,11 @@ class Submission:
         return reply
 
     async def _on_lost_response(self, lost: ResponseLost) -> Reply:
+        """Settles an attempt whose answer was lost, and returns a reply if it has committed.
+
+        Raises Unavailable if a retry is safe, and otherwise OutcomeUnknown. A stream that ended cleanly before an id
+        arrived proves that no attempt began (see exchange.py).
+        """
         if self._request.key and (lost.id or not lost.at_eof):
             raise self._mark_unresolved(lost.id, str(lost))
         if self._read_only:
@@ -160,6 +180,9 @@ class Submission:
         raise OutcomeUnknown(f"{lost}; the id of an attempt was not heard") from lost
 
     def _mark_unresolved(self, id: str, reason: str) -> Unavailable:
+        """Remembers an attempt under the key that may still commit. Returns an error that makes `run` resend the
+        request.
+        """
         self._unresolved.append(id)
         return Unavailable(f"{reason}; the request may be made again under its key", transaction=self._request.key)
 
@@ -167,6 +190,7 @@ class Submission:
         """Fences the open attempts under the key. Returns the reply if one has committed, or else raises."""
         if isinstance(error, KeyReused):  # the key belongs to another request, so none of them can commit
             raise error
+        # An attempt whose id never arrived cannot be fenced.
         if "" in self._unresolved:
             message = f"{error}; an earlier attempt under this key got no answer: make the request again, or fence it"
             raise OutcomeUnknown(message, transaction=self._request.key, retryable=True) from error
@@ -206,13 +230,17 @@ def _is_read_only(request: Request) -> bool | None:
     if (
         request.read_only is None
         and not request.conditions
-        and all(is_plain_select(each.sql) and not each.writes for each in request.statements)
+        and all(is_plain_select(statement.sql) and not statement.writes for statement in request.statements)
     ):
         return True
     return request.read_only
 
 
 def _seeded(statement: Statement) -> Statement:
-    """If only the runs that write drew their random values anew, a function would write less often than it should."""
+    """Returns the statement with a fixed seed, so that it draws the same random values if it runs again as a write.
+
+    Otherwise only the runs that write would draw anew, and a function that writes at random would do so less often than
+    it should.
+    """
     seed = secrets.token_hex(14)
     return replace(statement, random_seed=RandomSeed(seed, seed))

@@ -47,6 +47,8 @@ def check_no_gevent() -> None:
 
 
 class BlockingEnvironment(ClientEnvironment):
+    """Gives the client blocking sockets and waits, and threads for its background work."""
+
     async def sleep(self, seconds: float) -> None:
         interruptible(lambda: time.sleep(seconds), _no_interrupt)
 
@@ -61,6 +63,7 @@ class BlockingEnvironment(ClientEnvironment):
             work.close()
 
     def _dial(self, address: Address, seconds: float) -> BlockingSocket:
+        """Connects to the first of the host's IP addresses that accepts. Raises the last OSError if none does."""
         check_no_gevent()
         deadline = time.monotonic() + seconds
         host, port = address
@@ -78,12 +81,14 @@ class BlockingEnvironment(ClientEnvironment):
 
 
 class BlockingSocket:
+    """Implements the client's `Socket` on a blocking TCP socket."""
+
     __slots__ = ("_min_bytes", "_seconds", "_socket")
 
     def __init__(self, connected: socket.socket) -> None:
         connected.setblocking(True)
         self._socket = connected
-        # the current socket options; 0 seconds means no timeout
+        # These mirror SO_RCVTIMEO (0 means no timeout) and SO_RCVLOWAT, so that `receive` sets them only on a change.
         self._seconds = 0.0
         self._min_bytes = 1
 
@@ -110,7 +115,7 @@ class BlockingSocket:
             self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, min_bytes)
         try:
             return interruptible(self._receive_some, self._interrupt)
-        except BlockingIOError:
+        except BlockingIOError:  # SO_RCVTIMEO has expired
             raise TimeoutError("nothing came in time") from None
 
     def is_idle(self) -> bool:

@@ -4,10 +4,11 @@ A failed statement changes nothing, and only a rollback, whole or to a savepoint
 lost a conflict or its node, every later call raises that error. A commit whose answer was lost is fenced, so it has
 either happened or never will. As in submission.py, each call reserves the end of its timeout for that fence.
 
-The id names the node that holds the transaction. The client tries that node first; any other node forwards to it. If a
-numbered request is refused or its reply is lost, the client resends it, through any node: the gateway answers a repeat
-of the last number with the same reply. After RESEND_TIMEOUT_S the client gives up, because the transaction is probably
-gone. A rollback is always safe to repeat and has no number.
+The id names the *gateway*, the node that holds the transaction. The client tries that node first; any other node
+forwards to it. The client that began a transaction numbers its requests. If a numbered request is refused or its reply
+is lost, the client resends it, through any node: the gateway answers a repeat of the last number with the same reply.
+After RESEND_TIMEOUT_S the client gives up, because the transaction is probably gone. A rollback is always safe to
+repeat and has no number.
 
 *Invariants*: a number belongs to only one request. Once a request is in doubt, only a rollback may follow. A commit
 raises "did not happen" only if that is certain.
@@ -72,7 +73,7 @@ class TxnChannel:
         self._id = id
         self._gateway = ids.node_of(ids.from_text(id))
         self._is_numbered = is_numbered
-        self._seq = 0
+        self._seq = 0  # the number of the last answered request; a request without a number carries 0
         self._in_flight = False  # a request is running, or its outcome is unknown
 
     async def call(
@@ -83,7 +84,10 @@ class TxnChannel:
         statements: Sequence[Statement] = (),
         name: str = "",
     ) -> Response:
-        """Raises the node's error, or Unavailable if no node answered. A cancelled call may still have run."""
+        """Sends one operation, such as RUN or COMMIT, and returns the gateway's answer. `name` is that of a savepoint.
+
+        Raises the node's error, or Unavailable if no node answered by `until`. A cancelled call may still have run.
+        """
         self.was_lost = False
         if self._in_flight and op != ROLLBACK:
             raise BadRequest("something else is under way in this transaction, or its answer was lost: roll it back")
@@ -106,7 +110,8 @@ class TxnChannel:
             raise
         finally:
             self.was_lost = request.was_lost
-        self._in_flight, self._seq = request.is_in_doubt, seq or self._seq
+        self._in_flight = request.is_in_doubt
+        self._seq = seq or self._seq
         if isinstance(reply, ErrorResponse):
             raise StoreError.of(reply.error)
         return reply
@@ -135,6 +140,9 @@ class _RetryingRequest(Generic[Response]):
         self._reasons: list[str] = []
 
     async def run(self, gateway: int) -> Response | ErrorResponse:
+        """Returns the first answer. It begins at the node with the number `gateway`, and raises Unavailable if none
+        answers.
+        """
         backoff = Backoff(self._channel.env)
         is_limited = False
         while True:
@@ -144,6 +152,7 @@ class _RetryingRequest(Generic[Response]):
                 reply = await self._try_next_node(candidates)
                 if reply is not None:
                     return reply
+                # The first failure limits the remaining time to RESEND_TIMEOUT_S.
                 if not is_limited:
                     is_limited = True
                     self._until = Deadline(self._channel.env, min(self._until.left(), RESEND_TIMEOUT_S))
@@ -172,6 +181,8 @@ class _RetryingRequest(Generic[Response]):
                 message = "the request may or may not have run, and nothing is committed: roll it back"
                 raise Unavailable(f"the answer was lost: {lost}; {message}", retryable=False) from lost
             return None
+        # Every answer is final but Unavailable, which may come from a node that could not forward the request or its
+        # reply. With a priority ("age"), even that error is final: the gateway has rolled the transaction back.
         if not isinstance(reply, ErrorResponse) or reply.error.code != Unavailable.code or "age" in reply.error.detail:
             self.is_in_doubt = False
             return reply
@@ -181,9 +192,23 @@ class _RetryingRequest(Generic[Response]):
 
 
 class AsyncTransaction:
-    """Takes one call at a time. `left` returns the seconds that a call may take. `id` is "" before `begin`. `info` has
-    the time limits, or is None if another program began the transaction. `reply` is the result of `commit`.
-    It commits only while the locks of `fence` are held."""
+    """An interactive transaction, which `AsyncCluster.transaction` returns and `AsyncCluster.run` passes to its
+    function.
+
+    `async with` begins the transaction, and commits it at the end of the block, or rolls it back if the block raises.
+    It sees its own writes, and locks what it reads and writes until it ends. It takes one call at a time. A cancelled
+    call may have run, so only a rollback may follow it.
+
+    A failed statement changes nothing, and further statements raise `TransactionAborted` (25P02) until a `rollback_to`.
+    After a lost conflict, every call but `rollback` raises the same `Conflict`. After the end, every call raises
+    `BadRequest`.
+
+    - `id` is the transaction's id, or `""` before `begin`.
+    - `info` has the time limits `idle_ms` and `lifetime_ms`. It is None before `begin`, and for a transaction from
+      `attach`.
+    - `reply` is the result of `commit`, or None before it.
+    - `fence` has the named locks that must be held for the commit.
+    """
 
     def __init__(
         self, channel: UserChannel, left: Callable[[], float], priority: str = "", id: str = "", fence: Fence = ""
@@ -192,13 +217,13 @@ class AsyncTransaction:
         self.info: OpenTxnInfo | None = None
         self.reply: Reply | None = None
         self._channel = channel
-        self._left = left
+        self._left = left  # returns the seconds that the next call may take
         self._priority = priority
         self.retry_priority = ""  # the priority that a retry inherits, once this has begun
         self.fence = fence
         self._txn_channel = TxnChannel(channel, id, is_numbered=False) if id else None
         self._final_state = ""  # says how the transaction ended, for error messages; "" while it is open
-        self._abort_error: StoreError | None = None
+        self._abort_error: StoreError | None = None  # why the node aborted it; later calls raise this again
 
     async def __aenter__(self) -> Self:
         if not self.id:
@@ -220,7 +245,12 @@ class AsyncTransaction:
                     await self._roll_back(ROLLBACK_TIMEOUT_S)
 
     async def begin(self) -> OpenTxnInfo:
-        """Opens the transaction on some node. Nothing is locked yet."""
+        """Opens the transaction on some node. Nothing is locked yet. A `with` block calls this itself.
+
+        Returns the transaction's `id` and its limits: the node rolls it back after `idle_ms` without a call, or
+        `lifetime_ms` after it began. Raises `BadRequest` if it has already begun, and `Unavailable` if no node answers
+        in time.
+        """
         if self.id:
             raise BadRequest(f"the transaction {self.id} has already begun")
         seconds = self._deadline().left()
@@ -230,37 +260,60 @@ class AsyncTransaction:
             BeginResponse,
             seconds,
         )
-        self.info, self.id = response.info, response.info.id
+        self.info = response.info
+        self.id = response.info.id
         self.retry_priority = response.priority
         self._txn_channel = TxnChannel(self._channel, self.id, is_numbered=True)
         return response.info
 
     async def execute(self, sql: str, params: Params = (), expect_rows: int = -1) -> Result:
-        """Runs one statement. It sees this transaction's writes, and locks what it reads."""
+        """Runs one statement, and returns its `Result`: `columns`, `rows`, `row_count` and `notices`.
+
+        The statement sees this transaction's writes, and locks what it reads and writes. `params` is a list for the
+        placeholders `$1` and `?`, or a dict for `:name`. `expect_rows` is how many rows it must change or return, or -1
+        for any number. The call raises:
+
+        - `BadRequest`, `ConstraintViolation` or `ExpectationFailed` if the statement fails. It has changed nothing, and
+          a rollback must follow, whole or to a savepoint.
+        - `Conflict` or `TransactionAborted` if the transaction was aborted, or an earlier statement has failed.
+        - `Unavailable` if the transaction's node cannot be reached. Only a rollback may follow.
+        """
         return (await self.submit([statement(sql, params, expect_rows)]))[0]
 
     async def execute_many(self, statements: StatementTuples, expect_rows: int = -1) -> list[Result]:
-        """Runs several statements atomically, in one round trip. `expect_rows` is the default for each."""
+        """Runs several statements atomically, in one round trip, and returns a `Result` for each.
+
+        Each of the `statements` is `(sql, params)` or `(sql, params, expect_rows)`. The argument `expect_rows` is the
+        default for each. The errors are those of `execute`.
+        """
         return await self.submit(build_statements(statements, expect_rows))
 
     async def query(self, sql: str, params: Params = ()) -> Rows:
-        """Runs one statement and returns its rows."""
+        """Runs one statement and returns its `Rows`. The arguments and errors are those of `execute`."""
         return Rows(await self.execute(sql, params))
 
     async def submit(self, statements: list[Statement]) -> list[Result]:
-        """Runs the statements atomically and returns their results."""
+        """Works like `execute_many`, for a list of `txstore.protocol.requests.Statement`."""
         return await self._run(RUN, self._channel.in_database(statements))
 
     async def savepoint(self, name: str) -> None:
-        """Creates a savepoint, which hides an earlier one of the same name."""
+        """Creates a savepoint, to which `rollback_to` can return. It hides an earlier one of the same name."""
         await self._run(SAVEPOINT, name=name)
 
     async def rollback_to(self, name: str) -> None:
-        """Undoes the changes since the savepoint, but keeps the locks. An unknown name raises BadRequest (3B001)."""
+        """Undoes the changes since the savepoint `name`, but keeps the locks.
+
+        After a failed statement, this lets the transaction continue. An unknown name raises `BadRequest` (3B001).
+        """
         await self._run(ROLLBACK_TO, name=name)
 
     async def commit(self) -> Reply:
-        """Commits. Raises OutcomeUnknown only if a fence could not settle the outcome either."""
+        """Commits, and returns the `Reply`, which has the `commit_ts` and the `session_token` but no results.
+
+        The end of a `with` block calls this itself. If the answer is lost, the client finds the outcome with a fence.
+        It raises `OutcomeUnknown` only if that fails too. After any other error the transaction has not committed, such
+        as `Conflict`, `TransactionAborted` after a failed statement, or `LockLost` if a lock of `fence` is not held.
+        """
         txn_channel = self._require_open()
         deadline = Deadline(self._channel.env, self._left())
         try:
@@ -291,7 +344,10 @@ class AsyncTransaction:
         return Reply(self.id, COMMITTED, commit_ts, attempts=1, shards=[], results=[])
 
     async def rollback(self) -> None:
-        """Rolls back. Raises Unavailable if no node answers in time; the idle timeout then ends the transaction."""
+        """Undoes all changes of the transaction, and releases its locks.
+
+        Raises `Unavailable` if no node answers in time; the idle timeout then ends the transaction.
+        """
         await self._roll_back(self._left())
 
     async def _roll_back(self, seconds: float) -> None:
@@ -300,12 +356,14 @@ class AsyncTransaction:
             try:
                 await txn_channel.call(ROLLBACK, TxnResponse, Deadline(self._channel.env, seconds))
             except StoreError as error:
-                is_aborted = self.info is not None and error.info.sqlstate == NOT_OPEN  # so nobody has committed it
+                # Only the client that began the transaction has `info`, and knows that nobody has committed it.
+                is_aborted = self.info is not None and error.info.sqlstate == NOT_OPEN
                 if not is_aborted and not is_rolled_back(error):
                     raise
         self._final_state = "is rolled back"
 
     async def _run(self, op: int, statements: Sequence[Statement] = (), name: str = "") -> list[Result]:
+        """Sends an operation that leaves the transaction open, and remembers an error that says that it was aborted."""
         txn_channel = self._require_open()
         try:
             response = await txn_channel.call(op, TxnResponse, self._deadline(), statements, name)

@@ -3,5 +3,14 @@
 from django.dispatch import Signal
 
 changed = Signal()
-"""`manage.py feed` sends this with the keyword arguments `name`, `table` and `page`, which is a
-`txstore.protocol.feed.Changes`. If a receiver raises an exception, all receivers get the page again."""
+"""The Django signal by which `manage.py feed NAME TABLE` delivers each page of a table's changes.
+
+Receivers run in the process of that command, and get these keyword arguments:
+
+- `name`: the name of the feed.
+- `table`: the name of the table.
+- `page`: a `txstore.protocol.feed.Changes`. Each of its `changes` has a `commit_ts`, and the row `before` and `after`.
+  A page without changes comes every ten seconds.
+
+If a receiver raises an exception, all receivers get the page again. They may also get a page twice after a crash.
+"""

@@ -20,7 +20,7 @@ from txstore.protocol import library_sql
 from txstore.protocol.feed import Changes
 from txstore.protocol.requests import Request, Statement
 
-TTL_S = 10.0
+TTL_S = 10.0  # the lease of the subscription's lock; another process takes over that long after the holder dies
 RESOLVED_EVERY_S = 10.0  # a page without changes is delivered this often, which keeps the position within the history
 FIRST_PAUSE_S = 0.25
 MAX_PAUSE_S = 30.0
@@ -31,15 +31,30 @@ logger = logging.getLogger("txstore.feeds")
 
 @dataclass(frozen=True)
 class Subscription:
-    """The methods raise StoreError."""
+    """A named consumer of one table's change feed, whose position is saved in the store.
+
+    - `name`: the name under which the position is saved. Of all processes with the same name, one delivers at a time.
+    - `table`: the table whose changes it follows.
+    - `database`: the database of that table, or "" for the one that Django's settings name.
+
+    `manage.py feed` runs one. The methods raise `StoreError`.
+    """
 
     name: str
     table: str
-    database: str = ""  # unless it is that of the settings
+    database: str = ""
 
     def run(self, deliver: Callable[[Changes], None]) -> NoReturn:
-        """Waits until no other process runs the subscription, and then delivers for ever. A new subscription begins
-        now. It outlasts an unavailable cluster, and repeats a page until `deliver` raises no exception."""
+        """Waits until no other process runs the subscription, and then calls `deliver(page)` for each page, for ever.
+
+        A page is a `txstore.protocol.feed.Changes`. One without changes is delivered every ten seconds. A new
+        subscription begins at the present, and any other at its saved position. Delivery is at least once: a page is
+        repeated, after growing pauses, until `deliver` raises no exception, and only then is the position saved.
+
+        The subscription outlasts an unavailable cluster and the loss of its lock. It raises errors that a retry cannot
+        mend, such as `SnapshotTooOld` if its position is older than the retained history, or `NotFound` if the table
+        was dropped.
+        """
         while True:
             try:
                 with self._lock(blocking=True) as lock:
@@ -51,18 +66,25 @@ class Subscription:
                 time.sleep(FIRST_PAUSE_S)
 
     def move_to(self, after: str) -> str:
-        """Sets and returns the position. `after` is as in `Cluster.changes`. Raises LockNotAvailable while it runs."""
+        """Saves a new position, and returns it.
+
+        `after` is a position or a time, as in `Cluster.changes`, or "" for the present. Raises `LockNotAvailable` while
+        a process runs the subscription.
+        """
         with self._lock(blocking=False) as lock:
             self._create_table()
+            # With an `until` in the past, the page has no changes, and gives only the position.
             return self._save(lock, self._source().changes(self.table, after, limit=1, until=1).position)
 
     def _source(self) -> Cluster:
+        """Returns the client for the table's database."""
         return get_cluster().in_database(self.database) if self.database else get_cluster()
 
     def _lock(self, blocking: bool) -> Lock:
         return library_cluster().lock(library_sql.FEED_LOCKS + self.name, TTL_S, blocking=blocking)
 
     def _follow(self, lock: Lock, deliver: Callable[[Changes], None]) -> None:
+        """Delivers the pages from the saved position on. It returns only when the lock is lost."""
         position = self._saved_position(lock)
         delivered_at = time.monotonic()
         logger.info("The feed %s follows %s from %s.", self.name, self.table, position)
@@ -76,21 +98,22 @@ class Subscription:
                 delivered_at = time.monotonic()
 
     def _deliver(self, lock: Lock, deliver: Callable[[Changes], None], page: Changes) -> bool:
-        """Returns False if the lock was lost first."""
-        pause = FIRST_PAUSE_S
+        """Repeats the page until `deliver` accepts it, and returns True. Returns False if the lock was lost first."""
+        pause_s = FIRST_PAUSE_S
         while not lock.is_lost:
             try:
                 deliver(page)
             except Exception as error:
                 message = "The feed %s repeats its page in %.2g s: %r"
-                logger.warning(message, self.name, pause, error, exc_info=not isinstance(error, OSError))
+                logger.warning(message, self.name, pause_s, error, exc_info=not isinstance(error, OSError))
             else:
                 return True
-            time.sleep(pause)
-            pause = min(2 * pause, MAX_PAUSE_S)
+            time.sleep(pause_s)
+            pause_s = min(2 * pause_s, MAX_PAUSE_S)
         return False
 
     def _saved_position(self, lock: Lock) -> str:
+        """Returns the saved position. For a new subscription, it first saves that of the present."""
         self._create_table()
         for (position,) in library_cluster().query(library_sql.FEED_FIND, [self.name]):
             return str(position)
@@ -100,9 +123,10 @@ class Subscription:
         library_cluster().submit(Request([Statement(library_sql.FEED_CREATE, is_internal=True)]))
 
     def _save(self, lock: Lock, position: str) -> str:
-        steps = [
+        """Saves and returns the position. Raises LockLost if another process may have taken over."""
+        statements = [
             Statement(library_sql.FEED_DELETE, [self.name], is_internal=True),
             Statement(library_sql.FEED_INSERT, [self.name, position], is_internal=True),
         ]
-        library_cluster().submit(Request(steps), fence=lock)
+        library_cluster().submit(Request(statements), fence=lock)
         return position

@@ -27,15 +27,23 @@ from txstore.mapreduce.tasks import fold, map_shard
 
 POLL_S = 0.1
 
-Progress = Callable[[int, float], object]
+Progress = Callable[[int, float], object]  # gets the rows mapped so far, and the share of the shards that are done
 
 
 class JobFailed(Exception):
-    """A task has failed, or the tasks were not done in time."""
+    """A MapReduce job has no result, because a task has failed, or the tasks were not done within the job's timeout.
+
+    A task fails if `map` or `reduce` raises an exception on a worker, or if it was begun five times without finishing.
+    The message then names the shard and the reason, and the worker's log has the traceback of an exception.
+    """
 
 
 class JobResult(NamedTuple):
-    """`values` has the result for each key. `ts` is the snapshot's timestamp."""
+    """The result of `map_reduce`.
+
+    - `values`: a dictionary with the reduced value of each key.
+    - `ts`: the timestamp of the snapshot that the job has read. Pass it as `as_of` to read the same snapshot again.
+    """
 
     values: dict[Any, Any]
     ts: int
@@ -53,19 +61,41 @@ def map_reduce(
     ttl: float = 10.0,
     timeout: float = 600.0,
 ) -> JobResult:
-    """Calls `map` with the columns of each row of the query, and combines the values that it yields for each key.
+    """Runs MapReduce over the rows of a query, with one Celery task for each shard, and waits for the result.
 
-    `map` and `reduce` are dotted paths. `progress` gets the number of rows so far, and the share of the shards that are
-    done. At most `concurrency` tasks are under way, and a worker counts as dead after `ttl` seconds without a
-    heartbeat. Raises JobFailed, ImportError for `reduce`, or a StoreError, for example if the query cannot be split.
+    All tasks read one snapshot, and take no row locks. The client's credential needs the right `mapreduce`.
+
+    - `sql`, `params`: a query that can be read shard by shard, and its parameters.
+    - `map`: the dotted path of a function that takes the columns of a row as its arguments, and yields any number of
+      (key, value) pairs. It may see a row again if a worker dies, so it should have no side effects.
+    - `reduce`: the dotted path of a function that combines two values of one key. The order and the grouping of its
+      calls must not matter.
+    - `as_of`: the snapshot, as a timestamp, a `datetime` or an age such as `"-5s"`. The default is the present.
+    - `progress`: a function that is called repeatedly with the number of rows mapped so far, and the share of the
+      shards that are done, from 0 to 1.
+    - `concurrency`: the most tasks that are under way at a time.
+    - `ttl`: the seconds without a heartbeat after which a worker counts as dead, and its task is sent again.
+    - `timeout`: the seconds to wait for the tasks.
+
+    Keys and values may be whatever JSON holds, and `Decimal`, `UUID`, `bytes`, dates and times. A key may be a tuple of
+    these. Returns a `JobResult`, whose values must fit into the caller's memory.
+
+    It raises:
+
+    - `JobFailed` if a task fails, or the time is up.
+    - `ValueError` if `concurrency` is below 1, or `ttl` does not lie between 0.1 and `timeout`.
+    - `ImportError` if the caller cannot import `reduce`.
+    - a `StoreError`, for example if the query cannot be read shard by shard.
     """
     if concurrency < 1 or not 0.1 <= ttl <= timeout:
         raise ValueError("`concurrency` must be at least 1, and `ttl` must lie between 0.1 and `timeout`")
     cluster = library_cluster()
     job = uuid4().hex
     combine = import_string(reduce)
+    # The system shard has no hash slots, and gets no task.
     shards = [shard.name for shard in cluster.shards(TIMEOUT_S) if shard.slots]
     source = get_cluster()
+    # Reading one row checks the query, and fixes the snapshot for all tasks.
     ts = source.page(sql, params, page_rows=1, timeout=TIMEOUT_S, as_of=as_of, shard=shards[0]).session_token
     table.create(cluster, job, shards, JobSpec(sql, params, map, reduce, ts, source.database))
     try:
@@ -80,7 +110,11 @@ def map_reduce(
 
 
 class _Dispatcher:
-    """Sends a task again every `ttl` until a worker holds its lock, because a message may die with a worker too."""
+    """Sends the tasks of one job to the workers.
+
+    It sends a task again every `ttl` seconds while no worker holds its lock, because a message may die with a worker
+    too.
+    """
 
     def __init__(self, cluster: Cluster, job: str, ttl: float) -> None:
         self.cluster = cluster
@@ -89,6 +123,7 @@ class _Dispatcher:
         self._sent_at: dict[str, float] = {}
 
     def send_if_due(self, shard: str) -> None:
+        """Sends the shard's task, unless it was sent within the last `ttl` seconds or a worker holds its lock."""
         if time.monotonic() - self._sent_at.get(shard, -math.inf) < self._ttl:
             return
         if not self.cluster.locks(table.lock_name(self.job, shard), timeout=TIMEOUT_S):
@@ -97,19 +132,22 @@ class _Dispatcher:
 
 
 def _wait(dispatcher: _Dispatcher, concurrency: int, progress: Progress | None, timeout: float) -> None:
+    """Sends the unfinished tasks until all are done. Raises JobFailed if one fails, or after `timeout` seconds."""
     deadline = time.monotonic() + timeout
     while True:
         states = table.states(dispatcher.cluster, dispatcher.job)
         for state in states:
             if state.error is not None:
                 raise JobFailed(f"the task for {state.shard} failed: {state.error}")
-        left = sorted(state.shard for state in states if not state.is_done)
+        unfinished = sorted(state.shard for state in states if not state.is_done)
         if progress is not None:
-            progress(sum(state.mapped for state in states), 1 - len(left) / len(states))
-        if not left:
+            progress(sum(state.mapped for state in states), 1 - len(unfinished) / len(states))
+        if not unfinished:
             return
         if time.monotonic() > deadline:
-            raise JobFailed(f"{len(left)} of {len(states)} tasks are not done after {timeout:g} s; does a worker run?")
-        for shard in left[:concurrency]:
+            raise JobFailed(
+                f"{len(unfinished)} of {len(states)} tasks are not done after {timeout:g} s; does a worker run?"
+            )
+        for shard in unfinished[:concurrency]:
             dispatcher.send_if_due(shard)
         time.sleep(POLL_S)

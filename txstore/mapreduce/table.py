@@ -22,7 +22,11 @@ _STATES = "SELECT shard, mapped, result IS NOT NULL, error FROM txstore_map_task
 
 
 class JobSpec(NamedTuple):
-    """Describes a job. `map` and `reduce` are dotted paths, and `ts` is the snapshot's timestamp."""
+    """Tells a worker what to compute. Each task's row has a copy.
+
+    `sql` and `params` are the query, which reads `database` at the timestamp `ts`. `map` and `reduce` are the dotted
+    paths of the functions.
+    """
 
     sql: str
     params: Any
@@ -33,7 +37,11 @@ class JobSpec(NamedTuple):
 
 
 class TaskState(NamedTuple):
-    """Describes a task, whose current attempt has read `mapped` rows."""
+    """Says how far the task for one shard is.
+
+    Its current attempt has read `mapped` rows. `is_done` means that its result is stored, and `error` is None unless it
+    has failed.
+    """
 
     shard: str
     mapped: int
@@ -42,34 +50,40 @@ class TaskState(NamedTuple):
 
 
 def lock_name(job: str, shard: str) -> str:
+    """Returns the name of the lock that a worker holds while it runs the job's task for this shard."""
     return f"{library_sql.MAP_LOCKS}{job}.{shard}"
 
 
 def create(cluster: Cluster, job: str, shards: list[str], definition: JobSpec) -> None:
-    """Also deletes the rows that killed callers have left behind."""
+    """Inserts a task for each shard. It also creates the table, and deletes the rows that killed callers have left."""
     cluster.execute(library_sql.MAP_CREATE, timeout=TIMEOUT_S)
-    steps = [(library_sql.MAP_DELETE_OLD, []), (library_sql.MAP_INSERT, [job, shards, _pack(definition)])]
-    cluster.execute_many(steps, timeout=TIMEOUT_S, idempotency_key=uuid4())
+    statements = [(library_sql.MAP_DELETE_OLD, []), (library_sql.MAP_INSERT, [job, shards, _pack(definition)])]
+    cluster.execute_many(statements, timeout=TIMEOUT_S, idempotency_key=uuid4())
 
 
 def states(cluster: Cluster, job: str) -> list[TaskState]:
+    """Returns the states of all tasks of the job."""
     return [TaskState(*row) for row in cluster.query(_STATES, [job], timeout=TIMEOUT_S)]
 
 
 def result(cluster: Cluster, job: str, shard: str) -> list[tuple[Any, Any]]:
-    """Returns the keys and values of a task that is done."""
+    """Returns the (key, value) pairs of a task that is done."""
     sql = "SELECT result FROM txstore_map_tasks WHERE job = $1 AND shard = $2"
     ((packed,),) = cluster.query(sql, [job, shard], timeout=TIMEOUT_S)
     return [(_hashable(key), value) for key, value in _unpack(packed)]
 
 
 def delete(cluster: Cluster, job: str) -> None:
+    """Deletes the job's tasks, which also stops workers that still run them."""
     cluster.execute(library_sql.MAP_DELETE, [job], timeout=TIMEOUT_S)
 
 
 class MapTask(NamedTuple):
-    """Changes the row of a task while its `lock` is held. Each method raises ExpectationFailed if the task is finished
-    or its job has ended, and LockLost if another worker may have taken over."""
+    """A worker's handle on one task, through which it changes the task's row while it holds the `lock`.
+
+    Each method raises `ExpectationFailed` if the task is finished or its job has ended, and `LockLost` if another
+    worker may have taken over.
+    """
 
     cluster: Cluster
     job: str
@@ -77,26 +91,29 @@ class MapTask(NamedTuple):
     lock: Lock
 
     def begin(self) -> tuple[int, JobSpec]:
-        """Returns the number of this attempt, which is 1 for the first, and the job."""
+        """Counts a new attempt. Returns its number, which is 1 for the first, and the job's definition."""
         ((attempt, packed),) = self._update(library_sql.MAP_BEGIN)
         return attempt, JobSpec(*_unpack(packed))
 
     def advance(self, rows: int) -> None:
+        """Records that this many further rows have been mapped."""
         self._update(library_sql.MAP_ADVANCE, rows)
 
     def finish(self, reduced: dict[Any, Any]) -> None:
+        """Stores the task's result, which has the reduced value of each key."""
         self._update(library_sql.MAP_FINISH, _pack(list(reduced.items())))
 
     def fail(self, message: str) -> None:
-        """Replaces the characters that a TEXT cannot hold."""
+        """Records that the task has failed. It cuts the message, and replaces characters that a TEXT cannot hold."""
         self._update(library_sql.MAP_FAIL, message[:2_000].replace("\0", "?").encode(errors="replace").decode())
 
     def _update(self, sql: str, *values: Value) -> list[list[Value]]:
+        """Runs a statement that must change this task's row, with the lock as its fence, and returns its rows."""
         return self.cluster.execute(sql, [self.job, self.shard, *values], 1, TIMEOUT_S, uuid4(), self.lock).rows
 
 
 def _pack(value: object) -> bytes:
-    """Celery's JSON keeps the types of Decimal, UUID, bytes, dates and times."""
+    """Returns the value as compressed JSON. Celery's JSON keeps the types of Decimal, UUID, bytes, dates and times."""
     return zlib.compress(dumps(value).encode())
 
 
@@ -105,5 +122,5 @@ def _unpack(packed: bytes) -> Any:
 
 
 def _hashable(key: Any) -> Any:
-    """JSON has turned the tuples into lists."""
+    """Restores the tuples in a key, which JSON has turned into lists."""
     return tuple(map(_hashable, key)) if isinstance(key, list) else key

@@ -25,7 +25,11 @@ logger = logging.getLogger(__name__)
 
 
 def attempt(cluster: Cluster, job: str, shard: str, ttl: float) -> None:
-    """Does nothing if another worker has the task, if it is finished, or if its job has ended."""
+    """Runs the job's task for one shard, under a lock whose lease lasts for `ttl` seconds.
+
+    It does nothing if another worker has the task, if the task is finished, or if its job has ended. An interruption is
+    only logged, because the caller of the job sends the task again.
+    """
     try:
         lock = cluster.lock(table.lock_name(job, shard), ttl, blocking=False)
         with suppress(LockNotAvailable, ExpectationFailed), lock:
@@ -35,14 +39,15 @@ def attempt(cluster: Cluster, job: str, shard: str, ttl: float) -> None:
 
 
 def fold(reduced: dict[Any, Any], pairs: Iterable[tuple[Any, Any]], reduce: Callable[[Any, Any], Any]) -> None:
-    """Adds the keys and values to `reduced`."""
+    """Adds the (key, value) pairs to `reduced`. Where a key is there already, `reduce` combines the two values."""
     for key, value in pairs:
         reduced[key] = reduce(reduced[key], value) if key in reduced else value
 
 
 def _run(task: MapTask) -> None:
-    number, definition = task.begin()
-    if number > MAX_ATTEMPTS:
+    """Runs one attempt, and stores its result or its error. It raises an interruption, which stores neither."""
+    attempt_number, definition = task.begin()
+    if attempt_number > MAX_ATTEMPTS:
         task.fail(f"it was begun {MAX_ATTEMPTS} times, and each time its worker died or lost the store")
         return
     try:
@@ -55,6 +60,7 @@ def _run(task: MapTask) -> None:
 
 
 def _map_and_reduce(task: MapTask, job: JobSpec) -> dict[Any, Any]:
+    """Reads the shard's rows page by page, and returns the reduced value of each key."""
     map = import_string(job.map)
     reduce = import_string(job.reduce)
     reduced: dict[Any, Any] = {}
@@ -78,4 +84,5 @@ def _is_interruption(error: Exception) -> bool:
 
 @shared_task(name="txstore.map_shard")
 def map_shard(job: str, shard: str, ttl: float) -> None:
+    """Runs `attempt` on a worker. `map_reduce` sends this Celery task for each shard."""
     attempt(library_cluster(), job, shard, ttl)

@@ -1,7 +1,9 @@
 """Defines the rights and the user numbers of applications (docs/how-to/access.md).
 
-An application's certificate has its name as CN, and each right as an OU. Its user number follows from the name, so its
-transactions, idempotency keys and decisions stay its own when it gets a new certificate.
+An *application* is a program that connects to the nodes with a certificate of its own. That has its name as the common
+name (CN), and each right as an organizational unit (OU). Its user number follows from the name, so its transactions,
+idempotency keys and decisions stay its own when it gets a new certificate. A *decision* is the row that records the
+commit of a transaction across other databases (docs/architecture/12-other-databases.md).
 """
 
 from __future__ import annotations
@@ -12,6 +14,7 @@ from functools import lru_cache
 
 from txstore.protocol.roles import ADMIN, READER, WRITER
 
+# These are the rights, which docs/how-to/access.md describes.
 READ = "read"
 WRITE = "write"
 SCHEMA = "schema"
@@ -27,6 +30,7 @@ CREDENTIALS_TABLE = "txstore_system_credentials"
 
 
 def user_of(name: str) -> int:
+    """Returns the user number of the application with this name."""
     return USERS[int.from_bytes(hashlib.sha256(name.encode()).digest()) % len(USERS)]
 
 
@@ -41,14 +45,19 @@ def sql_user_right(user: int) -> str:
 
 
 def role_right(role: int) -> str:
-    """Returns the mark of an application that has only the privileges of this role."""
+    """Returns the right that limits an application to the privileges of this role."""
     return f"role-{role}"
 
 
 @lru_cache(maxsize=1_000)
 def role_of(rights: frozenset[str]) -> int:
-    named = [int(each.removeprefix("role-")) for each in rights if each.startswith("role-")]
-    return named[0] if named else ADMIN if SCHEMA in rights else WRITER if WRITE in rights else READER
+    """Returns the id of the role as which an application runs: the one that its rights name, or else a built-in one."""
+    named_roles = [int(right.removeprefix("role-")) for right in rights if right.startswith("role-")]
+    if named_roles:
+        return named_roles[0]
+    if SCHEMA in rights:
+        return ADMIN
+    return WRITER if WRITE in rights else READER
 
 
 def decision_prefix(user: int) -> str:
@@ -57,5 +66,6 @@ def decision_prefix(user: int) -> str:
 
 
 def decision_owner(id: str) -> int:
-    found = re.match(r"app([1-9][0-9]{6,7})-", id)
-    return int(found[1]) if found and int(found[1]) in USERS else 0
+    """Returns the user number of the application whose `decision_prefix` begins this id, or 0 if there is none."""
+    match = re.match(r"app([1-9][0-9]{6,7})-", id)
+    return int(match[1]) if match and int(match[1]) in USERS else 0

@@ -12,7 +12,7 @@ from itertools import accumulate, dropwhile, islice
 
 from txstore.protocol.lexer import scan
 
-# a session runs utility statements without the store
+# These are the kinds of statements. A session runs a UTILITY statement itself, without the store.
 READ = "read"
 WRITE = "write"
 DDL = "ddl"
@@ -21,6 +21,7 @@ TRANSACTION_ENDS = ("commit", "end", "rollback", "abort")
 
 _WRITES = frozenset(("insert", "update", "delete", "merge"))
 _DML = _WRITES | {"select", "with", "values", "table", "call"}
+# These words begin the utility statements.
 SESSION_KEYWORDS = frozenset((
     *TRANSACTION_ENDS, "analyze", "begin", "close", "copy", "deallocate", "declare", "discard", "execute", "fetch",
     "listen", "lock", "move", "notify", "prepare", "release", "reset", "savepoint", "set", "show", "start", "unlisten",
@@ -30,11 +31,13 @@ _OTHER_COMMANDS = frozenset((
     "analyse", "call", "checkpoint", "cluster", "comment", "do", "explain", "grant", "import", "load", "reassign",
     "refresh", "reindex", "revoke", "security", "truncate",
 ))  # fmt: skip
+# These words may stand between CREATE, ALTER or DROP and the kind of the object.
 _MODIFIERS = "or replace|global|local|temp|temporary|unlogged|recursive|unique|constraint|default|trusted|procedural"
-_OBJECTS = (  # those with more than one word
+_OBJECTS = (  # the kinds of objects whose names have more than one word
     "access method|event trigger|foreign data wrapper|foreign table|large object|materialized view"
     r"|operator class|operator family|text search \w+|user mapping"
 )
+# These two match the name of a command in its tokens, with one space between them.
 _COMMAND = re.compile(
     rf"(alter default privileges|(create|alter|drop)( ({_MODIFIERS})\b)*( ({_OBJECTS}|\w+))?"
     "|(commit|rollback) prepared|(prepare|start) transaction|rollback to|release savepoint|import foreign schema"
@@ -42,23 +45,24 @@ _COMMAND = re.compile(
     f"|{'|'.join(sorted(SESSION_KEYWORDS | _OTHER_COMMANDS))})(?= |$)"
 )
 _TYPE_CHANGE = re.compile(r"alter type .+? ((add|alter|drop|rename) (attribute|value|to)|owner to|set( schema)?) ")
+# A SELECT with one of these words may write or lock.
 _MAY_WRITE = frozenset(("for", "nextval", "setval", "into", "pg_notify"))
-SCANNED_CHARACTERS = 2_000
+SCANNED_CHARACTERS = 2_000  # `is_plain_select` looks no further
 
 
 def outer_tokens(tokens: list[str]) -> list[int]:
     """Returns the positions of the tokens that are not within parentheses."""
     depths = accumulate([(token == "(") - (token == ")") for token in tokens])
-    return [at for at, depth in enumerate(depths) if depth == 0]
+    return [index for index, depth in enumerate(depths) if depth == 0]
 
 
 def command_name(tokens: list[str]) -> str:
     """Returns the whole name of a command, such as CREATE OR REPLACE FUNCTION, or "" if it may be a query."""
     head = " ".join(tokens[:8])
-    if found := _TYPE_CHANGE.match(head):
-        return f"ALTER TYPE … {found[1].upper()}"
-    found = _COMMAND.match(head)
-    return found[0][:60].upper() if found else ""
+    if match := _TYPE_CHANGE.match(head):
+        return f"ALTER TYPE … {match[1].upper()}"
+    match = _COMMAND.match(head)
+    return match[0][:60].upper() if match else ""
 
 
 def is_dml(sql: str) -> bool:
@@ -75,6 +79,7 @@ def is_refresh(sql: str) -> bool:
 
 
 def is_type_command(sql: str) -> bool:
+    """Returns whether a text begins with a command about a type or a domain, such as ALTER TYPE."""
     return _first_tokens(sql, 2, skipping=";")[1:] in (["type"], ["domain"])
 
 
@@ -89,7 +94,10 @@ def is_transaction_boundary(sql: str) -> bool:
 
 
 def is_plain_select(sql: str) -> bool:
-    """Guesses that a statement only reads. A wrong guess costs one round trip, because the node then refuses it."""
+    """Guesses whether a statement only reads.
+
+    A wrong guess costs one round trip, because the node then refuses the statement.
+    """
     return _begins_like_plain_select(sql[:SCANNED_CHARACTERS])
 
 
@@ -100,4 +108,5 @@ def _begins_like_plain_select(start: str) -> bool:
 
 
 def _first_tokens(sql: str, count: int, skipping: str) -> list[str]:
+    """Returns the first `count` tokens that follow any leading repetitions of the token `skipping`."""
     return list(islice(dropwhile(skipping.__eq__, (text for text, _, _ in scan(sql))), count))

@@ -23,13 +23,16 @@ def _plain(value: Any) -> Any:
 
 
 class Codec(Generic[Message]):
-    """`types` is a Struct, a union of tagged Structs, or a list of those. A codec is thread-safe."""
+    """Encodes and decodes the messages of one kind of connection. A codec is thread-safe.
+
+    `types` is a Struct, a union of tagged Structs, or a list of those.
+    """
 
     __slots__ = ("_decoder", "encode")
 
     def __init__(self, types: Any) -> None:
         self._decoder: msgspec.msgpack.Decoder[Message] = msgspec.msgpack.Decoder(types)
-        self.encode = msgspec.msgpack.Encoder(enc_hook=_plain).encode  # an object -> bytes
+        self.encode = msgspec.msgpack.Encoder(enc_hook=_plain).encode  # returns the bytes of a message
 
     def decode(self, data: bytes) -> Message:
         """Raises FrameError unless `data` is exactly one message of these types."""

@@ -1,4 +1,4 @@
-"""Reads credentials (docs/how-to/certificates.md).
+"""Reads the credentials with which nodes and clients prove who they are in mutual TLS (docs/how-to/certificates.md).
 
 A credential is a PEM bundle: a private key, its certificate, and the certificates of the authorities that it trusts.
 The certificate's subject names the role in an organizational unit (OU). A file is checked at each use, so a renewal
@@ -29,7 +29,8 @@ CLIENT = "client"
 OPERATOR = "operator"
 APPLICATION = "application"
 ROLES = (NODE, CLIENT, OPERATOR, APPLICATION)
-# The clients' file was once the only one, and has kept its name.
+# These are the names of the files with the cluster's own credentials. The clients' file was once the only one, and has
+# kept its name.
 FILES = {NODE: "node-secret", CLIENT: "cluster-secret", OPERATOR: "operator-secret"}
 PEM_BEGIN = b"-----BEGIN "
 
@@ -48,12 +49,16 @@ class Certificate:
     serial: str = ""  # in hexadecimal
     expires_at: float = 0.0
     issuer: object = None
-    user: int = 0  # of an application
-    rights: frozenset[str] = frozenset()  # likewise
+    # Only an application has these two (applications.py).
+    user: int = 0
+    rights: frozenset[str] = frozenset()
 
     @classmethod
     def parse(cls, fields: dict[str, Any]) -> Certificate:
-        """Takes the result of `getpeercert`. Raises AuthenticationFailed unless it names exactly one role."""
+        """Builds it from the result of `getpeercert`.
+
+        Raises AuthenticationFailed unless that names exactly one role.
+        """
         subject = [pair for part in fields["subject"] for pair in part]
         units = {value for key, value in subject if key == "organizationalUnitName"}
         roles = units.intersection(ROLES)
@@ -73,7 +78,11 @@ class Certificate:
 
 
 class Bundle:
-    """Holds one version of a credential as TLS contexts. The constructor raises ValueError if it is unusable."""
+    """Holds one version of a credential as TLS contexts. The constructor raises ValueError if it is unusable.
+
+    `dialling` is for the connections that this end makes, and `accepting` for those that it takes. `authorities` has
+    the subjects of the certificates that it trusts.
+    """
 
     def __init__(self, text: bytes) -> None:
         keys = _KEY.findall(text)
@@ -91,14 +100,14 @@ class Bundle:
         except ssl.SSLError as error:
             raise ValueError(f"the credential is damaged, or its key does not fit its certificate: {error}") from error
         self.accepting.num_tickets = 0  # a resumed session would skip the check of the certificate
-        self.authorities: list[object] = [each["subject"] for each in self.dialling.get_ca_certs()]
+        self.authorities: list[object] = [authority["subject"] for authority in self.dialling.get_ca_certs()]
 
     def _context(self, context: ssl.SSLContext) -> ssl.SSLContext:
         context.minimum_version = ssl.TLSVersion.TLSv1_3
         context.set_ecdh_curve(CURVE)
         context.check_hostname = False  # the role identifies a node, at any address
         context.verify_mode = ssl.CERT_REQUIRED
-        context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
+        context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # a trusted authority need not be a root
         with fork_lock, _as_file(self._own) as path:
             context.load_verify_locations(cadata=self._trusted)
             context.load_cert_chain(path)
@@ -107,7 +116,10 @@ class Bundle:
 
 @contextmanager
 def _as_file(data: bytes) -> Iterator[str]:
-    """`ssl` reads a key only from a file. On Linux, this one is never on a disk."""
+    """Yields the path of a file with this data, because `ssl` reads a key only from a file.
+
+    On Linux, the file is never on a disk.
+    """
     in_memory = hasattr(os, "memfd_create") and os.path.isdir("/proc/self/fd")
     with open(os.memfd_create("credential"), "wb") if in_memory else tempfile.NamedTemporaryFile() as file:
         file.write(data)
@@ -116,12 +128,15 @@ def _as_file(data: bytes) -> Iterator[str]:
 
 
 class Reloading(Generic[T]):
-    """Calls `load` again when one of the files has changed. The constructor raises its ValueError or OSError."""
+    """Caches what `load` returns, and calls it again when one of the files has changed.
+
+    The constructor raises the ValueError or OSError of the first call.
+    """
 
     def __init__(self, load: Callable[[], T], *paths: Path | str) -> None:
         self._load = load
         self._paths = [os.path.abspath(path) for path in paths]
-        self._latest = (self._stat(), load())
+        self._latest = (self._stat(), load())  # the state of the files, and what was loaded from them
 
     def read(self) -> T:
         """Returns the latest usable version."""
@@ -130,12 +145,13 @@ class Reloading(Generic[T]):
                 with fork_lock:  # one thread loads for all
                     if stat != self._latest[0]:
                         self._latest = (stat, self._load())
-        except (OSError, ValueError):  # it is being replaced, perhaps by hand
+        except (OSError, ValueError):  # a file is being replaced, perhaps by hand
             pass
         return self._latest[1]
 
     def _stat(self) -> list[tuple[int, int, int]]:
-        return [(found.st_ino, found.st_mtime_ns, found.st_size) for found in map(os.stat, self._paths)]
+        """Returns the inode, the time of the last change and the size of each file."""
+        return [(stat.st_ino, stat.st_mtime_ns, stat.st_size) for stat in map(os.stat, self._paths)]
 
 
 Credential = Callable[[], Bundle]
@@ -143,7 +159,10 @@ Credential = Callable[[], Bundle]
 
 
 def load_credential(secret: bytes | str | Path) -> Credential:
-    """Takes a bundle, or the path of a file that is reread when it changes. Raises ValueError or OSError."""
+    """Returns the credential in `secret`, which is a bundle, or the path of a file that is reread when it changes.
+
+    Raises ValueError or OSError.
+    """
     if isinstance(secret, Path) or (isinstance(secret, str) and os.path.isfile(secret)):
         path = Path(secret).absolute()
         try:

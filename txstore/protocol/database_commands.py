@@ -1,5 +1,11 @@
-"""Parses the statements about databases. The embedded PostgreSQL cannot try these, because they have no rollback, and
-because its databases are not those of the store."""
+"""Parses the statements about databases: CREATE, ALTER, DROP and COMMENT ON DATABASE.
+
+The embedded PostgreSQL tries out other schema changes. It cannot try these, because they have no rollback, and because
+its databases are not those of the store.
+
+This module also reads the value of `search_path`, and has the rules of SET that ALTER DATABASE … SET shares with
+sessions.
+"""
 
 from __future__ import annotations
 
@@ -10,6 +16,7 @@ from itertools import islice
 from txstore.errors import BadRequest, NotSupported
 from txstore.protocol import lexer
 
+# These are the values of `DatabaseCommand.action`.
 CREATE = "create"
 DROP = "drop"
 ALTER = "alter"
@@ -17,17 +24,23 @@ RENAME = "rename"
 SET = "set"
 COMMENT = "comment"
 _HEAD = re.compile(r"(create|drop|alter|comment on) database( |$)")
+# In SET and SHOW, these phrases stand for the names of settings.
 SETTING_ALIASES = {
     "time zone": "timezone", "transaction isolation level": "transaction_isolation", "names": "client_encoding",
     "session authorization": "session_authorization", "authorization": "session_authorization",
     "schema": "search_path", "xml option": "xmloption",
 }  # fmt: skip
+# This matches one name in a search path, with or without quotes, and the comma after it.
 _PATH_ITEM = re.compile(r'\s*+("(?:[^"]|"")*+"|[^\s,"][^\s,]*+)\s*+(?:,(?!\s*$)|$)')
 
 
 @dataclass
 class DatabaseCommand:
-    """`value` is the new name, the comment, or the value of the `setting`. None resets that, or all if it is ""."""
+    """A parsed statement about the database `name`.
+
+    `options` are those of CREATE, ALTER or DROP. `value` is the new name for RENAME, the text for COMMENT, or the value
+    of the `setting` for SET. A value of None resets the setting, or all settings if that is "".
+    """
 
     action: str
     name: str
@@ -37,11 +50,11 @@ class DatabaseCommand:
 
 
 def is_database_command(sql: str) -> bool:
-    return _HEAD.match(" ".join([each.text for each in islice(lexer.scan(sql), 3)])) is not None
+    return _HEAD.match(" ".join([token.text for token in islice(lexer.scan(sql), 3)])) is not None
 
 
 def parse(sql: str) -> DatabaseCommand:
-    """Raises BadRequest or NotSupported."""
+    """Parses the first statement of the text, which must be about a database. Raises BadRequest or NotSupported."""
     parser = _Parser(sql)
     command = parser.command()
     parser.end()
@@ -49,24 +62,33 @@ def parse(sql: str) -> DatabaseCommand:
 
 
 def set_locale_sql(is_unicode: bool) -> str:
-    """Returns the statement that gives the empty database txstore the locale C.UTF-8 or C. It needs `is_restore`."""
+    """Returns the statement that gives the empty database txstore the locale C.UTF-8 if it `is_unicode`, and otherwise
+    C.
+
+    The statement must be sent with `Statement.is_restore`.
+    """
     return f"ALTER DATABASE txstore UNICODE {is_unicode}"
 
 
 def setting_text(name: str, values: list[str]) -> str:
-    """Returns what SET makes of a list of values."""
+    """Returns the text that the setting `name` gets if SET has this list of values."""
     if name == "search_path":
+        # A name that is not a plain identifier in lower case needs quotes.
         values = [
-            each if re.fullmatch("[a-z_][a-z0-9_]*", each) else '"' + each.replace('"', '""') + '"' for each in values
+            schema if re.fullmatch("[a-z_][a-z0-9_]*", schema) else '"' + schema.replace('"', '""') + '"'
+            for schema in values
         ]
     return ", ".join(values)
 
 
 def schemas_in(search_path: str) -> list[str]:
-    """Raises ValueError unless the text is a list of names."""
+    """Returns the names in a search path, without their quotes.
+
+    Raises ValueError unless the text is a list of names.
+    """
     if not re.fullmatch(rf"(?:{_PATH_ITEM.pattern})*+\s*", search_path):
         raise ValueError(search_path)
-    return [lexer.name(each) for each in _PATH_ITEM.findall(search_path) if each != '""']
+    return [lexer.name(item) for item in _PATH_ITEM.findall(search_path) if item != '""']
 
 
 def resolve_search_path(search_path: str, role: str) -> tuple[str, ...]:
@@ -75,6 +97,8 @@ def resolve_search_path(search_path: str, role: str) -> tuple[str, ...]:
 
 
 class _Parser:
+    """Reads one statement about a database, and removes each token that it has read."""
+
     def __init__(self, sql: str) -> None:
         self._sql = sql
         self._tokens = lexer.split_statements(sql)[0][::-1]  # the next one is last
@@ -102,6 +126,7 @@ class _Parser:
         return DatabaseCommand(DROP, name, {"if exists": if_exists, "force": force})
 
     def _alter(self, name: str) -> DatabaseCommand:
+        """Reads what follows ALTER DATABASE `name`."""
         if self._take("rename to"):
             return DatabaseCommand(RENAME, name, value=self._name())
         if option := self._take("owner to", "set tablespace"):
@@ -130,18 +155,20 @@ class _Parser:
         return name.lower()
 
     def _options(self) -> dict[str, str]:
-        found: dict[str, str] = {}
+        """Reads options such as `OWNER = name`. One with the value DEFAULT is left out."""
+        options: dict[str, str] = {}
         self._take("with")
         while self._tokens:
             option = "connection_limit" if self._take("connection limit") else self._name()
-            if option in found:
+            if option in options:
                 raise BadRequest("conflicting or redundant options", sqlstate="42601")
             self._take("=")
             if not self._take("default"):
-                found[option] = self._value()
-        return found
+                options[option] = self._value()
+        return options
 
     def _value(self) -> str:
+        """Reads a number, a plain string or a name."""
         text = self._peek()
         if text in ("-", "+") or lexer.is_number(text):
             return self._take("-", "+").strip("+") + self._next()
@@ -168,7 +195,7 @@ class _Parser:
         """Skips and returns the first of these phrases that comes next, or returns ""."""
         for phrase in phrases:
             keywords = phrase.split()[::-1]
-            if [each.text for each in self._tokens[-len(keywords) :]] == keywords:
+            if [token.text for token in self._tokens[-len(keywords) :]] == keywords:
                 del self._tokens[-len(keywords) :]
                 return phrase
         return ""

@@ -1,4 +1,7 @@
-"""Defines what a statement does to its session, besides its writes (decision 023).
+"""Defines *effects*: what a statement does to its SQL session, besides its writes (decision 023).
+
+A statement runs in a worker's embedded PostgreSQL, which has no such session. So functions such as `pg_notify` only
+report what they would do there, and the session carries that out when it gets the result.
 
 | kind            | name                     | value                          |
 |-----------------|--------------------------|--------------------------------|
@@ -32,7 +35,7 @@ WROTE_ROWS = "wrote rows"
 CHANGED_SCHEMA = "changed schema"
 SHARED = "shared"
 EXCLUSIVE = "exclusive"
-# a statement stops at an advisory lock that its session lacks
+# A statement stops at an advisory lock that its session lacks. It then asks for the lock with one of these kinds.
 WAIT_FOR_LOCK = "wait"
 TRY_LOCK = "try"
 
@@ -41,27 +44,34 @@ LAST_SEQUENCE = "last"  # among a session's values of sequences, this key has th
 
 
 class Effect(NamedTuple):
+    """One thing that a statement has done to its session. The table above says what each `kind` has in its fields."""
+
     kind: str
     name: str
     value: str | None
 
 
 def compacted(effects: Iterable[Effect]) -> list[Effect]:
-    """Leaves out repeated notifications and locks of the transaction, and values that later ones replace."""
-    found: dict[object, Effect] = {}
-    for at, each in enumerate(effects):
-        if each.kind in (NOTIFY, XACT_LOCK):
-            found[each] = each
-        elif each.kind in (LOCK, UNLOCK):
-            found[at] = each
+    """Returns the effects without those that change nothing, in their order.
+
+    Those are repeated notifications, repeated locks of the transaction, and values that later ones replace.
+    """
+    by_key: dict[object, Effect] = {}
+    for index, effect in enumerate(effects):
+        if effect.kind in (NOTIFY, XACT_LOCK):
+            by_key[effect] = effect
+        elif effect.kind in (LOCK, UNLOCK):  # each call counts, because each lock needs its own unlock
+            by_key[index] = effect
         else:
-            found.pop(each[:2], None)
-            found[each[:2]] = each
-    return list(found.values())
+            # Only the last effect of a kind and a name stays, and it moves to the end.
+            kind_and_name = effect[:2]
+            by_key.pop(kind_and_name, None)
+            by_key[kind_and_name] = effect
+    return list(by_key.values())
 
 
 def record_sequence(values: dict[str, str | None], effect: Effect) -> None:
-    """Applies a NEXTVAL or a SETVAL to a session's values of sequences."""
+    """Applies a NEXTVAL or a SETVAL to a session's values of sequences, which stay in the order of their last use."""
     values.pop(effect.name, None)
     values[effect.name] = effect.value
     if effect.kind == NEXTVAL:

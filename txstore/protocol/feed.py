@@ -1,4 +1,7 @@
-"""Defines the pages of a change feed, as clients get them (docs/how-to/feeds.md)."""
+"""Defines the pages of a change feed, as clients get them (docs/how-to/feeds.md).
+
+A *change feed* lists the committed changes of one table's rows, in commit order.
+"""
 
 from __future__ import annotations
 
@@ -9,13 +12,15 @@ import msgspec
 from txstore.protocol.json_values import value_to_json
 from txstore.protocol.requests import Column, Value
 
-PAGE_CHANGES = 1_000
+PAGE_CHANGES = 1_000  # the default limit of a page
 MAX_PAGE_CHANGES = 10_000
 
 
 class RowChange(msgspec.Struct, array_like=True):
-    """A transaction has changed a row. `before` is None for an insert, and `after` for a delete. Each maps the names of
-    the columns to their values."""
+    """One change of a row, by the transaction that has committed at `commit_ts`.
+
+    `before` is None for an insert, and `after` for a delete. Each maps the names of the columns to their values.
+    """
 
     commit_ts: int
     before: dict[str, Value] | None
@@ -37,10 +42,11 @@ def page_to_json(page: Changes) -> dict[str, Any]:
     """Returns the page as REST, server-sent events and webhooks deliver it."""
 
     def row(values: dict[str, Value] | None) -> dict[str, Value] | None:
-        return values and {each.name: value_to_json(values[each.name], each.type) for each in page.columns}
+        return values and {column.name: value_to_json(values[column.name], column.type) for column in page.columns}
 
+    # Timestamps become strings, because they are too large for JSON's exact numbers.
     changes = [
-        {"commit_ts": str(each.commit_ts), "before": row(each.before), "after": row(each.after)}
-        for each in page.changes
+        {"commit_ts": str(change.commit_ts), "before": row(change.before), "after": row(change.after)}
+        for change in page.changes
     ]
     return {"changes": changes, "resolved": str(page.resolved), "position": page.position, "has_more": page.has_more}

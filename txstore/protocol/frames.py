@@ -19,6 +19,7 @@ from txstore.protocol.limits import MAX_MESSAGE_BYTES
 WIRE_VERSION = 9  # the version of frames, handshake and messages; peers and clients with another one are refused
 
 LENGTH_BYTES = 4
+# These limit the body of a frame.
 MAX_HANDSHAKE_BYTES = 1 << 10
 MAX_CLIENT_BYTES = MAX_MESSAGE_BYTES + (256 << 10)  # a request's values, its SQL and its frame
 MAX_NODE_BYTES = 4 * MAX_MESSAGE_BYTES  # between nodes, from a worker, and from a node to a client
@@ -50,10 +51,11 @@ class FrameDecoder:
         """Yields the bodies that `data` completes, and raises FrameError for a length over the limit. Exhaust the
         iterator before the next call, or drop the stream."""
         if not self._buffer and int.from_bytes(data[:LENGTH_BYTES], "big") == len(data) - LENGTH_BYTES <= self.limit:
-            return iter((data[LENGTH_BYTES:],))  # most pieces are one frame
+            return iter((data[LENGTH_BYTES:],))  # most pieces are exactly one frame, and need no buffer
         return self._split(data)
 
     def _split(self, data: bytes) -> Iterator[bytes]:
+        """Yields the complete bodies in the buffer and `data`, and keeps the rest in the buffer."""
         if self._buffer:
             self._buffer += data
             if len(self._buffer) < self._needed:

@@ -5,6 +5,8 @@
           <--------------------------- Introduction    who I am, in which cluster, which format; or HandshakeRefused
     Introduction ------------------------>             only if the dialler is a node
 
+The *dialler* makes the connection, and is a node or a client. The *acceptor* is always a node.
+
 *Invariant*: a node reveals its number, cluster and format only to an end whose certificate it accepts.
 *Left out*: the transport and the node decide whether a peer's number and incarnation are acceptable.
 """
@@ -22,10 +24,11 @@ from txstore.protocol.frames import WIRE_VERSION, FrameError
 from txstore.protocol.tls import TlsSession
 from txstore.version import VERSION
 
-# OpenSSL's verification codes
+# These are OpenSSL's codes for a certificate that is refused because of its dates.
 _NOT_YET_VALID = 9
 _EXPIRED = 10
 _UNTRUSTED = "the node does not trust the authority of this credential: use one that this cluster has issued"
+# This explains the alerts with which the other end refuses this end's certificate.
 _ALERTS = {
     "SSLV3_ALERT_CERTIFICATE_EXPIRED": "the certificate of this credential has expired: get a new one",
     "SSLV3_ALERT_BAD_CERTIFICATE": "the certificate of this credential is damaged or not valid yet: check the clocks",
@@ -36,7 +39,11 @@ _ALERTS = {
 
 
 class Introduction(msgspec.Struct, array_like=True, frozen=True, tag=5):
-    """Describes a node. An empty `cluster` is not known yet, and is not compared. Clients get no `incarnation`."""
+    """The first message of a node on a connection, which says who it is.
+
+    `format` is its WIRE_VERSION, and `node` its number. An empty `cluster` id is not known yet, and is not compared.
+    Clients get no `incarnation`.
+    """
 
     format: int
     node: int
@@ -46,20 +53,20 @@ class Introduction(msgspec.Struct, array_like=True, frozen=True, tag=5):
 
 
 class _FormatHeader(msgspec.Struct, array_like=True, frozen=True, tag=5):
-    """Every format's Introduction begins with this field."""
+    """The beginning of an Introduction, which is the same in every format. So any two versions can compare theirs."""
 
     format: int
 
 
 class HandshakeRefused(msgspec.Struct, array_like=True, frozen=True, tag=3):
-    """The acceptor refuses the connection. If that `is_temporary`, it may accept one later."""
+    """Says that the acceptor refuses the connection. If that `is_temporary`, it may accept one later."""
 
     reason: str
     is_temporary: bool = False
 
 
 class MemberRemoved(msgspec.Struct, array_like=True, frozen=True, tag=4):
-    """The acceptor sends this after the handshake if the dialler was removed from the cluster."""
+    """Tells a dialler, after the handshake, that it was removed from the cluster."""
 
 
 class TemporaryRefusal(ConnectionError):
@@ -83,7 +90,11 @@ def encode_removed() -> bytes:
 
 
 def read_introduction(body: bytes) -> Introduction:
-    """Raises FrameError for another message, TemporaryRefusal, or AuthenticationFailed for a lasting refusal."""
+    """Decodes and checks the other end's first frame.
+
+    Raises TemporaryRefusal, or AuthenticationFailed for a lasting refusal or another format, or FrameError for any
+    other message.
+    """
     header = _header_codec.decode(body)
     if isinstance(header, HandshakeRefused):
         error_type = TemporaryRefusal if header.is_temporary else AuthenticationFailed
@@ -101,7 +112,10 @@ def read_introduction(body: bytes) -> Introduction:
 
 
 def peer_certificate(tls: TlsSession, is_dialler: bool) -> Certificate:
-    """Raises AuthenticationFailed if the other end has no role, or was dialled and is not a node."""
+    """Returns the other end's certificate.
+
+    Raises AuthenticationFailed if that end has no role, or was dialled and is not a node.
+    """
     certificate = Certificate.parse(tls.peer_certificate())
     if is_dialler and certificate.role != NODE:
         raise AuthenticationFailed(f"the other end is not a node: its certificate has the role {certificate.role}")
@@ -109,7 +123,7 @@ def peer_certificate(tls: TlsSession, is_dialler: bool) -> Certificate:
 
 
 def explain(error: ssl.SSLError, is_dialler: bool) -> AuthenticationFailed | ConnectionError:
-    """Translates a failure of TLS. After a ConnectionError, it is worth trying another node."""
+    """Returns the error to raise for a failure of TLS. After a ConnectionError, it is worth trying another node."""
     if isinstance(error, ssl.SSLCertVerificationError):
         if error.verify_code in (_NOT_YET_VALID, _EXPIRED):
             return ConnectionError(f"the other end's {error.verify_message}: renew it, or check the clocks")

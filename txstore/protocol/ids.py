@@ -5,10 +5,11 @@ gateway generates a transaction id of 25 bytes for every *attempt* (docs/archite
 
     time 8 | node 1 | boot 3 | counter 5 | owner 3 | commit group 2 | cluster 3        all big-endian
 
-`time` is oracle time. `commit_group` is the group that commits the attempt and keeps its outcome. Beside a coordinator
-group, it may name an *anchor*: a shard that does so instead if it is the only one (decision 031). `owner` is the
-user who began it, or 0 for a program with the cluster secret. A transaction's *priority* is derived from the first 20
-bytes of its first id (nodes/core/txn/priorities.py), so priorities are unique and compare as bytes.
+The numbers are bytes. `time` is a timestamp of the cluster's oracle: milliseconds since 1970, shifted left by 16 bits.
+`commit_group` is the group that commits the attempt and keeps its outcome. Beside a coordinator group, it may name an
+*anchor*: a shard that does so instead if it is the only one (decision 031). `owner` is the user who began it, or 0 for
+a program with the cluster secret. A transaction's *priority* is derived from the first 20 bytes of its first id
+(nodes/core/txn/priorities.py), so priorities are unique and compare as bytes.
 
 *Invariants*: an id is never generated twice, because `boot` is durable before its first use. The id determines the
 commit group.
@@ -28,15 +29,16 @@ PRIORITY_BYTES = 20
 TEXT_CHARS = 41
 _TEXT = re.compile("t[a-z2-7]{40}")
 _BASE32 = "abcdefghijklmnopqrstuvwxyz234567"
-_PAIRS = [first + second for first, second in product(_BASE32, repeat=2)]  # ten bits each
+_PAIRS = [first + second for first, second in product(_BASE32, repeat=2)]  # the two characters for each ten bits
 _PAIR_SHIFTS = range(8 * ID_BYTES - 10, -1, -10)
-_TO_DIGITS = str.maketrans(_BASE32, "0123456789abcdefghijklmnopqrstuv")  # those of `int`
+_TO_DIGITS = str.maketrans(_BASE32, "0123456789abcdefghijklmnopqrstuv")  # the digits that `int` reads in base 32
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 
 
 MAX_NODE = 255  # a node's number is one byte
 MAX_USER = (1 << 24) - 1  # a user's number is three bytes
-MAX_ANCHOR = 0x7FF  # the code of a coordinator group has eleven unused bits
+# The code of a coordinator group has the top bit set, then eleven bits for the anchor, and four for its own number.
+MAX_ANCHOR = 0x7FF
 _COORDINATOR_BIT = 0x8000
 _ANCHOR_SHIFT = 4
 
@@ -59,8 +61,10 @@ def group_name(code: int) -> str:
 def new_txn_id(
     time: int, node: int, boot: int, counter: int, commit_group: str, cluster: bytes, owner: int = 0, anchor: int = 0
 ) -> bytes:
-    """Builds an id. It includes the first 3 bytes of the `cluster` id. `anchor` is the number of a user shard, or 0.
-    One above MAX_ANCHOR is left out."""
+    """Builds a transaction id, which includes the first 3 bytes of the `cluster` id.
+
+    `anchor` is the number of a user shard, or 0 for none. An anchor above MAX_ANCHOR does not fit, and is left out.
+    """
     groups = group_code(commit_group)
     if groups & _COORDINATOR_BIT and anchor <= MAX_ANCHOR:
         groups |= anchor << _ANCHOR_SHIFT
@@ -76,6 +80,7 @@ def new_txn_id(
 
 
 def time_of(txn: bytes) -> int:
+    """Returns the timestamp in the id."""
     return int.from_bytes(txn[:8], "big")
 
 
@@ -104,7 +109,10 @@ def anchor_of(txn: bytes) -> str:
 
 @functools.cache
 def _groups(encoded: bytes) -> tuple[str, str]:
-    """Caches the names, because one transfer needs them nine times."""
+    """Returns the names of the commit group and of the anchor, or "" for no anchor, from their two bytes in an id.
+
+    The names are cached, because one transfer needs them nine times.
+    """
     code = int.from_bytes(encoded, "big")
     anchor = code >> _ANCHOR_SHIFT & MAX_ANCHOR if code & _COORDINATOR_BIT else 0
     return group_name(code - (anchor << _ANCHOR_SHIFT)), f"s{anchor}" if anchor else ""
@@ -165,7 +173,10 @@ def belongs_to(txn: bytes, cluster: bytes) -> bool:
 
 
 def is_rebuilt_from(cluster: bytes, ancestor: bytes) -> bool:
-    """Compares two cluster ids. Each recovery from a lost majority appends random bytes to the id."""
+    """Returns whether the cluster with this id was recovered from `ancestor`.
+
+    Each recovery from a lost majority appends random bytes to the id.
+    """
     return 0 < len(ancestor) < len(cluster) and cluster.startswith(ancestor)
 
 

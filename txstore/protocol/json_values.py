@@ -16,21 +16,30 @@ import msgspec
 
 from txstore.protocol.requests import Result, Value
 
-MAX_EXACT = 2**53
+MAX_EXACT = 2**53  # a larger integer becomes a string, because many readers of JSON would round it
 LARGE_BYTES = 32 << 10
 """Only larger results are sent as JSON text. They are also too large to be kept under an idempotency key, which matters
 because a repeat may come from a client that does not use JSON (nodes/gateway/dispatch/idempotency.py)."""
 
 
 def result_to_json(result: Result) -> Any:
-    """Returns a statement's column names, rows and row count."""
+    """Returns a statement's column names, rows, row count and any notices, ready to be encoded as JSON.
+
+    If a worker has already written the result as text, it returns that as a `msgspec.Raw`.
+    """
     notices = {"notices": result.notices} if result.notices else {}
     if result.json:
-        return msgspec.Raw(result.json[:-1] + b"," + msgspec.json.encode(notices)[1:] if notices else result.json)
+        if not notices:
+            return msgspec.Raw(result.json)
+        # The two objects are joined as texts, without the braces between them.
+        return msgspec.Raw(result.json[:-1] + b"," + msgspec.json.encode(notices)[1:])
     converters = [_converter(column.type) for column in result.columns]
     rows = result.rows
     if any(converters):
-        rows = [[to_json(v) if to_json else v for v, to_json in zip(row, converters, strict=True)] for row in rows]
+        rows = [
+            [to_json(value) if to_json else value for value, to_json in zip(row, converters, strict=True)]
+            for row in rows
+        ]
     return {
         "columns": [column.name for column in result.columns],
         "rows": rows,
@@ -46,7 +55,7 @@ def large_as_text(result: Result) -> Result:
 
 
 def value_to_json(value: Value, type: str) -> Value:
-    """`type` is the value's SQL type."""
+    """Returns the JSON form of a value that has the SQL type `type`."""
     converter = _converter(type)
     return converter(value) if converter else value
 
@@ -63,12 +72,13 @@ def time_to_json(time: datetime) -> str:
 
 
 def _converter(type: str) -> Callable[[Value], Value] | None:
-    element = _OF_TYPE.get(type.removesuffix("[]"))
-    if element is None or not type.endswith("[]"):
-        return element
+    """Returns the function that converts the values of an SQL type, or None if JSON can hold them as they are."""
+    convert_element = _OF_TYPE.get(type.removesuffix("[]"))
+    if convert_element is None or not type.endswith("[]"):
+        return convert_element
 
     def convert(value: Value) -> Value:
-        return [convert(each) for each in value] if isinstance(value, list) else element(value)
+        return [convert(item) for item in value] if isinstance(value, list) else convert_element(value)
 
     return convert
 
@@ -85,7 +95,9 @@ def _double_to_json(value: Value) -> Value:
     """Spells out NaN and the infinities, which JSON numbers cannot represent."""
     if value is None or math.isfinite(value):
         return value
-    return "NaN" if math.isnan(value) else "Infinity" if value > 0 else "-Infinity"
+    if math.isnan(value):
+        return "NaN"
+    return "Infinity" if value > 0 else "-Infinity"
 
 
 def _bytea_to_json(value: Value) -> Value:

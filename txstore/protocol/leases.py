@@ -1,5 +1,9 @@
 """Builds named locks, leases and elections from the transactions of lock_table.py (docs/architecture/16-locks.md).
 
+A *claim* asks for a lock. Once granted, it is a *lease*, which ends after its `ttl` in seconds unless it is renewed. A
+*fence* makes a transaction commit only while a lease holds. The Python client and the nodes' SQL sessions both use this
+module.
+
 `LeaseClient` keeps no state, so any process may continue with the id of a lease. `AsyncLock` renews its lease in the
 background. A claim that cannot be granted at once queues, and polls with snapshot reads, which take no locks. It polls
 often only while few are ahead of it and the queue has just moved.
@@ -32,7 +36,7 @@ WAITER_TTL_S = 3.0  # a waiter that has died delays those behind it for at most 
 MIN_POLL_S = 0.002
 MAX_POLL_S = 0.25
 WITHDRAW_TIMEOUT_S = 1.0  # the timeout for leaving the queue
-RENEW_FRACTION = 1 / 3  # of the ttl
+RENEW_FRACTION = 1 / 3  # a lease is renewed when this part of its ttl has passed
 RETRY_S = 0.05  # the pause after a renewal has failed
 log = logging.getLogger("txstore.client")
 
@@ -42,8 +46,11 @@ holders."""
 
 
 class Lease(NamedTuple):
-    """`token` is the timestamp of the grant, so a later holder has a greater one. The request for it was sent at
-    `sent_at`, in seconds of this process's monotonic clock."""
+    """A granted claim to a lock, with the `id` by which it is renewed, released, or used as a fence.
+
+    `token` is the timestamp of the grant, so a later holder has a greater one. The request for it was sent at
+    `sent_at`, in seconds of this process's monotonic clock.
+    """
 
     id: str
     token: int
@@ -51,7 +58,10 @@ class Lease(NamedTuple):
 
 
 class LeaseClient:
-    """`seconds` is the timeout of each request. The coroutines raise StoreError."""
+    """Takes, renews, releases and lists leases for one `user`.
+
+    `submit` runs a request in the store, and `seconds` is the timeout of each request. The coroutines raise StoreError.
+    """
 
     def __init__(
         self, env: TaskEnvironment, user: int, submit: Callable[[Request], Awaitable[Reply]], seconds: float
@@ -64,15 +74,19 @@ class LeaseClient:
     async def take(
         self, name: str, ttl: float, shared: bool, holder: str, wait: float, on_poll: OnPoll | None = None
     ) -> Lease:
-        """Waits for up to `wait` seconds, which may be 0 or infinite, and then raises LockNotAvailable. While it waits,
-        it outlasts an unavailable cluster."""
+        """Takes the lock `name` for `ttl` seconds, and returns the lease. `holder` is the text that others see in the
+        claim.
+
+        It waits for up to `wait` seconds, which may be 0 or infinite, and then raises LockNotAvailable. While it waits,
+        it outlasts an unavailable cluster.
+        """
         lock_table.check_text("name", name)
         lock_table.check_text("holder", holder, may_be_empty=True)
         _check_ttl(ttl)
         if self._user and name.startswith(RESERVED_PREFIX):
             message = f"the locks whose names begin with {RESERVED_PREFIX!r} are the store's own; nothing was asked"
             raise errors.Forbidden(message)
-        if not wait >= 0:
+        if not wait >= 0:  # unlike `wait < 0`, this also refuses NaN
             raise errors.BadRequest(f"the time to wait for a lock cannot be {wait}; nothing was asked")
         request = ClaimRequest(name, secrets.token_hex(8), bool(shared), holder, self._user)
         acquisition = _Acquisition(self, request, ttl, on_poll)
@@ -86,6 +100,7 @@ class LeaseClient:
             raise
 
     async def renew(self, lease: str, ttl: float) -> None:
+        """Makes the lease with this id last for `ttl` seconds from now. Raises LockLost if it has ended."""
         _check_ttl(ttl)
         try:
             await self._submit_idempotent(lock_table.renew(lease, self._user, ttl))
@@ -93,7 +108,7 @@ class LeaseClient:
             raise errors.LockLost.from_lease_check(error, lock_table.name_of(lease)) from None
 
     async def release(self, lease: str) -> bool:
-        """Returns False if it is certain that the lease had been deleted before."""
+        """Ends the lease with this id. Returns False if it is certain that the lease had been deleted before."""
         try:
             reply, is_repeat = await self._submit_idempotent(lock_table.release(lease, self._user))
         except errors.BadRequest as error:
@@ -103,6 +118,7 @@ class LeaseClient:
         return is_repeat or reply.results_lost or reply.results[0].row_count > 0
 
     async def claims(self, name: str, limit: int) -> list[Claim]:
+        """Returns up to `limit` claims to the lock `name`, or to all locks for "". Holders come before their queue."""
         try:
             reply = await self.submit(lock_table.listing(name, limit))
         except errors.BadRequest as error:
@@ -112,10 +128,14 @@ class LeaseClient:
         return [Claim.of(row) for row in reply.results[0].rows]
 
     async def submit(self, statements: list[Statement], seconds: float = 0.0) -> Reply:
+        """Runs the statements as one transaction. `seconds` replaces the timeout, unless it is 0."""
         return await self._submit(Request(statements, round(1_000 * (seconds or self._seconds))))
 
     async def _submit_idempotent(self, statements: list[Statement]) -> tuple[Reply, bool]:
-        """Sends statements that may happen twice once more, if the outcome is unknown. Returns whether it did."""
+        """Runs statements that may safely happen twice, and sends them once more if the outcome is unknown.
+
+        Returns the reply, and whether they were sent again.
+        """
         try:
             return await self.submit(statements), False
         except errors.StoreError as error:
@@ -134,17 +154,19 @@ class _Acquisition:
         self._on_poll = on_poll
         self._now = leases.env.now
         self._ticket = lock_table.NO_TICKET
-        self._may_have_row = False
-        self._queued_at = -WAITER_TTL_S
-        self._ahead, self._moved_at = 0, self._now()
+        self._may_have_row = False  # in the table of locks, so that `withdraw` must delete it
+        self._queued_at = -WAITER_TTL_S  # when it last wrote its row in the queue
+        self._ahead = 0  # the number of claims that must end before this one is granted
+        self._moved_at = self._now()  # when that number last changed
 
     async def run(self, deadline: Deadline) -> Lease:
+        """Tries and waits until the claim is granted. Raises LockNotAvailable or Unavailable after the deadline."""
         env = self._leases.env
         failures = 0
         backoff = Backoff(env)
         while True:
             if self._on_poll is not None and await self._on_poll():
-                self._ticket = 0
+                self._ticket = 0  # no waiter has an earlier ticket, so this skips the queue
             try:
                 if not self._ahead and (lease := await self._try_acquire()) is not None:
                     return lease
@@ -158,15 +180,18 @@ class _Acquisition:
                     await self._create_table()
                 elif not (is_unknown or error.info.retryable):
                     raise
+                # If the first failure has an unknown outcome, the claim gets one more try, even without time left.
                 elif not await backoff.pause(deadline.left()) and not (is_unknown and failures == 1):
                     raise errors.Unavailable(f"the lock {self._request.name!r} was not taken: {error}") from error
 
     async def withdraw(self) -> None:
+        """Deletes the claim's row, if it may have one. If that fails, the row just expires."""
         if self._may_have_row:
             with suppress(errors.StoreError):
                 await self._leases.submit(lock_table.withdraw(self._request), WITHDRAW_TIMEOUT_S)
 
     async def _try_acquire(self) -> Lease | None:
+        """Tries the grant once. Returns None if another claim is in the way."""
         nonce = secrets.token_hex(8)
         sent_at = self._now()
         had_row = self._may_have_row
@@ -183,11 +208,14 @@ class _Acquisition:
         pause = MIN_POLL_S * self._ahead**2 + (self._now() - self._moved_at) / 10
         await self._leases.env.sleep(max(0.0, min(pause, MAX_POLL_S, deadline.left())))
         reply = await self._leases.submit(lock_table.claims_ahead(self._request, self._ticket))
-        self._ticket, ahead = min(self._ticket, reply.ts), len(reply.results[0].rows)
+        self._ticket = min(self._ticket, reply.ts)  # the timestamp of its first poll becomes its ticket
+        ahead = len(reply.results[0].rows)
         if ahead != self._ahead:
-            self._ahead, self._moved_at = ahead, self._now()
+            self._ahead = ahead
+            self._moved_at = self._now()
         if ahead and self._now() - self._queued_at > WAITER_TTL_S / 3:
-            self._may_have_row, sent_at = True, self._now()
+            sent_at = self._now()
+            self._may_have_row = True
             await self._leases.submit(lock_table.queue(self._request, self._ticket, WAITER_TTL_S))
             self._queued_at = sent_at
 
@@ -202,7 +230,10 @@ def _check_ttl(ttl: float) -> None:
 
 @dataclass(frozen=True)
 class LockOptions:
-    """`wait` is in seconds, like `ttl`. `LockMixin.lock` describes the others."""
+    """The arguments with which an `AsyncLock` was made. `LockMixin.lock` in txstore/client/locks.py describes them.
+
+    `wait` is how long `async with` waits for the lock. It is in seconds, like `ttl`.
+    """
 
     name: str
     ttl: float
@@ -214,7 +245,10 @@ class LockOptions:
 
 @dataclass
 class _HeldLease:
-    """Lasts from one grant to its release or loss."""
+    """The state of an `AsyncLock` from one grant to its release or loss.
+
+    The lease counts as held `until` that time of the monotonic clock. `released` wakes the task that renews it.
+    """
 
     lease: Lease
     until: float
@@ -224,7 +258,11 @@ class _HeldLease:
 
 
 class AsyncLock:
-    """`async with` acquires and releases it. One task uses it at a time, and it is not reentrant."""
+    """A named lock, whose lease is renewed in the background while it is held.
+
+    `async with` acquires and releases it. One task uses it at a time, and it is not reentrant. `leases` returns a
+    client whose requests have the given timeout in seconds, or the default for None.
+    """
 
     def __init__(self, leases: Callable[[float | None], LeaseClient], options: LockOptions) -> None:
         self._leases = leases
@@ -238,9 +276,12 @@ class AsyncLock:
         return self
 
     async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, at: TracebackType | None
+        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        """Raises LockLost if the lock was lost within the block, unless the block has raised an error of its own."""
+        """Releases the lock.
+
+        Raises LockLost if the lock was lost within the block, unless the block has raised an error of its own.
+        """
         try:
             await self.release()
         except errors.LockLost:
@@ -271,7 +312,11 @@ class AsyncLock:
         return self._granted().lease.token
 
     async def acquire(self, blocking: bool = True, timeout: float | None = None) -> bool:
-        """Returns False if the lock is not free in time. Without arguments, it waits as `lock` was told to."""
+        """Takes the lock, and returns False if it is not free in time.
+
+        It waits for `timeout` seconds, or not at all unless it is `blocking`. Without arguments, it waits as `lock` was
+        told to.
+        """
         try:
             await self._take(wait_timeout(blocking, self._options.wait if timeout is None else timeout))
         except errors.LockNotAvailable:
@@ -279,7 +324,10 @@ class AsyncLock:
         return True
 
     async def release(self) -> None:
-        """Raises LockLost if the lock was lost before. If no node answers, the lease just expires."""
+        """Releases the lock, unless it is already released. If no node answers, the lease just expires.
+
+        Raises LockLost if the lock was lost before.
+        """
         held = self._held
         was_lost = self.is_lost
         if held is None or held.is_released:
@@ -298,6 +346,7 @@ class AsyncLock:
         options = self._options
         if self.is_held:
             raise errors.BadRequest(f"this object already holds the lock {options.name!r}; nothing was asked")
+        # An earlier lease that was lost may still have its row.
         with suppress(errors.LockLost):
             await self.release()
         lease = await self._leases(None).take(
@@ -307,15 +356,19 @@ class AsyncLock:
         self._env.spawn(self._renew(held))
 
     async def _renew(self, held: _HeldLease) -> None:
+        """Renews a lease, in a background task, until it is released or lost."""
         ttl = self._options.ttl
         now = self._env.now
         while True:
-            await held.released.wait(max(RETRY_S * min(ttl, 1), held.until - (1 - RENEW_FRACTION) * ttl - now()))
+            min_pause_s = RETRY_S * min(ttl, 1)
+            renew_at = held.until - (1 - RENEW_FRACTION) * ttl
+            await held.released.wait(max(min_pause_s, renew_at - now()))
             sent_at = now()
             if held.is_released or held.is_lost or sent_at >= held.until:
                 break
             try:
-                await self._leases(min(max(held.until - sent_at, 0.01), 10.0)).renew(held.lease.id, ttl)
+                timeout_s = min(max(held.until - sent_at, 0.01), 10.0)  # the rest of the lease, within limits
+                await self._leases(timeout_s).renew(held.lease.id, ttl)
                 held.until = sent_at + ttl
             except errors.LockLost:
                 break
@@ -334,4 +387,7 @@ class AsyncLock:
 
 
 def wait_timeout(blocking: bool, timeout: float | None) -> float:
-    return 0.0 if not blocking else math.inf if timeout is None else timeout
+    """Returns the seconds to wait for a lock: 0 unless it is `blocking`, and infinity for a `timeout` of None."""
+    if not blocking:
+        return 0.0
+    return math.inf if timeout is None else timeout

@@ -1,6 +1,10 @@
 """Splits SQL into tokens as PostgreSQL does, except that each character of an operator is a token of its own.
 
-`split_literals` uses the same rules to find only the values, which is much faster. The rest is the key of a cache.
+`split_literals` uses the same rules to find only the values, which is much faster. The pieces between them serve as the
+key of a cache. For `SELECT A FROM t WHERE b >= 'X'`:
+
+    tokenize        select, a, from, t, where, b, >, =, 'X'
+    split_literals  ("SELECT A FROM t WHERE b >= ", ""), ("'X'", "")
 """
 
 from __future__ import annotations
@@ -12,25 +16,27 @@ from typing import NamedTuple
 
 from txstore.errors import TooLarge
 
-LONG_STRING = 2_000  # characters
+LONG_STRING = 2_000  # a string with more characters is long, and does not count towards a `max_length`
 MAX_LITERALS = 1_000
 
 _CREATES_ROUTINE = re.compile("create (or replace )?(function|procedure)")
 _LINE_COMMENT = r"--[^\r\n]*+"
 _DOLLAR_TAG = r"\$(?:[^\W\d]\w*+)?\$"
-# These lack their closing quotes, which a token may not have.
+# These three leave out their closing quotes, because an unterminated token lacks them.
 _STRING = "'[^']*+"
 _ESCAPED_STRING = r"[eE]'(?:[^'\\]++|\\.|'')*"
 _QUOTED_NAME = '"[^"]*+'
 _DOLLAR_STRING = rf"(?P<tag>{_DOLLAR_TAG}).*?(?:(?P=tag)|\Z)"
 _NUMBER = r"(?:[0-9]++(?:\.(?!\.)[0-9]*+)?|(?<!\.)\.[0-9]++)(?:[eE][-+]?[0-9]++)?(?![\w$])"
+# This matches white space, a line comment, the start of a block `comment`, or a `token`.
 _TOKEN = re.compile(
     rf"""\ ?(?:\s++|{_LINE_COMMENT}|(?P<comment>/\*)|(?P<token>{_ESCAPED_STRING}+'?|(?:{_STRING}'?)++
     |(?:{_QUOTED_NAME}"?)++|{_DOLLAR_STRING}|::|:(?=[eE]')|{_NUMBER}|[:$]?\w[\w$]*+|.))""",
     re.S | re.X,
 )
-# No group is possessive, because Python 3.11.2 matches those wrongly. The last branch prevents backtracking.
-# The first two only save steps, in lists of columns and in runs of plain words.
+# This matches a `piece` of text without values, and then a `literal` or else the `rest` of the text.
+# No group is possessive, because Python 3.11.2 matches those wrongly. The branch `rest` prevents backtracking instead.
+# The first two branches of `piece` only save steps, in lists of columns and in runs of plain words.
 _PIECE_AND_LITERAL = re.compile(
     rf"""(?P<piece>(?:{_QUOTED_NAME}"\.{_QUOTED_NAME}",\ |[A-Za-z_\ ,=*()]*[\ ,=*()]|[^\w$"'./-]++|{_QUOTED_NAME}"
     |{_DOLLAR_STRING}|(?![eE]')(?:[^\W0-9]|\$)[\w$]*+|\.(?![0-9])
@@ -43,13 +49,15 @@ _LOWER = str.maketrans("ABCDEFGHIJKLMNOPQRSTUVWXYZ", "abcdefghijklmnopqrstuvwxyz
 
 
 class Token(NamedTuple):
+    """One token, which stands at `sql[start:end]`."""
+
     text: str  # in lower case, unless it is quoted
     start: int
     end: int
 
 
 def is_string(text: str) -> bool:
-    """Takes the text of a token. A parameter such as $1 counts too."""
+    """Returns whether the text of a token is a string constant. A parameter such as $1 counts too."""
     return text.startswith(("'", "e'", "E'", "$"))
 
 
@@ -58,28 +66,34 @@ def is_long_string(text: str) -> bool:
 
 
 def tokenize(sql: str, max_length: int = 0) -> list[Token]:
-    """Leaves out spaces and comments. Raises TooLarge if the text exceeds a `max_length` without its long strings."""
+    """Returns the tokens, without spaces and comments.
+
+    Unless `max_length` is 0, it raises TooLarge if the text has more characters than that without its long strings.
+    """
     return list(scan(sql, max_length))
 
 
 def scan(sql: str, max_length: int = 0) -> Iterator[Token]:
-    """Yields the same tokens one by one, so that a caller can stop early in a long text."""
-    at = 0
-    end = max_length or len(sql)
-    while match := _TOKEN.match(sql, at):
-        at = match.end()
-        depth = 0
+    """Yields the tokens of `tokenize` one by one, so that a caller can stop early in a long text."""
+    position = 0
+    limit = max_length or len(sql)
+    while match := _TOKEN.match(sql, position):
+        position = match.end()
+        comment_depth = 0
         if text := match["token"]:
+            # Quoted tokens keep their case. As in PostgreSQL, only the letters of ASCII are folded.
             folded = text if text[-1] in "\"'" else text.lower() if text.isascii() else text.translate(_LOWER)
-            yield tuple.__new__(Token, (folded, at - len(text), at))  # Token() takes twice as long
+            # Calling Token() would take twice as long.
+            yield tuple.__new__(Token, (folded, position - len(text), position))
             if max_length and len(text) > LONG_STRING and is_long_string(text):
-                end += len(text)
+                limit += len(text)
         elif match["comment"]:
-            depth = 1
-        while depth and at <= end and (edge := _COMMENT_EDGE.search(sql, at)):
-            depth = {"/*": depth + 1, "*/": depth - 1, "": 0}[edge[0]]
-            at = edge.end()
-        if at > end:
+            comment_depth = 1
+        # Block comments nest, so their edges are counted. The end of the text closes them all.
+        while comment_depth and position <= limit and (edge := _COMMENT_EDGE.search(sql, position)):
+            comment_depth = {"/*": comment_depth + 1, "*/": comment_depth - 1, "": 0}[edge[0]]
+            position = edge.end()
+        if position > limit:
             message = f"a query has at most {max_length} characters besides long strings: send many rows with COPY"
             raise TooLarge(message)
 
@@ -90,14 +104,14 @@ def split_literals(sql: str) -> tuple[tuple[str, ...], tuple[str, ...]]:
     From a nested comment or a malformed token on, the rest is one piece. So is a text with too many literals."""
     pieces: list[str] = []
     literals: list[str] = []
-    at = 0
-    while len(pieces) < MAX_LITERALS and (match := _PIECE_AND_LITERAL.match(sql, at)):
+    position = 0
+    while len(pieces) < MAX_LITERALS and (match := _PIECE_AND_LITERAL.match(sql, position)):
         literal = match["literal"]
         if literal is None:
-            return (*pieces, sql[at:]), (*literals, "")
+            return (*pieces, sql[position:]), (*literals, "")
         pieces.append(match["piece"])
         literals.append(literal)
-        at = match.end()
+        position = match.end()
     return (sql,), ("",)
 
 
@@ -111,7 +125,7 @@ def is_number(text: str) -> bool:
 
 
 def split_statements(script: str, max_length: int = 0) -> list[list[Token]]:
-    """Returns the tokens of each statement that is not empty."""
+    """Returns the tokens of each statement that is not empty. `max_length` is as for `tokenize`."""
     tokens = tokenize(script, max_length)
     ends = statement_ends(tokens)
     parts = [tokens[start + 1 : end] for start, end in zip([-1, *ends], [*ends, len(tokens)], strict=True)]
@@ -119,23 +133,26 @@ def split_statements(script: str, max_length: int = 0) -> list[list[Token]]:
 
 
 def statement_ends(tokens: list[Token]) -> list[int]:
-    """Returns the positions of the semicolons, except for those in a routine's BEGIN ATOMIC … END."""
+    """Returns the indexes of the semicolons among the tokens, except for those in a routine's BEGIN ATOMIC … END."""
     ends: list[int] = []
     is_in_body = False
-    for at in [at for at, token in enumerate(tokens) if token.text in (";", "atomic", "end")]:
-        before = tokens[at - 1].text
-        text = tokens[at].text
+    candidates = [index for index, token in enumerate(tokens) if token.text in (";", "atomic", "end")]
+    for index in candidates:
+        before = tokens[index - 1].text
+        text = tokens[index].text
         if (before, text) == ("begin", "atomic"):
-            head = tokens[(start := ends[-1] + 1 if ends else 0) : start + 4]
-            is_in_body = _CREATES_ROUTINE.match(" ".join([each.text for each in head])) is not None
-        elif text == "end" and before in (";", "atomic"):
+            start = ends[-1] + 1 if ends else 0
+            head = tokens[start : start + 4]
+            is_in_body = _CREATES_ROUTINE.match(" ".join([head_token.text for head_token in head])) is not None
+        elif text == "end" and before in (";", "atomic"):  # any other END belongs to a CASE
             is_in_body = False
         elif text == ";" and not is_in_body:
-            ends.append(at)
+            ends.append(index)
     return ends
 
 
 def name(text: str) -> str:
     """Folds and shortens an identifier as PostgreSQL does."""
     folded = text[1:-1].replace('""', '"') if text[0] == '"' else text.translate(_LOWER)
+    # A name has at most 63 bytes. One of under 16 characters always fits, because a character has at most four.
     return folded if len(folded) < 16 else folded.encode()[:63].decode(errors="ignore")

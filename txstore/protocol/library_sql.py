@@ -1,7 +1,8 @@
-"""Holds the statements with which the library uses its reserved tables.
+"""Holds the statements with which the Python library uses its reserved tables, whose names begin with `txstore_`.
 
 The nodes let an application change these tables with exactly these texts (nodes/runtime/rights.py). So they are part of
-the protocol: a changed text is a new message.
+the protocol: a changed text is a new message. The module that each heading names explains the table, and supplies the
+parameters.
 """
 
 from __future__ import annotations
@@ -10,20 +11,24 @@ from functools import lru_cache
 
 # -- named locks, for txstore/protocol/lock_table.py
 
-# the beginnings of names
+# These begin the names of the store's own locks, and of those for subscriptions and for MapReduce.
 OWN_LOCKS = "txstore."
 FEED_LOCKS = "txstore.feed:"
 MAP_LOCKS = "txstore.map."
+# A row is one claim, and its `lease` is '' while it waits. In each statement that compares or sets `expires`, the last
+# parameter is the present timestamp, which the gateway appends.
 LOCK_CREATE = """CREATE TABLE IF NOT EXISTS txstore_locks (
     name TEXT, claim TEXT, lease TEXT NOT NULL, is_shared BOOLEAN NOT NULL, holder TEXT NOT NULL, owner BIGINT NOT NULL,
     ticket BIGINT NOT NULL, expires BIGINT NOT NULL, PRIMARY KEY (name, claim)
 ) SHARD BY (name)"""
+# This deletes the caller's own claim $2, and all expired claims.
 LOCK_CLEAR = "DELETE FROM txstore_locks WHERE name = $1 AND (claim = $2 OR expires <= $3)"
+# This finds the claims that conflict with the claim $2, and are granted or have an earlier ticket.
 LOCK_AHEAD = """SELECT claim FROM txstore_locks WHERE name = $1 AND claim <> $2 AND (lease <> '' OR ticket < $3)
     AND NOT (is_shared AND $4) AND expires > $5 LIMIT 50"""
 LOCK_INSERT = "INSERT INTO txstore_locks VALUES ($1, $2, $3, $4, $5, $6, $7, $8::bigint + $9::bigint)"
 _HELD = "name = $1 AND claim = $2 AND lease = $3"
-_IS_OWNER = "(owner = $4::bigint OR $4::bigint = 0)"
+_IS_OWNER = "(owner = $4::bigint OR $4::bigint = 0)"  # user 0 may act on any lease
 LOCK_FENCE = f"SELECT 1 FROM txstore_locks WHERE {_HELD} AND expires > $4"
 LOCK_RENEW = f"""UPDATE txstore_locks SET expires = $5::bigint + $6::bigint
     WHERE {_HELD} AND {_IS_OWNER} AND expires > $6"""
@@ -31,7 +36,7 @@ LOCK_RELEASE = f"DELETE FROM txstore_locks WHERE {_HELD} AND {_IS_OWNER}"
 _LIST = """SELECT name, claim, lease <> '', is_shared, holder, owner, expires FROM txstore_locks
     WHERE {} AND expires > $3 ORDER BY name, lease = '', ticket, claim LIMIT $2"""
 LOCK_LIST_ONE = _LIST.format("name = $1")
-LOCK_LIST_ALL = _LIST.format("name > $1")
+LOCK_LIST_ALL = _LIST.format("name > $1")  # $1 is '', which every name follows
 
 # -- subscriptions, for txstore/feeds/subscription.py
 
@@ -42,6 +47,7 @@ FEED_INSERT = "INSERT INTO txstore_feeds VALUES ($1, $2)"
 
 # -- MapReduce, for txstore/mapreduce/table.py
 
+# A row is one task: the part of a job on one shard. Only a task without a result or an error can change.
 MAP_CREATE = """CREATE TABLE IF NOT EXISTS txstore_map_tasks (
     job TEXT, shard TEXT, definition BYTEA NOT NULL, created_at TIMESTAMPTZ NOT NULL DEFAULT now(),
     attempts INT NOT NULL DEFAULT 0, mapped BIGINT NOT NULL DEFAULT 0, error TEXT, result BYTEA,
@@ -58,7 +64,7 @@ MAP_WRITES = (MAP_CREATE, MAP_DELETE_OLD, MAP_INSERT, MAP_DELETE, MAP_BEGIN, MAP
 
 # -- distributed transactions, for txstore/atomic/decisions.py
 
-MAX_PARAMETERS = 6_000
+MAX_PARAMETERS = 6_000  # of `decision_insert` and `decision_delete`
 DECISION_CREATE = """CREATE TABLE IF NOT EXISTS txstore_decisions (
     id TEXT, part INT, database TEXT NOT NULL, alias TEXT NOT NULL, prepared TIMESTAMPTZ NOT NULL,
     decided TIMESTAMPTZ NOT NULL DEFAULT now(), expires TIMESTAMPTZ NOT NULL,
@@ -71,12 +77,14 @@ DECISION_OLD = "SELECT id, part FROM txstore_decisions WHERE database = $1 AND d
 
 @lru_cache
 def decision_insert(count: int) -> str:
+    """Returns the INSERT of `count` rows, each of which has a parameter for each of the DECISION_COLUMNS."""
     rows = (_parameters(1 + row * len(DECISION_COLUMNS), len(DECISION_COLUMNS)) for row in range(count))
     return f"INSERT INTO txstore_decisions ({', '.join(DECISION_COLUMNS)}) VALUES ({'), ('.join(rows)})"
 
 
 @lru_cache
 def decision_delete(count: int) -> str:
+    """Returns the DELETE of `count` parts of a decision. $1 is its id, and the numbers of the parts follow."""
     return f"DELETE FROM txstore_decisions WHERE id = $1 AND part IN ({_parameters(2, count)})"
 
 

@@ -1,7 +1,10 @@
 """Defines the transactions on the table of named locks. It does no I/O, so the simulator runs them too.
 
+Most functions return the statements of one transaction, which leases.py sends. library_sql.py has their texts.
+
 A row is one *claim* to a lock, which either waits or has been granted as a *lease*. It counts until it `expires`. That
-and the `ticket`, which orders the queue, are timestamps of the oracle, which the gateway adds as the last parameter.
+and the `ticket`, which orders the queue, are timestamps of the oracle, which the gateway adds as the last parameter. A
+*fence* is a condition with which another transaction commits only while a lease holds.
 
 *Invariant*: a grant deletes the expired claims, and a fence reads its own claim, under the usual row locks. So a fenced
 transaction is serialized before every later grant that conflicts with its lease, whatever clocks and pauses do.
@@ -20,11 +23,13 @@ from txstore.protocol import ids, library_sql
 from txstore.protocol.requests import Statement, Value
 
 NO_TICKET = (1 << 63) - 1  # the ticket of a claim that has not queued
-LEASE_PATTERN = r"[0-9a-f]{32}[A-Za-z0-9_-]{2,400}"
+LEASE_PATTERN = r"[0-9a-f]{32}[A-Za-z0-9_-]{2,400}"  # see `lease_id`
 MAX_NAME_BYTES = 300  # of a name, and of a holder
 
 
 class LeaseHolder(Protocol):
+    """Anything that holds a lease and so can serve as a fence, such as a lock."""
+
     @property
     def lease(self) -> str:
         """Returns the id of its lease."""
@@ -45,7 +50,10 @@ class ClaimRequest(NamedTuple):
 
 
 class Claim(NamedTuple):
-    """Someone holds the lock `name`, or waits for it. `holder` is the text by which it has described itself."""
+    """A claim as a listing shows it: someone holds the lock `name`, or waits for it.
+
+    `holder` is the text by which the claimant has described itself, and `owner` is the number of its user.
+    """
 
     name: str
     id: str
@@ -57,16 +65,17 @@ class Claim(NamedTuple):
 
     @classmethod
     def of(cls, row: list[Value]) -> Claim:
+        """Builds it from a row of `listing`."""
         return cls._make([*row[:-1], ids.time_at(row[-1])])
 
 
 def claims_ahead(request: ClaimRequest, ticket: int) -> list[Statement]:
-    """Returns some of the claims that must end before this one can be granted."""
+    """Returns the query for some of the claims that must end before this one can be granted."""
     return [_with_timestamp(library_sql.LOCK_AHEAD, [request.name, request.claim, ticket, request.is_shared])]
 
 
 def queue(request: ClaimRequest, ticket: int, seconds: float) -> list[Statement]:
-    """Keeps the claim's place in the queue for that long."""
+    """Returns the transaction that keeps the claim's place in the queue for this many `seconds`."""
     return [
         _with_timestamp(library_sql.LOCK_CLEAR, [request.name, request.claim]),
         _insert(request, "", ticket, seconds),
@@ -74,8 +83,11 @@ def queue(request: ClaimRequest, ticket: int, seconds: float) -> list[Statement]
 
 
 def grant(request: ClaimRequest, ticket: int, nonce: str, seconds: float) -> list[Statement]:
-    """Fails with ExpectationFailed unless the lock is free. Each attempt needs a new `nonce` of 16 hexadecimal digits,
-    so that one which commits late cannot bring back a lease that has ended."""
+    """Returns the transaction that grants a lease of this many `seconds`.
+
+    It fails with ExpectationFailed unless the lock is free. Each attempt needs a new `nonce` of 16 hexadecimal digits,
+    so that one which commits late cannot bring back a lease that has ended.
+    """
     is_free = _with_timestamp(
         library_sql.LOCK_AHEAD, [request.name, request.claim, ticket, request.is_shared], expect_rows=0
     )
@@ -87,25 +99,32 @@ def grant(request: ClaimRequest, ticket: int, nonce: str, seconds: float) -> lis
 
 
 def withdraw(request: ClaimRequest) -> list[Statement]:
+    """Returns the transaction that deletes the claim, whether it waits or was granted."""
     return [_with_timestamp(library_sql.LOCK_CLEAR, [request.name, request.claim])]
 
 
 def renew(lease: str, owner: int, seconds: float) -> list[Statement]:
-    """Fails with ExpectationFailed if the lease has ended, or belongs to another user."""
+    """Returns the transaction that makes a lease last for this many `seconds` from now.
+
+    It fails with ExpectationFailed if the lease has ended, or belongs to another user.
+    """
     return [
         _with_timestamp(library_sql.LOCK_RENEW, [*_parse_lease(lease), owner, _to_ts_units(seconds)], expect_rows=1)
     ]
 
 
 def release(lease: str, owner: int) -> list[Statement]:
+    """Returns the transaction that deletes a lease, unless that belongs to another user."""
     return [Statement(library_sql.LOCK_RELEASE, [*_parse_lease(lease), owner], is_internal=True)]
 
 
 def listing(name: str, limit: int) -> list[Statement]:
+    """Returns the query for up to `limit` claims to the lock `name`, or to all locks for ""."""
     return [_with_timestamp(library_sql.LOCK_LIST_ONE if name else library_sql.LOCK_LIST_ALL, [name, limit])]
 
 
 def lease_id(request: ClaimRequest, nonce: str) -> str:
+    """Returns the id of a lease: 16 digits of the claim, 16 of the nonce, and the lock's name in base64."""
     return request.claim + nonce + base64.urlsafe_b64encode(request.name.encode()).decode().rstrip("=")
 
 
@@ -115,17 +134,21 @@ def name_of(lease: str) -> str:
 
 
 def claim_of(lease: str) -> str:
+    """Returns the id of the lease's claim."""
     return lease[:16]
 
 
 def conditions_of(fence: Fence) -> list[Statement]:
     """Returns the conditions of a request or a commit that check the fence."""
-    leases = fence if isinstance(fence, tuple) else () if fence == "" else (fence,)
+    if isinstance(fence, tuple):
+        leases = fence
+    else:
+        leases = () if fence == "" else (fence,)
     return [
         _with_timestamp(
-            library_sql.LOCK_FENCE, _parse_lease(each if isinstance(each, str) else each.lease), expect_rows=1
+            library_sql.LOCK_FENCE, _parse_lease(lease if isinstance(lease, str) else lease.lease), expect_rows=1
         )
-        for each in leases
+        for lease in leases
     ]
 
 
@@ -147,6 +170,7 @@ def _parse_lease(lease: str) -> list[Value]:
 
 
 def _insert(request: ClaimRequest, nonce: str, ticket: int, seconds: float) -> Statement:
+    """Returns the INSERT of a claim. With a `nonce` it is a lease, and with "" it waits."""
     values = [
         request.name,
         request.claim,
@@ -161,9 +185,10 @@ def _insert(request: ClaimRequest, nonce: str, ticket: int, seconds: float) -> S
 
 
 def _with_timestamp(sql: str, params: list[Value], expect_rows: int = -1) -> Statement:
+    """Returns a statement to whose `params` the gateway appends the present timestamp."""
     return Statement(sql, params, expect_rows, is_internal=True, appends_timestamp=True)
 
 
 def _to_ts_units(seconds: float) -> int:
-    """Converts to the unit of timestamps."""
+    """Converts seconds to a difference of timestamps, which have their milliseconds above the lowest 16 bits."""
     return round(seconds * 1_000) << 16

@@ -1,7 +1,10 @@
-"""Defines the messages between a client and a node. Each frame holds one, in MessagePack.
+"""Defines the messages between a client of the Python library and a node. Each frame holds one, in MessagePack.
 
-Each call has a `request_id`. Answers carry it and may arrive in any order. A `single_attempt` call gets exactly
-one attempt, and `AttemptStarted` leaves the gateway before that attempt's first message, so a client that loses the
+A message is encoded as an array of its `tag` and its fields, so their order is part of the wire format. `FromClient`
+and `ToClient`, at the end, list the messages of each direction. requests.py defines most of what they carry.
+
+Each call has a `request_id`. Answers carry it and may arrive in any order. A `single_attempt` call gets exactly one
+attempt, and `AttemptStarted` leaves the gateway before that attempt's first message, so a client that loses the
 connection knows which id to look up.
 """
 
@@ -22,7 +25,7 @@ from txstore.protocol.workload import TxnSearch, Workload
 
 
 class ClientMessage(msgspec.Struct, array_like=True, kw_only=True):
-    """Every message from a client names the `user` that it acts for. User 0 is the client itself."""
+    """The base of every message from a client. `user` is the user that it acts for, or 0 for the client itself."""
 
     user: int = 0
 
@@ -39,14 +42,18 @@ class ExecuteRequest(ClientMessage, array_like=True, tag=1):
 
 
 class AttemptStarted(msgspec.Struct, array_like=True, tag=2):
+    """Tells the client the transaction `id` of a `single_attempt` request, before that attempt can commit."""
+
     request_id: int
     id: str
 
 
 class NodeList(msgspec.Struct, array_like=True, frozen=True):
-    """Lists the nodes as of this `slot` of `s0`. Those that are `leaving` should get no new work.
+    """Lists the cluster's nodes as of this `slot` in the log of `s0`, the shard of the catalog.
 
-    It comes with the first ExecuteResponse or ChangesResponse on a connection, and with the next one after a change."""
+    `addresses` maps each node's number to its host and port. Those that are `leaving` should get no new work. The list
+    comes with the first ExecuteResponse or ChangesResponse on a connection, and with the next one after a change.
+    """
 
     slot: int
     addresses: dict[int, tuple[str, int]]
@@ -54,7 +61,10 @@ class NodeList(msgspec.Struct, array_like=True, frozen=True):
 
 
 class ExecuteResponse(msgspec.Struct, array_like=True, tag=3):
-    """`gateway` recommends a node for the next calls, or is 0 if the clients should spread."""
+    """Answers an ExecuteRequest, or the COMMIT of a TxnRequest.
+
+    `gateway` recommends a node for the next calls, or is 0 if the clients should spread.
+    """
 
     request_id: int
     reply: requests.Reply
@@ -63,6 +73,8 @@ class ExecuteResponse(msgspec.Struct, array_like=True, tag=3):
 
 
 class ErrorResponse(msgspec.Struct, array_like=True, tag=4):
+    """Answers any request that has failed."""
+
     request_id: int
     error: ErrorInfo
 
@@ -76,16 +88,19 @@ class BeginRequest(ClientMessage, array_like=True, tag=9):
 
 
 class BeginResponse(msgspec.Struct, array_like=True, tag=10):
+    """Answers a BeginRequest with the id and the limits of the new transaction."""
+
     request_id: int
     info: requests.OpenTxnInfo
     priority: str = ""  # for a retry, in case the transaction ends without an error that carries it
 
 
+# These are the values of `TxnRequest.op`.
 RUN, COMMIT, ROLLBACK, SAVEPOINT, ROLLBACK_TO, WAIT = range(6)
 
 
 class _TxnOptions(ClientMessage, array_like=True, kw_only=True):
-    """These fields follow `user`, which must keep its position."""
+    """Holds those fields of TxnRequest that follow `user` on the wire, because `user` must keep its position."""
 
     lock_timeout_ms: int = 0  # limits each wait of the deferred checks of COMMIT, unless it is 0
     held_locks: list[str] = []  # as in a Request
@@ -114,7 +129,7 @@ class TxnRequest(_TxnOptions, array_like=True, tag=11):
 
 
 class TxnResponse(msgspec.Struct, array_like=True, tag=12):
-    """Holds one result per statement."""
+    """Answers a TxnRequest other than COMMIT, with one result per statement."""
 
     request_id: int
     results: list[requests.Result] = []
@@ -133,6 +148,8 @@ class TxnLookupRequest(ClientMessage, array_like=True, tag=5):
 
 
 class TxnLookupResponse(msgspec.Struct, array_like=True, tag=6):
+    """Answers a TxnLookupRequest."""
+
     request_id: int
     status: requests.TxnStatus
 
@@ -145,7 +162,7 @@ class StatusRequest(ClientMessage, array_like=True, tag=7):
 
 
 class StatusResponse(msgspec.Struct, array_like=True, tag=8):
-    """`status` is a plain dictionary, see nodes/reports/status.py for its shape."""
+    """Answers a StatusRequest. `status` is a plain dictionary, whose shape nodes/reports/status.py defines."""
 
     request_id: int
     status: dict[str, Any]
@@ -158,6 +175,8 @@ class MetricsRequest(ClientMessage, array_like=True, tag=50):
 
 
 class MetricsResponse(msgspec.Struct, array_like=True, tag=51):
+    """Answers a MetricsRequest."""
+
     request_id: int
     samples: list[Sample]
 
@@ -174,12 +193,14 @@ class TransactionsRequest(ClientMessage, array_like=True, tag=20):
 
 
 class TransactionSearchRequest(TransactionsRequest, array_like=True, kw_only=True, tag=145):
-    """Asks only for the transactions that match `search`."""
+    """Works like TransactionsRequest, but asks only for the transactions that match `search`."""
 
     search: TxnSearch
 
 
 class TransactionsResponse(msgspec.Struct, array_like=True, tag=21):
+    """Answers a TransactionsRequest or a TransactionSearchRequest."""
+
     request_id: int
     page: requests.TxnSummaryPage
 
@@ -192,6 +213,8 @@ class TraceRequest(ClientMessage, array_like=True, tag=22):
 
 
 class TraceResponse(msgspec.Struct, array_like=True, tag=23):
+    """Answers a TraceRequest."""
+
     request_id: int
     trace: requests.Trace
 
@@ -205,6 +228,8 @@ class AnnotateRequest(ClientMessage, array_like=True, tag=24):
 
 
 class AnnotateResponse(msgspec.Struct, array_like=True, tag=25):
+    """Confirms an AnnotateRequest."""
+
     request_id: int
 
 
@@ -220,6 +245,8 @@ class CommitsRequest(ClientMessage, array_like=True, tag=60):
 
 
 class CommitsResponse(msgspec.Struct, array_like=True, tag=61):
+    """Answers a CommitsRequest."""
+
     request_id: int
     page: requests.CommitsPage
 
@@ -237,6 +264,8 @@ class TablesRequest(ClientMessage, array_like=True, tag=30):
 
 
 class TablesResponse(msgspec.Struct, array_like=True, tag=31):
+    """Answers a TablesRequest."""
+
     request_id: int
     tables: list[requests.TableInfo]
 
@@ -258,11 +287,15 @@ class DatabasesRequest(ClientMessage, array_like=True, tag=260):
 
 
 class DatabasesResponse(msgspec.Struct, array_like=True, tag=261):
+    """Answers a DatabasesRequest."""
+
     request_id: int
     databases: list[requests.DatabaseInfo]
 
 
 class DefinitionsResponse(msgspec.Struct, array_like=True, tag=39):
+    """Answers a DefinitionsRequest."""
+
     request_id: int
     definitions: list[requests.SchemaObject]
 
@@ -276,6 +309,8 @@ class AccessRequest(ClientMessage, array_like=True, tag=274):
 
 
 class AccessResponse(msgspec.Struct, array_like=True, tag=275):
+    """Answers an AccessRequest."""
+
     request_id: int
     summary: AccessSummary
 
@@ -288,6 +323,8 @@ class RolesRequest(ClientMessage, array_like=True, tag=276):
 
 
 class RolesResponse(msgspec.Struct, array_like=True, tag=277):
+    """Answers a RolesRequest."""
+
     request_id: int
     roles: RolesVersion
 
@@ -308,6 +345,8 @@ class ChangesRequest(ClientMessage, array_like=True, tag=202):
 
 
 class ChangesResponse(msgspec.Struct, array_like=True, tag=203):
+    """Answers a ChangesRequest."""
+
     request_id: int
     page: Changes
     nodes: NodeList | None = None
@@ -322,6 +361,8 @@ class VersionsRequest(ClientMessage, array_like=True, tag=207):
 
 
 class VersionsResponse(msgspec.Struct, array_like=True, tag=208):
+    """Answers a VersionsRequest."""
+
     request_id: int
     page: VersionsPage
 
@@ -333,6 +374,8 @@ class ShardsRequest(ClientMessage, array_like=True, tag=32):
 
 
 class ShardsResponse(msgspec.Struct, array_like=True, tag=33):
+    """Answers a ShardsRequest."""
+
     request_id: int
     shards: list[requests.ShardInfo]
 
@@ -348,6 +391,8 @@ class TransferLeaderRequest(ClientMessage, array_like=True, tag=34):
 
 
 class TransferLeaderResponse(msgspec.Struct, array_like=True, tag=35):
+    """Answers a TransferLeaderRequest, once the chosen node leads the group."""
+
     request_id: int
     leadership: requests.Leadership
 
@@ -365,6 +410,8 @@ class ChangeNodesRequest(ClientMessage, array_like=True, tag=36):
 
 
 class ChangeNodesResponse(msgspec.Struct, array_like=True, tag=37):
+    """Answers a ChangeNodesRequest with the nodes that are leaving or have left."""
+
     request_id: int
     nodes: requests.NodeRemovals
 
@@ -386,22 +433,31 @@ class BalancerOrderRequest(ClientMessage, array_like=True, tag=246):
 
 
 class PlacementResponse(msgspec.Struct, array_like=True, tag=247):
+    """Answers a PlacementRequest or a BalancerOrderRequest."""
+
     request_id: int
     view: PlacementView
 
 
 class ActivityRequest(ClientMessage, array_like=True, tag=140):
+    """Asks for the running requests and the open transactions, with their locks. The answer is WorkloadResponse."""
+
     request_id: int
 
 
 class StatisticsRequest(ClientMessage, array_like=True, tag=141):
-    """`after` maps each node to the number of the last period that the client has."""
+    """Asks for the recent statistics of statements. The answer is WorkloadResponse.
+
+    `after` maps each node to the number of the last period that the client has.
+    """
 
     request_id: int
     after: dict[int, int]
 
 
 class TableSizesRequest(ClientMessage, array_like=True, tag=142):
+    """Asks for the size of each table on each shard. The answer is WorkloadResponse."""
+
     request_id: int
 
 
@@ -413,6 +469,8 @@ class CancelRequest(ClientMessage, array_like=True, tag=143):
 
 
 class WorkloadResponse(msgspec.Struct, array_like=True, tag=144):
+    """Answers any `WorkloadRequest` with the merged answers of all nodes."""
+
     request_id: int
     workload: Workload
 
@@ -425,6 +483,8 @@ class RelayRequest(ClientMessage, array_like=True, tag=300):
 
 
 class RelayResponse(msgspec.Struct, array_like=True, tag=301):
+    """Carries a batch from a node to an SQL server (relay.py). It answers no particular request, so it has no id."""
+
     items: list[relay.FromNode]
     nodes: NodeList | None = None
 

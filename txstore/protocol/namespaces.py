@@ -1,5 +1,7 @@
 """Defines how the names of the catalog's entries tell their database (decision 019).
 
+All databases share one catalog. A *namespace* is the prefix of the names of one database's objects.
+
 | name                | entry                                                                       |
 |---------------------|-----------------------------------------------------------------------------|
 | `accounts`          | an object of the database `txstore`, whose *namespace* is ""                |
@@ -7,6 +9,8 @@
 | `@/shop`            | the database that is called `shop` now                                      |
 | `@shop#17.0/`       | a *marker*: that database does not have its first name yet, or not any more |
 | `@shop#17.0.2/`     | a marker: that database has overloaded built-in functions for a third time  |
+
+A plan relies on the absence of its database's next marker. So adding that marker makes the plans of the database stale.
 
 *Invariant*: a namespace never serves a second database, and no object's own name has one of these forms.
 """
@@ -24,21 +28,27 @@ _PREFIX = re.compile(r"(?:#[^/]*/[^/]*/)?(@(?:\w*#[\d.]+)?/)", re.ASCII)  # a st
 
 
 def new_namespace(database: str, id: int) -> str:
-    """The name is only there for people who read statistics and locks."""
+    """Returns the namespace of a new database.
+
+    The `id` makes it unique. The name is only there for people who read statistics and locks.
+    """
     return f"@{re.sub('[^0-9A-Za-z]', '_', database)}#{id}/"
 
 
 def marker_name(namespace: str, renames: int) -> str:
+    """Returns the name of the marker for a database that lacks the name it had after this many `renames`."""
     return f"{namespace[:-1]}.{renames}/"
 
 
 def overload_marker_name(namespace: str, number: int) -> str:
+    """Returns the name of a database's marker for overloaded built-in functions. Their `number` counts from 0."""
     return f"{namespace[:-1] or '@#0'}.0.{number}/"
 
 
 def namespace_of(name: str) -> str:
-    found = _PREFIX.match(name)
-    return found[1] if found else ""
+    """Returns the namespace in the name of an entry, which is "" in the default database."""
+    match = _PREFIX.match(name)
+    return match[1] if match else ""
 
 
 def local_name(name: str) -> str:

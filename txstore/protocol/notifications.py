@@ -1,4 +1,9 @@
-"""Defines the table through which sessions and requests send notifications to all listeners."""
+"""Defines the table through which sessions and requests send the notifications of NOTIFY to all listeners.
+
+A transaction writes all its notifications into one row, and the listeners follow the table's change feed
+(nodes/gateway/sessions/notifications.py). The row replaces the previous one in its *slot*, so the table never has more
+than SLOTS rows.
+"""
 
 from __future__ import annotations
 
@@ -17,6 +22,7 @@ ENTRY_BYTES = 100  # the memory of a notification, besides its texts
 
 
 def bytes_of(channel: str, payload: str | None) -> int:
+    """Returns how much one notification counts towards MAX_ACTION_BYTES."""
     return ENTRY_BYTES + len(channel) + len(msgspec.json.encode(payload))
 
 
@@ -28,7 +34,10 @@ def check_size(size: int) -> None:
 
 
 def notify_statements(slot: int, sender: int, database: str, sent: Sequence[tuple[str, str]]) -> list[Statement]:
-    """Returns the statements that send these channels and payloads when their transaction commits."""
+    """Returns the statements that send notifications when their transaction commits.
+
+    `sent` has the channel and the payload of each. `sender` is the pid that the listeners see.
+    """
     row = [slot, sender, msgspec.json.encode([database, sent])]
     return [
         Statement(f"DELETE FROM {TABLE} WHERE slot = $1", [slot], is_internal=True),

@@ -1,29 +1,39 @@
-"""Defines what operators see of the balancer, and what they can tell it (docs/architecture/22-balancer.md)."""
+"""Defines what operators see of the balancer, and what they can tell it (docs/architecture/22-balancer.md).
+
+The *balancer* runs in the leader of the shard `s0`. It decides which nodes have the replicas and the leader of each
+replicated *group*, and which shards split.
+"""
 
 from __future__ import annotations
 
 import msgspec
 
-# the states of a node
+# These are the states of a node. A DEAD one has been down for so long that its replicas are rebuilt elsewhere.
 UP = "up"
 DOWN = "down"
 DEAD = "dead"
 LEAVING = "leaving"
-# the kinds of moves
+
+# These are the kinds of moves.
 MOVE = "move"
 ADD_REPLICA = "add"
 REMOVE_REPLICA = "remove"
 LEADER = "leader"
 SPLIT = "split"
-# the states of a move
+
+# These are the states of a move.
 RUNNING = "running"
 DONE = "done"
 CANCELLED = "cancelled"
-MAX_REPLICAS = 7
+
+MAX_REPLICAS = 7  # of one group
 
 
 class BalancerSettings(msgspec.Struct, array_like=True, frozen=True):
-    """A paused balancer finishes its running moves, and then follows only the orders of operators."""
+    """The settings by which operators steer the balancer.
+
+    A paused balancer finishes its running moves, and then follows only the orders of operators.
+    """
 
     is_paused: bool = False
     replicas: int = 0  # of each group; 0 stands for the number at the bootstrap, which a view fills in
@@ -36,8 +46,11 @@ class BalancerSettings(msgspec.Struct, array_like=True, frozen=True):
 
 
 class NodePlacement(msgspec.Struct, array_like=True, frozen=True):
-    """`used_bytes`, `replicas` and `leaders` leave out retired shards and `s0`. A node that is down shows its last
-    report, and `free_bytes` is None without one."""
+    """Describes one node: where it is, its state, and how much it holds.
+
+    `used_bytes`, `replicas` and `leaders` leave out retired shards and `s0`. A node that is down shows its last report,
+    and `free_bytes` is None without one.
+    """
 
     node: int
     host: str
@@ -47,12 +60,15 @@ class NodePlacement(msgspec.Struct, array_like=True, frozen=True):
     used_bytes: int
     replicas: int
     leaders: int
-    down_ms: int = 0  # it also tells whether a leaving node is down
+    down_ms: int = 0  # how long it has been down; this also tells whether a leaving node is down
 
 
 class GroupPlacement(msgspec.Struct, array_like=True, frozen=True):
-    """The first voter is the preferred leader, and `leader` is 0 if there is none. `load` counts the requests per
-    second at the leader. `unavailable` has the voters that are down or have no store."""
+    """Describes one group: the nodes that have its replicas, its size and its load.
+
+    The first voter is the preferred leader, and `leader` is 0 if there is none. `load` counts the requests per second
+    at the leader. `unavailable` has the voters that are down or have no store.
+    """
 
     group: str
     voters: tuple[int, ...]
@@ -104,17 +120,24 @@ class PlacementView(msgspec.Struct, array_like=True, frozen=True):
 
 
 class SplitShard(msgspec.Struct, array_like=True, frozen=True, tag="split"):
+    """An operator's order to split the shard `group`."""
+
     group: str
 
 
 class MoveReplica(msgspec.Struct, array_like=True, frozen=True, tag="move"):
+    """An operator's order to move the replica of `group` from the node `source` to the node `target`."""
+
     group: str
     source: int
     target: int
 
 
 class ChangeSettings(msgspec.Struct, array_like=True, frozen=True, tag="settings"):
-    """Maps names of fields of BalancerSettings to their new values."""
+    """An operator's order to change settings.
+
+    `changes` maps names of fields of BalancerSettings to their new values.
+    """
 
     changes: dict[str, int | bool]
 

@@ -1,8 +1,10 @@
 """Defines the messages on a *link*, over which an SQL server relays its clients' bytes to their sessions in a node.
 
-A link is a client's connection that carries only batches of these (docs/architecture/15-postgresql-protocol.md).
-A session is known by its `pid`. In each direction, it may have WINDOW_BYTES under way that the other end has not
-`taken`.
+A link is a connection from the SQL server to a node that carries only batches of these *items*
+(docs/architecture/15-postgresql-protocol.md). A session is known by its `pid`.
+
+In each direction, a session may have WINDOW_BYTES under way that the other end has not acknowledged. Each Input and
+Output does that with `taken`: the number of bytes that its sender has consumed since the session began.
 """
 
 from __future__ import annotations
@@ -16,7 +18,7 @@ from txstore.errors import ErrorInfo
 from txstore.protocol.requests import Request
 
 WINDOW_BYTES = 256 << 10
-ACKNOWLEDGE_BYTES = WINDOW_BYTES // 4
+ACKNOWLEDGE_BYTES = WINDOW_BYTES // 4  # this much is acknowledged even if there is no data to send with it
 BATCH_BYTES = 1 << 20  # a batch with more data is sent at once
 HEARTBEAT_S = 0.5
 RECHECK_INTERVAL_S = 5.0  # a node asks for an account again after this time
@@ -24,8 +26,12 @@ ADMIN_COMMAND = "terminating connection due to administrator command"
 
 
 class Account(msgspec.Struct, array_like=True, frozen=True):
-    """Describes one of Django's users. `settings` come from ALTER ROLE … SET. `granted` lists what only its privileges
-    admit it to."""
+    """Describes one of Django's users, as far as a session needs that.
+
+    `settings` come from ALTER ROLE … SET. `granted` lists the actions that only its privileges in the store allow, and
+    not its permissions in Django (txstore/server/roles/admission.py). If it `may_hold_locks`, it keeps them while its
+    session is idle.
+    """
 
     id: int
     name: str
@@ -39,20 +45,26 @@ class Account(msgspec.Struct, array_like=True, frozen=True):
 
 
 class Item(msgspec.Struct, array_like=True, tag=True):
-    """Is a part of a batch."""
+    """The base of all that a batch can hold. The name of the class is its tag on the wire."""
 
 
 # -- from the SQL server
 
 
 class Heartbeat(Item):
-    """Is the first item on each connection, which thereby takes over the link with that id. The answer is NodeState."""
+    """Says that the SQL server is alive. The answer is NodeState.
+
+    It is the first item on each connection, which thereby takes over the link with the id `link`.
+    """
 
     link: bytes
 
 
 class Detach(Item):
-    """Is the last item in each direction before a link moves to a connection with a renewed certificate."""
+    """Ends a connection's use for a link, which then moves to a connection with a renewed certificate.
+
+    It is the last item in each direction.
+    """
 
 
 class Open(Item):
@@ -66,28 +78,38 @@ class Open(Item):
 
 
 class Input(Item, gc=False):
+    """Carries bytes from a client to its session. Without `data`, it only acknowledges output."""
+
     pid: int
     data: bytes
     taken: int
 
 
 class Cancel(Item):
+    """Cancels the running statement of a session."""
+
     pid: int
 
 
 class Terminate(Item):
+    """Ends a session with a fatal error, as pg_terminate_backend does."""
+
     pid: int
 
 
 class Disconnect(Item):
+    """Says that the client of a session has gone."""
+
     pid: int
 
 
 class ListSessions(Item):
-    pass
+    """Asks for the states of all sessions on this link. The answer is SessionList."""
 
 
 class Answer(Item):
+    """Answers the Call with the number `call`, with a value or an error."""
+
     call: int
     value: Any = None
     error: ErrorInfo | None = None
@@ -97,7 +119,11 @@ class Answer(Item):
 
 
 class NodeState(Item):
-    """A node that `is_ready` can open sessions. If it `has_leader`, it is in touch with a majority."""
+    """Tells the SQL server how fit the node is for new sessions.
+
+    A node that `is_ready` can open sessions. If it `has_leader`, it is in touch with a majority. If it `leads_oracle`,
+    it hands out the cluster's timestamps.
+    """
 
     is_ready: bool = False
     has_leader: bool = False
@@ -105,20 +131,28 @@ class NodeState(Item):
 
 
 class Opened(Item):
+    """Says that a session is open, in the database with this `namespace` (namespaces.py)."""
+
     pid: int
     namespace: str
 
 
 class Phase(Enum):
+    """The state of a session after an Output. If the node fails, this decides what the client is told."""
+
     IDLE = 0  # it has answered all that it has taken
     BUSY = 1
-    WITHIN_MESSAGE = 2
-    CLOSED = 3
+    WITHIN_MESSAGE = 2  # the data may end in the middle of a message, so that no error can follow it
+    CLOSED = 3  # the session has ended
 
 
 class Output(Item, gc=False):
-    """`txn` is the id of the transaction that may commit next. Unless it `is_last_attempt`, another id may follow
-    without a message from the client."""
+    """Carries bytes from a session to its client. Without `data`, it only acknowledges input, or updates the other
+    fields.
+
+    `txn` is the id of the transaction that may commit next, or "". Unless it `is_last_attempt`, another id may follow
+    without a message from the client.
+    """
 
     pid: int
     data: bytes
@@ -129,7 +163,9 @@ class Output(Item, gc=False):
 
 
 class SessionState(msgspec.Struct, array_like=True, frozen=True):
-    """See `Connection` in txstore/server/pgwire/admin_client.py."""
+    """What a session is doing, for the admin. `Connection` in txstore/server/pgwire/admin_client.py explains the
+    fields.
+    """
 
     state: str
     state_ms: int = 0
@@ -139,17 +175,24 @@ class SessionState(msgspec.Struct, array_like=True, frozen=True):
 
 
 class SessionList(Item):
+    """Answers ListSessions with the state of each session, by pid."""
+
     states: dict[int, SessionState]
 
 
+# -- the questions that a node asks in a Call
+
+
 class CheckAccount(Item):
-    """Its value is the present Account."""
+    """Asks whether a user's rights have changed. The answer's value is the present Account."""
 
     account: Account
 
 
 class EditRoles(Item):
-    """Runs a statement about roles, which begins at `start` in the client's text. Its value is a list of notices."""
+    """Runs a statement about roles, which begins at `start` in the client's text. The answer's value is a list of
+    notices.
+    """
 
     account: Account
     role: str  # as after SET ROLE
@@ -158,7 +201,11 @@ class EditRoles(Item):
 
 
 class SignalBackend(Item):
-    """Its value says whether any SQL server had such a session."""
+    """Cancels the statement of the session `pid`, or ends that session if it `terminates`.
+
+    The session must belong to `user`, unless that `is_administrator`. The answer's value says whether any SQL server
+    had such a session.
+    """
 
     pid: int
     terminates: bool
@@ -167,15 +214,21 @@ class SignalBackend(Item):
 
 
 class FindSessions(Item):
-    """Its value is the number of sessions in the database with this namespace."""
+    """Counts this SQL server's sessions in the database with this namespace, and ends them if it `terminates`.
+
+    The answer's value is their number.
+    """
 
     namespace: str
     terminates: bool
 
 
 class ReadCatalogs(Item):
-    """Its value is the Reply of the first node that answers. Each node has its own object ids, and tools take these
-    from one connection to another."""
+    """Runs a query of the system catalogs. The answer's value is the Reply of the first node that answers.
+
+    All sessions must read the same node's catalogs, because each node has its own object ids, and tools take these from
+    one connection to another.
+    """
 
     user: int
     request: Request
@@ -185,7 +238,7 @@ Question = ReadCatalogs | CheckAccount | EditRoles | SignalBackend | FindSession
 
 
 class Call(Item):
-    """Asks for what needs Django, or the sessions on other nodes. The Answer has the same `number`."""
+    """Asks the SQL server for what needs Django, or the sessions on other nodes. The Answer repeats the `number`."""
 
     number: int
     question: Question

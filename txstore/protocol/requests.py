@@ -1,5 +1,9 @@
 """Defines the requests and replies that Django, the client and the nodes share.
 
+Start with `Request`, which has `Statement`s, and is answered by a `Reply` with a `Result` for each. The later types
+describe the schema, the cluster, and the traces of transactions. messages.py wraps them all for the wire. The *gateway*
+is the node that takes a request, and a timestamp (`ts`) is a value of the cluster's oracle.
+
 A value is an int, float, str, bool, bytes, aware datetime or None. Arrays and JSON also use lists and dicts of values
 (docs/reference/client.md). A row lists values in column order.
 """
@@ -32,6 +36,7 @@ MAX_STALENESS_MS = 3_600_000
 PAGE_ROWS = 5_000
 MAX_PAGE_ROWS = 50_000
 
+# These are the states of a transaction (`TxnStatus`).
 ACTIVE = "active"
 UNDECIDED = "undecided"
 COMMITTED = "committed"
@@ -44,12 +49,14 @@ def are_values(values: Collection[Any]) -> bool:
     level, so that Python's own loops see only the lists and dicts."""
     for _ in range(MAX_DEPTH + 1):
         kinds = set(map(type, values))
+        # This level decides if it has only single values, or if it has anything that is not allowed.
         if kinds <= VALUE_TYPES or not kinds <= {*VALUE_TYPES, list, dict}:
             return kinds <= VALUE_TYPES
-        dicts = [each for each in values if type(each) is dict]
+        dicts = [value for value in values if type(value) is dict]
         if not set(map(type, chain.from_iterable(dicts))) <= {str}:
             return False
-        values = list(chain(*[each for each in values if type(each) is list], *map(dict.values, dicts)))
+        lists = [value for value in values if type(value) is list]
+        values = list(chain(*lists, *map(dict.values, dicts)))
     return False
 
 
@@ -65,12 +72,12 @@ class PageRequest(msgspec.Struct, array_like=True, frozen=True):
     only_keeps: bool = False  # it wants no rows yet, and restarts the idle time of a spooled result
 
 
-END_OF_SHARD = b"\0"
+END_OF_SHARD = b"\0"  # see `PageRequest`
 SPOOLED = b"\1"  # begins the cursor of a result that a node keeps on disk; asking for 0 rows deletes that
-FIRST_EXTENSION_TYPE_ID = 2_147_480_000
+FIRST_EXTENSION_TYPE_ID = 2_147_480_000  # the types of extensions have object ids from here on
 TYPE_BY_ID = "txstore_type_"  # followed by its id, this names a type of a user in a query, even after a rename
 LEFT_OUT = "01X01"  # the sqlstate of the warning that the catalogs lack an object
-FIRST_TYPE_ID = 1 << 30
+FIRST_TYPE_ID = 1 << 30  # every type with a lower object id is built in
 
 
 class TimeSettings(msgspec.Struct, array_like=True, frozen=True):
@@ -148,24 +155,28 @@ class CopyPart(msgspec.Struct, array_like=True, frozen=True):
 
 
 class Statement(msgspec.Struct, array_like=True):
-    """`params` is a list for `$1` and `?`, or a dict for `:name`. `expect_rows` is -1 if any count is fine.
+    """One SQL statement of a request, with its parameters and with all else that decides how it runs.
+
+    `params` is a list for `$1` and `?`, or a dict for `:name`. The request fails unless the statement's row count is
+    `expect_rows`, which is -1 if any count is fine.
 
     With `from_json`, bytes may be given as base64, and a large result comes back as JSON text. `is_internal` marks a
     statement that the calling program adds to a user's request: it may change reserved tables, and may differ between
-    repeats under one key. The gateway sets `in_pages` for an INSERT with a long key, and for a statement that is too
-    large for the shards.
+    repeats under one idempotency key. The gateway sets `in_pages` for an INSERT with a long key, and for a statement
+    that is too large for the shards.
 
     If it `is_restore`, its rows or definitions were stored before, and are not judged. That needs the cluster secret.
 
-    If it `appends_timestamp`, the gateway draws a timestamp from the oracle, and appends it to the list `params`.
-    The first statement's `lock_timeout_ms`, unless it is 0, limits each wait of the request for a lock (55P03).
+    If it `appends_timestamp`, the gateway draws a timestamp from the oracle, and appends it to the list `params`. The
+    first statement's `lock_timeout_ms`, unless it is 0, limits each wait of the request for a lock (55P03).
 
-    Three fields serve PostgreSQL's protocol. With `as_text`, parameters and results are PostgreSQL's texts.
-    If it `is_described`, the statement does not run, and its result has a `description`.
-    `times` says how it reads and shows times.
+    Three fields serve PostgreSQL's protocol. With `as_text`, parameters and results are PostgreSQL's texts. If it
+    `is_described`, the statement does not run, and its result has a `description`. `times` says how it reads and shows
+    times.
 
-    `now_us` and `statement_us` are the times at which its transaction and it began. The gateway chooses those that
-    are 0. `session` is a JSON object of what the SQL session's functions show (nodes/postgres/setup/).
+    `now_us` and `statement_us` are the times at which its transaction and it began, in microseconds since 1970. The
+    gateway chooses those that are 0. `session` is a JSON object of what the SQL session's functions show
+    (nodes/postgres/setup/).
     """
 
     sql: str
@@ -188,7 +199,9 @@ class Statement(msgspec.Struct, array_like=True):
     may_spool: bool = False  # a large result may have a `next`, even without a `page`
     isolation: Isolation = Isolation.SERIALIZABLE  # that of the first statement holds for its request or call
     lacks: tuple[str, ...] = ()  # a node sets this to the rights that the sender does not have
-    drawn: dict[int, tuple[int, bool, int]] | None = None  # what an earlier run has taken from sequences
+    # This is what an earlier run has taken from each sequence, by its id: the last value and `is_called` before that,
+    # and the number of values.
+    drawn: dict[int, tuple[int, bool, int]] | None = None
     writes: bool = False  # a SELECT with functions of users counts as a write
     fires_triggers: bool = False  # in place of its text, the deferred triggers run with its `session`
     random_seed: RandomSeed = NO_SEED  # a statement that runs again draws the same values
@@ -196,13 +209,16 @@ class Statement(msgspec.Struct, array_like=True):
 
 
 class Request(msgspec.Struct, array_like=True):
-    """Describes a one-shot transaction. Its `conditions` run last, under locks, and have no results. Each expects a
-    lease of the lock that its first parameter names, and fails with LockLost."""
+    """Describes a one-shot transaction: its statements run in order and commit together, in a single call.
+
+    Its `conditions` run last, under locks, and have no results. Each expects a lease of the named lock that its first
+    parameter names, and otherwise fails with LockLost.
+    """
 
     statements: list[Statement]
     timeout_ms: int = 10_000
     read_only: bool | None = None  # None means read-only if all statements are SELECTs
-    key: str = ""  # a UUID; a request happens at most once per key
+    key: str = ""  # the idempotency key, a UUID; a request happens at most once per key
     as_of: str = ""  # reads the past at a timestamp, "-5s", or an ISO 8601 time (nodes/gateway/dispatch/as_of.py)
     max_staleness_ms: int = 0  # lets a request of SELECTs see data this old, so that nearby replicas can answer
     session_token: int = 0  # comes from a reply; this request sees everything that the earlier one read or wrote
@@ -213,8 +229,11 @@ class Request(msgspec.Struct, array_like=True):
 
 
 class NamedLockWait(msgspec.Struct, array_like=True, frozen=True):
-    """A transaction's client waits for the named lock `name`, which has the claims `holders`. If it `is_queued`, it
-    could share the lock with them, and only stands behind another waiter."""
+    """Tells the deadlock detector that a transaction's client waits for the named lock `name`.
+
+    The lock has the claims `holders`. If the client `is_queued`, it could share the lock with them, and only stands
+    behind another waiter.
+    """
 
     name: str
     holders: list[str]
@@ -222,7 +241,10 @@ class NamedLockWait(msgspec.Struct, array_like=True, frozen=True):
 
 
 class OpenTxnInfo(msgspec.Struct, array_like=True, frozen=True):
-    """An open transaction is rolled back after `idle_ms` without a call, or `lifetime_ms` after it began."""
+    """Describes an interactive transaction that has just begun.
+
+    It is rolled back after `idle_ms` without a call, or `lifetime_ms` after it began.
+    """
 
     id: str
     idle_ms: int
@@ -275,6 +297,9 @@ encoded."""
 class Reply(msgspec.Struct, array_like=True):
     """Answers a committed or read-only request. A timestamp is 0 if none was drawn.
 
+    `id` is that of the transaction, or "" for a read without one. `shards` are those that it has used, and `ts` is the
+    timestamp of what it has read.
+
     With `results_lost`, the request committed but its answer was lost, so `results` and `shards` are empty. With
     `repeated`, this is the reply of an earlier request under the same key, possibly without its results.
     """
@@ -322,8 +347,11 @@ class CommitsPage(msgspec.Struct, array_like=True):
 
 
 class TableColumn(msgspec.Struct, array_like=True, frozen=True):
-    """`default_sql` is the expression of the default, and `default` its value if that is a constant. If
-    `default_is_now`, a new row gets its transaction's time."""
+    """Describes one column of a table.
+
+    `default_sql` is the expression of the default, and `default` its value if that is a constant. If `default_is_now`,
+    a new row gets its transaction's time.
+    """
 
     name: str
     type: str
@@ -335,7 +363,10 @@ class TableColumn(msgspec.Struct, array_like=True, frozen=True):
 
 
 class TableInfo(msgspec.Struct, array_like=True, frozen=True):
-    """`version` grows when the definition changes. Keys list column names in order, and `checks` constraint names."""
+    """Describes a table. Its `version` grows when the definition changes.
+
+    `primary_key` and `shard_by` list column names in order, and `checks` lists the names of constraints.
+    """
 
     name: str
     version: int
@@ -367,7 +398,7 @@ class SchemaObject(msgspec.Struct, array_like=True, frozen=True):
 
 
 class DatabaseInfo(msgspec.Struct, array_like=True, frozen=True):
-    """`settings` are the defaults of its SQL sessions. namespaces.py explains the `namespace`."""
+    """Describes a database. `settings` are the defaults of its SQL sessions. namespaces.py explains the `namespace`."""
 
     name: str = DEFAULT_DATABASE
     namespace: str = ""
@@ -376,8 +407,11 @@ class DatabaseInfo(msgspec.Struct, array_like=True, frozen=True):
 
 
 class ShardInfo(msgspec.Struct, array_like=True, frozen=True):
-    """`slots` are [first, last] ranges; `s0` holds the catalog and has none. `members` are the nodes with a replica.
-    `leader` is the answering node's view, or 0 if it knows no leader."""
+    """Describes a shard: which rows it has, and where it is.
+
+    `slots` are its ranges of hash slots, each as the first and the last. `s0` holds the catalog and has none. `members`
+    are the nodes with a replica. `leader` is the answering node's view, or 0 if it knows no leader.
+    """
 
     name: str
     slots: list[tuple[int, int]]
@@ -386,7 +420,7 @@ class ShardInfo(msgspec.Struct, array_like=True, frozen=True):
 
 
 class Leadership(msgspec.Struct, array_like=True, frozen=True):
-    """The node `leader` serves the group in `epoch`, the term or ballot."""
+    """Says that the node `leader` leads the group in `epoch`, which is Raft's term or Paxos's ballot."""
 
     group: str
     leader: int
@@ -394,7 +428,10 @@ class Leadership(msgspec.Struct, array_like=True, frozen=True):
 
 
 class NodeRemovals(msgspec.Struct, array_like=True, frozen=True):
-    """`leaving` maps each leaving node to its successor, or to 0 for any node with room. `removed` nodes have left."""
+    """Lists the nodes that are `leaving` the cluster, and those that are `removed`, which have left.
+
+    `leaving` maps each node to its successor, or to 0 for any node with room.
+    """
 
     leaving: dict[int, int]
     removed: list[int]
@@ -402,12 +439,12 @@ class NodeRemovals(msgspec.Struct, array_like=True, frozen=True):
 
 # -- traces of transactions (nodes/recorders/trace.py)
 
-# and ABORTED
+# These three and ABORTED are the filters for a list of transactions.
 NEWEST = "newest"
 SLOW = "slow"
 IN_DOUBT = "in_doubt"
 FILTERS = (NEWEST, SLOW, ABORTED, IN_DOUBT)
-MAX_TRANSACTIONS = 200
+MAX_TRANSACTIONS = 200  # on one page
 MAX_ANNOTATIONS = 500  # in one message
 
 
@@ -420,7 +457,10 @@ class StatementText(msgspec.Struct, array_like=True):
 
 
 class TableLockCount(msgspec.Struct, array_like=True, frozen=True):
-    """Counts the keys or prefixes of a table locked in one `mode` (nodes/core/locks.py). 0 means the table."""
+    """Counts the `keys` or prefixes of a table that are locked in one `mode` (nodes/core/locks.py).
+
+    0 means that the whole table is locked.
+    """
 
     table: str
     mode: str
@@ -428,8 +468,11 @@ class TableLockCount(msgspec.Struct, array_like=True, frozen=True):
 
 
 class InDoubtParticipant(msgspec.Struct, array_like=True, frozen=True):
-    """The leader `node` of a shard has voted yes, and has waited `for_ms` for the outcome. `waiting` lists up to twenty
-    of the `waiting_count` transactions that wait for the locks."""
+    """Describes a shard that has voted yes in a two-phase commit, and does not know the outcome yet.
+
+    Its leader `node` has waited `for_ms`, and holds the `locks`. `waiting` lists up to twenty of the `waiting_count`
+    transactions that wait for these.
+    """
 
     shard: str
     node: int
@@ -440,8 +483,11 @@ class InDoubtParticipant(msgspec.Struct, array_like=True, frozen=True):
 
 
 class DecisionInfo(msgspec.Struct, array_like=True):
-    """A coordinator group chose this decision in `ballot` at `slot` ("" and 0 if no node remembers them). `held_by`
-    lists the `members` that report having applied it."""
+    """Describes a coordinator group's decision to commit or abort a transaction.
+
+    The group chose it in `ballot` at `slot` of its log ("" and 0 if no node remembers them). `held_by` lists the
+    `members` that report having applied it.
+    """
 
     commit_group: str
     commit: bool
@@ -487,8 +533,11 @@ class TxnSummary(msgspec.Struct, array_like=True):
 
 
 class TxnSummaryPage(msgspec.Struct, array_like=True):
-    """Holds one page. Pass `next` as `after` for the next page; it is "" on the last. `since_us` maps each node to the
-    time since which its records are complete. `unreachable` lists the nodes that did not answer."""
+    """Holds one page of a list of transactions.
+
+    Pass `next` as `after` for the next page; it is "" on the last. `since_us` maps each node to the time since which
+    its records are complete. `unreachable` lists the nodes that did not answer.
+    """
 
     transactions: list[TxnSummary]
     next: str = ""
@@ -508,7 +557,10 @@ class TraceStep(msgspec.Struct, array_like=True):
 
 
 class TraceAnnotation(msgspec.Struct, array_like=True, frozen=True):
-    """A program reports that `group`, such as a database, took a `step` at `at_us` (microseconds since 1970)."""
+    """A step that a program adds to the trace of the transaction `id`.
+
+    It says that `group`, such as a database, took the `step` at `at_us` (microseconds since 1970).
+    """
 
     id: str
     at_us: int

@@ -11,16 +11,18 @@ from collections.abc import Mapping
 
 import msgspec
 
-# PostgreSQL's own
+# These are the ids of PostgreSQL's own roles: PUBLIC, pg_database_owner, pg_read_all_data and pg_write_all_data.
 PUBLIC = 0
 DATABASE_OWNER = 6171
 READ_ALL = 6181
 WRITE_ALL = 6182
+
 ADMIN = 99_000_000  # is named `postgres`, and is a member of all other roles
 ORPHAN = ADMIN + 1  # owns the objects of deleted roles
-# applications with the rights `read` and `write` run as these
+# Applications with the rights `read` and `write` run as these two.
 READER = ADMIN + 2
 WRITER = ADMIN + 3
+# The id of a user's or a group's role is one of these plus its id in Django.
 FIRST_USER = 100_000_000
 FIRST_GROUP = 200_000_000
 STATE_TABLE = "txstore_system_state"  # the servers keep the users there
@@ -31,6 +33,8 @@ SET_PRIVILEGES = "ALTER SYSTEM PRIVILEGES"
 
 
 class Role(msgspec.Struct, array_like=True, frozen=True):
+    """A role as the nodes know it: a user, a group, or a built-in one. `member_of` has only its direct memberships."""
+
     id: int
     name: str
     member_of: tuple[int, ...] = ()
@@ -49,7 +53,10 @@ BUILT_IN = (
 
 
 class Grant(msgspec.Struct, array_like=True, frozen=True):
-    """Gives `privileges` such as "INSERT,SELECT". The `grantee` may pass on those that are `grantable`."""
+    """One entry of an access control list: the role `grantor` gives `privileges` such as "INSERT,SELECT" to `grantee`.
+
+    The grantee may pass on those that are `grantable`.
+    """
 
     grantee: int
     grantor: int
@@ -61,8 +68,11 @@ Acl = tuple[Grant, ...]
 
 
 class Privileges(msgspec.Struct, array_like=True, frozen=True):
-    """Says who owns an object, and who may use it. Without an `acl`, it has PostgreSQL's defaults. A schema or a
-    database also has the `defaults` for new objects, each with the creating role and PostgreSQL's letter for a kind."""
+    """Says who owns an object, and who may use it. Without an `acl`, it has PostgreSQL's defaults.
+
+    `columns` has the grants on single columns, by name. A schema or a database also has the `defaults` for new objects,
+    each with the creating role and PostgreSQL's letter for a kind of object.
+    """
 
     owner: int = ADMIN
     acl: Acl | None = None
@@ -71,6 +81,7 @@ class Privileges(msgspec.Struct, array_like=True, frozen=True):
 
     @property
     def grants(self) -> list[Grant]:
+        """Returns all grants: those on the object, on its columns, and for new objects."""
         acls = [self.acl or (), *[acl for _, acl in self.columns], *[acl for _, _, acl in self.defaults]]
         return [grant for acl in acls for grant in acl]
 
@@ -79,8 +90,11 @@ NO_GRANTS = Privileges()
 
 
 class AccessSummary(msgspec.Struct, array_like=True, frozen=True):
-    """Names an `object` that one of some roles owns or has a privilege on, or "". They `may_write` if they may do more
-    than read. The nodes' list of roles has this `version`, or 0 if there is none yet."""
+    """Sums up what some roles may do, in answer to an AccessRequest.
+
+    `object` names an object that one of them owns or has a privilege on, or is "". They `may_write` if they may do more
+    than read. The nodes' list of roles has this `version`, or 0 if there is none yet.
+    """
 
     object: str = ""
     may_write: bool = False
@@ -96,19 +110,22 @@ class RolesVersion(msgspec.Struct, array_like=True, frozen=True):
 
 def memberships(roles: Mapping[int, Role], id: int) -> frozenset[int]:
     """Returns a role together with those that it is a member of, directly or not."""
-    found = set[int]()
+    reached = set[int]()
     pending = [id]
     while pending:
-        if (each := pending.pop()) not in found and each in roles:
-            found.add(each)
-            pending += roles[each].member_of
-    return frozenset(found)
+        if (role_id := pending.pop()) not in reached and role_id in roles:
+            reached.add(role_id)
+            pending += roles[role_id].member_of
+    return frozenset(reached)
 
 
 def digest_of(roles: tuple[Role, ...]) -> str:
+    """Returns the `RolesVersion.digest` of a list of roles."""
     return hashlib.sha256(msgspec.msgpack.encode(roles)).hexdigest()
 
 
 def system_statement(command: str, argument: object) -> str:
+    """Returns SET_ROLES or SET_PRIVILEGES with its argument as a string of JSON."""
+    # JSON's escape for an apostrophe keeps that from ending the SQL string.
     quoted = msgspec.json.encode(argument).decode().replace("'", "\\u0027")
     return f"{command} '{quoted}'"

@@ -1,7 +1,7 @@
-"""Samples: what a metric measured at one moment, in the form that nodes, web server, charts and alerts exchange.
+"""Defines samples of metrics, in the form that the nodes, the web server, its charts and its alerts exchange.
 
-A histogram becomes samples as in Prometheus' text format: `NAME_bucket` with the label `le` (cumulative), `NAME_sum`
-and `NAME_count`.
+A *sample* is what a metric measured at one moment. A histogram becomes samples as in Prometheus' text format:
+`NAME_bucket` with the label `le` (cumulative), `NAME_sum` and `NAME_count`.
 """
 
 from __future__ import annotations
@@ -18,7 +18,10 @@ Labels = tuple[tuple[str, str], ...]
 
 
 class Sample(NamedTuple):
-    """The name has the suffix of its kind, such as `_bucket`. The value is in the unit that the name ends with."""
+    """One value of a metric with these labels.
+
+    The name has the suffix of its kind, such as `_bucket`. The value is in the unit that the name ends with.
+    """
 
     name: str
     labels: Labels
@@ -39,7 +42,7 @@ class Histogram:
     """Counts durations in seconds by their size. One thread may observe while another one reads."""
 
     def __init__(self) -> None:
-        self._counts = [0] * (len(BUCKETS) + 1)
+        self._counts = [0] * (len(BUCKETS) + 1)  # the last one counts what exceeds all bounds
         self._sum = 0.0
 
     def observe(self, seconds: float) -> None:
@@ -47,6 +50,7 @@ class Histogram:
         self._sum += seconds
 
     def samples(self, name: str) -> Iterator[Sample]:
+        """Yields the cumulative buckets, the sum and the count of the metric `name`."""
         total = 0.0
         for bound, count in zip([*map(str, BUCKETS), "+Inf"], self._counts, strict=True):
             total += count

@@ -16,18 +16,22 @@ _SCHEMA = re.compile(r"pg_temp[0-9]{18}(?=\.|$)")
 
 def schema_of(name: str) -> str:
     """Returns the temporary schema that has this name, or that holds the entry with this name, or else ""."""
-    found = _SCHEMA.match(local_name(name)) if ALIAS in name else None
-    return found[0] if found else ""
+    match = _SCHEMA.match(local_name(name)) if ALIAS in name else None
+    return match[0] if match else ""
 
 
 def on_path(own: str, path: tuple[str, ...]) -> tuple[str, ...]:
-    """Puts a session's schema, if it has one, in the place of ALIAS. It also comes in front, where it serves only to
-    find objects, unless the path has it later."""
-    found = [own if each == ALIAS else each for each in path if not schema_of(each)]
-    return tuple(filter(None, found if ALIAS in path[1:] else [own, *found]))
+    """Returns the search path with the session's `own` temporary schema, or "" for none, in the place of ALIAS.
+
+    That schema also comes in front, where it serves only to find objects, unless the path has it later. Temporary
+    schemas that the path names directly are left out.
+    """
+    schemas = [own if schema == ALIAS else schema for schema in path if not schema_of(schema)]
+    return tuple(filter(None, schemas if ALIAS in path[1:] else [own, *schemas]))
 
 
 def lock_name(schema: str) -> str:
+    """Returns the name of the lock that shows that the schema's session is alive."""
     return f"temporary:{schema}"
 
 

@@ -1,4 +1,7 @@
-"""Defines deadlines and pauses for code that runs both in a client and in a node."""
+"""Defines deadlines and pauses for code that runs both in a client and in a node, such as leases.py.
+
+Each of the two brings its own clock and its own kind of tasks, as a `TaskEnvironment`.
+"""
 
 from __future__ import annotations
 
@@ -17,6 +20,8 @@ class Wakeup(Protocol):
 
 
 class TaskEnvironment(Protocol):
+    """Gives such code its time, its random numbers, and its ways to wait and to run work in the background."""
+
     def now(self) -> float:
         """Returns monotonic seconds."""
 
@@ -32,6 +37,8 @@ class TaskEnvironment(Protocol):
 
 
 class Deadline:
+    """The moment that is this many `seconds` from now, on the environment's monotonic clock."""
+
     __slots__ = ("_at", "_env")
 
     def __init__(self, env: TaskEnvironment, seconds: float) -> None:
@@ -43,11 +50,12 @@ class Deadline:
         return self._at - self._env.now()
 
     def minus(self, seconds: float) -> Deadline:
+        """Returns a deadline that is this much earlier."""
         return Deadline(self._env, self.left() - seconds)
 
 
 class Backoff:
-    """Implements exponential backoff with jitter."""
+    """Pauses between tries. The pause doubles each time up to MAX_S, and a random part of up to half is left out."""
 
     FIRST_S = 0.005
     MAX_S = 0.25

@@ -20,18 +20,23 @@ PIECE_BYTES = 4 * RECORD_BYTES
 # Measured with Debian 12's OpenSSL: a handshake takes both ends 7 ms with this curve, and 21 ms with X25519.
 CURVE = "prime256v1"
 
+# Whoever calls into a handshake holds this lock, so that a fork waits until the call is over.
 fork_lock = threading.RLock()
 os.register_at_fork(before=fork_lock.acquire, after_in_parent=fork_lock.release, after_in_child=fork_lock.release)
 
 
 class TlsSession:
-    """Is one end of a TLS connection. Until it `is_established`, and after an error, send its `output`."""
+    """One end of a TLS connection, without a socket.
+
+    The caller passes received bytes to `decrypt`, and sends what `encrypt` returns. Until the session `is_established`,
+    and after an error, the caller must also send its `output`.
+    """
 
     __slots__ = ("_incoming", "_outgoing", "_ssl", "has_partial_record", "is_established")
 
     def __init__(self, context: ssl.SSLContext) -> None:
         self.is_established = False
-        self.has_partial_record = False
+        self.has_partial_record = False  # OpenSSL holds the beginning of a record, and waits for the rest
         self._incoming = ssl.MemoryBIO()
         self._outgoing = ssl.MemoryBIO()
         with fork_lock:
@@ -63,7 +68,9 @@ class TlsSession:
         """Returns the bytes to send. They must be sent in the order of the calls."""
         if len(data) > PIECE_BYTES:
             view = memoryview(data)
-            return b"".join([self.encrypt(view[at : at + PIECE_BYTES]) for at in range(0, len(view), PIECE_BYTES)])
+            return b"".join(
+                [self.encrypt(view[start : start + PIECE_BYTES]) for start in range(0, len(view), PIECE_BYTES)]
+            )
         self._ssl.write(data)
         return self._outgoing.read()
 
@@ -78,4 +85,5 @@ class TlsSession:
         return self.output()
 
     def peer_certificate(self) -> dict[str, Any]:
+        """Returns the fields of the other end's certificate, as `getpeercert` does."""
         return dict(self._ssl.getpeercert() or {})

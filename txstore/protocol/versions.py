@@ -15,9 +15,12 @@ RESTORE_ROWS = "RESTORE ROWS OF "  # the name of a table follows; its only param
 
 
 class VersionScan(msgspec.Struct, array_like=True, frozen=True):
-    """Asks for the versions that begin above the timestamp `after` and up to `until`, which is 0 for now. If `after` is
-    0, it asks for those that a snapshot at `until` sees. CATALOG_SHARD has the definitions, and each other shard has
-    its rows of the `tables`. `cursor` is the `next` of the previous page."""
+    """Asks one `shard` for a page of versions.
+
+    These are the versions that begin above the timestamp `after` and up to `until`, which is 0 for now. If `after` is
+    0, they are those that a snapshot at `until` sees. CATALOG_SHARD has the definitions, and each other shard has its
+    rows of the `tables`. `cursor` is the `next` of the previous page.
+    """
 
     shard: str
     after: int
@@ -32,7 +35,10 @@ class VersionScan(msgspec.Struct, array_like=True, frozen=True):
 
 
 class StoredColumn(msgspec.Struct, array_like=True, frozen=True):
-    """Rows that are older than the column are shorter than its `position`, and have the `missing_value`."""
+    """Says where a column's value is in the stored rows of its table.
+
+    Rows that are older than the column are shorter than its `position`, and have the `missing_value`.
+    """
 
     name: str
     position: int
@@ -40,12 +46,15 @@ class StoredColumn(msgspec.Struct, array_like=True, frozen=True):
 
 
 class DefinitionVersion(msgspec.Struct, array_like=True, frozen=True):
-    """Defines or drops an object at `ts`. `columns` are those that a restore writes. A sequence has its last value and
-    whether that was used, whose missing values count until it has a row. A schema change is still filling an object
-    that `is_staged`.
+    """One version of an object of the schema, which defines or drops it at `ts`.
 
-    An index has a column only if its rows are saved, because it calls a routine. Each of these has the `key` of the
-    indexed row and then its own encoded keys, all in hexadecimal."""
+    `columns` are those that a restore writes. For a sequence, they are its last value and whether that was used, and
+    their missing values count until the sequence has a row. A schema change is still filling an object that
+    `is_staged`.
+
+    An index has a column only if its rows are saved, because it calls a routine. Each of these rows has the `key` of
+    the indexed row and then its own encoded keys, all in hexadecimal.
+    """
 
     ts: int
     object: SchemaObject
@@ -55,7 +64,10 @@ class DefinitionVersion(msgspec.Struct, array_like=True, frozen=True):
 
 
 class RowVersion(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """`key` identifies the row within its table. `values` is None if it was deleted at `ts`."""
+    """One version of a row, which begins at `ts`.
+
+    `key` identifies the row within its table. `values` is None if the row was deleted at `ts`.
+    """
 
     table: int
     key: bytes
@@ -64,8 +76,10 @@ class RowVersion(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 class VersionsPage(msgspec.Struct, array_like=True):
-    """`next` is empty after the last page. If the shard has split, the page is empty, and each of the `successors`
-    continues at the same cursor."""
+    """Answers a `VersionScan` with one page of versions. `next` is empty after the last page.
+
+    If the shard has split, the page is empty, and each of the `successors` continues at the same cursor.
+    """
 
     until: int
     definitions: list[DefinitionVersion] = []
@@ -75,8 +89,10 @@ class VersionsPage(msgspec.Struct, array_like=True):
 
 
 class SavedRows(msgspec.Struct, array_like=True):
-    """A restore sends these `rows`. `index_keys` has each row's keys in the indexes with these names, or [] if a
-    partial index leaves it out."""
+    """The rows that a restore sends with one statement RESTORE_ROWS.
+
+    `index_keys` has each row's keys in the indexes with these names, or [] if a partial index leaves it out.
+    """
 
     columns: list[str]
     rows: list[list[str | None]]

@@ -1,4 +1,8 @@
-"""Nodes describe their workload with these types: what runs now, what ran lately, and how large the tables are."""
+"""Defines the types with which nodes describe their workload: what runs now, what ran lately, and how large the tables
+are.
+
+nodes/reports/workload.py fills them in, and a `Workload` holds the answers of all nodes.
+"""
 
 from __future__ import annotations
 
@@ -13,6 +17,8 @@ SYSTEM_PREFIX = "txstore_system_"
 CANARY_TABLE = "txstore_canary"
 CREATE_CANARY = f"CREATE TABLE {CANARY_TABLE} (id BIGINT PRIMARY KEY, turns BIGINT NOT NULL)"
 OTHER_STATEMENTS = "(other statements)"
+
+# These are the values of `ActiveRequest.state`.
 PLANNING = "planning"
 READING = "reading"
 EXECUTING = "executing"
@@ -45,7 +51,7 @@ class ActiveRequest(msgspec.Struct, array_like=True):
 
 
 class TxnLocks(msgspec.Struct, array_like=True):
-    """The transaction `id` holds `count` locks on `shard`, and `held` describes the first few.
+    """Describes the locks of the transaction `id` on one `shard`. It holds `count`, and `held` describes the first few.
 
     If it has a `blocker`, it has waited `waited_ms` for that transaction to release `wanted`.
     """
@@ -73,7 +79,7 @@ class StatementCounts(msgspec.Struct, array_like=True):
 
 
 class ShardCounts(msgspec.Struct, array_like=True):
-    """This many statements read or wrote `table` on `shard`."""
+    """Counts the statements that read or wrote `table` on `shard`."""
 
     table: str
     shard: str
@@ -82,7 +88,7 @@ class ShardCounts(msgspec.Struct, array_like=True):
 
 
 class KeyCounts(msgspec.Struct, array_like=True):
-    """About `calls` statements named this primary key, or this prefix of one."""
+    """Estimates the `calls` of statements that named this primary key, or this prefix of one."""
 
     table: str
     key: str
@@ -133,6 +139,7 @@ class TxnSearch(msgspec.Struct, array_like=True, frozen=True):
 
 
 def is_transaction(id: str) -> bool:
+    """Returns whether the id of an `ActiveRequest` is that of a transaction."""
     return not id.startswith("r")
 
 

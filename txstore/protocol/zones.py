@@ -19,7 +19,10 @@ MAX_OFFSET_HOURS = 15
 
 _EPOCH = datetime(1970, 1, 1)  # noqa: DTZ001 (it also stands for local times)
 _MICROSECOND = timedelta(microseconds=1)
-_FIRST, _LAST = ((each - _EPOCH) // _MICROSECOND for each in (_EPOCH.replace(1, 1, 3), _EPOCH.replace(9999, 12, 29)))
+# Between these two times, a `datetime` has room for any zone's offset.
+_FIRST = (_EPOCH.replace(1, 1, 3) - _EPOCH) // _MICROSECOND
+_LAST = (_EPOCH.replace(9999, 12, 29) - _EPOCH) // _MICROSECOND
+# These match the forms of a zone: Europe/Berlin, UTC-02:30, CET-1CEST,M3.5.0,M10.5.0 and a number of hours such as 2.5.
 _NAME = re.compile(r"(?!posix|right|localtime)[A-Za-z][\w+-]{0,30}(?:/[\w+-]{1,30}){0,2}", re.ASCII)
 _POSIX = re.compile(r"(?:[A-Za-z]{3,9}|<[\d:+-]{3,9}>)?([+-]?)(\d\d?)(?::([0-5]\d))?", re.ASCII)
 _WITH_RULES = re.compile(r"[^,]+(,[JM]?\d[\d./:+-]*){2}", re.ASCII)
@@ -33,15 +36,17 @@ def canonical(text: str) -> str:
         raise NotSupported("its own rules for daylight saving time: name a zone, such as Europe/Berlin")
     if _HOURS.fullmatch(text):
         seconds = round(float(text) * 60) * 60
+        # PostgreSQL shows such an offset in POSIX's form, so 2 becomes <+02>-02.
         text = f"<{offset_text(seconds)}>{offset_text(-seconds) if seconds else '-00'}"
     elif not _POSIX.fullmatch(text) and _iana_zone(text) is None:
         text = _zone_names().get(text.lower(), text)
-    rules_of(text)
+    rules_of(text)  # raises an error for an unknown zone
     return text
 
 
 @cache
 def _zone_names() -> dict[str, str]:
+    """Maps the names of all IANA zones from lower case to their proper spelling."""
     return {name.lower(): name for name in available_timezones()}
 
 
@@ -53,13 +58,14 @@ def _iana_zone(name: str) -> tzinfo | None:
 
 @lru_cache(maxsize=1024)
 def rules_of(zone: str) -> tzinfo:
-    """Raises BadRequest for an unknown zone."""
+    """Returns Python's rules for a zone. Raises BadRequest for an unknown zone."""
     if (named := _iana_zone(zone)) is not None:
         return named
-    if (found := _POSIX.fullmatch(zone)) is None or int(found[2]) > MAX_OFFSET_HOURS:
+    # The groups of the match are the sign, the hours and the minutes.
+    if (match := _POSIX.fullmatch(zone)) is None or int(match[2]) > MAX_OFFSET_HOURS:
         raise BadRequest(f'invalid value for parameter "TimeZone": "{zone:.80}"', sqlstate="22023")
-    west = timedelta(hours=int(found[2]), minutes=int(found[3] or 0))
-    return timezone(west if found[1] == "-" else -west)
+    west = timedelta(hours=int(match[2]), minutes=int(match[3] or 0))
+    return timezone(west if match[1] == "-" else -west)
 
 
 def offset_at(instant: int, zone: str) -> int:
@@ -68,20 +74,26 @@ def offset_at(instant: int, zone: str) -> int:
 
 
 def offset_of_local(local: int, zone: str) -> int:
-    """Does the same for a time on the zone's clocks. If they skip or repeat it, the later possible moment counts."""
+    """Returns how many microseconds the zone is ahead of UTC when its clocks show `local`.
+
+    If they skip or repeat that time, the later possible moment counts.
+    """
     wall_time = _as_datetime(local).replace(tzinfo=rules_of(zone))
     return min(_offset(wall_time), _offset(wall_time.replace(fold=1)))
 
 
 def offset_text(seconds: int) -> str:
-    """Returns `+02`, `-03:30` or `+00:53:28`."""
+    """Returns an offset as PostgreSQL shows it, such as `+02`, `-03:30` or `+00:53:28`."""
     minutes, rest = divmod(abs(seconds), 60)
     text = f"{'-' if seconds < 0 else '+'}{minutes // 60:02d}:{minutes % 60:02d}"
     return f"{text}:{rest:02d}" if rest else text.removesuffix(":00")
 
 
 def _as_datetime(micros: int) -> datetime:
-    """No zone changes in the first or the last days that a `datetime` can hold."""
+    """Converts a time, which it limits to the range of `datetime`.
+
+    No zone changes in the first or last days of that.
+    """
     return _EPOCH + min(max(micros, _FIRST), _LAST) * _MICROSECOND
 
 

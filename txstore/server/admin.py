@@ -11,14 +11,18 @@ from monitoring.pages.guarded_admin import GuardedAdmin
 from txstore.server.accounts import token_admin as token_admin
 from txstore.server.models import Operation
 
+# The colour of each outcome's label.
 OUTCOMES = {"happened": "success", "asked": "info", "unknown": "warning", "did_not_happen": "danger"}
 
+# Django's own admins are replaced by those below.
 admin.site.unregister(User)
 admin.site.unregister(Group)
 
 
 @admin.register(User)
 class Users(UserAdmin, GuardedAdmin):
+    """Edits the users, with the theme's forms."""
+
     form = UserChangeForm
     add_form = UserCreationForm
     change_password_form = AdminPasswordChangeForm
@@ -26,7 +30,7 @@ class Users(UserAdmin, GuardedAdmin):
 
 @admin.register(Group)
 class Groups(GroupAdmin, GuardedAdmin):
-    pass
+    """Edits the groups of users, and their permissions."""
 
 
 @admin.register(Operation)

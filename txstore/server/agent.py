@@ -1,7 +1,8 @@
-"""`python -m txstore.server.agent` runs on each host of a cluster on several (docs/architecture/19-hosts.md).
+"""The agent, which runs on each host of a cluster that spans several (docs/architecture/19-hosts.md).
 
-It makes this host's nodes members, and copies the list of hosts and the shared settings from the store into the data
-directory. Over HTTPS, it admits joining hosts, and tells the admin of other hosts about its programs.
+`up` starts it as `python -m txstore.server.agent`. It makes this host's nodes members, and copies the list of hosts and
+the shared settings from the store into the data directory. Over HTTPS, it admits joining hosts, and tells the admin of
+other hosts about its programs.
 
 *Invariants*: only a request with a valid join token gets secrets. SQL and REST do not depend on the agent.
 """
@@ -51,6 +52,7 @@ class Membership:
         self._lock = threading.Lock()
 
     def run(self) -> None:
+        """Joins the cluster, and then keeps the data directory up to date. It never returns."""
         logged = ""
         while True:
             try:
@@ -59,40 +61,46 @@ class Membership:
                     self.sync(store.cluster())
                 logged = ""
             except (StoreError, OSError) as error:
+                # The same kind of error is logged only once in a row.
                 if logged != (logged := type(error).__name__):
                     logger.warning("waiting for the cluster: %s", error)
             time.sleep(SYNC_INTERVAL_S if self.is_registered else RETRY_INTERVAL_S)
 
     def _join(self, cluster: Cluster) -> bool:
-        """Takes the next step, and returns whether it was the last. Each can be repeated."""
+        """Takes the next step of joining, and returns whether it was the last. Each step can be repeated."""
         host = self._host
         status = cluster.status()
-        own = host.node_ports.keys() - status["gone"]
-        for node in sorted(own.intersection(node for node, *_ in status["waiting"])):
+        own_nodes = host.node_ports.keys() - status["gone"]
+        # Add this host's nodes that ask to join, and wait until all of them serve.
+        for node in sorted(own_nodes.intersection(node for node, *_ in status["waiting"])):
             with store.operator_client() as operator:
                 operator.add_node(node)
-        if not own or not own <= {each["node"] for each in status["nodes"] if each["ready"]}:
+        if not own_nodes or not own_nodes <= {member["node"] for member in status["nodes"] if member["ready"]}:
             return False
+        # Make the nodes that this host replaces leave, one in each step.
         if former := registry.predecessors(status, host, self._data_dir.hosts()):
-            is_one_for_one = all(each.nodes == 1 for each in (host, *self._data_dir.hosts()))
+            is_one_for_one = all(any_host.nodes == 1 for any_host in (host, *self._data_dir.hosts()))
             staying = len(status["nodes"]) - len(status["leaving"])
             with store.operator_client() as operator:
                 if is_one_for_one and staying > operator.placement().settings.replicas:
                     operator.replace_node(former[0], host.node)
                 else:  # the balancer chooses the nodes that fill the vacancies
-                    operator.remove_node(former[0], True)
+                    operator.remove_node(former[0], True)  # even if too few nodes remain for all replicas
             return False
         registry.register(cluster, host, self._data_dir.shared_settings())
-        for node in sorted(own):
+        for node in sorted(own_nodes):
             logger.info("n%d is a member of the cluster", node)
         return True
 
     def sync(self, cluster: Cluster) -> None:
+        """Copies the hosts and the shared settings into the data directory, and unregisters hosts whose nodes are all
+        gone.
+        """
         with self._lock:
             hosts, variables = registry.read(cluster)
             gone = cluster.status(wide=False)["gone"]
-            members = [each for each in hosts if each.node_ports.keys() - gone]
-            write_if_changed(self._data_dir.hosts_file, f"[{','.join(each.as_json() for each in members)}]")
+            members = [host for host in hosts if host.node_ports.keys() - gone]
+            write_if_changed(self._data_dir.hosts_file, f"[{','.join(member.as_json() for member in members)}]")
             write_if_changed(self._data_dir.settings_file, json.dumps(variables))
         for host in hosts:
             if host not in members:
@@ -100,7 +108,7 @@ class Membership:
 
 
 class AgentServer(ThreadingTCPServer):
-    """Serves each connection in a thread, and closes those above its limits at once."""
+    """The agent's HTTPS server. It serves each connection in a thread, and closes those above its limits at once."""
 
     allow_reuse_address = daemon_threads = True
     request_queue_size = MAX_CONNECTIONS
@@ -156,6 +164,7 @@ class AgentHandler(BaseHTTPRequestHandler):
         self.wfile.write(data)
 
     def _answer(self, secret: str, body: bytes) -> Any:
+        """Returns the answer for the request's path. Raises DataDirError for an unknown path or a wrong secret."""
         data_dir = self.server.data_dir
         if self.path == "/authority":
             return data_dir.ca_file.read_text()
@@ -167,6 +176,7 @@ class AgentHandler(BaseHTTPRequestHandler):
         raise DataDirError("The agent does not know this request, or its secret.")
 
     def _admit(self, data_dir: DataDir, host: Host) -> setup.JoinResponse:
+        """Reserves node numbers for a joining host, and returns them with the cluster's shared files."""
         self.server.membership.sync(store.cluster())
         data_dir.authority()  # without its key, the new host could not issue its certificates
         for port in host.node_ports.values():
@@ -178,7 +188,11 @@ class AgentHandler(BaseHTTPRequestHandler):
         return setup.JoinResponse(host, data_dir.topology(), files)
 
     def _check_reachable(self, host: Host, port: int) -> None:
-        """The groups would wait for a member that they cannot reach. A new name may take a while to resolve."""
+        """Raises Unavailable or DataDirError unless this host reaches the joining one at the port.
+
+        The groups would wait for a member that they cannot reach. Unavailable makes the joining host try again, because
+        a new name may take a while to resolve.
+        """
         address = host.at(port)
         advice = "check --address and the firewall"
         try:

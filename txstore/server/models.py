@@ -1,4 +1,7 @@
-"""Defines the store's permissions, the log of operations, the worker's commands, credentials, and services."""
+"""Defines the tables of the servers: the log of operations, the worker's commands, credentials, sessions and services.
+
+It also defines the permissions on the store. txstore/server/state/tables.py says which tables all hosts share.
+"""
 
 from django.conf import settings
 from django.db import models
@@ -47,7 +50,7 @@ class Operation(models.Model):
 
 
 class QueuedCommand(models.Model):
-    """The web server hands a command to the worker in this row (txstore/server/operations/tasks.py)."""
+    """An operator's command that the web server hands to the worker (txstore/server/operations/tasks.py)."""
 
     PENDING = "waits"
     BEGUN = "begun"
@@ -81,8 +84,11 @@ class SqlPassword(models.Model):
 
 
 class RoleOptions(models.Model):
-    """Holds what SQL may give a role, and Django's models cannot: defaults for its sessions, and the ids of roles that
-    it is a member of, other than the groups of a user."""
+    """Holds what SQL may give a role, and Django's users and groups have no field for.
+
+    `role` is the role's id (txstore/protocol/roles.py). `settings` has the defaults for its sessions. `member_of` has
+    the ids of the roles that it is a member of, other than the groups of a user.
+    """
 
     role = models.BigIntegerField(primary_key=True)
     member_of = models.JSONField(default=list)
@@ -96,7 +102,7 @@ class RoleOptions(models.Model):
 
 
 class AdminToken(models.Model):
-    """The only row carries the file `api-token` to the other hosts, and into backups."""
+    """Holds the admin's API token. Its only row carries the file `api-token` to the other hosts, and into backups."""
 
     encrypted = models.TextField()
 
@@ -121,8 +127,11 @@ class EndedSession(models.Model):
 
 
 class ReplicaState(models.Model):
-    """The only row says which shared rows this database has (txstore/server/state/replica.py). `migrations` counts the
-    migrations whose rows have reached the store."""
+    """Says which version of the shared rows this host's database has (txstore/server/state/replica.py).
+
+    In its only row, `head` has the version of each shared table, as JSON. `migrations` counts the migrations whose rows
+    have reached the store.
+    """
 
     head = models.TextField()
     migrations = models.PositiveIntegerField()
@@ -135,7 +144,11 @@ class ReplicaState(models.Model):
 
 
 class ServiceInstance(models.Model):
-    """Registers one instance of a service (txstore/server/services/). `passed_at` is when its check last passed."""
+    """Registers one instance of a service (txstore/server/services/). `passed_at` is when its check last passed.
+
+    With the `kind` TTL, the instance must register again within `ttl_s`. With HTTP or TCP, the worker probes its
+    address.
+    """
 
     TTL = "ttl"
     HTTP = "http"

@@ -1,5 +1,6 @@
-"""Keeps this process's client. It is created at the first use, and replaced when nodes join or leave the data
-directory.
+"""Gives the servers and the commands their client of the cluster.
+
+A process shares one client. It is created at the first use, and replaced when nodes join or leave the data directory.
 
 *Invariant*: a replaced client stays open as long as anybody uses it, such as the stream of a feed.
 """
@@ -27,8 +28,10 @@ REFRESH_INTERVAL_S = 5.0
 CONNECTIONS = 128  # per node; this exceeds the web server's threads, so they never wait for a connection
 
 is_costly_request = ContextVar("txstore.costly_request", default=False)
-"""Such requests have connections of their own. They hold many, and each cancellation closes one. In a common pool, the
-cheap requests of other callers would often have to wait for a new handshake."""
+"""Is true while a costly request is served, which makes `cluster` return a second client with its own connections.
+
+Costly requests hold many connections, and each cancellation closes one. In a common pool, the cheap requests of other
+callers would often have to wait for a new handshake."""
 
 _lock = threading.Lock()
 _cluster: Cluster | None = None

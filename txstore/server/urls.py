@@ -101,6 +101,7 @@ urlpatterns = [
     path("admin/tables/", include("txstore.server.pages.tables")),
     path("admin/running/", include([path("<str:id>/end/", running.end, name="running-end")])),
     path("admin/in-doubt/", include(IN_DOUBT_PAGES)),
+    # The first match wins, so these replace the admin's own pages for the log-in and for changing a password.
     path("admin/", include(PASSWORD_PAGES)),
     path("admin/", include("monitoring.urls")),
     path("admin/", admin.site.urls),

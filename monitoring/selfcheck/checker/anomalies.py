@@ -1,4 +1,7 @@
-"""Names the anomalies, and the isolation level that each one violates."""
+"""Names the anomalies, and the isolation level that each one violates.
+
+The names that begin with G are Adya's (1999), and most others are Elle's. MEANINGS explains each of them.
+"""
 
 from dataclasses import dataclass
 
@@ -18,6 +21,7 @@ INCOMPATIBLE = "incompatible-order"
 GARBAGE = "garbage-read"
 LOST_UPDATE = "lost-update"
 BROKEN_INVARIANT = "broken-invariant"  # a workload finds this one, not the checker
+# A name gets a suffix if its cycle needs the order of one client's transactions, or the order in real time.
 PROCESS_SUFFIX = "-process"
 REALTIME_SUFFIX = "-realtime"
 
@@ -48,8 +52,11 @@ RULES_OUT = {
 
 @dataclass(frozen=True)
 class Anomaly:
-    """`name` is one of MEANINGS, optionally with PROCESS_SUFFIX or REALTIME_SUFFIX. `message` is the evidence in
-    several lines. `transactions` are those involved, in the order of the cycle if there is one."""
+    """One violation of strict serializability, with its proof.
+
+    `name` is one of MEANINGS, optionally with PROCESS_SUFFIX or REALTIME_SUFFIX. `message` is the evidence in several
+    lines. `transactions` are those involved, in the order of the cycle if there is one.
+    """
 
     name: str
     message: str

@@ -1,4 +1,16 @@
-"""Infers the dependencies between the transactions of a history, and collects its anomalies."""
+"""Infers the dependencies between the transactions of a history, and collects its anomalies. `check` does all of it.
+
+A dependency is an edge from a transaction to one that must follow it in every serial order:
+
+    ww   the second replaced a version that the first wrote
+    wr   the second read a version that the first wrote
+    rw   the second replaced a version that the first read (an anti-dependency)
+
+For example, T1 reads x = [] and appends 1 to y, and T2 reads y = [] and appends 2 to x. Each missed the other's
+element, so there is an rw edge in both directions. No serial order explains this cycle, which graph.py names G2-item.
+
+There is an analyzer for each kind of data in history.py. It also reports the anomalies that need no cycle.
+"""
 
 from abc import ABC, abstractmethod
 from collections import Counter
@@ -48,7 +60,7 @@ from monitoring.selfcheck.checker.history import (
 
 
 class ExternalRead(NamedTuple):
-    """`value` is what `txn` read at `key`, without its own writes."""
+    """A read that shows the work of other transactions: `value` is what `txn` read at `key`, without its own writes."""
 
     txn: HistoryTxn
     key: Hashable
@@ -72,6 +84,7 @@ class Analyzer(ABC):
     A read after the transaction's own writes may still reveal the earlier value. A repeated read must give the same
     result. Every value that is read from others must have a writer that may have committed."""
 
+    # The kinds of MicroOp that write and read this kind of data.
     write: str
     read: str
 
@@ -99,23 +112,29 @@ class Analyzer(ABC):
     # -- a transaction by itself
 
     def _external_reads(self, txn: HistoryTxn) -> Iterator[ExternalRead]:
-        known: dict[Hashable, Any] = {}
+        """Yields the transaction's first read of each key, and checks its later reads against that one and its own
+        writes.
+        """
+        expected: dict[Hashable, Any] = {}
         own_writes: dict[Hashable, list[Any]] = {}
         for operation in txn.operations:
             key = operation.key
             value = operation.value
             if operation.kind == self.write:
                 own_writes.setdefault(key, []).append(value)
-                if key in known:
-                    known[key] = self.after(known[key], value)
+                if key in expected:
+                    expected[key] = self.after(expected[key], value)
             elif operation.kind == self.read and value is not UNKNOWN_VALUE:
-                if key in known and known[key] != value:
-                    self._report_internal(txn, f"{text(value)} of {key}, which must have been {text(known[key])}")
-                elif key not in known:
+                if key in expected and expected[key] != value:
+                    self._report_internal(txn, f"{text(value)} of {key}, which must have been {text(expected[key])}")
+                elif key not in expected:
                     yield from self._first(txn, key, value, own_writes.get(key, []))
-                known[key] = value
+                expected[key] = value
 
     def _first(self, txn: HistoryTxn, key: Hashable, value: Any, own_writes: list[Any]) -> Iterator[ExternalRead]:
+        """Yields a first read as an ExternalRead, unless it is an anomaly or the transaction's own writes hide the
+        value.
+        """
         try:
             before = self.without_own_writes(value, own_writes)
         except ValueError:
@@ -149,7 +168,10 @@ class Analyzer(ABC):
         return is_valid
 
     def is_intermediate(self, read: ExternalRead, part: Any, writer: HistoryTxn) -> bool:
-        """Reports G1b if the read ends with a write that was not its writer's last. Such a read gives no edges."""
+        """Returns whether the read ends with a write, `part`, that was not its writer's last, and reports that as G1b.
+
+        Such a read gives no edges.
+        """
         last = self.writers.written(writer, read.key)[-1]
         if writer is read.txn or last == part:
             return False
@@ -172,8 +194,11 @@ class Analyzer(ABC):
 
 
 class ListAnalyzer(Analyzer):
-    """Each read of a list shows the order of the appends (Elle, section 4.2). All reads must be prefixes of one
-    sequence. Lists only grow, so a committed element that was never read comes after everything that was read."""
+    """Analyzes lists, of which each read shows the order of the appends (Elle, section 4.2).
+
+    All reads must be prefixes of one sequence. Lists only grow, so a committed element that was never read comes after
+    everything that was read.
+    """
 
     write = APPEND
     read = LIST
@@ -191,6 +216,8 @@ class ListAnalyzer(Analyzer):
         return list(value)
 
     def run(self) -> Inferences:
+        """Returns the anomalies and the edges that the lists reveal."""
+        # The longest read of each key gives the order of its elements.
         self.longest: dict[Hashable, ExternalRead] = {}
         for read in self.reads:
             longest = self.longest.setdefault(read.key, read)
@@ -226,13 +253,17 @@ class ListAnalyzer(Analyzer):
 
     def _write_edges(self, read: ExternalRead) -> Iterator[Edge]:
         """Yields ww edges between the writers of consecutive elements."""
-        for one, other in pairwise(read.value):
-            before = self.writers.of(read.key, one)
-            later = self.writers.of(read.key, other)
+        for first, second in pairwise(read.value):
+            before = self.writers.of(read.key, first)
+            later = self.writers.of(read.key, second)
             assert before is not None and later is not None, "garbage reads were filtered out"  # noqa: PT018
-            yield Edge(WW, before, later, "{0} appended {3} to {2}, and {1} then {4}", (read.key, one, other))
+            yield Edge(WW, before, later, "{0} appended {3} to {2}, and {1} then {4}", (read.key, first, second))
 
     def _read_edges(self, read: ExternalRead, unread: dict[Hashable, list[tuple[Any, HistoryTxn]]]) -> Iterator[Edge]:
+        """Yields the wr edge from the writer of the last element read, and rw edges to the writers of what came next.
+
+        That is the next element of the longest read, or else all the elements that nobody read.
+        """
         txn, key, value = read
         if value:
             writer = self.writers.of(key, value[-1])
@@ -250,11 +281,14 @@ class ListAnalyzer(Analyzer):
             yield Edge(RW, txn, later, "{0} read {3} of {2}, and {1} then appended {4}", (key, value, element))
 
 
-INITIAL = None
+INITIAL = None  # the value of a register that has never been written
 
 
 class VersionOrder(NamedTuple):
-    """`before` was replaced, sooner or later, by `later`."""
+    """Says that the value `before` of a register was replaced, sooner or later, by the value `later`.
+
+    `needs_realtime` means that this follows from the times of the transactions.
+    """
 
     before: Any
     later: Any
@@ -262,7 +296,7 @@ class VersionOrder(NamedTuple):
 
 
 class RegisterAnalyzer(Analyzer):
-    """The value of a register reveals its writer but not its predecessor (Elle, section 4.3).
+    """Analyzes registers, whose value reveals its writer but not its predecessor (Elle, section 4.3).
 
     Version A certainly precedes B if a transaction read A and wrote B, or if A is the initial version. It also precedes
     B if a transaction that used A ended before one that used B began. A cycle that needs this is a real-time anomaly.
@@ -283,6 +317,7 @@ class RegisterAnalyzer(Analyzer):
         return [] if value is INITIAL else [value]
 
     def run(self) -> Inferences:
+        """Returns the anomalies and the edges that the registers reveal."""
         by_key: dict[Hashable, list[ExternalRead]] = {}
         for read in self.reads:
             by_key.setdefault(read.key, []).append(read)
@@ -298,6 +333,9 @@ class RegisterAnalyzer(Analyzer):
     def _key_edges(
         self, key: Hashable, reads: list[ExternalRead], final_writes: dict[Any, HistoryTxn]
     ) -> Iterator[Edge]:
+        """Yields the edges of one register. `final_writes` maps each value that a committed transaction left to its
+        writer.
+        """
         readers: dict[Any, list[HistoryTxn]] = {}
         for read in reads:
             readers.setdefault(read.value, []).append(read.txn)
@@ -319,36 +357,42 @@ class RegisterAnalyzer(Analyzer):
         self, key: Hashable, reads: list[ExternalRead], final_writes: dict[Any, HistoryTxn]
     ) -> list[VersionOrder]:
         """Returns a minimal version order. The initial version precedes each one whose writer read no other."""
-        read = {each.txn: each.value for each in reads}
+        value_read = {external.txn: external.value for external in reads}
         orders = [
-            VersionOrder(read[writer], value) for value, writer in final_writes.items() if read.get(writer) is not None
+            VersionOrder(value_read[writer], value)
+            for value, writer in final_writes.items()
+            if value_read.get(writer) is not None
         ]
         replacing = {order.later for order in orders}
         orders += [VersionOrder(INITIAL, value) for value in final_writes if value not in replacing]
-        written, observed = self._by_time(read, final_writes)
-        known = [*orders, *written]
-        if _has_cycle(known + observed):  # a stale read implies a wrong order, so it must not be used as evidence
+        written, observed = self._by_time(value_read, final_writes)
+        accepted = [*orders, *written]
+        if _has_cycle(accepted + observed):  # a stale read implies a wrong order, so it must not be used as evidence
             for order in observed:
-                known += [order] if not _has_cycle([*known, order]) else []
+                accepted += [order] if not _has_cycle([*accepted, order]) else []
         else:
-            known += observed
-        return [order for order in known if order.later in final_writes]
+            accepted += observed
+        return [order for order in accepted if order.later in final_writes]
 
     def _by_time(
-        self, read: dict[HistoryTxn, Any], final_writes: dict[Any, HistoryTxn]
+        self, value_read: dict[HistoryTxn, Any], final_writes: dict[Any, HistoryTxn]
     ) -> tuple[list[VersionOrder], list[VersionOrder]]:
-        """Returns the orders implied by later writes, and those implied by later reads."""
-        by = {writer: value for value, writer in final_writes.items()}
+        """Returns the orders that follow from real time: those implied by later writes, and those implied by later
+        reads.
+
+        `value_read` has the value that each transaction read from the register.
+        """
+        value_written = {writer: value for value, writer in final_writes.items()}
         written = []
         observed = []
-        for one, other in realtime_order(sorted({*read, *by}, key=lambda txn: txn.number)):
-            last = by.get(one, read.get(one))
-            if last is INITIAL:
+        for earlier, later in realtime_order(sorted({*value_read, *value_written}, key=lambda txn: txn.number)):
+            left_behind = value_written.get(earlier, value_read.get(earlier))
+            if left_behind is INITIAL:
                 continue
-            if other in by:
-                written.append(VersionOrder(last, by[other], True))
-            elif read[other] not in (INITIAL, last):
-                observed.append(VersionOrder(last, read[other], True))
+            if later in value_written:
+                written.append(VersionOrder(left_behind, value_written[later], True))
+            elif value_read[later] not in (INITIAL, left_behind):
+                observed.append(VersionOrder(left_behind, value_read[later], True))
         return written, observed
 
 
@@ -359,8 +403,11 @@ def _has_cycle(orders: list[VersionOrder]) -> bool:
 
 
 class SetAnalyzer(Analyzer):
-    """A scan that finds a row follows its insert. One that misses it precedes it, which is Adya's predicate
-    anti-dependency. Rows are inserted once and never deleted."""
+    """Analyzes sets, whose rows are inserted once and never deleted.
+
+    A scan that finds a row follows its insert. One that misses it precedes it, which is Adya's predicate
+    anti-dependency.
+    """
 
     write = INSERT
     read = SCAN
@@ -377,6 +424,7 @@ class SetAnalyzer(Analyzer):
         return sorted(value)
 
     def run(self) -> Inferences:
+        """Returns the anomalies and the edges that the sets reveal."""
         rows: dict[Hashable, list[tuple[Any, HistoryTxn]]] = {}
         for key, row, writer in self.writers.happened():
             rows.setdefault(key, []).append((row, writer))
@@ -394,13 +442,16 @@ class SetAnalyzer(Analyzer):
 
 
 def realtime_order(history: Iterable[HistoryTxn]) -> Iterator[tuple[HistoryTxn, HistoryTxn]]:
-    """Yields the transitive reduction of "ended before the other began". Aborted transactions are left out. One with an
-    unknown outcome may commit at any later time, so it precedes nothing."""
+    """Yields the pairs (earlier, later) in the transitive reduction of "ended before the other began".
+
+    Aborted transactions are left out. One with an unknown outcome may commit at any later time, so it precedes nothing.
+    """
     candidates = [txn for txn in history if txn.outcome != DID_NOT_HAPPEN]
+    # An event is (time, is_end, index). At equal times the beginnings sort first, so such transactions are concurrent.
     events = [(txn.begun, False, index) for index, txn in enumerate(candidates)]
     events += [(txn.ended, True, index) for index, txn in enumerate(candidates) if txn.outcome == HAPPENED]
     latest: dict[int, None] = {}  # ended transactions that no other ended one has followed
-    before: dict[int, list[int]] = {}
+    before: dict[int, list[int]] = {}  # the direct predecessors of each running transaction
     for _, is_end, index in sorted(events):
         if not is_end:
             before[index] = list(latest)
@@ -413,22 +464,24 @@ def realtime_order(history: Iterable[HistoryTxn]) -> Iterator[tuple[HistoryTxn, 
 
 def order_edges(history: list[HistoryTxn]) -> Iterator[Edge]:
     """Yields the real-time edges, and the edges between consecutive transactions of each client."""
-    for one, other in realtime_order(history):
-        yield Edge(REALTIME, one, other, "{} was answered before {} was asked for", ())
-    last: dict[object, HistoryTxn] = {}
+    for earlier, later in realtime_order(history):
+        yield Edge(REALTIME, earlier, later, "{} was answered before {} was asked for", ())
+    last_committed: dict[object, HistoryTxn] = {}
     for txn in sorted(history, key=lambda txn: txn.begun):
-        before = last.get(txn.process)
+        before = last_committed.get(txn.process)
         if txn.outcome == DID_NOT_HAPPEN:
             continue
         if before is not None and before.ended <= txn.begun:
             yield Edge(PROCESS, before, txn, "the same client requested {} and then {}", ())
         if txn.outcome == HAPPENED:
-            last[txn.process] = txn
+            last_committed[txn.process] = txn
 
 
 @dataclass(frozen=True)
 class HistoryAnalysis:
-    """`outcomes` counts transactions by outcome, and `edges` counts dependencies by kind."""
+    """The result of `check`. `outcomes` counts the transactions by outcome, and `edges` counts the dependencies by
+    kind.
+    """
 
     anomalies: tuple[Anomaly, ...]
     outcomes: dict[str, int]
@@ -448,6 +501,6 @@ def check(history: Iterable[HistoryTxn]) -> HistoryAnalysis:
     """Finds the anomalies that the results reveal. Raises ValueError if a value is written to one key twice."""
     history = list(history)
     inferred = [analyzer(history).run() for analyzer in (ListAnalyzer, RegisterAnalyzer, SetAnalyzer)]
-    graph = DependencyGraph([*(edge for each in inferred for edge in each.edges), *order_edges(history)])
-    anomalies = [*(anomaly for each in inferred for anomaly in each.anomalies), *find_cycles(graph)]
+    graph = DependencyGraph([*(edge for inferences in inferred for edge in inferences.edges), *order_edges(history)])
+    anomalies = [*(anomaly for inferences in inferred for anomaly in inferences.anomalies), *find_cycles(graph)]
     return HistoryAnalysis(tuple(anomalies), dict(Counter(txn.outcome for txn in history)), graph.counts)

@@ -1,6 +1,8 @@
 """Holds the dependency graph, and finds and names its cycles (Adya 1999, section 4.2; Cerone and Gotsman, JACM 2018).
 
 Each edge has an explanation and a kind: Adya's ww, wr, item rw or predicate rw, or session or real-time order.
+dependencies.py explains the kinds and infers the edges. A history is strictly serializable only if they form no cycle.
+
 Each strongly connected component is reported by its most severe cycle. The search first uses only reads and writes,
 then adds session order, and then real time. Each stage tries these kinds in order:
 
@@ -23,23 +25,27 @@ from monitoring.selfcheck.checker import anomalies as names
 from monitoring.selfcheck.checker.anomalies import Anomaly
 from monitoring.selfcheck.checker.history import HistoryTxn, text
 
+# The kinds of edges are bits, so a search names the kinds that it may use by one mask.
 WW = 1
 WR = 2
 RW = 4
 PREDICATE_RW = 8
-PROCESS = 16
+PROCESS = 16  # session order: one client ran both transactions
 REALTIME = 32
 NEEDS_REALTIME = 64  # a flag for an edge that also depends on real time
 ANTI = RW | PREDICATE_RW
 ALL = WW | WR | ANTI | PROCESS | REALTIME | NEEDS_REALTIME
-CYCLES_TRIED = 100
+CYCLES_TRIED = 100  # A search reports the shortest of at most this many cycles.
 MAX_REPORTED = 10
 NAMES = {WW: "ww", WR: "wr", RW: "rw", PREDICATE_RW: "rw (predicate)", PROCESS: "process", REALTIME: "real time"}
 
 
 class Edge(NamedTuple):
-    """`source` came before `target`. `needs_realtime` means that this follows from real time as well as from values.
-    `template` is the explanation, with placeholders for source, target and then `values`."""
+    """One dependency, which says that `source` came before `target`.
+
+    `needs_realtime` means that this follows from real time as well as from values. `template` is the explanation, with
+    placeholders for source, target and then `values`.
+    """
 
     kind: int
     source: HistoryTxn
@@ -73,7 +79,7 @@ class DependencyGraph:
         return list(self._successors)
 
     def edges(self, source: HistoryTxn, kinds: int) -> Iterator[Edge]:
-        """Yields the simplest edge of these kinds to each successor."""
+        """Yields one edge of these kinds to each successor: the simplest, which is the one with the lowest mask."""
         for edges in self._successors.get(source, {}).values():
             matching = [edge for edge in edges if not edge.mask & ~kinds]
             if matching:
@@ -87,6 +93,7 @@ class DependencyGraph:
         return graph
 
     def edge(self, source: HistoryTxn, target: HistoryTxn, kinds: int) -> Edge:
+        """Returns the simplest edge of these kinds between two transactions. There must be one."""
         matching = [edge for edge in self._successors[source][target] if not edge.mask & ~kinds]
         return min(matching, key=lambda edge: edge.mask)
 
@@ -108,19 +115,24 @@ def _short_cycle(graph: nx.DiGraph) -> list[Any]:
     """Returns a short cycle in the smallest component, with its first vertex repeated at the end, or []."""
     cycles = []
     for start in next(iter(components(graph)), [])[:CYCLES_TRIED]:
+        # The nearest vertex with an edge back to `start` closes the shortest cycle through it.
         last = next(vertex for _, vertex in nx.bfs_edges(graph, start) if graph.has_edge(vertex, start))
         cycles.append([*nx.shortest_path(graph, start, last), start])
     return min(cycles, key=len, default=[])
 
 
 class CycleSearch:
-    """Searches one strongly connected component. `plain` is always a mask of edge kinds without rw."""
+    """Searches one strongly connected component for its most severe cycle.
+
+    In its methods, `plain` is a mask of edge kinds without rw, and `anti` is a mask of the rw kinds.
+    """
 
     def __init__(self, graph: DependencyGraph, members: list[HistoryTxn]) -> None:
         self.graph = graph
         self.members = members
 
     def worst(self) -> Anomaly:
+        """Returns the most severe anomaly of the first stage that has one."""
         for order in (0, PROCESS, PROCESS | REALTIME | NEEDS_REALTIME):
             for name, cycle in self._cycles(order):
                 if cycle:
@@ -128,7 +140,10 @@ class CycleSearch:
         raise AssertionError("a component has a cycle")
 
     def _cycles(self, order: int) -> Iterator[tuple[str, list[Edge]]]:
-        """Yields each name, most severe first, with a cycle of that kind or []."""
+        """Yields each name, most severe first, with a cycle of that kind or [].
+
+        `order` has the kinds of session and real-time edges that this stage may use.
+        """
         plain = WW | WR | order
         anti = ANTI | (order & NEEDS_REALTIME)
         yield names.G0, self._shortest(WW | order)
@@ -145,7 +160,8 @@ class CycleSearch:
         """Finds one rw edge, and a path back without any. Earlier searches have shown that the rest is acyclic."""
         dag = self._subgraph(plain)
         bits = {vertex: 1 << index for index, vertex in enumerate(dag)}
-        reachable = dict(bits)  # as bit masks, because a search for each rw edge would take quadratic time
+        # Compute what each vertex reaches as a bit mask, because a search for each rw edge would take quadratic time.
+        reachable = dict(bits)
         for source in reversed(list(nx.topological_sort(dag))):
             for target in dag[source]:
                 reachable[source] |= reachable[target]
@@ -162,6 +178,7 @@ class CycleSearch:
         product = nx.DiGraph()  # A vertex is a transaction and the kinds of the edge that led there.
         for source, target in self._subgraph(plain).edges:
             product.add_edges_from(((source, kinds), (target, plain)) for kinds in (plain, anti))
+        # A plain edge may follow any edge, but an rw edge may follow only a plain one.
         product.add_edges_from(((source, plain), (target, anti)) for source, target in self._subgraph(anti).edges)
         steps = pairwise(_short_cycle(product))
         return [self.graph.edge(source, target, kinds) for (source, _), (target, kinds) in steps]

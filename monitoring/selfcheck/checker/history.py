@@ -13,6 +13,7 @@ from collections.abc import Callable, Hashable, Iterable, Iterator
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
+# The kinds of operations.
 APPEND = "append"
 LIST = "list"
 WRITE = "write"
@@ -20,6 +21,8 @@ VALUE = "value"
 INSERT = "insert"
 SCAN = "scan"
 WRITES = (APPEND, WRITE, INSERT)
+
+# The outcomes of a transaction: it committed, it did not, or its client never found out.
 HAPPENED = "happened"
 DID_NOT_HAPPEN = "did_not_happen"
 UNKNOWN = "unknown"
@@ -42,8 +45,11 @@ class MicroOp(NamedTuple):
 
 @dataclass(eq=False, slots=True)
 class HistoryTxn:
-    """`begun` and `ended` are the times of the request and its outcome, on one clock in any unit. Transactions whose
-    times touch count as concurrent. `ended` is ignored if the outcome is UNKNOWN."""
+    """One transaction of a history, as its client saw it. `process` identifies that client.
+
+    `begun` and `ended` are the times of the request and its outcome, on one clock in any unit. Transactions whose times
+    touch count as concurrent. `ended` is ignored if the outcome is UNKNOWN.
+    """
 
     number: int
     process: Hashable
@@ -64,7 +70,8 @@ class HistoryTxn:
 class WriteIndex:
     """Finds the writer of each value of one kind. Raises ValueError if a value was written twice.
 
-    `seen` has the values that committed transactions read, so their writers must have committed too.
+    The analyzer fills `seen` with each (key, value) that a committed transaction read, so its writer must have
+    committed too.
     """
 
     def __init__(self, history: Iterable[HistoryTxn], kind: str) -> None:
@@ -81,6 +88,7 @@ class WriteIndex:
                     self._written.setdefault((txn, operation.key), []).append(operation.value)
 
     def of(self, key: Hashable, value: Any) -> HistoryTxn | None:
+        """Returns the transaction that wrote this value to the key, whatever its outcome, or None."""
         return self._writers.get((key, value))
 
     def written(self, txn: HistoryTxn, key: Hashable) -> list[Any]:

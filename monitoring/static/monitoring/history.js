@@ -9,6 +9,7 @@
   const themed = (name) => () => getComputedStyle(document.querySelector(".tx")).getPropertyValue(name).trim();
   const iso = (at) => new Date(at * 1000).toISOString();
 
+  // Formats a value with its unit, as `format_value` in monitoring/history/series.py does.
   function text(unit, value) {
     if (value === null || value === undefined) {
       return "–";
@@ -54,7 +55,7 @@
     pen.restore();
   }
 
-  // A value between two gaps has no line, so it needs a point.
+  // Returns the positions of the values between two gaps. They have no line, so they need a point.
   function isolated(values) {
     return [...values.keys()].filter((at) => values[at] !== null && (values[at - 1] ?? values[at + 1] ?? null) === null);
   }
@@ -91,7 +92,7 @@
   function drawChart(chart) {
     const place = document.getElementById("chart-" + chart.name);
     const old = plots.get(place);
-    const hidden = old ? old.series.filter((each) => !each.show).map((each) => each.label) : [];
+    const hidden = old ? old.series.filter((line) => !line.show).map((line) => line.label) : [];
     old?.destroy();
     plots.delete(place);
     place.textContent = chart.lines.length ? "" : "No values were recorded in this time.";

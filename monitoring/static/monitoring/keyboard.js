@@ -32,7 +32,7 @@
   // A refresh replaces the focused element. The focus moves to the same element of the new content, if there is one:
   // it must never land on a button that acts on something else.
   const identity = (element) => [element.getAttribute("href") || element.outerHTML, element.form?.getAttribute("action")].join();
-  const twins = (part, wanted) => [...part.querySelectorAll(FOCUSABLE)].filter((each) => identity(each) === wanted);
+  const twins = (part, wanted) => [...part.querySelectorAll(FOCUSABLE)].filter((element) => identity(element) === wanted);
   let focused = null;
 
   document.addEventListener("htmx:beforeSwap", function (event) {
@@ -40,9 +40,9 @@
     focused = part.contains(element) ? { wanted: identity(element), place: twins(part, identity(element)).indexOf(element) } : null;
   });
   document.addEventListener("htmx:afterSwap", function (event) {
-    const found = focused ? twins(event.detail.target, focused.wanted) : [];
-    if (found.length === 1 || found[0]?.matches("a")) {
-      found[focused.place]?.focus({ preventScroll: true });
+    const candidates = focused ? twins(event.detail.target, focused.wanted) : [];
+    if (candidates.length === 1 || candidates[0]?.matches("a")) {
+      candidates[focused.place]?.focus({ preventScroll: true });
     }
   });
 })();

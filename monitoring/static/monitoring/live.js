@@ -28,8 +28,8 @@
   // A refresh keeps wide tables scrolled to where they were.
   const wideTables = (event) => [...event.detail.target.querySelectorAll(".tx-scroll")];
   let offsets = [];
-  document.addEventListener("htmx:beforeSwap", (event) => { offsets = wideTables(event).map((each) => each.scrollLeft); });
-  document.addEventListener("htmx:afterSwap", (event) => wideTables(event).forEach((each, at) => { each.scrollLeft = offsets[at] || 0; }));
+  document.addEventListener("htmx:beforeSwap", (event) => { offsets = wideTables(event).map((table) => table.scrollLeft); });
+  document.addEventListener("htmx:afterSwap", (event) => wideTables(event).forEach((table, index) => { table.scrollLeft = offsets[index] || 0; }));
 
   document.addEventListener("htmx:sendError", () => complain("the web server does not answer."));
   document.addEventListener("htmx:timeout", () => complain("the web server did not answer in time."));

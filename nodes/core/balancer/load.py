@@ -7,6 +7,7 @@ from typing import Any
 
 from nodes.core.txn.messages import Decide, Execute, SequenceRequest, SnapshotRead
 
+# These messages count as load.
 REQUESTS: frozenset[type] = frozenset((Execute, SnapshotRead, SequenceRequest, Decide))
 SAMPLE_EVERY = 17  # a prime, so that the samples rarely follow the rhythm of an application
 SAMPLES_KEPT = 64
@@ -24,7 +25,7 @@ class LoadMeter:
         self.requests += 1
         if self.requests % SAMPLE_EVERY == 0:
             fragments = request.fragments if isinstance(request, Execute | SnapshotRead) else []
-            self._keys.append(next((lock.key for each in fragments for lock in each.locks if lock.key), b""))
+            self._keys.append(next((lock.key for fragment in fragments for lock in fragment.locks if lock.key), b""))
 
     def take(self) -> int:
         """Returns the number of requests since the last call."""
@@ -34,6 +35,10 @@ class LoadMeter:
 
     @property
     def is_divisible(self) -> bool:
-        """The most frequent key stays in one child, and requests without a key go to both. A third must be others."""
+        """Returns whether a split would divide the load.
+
+        The most frequent key stays in one child, and requests without a key go to both. So more than a third of the
+        samples must have other keys.
+        """
         counts = Counter([key for key in self._keys if key])
         return 3 * (counts.total() - max(counts.values(), default=0)) > len(self._keys)

@@ -8,8 +8,13 @@ from nodes.core.locality import Locality
 
 
 class LeaderReport(msgspec.Struct, array_like=True, frozen=True):
-    """`slot` is that of the group's newest members, which may not be chosen unless the group `is_stable`. `load` counts
-    requests per second. It `is_divisible` unless most of it goes to one key or to all keys."""
+    """Describes a group that the reporting node leads in `epoch`.
+
+    `slot` is that of the group's newest members, which may not be chosen unless the group `is_stable`. `load` counts
+    requests per second. It `is_divisible` unless most of it goes to one key or to all keys. A shard `is_expired` if it
+    has split and need not be kept any longer. `phase` is the step of a running split. `copied_bytes` of `total_bytes`
+    is the progress of the copies of its store that the leader is sending.
+    """
 
     epoch: int
     slot: int
@@ -23,9 +28,12 @@ class LeaderReport(msgspec.Struct, array_like=True, frozen=True):
 
 
 class NodeReport(msgspec.Struct, array_like=True, frozen=True, tag=248):
-    """`stores` has the used bytes of each running replica that has a store. The node can use `spare_bytes` more before
-    it refuses writes. It knows the membership up to `membership_slot` of `s0`. While it `has_clients`, its
-    removal would abort their work."""
+    """Describes a node's place, its disk and its replicas. Each node sends it to the balancer every few seconds.
+
+    `stores` has the used bytes of each running replica that has a store, and `leads` describes the groups that the node
+    leads. The node can use `spare_bytes` more before it refuses writes. It knows the membership up to `membership_slot`
+    of `s0`. While it `has_clients`, its removal would abort their work.
+    """
 
     sent_at: tuple[int, int]  # (boot, tick)
     locality: Locality

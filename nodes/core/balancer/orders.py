@@ -27,6 +27,7 @@ from txstore.protocol.placement import (
 
 ORDERED = "an operator has ordered it"
 MIN_SPLIT_BYTES = 256 << 10  # below the size of an empty store, shards would split down to single slots
+# These settings have their own lowest and highest values.
 _RANGES = {"is_paused": (0, 1), "replicas": (1, MAX_REPLICAS), "max_moves": (1, 64)}
 
 
@@ -52,7 +53,9 @@ def _refusal(message: str) -> BadRequest:
 
 
 def _check_removal(before: Constraints, after: Constraints, command: MembershipCommand) -> None:
-    """Removing a node that is down endangers no majority, because it is part of none."""
+    """Raises BadRequest if a removal would leave too few hosts, or a group without a majority. Removing a node that is
+    down endangers no majority, because it is part of none.
+    """
     name = node_name(command.node)
     hosts = after.host_count(after.staying)
     former_hosts = before.host_count([node for node in before.staying if node != command.successor])
@@ -69,6 +72,7 @@ def _check_removal(before: Constraints, after: Constraints, command: MembershipC
 
 
 def _settings(settings: BalancerSettings, order: ChangeSettings) -> BalancerSettings:
+    """Returns the settings with the order's changes. Raises BadRequest for an unknown name or a value out of range."""
     for name, value in order.changes.items():
         if name not in settings.__struct_fields__:
             raise _refusal(f"the balancer has no setting {name!r}: use one of {', '.join(settings.__struct_fields__)}")
@@ -88,12 +92,14 @@ def _group(state: ClusterState, name: str) -> GroupState:
 
 
 def _busy_reason(constraints: Constraints, group: GroupState) -> str:
+    """Returns why the group cannot take an order at the moment, or ""."""
     if (move := constraints.moves.get(group.name)) is not None:
         return f"it is being {'split' if move.kind == SPLIT else 'moved'}, so try again when that has ended"
     return "" if group.is_current else "it has no leader, or its members are changing, so try again soon"
 
 
 def _split(constraints: Constraints, order: SplitShard) -> Move | None:
+    """Returns the split that the order asks for, or None if it is running or done. Raises BadRequest or NotFound."""
     running = constraints.moves.get(order.group)
     retired = constraints.state.shards.retired
     if order.group in [f"s{shard}" for shard in retired] or (running is not None and running.kind == SPLIT):
@@ -107,11 +113,16 @@ def _split(constraints: Constraints, order: SplitShard) -> Move | None:
 
 
 def _move(constraints: Constraints, order: MoveReplica) -> Move | None:
+    """Returns the move that the order asks for, or None if it is the group's latest move. Raises BadRequest or
+    NotFound.
+    """
     state = constraints.state
     source = order.source
     target = order.target
     group = _group(state, order.group)
-    earlier = [each for each in (*state.membership.ended_moves, *state.membership.moves) if each.group == group.name]
+    earlier = [
+        logged for logged in (*state.membership.ended_moves, *state.membership.moves) if logged.group == group.name
+    ]
     for last in earlier[-1:]:
         if (last.kind, last.source, last.target, last.cancel_reason) == (MOVE, source, target, ""):
             return None
@@ -126,6 +137,7 @@ def _move(constraints: Constraints, order: MoveReplica) -> Move | None:
 
 
 def _move_obstacle(constraints: Constraints, group: GroupState, move: Move) -> str:
+    """Returns why the replica cannot go to the move's target, or ""."""
     target = move.target
     if group.is_retired:
         return "it has split, and will be deleted"

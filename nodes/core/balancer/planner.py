@@ -3,6 +3,9 @@
 The rules have a fixed order: repair, spread over hosts and zones, split by size, even out replicas, even out leaders,
 and split by load. This resembles the allocator of CockroachDB and the schedulers of TiKV's placement driver.
 
+`advance` runs one round. The *system groups* are `s0` and the coordinator groups, and a *retired* shard has split.
+A *handover* moves a group's leadership to another voter.
+
 *Invariants*: a group has at most one move or split at a time. Each move lowers the measure of its own rule, and raises
 none of an earlier rule. So the moves end if the cluster stays the same, and no placement comes back.
 *Left out*: nodes of different capacities, swaps of two replicas, and merging shards.
@@ -29,12 +32,16 @@ LOAD_GAP = 1.5  # the same for load, which is noisier
 MAX_SKEW = 20  # hashing makes a shard this many times larger than its sibling only if it has very few shard keys
 GIVE_UP_MS = 30_000  # a move waits this long for a node that is down
 HAND_BACK_AFTER_MS = 300_000  # otherwise, each burst of load could move a leader away and back
-ENDED_KEPT = 20
+ENDED_KEPT = 20  # the membership keeps this many ended moves
 
 
 def next_move(state: ClusterState) -> Move | None:
-    """Returns the move or split that should begin now. Moves of groups without a leader copy nothing, and so do not
-    count towards the limit. Neither do splits and handovers for a lost replica: they may await a long transaction."""
+    """Returns the move or split that should begin now, or None.
+
+    At most `max_moves` run at once. Moves of groups without a leader copy nothing, and so do not count towards that
+    limit. The rebuild of a lost replica does not wait for splits and handovers either, because these may await a long
+    transaction.
+    """
     running = [move for move in state.membership.moves if state.groups[move.group].leader]
     copying = [
         move for move in running if _is_rebuild(state, move) or {*move.voters} - {*state.groups[move.group].voters}
@@ -48,11 +55,16 @@ def next_move(state: ClusterState) -> Move | None:
 
 
 def _is_rebuild(state: ClusterState, move: Move) -> bool:
+    """Returns whether the move replaces or removes a replica that is down or has no store."""
     return move.source in state.groups[move.group].unavailable
 
 
 def advance(state: ClusterState) -> Members:
-    """Returns the members of `s0` after one round of the balancer, which may be the same as before."""
+    """Returns the members of `s0` after one round of the balancer, which may be the same as before.
+
+    A round marks dead nodes, ends finished moves, deletes expired shards, begins new moves, and removes the leaving
+    nodes that have nothing left.
+    """
     state = mark_dead(state)
     state = replace(state, membership=_end_moves(state))
     expired = _expired_shards(state)
@@ -68,16 +80,26 @@ def advance(state: ClusterState) -> Members:
 
 
 def begin(membership: ClusterMembership, move: Move, clock_ms: int) -> ClusterMembership:
+    """Returns the membership with the move as a running one, which gets the next id."""
     begun = replace(move, id=membership.last_move_id + 1, begun_ms=clock_ms)
     return replace(membership, moves=(*membership.moves, begun), last_move_id=begun.id)
 
 
 def replica_move(group: GroupState, source: int, target: int, reason: str) -> Move:
-    """`target` inherits the rank of `source`. Without a source it adds a replica, and without a target removes one."""
+    """Returns the move of a replica from `source` to `target`, which inherits its rank among the voters. Without a
+    source (0) it adds a replica, and without a target it removes one.
+    """
+    # The extra 0 at the end becomes the target if there is no source.
     ranked = [target if node == source else node for node in (*group.voters, 0)]
     voters = tuple([node for node in ranked if node])
-    kind = MOVE if source and target else ADD_REPLICA if target else REMOVE_REPLICA
-    return Move(kind, group.name, voters, reason, source, target, source == group.voters[0], group.is_retired)
+    if source and target:
+        kind = MOVE
+    elif target:
+        kind = ADD_REPLICA
+    else:
+        kind = REMOVE_REPLICA
+    hands_over = source == group.voters[0]
+    return Move(kind, group.name, voters, reason, source, target, hands_over, group.is_retired)
 
 
 def split_move(group: GroupState, reason: str) -> Move:
@@ -90,21 +112,29 @@ def _leader_move(group: GroupState, target: int, reason: str) -> Move:
 
 
 def mark_dead(state: ClusterState) -> ClusterState:
-    """A node stays dead until it reports, although a new leader of `s0` counts its time from zero."""
+    """Returns the state with those nodes marked as dead that have been down for longer than `dead_after_s`.
+
+    A node stays dead until it reports, although a new leader of `s0` counts its time from zero.
+    """
     after_ms = state.membership.settings.dead_after_s * 1_000
-    dead = state.membership.dead
-    limits = {node: 0 if node in dead else after_ms for node in state.nodes}
-    found = tuple([node for node, each in state.nodes.items() if after_ms and each.down_ms > limits[node]])
-    return replace(state, membership=replace(state.membership, dead=found))
+    already_dead = state.membership.dead
+    limits_ms = {node: 0 if node in already_dead else after_ms for node in state.nodes}
+    dead_nodes = tuple(
+        [node for node, node_state in state.nodes.items() if after_ms and node_state.down_ms > limits_ms[node]]
+    )
+    return replace(state, membership=replace(state.membership, dead=dead_nodes))
 
 
 def _localities(state: ClusterState) -> dict[int, Locality]:
-    """A later leader of `s0` must know where a node is, even if that node is down then."""
-    known = {node: each.locality for node, each in state.nodes.items() if each.locality.host}
-    return {node: each for node, each in known.items() if each != state.initial_localities.get(node)}
+    """Returns the localities that differ from those at the bootstrap. A later leader of `s0` must know where a node is,
+    even if that node is down then.
+    """
+    reported = {node: node_state.locality for node, node_state in state.nodes.items() if node_state.locality.host}
+    return {node: locality for node, locality in reported.items() if locality != state.initial_localities.get(node)}
 
 
 def _end_moves(state: ClusterState) -> ClusterMembership:
+    """Returns the membership with the finished and the cancelled moves among the ended ones."""
     constraints = Constraints(state)
     running: list[Move] = []
     ended = list(state.membership.ended_moves)
@@ -130,7 +160,10 @@ def _is_done(constraints: Constraints, move: Move, group: GroupState) -> bool:
 
 
 def _cancel_reason(constraints: Constraints, move: Move, group: GroupState) -> str:
-    """Nothing has to be undone: a leader drops a learner that no move names, and a repair removes a surplus voter."""
+    """Returns why a running move must be cancelled, or "".
+
+    Nothing has to be undone: a leader drops a learner that no move names, and a repair removes a surplus voter.
+    """
     if group.is_retired != move.is_retired:
         return "the shard has split"
     nodes = constraints.state.nodes
@@ -148,6 +181,7 @@ def _cancel_reason(constraints: Constraints, move: Move, group: GroupState) -> s
 
 
 def _expired_shards(state: ClusterState) -> dict[int, int]:
+    """Maps each retired shard that can be deleted to the timestamp of its split."""
     constraints = Constraints(state)
     return {
         group.shard: group.members.split.ts
@@ -160,7 +194,9 @@ def _expired_shards(state: ClusterState) -> dict[int, int]:
 
 
 def _is_drained(state: ClusterState, node: int) -> bool:
-    """Returns whether the node is only a learner of `s0`. A leader with an older membership might still add it."""
+    """Returns whether the node is only a learner of `s0`. All leaders must know the current membership, because one
+    with an older membership might still add the node.
+    """
     system = state.groups[SYSTEM_SHARD].members
     if node in system.voters or any(node in move.voters for move in system.membership.moves):
         return False
@@ -169,6 +205,7 @@ def _is_drained(state: ClusterState, node: int) -> bool:
 
 
 def _weight(group: GroupState) -> int:
+    """Returns what a replica counts as when evening out: its bytes for a user shard, and 1 for a system group."""
     return max(group.used_bytes, MIN_WEIGHT) if group.shard else 1
 
 
@@ -180,11 +217,16 @@ class Planner:
         self._state = state
         self._settings = state.membership.settings
         self._constraints = constraints = Constraints(state)
-        self._idle = [each for each in state.groups.values() if each.is_current and each.name not in constraints.moves]
-        self._live = [each for each in state.groups.values() if not each.is_retired]
-        healthy = [each for each in self._idle if not each.is_retired and each.stores.issuperset(each.voters)]
-        self._shards = [each for each in healthy if each.shard]
-        self._system = [each for each in healthy if not each.shard]
+        # Only a group with stable members and without a running move can get one.
+        self._idle = [
+            group for group in state.groups.values() if group.is_current and group.name not in constraints.moves
+        ]
+        self._live = [group for group in state.groups.values() if not group.is_retired]
+        healthy = [group for group in self._idle if not group.is_retired and group.stores.issuperset(group.voters)]
+        # These groups can be balanced, because all their replicas are available.
+        self._shards = [group for group in healthy if group.shard]
+        self._system = [group for group in healthy if not group.shard]
+        # These totals are by node, and count the running moves as if they had ended.
         self._bytes: Counter[int] = Counter()
         self._system_replicas: Counter[int] = Counter()
         for group in self._live:
@@ -193,9 +235,11 @@ class Planner:
         self._loads = self._led(lambda group: group.load if group.shard else 0)
 
     def _totals(self, group: GroupState) -> Counter[int]:
+        """Returns the nodes' totals by which groups of this kind are evened out."""
         return self._bytes if group.shard else self._system_replicas
 
     def _led(self, measure: Callable[[GroupState], int]) -> Counter[int]:
+        """Sums `measure` over the groups that each node leads."""
         totals: Counter[int] = Counter()
         for group in self._live:
             totals[self._constraints.goal(group)[0]] += measure(group)
@@ -204,7 +248,8 @@ class Planner:
     def findings(self) -> Iterator[Move | Obstacle]:
         """Yields what should be done, most urgent first, and what cannot be done. Only the first move is valid."""
         constraints = self._constraints
-        for group in sorted(self._idle, key=lambda each: (each.is_retired, len(each.voters) - len(each.unavailable))):
+        # Live groups are repaired first, and among them those with the fewest available replicas.
+        for group in sorted(self._idle, key=lambda idle: (idle.is_retired, len(idle.voters) - len(idle.unavailable))):
             if (repair := self._repair(group)) is not None:
                 yield repair
         if self._settings.is_paused or not self._state.is_steady:
@@ -212,12 +257,13 @@ class Planner:
         yield from self._spread()
         yield from self._split_by_size()
         if not all(constraints.is_up(node) for node in constraints.alive):
-            return  # it will soon be back or dead, and either changes the shares
+            return  # that node will soon be back or dead, and either changes the shares
         if any(move.kind in (ADD_REPLICA, REMOVE_REPLICA) for move in constraints.moves.values()):
             return  # more of them may follow
         yield from self._even_out(self._shards, self._bytes)
         yield from self._even_out(self._system, self._system_replicas)
-        is_whole = all(each.is_current or each.name in constraints.moves for each in self._live)
+        # The remaining rules count leaders and loads, so they wait until only handovers are running.
+        is_whole = all(live.is_current or live.name in constraints.moves for live in self._live)
         if is_whole and all(move.kind == LEADER for move in constraints.moves.values()):
             yield from self._system_leaders()
             yield from self._leaders_by_load()
@@ -227,9 +273,13 @@ class Planner:
     # -- replicas
 
     def _repair(self, group: GroupState) -> Move | Obstacle | None:
+        """Returns the move that replaces a leaving or dead voter, or corrects the number of voters. Returns an Obstacle
+        if no such move is possible, and None if none is needed.
+        """
         constraints = self._constraints
-        kept = constraints.staying if self._settings.is_paused else constraints.alive
-        outgoing = [node for node in group.voters if node not in kept]
+        # A paused balancer leaves the replicas of dead nodes where they are.
+        acceptable = constraints.staying if self._settings.is_paused else constraints.alive
+        outgoing = [node for node in group.voters if node not in acceptable]
         count = len(group.voters)
         wanted = constraints.wanted_voters(group)
         if not outgoing and count == wanted:
@@ -247,12 +297,17 @@ class Planner:
                 return Obstacle(group.name, f"{reason}, but each node for a replica is down or full: {names(places)}")
             if not source or source in constraints.staying:
                 return Obstacle(group.name, f"{reason}, but no other host can take a replica: add a node")
+        # The group has too many voters, or a leaving node cannot be replaced, so a replica is only removed.
         move = replica_move(group, source, 0, reason)
         if has_majority(move.voters, group.stores):
             return move
         return Obstacle(group.name, f"{reason}, but without {node_name(source)} no majority would be available")
 
     def _least_useful(self, group: GroupState, nodes: list[int]) -> int:
+        """Returns the one of the `nodes` whose replica should go first. Prefers one without a store, then one that
+        shares a host or zone, then one that does not lead, and then the fullest node.
+        """
+
         def rank(node: int) -> tuple[bool, tuple[int, int], bool, int, int]:
             crowding = self._constraints.crowding(group, node, node)
             return node not in group.stores, crowding, node != group.voters[0], self._totals(group)[node], node
@@ -260,7 +315,9 @@ class Planner:
         return max(nodes, key=rank)
 
     def _best_target(self, group: GroupState, source: int) -> int:
-        """Prefers the successor that an operator has named, then another zone, and then the emptiest node."""
+        """Returns the node that should get the replica of `source`, or 0 if none can. Prefers the successor that an
+        operator has named, then another zone, and then the emptiest node.
+        """
         successor = self._state.membership.leaving.get(source, 0)
 
         def rank(node: int) -> tuple[bool, tuple[int, int], int, int]:
@@ -269,6 +326,7 @@ class Planner:
         return min(self._constraints.targets(group, source), key=rank, default=0)
 
     def _spread(self) -> Iterator[Move | Obstacle]:
+        """Yields the moves that separate replicas which share a host or a zone."""
         crowding = self._constraints.crowding
         for group in self._system + self._shards:
             source = self._least_useful(group, list(group.voters))
@@ -283,7 +341,7 @@ class Planner:
                 yield Obstacle(group.name, f"{reason}, but no other host can take it: add a node")
 
     def _even_out(self, groups: list[GroupState], totals: Counter[int]) -> Iterator[Move]:
-        """Each move lowers the sum of the squares of the `totals`."""
+        """Yields at most one move, from a full node to an empty one. It lowers the sum of the squared `totals`."""
         constraints = self._constraints
         mean = sum([totals[node] for node in constraints.alive]) / max(1, len(constraints.alive))
         for source in sorted(constraints.alive, key=lambda node: -totals[node]):
@@ -298,7 +356,9 @@ class Planner:
                     return
 
     def _best_replica(self, held: list[GroupState], source: int, target: int, gap: int) -> GroupState | None:
-        """Prefers the replica that closes most of the gap, and then one that needs no handover."""
+        """Returns the group that should move from `source` to `target`, whose totals differ by `gap`, or None. Prefers
+        the replica that closes most of the gap, and then one that needs no handover.
+        """
         constraints = self._constraints
         fitting = [
             group
@@ -312,10 +372,12 @@ class Planner:
         return fitting[0] if fitting else None
 
     def _imbalance(self, moved: GroupState, source: int, target: int) -> str:
+        """Returns the reason of a move that evens out replicas, for operators."""
+
         def share(node: int) -> str:
             if not moved.shard:
                 return f"{self._system_replicas[node]} of the system groups"
-            sizes = [each.used_bytes for each in self._live if each.shard and node in self._constraints.goal(each)]
+            sizes = [group.used_bytes for group in self._live if group.shard and node in self._constraints.goal(group)]
             return f"{len(sizes)} of the shards ({size_text(sum(sizes))})"
 
         return f"{node_name(source)} has {share(source)}, and {node_name(target)} has {share(target)}"
@@ -323,21 +385,25 @@ class Planner:
     # -- leaders
 
     def _handovers(self, groups: list[GroupState], totals: Counter[int]) -> list[tuple[GroupState, int, int]]:
-        """Returns each possible (group, source, target) whose totals differ by two or more, widest gap first."""
+        """Returns each possible (group, source, target) whose totals differ by two or more, widest gap first. A node
+        does not get back a group that it has recently handed over.
+        """
         since_ms = self._state.clock_ms - HAND_BACK_AFTER_MS
-        recent = [each for each in self._state.membership.ended_moves if each.ended_ms > since_ms]
-        given_up = {(each.group, each.source) for each in recent if each.kind == LEADER}
-        found = [
+        recent = [move for move in self._state.membership.ended_moves if move.ended_ms > since_ms]
+        given_up = {(move.group, move.source) for move in recent if move.kind == LEADER}
+        handovers = [
             (group, group.voters[0], node)
             for group in groups
             for node in group.voters[1:]
             if totals[group.voters[0]] - totals[node] > 1 and node in self._constraints.usable
             if (group.name, node) not in given_up
         ]
-        return sorted(found, key=lambda each: totals[each[2]] - totals[each[1]])
+        return sorted(handovers, key=lambda handover: totals[handover[2]] - totals[handover[1]])
 
     def _system_leaders(self) -> Iterator[Move]:
-        """The oracle moves last, because all transactions wait for its handover."""
+        """Yields handovers that spread the leaders of the system groups. The oracle moves last, because all
+        transactions wait for its handover.
+        """
         counts = self._led(lambda group: int(not group.shard))
         groups = sorted(self._system, key=lambda group: group.name == ORACLE_GROUP)
         for group, source, target in self._handovers(groups, counts):
@@ -352,21 +418,25 @@ class Planner:
         return is_overloaded and TOLERANCE * (high - low) < load < (high - low) / LOAD_GAP
 
     def _leaders_by_load(self) -> Iterator[Move]:
+        """Yields handovers that relieve an overloaded node, beginning with the busiest shards."""
         loads = self._loads
-        for group, source, target in self._handovers(sorted(self._shards, key=lambda each: -each.load), loads):
+        for group, source, target in self._handovers(sorted(self._shards, key=lambda shard: -shard.load), loads):
             if self._relieves(source, target, group.load):
                 reason = f"{node_name(source)} serves {loads[source]:,} requests per second, and {node_name(target)}"
                 yield _leader_move(group, target, f"{reason} serves {loads[target]:,}")
 
     def _leaders_by_count(self) -> Iterator[Move]:
-        """The oracle's work grows with the cluster. It counts as two groups with three nodes, and as more than a node's
-        share of the shards with nine. No handover may concentrate a load that matters."""
+        """Yields handovers that even out how many groups each node leads, beginning with the least busy shards.
+
+        The oracle's work grows with the cluster. It counts as two groups with three nodes, and as more than a node's
+        share of the shards with nine. No handover may concentrate a load that matters.
+        """
         nodes = max(3, len(self._constraints.alive))
         loads = self._loads
         limit = self._settings.split_load
         weights = {SYSTEM_SHARD: 0, ORACLE_GROUP: 2 + len(self._state.shards.live) * (nodes - 3) // (6 * nodes)}
         counts = self._led(lambda group: weights.get(group.name, 1))
-        for group, source, target in self._handovers(sorted(self._shards, key=lambda each: each.load), counts):
+        for group, source, target in self._handovers(sorted(self._shards, key=lambda shard: shard.load), counts):
             if not limit or not group.load or loads[target] + group.load <= max(limit // 2, loads[source]):
                 reason = f"{node_name(source)} leads more than its share, compared with {node_name(target)}"
                 yield _leader_move(group, target, reason)
@@ -374,26 +444,30 @@ class Planner:
     # -- splits
 
     def _split(self, group: GroupState, reason: str, futility: str) -> Move | Obstacle:
+        """Returns the split, or an Obstacle if it is impossible or `futility` says why it would not help."""
         if obstacle := futility or self._constraints.split_obstacle(group):
             return Obstacle(group.name, f"{reason}, but it is not split: {obstacle}")
         return split_move(group, reason)
 
     def _split_by_size(self) -> Iterator[Move | Obstacle]:
         limit = self._settings.split_bytes
-        large = [each for each in self._idle if each.shard and not each.is_retired and 0 < limit < each.used_bytes]
-        for group in sorted(large, key=lambda each: -each.used_bytes):
+        large = [shard for shard in self._idle if shard.shard and not shard.is_retired and 0 < limit < shard.used_bytes]
+        for group in sorted(large, key=lambda shard: -shard.used_bytes):
             reason = f"it has {size_text(group.used_bytes)}, more than {size_text(limit)}"
             yield self._split(group, reason, "its rows have too few shard keys" if self._is_skewed(group) else "")
 
     def _is_skewed(self, group: GroupState) -> bool:
+        """Returns whether the shard is so much larger than its sibling that another split would not divide its rows."""
         shards = self._state.shards
         parent = shards.parent_of(group.shard)
+        # The sum of the numbers of both children, less this one's, is the sibling's number.
         sibling = self._state.groups.get(f"s{sum(shards.children_of(parent)) - group.shard}") if parent else None
         return sibling is not None and not sibling.is_retired and group.used_bytes > MAX_SKEW * sibling.used_bytes
 
     def _split_by_load(self) -> Iterator[Move | Obstacle]:
+        """Yields the splits of shards that have stayed hot, if half of such a shard could then relieve its leader."""
         hot = [group for group in self._shards if group.hot_ms > self._settings.split_load_after_s * 1_000]
-        for group in sorted(hot, key=lambda each: -each.load):
+        for group in sorted(hot, key=lambda shard: -shard.load):
             futility = ""
             if not group.is_divisible:
                 futility = "most requests are for one key, or for all rows"

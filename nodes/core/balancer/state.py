@@ -17,11 +17,14 @@ from nodes.sql.shard_map import ShardMap
 from txstore.protocol.ids import node_name
 from txstore.protocol.placement import ADD_REPLICA, MOVE, SPLIT
 
-DISK_MARGIN = 1.25  # a store grows while it is copied
+DISK_MARGIN = 1.25  # a copy needs this multiple of the store's size, because a store grows while it is copied
 
 
 class NodeState(msgspec.Struct, frozen=True):
-    """`down_ms` is 0 for a node that is up. The host is "" if the node has never reported."""
+    """Describes one node, from its last NodeReport.
+
+    `down_ms` is how long it has been down, and 0 for a node that is up. The host is "" if the node has never reported.
+    """
 
     locality: Locality
     spare_bytes: int = 0
@@ -30,8 +33,12 @@ class NodeState(msgspec.Struct, frozen=True):
 
 
 class GroupState(msgspec.Struct, frozen=True):
-    """`stores` has the nodes that are up and have a store. The group `is_current` if its leader reports these
-    `members` as stable, and `is_informed` if that leader also knows the current membership."""
+    """Describes one group, from its members and the nodes' reports (see LeaderReport).
+
+    `leader` is 0 if it has none. `stores` has the nodes that are up and have a store. `load` counts requests per
+    second, and `hot_ms` is how long that has been above the setting `split_load`. The group `is_current` if its leader
+    reports these `members` as stable, and `is_informed` if that leader also knows the current membership.
+    """
 
     name: str
     members: Members
@@ -51,6 +58,7 @@ class GroupState(msgspec.Struct, frozen=True):
 
     @property
     def is_retired(self) -> bool:
+        """Returns whether this is a shard that has split."""
         return self.members.split is not None
 
     @property
@@ -60,11 +68,15 @@ class GroupState(msgspec.Struct, frozen=True):
 
     @property
     def unavailable(self) -> tuple[int, ...]:
+        """Returns the voters that are down or have no store."""
         return tuple([node for node in self.voters if node not in self.stores])
 
 
 class ClusterState(msgspec.Struct, frozen=True):
-    """The cluster `is_steady` if no node has come or gone for a while."""
+    """Holds all that the balancer decides by: the nodes by number, the groups by name, and the cluster membership.
+
+    The cluster `is_steady` if no node has come or gone for a while. The `initial_` fields date from the bootstrap.
+    """
 
     nodes: dict[int, NodeState]
     groups: dict[str, GroupState]
@@ -90,7 +102,11 @@ def size_text(size: float) -> str:
 
 
 class Constraints:
-    """Answers what is allowed in one state of the cluster. It counts the running moves as if they had ended."""
+    """Answers what is allowed in one state of the cluster. It counts the running moves as if they had ended.
+
+    Each of three lists of nodes narrows the one before: the `staying` nodes are not leaving, the `alive` ones are not
+    dead, and the `usable` ones are up and have disk space. `moves` has the running moves by group.
+    """
 
     def __init__(self, state: ClusterState) -> None:
         self.state = state
@@ -100,12 +116,20 @@ class Constraints:
         self.staying = [node for node in state.nodes if node not in membership.leaving]
         self.alive = [node for node in self.staying if node not in membership.dead]
         self.usable = [node for node in self.alive if self.is_up(node) and state.nodes[node].spare_bytes > 0]
-        hosts = {node: each.locality.host for node, each in state.nodes.items() if each.locality.host}
+        hosts = {node: node_state.locality.host for node, node_state in state.nodes.items() if node_state.locality.host}
         self._hosts = hosts if len(set(hosts.values())) > 1 else {}  # on one machine, each node counts as a host
-        self._zones = {node: each.locality.zone for node, each in state.nodes.items() if each.locality.zone}
-        self._reserved: Counter[str] = Counter()  # by machine, because its nodes may share a disk
+        self._zones = {
+            node: node_state.locality.zone for node, node_state in state.nodes.items() if node_state.locality.zone
+        }
+        # The running moves will take these bytes. They count by machine, because its nodes may share a disk.
+        self._reserved: Counter[str] = Counter()
         for move in membership.moves:
-            growing = move.voters if move.kind == SPLIT else (move.target,) if move.kind in (MOVE, ADD_REPLICA) else ()
+            if move.kind == SPLIT:
+                growing = move.voters
+            elif move.kind in (MOVE, ADD_REPLICA):
+                growing = (move.target,)
+            else:
+                growing = ()
             for node in growing if move.group in state.groups else ():
                 self._reserved[hosts.get(node, "")] += state.groups[move.group].used_bytes
 
@@ -113,28 +137,31 @@ class Constraints:
         return node in self.state.nodes and not self.state.nodes[node].down_ms
 
     def goal(self, group: GroupState) -> tuple[int, ...]:
+        """Returns the voters that the group will have after its running move, if it has one."""
         return self.moves[group.name].voters if group.name in self.moves else group.voters
 
     def host_count(self, nodes: list[int]) -> int:
         return len({self._hosts.get(node, node_name(node)) for node in nodes})
 
     def wanted_voters(self, group: GroupState) -> int:
+        """Returns how many voters the group should have. `s0` keeps its initial number if there are hosts for them."""
         if group.name != SYSTEM_SHARD:
             return self.replicas
         return max(self.replicas, min(self.state.initial_system_voters, self.host_count(self.alive)))
 
     def crowding(self, group: GroupState, source: int, node: int) -> tuple[int, int]:
         """Counts the voters besides `source` that share a host with `node`, and those that share a zone."""
-        others = [each for each in group.voters if each != source]
+        others = [voter for voter in group.voters if voter != source]
         host = self._hosts.get(node, "")
         zone = self._zones.get(node, "")
-        hosts = [self._hosts.get(each) for each in others]
-        zones = [self._zones.get(each) for each in others]
+        hosts = [self._hosts.get(voter) for voter in others]
+        zones = [self._zones.get(voter) for voter in others]
         return hosts.count(host), zones.count(zone)
 
     def places(self, group: GroupState, source: int, nodes: Iterable[int]) -> list[int]:
-        """Returns the nodes whose host may get the replica of `source`, or a new one if that is 0. A replica shares a
-        host only if it did so before, as in a cluster that began on one machine."""
+        """Returns those of the `nodes` whose host may get the replica of `source`, or a new one if `source` is 0. A
+        replica shares a host only if it did so before, as in a cluster that began on one machine.
+        """
         shared = self.crowding(group, source, source)[0]
         return [node for node in nodes if node not in group.voters and self.crowding(group, source, node)[0] <= shared]
 
@@ -143,16 +170,17 @@ class Constraints:
         return [node for node in self.places(group, source, self.usable) if self.has_room(node, group.used_bytes)]
 
     def has_room(self, node: int, size: int) -> bool:
-        found = self.state.nodes[node]
-        return found.spare_bytes > DISK_MARGIN * (size + self._reserved[found.locality.host])
+        """Returns whether the node can take a store of `size` bytes, besides the running moves to its machine."""
+        node_state = self.state.nodes[node]
+        return node_state.spare_bytes > DISK_MARGIN * (size + self._reserved[node_state.locality.host])
 
     def is_needed_by_children(self, group: GroupState) -> bool:
         """Returns whether a retired shard must stay where it is, because a child builds its stores from it."""
         if not group.is_retired:
             return False
         shards = self.state.shards
-        live = [each for each in shards.children_of(group.shard) if each not in shards.retired]
-        children = [self.state.groups.get(f"s{each}") for each in live]
+        live = [shard for shard in shards.children_of(group.shard) if shard not in shards.retired]
+        children = [self.state.groups.get(f"s{shard}") for shard in live]
         return not all(child is not None and has_majority(child.voters, child.stores) for child in children)
 
     def split_obstacle(self, group: GroupState) -> str:

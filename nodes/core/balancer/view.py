@@ -15,14 +15,20 @@ from txstore.protocol.placement import GroupPlacement, MoveInfo, NodePlacement, 
 
 
 def placement_view(state: ClusterState, reports: dict[int, NodeReport]) -> PlacementView:
+    """Returns the nodes, the groups, the moves (newest first) and the obstacles, as an operator sees them.
+
+    The cluster is settled if the state of every group is known, no node is leaving or awaited, and no move runs or is
+    due.
+    """
     state = mark_dead(state)
     membership = state.membership
     constraints = Constraints(state)
+    # A move that only waits for a steady cluster counts as due.
     findings = list(Planner(replace(state, is_steady=True)).findings())
     groups = sorted(state.groups.values(), key=lambda group: (group.name[0], int(group.name[1:])))
-    leaderless = [Obstacle(each.name, "it has no leader, so it cannot move") for each in groups if not each.leader]
-    obstacles = [each for each in findings if isinstance(each, Obstacle)]
-    is_known = all(each.is_current and set(each.unavailable) <= set(membership.dead) for each in groups)
+    leaderless = [Obstacle(group.name, "it has no leader, so it cannot move") for group in groups if not group.leader]
+    obstacles = [finding for finding in findings if isinstance(finding, Obstacle)]
+    is_known = all(group.is_current and set(group.unavailable) <= set(membership.dead) for group in groups)
     is_waiting = bool(membership.leaving) or not all(constraints.is_up(node) for node in constraints.alive)
     running = [_running(move, state.groups[move.group], reports) for move in membership.moves]
     return PlacementView(
@@ -36,21 +42,26 @@ def placement_view(state: ClusterState, reports: dict[int, NodeReport]) -> Place
 
 
 def _node(state: ClusterState, node: int, report: NodeReport | None) -> NodePlacement:
-    found = state.nodes[node]
+    node_state = state.nodes[node]
     membership = state.membership
-    live = [each for each in state.groups.values() if each.name != SYSTEM_SHARD and not each.is_retired]
-    held = [each for each in live if node in each.voters]
-    health = placement.UP if not found.down_ms else placement.DEAD if node in membership.dead else placement.DOWN
+    live = [group for group in state.groups.values() if group.name != SYSTEM_SHARD and not group.is_retired]
+    held = [group for group in live if node in group.voters]
+    if not node_state.down_ms:
+        health = placement.UP
+    elif node in membership.dead:
+        health = placement.DEAD
+    else:
+        health = placement.DOWN
     return NodePlacement(
         node=node,
-        host=found.locality.host,
-        zone=found.locality.zone,
+        host=node_state.locality.host,
+        zone=node_state.locality.zone,
         state=placement.LEAVING if node in membership.leaving else health,
         free_bytes=None if report is None else report.free_bytes,
-        used_bytes=0 if report is None else sum([report.stores.get(each.name, 0) for each in held]),
+        used_bytes=0 if report is None else sum([report.stores.get(group.name, 0) for group in held]),
         replicas=len(held),
-        leaders=[each.leader for each in held].count(node),
-        down_ms=found.down_ms,
+        leaders=[group.leader for group in held].count(node),
+        down_ms=node_state.down_ms,
     )
 
 
@@ -71,12 +82,14 @@ def _group(state: ClusterState, group: GroupState) -> GroupPlacement:
 
 
 def _move(move: Move) -> MoveInfo:
+    """Describes a move that has ended."""
     state = placement.CANCELLED if move.cancel_reason else placement.DONE
     info = MoveInfo(move.id, move.kind, move.group, move.source, move.target, move.reason, state, move.begun_ms)
     return replace(info, ended_ms=move.ended_ms, phase=move.cancel_reason)
 
 
 def _running(move: Move, group: GroupState, reports: dict[int, NodeReport]) -> MoveInfo:
+    """Describes a running move, with the phase that its group's members and its leader's report show."""
     info = replace(_move(move), state=placement.RUNNING)
     report = reports[group.leader].leads.get(group.name) if group.leader in reports else None
     if report is None:

@@ -22,6 +22,12 @@ ENTRY_OVERHEAD = 24  # the approximate number of bytes that an entry adds to a m
 
 
 class Acceptor:
+    """Holds a replica's promise and its log, and puts a record of each change into its `outbox`.
+
+    It is rebuilt from the journal's `records`. `promised` is the highest promised ballot. `entries` has the entries by
+    slot, from `first_slot` to `last_slot`, and may have gaps above `chosen`. `joined` is None for an initial member.
+    """
+
     __slots__ = (
         "_journalled_chosen", "_max_bytes", "_unrecorded", "ballots", "base_epoch", "chosen", "entries", "first_slot",
         "joined", "last_slot", "outbox", "promised",
@@ -47,6 +53,7 @@ class Acceptor:
 
     # -- promises and acceptances
     def promise(self, ballot: int) -> None:
+        """Promises to accept nothing below `ballot`, which must exceed the current promise."""
         assert ballot > self.promised, "a promise must rise"
         self._record_appended()
         self.promised = ballot
@@ -80,15 +87,15 @@ class Acceptor:
         """Marks the entries accepted under `ballot` as chosen, up to the slot that its leader reports as `chosen`. A
         membership change is recorded as chosen before it takes effect, because the old members may then disappear."""
         slot = self.chosen + 1
-        changed = 0
+        first_change_slot = 0
         while slot <= chosen and self.ballots.get(slot) == ballot:
             if self.entries[slot].data.startswith(CONFIG_CHANGE_PREFIX):
-                changed = changed or slot
+                first_change_slot = first_change_slot or slot
             del self.ballots[slot]
             slot += 1
         self.chosen = slot - 1
-        if changed:
-            self.outbox.touch(changed)
+        if first_change_slot:
+            self.outbox.touch(first_change_slot)
             self._record_appended()
             self._write_chosen()
 
@@ -107,7 +114,9 @@ class Acceptor:
     def trim(self, slot: int) -> None:
         """Drops the entries up to `slot`, which the store holds durably."""
         assert self.first_slot <= slot <= self.chosen, "the slot to trim must be chosen and in the log"
-        self.base_epoch = max(self.base_epoch, *(self.entries[each].epoch for each in range(self.first_slot, slot + 1)))
+        self.base_epoch = max(
+            self.base_epoch, *(self.entries[trimmed].epoch for trimmed in range(self.first_slot, slot + 1))
+        )
         self._drop_through(slot)
 
     def install(self, applied: LogPosition) -> None:
@@ -120,13 +129,14 @@ class Acceptor:
         self._drop_through(applied.slot)
 
     def _drop_through(self, slot: int) -> None:
-        for each in range(self.first_slot, slot + 1):
-            self.entries.pop(each, None)
+        for dropped in range(self.first_slot, slot + 1):
+            self.entries.pop(dropped, None)
         self.first_slot = slot + 1
         self._record_appended()
         self.outbox.records.append(Trimmed(slot, self.base_epoch))
 
     def state_records(self, entries: bool) -> list[Record]:
+        """Implements `ReplicatedLog.state_records`."""
         records: list[Record] = [self.joined] if self.joined is not None else []
         records += [PromiseRecord(self.promised), Trimmed(self.first_slot - 1, self.base_epoch)]
         chosen = [self.entries[slot] for slot in range(self.first_slot, self.chosen + 1)]
@@ -137,8 +147,11 @@ class Acceptor:
         return [*records, ChosenRecord(self.chosen)]
 
     def tombstone(self, chosen: LogPosition) -> list[Record] | None:
-        """Later slots that were accepted under a ballot below `chosen.epoch` may be forgotten: the phase 1 of that
-        epoch has shown that no lower ballot can choose them."""
+        """Implements `ReplicatedLog.tombstone`.
+
+        Later slots that were accepted under a ballot below `chosen.epoch` may be forgotten: the phase 1 of that epoch
+        has shown that no lower ballot can choose them.
+        """
         later_ballots = [ballot for slot, ballot in self.ballots.items() if slot > chosen.slot]
         if self.chosen > chosen.slot or any(ballot >= chosen.epoch for ballot in later_ballots):
             return None
@@ -203,6 +216,7 @@ class Acceptor:
             appended = appended[taken:]
 
     def _count_fitting(self, entries: list[Entry]) -> int:
+        """Returns how many of the first entries fit into one record, which is at least one."""
         size = 0
         for count, entry in enumerate(entries):
             size += len(entry.data) + ENTRY_OVERHEAD
@@ -245,4 +259,8 @@ class Acceptor:
             self.joined = record
 
     def _untrimmed(self, entries: list[Entry]) -> list[Entry]:
-        return entries if entries[0].slot >= self.first_slot else [e for e in entries if e.slot >= self.first_slot]
+        return (
+            entries
+            if entries[0].slot >= self.first_slot
+            else [entry for entry in entries if entry.slot >= self.first_slot]
+        )

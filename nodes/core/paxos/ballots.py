@@ -14,6 +14,7 @@ def ballot_of(number: int, node: int) -> int:
 
 
 def node_of(ballot: int) -> int:
+    """Returns the node that owns the ballot."""
     return ballot & 255
 
 

@@ -58,6 +58,7 @@ class PrepareRound:
         return [(node, Prepare(self.ballot, self.from_slot)) for node in new]
 
     def unanswered(self) -> list[tuple[int, Message]]:
+        """Returns a Prepare for the next page of each voter whose answer is incomplete."""
         return [(node, Prepare(self.ballot, slot)) for node, slot in self._next_slot.items() if slot]
 
     def add_promise(self, sender: int, page: Promise) -> bool:
@@ -73,18 +74,22 @@ class PrepareRound:
         return sum(self._next_slot.get(node) == 0 for node in members.voters) >= members.quorum
 
     def recovered(self, local: Iterable[Proposal], chosen: int) -> tuple[list[Entry], list[Entry]]:
-        """Returns the consecutive entries above `chosen` in two lists: those already chosen, and those to propose."""
+        """Returns the consecutive entries above `chosen` in two lists: those already chosen, and those to propose.
+
+        `local` has the proposals of this node's own acceptor.
+        """
         best: dict[int, Proposal] = {}
-        complete = [found for node, found in self._proposals.items() if self._next_slot[node] == 0]
+        complete = [proposals for node, proposals in self._proposals.items() if self._next_slot[node] == 0]
         for answer in (local, *complete):
             for proposal in answer:
                 slot = proposal.entry.slot
                 if slot > chosen and (slot not in best or best[slot].ballot < proposal.ballot):
                     best[slot] = proposal
-        first = chosen + 1
-        while first in best and best[first].ballot == CHOSEN:
-            first += 1
+        first_open = chosen + 1
+        while first_open in best and best[first_open].ballot == CHOSEN:
+            first_open += 1
         # An acceptor may learn more between two pages. Chosen entries above an open slot are simply proposed again.
-        return [best[slot].entry for slot in range(chosen + 1, first)], [
-            best[slot].entry if slot in best else Entry(slot, 0, b"") for slot in range(first, max(best, default=0) + 1)
-        ]
+        learnt = [best[slot].entry for slot in range(chosen + 1, first_open)]
+        open_slots = range(first_open, max(best, default=0) + 1)
+        reproposed = [best[slot].entry if slot in best else Entry(slot, 0, b"") for slot in open_slots]
+        return learnt, reproposed

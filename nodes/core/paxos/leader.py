@@ -34,8 +34,8 @@ class PeerProgress:
         self.inflight: deque[tuple[int, int]] = deque()  # (last slot, bytes) of each unanswered batch
         self.inflight_bytes = 0
         self.stalled_ticks = 0  # how long the leader has waited for an answer that advances `accepted`
-        self.idle_ticks = 0
-        self.round = 0
+        self.idle_ticks = 0  # the time since its last answer
+        self.round = 0  # the last read round that it has answered
         self.needs_snapshot = False  # the peer asked for entries that the leader has trimmed
         self.deliverable_slot = NO_STORE  # the peer reports this when it answers a heartbeat
         self.durable_slot = 0  # the peer holds all entries up to this slot
@@ -67,6 +67,7 @@ class PeerProgress:
         self.next_slot = max(self.next_slot, self.accepted + 1)
 
     def _raise_accepted(self, last: int) -> None:
+        """Raises `accepted` to `last`, and on through the `ranges` that then follow without a gap."""
         if last <= self.accepted:
             return
         self.accepted = last
@@ -79,6 +80,7 @@ class PeerProgress:
         return bool(self.inflight) or self.accepted + 1 < self.next_slot
 
     def sent(self, entries: list[Entry]) -> None:
+        """Records that a batch of consecutive entries was sent to the peer."""
         if not self.has_unacknowledged():
             self.stalled_ticks = 0
         size = sum(len(entry.data) + ENTRY_OVERHEAD for entry in entries)
@@ -87,6 +89,7 @@ class PeerProgress:
         self.next_slot = entries[-1].slot + 1
 
     def retransmit(self) -> None:
+        """Treats all unanswered batches as lost, so that they are sent again."""
         self.next_slot = self.accepted + 1
         self.inflight.clear()
         self.inflight_bytes = self.stalled_ticks = 0
@@ -121,7 +124,7 @@ class Leader:
         return self._configurations[0]
 
     def is_config_stable(self, own_known_slot: int) -> bool:
-        """Implements `ReplicatedLog.is_config_stable`."""
+        """Implements `ReplicatedLog.is_config_stable`. `own_known_slot` is this node's `PeerProgress.known_slot`."""
         known_slot = self._majority_of(own_known_slot, [peer.known_slot for peer in self._voting])
         return len(self._configurations) == 1 and known_slot >= self.configuration.slot
 
@@ -139,12 +142,18 @@ class Leader:
         self._update_members(chosen)
 
     def _update_members(self, chosen: int) -> None:
+        """Updates the peers to the members of all configurations. Only the voters of the first one count for a
+        majority.
+        """
         previous = self.peers
-        nodes = dict.fromkeys(node for each in self._configurations for node in each.members.others(self._me))
+        nodes = dict.fromkeys(
+            node for configuration in self._configurations for node in configuration.members.others(self._me)
+        )
         self.peers = {node: previous.get(node) or PeerProgress(chosen) for node in nodes}
         voters = self.configuration.members.voters
         self._voting = [self.peers[node] for node in voters if node != self._me]
-        self._is_voter, self._quorum = self._me in voters, self.configuration.members.quorum
+        self._is_voter = self._me in voters
+        self._quorum = self.configuration.members.quorum
 
     def _majority_of(self, local: int, others: list[int]) -> int:
         """Returns the largest value that a majority of the voters has reached."""
@@ -182,7 +191,10 @@ class Leader:
                 yield node, message
 
     def chosen(self, own_durable: int, before: int) -> int:
-        """Returns the slot up to which a majority has accepted all entries. `before` is the previous value."""
+        """Returns the slot up to which a majority has accepted all entries. `before` is the previous value.
+
+        The membership changes up to that slot take effect, and the peers are sent no more of these entries.
+        """
         chosen = max(before, self._majority_of(own_durable, [peer.accepted for peer in self._voting]))
         while len(self._configurations) > 1 and chosen >= self._configurations[1].slot:
             chosen = self._configurations[1].slot  # the new members choose all later slots
@@ -219,7 +231,9 @@ class Leader:
 
     # -- time
     def tick(self, now: int) -> bool:
-        """Returns False if no majority has answered within the leader timeout, which ends this leadership."""
+        """Advances the timers. Returns False if no majority has answered within the leader timeout, which ends this
+        leadership.
+        """
         self.heartbeat_due |= self._timing.is_heartbeat_tick(now)
         for peer in self.peers.values():
             peer.idle_ticks += 1

@@ -16,7 +16,11 @@ from nodes.core.replicated_log import LogPosition
 
 
 class Learner:
-    """`delivered` is the last delivered slot, and `epoch` is the newest epoch up to it."""
+    """Hands the acceptor's chosen entries to the state machine.
+
+    `delivered` is the last delivered slot, `epoch` the newest epoch up to it, and `configuration` has the members as of
+    that slot.
+    """
 
     __slots__ = ("_acceptor", "_retry_at", "_retransmit", "configuration", "delivered", "epoch")
 
@@ -42,6 +46,7 @@ class Learner:
         return self.delivered < min(self._acceptor.chosen, self.deliverable()) and not self.needs_snapshot
 
     def deliver(self) -> list[Entry]:
+        """Returns the entries that have become deliverable since the last call."""
         if not self.has_more():
             return []
         last = self.deliverable()
@@ -72,20 +77,22 @@ class Learner:
         """Returns the members in effect after the chosen prefix, followed by each change that would take effect among
         the consecutive entries `above` that prefix."""
         retained = [self._acceptor.entries[slot] for slot in range(self.delivered + 1, self._acceptor.chosen + 1)]
-        found = [self.configuration]
+        configurations = [self.configuration]
         epoch = self.epoch
         for entry in (*retained, *above):
             if entry.epoch < epoch:
                 continue  # this entry is delivered as a no-op
             epoch = entry.epoch
-            if entry.data.startswith(CONFIG_CHANGE_PREFIX) and entry.slot > found[-1].slot:
-                if entry.slot <= self._acceptor.chosen:
-                    found.clear()
-                found.append(Configuration(entry.slot, decode_members(entry.data)))
-        return found
+            if entry.data.startswith(CONFIG_CHANGE_PREFIX) and entry.slot > configurations[-1].slot:
+                if entry.slot <= self._acceptor.chosen:  # a chosen change replaces all earlier members
+                    configurations.clear()
+                configurations.append(Configuration(entry.slot, decode_members(entry.data)))
+        return configurations
 
     def should_fetch(self, chosen: int, now_ticks: int) -> bool:
-        """Returns whether entries up to `chosen` are missing and were not requested recently."""
+        """Returns whether entries up to `chosen` are missing and were not requested recently. The caller must then
+        request them.
+        """
         if self._acceptor.chosen >= chosen or now_ticks < self._retry_at:
             return False
         self._retry_at = now_ticks + self._retransmit

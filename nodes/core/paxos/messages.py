@@ -10,6 +10,7 @@
     hand over   TakeOver(ballot)           ───>   starts phase 1 at once
 
 Ballots are integers (ballots.py), and slots count from 1. See Lamport, Paxos Made Simple, sections 2.2 and 3.
+A *case* such as P04 names a tested scenario. Most of them are transcripts in tests/scripts/paxos/.
 """
 
 from __future__ import annotations
@@ -28,7 +29,9 @@ class Proposal(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 class PreVoteRequest(msgspec.Struct, array_like=True, frozen=True, tag=150):
-    """Requests a pre-vote, which changes no state. The sender knows all slots up to `chosen` to be chosen."""
+    """Requests a pre-vote, which changes no state. `attempt` is a random number that the answer repeats. The sender
+    knows all slots up to `chosen` to be chosen.
+    """
 
     attempt: int
     chosen: int
@@ -86,7 +89,9 @@ class Heartbeat(msgspec.Struct, array_like=True, frozen=True, tag=156):
 
 
 class HeartbeatReply(msgspec.Struct, array_like=True, frozen=True, tag=157):
-    """Confirms that the sender had promised nothing above `ballot` when `round` arrived, and reports its wall clock."""
+    """Confirms that the sender had promised nothing above `ballot` when `round` arrived, and reports its wall clock. It
+    has the entries up to `chosen` durably, and knows them to be chosen.
+    """
 
     ballot: int
     round: int

@@ -12,7 +12,7 @@ from typing import Any
 from nodes.core.paxos.messages import Message, Record
 from nodes.core.replicated_log import LogEffects
 
-NO_SLOT = 1 << 62
+NO_SLOT = 1 << 62  # exceeds every slot
 
 
 class PaxosOutbox:
@@ -28,10 +28,12 @@ class PaxosOutbox:
         self.sends: list[tuple[int, Message]] = []
         self.sends_after_sync: list[tuple[int, Message]] = []
         self.durable_ballot = ballot
-        self._last_seq = 0
+        self._last_seq = 0  # the last write that was handed to the journal
         self._durable_seq = 0
-        self._low_slot = NO_SLOT
-        self._pending: deque[tuple[int, int, int]] = deque()  # (write_seq, lowest slot, promised ballot)
+        self._low_slot = NO_SLOT  # the lowest slot in the records of the next drain
+        # Each write that is not durable yet has its (write_seq, lowest slot, promised ballot) here.
+        self._pending: deque[tuple[int, int, int]] = deque()
+        # Each list of messages waits until the write with its write_seq is durable.
         self._deferred: deque[tuple[int, list[tuple[int, Message]]]] = deque()
 
     def touch(self, slot: int) -> None:
@@ -40,7 +42,7 @@ class PaxosOutbox:
             self._low_slot = slot
 
     def durable_slot(self) -> int:
-        """Returns the slot up to which all held entries are durable."""
+        """Returns the slot up to which all held entries are durable. It exceeds the log if none waits for the disk."""
         low_slot = self._low_slot
         for _, low, _ in self._pending:
             if low < low_slot:
@@ -82,5 +84,6 @@ class PaxosOutbox:
         return bool(self._deferred) and self._deferred[0][0] <= self._durable_seq
 
     def _release(self, effects: LogEffects) -> None:
+        """Moves the deferred messages whose records have become durable into `effects`."""
         while self._has_releasable():
             effects.sends.extend(self._deferred.popleft()[1])

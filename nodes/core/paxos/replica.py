@@ -2,6 +2,7 @@
 
 A follower that hears no leader for a random timeout starts a pre-vote. If a majority agrees, it runs phase 1 for all
 slots not known to be chosen. It then proposes the entries that it found, appends a no-op, and leads.
+nodes/core/replicated_log.py defines the terms, and messages.py has a chart of the protocol.
 
 *Invariants*: a message with a ballot below the promised one changes nothing. A leader steps down when it learns of a
 higher ballot. A node sends its ballot only after it has durably promised it. A node cannot lead if it lacks entries
@@ -43,15 +44,18 @@ from nodes.core.paxos.messages import (
 from nodes.core.replicated_log import NO_STORE, START, LogEffects, LogPosition, NotLeader, ReplicatedLog, Timing
 from txstore.protocol.ids import MAX_NODE
 
-FAST_ELECTION_TICKS = (
-    4  # the longest election timeout after a sign of trouble, such as a broken connection to the leader
-)
+# This is the longest election timeout after a sign of trouble, such as a broken connection to the leader.
+FAST_ELECTION_TICKS = 4
 MAX_UNRECORDED_CHOSEN = 64  # once the journal's chosen slot lags by this many slots, it gets a record of its own
-NEVER = 1 << 30  # ticks
+NEVER = 1 << 30  # a number of ticks or slots that is never reached
 
 
 class PaxosReplica(ReplicatedLog):
-    """The epoch is the ballot. The constructor raises ValueError unless all members are node numbers 1..255."""
+    """Runs one replica of a Multi-Paxos group, by connecting its acceptor, its learner and its current role.
+
+    The role is None for a follower, and otherwise a pre-vote, phase 1, or the leader. The epoch is the ballot.
+    `LogFactory` describes the arguments. The constructor raises ValueError unless all members are node numbers 1..255.
+    """
 
     def __init__(
         self,
@@ -81,10 +85,10 @@ class PaxosReplica(ReplicatedLog):
         self._now_ticks = 0
         self._leader_idle_ticks = NEVER  # the time since the last message from a leader
         self._was_transferred = False
-        self._wait_ticks = rng.randint(1, 3) if preferred else self._timeout()
-        self._resend_ticks = 0
+        self._wait_ticks = rng.randint(1, 3) if preferred else self._timeout()  # the time until the next pre-vote
+        self._resend_ticks = 0  # the time since a candidate last sent its requests
         self._clocks_ms = {me: 0}
-        self._pending_heartbeat: Heartbeat | None = None
+        self._pending_heartbeat: Heartbeat | None = None  # its answer waits for this node's heartbeat tick
         self._last_acked = (0, 0)  # (ballot, round) of the last answered heartbeat
         self._handlers: dict[type, Callable[[int, Any], None]] = {
             PreVoteRequest: self._on_pre_vote_request,
@@ -120,7 +124,7 @@ class PaxosReplica(ReplicatedLog):
 
     def _on_heartbeat_tick(self) -> None:
         if self._acceptor.unrecorded_chosen() >= MAX_UNRECORDED_CHOSEN:
-            self._acceptor.write_records(0)
+            self._acceptor.write_records(max_lag=0)
         if self._pending_heartbeat is not None:
             self._ack_heartbeat(self._pending_heartbeat)
 
@@ -198,7 +202,7 @@ class PaxosReplica(ReplicatedLog):
         effects.entries = self._learner.deliver()
         if isinstance(role, Leader):
             self._take_confirmed(role)
-        self._acceptor.write_records(NEVER)
+        self._acceptor.write_records(max_lag=NEVER)
         self._outbox.drain_into(effects, self._acceptor.promised)
         effects.reads = self._reads
         self._reads = []
@@ -291,9 +295,11 @@ class PaxosReplica(ReplicatedLog):
 
     # -- following
     def _timeout(self) -> int:
+        """Draws a random election timeout, in ticks."""
         return self._rng.randint(self._timing.election_min, self._timing.election_max)
 
     def _wait_at_most(self, ticks: int) -> None:
+        """Shortens the election timeout to a random one of at most `ticks`."""
         self._wait_ticks = min(self._wait_ticks, self._rng.randint(1, ticks))
 
     def _become_follower(self, leader: int | None) -> None:
@@ -319,7 +325,7 @@ class PaxosReplica(ReplicatedLog):
         role = self._role
         if isinstance(role, PrepareRound | Leader) and role.ballot == message.ballot < message.promised:
             self._become_follower(None)
-            # A live rival is heard before then; an old promise is simply outbid.
+            # If the higher ballot has a live leader, this node hears from it before then. Otherwise it bids higher.
             self._wait_at_most(FAST_ELECTION_TICKS)
 
     # -- pre-vote
@@ -328,7 +334,9 @@ class PaxosReplica(ReplicatedLog):
         return self._learner.configuration.members
 
     def _may_campaign(self) -> bool:
-        """Voters may campaign. So may a removed member that still runs, as others may lack entries it has trimmed."""
+        """Returns whether this replica has its store and is a voter. A removed member that still runs may campaign too,
+        because the others may lack entries that it has trimmed.
+        """
         return self._me in self._members.voters + self._members.former and not self._learner.needs_snapshot
 
     def _start_pre_vote(self) -> None:
@@ -343,6 +351,7 @@ class PaxosReplica(ReplicatedLog):
 
     def _on_pre_vote_request(self, sender: int, message: PreVoteRequest) -> None:
         misses_leader = self._leader_idle_ticks >= self._timing.leader_timeout or sender == self._leader
+        # The candidate would ask for entries that this acceptor has trimmed.
         is_behind = message.chosen < self._acceptor.first_slot - 1
         # A leader that starts a pre-vote has stepped down, so its followers may grant it.
         granted = misses_leader and not is_behind and not isinstance(self._role, Leader)
@@ -371,6 +380,7 @@ class PaxosReplica(ReplicatedLog):
         self._outbox.sends_after_sync.extend(role.prepares(self._members))
 
     def _on_prepare(self, sender: int, message: Prepare) -> None:
+        """Promises the ballot unless a higher one is promised, and answers with one page of the accepted entries."""
         if node_of(message.ballot) != sender:
             return
         if message.ballot < self._acceptor.promised:
@@ -389,7 +399,9 @@ class PaxosReplica(ReplicatedLog):
         if not isinstance(role, PrepareRound) or role.ballot != message.ballot:
             return
         if message.trimmed >= role.from_slot:
-            return  # the others may still form a majority, and the sender cannot lead if it has lost its store
+            # The answer lacks chosen entries, so it does not count. The candidate goes on, because the others may still
+            # form a majority, and the sender cannot lead if it has lost its store.
+            return
         if not role.add_promise(sender, message):
             return
         self._wait_ticks = self._timeout()
@@ -398,6 +410,9 @@ class PaxosReplica(ReplicatedLog):
         self._lead_if_prepared(role)
 
     def _lead_if_prepared(self, role: PrepareRound) -> None:
+        """Becomes the leader once its own promise is durable, and a majority of each configuration in the recovered
+        entries has answered completely.
+        """
         if self._outbox.durable_ballot != role.ballot or not role.has_quorum(self._members):
             return
         assert self._acceptor.promised == role.ballot, "the candidate has promised another ballot"
@@ -460,8 +475,10 @@ class PaxosReplica(ReplicatedLog):
         self._step_down_if_removed(role)
 
     def _step_down_if_removed(self, role: Leader) -> None:
-        """If an earlier leader's change has removed this one, it leads until that change is settled. It then hands
-        over, because otherwise other removed nodes that do not know of their removal could win every election."""
+        """Hands over if an earlier leader's change has removed this one, once that change is settled.
+
+        Without the handover, other removed nodes that do not know of their removal could win every election.
+        """
         if role.is_removed and role.is_config_stable(self._learner.delivered):
             self._send_take_over(role)
             self._become_follower(None)
@@ -520,10 +537,12 @@ class PaxosReplica(ReplicatedLog):
 
     # -- learning
     def _learn_up_to(self, leader: int, chosen: int) -> None:
+        """Asks `leader` for the entries up to `chosen` that are missing here."""
         if self._learner.should_fetch(chosen, self._now_ticks):
             self._send(leader, Learn(self._acceptor.chosen + 1))
 
     def _on_learn(self, sender: int, message: Learn) -> None:
+        """Sends a page of chosen entries. A leader also notes whether the sender needs a snapshot instead."""
         if isinstance(self._role, Leader) and sender in self._role.peers:
             self._role.peers[sender].needs_snapshot = message.from_slot < self._acceptor.first_slot
         if self._acceptor.first_slot <= message.from_slot <= self._acceptor.chosen:
@@ -541,6 +560,7 @@ class PaxosReplica(ReplicatedLog):
         self._outbox.sends.append((node, message))
 
     def _resend(self, role: PreVoteRound | PrepareRound) -> None:
+        """Counts a tick, and repeats a candidate's unanswered requests when that is due."""
         self._resend_ticks += 1
         if self._resend_ticks >= self._timing.retransmit:
             self._resend_ticks = 0

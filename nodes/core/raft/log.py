@@ -31,6 +31,8 @@ def _epoch_of(entry: Entry) -> int:
 
 
 class RaftLog:
+    """Holds a replica's entries since the last compaction, and the members that they name."""
+
     __slots__ = (
         "_configurations", "_entries", "_unsynced", "base_epoch", "durable_slot", "first_slot", "highest_slot",
         "last_slot", "unrecorded_slot",
@@ -40,7 +42,7 @@ class RaftLog:
         self, base: LogPosition = START, highest_slot: int = 0, config: Configuration = EMPTY_CONFIGURATION
     ) -> None:
         """`highest_slot` covers the records of this replica's earlier logs. `config` holds the initial members."""
-        self._configurations = [config]  # membership entries follow in slot order
+        self._configurations = [config]  # the members of each later membership entry follow, in slot order
         self.highest_slot = max(base.slot, highest_slot)
         self.first_slot = base.slot + 1
         self.base_epoch = base.epoch
@@ -104,10 +106,10 @@ class RaftLog:
         begin = first - self.first_slot
         size = 0
         for index in range(begin, len(self._entries)):
-            more = len(self._entries[index].data)
-            if size + more > max_bytes and index > begin:
+            entry_size = len(self._entries[index].data)
+            if size + entry_size > max_bytes and index > begin:
                 return self._entries[begin:index], size
-            size += more
+            size += entry_size
         return self._entries[begin:], size
 
     def last_slot_below(self, slot: int, epoch: int) -> int:
@@ -165,7 +167,7 @@ class RaftLog:
         """Sets the members as of a chosen slot, overriding all entries up to that slot."""
         self._configurations = [
             newer(self._configurations[0], configuration),
-            *(each for each in self._configurations[1:] if each.slot > configuration.slot),
+            *(later for later in self._configurations[1:] if later.slot > configuration.slot),
         ]
 
     @property
@@ -202,9 +204,9 @@ class RaftLog:
 
 def is_contiguous(entries: Iterable[Entry]) -> bool:
     """Returns whether the slots are consecutive and the epochs never decrease."""
-    before: Entry | None = None
+    previous: Entry | None = None
     for entry in entries:
-        if before is not None and (entry.slot != before.slot + 1 or entry.epoch < before.epoch):
+        if previous is not None and (entry.slot != previous.slot + 1 or entry.epoch < previous.epoch):
             return False
-        before = entry
+        previous = entry
     return True

@@ -12,7 +12,8 @@
 
 `term` is the sender's current term, except in `RequestPreVote`, which names the term that it would start. An entry's
 `epoch` is the term in which it was first proposed. "The Raft paper" is Ongaro and Ousterhout, In Search of an
-Understandable Consensus Algorithm. "The dissertation" is Ongaro, Consensus: Bridging Theory and Practice.
+Understandable Consensus Algorithm. "The dissertation" is Ongaro, Consensus: Bridging Theory and Practice. A *case* such
+as R05 names a tested scenario. Most of them are transcripts in tests/scripts/raft/.
 
 *Invariants*: messages have the tags 100..129, records have 130..149, and no tag is reused.
 A follower that needs compacted entries gets a copy of the store instead (nodes/core/snapshot_transfer.py).
@@ -81,7 +82,9 @@ class Appended(msgspec.Struct, array_like=True, tag=105, frozen=True):
 
 
 class AppendRefused(msgspec.Struct, array_like=True, tag=106, frozen=True):
-    """The follower has no matching entry at `prev_slot`. The logs can agree only at or below the hint."""
+    """Reports that the follower has no matching entry at `prev_slot`. The logs can agree only at or below `hint_slot`,
+    where the follower's entry has `hint_epoch`.
+    """
 
     term: int
     prev_slot: int

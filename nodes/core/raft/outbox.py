@@ -18,6 +18,11 @@ from nodes.core.replicated_log import LogEffects
 
 
 class RaftOutbox:
+    """Holds the messages, records and read results that the next drain hands out.
+
+    `last_seq` is the number of the last write handed to the journal, and `durable_seq` that of the last durable one.
+    """
+
     __slots__ = (
         "_hard_state_seq", "compacted", "durable_seq", "hard_state", "last_seq", "reads", "sends", "sends_after_sync",
     )  # fmt: skip
@@ -27,10 +32,10 @@ class RaftOutbox:
         self.sends_after_sync: list[tuple[int, Any]] = []
         self.reads: list[tuple[int, bool]] = []
         self.hard_state: HardState | None = None  # This record waits for the next drain.
-        self.compacted: Compacted | None = None  # This one too. It precedes the entries, which may start after it.
+        self.compacted: Compacted | None = None  # This record waits too. It precedes the entries.
         self.last_seq = 0
         self.durable_seq = 0
-        self._hard_state_seq = 0
+        self._hard_state_seq = 0  # This write has the latest term and vote.
 
     @property
     def term_is_durable(self) -> bool:
@@ -42,6 +47,7 @@ class RaftOutbox:
         (self.sends if self.term_is_durable else self.sends_after_sync).append((to, message))
 
     def fail(self, tokens: list[int]) -> None:
+        """Reports that these read tokens cannot be confirmed."""
         self.reads += [(token, False) for token in tokens]
 
     def on_durable(self, write_seq: int) -> None:
@@ -73,7 +79,7 @@ class RaftOutbox:
             effects.records.append(self.hard_state)
             self.hard_state = None
             self._hard_state_seq = write_seq
-        if self.compacted is not None:
+        if self.compacted is not None:  # the entries may start after it
             effects.records.append(self.compacted)
             self.compacted = None
         if log.unrecorded_slot <= log.last_slot:

@@ -15,7 +15,10 @@ from nodes.core.replicated_log import NO_STORE
 
 
 class Progress:
-    """All times are in the leader's ticks."""
+    """Holds what the leader knows about one follower. All times are in the leader's ticks.
+
+    The follower durably has the leader's entries up to `match_slot`. `next_slot` is the first one to send next.
+    """
 
     __slots__ = ("match_slot", "next_slot", "needs_snapshot", "probing", "probe_sent", "inflight_bytes", "_inflight",
                  "sent_at", "last_contact", "round", "deliverable_slot")  # fmt: skip

@@ -1,7 +1,8 @@
 """Implements `ReplicatedLog` with Raft.
 
 `RaftReplica` holds the shared state and the rules for terms and votes. It always has one `Role`: follower, candidate or
-leader. As in the paper, `commit_index` is the last slot known to be chosen. See docs/architecture/3-replicated-logs.md.
+leader. As in the paper, `commit_index` is the last slot known to be chosen. nodes/core/replicated_log.py defines the
+terms, and messages.py explains the sources and the cases, such as R01. See docs/architecture/3-replicated-logs.md.
 
 *Invariants*: the term never decreases. Neither do the commit index and the delivered slot, except that a restart resets
 them to the store's applied slot. A term has at most one leader. Entries are delivered when they are chosen and durable
@@ -53,14 +54,15 @@ from nodes.core.replicated_log import (
 )
 from txstore.errors import Corrupt
 
-_NONE = -1
+_NONE = -1  # This stands for no slot, or no round.
 
+MAX_PROBE_BYTES = 1 << 20  # A probe carries no larger entry.
 
-MAX_PROBE_BYTES = 1 << 20
-
+# Maps (first slot, byte limit) to an Append and the size of its entries.
 _Batches = dict[tuple[int, int], tuple[Append, int]]
 
 _NEVER = -(1 << 60)  # This tick precedes all others.
+# These are the ranges of the preferred leader's first election timeout, and of the timeout after a leader is lost.
 _PREFERRED_TICKS = (1, 3)
 _LEADER_LOST_TICKS = (1, 4)
 # Only every so many pre-votes ask for entries. They may be large, and may change the members for the worse.
@@ -71,7 +73,11 @@ _RESPONSES = frozenset({Appended, AppendRefused, HeartbeatReply, Vote, PreVote, 
 
 
 class RaftReplica(ReplicatedLog):
-    """`LogFactory` describes the arguments. The replica counts ticks from its construction."""
+    """Runs one replica of a Raft group. It keeps the term, the vote and the log, and leaves the rest to its `role`.
+
+    `LogFactory` describes the arguments. The replica counts ticks in `now` from its construction, and starts an
+    election at the tick `election_at`.
+    """
 
     def __init__(
         self,
@@ -96,12 +102,13 @@ class RaftReplica(ReplicatedLog):
         self._leader: int | None = None
         self._last_contact = _NEVER
         self._was_transferred = False
-        self.pre_votes = 0  # since the last leader
+        self.pre_votes = 0  # This counts the pre-votes that it has started since it last knew a leader.
         self._rng = rng
-        self._clocks: dict[int, int] = {}
+        self._clocks: dict[int, int] = {}  # These are the peers' reported wall times, in milliseconds.
         self._recover(records, applied, config)
         self.members = self.log.configuration.members
-        self.is_voter, self._quorum = me in self.members.voters, self.members.quorum
+        self.is_voter = me in self.members.voters
+        self._quorum = self.members.quorum
         self.role: Role = Follower(self)
         self.reset_election_timer()
         if preferred:
@@ -121,6 +128,7 @@ class RaftReplica(ReplicatedLog):
                 self._set_hard_state(applied.epoch, NO_VOTE)
 
     def _restart_log_after(self, applied: LogPosition) -> None:
+        """Replaces the log by an empty one that follows the store's applied slot."""
         self.log = RaftLog(applied, self.log.highest_slot, self.log.chosen_configuration)
         self.outbox.compacted = Compacted(*applied, emptied=True)
 
@@ -179,19 +187,19 @@ class RaftReplica(ReplicatedLog):
     # -- for nodes/replicas/quiescence.py
 
     def on_contact(self, peer: int, ago_ticks: int) -> None:
-        """Learns that `peer` still led or followed this replica at that time. This only moves timers."""
+        """Learns that `peer` still led or followed this replica `ago_ticks` ago. This only moves timers."""
         role = self.role
-        at = self.now - ago_ticks
+        contact_tick = self.now - ago_ticks
         if isinstance(role, Leader):
             if peer in role.peers:
-                role.peers[peer].last_contact = max(role.peers[peer].last_contact, at)
-        elif peer == self._leader and at > self._last_contact:
-            self._last_contact = at
+                role.peers[peer].last_contact = max(role.peers[peer].last_contact, contact_tick)
+        elif peer == self._leader and contact_tick > self._last_contact:
+            self._last_contact = contact_tick
             self.reset_election_timer()
             self.election_at += self.timing.grace - ago_ticks
 
     def skip(self, ticks: int) -> None:
-        """Catches up on the ticks that were left out."""
+        """Catches up on the ticks that were left out while the idle group was quiescent."""
         self.now += ticks
 
     @property
@@ -200,7 +208,7 @@ class RaftReplica(ReplicatedLog):
         return self._leader is not None and self.delivered_slot == self.log.last_slot
 
     def may_quiesce(self, live: list[int]) -> bool:
-        """Returns whether a settled replica needs no ticks while exactly these peers stay in contact."""
+        """Returns whether a settled replica needs no ticks while exactly the `live` peers stay in contact."""
         return self.role.may_quiesce(live) if isinstance(self.role, Leader) else self._leader in live
 
     # -- voting, in every role
@@ -221,8 +229,11 @@ class RaftReplica(ReplicatedLog):
             self.role.yield_to(sender)
 
     def _missing_entries(self, candidate: int, message: RequestPreVote) -> Append | None:
-        """A replica that cannot lead passes its longer log on, because it would otherwise block every election that
-        needs its vote. A candidate whom these entries remove is of more use without them."""
+        """Returns the next entries that a pre-candidate lacks, or None if it should get none.
+
+        A replica that cannot lead passes its longer log on, because it would otherwise block every election that needs
+        its vote. A candidate whom these entries remove is of more use without them.
+        """
         log = self.log
         slot = message.last_slot
         epoch = message.last_epoch
@@ -232,7 +243,9 @@ class RaftReplica(ReplicatedLog):
         return Append(self.term, slot, epoch, log.batch(slot + 1, self.timing.max_batch_bytes)[0], commit=0)
 
     def _on_request_vote(self, sender: int, message: RequestVote) -> None:
-        """A replica votes once per term, durably (case R01), and never for a less up-to-date log (R02). While it hears
+        """Grants or refuses a vote.
+
+        A replica votes once per term, durably (case R01), and never for a less up-to-date log (R02). While it hears
         from a leader it ignores requests (R12, R20), unless that leader asked for the election (R22). A learner answers
         too, because it may be a voter without knowing it yet (R21). The candidate decides whose votes count.
 
@@ -310,7 +323,8 @@ class RaftReplica(ReplicatedLog):
     def drain(self) -> LogEffects:
         self.role.flush()
         effects = self.outbox.collect(self.log)
-        effects.entries = self._deliver() if self.commit_index > self.delivered_slot and not self.needs_snapshot else []
+        may_deliver = self.commit_index > self.delivered_slot and not self.needs_snapshot
+        effects.entries = self._deliver() if may_deliver else []
         if isinstance(self.role, Leader):
             effects.reads += self.role.take_reads()
         return effects
@@ -322,7 +336,8 @@ class RaftReplica(ReplicatedLog):
         return self.log.between(first, self.delivered_slot)
 
     def needs_drain(self) -> bool:
-        if self.commit_index > self.delivered_slot < self.log.durable_slot and not self.needs_snapshot:
+        has_deliverable = self.delivered_slot < self.commit_index and self.delivered_slot < self.log.durable_slot
+        if has_deliverable and not self.needs_snapshot:
             return True
         return self.outbox.has_work(self.log) or self.role.has_work()
 
@@ -499,6 +514,7 @@ class RaftReplica(ReplicatedLog):
 
     def become_candidate(self, transfer: bool) -> None:
         """Starts a term and asks for votes. `transfer` means that the leader, possibly this replica, wants that."""
+        # A leader that stands again after a failed handover has not been handed anything.
         self._was_transferred = self._was_transferred and not self.is_leader
         self._become(Candidate(self, transfer))
 
@@ -521,7 +537,8 @@ class RaftReplica(ReplicatedLog):
 
 
 class Role:
-    """Follower, candidate and leader derive from this class (the Raft paper, figure 4).
+    """Defines the events that each role handles. Follower, candidate and leader derive from it (the Raft paper, figure
+    4).
 
     *Invariants*: a replica has exactly one role, and a role lasts at most one term. A role ignores messages for which
     it has no handler. It is never called after it has ended.
@@ -579,7 +596,7 @@ class Follower(Role):
     commit index never passes the prefix that is known to match the leader's log. All appends between two drains get one
     acknowledgement, once they are durable. See the Raft paper, section 5.3, and cases R03, R04 and R07.
 
-    Follows for all or part of one term. The leader may still be unknown.
+    One instance lasts for all or part of one term. The leader may still be unknown.
     """
 
     __slots__ = ("_matched_slot", "_pending_round", "_acked_round", "_is_reply_due")
@@ -588,7 +605,8 @@ class Follower(Role):
         super().__init__(replica)
         self.handlers = {Append: self.on_append, Heartbeat: self.on_heartbeat, TimeoutNow: self.on_timeout_now}
         self._matched_slot = _NONE  # The next drain acknowledges this slot.
-        self._pending_round = self._acked_round = _NONE
+        self._pending_round = _NONE  # This is the round of the newest heartbeat that is not answered yet.
+        self._acked_round = _NONE  # This is the round of the last answer.
         self._is_reply_due = False
 
     def tick(self) -> None:
@@ -614,6 +632,7 @@ class Follower(Role):
         self.replica.update_members()
         matched = message.prev_slot + len(message.entries)
         self._matched_slot = max(self._matched_slot, matched)
+        # Entries beyond this message may still differ from the leader's, so they do not count as chosen (case R07).
         self.replica.advance_commit(min(message.commit, matched))
 
     def on_heartbeat(self, sender: int, message: Heartbeat) -> None:
@@ -628,6 +647,7 @@ class Follower(Role):
             self.replica.take_over()
 
     def on_installed(self) -> None:
+        """Lets the next drain acknowledge the installed store, so that the leader goes on after it."""
         if self.replica.leader is not None:
             self._matched_slot = max(self._matched_slot, self.replica.log.base.slot)
 
@@ -682,7 +702,7 @@ class Campaign(Role, ABC):
     once it is durable. It sends RequestVote only when its term, its vote and the log that it describes are durable.
     See the Raft paper, section 5.2, and the dissertation, sections 9.6 and 3.10.
 
-    Asks all voters, counts their answers, and resends unanswered requests.
+    This base class of both roles asks all voters, and counts their answers.
     """
 
     __slots__ = ("_votes", "_requested_at")
@@ -713,7 +733,7 @@ class Campaign(Role, ABC):
         """Records an answer and returns whether a majority has now agreed."""
         members = self.replica.members
         self._votes[voter] = granted
-        return sum(self._votes.get(each, False) for each in members.voters) >= members.quorum
+        return sum(self._votes.get(node, False) for node in members.voters) >= members.quorum
 
 
 class PreCandidate(Campaign):
@@ -733,7 +753,7 @@ class PreCandidate(Campaign):
             self.replica.become_candidate(transfer=False)
         else:
             self._request_votes()
-            self._wants_entries = False
+            self._wants_entries = False  # repeated requests do not ask for entries again
 
     def on_pre_vote(self, sender: int, message: PreVote) -> None:
         if message.proposed != self.replica.term + 1:
@@ -744,7 +764,9 @@ class PreCandidate(Campaign):
             self.replica.become_candidate(transfer=False)
 
     def _extend_log(self, missing: Append) -> None:
-        """Begins again with the longer log, whose members may differ. Only a leader may replace entries."""
+        """Appends entries from a voter that cannot lead, and soon begins a new pre-vote, because the longer log may
+        name other members. Ignores entries that do not follow the last one: only a leader may replace entries.
+        """
         replica = self.replica
         log = self.replica.log
         if (missing.prev_slot, missing.prev_epoch) == (log.last_slot, log.last_epoch):
@@ -830,11 +852,11 @@ class Leader(Role):
         }
         log = replica.log
         self.peers: dict[int, Progress] = {}
-        self._voting: list[Progress] = []
+        self._voting: list[Progress] = []  # the peers that are voters
         self.reads = ReadIndexQueue()
-        self.noop_slot = log.last_slot + 1
+        self.noop_slot = log.last_slot + 1  # the slot of this leader's first entry
         self._heartbeat_due = True
-        self._transfer_to: int | None = None
+        self._transfer_to: int | None = None  # the successor, during a handover
         self._transfer_deadline = self._timeout_now_at = replica.now
         self._quickest: list[int] = []  # the voters that have answered a read's round in this tick, in that order
         self.on_members()
@@ -914,6 +936,7 @@ class Leader(Role):
 
     # -- events
     def tick(self) -> None:
+        """Steps down without a majority, and otherwise repeats heartbeats, the handover and unanswered entries."""
         now = self.replica.now
         timing = self.replica.timing
         silent_since = now - timing.leader_timeout
@@ -979,6 +1002,7 @@ class Leader(Role):
     def on_heartbeat_reply(self, sender: int, message: HeartbeatReply) -> None:
         progress = self.peers[sender]
         progress.last_contact = self.replica.now
+        # It is prompt if it is this peer's first answer to the latest round.
         is_prompt = progress.round < message.round == self.reads.round
         if is_prompt and sender not in self._quickest and sender in self.replica.members.voters:
             self._quickest.append(sender)
@@ -1017,6 +1041,7 @@ class Leader(Role):
         return self.reads.is_running and self.reads.is_ready(self._acked_round(), self.replica.deliverable_slot)
 
     def _acked_round(self) -> int:
+        """Returns the latest read round that a majority has answered, counting this replica."""
         rounds = [progress.round for progress in self._voting]
         return self.replica.majority_of([self.reads.round, *rounds])
 
@@ -1027,8 +1052,11 @@ class Leader(Role):
             self._heartbeat_due |= self._acked_round() < self.reads.round
 
     def _send_heartbeats(self) -> None:
-        """A read's round goes to the peers for which it has news, and to the voters. After the first round of a tick it
-        is *thrifty*: it asks only the quickest majority, as in Egalitarian Paxos (Moraru et al. 2013)."""
+        """Sends a regular heartbeat to all peers, or else begins the round of a read.
+
+        A read's round goes to the peers for which it has news, and to the voters. After the first round of a tick it is
+        *thrifty*: it asks only the quickest majority, as in Egalitarian Paxos (Moraru et al. 2013).
+        """
         replica = self.replica
         needed = replica.members.quorum - 1
         asked = self._quickest[:needed] if len(self._quickest) >= needed else list(replica.members.voters)
@@ -1057,17 +1085,18 @@ class Leader(Role):
                 return None
             # A probe is repeated until it is answered, so it must not carry an entry that takes longer to arrive.
             is_huge = progress.next_slot <= log.last_slot and log.size_at(progress.next_slot) > MAX_PROBE_BYTES
-            return (
-                timing.max_batch_bytes if self._is_active(progress) and not (progress.needs_snapshot or is_huge) else 0
-            )
+            has_entries = self._is_active(progress) and not (progress.needs_snapshot or is_huge)
+            return timing.max_batch_bytes if has_entries else 0
         if progress.next_slot > log.last_slot:
             return None
         free_window = progress.free_window(timing.max_inflight_bytes)
+        # With nothing in flight, even an entry that is larger than the window is sent.
         if progress.inflight_bytes > 0 and (free_window <= 0 or log.size_at(progress.next_slot) > free_window):
             return None
         return min(free_window, timing.max_batch_bytes)
 
     def _append_message(self, first: int, max_bytes: int) -> tuple[Append, int]:
+        """Returns an Append with entries from the slot `first` on, and their size. It has none if `max_bytes` is 0."""
         replica = self.replica
         log = self.replica.log
         entries, size = log.batch(first, max_bytes) if max_bytes else ([], 0)
@@ -1082,12 +1111,18 @@ class Leader(Role):
             self.replica.outbox.sends.append((peer, self._append_message(progress.next_slot, 0)[0]))
 
     def may_quiesce(self, live: list[int]) -> bool:
-        """The others must have timed out, so that `is_active` stays right without ticks."""
+        """Returns whether the `live` peers have the whole log and form a majority with this leader, and nothing waits.
+
+        All other peers must have timed out, so that `is_active` stays right without ticks.
+        """
         if self._transfer_to is not None or self.reads.is_running:
             return False
         for peer, progress in self.peers.items():
             is_complete = progress.match_slot == self.replica.log.last_slot and not progress.probing
-            if not (is_complete and self.is_caught_up(peer) if peer in live else not self._is_active(progress)):
+            if peer in live:
+                if not (is_complete and self.is_caught_up(peer)):
+                    return False
+            elif self._is_active(progress):
                 return False
         members = self.replica.members
         return 1 + sum([peer in members.voters for peer in live]) >= members.quorum
@@ -1109,6 +1144,7 @@ class Leader(Role):
         log = self.replica.log
         matches = [progress.match_slot for progress in self._voting]
         slot = replica.majority_of([log.durable_slot, *matches])
+        # Counting replicas chooses only entries of this term (the Raft paper, figure 8).
         if slot >= self.noop_slot:
             replica.advance_commit(slot)
 

@@ -36,11 +36,12 @@ from nodes.core.txn.messages import (
 from txstore.protocol import ids
 
 DETECTOR_GROUP = "c1"
-REPORT_TTL_TICKS = 20
+REPORT_TTL_TICKS = 20  # a report that is not renewed for this long is forgotten
 RETRY_TICKS = 4  # after this long, a request or a remedy counts as lost
 EAGER_EDGES = 200  # a larger graph is searched every RETRY_TICKS, and not after each report
 MAX_SEARCHED_EDGES = 5_000  # a search goes on to further cycles until it has looked at this many
 
+# These are the remedies, from the cheapest to the most expensive.
 SKIP_QUEUE, RESTART_STATEMENT, RETRY_REQUEST, ABORT, NO_REMEDY = range(5)
 
 Cycle = list[WaitEdge]
@@ -49,7 +50,11 @@ Reporter = tuple[int, str]  # a node, and a shard or GATEWAY
 
 
 class DeadlockDetector:
-    """Each leadership has its own instance, whose rounds follow `first_round`."""
+    """Collects the reported waits on the leader of DETECTOR_GROUP, confirms their cycles, and sends the remedies.
+
+    A *round* finds the cycles in the latest reports and asks their reporters again. It ends when all have answered, or
+    after RETRY_TICKS. Each leadership has its own instance, whose rounds follow `first_round`.
+    """
 
     def __init__(self, host: Host, first_round: int) -> None:
         self._host = host
@@ -58,10 +63,13 @@ class DeadlockDetector:
         self._round = first_round
         self._asked_at = 0
         self._unanswered: set[Reporter] = set()
-        self._suspects: list[Cycle] = []
-        self._repeated: set[WaitEdge] = set()
+        self._suspects: list[Cycle] = []  # the cycles that this round has to confirm
+        self._repeated: set[WaitEdge] = set()  # the edges in the answers to this round
 
     def on_report(self, report: WaitGraph) -> None:
+        """Stores a report. If no answer is outstanding, ends the round, and begins the next one unless the graph is
+        large.
+        """
         reporter = report.node, report.source
         self._reports[reporter] = self._host.now, report.edges
         if report.round == self._round and reporter in self._unanswered:
@@ -69,22 +77,34 @@ class DeadlockDetector:
             self._repeated.update(report.edges)
         if not self._unanswered:
             self._end_round()
-            if sum([len(each[1]) for each in self._reports.values()]) <= EAGER_EDGES:
+            if sum([len(edges) for _, edges in self._reports.values()]) <= EAGER_EDGES:
                 self._begin_round()
 
     def tick(self) -> None:
+        """Once the round has lasted RETRY_TICKS, forgets old reports, ends the round and begins the next one."""
         now = self._host.now
         if not self._reports or now - self._asked_at < RETRY_TICKS:
             return
-        self._reports = {key: each for key, each in self._reports.items() if now - each[0] < REPORT_TTL_TICKS}
+        self._reports = {
+            reporter: (arrived_at, edges)
+            for reporter, (arrived_at, edges) in self._reports.items()
+            if now - arrived_at < REPORT_TTL_TICKS
+        }
         self._end_round()
         self._begin_round()
 
     def _begin_round(self) -> None:
         self._round += 1
         self._asked_at = now = self._host.now
-        self._remedied = {edge: at for edge, at in self._remedied.items() if now - at < RETRY_TICKS}
-        reporters = {edge: key for key, each in self._reports.items() for edge in each[1] if edge not in self._remedied}
+        self._remedied = {
+            edge: remedied_at for edge, remedied_at in self._remedied.items() if now - remedied_at < RETRY_TICKS
+        }
+        reporters = {
+            edge: reporter
+            for reporter, (_, edges) in self._reports.items()
+            for edge in edges
+            if edge not in self._remedied
+        }
         self._suspects = find_cycles(list(reporters))
         self._unanswered = {reporters[edge] for cycle in self._suspects for edge in cycle}
         for node, source in sorted(self._unanswered):
@@ -98,6 +118,7 @@ class DeadlockDetector:
         self._repeated = set()
 
     def _break(self, cycle: Cycle) -> None:
+        """Sends the messages that apply the remedy to the first waiter of a confirmed cycle."""
         host = self._host
         remedy = _remedy(cycle, 0)
         for _, edges in self._reports.values():
@@ -115,48 +136,54 @@ class DeadlockDetector:
 
 
 def find_cycles(edges: Sequence[WaitEdge]) -> list[Cycle]:
-    """Returns cycles, of which each would remain after the remedies of the earlier ones."""
+    """Returns cycles of the graph, of which each would remain after the remedies of the earlier ones.
+
+    Each cycle is rotated so that it begins with the youngest member that has the cheapest remedy.
+    """
     graph: dict[bytes, dict[bytes, WaitEdge]] = {}
     for edge in edges:
         graph.setdefault(edge.waiter, {}).setdefault(edge.blocker, edge)
-    found: list[Cycle] = []
-    while len(found) * len(edges) <= MAX_SEARCHED_EDGES and (cycle := _any_cycle(graph)):
-        remedies = [_remedy(cycle, at) for at in range(len(cycle))]
+    cycles: list[Cycle] = []
+    while len(cycles) * len(edges) <= MAX_SEARCHED_EDGES and (cycle := _any_cycle(graph)):
+        remedies = [_remedy(cycle, index) for index in range(len(cycle))]
         cheapest = min(remedies)
-        first = max([(edge.priority, at) for at, edge in enumerate(cycle) if remedies[at] == cheapest])[1]
-        found.append(cycle[first:] + cycle[:first])
+        first = max([(edge.priority, index) for index, edge in enumerate(cycle) if remedies[index] == cheapest])[1]
+        cycles.append(cycle[first:] + cycle[:first])
         del graph[cycle[first].waiter]
-    return found
+    return cycles
 
 
 def _without_claims(cycle: Cycle) -> Cycle:
+    """Returns the cycle with only transactions as members: an edge to a named lock's claim leads on to the holder."""
     following = [*cycle[1:], cycle[0]]
     return [
-        replace(edge, blocker=after.blocker) if after.kind == CLAIM else edge
-        for edge, after in zip(cycle, following, strict=True)
+        replace(edge, blocker=next_edge.blocker) if next_edge.kind == CLAIM else edge
+        for edge, next_edge in zip(cycle, following, strict=True)
         if edge.kind != CLAIM
     ]
 
 
 def _any_cycle(graph: dict[bytes, dict[bytes, WaitEdge]]) -> Cycle:
+    """Returns one cycle of `graph`, which has the edges by waiter and then by blocker, or [] if there is none."""
     try:
         TopologicalSorter(graph).prepare()
     except CycleError as error:
+        # graphlib takes the blockers for predecessors, so it lists them first. Its first and last node are the same.
         members = error.args[1][::-1]
-        return [graph[members[at]][members[at + 1]] for at in range(len(members) - 1)]
+        return [graph[members[index]][members[index + 1]] for index in range(len(members) - 1)]
     return []
 
 
-def _remedy(cycle: Cycle, at: int) -> int:
-    """Returns the cheapest way in which the waiter of this edge can break the cycle."""
-    own = cycle[at]
-    incoming = cycle[at - 1]
-    if own.kind == QUEUE:
+def _remedy(cycle: Cycle, index: int) -> int:
+    """Returns the cheapest way in which the waiter of the edge at `index` can break the cycle."""
+    outgoing = cycle[index]
+    incoming = cycle[index - 1]
+    if outgoing.kind == QUEUE:
         return SKIP_QUEUE
-    if own.kind == NAMED_LOCK:
+    if outgoing.kind == NAMED_LOCK:
         return ABORT
     if incoming.kind != HOLDER:
         return NO_REMEDY
-    if own.statement and incoming.blocker_statement == own.statement:
+    if outgoing.statement and incoming.blocker_statement == outgoing.statement:
         return RESTART_STATEMENT
-    return ABORT if own.is_interactive else RETRY_REQUEST
+    return ABORT if outgoing.is_interactive else RETRY_REQUEST

@@ -16,8 +16,13 @@ FENCED = "fenced"  # the reason of an abort that a fence caused
 
 
 class PrepareTxn(msgspec.Struct, array_like=True, tag=40):
-    """Promises that any leader of this shard can commit the transaction, which consists of its spills and then
-    `images`. `locks` are (table, key, mode number). If it `is_tentative`, UnprepareTxn may follow."""
+    """Promises that any leader of this shard can commit the transaction, whose changes are its spills and then
+    `images`.
+
+    `locks` are (table, key, mode number). `rows` are the results of its fragments, with which a duplicate of the
+    Execute is answered. The transaction can only commit above `min_commit_ts`. If the entry `is_tentative`,
+    UnprepareTxn may follow.
+    """
 
     txn: bytes
     priority: bytes
@@ -72,8 +77,11 @@ class AdvanceWatermarks(msgspec.Struct, array_like=True, tag=47):
 
 
 class Spill(msgspec.Struct, array_like=True, tag=50):
-    """Installs images of one table at the oracle timestamp `ts`, hidden from snapshots until the transaction commits. A
-    transaction numbers its spills from 1 (spilling.py). It may have a schema change instead of images."""
+    """Moves uncommitted writes of a large transaction into the store (participant/spilling.py).
+
+    It installs `images` of one table at the oracle timestamp `ts`, hidden from snapshots until the transaction commits.
+    It may have a schema change in `ddl` instead of images. A transaction numbers its spills from 1.
+    """
 
     txn: bytes
     number: int
@@ -130,8 +138,10 @@ class ExpireDecisions(msgspec.Struct, array_like=True, tag=48):
 
 
 class FenceKey(msgspec.Struct, array_like=True, tag=49):
-    """Prevents any commit under this key, unless one has happened. `created_ts` is a fresh oracle timestamp. The entry
-    has no effect if `since` is set and is at or below the watermark."""
+    """Prevents any commit under this idempotency key, unless one has happened. `created_ts` is a fresh oracle
+    timestamp. The entry has no effect if `since` is set and is at or below the watermark, because an earlier commit may
+    then have been forgotten.
+    """
 
     key: bytes
     created_ts: int

@@ -1,7 +1,7 @@
-"""Filters out lookups of ids that cannot be in a store.
+"""Saves lookups of transaction ids that cannot be in a store, as a Bloom filter would.
 
-Almost every id that is looked up is newer than almost all stored ones. So the filter keeps the newest ids, and only an
-upper bound for the rest.
+Ids begin with their time, and almost every id that is looked up is newer than almost all stored ones. So the filter
+keeps the newest ids, and only an upper bound for the rest.
 
 *Invariant*: there are no false negatives. False positives occur, for example after a rollback or an expiry.
 """
@@ -12,7 +12,10 @@ MAX_RECENT = 4_096
 
 
 class IdFilter:
-    """`newest` is an upper bound for the ids in the store, or b"" if it has none."""
+    """Tells whether a store may have a record of a transaction id.
+
+    `newest` is an upper bound for the ids that the store has at the start, or b"" if it has none.
+    """
 
     __slots__ = ("_recent", "_upper_bound")
 
@@ -21,6 +24,7 @@ class IdFilter:
         self._recent: set[bytes] = set()
 
     def add(self, txn: bytes) -> None:
+        """Notes that the store has a record of `txn`. If the recent ids are too many, the upper bound replaces them."""
         if txn > self._upper_bound:
             self._recent.add(txn)
             if len(self._recent) > MAX_RECENT:

@@ -1,6 +1,7 @@
 """Defines the messages between gateways, participants and coordinators (docs/architecture/6-two-phase-commit.md).
 
-A transaction's *commit group* decides it and keeps its outcome. That is a coordinator group, or its only shard.
+A *gateway* is the node that drives a client's request, and a *participant* is a shard that the transaction uses. A
+transaction's *commit group* decides it and keeps its outcome. That is a coordinator group, or its only shard.
 
     gateway            shard leaders             coordinator group
       │ Execute(PREPARE) ─> locks, evaluate
@@ -20,7 +21,11 @@ A transaction's *commit group* decides it and keeps its outcome. That is a coord
 `Refused` answers an Execute that had no effect. A shard in doubt sends `InDoubt` to the gateway and then to the commit
 group, which answers with `Outcome`. Messages may be lost, duplicated, reordered or delayed; ids make them idempotent.
 
-Messages use the tags 1-39, log entries 40-59 (entries.py), the bootstrap 60-69, and the replicated logs 100 and up.
+In all messages, `txn` is a transaction id, `gateway` and `leader` are node numbers, and `request_id` matches an answer
+to its request. A *fragment* is the part of a statement that one shard runs (nodes/sql/schema.py).
+
+Messages use the tags 1-39, and some from 200 up. Log entries use 40-59 (entries.py), the bootstrap 60-69, and the
+replicated logs 100 and up.
 """
 
 from __future__ import annotations
@@ -34,12 +39,11 @@ from nodes.sql.schema import Fragment, SequenceState, ShardRows
 from txstore.errors import Conflict, ErrorInfo
 from txstore.protocol import ids
 
-# `Execute.finish` takes these values. KEEP_OPEN keeps locks and images in memory for the next step. CONFIRM
-# ends, without an entry, a transaction that wrote on no shard.
-COMMIT = 1
-PREPARE = 2
-KEEP_OPEN = 3
-CONFIRM = 4
+# `Execute.finish` takes these values. They say what the shard does after it has evaluated the fragments.
+COMMIT = 1  # commits on its own, because it is the transaction's only shard
+PREPARE = 2  # prepares and votes in a two-phase commit
+KEEP_OPEN = 3  # keeps the locks and row images in memory for the next step
+CONFIRM = 4  # ends, without a log entry, a transaction that wrote on no shard
 
 # `Execute.restart` takes these values. RELEASE gives up the locks of the statement. AWAIT then requests the locks that
 # it was waiting for, so that a real deadlock stays visible, and the statement does not run into the same wait again.
@@ -47,21 +51,35 @@ RELEASE = 1
 AWAIT = 2
 
 # `Refused.cause` takes these values. Only after NOT_LEADER may a duplicate of the Execute still run elsewhere.
+#   NOT_LEADER   This replica does not lead the shard.
+#   WOUNDED      An older transaction has aborted this one to get its lock.
+#   TIMED_OUT    The deadline has passed at the shard.
+#   STALE        The plan does not fit the shard's schema.
+#   FAILED       A statement has failed with `error`.
+#   ENDED        The transaction was aborted for the reason in `error`.
+#   BUSY         The shard has too many transactions, or its node refuses writes.
+#   TXN_TOO_OLD  The id is below the shard's `txn_horizon`.
+#   BEHIND       The replica has not applied the slot that a follower read needs.
+#   DEADLOCK     The transaction was aborted to break a deadlock.
+#   RETIRED      The shard has split.
 NOT_LEADER, WOUNDED, TIMED_OUT, STALE, FAILED, ENDED, BUSY, TXN_TOO_OLD, BEHIND, DEADLOCK, RETIRED = range(1, 12)
 
 
 class Execute(msgspec.Struct, array_like=True, tag=1):
     """Asks a shard to run `fragments` in order, within `timeout_ms`, and then to proceed as `finish` says.
 
-    In an interactive transaction, `step` counts the steps at the shard from 1. It builds on the images of step
-    `base_step` (0: none). `incarnation` repeats the first `StepResponse` (0: none yet), and `savepoints` lists the
-    steps to keep. The fragments fail if one wait for locks takes longer than `lock_timeout_ms` (0: no limit).
+    A one-shot request sends one Execute to each of its shards, with `step` 0. In an interactive transaction, `step`
+    counts the steps at the shard from 1. A step builds on the row images of step `base_step` (0: none). `incarnation`
+    repeats that of the first `StepResponse` (0: none yet), and `savepoints` lists the steps to which the transaction
+    may still roll back. The fragments fail if one wait for locks takes longer than `lock_timeout_ms` (0: no limit).
 
-    The steps of one `statement` have the same number. Two empty steps `restart` it after a deadlock.
-    A transaction `is_interactive` if a client holds it open. The server cannot retry it, so it is never wounded.
+    All steps of one SQL statement have the same number in `statement`. After a deadlock, two empty steps prepare the
+    statement for another try: one with `restart` RELEASE, and one with AWAIT. A transaction `is_interactive` if a
+    client holds it open. The server cannot retry such a transaction, so it is never wounded (aborted in favour of an
+    older one).
 
-    A step that `prepares` waits for no lock or worker. It is answered when its tentative PrepareTxn is applied.
-    A step that `probes` waits for its planned locks only if they name stored rows. Otherwise it fails with WOULD_WAIT.
+    A step that `prepares` waits for no lock or worker. It is answered when its tentative PrepareTxn is applied. A step
+    that `probes` waits for its planned locks only if they name stored rows. Otherwise it fails with WOULD_WAIT.
     """
 
     txn: bytes
@@ -83,7 +101,10 @@ class Execute(msgspec.Struct, array_like=True, tag=1):
 
 
 class Voted(msgspec.Struct, array_like=True, tag=2):
-    """Votes yes after PrepareTxn is applied. `rows` has one result for each fragment."""
+    """A shard votes yes with this message, after its PrepareTxn is applied.
+
+    `rows` has one result for each fragment, and `wrote` says whether the transaction changes anything on this shard.
+    """
 
     txn: bytes
     shard: str
@@ -92,10 +113,13 @@ class Voted(msgspec.Struct, array_like=True, tag=2):
 
 
 class StepResponse(msgspec.Struct, array_like=True, tag=24):
-    """Answers a `step` of an interactive transaction. The step changed nothing if `error` is set, or if `version`
-    >= 0 reports a stale plan. `incarnation` identifies this incarnation of the transaction by this leader.
-    `is_prepared` is a vote, which counts until the gateway sends another step. If it `may_spill`, the next step may
-    move writes to the store, and only a prepare can commit those."""
+    """Answers a `step` of an interactive transaction.
+
+    The step changed nothing if `error` is set, or if `version` >= 0 reports a stale plan. `incarnation` identifies the
+    state that this leader keeps for the transaction in memory. Later steps repeat it, so that a shard notices if that
+    state is lost. `is_prepared` is a vote, which counts until the gateway sends another step. With `may_spill`, the
+    next step may move writes to the store, and only a two-phase commit can commit those.
+    """
 
     txn: bytes
     shard: str
@@ -154,7 +178,9 @@ class Refused(msgspec.Struct, array_like=True, tag=4):
 
 
 class KeyBinding(msgspec.Struct, array_like=True, frozen=True):
-    """A commit binds this to its idempotency key: the request's digest, and the result for repeats (b"": too large)."""
+    """Holds what a commit stores under its idempotency `key`: the `digest` of the request, and the `result` with which
+    a repeated request is answered (b"" if the result is too large).
+    """
 
     key: bytes
     digest: bytes
@@ -238,17 +264,21 @@ class Wound(msgspec.Struct, array_like=True, tag=11):
     priority: bytes = b""  # the winner's priority, as the shard compares it
 
 
-HOLDER, QUEUE, INTERNAL_TXN = range(3)  # the blocker holds a lock, waits for it too, or works for the waiter
+# `WaitEdge.kind` takes these values. The blocker holds the lock (HOLDER), stands ahead in the lock's queue (QUEUE), or
+# is a transaction that the server runs for the waiter (INTERNAL_TXN).
+HOLDER, QUEUE, INTERNAL_TXN = range(3)
 # A named lock belongs to no transaction, so its claim stands in the graph between the waiter and the transaction that
 # the holder is blocked in. The waiter's edge has the lock's name as its key, and may also be of the kind QUEUE.
 NAMED_LOCK, CLAIM = range(3, 5)
 
 
 class WaitEdge(msgspec.Struct, array_like=True, frozen=True):
-    """At `source`, a shard or GATEWAY, `waiter` waits for `blocker` because of the lock (`table`, `key`).
+    """Describes an edge of the wait-for graph: at `source`, which is a shard or GATEWAY, `waiter` waits for `blocker`
+    because of the lock (`table`, `key`).
 
-    `statement` is the one that waits, and `blocker_statement` the one that took the lock. Each is 0 unless that
-    statement could be restarted."""
+    `priority` and `is_interactive` describe the waiter. `statement` is the number of the statement that waits, and
+    `blocker_statement` that of the statement that took the lock. Each is 0 unless that statement could be restarted.
+    """
 
     source: str
     waiter: bytes
@@ -263,7 +293,9 @@ class WaitEdge(msgspec.Struct, array_like=True, frozen=True):
 
 
 class WaitGraph(msgspec.Struct, array_like=True, tag=230):
-    """Reports all waits at `source` to the deadlock detector (deadlocks.py). `round` is that of a request, or 0."""
+    """Reports all waits at `source` to the deadlock detector (deadlocks.py). `round` repeats that of the
+    WaitGraphRequest, or is 0 if nobody asked.
+    """
 
     node: int
     source: str
@@ -272,6 +304,8 @@ class WaitGraph(msgspec.Struct, array_like=True, tag=230):
 
 
 class WaitGraphRequest(msgspec.Struct, array_like=True, tag=231):
+    """The deadlock detector asks a shard or a gateway to report its waits again, to confirm a suspected cycle."""
+
     round: int
 
 
@@ -283,7 +317,9 @@ class SkipQueue(msgspec.Struct, array_like=True, tag=232):
 
 
 class Deadlock(msgspec.Struct, array_like=True, tag=233):
-    """The detector tells the members' gateways that the first waiter `restarts` its statement, or else aborts."""
+    """The detector reports a confirmed `cycle` to the gateways of its members. The waiter of the first edge must run
+    its statement again if `restarts` is set, and must otherwise abort.
+    """
 
     cycle: list[WaitEdge]
     restarts: bool
@@ -296,8 +332,9 @@ class GiveWay(msgspec.Struct, array_like=True, tag=234):
     step: int
 
 
-RESTART = ErrorInfo("restart", "the statement has given way in a deadlock")  # only the gateway sees this error
-WOULD_WAIT = ErrorInfo("would_wait", "a step that prepares or probes would have to wait")  # likewise
+# Only the gateway sees these two errors.
+RESTART = ErrorInfo("restart", "the statement has given way in a deadlock")
+WOULD_WAIT = ErrorInfo("would_wait", "a step that prepares or probes would have to wait")
 _CONCURRENT_UPDATE = "could not serialize access due to concurrent update"
 
 
@@ -343,11 +380,14 @@ class TxnStatusResponse(msgspec.Struct, array_like=True, tag=13):
 
 
 class SnapshotRead(msgspec.Struct, array_like=True, tag=14):
-    """Reads fragments at `ts` for `user`. `request_id` is unique at its gateway. If `slot` is 0, only the leader
-    answers. Otherwise `ts` is closed as of `slot`, and any replica answers, with BEHIND if it has not applied it.
+    """Asks a shard to read `fragments` at the timestamp `ts`, without locks, for `user`.
+
+    `request_id` is unique at its gateway. If `slot` is 0, only the leader answers. Otherwise `ts` is closed as of
+    `slot` (see ClosedTimestampResponse), and any replica answers, with BEHIND if it has not applied that slot.
 
     If `ts` is 0, the leader reads the latest rows, or answers BUSY if it needs a timestamp. `epoch` is that of the
-    gateway's replica when the message left (`Host.is_confirmed_by`)."""
+    gateway's replica when the message left (`Host.is_confirmed_by`).
+    """
 
     request_id: int
     gateway: int
@@ -368,7 +408,11 @@ class CancelRead(msgspec.Struct, array_like=True, tag=28):
 
 
 class SnapshotRows(msgspec.Struct, array_like=True, tag=15):
-    """`rows` is an encoded list[ShardRows] with one result for each fragment. `ts` is set if the leader chose it."""
+    """Answers a SnapshotRead that has succeeded.
+
+    `rows` is an encoded list[ShardRows] with one result for each fragment. `ts` is set if the leader chose the
+    timestamp.
+    """
 
     request_id: int
     shard: str
@@ -377,7 +421,7 @@ class SnapshotRows(msgspec.Struct, array_like=True, tag=15):
 
 
 class SnapshotRefused(msgspec.Struct, array_like=True, tag=16):
-    """`cause` has the same meaning as in Refused."""
+    """Answers a SnapshotRead that has failed. The fields have the same meaning as in Refused."""
 
     request_id: int
     shard: str
@@ -395,12 +439,16 @@ class CatalogVersionRequest(msgspec.Struct, array_like=True, tag=19):
 
 
 class CatalogVersionResponse(msgspec.Struct, array_like=True, tag=20):
+    """Answers a CatalogVersionRequest."""
+
     request_id: int
     version: int
 
 
 class LeaderRedirect(msgspec.Struct, array_like=True, tag=21):
-    """Reports that this node does not lead `group`. `txn` is set only in the answer to a Decide."""
+    """Reports that this node does not lead `group`, and names the presumed `leader` (0: unknown). `txn` is set only in
+    the answer to a Decide.
+    """
 
     txn: bytes
     group: str
@@ -447,16 +495,21 @@ class ClosedTimestampResponse(msgspec.Struct, array_like=True, tag=26):
 
 
 class ReadIndexRequest(msgspec.Struct, array_like=True, tag=220):
-    """A gateway has drawn `ts`, and asks another node's gateway about its replicas of the `shards`."""
+    """A gateway that has drawn `ts` asks another node about its replicas of the `shards`. The answers let it read at
+    `ts` from its own replicas (docs/architecture/5-shard-transactions.md).
+    """
 
     ts: int
     shards: list[str]
 
 
 class LeaderState(msgspec.Struct, array_like=True):
-    """States that the log up to the chosen entry (`slot`, `epoch`) contains all commits of the shard at or below `ts`,
-    except for writes under `locks`, which is None if they are too many. That is true, and stays so forever, if a
-    majority of the `voters` were still in the `leader_epoch` after `ts` had been drawn."""
+    """Tells a gateway what its own replica of a shard needs in order to serve reads at `ts`.
+
+    The log up to the chosen entry (`slot`, `epoch`) contains all commits of the shard at or below `ts`, except for
+    writes under `locks`. These are (table, key, mode), or None if they are too many. The statement is true, and stays
+    so forever, if a majority of the `voters` were still in the `leader_epoch` after `ts` had been drawn.
+    """
 
     ts: int
     slot: int
@@ -467,7 +520,7 @@ class LeaderState(msgspec.Struct, array_like=True):
 
 
 class ReadIndexResponse(msgspec.Struct, array_like=True, tag=221):
-    """Has the current epoch of each replica, and the states of those that lead, by shard."""
+    """Answers a ReadIndexRequest with each replica's current epoch, and the states of those that lead, by shard."""
 
     ts: int
     epochs: dict[str, int]
@@ -475,8 +528,11 @@ class ReadIndexResponse(msgspec.Struct, array_like=True, tag=221):
 
 
 class SequenceRequest(msgspec.Struct, array_like=True, tag=222):
-    """Takes `count` values of a sequence. `ts` is a recent oracle timestamp, and `epoch` is as in SnapshotRead.
-    If it `corrects` the request with that id, it gives the last `count` of that one's values back instead."""
+    """A gateway asks a shard's leader for `count` values of the sequence with the id `sequence` and this `version`.
+
+    `ts` is a recent oracle timestamp, and `epoch` is as in SnapshotRead. If `corrects` has the id of an earlier
+    request, the gateway takes nothing, and gives back the last `count` values of that request.
+    """
 
     request_id: int
     gateway: int
@@ -489,8 +545,9 @@ class SequenceRequest(msgspec.Struct, array_like=True, tag=222):
 
 
 class SequenceResponse(msgspec.Struct, array_like=True, tag=223):
-    """Has the `state` before the values, or None if the gateway must take them in a transaction. Without `is_leader`,
-    `leader` is a hint."""
+    """Answers a SequenceRequest with the sequence's `state` before the values were taken, or with None if the gateway
+    must take them in a transaction of its own. Without `is_leader`, `leader` is a hint.
+    """
 
     request_id: int
     state: SequenceState | None
@@ -508,6 +565,8 @@ class WatchTable(msgspec.Struct, array_like=True, tag=200):
 
 
 class TableChanged(msgspec.Struct, array_like=True, tag=201):
+    """Answers a WatchTable: the table may have changed, so the gateway should read its change feed."""
+
     request_id: int
 
 
@@ -524,7 +583,7 @@ class TxnHeartbeat(msgspec.Struct, array_like=True, tag=205):
 
 
 class SchemaChangeHeartbeat(msgspec.Struct, array_like=True, tag=206):
-    """A gateway tells the one beside the leader of `s0` which schema changes it still runs."""
+    """A gateway tells the gateway on the node that leads `s0` which schema changes it still runs."""
 
     job_ids: list[str]
 

@@ -11,11 +11,12 @@ finished attempt that may be retried with its priority. In both cases A has a ti
 the client was answered. If B has a provisional priority, it is younger by definition. Otherwise the oracle issued B's
 timestamp after B began, so that timestamp is greater than A's (nodes/core/oracle.py).
 
-*One-shot requests* prevent deadlocks among themselves by wound-wait, and deadlocks.py finds all others.
-The timestamp makes a transaction older, and is set only once. A shard may learn the timestamp late, or
-never if it has already prepared, and until then it treats the transaction as younger than it is. So a transaction that
-waits without wounding waits for one whose final priority is higher, and such waits form no cycle. If a shard sends a
-wound because it does not know the timestamp, the gateway ignores that wound.
+*One-shot requests* prevent deadlocks among themselves by wound-wait: an older one aborts (*wounds*) a younger one that
+is in its way, and a younger one waits. deadlocks.py finds all other deadlocks. The timestamp makes a transaction older,
+and is set only once. A shard may learn the timestamp late, or never if it has already prepared, and until then it
+treats the transaction as younger than it is. So a transaction that waits without wounding waits for one whose final
+priority is higher, and such waits form no cycle. If a shard sends a wound because it does not know the timestamp, the
+gateway ignores that wound.
 
 *Left out*: ordering concurrent one-shot requests. No client can observe which of them began first.
 """
@@ -40,4 +41,5 @@ def timestamp_priority(ts: int, txn: bytes) -> bytes:
 
 
 def has_timestamp(priority: bytes) -> bool:
+    """Returns False if the priority is still provisional."""
     return priority[0] < _PROVISIONAL

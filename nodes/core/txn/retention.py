@@ -27,7 +27,9 @@ class Holds:
         self._holds: list[tuple[int, int]] = []  # (tick, timestamp), ascending in both
 
     def add(self, ts: int, now: int) -> None:
+        """Notes that `ts` is in use at the tick `now`."""
         holds = self._holds
+        # An earlier hold that is not lower can never be the minimum again.
         while holds and holds[-1][1] >= ts:
             holds.pop()
         if not holds or holds[-1][0] < now:
@@ -35,15 +37,21 @@ class Holds:
             holds.append((now, ts))
 
     def oldest(self, within_ms: int, now: int) -> int:
-        """Returns 0 if nothing was added within that time."""
+        """Returns the lowest timestamp that was added in the last `within_ms`, or 0 if there is none."""
         count = self._count_before(within_ms, now)
         return self._holds[count][1] if count < len(self._holds) else 0
 
     def _count_before(self, age_ms: int, now: int) -> int:
+        """Counts the holds that are older than `age_ms`."""
         return bisect_left(self._holds, now - age_ms // TICK_MS, key=itemgetter(0))
 
 
 class RetentionClock:
+    """Tells a replica up to which oracle timestamp its history and its transaction records have expired.
+
+    `snapshots` has the timestamps that readers hold, and `txns` the times in the ids of running transactions.
+    """
+
     def __init__(self, host: Host) -> None:
         self._host = host
         self._samples: list[tuple[int, int]] = []  # (tick, timestamp), ascending in both
@@ -56,10 +64,11 @@ class RetentionClock:
             self._samples.append((self._host.now, ts))
         constants = self._host.constants
         kept_ms = max(constants.outcomes_kept_ms, constants.history_kept_ms, constants.snapshot_age_max_ms)
+        # Of the samples that are older than every retention period, only the newest is still needed.
         del self._samples[: max(0, self._samples_before(kept_ms) - 1)]
 
     def history_horizon(self) -> int:
-        """Returns the oldest snapshot that must stay readable."""
+        """Returns the oldest snapshot that must stay readable. A hold keeps one for at most `snapshot_age_max_ms`."""
         constants = self._host.constants
         expired = self.issued_before(constants.history_kept_ms)
         held = self.snapshots.oldest(constants.history_kept_ms, self._host.now)

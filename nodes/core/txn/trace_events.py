@@ -36,6 +36,7 @@ REJECTED = "turned down"  # it was aborted here without an entry
 # Every replica of the commit group traces this step.
 DECISION = "decision applied"  # the first DecideTxn for the id is applied
 
+# This table names the parts of each event's detail.
 DETAILS: dict[str, tuple[str, ...]] = {
     BEGUN: ("attempt", "home"),
     SENT: ("to_node",),

@@ -1,5 +1,12 @@
 """Decides as which role a statement runs. PostgreSQL checks that role's privileges when it plans (decision 020).
 
+A *user* is the number by which a node knows its client: 0 for a program that holds the cluster secret, or that of a
+user of the web server or of an application. A *role* is what PostgreSQL grants privileges to. An application's role is
+*certified*: nodes/runtime/rights.py has taken it from the application's credential.
+
+statements.py assigns the roles before it plans. Change feeds and error messages show rows without a plan, so they check
+the privileges here.
+
 *Invariant*: the ids in a statement's context come from this node, never from a client.
 """
 
@@ -29,22 +36,24 @@ from txstore.protocol.roles import (
     digest_of,
 )
 
-MAX_CONTEXTS = 4_096
+MAX_CONTEXTS = 4_096  # the cache of resolved contexts is emptied when it has more
 # The access levels: a role may use only what is granted, or read all tables, or also write them.
 GRANTED, READS_ALL, WRITES_ALL = range(3)
 
 
 class Authorizer:
-    """Its answers are as new as this node's catalog."""
+    """Maps users to roles, and checks the privileges of roles. Its answers are as new as this node's catalog."""
 
     def __init__(self, catalog: Catalog) -> None:
         self._catalog = catalog
-        self._version = -1
+        self._version = -1  # the catalog version from which the following were derived
         self._roles = Roles(None)
+        # Maps a user and the context that it has sent to the completed context and its access level.
         self._contexts: dict[tuple[int, StatementContext], tuple[StatementContext, int]] = {}
-        self._used: dict[int, tuple[bool, str]] | None = None
+        self._used: dict[int, tuple[bool, str]] | None = None  # the result of `_uses`, once `summary` has needed it
 
     def _follow(self) -> None:
+        """Reloads the roles and empties the caches, if the catalog has changed or too many contexts are cached."""
         if self._version != self._catalog.version or len(self._contexts) > MAX_CONTEXTS:
             self._version = self._catalog.version
             self._roles = self._roles.following(self._catalog.table(ROLES_ENTRY))
@@ -52,19 +61,24 @@ class Authorizer:
             self._used = None
 
     def assign_roles(self, statements: list[Statement], user: int) -> int:
-        """Completes their contexts, and returns the lowest access level of their roles. Raises BadRequest."""
+        """Puts the ids of the roles into each statement's context, and returns the lowest access level of these roles.
+
+        Raises BadRequest if the user may not connect to the database, or may not take the role that it asks for.
+        """
         self._follow()
-        least = WRITES_ALL
-        for each in statements:
-            key = 0 if each.is_internal else user, each.context
-            found = self._contexts.get(key)
-            if found is None:
-                found = self._contexts[key] = self._resolve(key[0], key[1])
-            each.context = found[0]
-            least = min(least, found[1])
-        return least
+        lowest_level = WRITES_ALL
+        for statement in statements:
+            # An internal statement is the calling program's own, so it runs as user 0.
+            key = (0 if statement.is_internal else user), statement.context
+            resolved = self._contexts.get(key)
+            if resolved is None:
+                resolved = self._contexts[key] = self._resolve(key[0], key[1])
+            statement.context, level = resolved
+            lowest_level = min(lowest_level, level)
+        return lowest_level
 
     def _resolve(self, user: int, context: StatementContext) -> tuple[StatementContext, int]:
+        """Returns the context with the ids of its current role and its login role, and the former's access level."""
         roles = self._roles
         role = login = self.connect(user, context.session_role_id, context.database)
         if context.is_definer:  # a worker has chosen the owner; rights.py refuses this from others
@@ -75,12 +89,20 @@ class Authorizer:
             role = roles.by_name[context.role].id
             if not roles.is_member(login, role):
                 raise denied(f'to set role "{context.role}"')
-        level = GRANTED if READ_ALL not in roles.of(role) else WRITES_ALL if WRITE_ALL in roles.of(role) else READS_ALL
+        if READ_ALL not in roles.of(role):
+            level = GRANTED
+        elif WRITE_ALL in roles.of(role):
+            level = WRITES_ALL
+        else:
+            level = READS_ALL
         return replace(context, role_id=role, session_role_id=login), level
 
     def _login(self, user: int, certified: int) -> int:
-        """An application's role is `certified` by nodes/runtime/rights.py. The invariants run as MAX_USER. In a
-        cluster that stores no users, `user` is only a label that a program with the cluster secret has chosen."""
+        """Returns the id of the user's own role. Raises BadRequest if the catalog does not have that role.
+
+        An application's role is `certified` by nodes/runtime/rights.py. The invariants run as MAX_USER. In a cluster
+        that stores no users, `user` is only a label that a program with the cluster secret has chosen.
+        """
         if user in applications.USERS:
             role = certified
         elif user <= 0 or (not self._roles.version and self._catalog.table(STATE_TABLE) is None):
@@ -92,6 +114,7 @@ class Authorizer:
         return role
 
     def reads_all(self, user: int, certified: int) -> bool:
+        """Returns whether the user's own role may read all tables, whatever is granted."""
         self._follow()
         try:
             return READ_ALL in self._roles.of(self._login(user, certified))
@@ -99,8 +122,10 @@ class Authorizer:
             return False
 
     def may_read(self, user: int, context: StatementContext | None, entry: TableDef) -> bool:
-        """Returns whether the user has SELECT on this table, or on the table of this index. `context` is that
-        of one of its own statements, if it has sent any."""
+        """Returns whether the user has SELECT on the table `entry`, or on its table if `entry` is an index.
+
+        `context` is that of one of the user's own statements, or None if it has sent none.
+        """
         if context is None:
             return self.reads_all(user, 0)
         if self.reads_all(user, context.session_role_id):
@@ -114,7 +139,7 @@ class Authorizer:
         return table is not None and self._roles.holds(role, "SELECT", table, database)
 
     def connect(self, user: int, certified: int, name: str) -> int:
-        """Returns the user's own role. Raises BadRequest unless it may connect to the database."""
+        """Returns the id of the user's own role. Raises BadRequest unless it may connect to the database `name`."""
         self._follow()
         role = self._login(user, certified)
         if ADMIN not in self._roles.of(role):
@@ -124,48 +149,61 @@ class Authorizer:
         return role
 
     def check_feed(self, table: TableDef, request: ChangesRequest) -> None:
-        """A feed needs SELECT on the whole table, and USAGE on its schema. Raises BadRequest."""
+        """Raises BadRequest unless the user may read the table's change feed.
+
+        That takes SELECT on the whole table, and USAGE on its schema.
+        """
         role = self.connect(request.user, request.role_id, request.database)
         lookup = self._catalog.table
         database = require_database(lookup, request.database)
-        schemas = [each for each in map(lookup, table.depends_on) if each is not None and each.kind == SCHEMA]
-        for each in [*(schemas or [public_schema(lookup, database_def(database).namespace)]), table]:
-            if not self._roles.holds(role, "SELECT" if each is table else "USAGE", each, database):
-                raise denied(f"for {each.kind} {each.short_name or each.name}")
+        schemas = [entry for entry in map(lookup, table.depends_on) if entry is not None and entry.kind == SCHEMA]
+        for checked in [*(schemas or [public_schema(lookup, database_def(database).namespace)]), table]:
+            if not self._roles.holds(role, "SELECT" if checked is table else "USAGE", checked, database):
+                raise denied(f"for {checked.kind} {checked.short_name or checked.name}")
 
     def roles_version(self) -> RolesVersion:
+        """Returns the version and the digest of this node's list of roles."""
         self._follow()
         return RolesVersion(self._roles.version, digest_of(self._roles.all) if self._roles.version else "")
 
     def summary(self, roles: list[int]) -> AccessSummary:
+        """Names an object that one of the `roles` owns or has a privilege on. It prefers one that they may change."""
         self._follow()
         if self._used is None:
             self._used = _uses(_lasting(list(self._catalog.objects)))
-        may_write, name = max([self._used.get(each, (False, "")) for each in roles], default=(False, ""))
+        may_write, name = max([self._used.get(role, (False, "")) for role in roles], default=(False, ""))
         return AccessSummary(name, may_write, self._roles.version)
 
 
 def _lasting(entries: list[TableDef]) -> list[TableDef]:
-    """Leaves out temporary objects, and those of a dropped database, which are purged in the background."""
+    """Returns the entries without the temporary ones, and without those of dropped databases, which are purged in the
+    background.
+    """
     namespaces = {DATABASE_PREFIX, *[database_def(database).namespace for database in all_databases(entries)]}
-    return [each for each in entries if namespace_of(each.name) in namespaces and not temporary.schema_of(each.name)]
+    return [
+        entry for entry in entries if namespace_of(entry.name) in namespaces and not temporary.schema_of(entry.name)
+    ]
 
 
 def _uses(entries: list[TableDef]) -> dict[int, tuple[bool, str]]:
     """Maps each role to whether it may do more than read, and to an object that names it."""
-    found: dict[int, tuple[bool, str]] = {}
+    uses_by_role: dict[int, tuple[bool, str]] = {}
     for entry in entries:
+        # USAGE on a sequence allows nextval, which writes.
         reading = {"SELECT"} if entry.kind == SEQUENCE else {"SELECT", "USAGE", "CONNECT"}
-        uses = [(each.grantee, not reading.issuperset(each.privileges.split(","))) for each in entry.privileges.grants]
+        uses = [
+            (grant.grantee, not reading.issuperset(grant.privileges.split(","))) for grant in entry.privileges.grants
+        ]
         for role, writes in [
             (entry.privileges.owner, True),
             *uses,
-            *[(it[0], False) for it in entry.privileges.defaults],
+            *[(creator, False) for creator, _, _ in entry.privileges.defaults],
         ]:
-            if role not in found or (writes and not found[role][0]):
-                found[role] = writes, f"{entry.kind} {entry.sql_name}"
-    return found
+            if role not in uses_by_role or (writes and not uses_by_role[role][0]):
+                uses_by_role[role] = writes, f"{entry.kind} {entry.sql_name}"
+    return uses_by_role
 
 
 def denied(what: str) -> BadRequest:
+    """Returns the error "permission denied …", which `what` completes."""
     return BadRequest(f"permission denied {what}", sqlstate="42501")

@@ -1,6 +1,8 @@
-"""Gives this node's view of the catalog, from its replica of `s0`.
+"""Gives this node's view of the catalog, from its replica of the system shard `s0`.
 
-The catalog version is that of the newest DDL. A shard refuses a statement that was planned for another table version.
+The catalog has one *entry* (`TableDef`) for each schema object, such as a table, an index or a sequence. Its version is
+that of the newest DDL. The replica may lag behind. That is safe, because a shard refuses a statement that was planned
+for another table version.
 """
 
 from __future__ import annotations
@@ -16,14 +18,19 @@ from txstore.protocol.namespaces import namespace_of
 
 
 class Catalog:
-    """Attach the engine of `s0` with `read_from`, and call `refresh` whenever it has applied entries."""
+    """A read-only view of the committed catalog, as far as this node has applied it.
+
+    Attach the engine of `s0` with `read_from`, and call `refresh` whenever it has applied entries. Until then the
+    catalog is empty.
+    """
 
     def __init__(self) -> None:
         self._engine: Engine | None = None
+        # Each of these three caches is paired with the catalog version for which it was computed.
         self._user_tables: tuple[int, dict[str, TableDef]] = (-1, {})
         self._job_ids: tuple[int, list[str]] = (-1, [])
         self._lineage: tuple[int, Lineage] = (-1, Lineage([]))
-        self._waiting: list[tuple[int, Callable[[], None]]] = []
+        self._waiting: list[tuple[int, Callable[[], None]]] = []  # the arguments of `on_version`
         self.version = 0
 
     def read_from(self, engine: Engine) -> None:
@@ -31,6 +38,7 @@ class Catalog:
         self.refresh()
 
     def refresh(self) -> None:
+        """Takes the engine's catalog version, and calls those that have waited for it."""
         assert self._engine is not None, "a node holds a replica of s0"
         self.version = self._engine.catalog_version
         ready = [callback for version, callback in self._waiting if version <= self.version]
@@ -46,18 +54,24 @@ class Catalog:
             self._waiting.append((version, callback))
 
     def table(self, name: str) -> TableDef | None:
+        """Looks up an entry of any kind by its full name, which includes the namespace of its database."""
         return None if self._engine is None else self._engine.table_named(name)
 
     def table_in(self, database: str, name: str) -> TableDef | None:
-        """Looks up a name that a client has given."""
-        found = find_database(self.table, database)
-        return None if found is None or namespace_of(name) else self.table(database_def(found).namespace + name)
+        """Looks up a name that a client has given within a database. A name with a namespace finds nothing."""
+        database_entry = find_database(self.table, database)
+        return (
+            None
+            if database_entry is None or namespace_of(name)
+            else self.table(database_def(database_entry).namespace + name)
+        )
 
     def had_any(self, names: tuple[str, ...], ts: int) -> bool:
+        """Returns whether an entry had one of these names at the timestamp `ts`."""
         return self._engine is not None and any(self._engine.had_name(name, ts) for name in names)
 
     def table_of(self, table: int) -> TableDef | None:
-        """Looks up a table by its id."""
+        """Looks up an entry of any kind by its id."""
         return None if self._engine is None else self._engine.table(table)
 
     @property
@@ -67,13 +81,16 @@ class Catalog:
 
     @property
     def job_ids(self) -> list[str]:
-        """Returns the job ids of the requests that have staged entries (nodes/sql/ddl/planner.py)."""
+        """Returns the job ids of the schema changes that have staged entries, which stay hidden until the change
+        commits (nodes/sql/ddl/planner.py).
+        """
         if self._engine is not None and self._job_ids[0] != self.version:
-            self._job_ids = (self.version, sorted({each.job_id for each in self._engine.tables() if each.job_id}))
+            self._job_ids = (self.version, sorted({entry.job_id for entry in self._engine.tables() if entry.job_id}))
         return self._job_ids[1]
 
     @property
     def lineage(self) -> Lineage:
+        """Returns the history of which table has replaced which, as change feeds need it."""
         if self._engine is not None and self._lineage[0] != self._engine.catalog_version:
             self._lineage = (self._engine.catalog_version, Lineage(self._engine.lifetimes()))
         return self._lineage[1]
@@ -86,13 +103,13 @@ class Catalog:
     def objects(self) -> list[TableDef]:
         """Returns the entries that users have created and that are complete, in any order."""
         entries = [] if self._engine is None else self._engine.tables()
-        return [each for each in entries if not each.job_id and each.id != CATALOG_TABLE and each.kind != ROLE]
+        return [entry for entry in entries if not entry.job_id and entry.id != CATALOG_TABLE and entry.kind != ROLE]
 
     @property
     def user_tables(self) -> dict[str, TableDef]:
         """Returns the users' tables in bytewise order of their names. Sorts them at most once per catalog version."""
         if self._engine is not None and self._user_tables[0] != self.version:
-            tables = [each for each in self.objects if each.kind == TABLE and not temporary.schema_of(each.name)]
+            tables = [entry for entry in self.objects if entry.kind == TABLE and not temporary.schema_of(entry.name)]
             self._user_tables = (
                 self.version,
                 {table.name: table for table in sorted(tables, key=lambda table: table.name)},

@@ -13,12 +13,12 @@ from cryptography.hazmat.primitives.ciphers.aead import AESSIV
 
 from nodes.sql.gather.pages import invalid_cursor
 
-_SEALED = b"\2"  # tells it from END_OF_SHARD and SPOOLED
-_PURPOSE = b"txstore: the cursor of a page"
+_SEALED = b"\2"  # this first byte tells a sealed cursor from END_OF_SHARD and SPOOLED
+_PURPOSE = b"txstore: the cursor of a page"  # derives a key from the secret that serves nothing else
 
 
 def seal(secret: bytes, cursor: bytes) -> bytes:
-    """All nodes of a cluster pass the same `secret`."""
+    """Returns the cursor encrypted and authenticated. All nodes of a cluster pass the same `secret`."""
     return _SEALED + _cipher(secret).encrypt(cursor, [_SEALED])
 
 

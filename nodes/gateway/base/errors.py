@@ -1,5 +1,8 @@
-"""Turns the refusal of a shard or commit group into the client's error: which transaction won, where, and what to
-do."""
+"""Turns the refusal of a shard or a commit group into the client's error.
+
+The error of a conflict says which transaction has won, over which lock, and what the client can do. Each refusal also
+has a *cause*, under which the metrics count the abort.
+"""
 
 from __future__ import annotations
 
@@ -36,7 +39,7 @@ from txstore.protocol import ids
 from txstore.protocol.requests import Value
 from txstore.protocol.workload import SYSTEM_PREFIX
 
-TableOf = Callable[[int], TableDef | None]
+TableOf = Callable[[int], TableDef | None]  # looks up a catalog entry by its id
 
 MAX_CHARACTERS = 40  # a message quotes at most this much of a value
 
@@ -45,20 +48,24 @@ CAUSES = {
     WOUNDED: "wounded", TIMED_OUT: LOCK_TIMED_OUT, STALE: "table_changed",
     ENDED: "ended", BUSY: "busy", TXN_TOO_OLD: "too_late", DEADLOCK: "deadlock", RETIRED: "split",
 }  # fmt: skip
-# the gateway's causes
-UNANSWERED = "unanswered"
-KEY_TAKEN = "key_taken"
+# These causes of aborts arise in the gateway, and not in a refusal.
+UNANSWERED = "unanswered"  # the deadline passed before the commit was proposed
+KEY_TAKEN = "key_taken"  # an earlier request has the idempotency key
 ROLLED_BACK = "rolled_back"
-IDLE = "idle"
+IDLE = "idle"  # an interactive transaction was idle or open for too long
 _PLAN_AGAIN = "try again, which plans it afresh"
 
 
 def is_fenced(refusal: Refused) -> bool:
-    """A fenced transaction is never retried under a new id, because the fence promised that it will not happen."""
+    """Returns whether a fence has ended the transaction.
+
+    A fenced transaction is never retried under a new id, because the fence promised that it will not happen.
+    """
     return refusal.cause == ENDED and refusal.error is not None and refusal.error.message == FENCED
 
 
 def cause_of(refusal: Refused) -> str:
+    """Returns the name under which the counters record this abort."""
     if is_fenced(refusal):
         return FENCED
     if refusal.cause == FAILED and refusal.error is not None:
@@ -67,7 +74,11 @@ def cause_of(refusal: Refused) -> str:
 
 
 def error_of(refusal: Refused, table_of: TableOf, may_read: Callable[[TableDef], bool]) -> StoreError:
-    """`table_of` looks up a table's definition by its id. A conflict shows its key if the client `may_read` that."""
+    """Returns the client's error for a refusal.
+
+    `table_of` looks up a table's definition by its id. A conflict shows the contested key only if the client `may_read`
+    its table.
+    """
     cause = refusal.cause
     if cause == FAILED and refusal.error is not None:
         return StoreError.of(refusal.error)
@@ -86,7 +97,8 @@ def error_of(refusal: Refused, table_of: TableOf, may_read: Callable[[TableDef],
     if cause == TXN_TOO_OLD:
         return Unavailable(f"the attempt came so late to {refusal.shard} that it was refused; it did not happen")
     table = table_of(refusal.table)
-    return _conflict(refusal, table, key_values(table, refusal.key) if table is not None and may_read(table) else [])
+    shown_key = key_values(table, refusal.key) if table is not None and may_read(table) else []
+    return _conflict(refusal, table, shown_key)
 
 
 def table_changed() -> Conflict:
@@ -96,12 +108,15 @@ def table_changed() -> Conflict:
 
 
 def txn_timed_out(timeout_ms: int) -> TransactionAborted:
+    """Returns the error for a transaction that has been open for `timeout_ms`, which is the limit."""
     reason = f"it was open for {timeout_ms // 1000} s, which is the limit (txn_timeout_ms)"
     return TransactionAborted(f"the transaction was rolled back: {reason}", sqlstate="25P04")
 
 
 def _conflict(refusal: Refused, table: TableDef | None, key: list[Value]) -> Conflict:
+    """Returns the error for a lost lock or a changed table. `key` has the values that the client may see."""
     winner = ids.to_text(refusal.winner) if refusal.winner else ""
+    # Gateways report the waits for named locks, and shards those for rows.
     where = describe_named_lock(refusal.key) if refusal.shard == GATEWAY else describe_lock(table, key)
     message, help = _explained(refusal, winner, where)
     name = "" if table is None else table.name
@@ -112,7 +127,10 @@ def _conflict(refusal: Refused, table: TableDef | None, key: list[Value]) -> Con
 
 
 def _explained(refusal: Refused, winner: str, where: str) -> tuple[str, str]:
-    """Returns what happened, and what would help."""
+    """Returns what happened, and what would help.
+
+    `winner` is the other transaction's id, or "", and `where` describes the lock.
+    """
     if refusal.cause == STALE:
         return f"{where} was altered or dropped while the transaction ran", _PLAN_AGAIN
     if refusal.cause == DEADLOCK:
@@ -139,7 +157,7 @@ def key_values(table: TableDef, key: bytes) -> list[Value]:
     """Decodes a key or key prefix into the client's values. Those of system tables are not shown."""
     if table.name.startswith(SYSTEM_PREFIX):
         return []
-    types = [table.columns[i].type for i in table.primary_key]
+    types = [table.columns[position].type for position in table.primary_key]
     values = keys.decode(types, key)
     if isinstance(table.detail, IndexDef):
         decoded = indexes.display_values(table.detail, values)
@@ -160,9 +178,9 @@ def describe_lock(table: TableDef | None, key: Sequence[Value]) -> str:
         return f"{table.kind} {table.name}"
     values = ", ".join(_short(str(value)) for value in key)
     if isinstance(table.detail, IndexDef):
-        names = ", ".join(each.expression for each in table.detail.keys[: len(key)])
+        names = ", ".join(index_key.expression for index_key in table.detail.keys[: len(key)])
         return f"the key ({names}) = ({values}) of index {table.name}"
-    names = ", ".join(table.columns[i].name for i in table.primary_key[: len(key)])
+    names = ", ".join(table.columns[position].name for position in table.primary_key[: len(key)])
     what = "the row" if len(key) == len(table.primary_key) else "the key prefix"
     return f"{what} ({names}) = ({values}) of {table.name}"
 
@@ -172,7 +190,10 @@ def _short(text: str) -> str:
 
 
 class StalePlan(Exception):
-    """A shard has another version of a table than the plan, or has split. `version` is its catalog version, or 0."""
+    """Signals that a statement must be planned again, because a shard has another version of a table, or has split.
+
+    `version` is that shard's catalog version, or 0 if it is unknown.
+    """
 
     def __init__(self, version: int) -> None:
         self.version = version

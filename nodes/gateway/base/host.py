@@ -20,13 +20,13 @@ from nodes.sql.shard_map import ShardMap
 
 
 class GatewayHost(Protocol):
-    """`now` counts ticks, `boot` the node's starts, and `coordinators` coordinator groups. `shards` may be outdated."""
+    """The node as the gateway sees it: its identity, its clocks, the network, its replicas and its worker processes."""
 
-    node: int
-    boot: int
-    now: int
-    shards: ShardMap
-    coordinators: int
+    node: int  # this node's number
+    boot: int  # how often the node has started
+    now: int  # the time in ticks
+    shards: ShardMap  # may lag behind a split
+    coordinators: int  # the number of coordinator groups
     cluster_id: bytes
     signing_secret: bytes  # see `ClusterIdentity`
     rng: random.Random
@@ -39,18 +39,23 @@ class GatewayHost(Protocol):
     def is_ready(self) -> bool:
         """Returns whether the node has the catalog."""
 
-    def send(self, node: int, target: str, message: Any) -> None: ...
+    def send(self, node: int, target: str, message: Any) -> None:
+        """Sends to `target` on that node, which is a group's name or GATEWAY. The message may be lost."""
 
     def to_leader(self, group: str, message: Any) -> int:
-        """Sends to the group's leader and returns its number. Returns 0 and sends nothing if no leader is known."""
+        """Sends to the group's leader, and returns that node's number.
 
-    def leader_of(self, group: str) -> int: ...
+        Returns 0 and sends nothing if no leader is known.
+        """
+
+    def leader_of(self, group: str) -> int:
+        """Returns the node that seems to lead the group, or 0 if none is known."""
 
     def members_of(self, group: str) -> tuple[int, ...]:
-        """Returns () for an unknown group."""
+        """Returns the nodes that have replicas of the group, or () for an unknown group."""
 
     def is_connected(self, node: int) -> bool:
-        """A node counts as connected to itself."""
+        """Returns whether this node can send to `node`. A node counts as connected to itself."""
 
     def applied_slot(self, group: str) -> int:
         """Returns the applied slot of the local replica, or -1 if there is no replica."""
@@ -62,22 +67,31 @@ class GatewayHost(Protocol):
         """Describes the running replicas of these shards. That wakes none of them."""
 
     def read_replica(self, shard: str, chosen: LogPosition, fragments: list[Fragment], ts: int) -> msgspec.Raw | None:
-        """Reads the local replica at once. Returns None if it cannot apply `chosen` now, or the read fails."""
+        """Runs the fragments on the local replica at once, and returns their encoded rows as of `ts`.
+
+        Returns None if the replica cannot apply its log up to `chosen` now, or if the read fails.
+        """
 
     def explain_timeout(self, group: str) -> str:
         """Explains why the group might not answer, for an error message."""
 
-    def on_leader_hint(self, group: str, refused_by: int, leader: int) -> None: ...
+    def on_leader_hint(self, group: str, refused_by: int, leader: int) -> None:
+        """Notes that the node `refused_by` does not lead the group, and has named `leader` (0: it knows none)."""
 
     def on_retired(self, shard: str) -> None:
         """Updates `shards` after a shard has answered that it has split."""
 
     def clock_ms(self) -> int:
-        """Returns this node's wall-clock time."""
+        """Returns this node's wall-clock time, in milliseconds since 1970."""
 
-    def trace_event(self, step: str, txn: bytes, group: str, detail: Any = None) -> None: ...
+    def trace_event(self, step: str, txn: bytes, group: str, detail: Any = None) -> None:
+        """Adds a step to the trace of the transaction (nodes/core/txn/trace_events.py)."""
 
     def work(self, work: Work, user: int, deadline: int, callback: WorkCallback) -> Callable[[], None]:
-        """Runs `work` in a worker process, on the current store of `s0` (see nodes/core/host.py)."""
+        """Runs `work` in a worker process, on the current store of `s0` (see nodes/core/host.py).
 
-    def timestamp(self, callback: Callable[[int], None]) -> None: ...
+        `deadline` is a tick. Returns the function that cancels the work.
+        """
+
+    def timestamp(self, callback: Callable[[int], None]) -> None:
+        """Calls `callback` with a timestamp that the oracle issues after this call."""

@@ -13,7 +13,7 @@ from txstore.errors import Forbidden, NotFound, StoreError
 from txstore.protocol import ids
 from txstore.protocol.workload import owner_of
 
-SYSTEM_USER = 0
+SYSTEM_USER = 0  # a program that acts for itself
 ANY_USER = -1  # stands for an operator; a client cannot claim this number
 
 
@@ -40,4 +40,5 @@ def key_of(text: str, user: int) -> bytes:
 
 
 def missing_right(right: str) -> Forbidden:
+    """Returns the error for an application whose credential lacks this right."""
     return Forbidden(f"this credential lacks the right `{right}`; nothing happened. Issue one that has it in --rights")

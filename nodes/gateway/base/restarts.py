@@ -1,7 +1,8 @@
 """Runs a statement again. This is the only loop that does so, and `Reason` lists why (docs/architecture/8-sql.md).
 
-Whoever owns what must change passes a `prepare`: the session its advisory locks, a request its plan and its attempt, a
-transaction its locks and its snapshot. A failure for which that declines goes on to the next owner, or to the client.
+Something must change before the next run, and the *owner* of that thing calls `with_restarts`. A session owns its
+advisory locks, a request its plan and its attempt, and a transaction its locks and its snapshot. These loops are
+nested. A failure that one owner declines goes on to the next, and at last to the client.
 
 *Invariant*: a run that fails for one of these reasons has left no writes behind, and has sent no rows.
 """
@@ -24,22 +25,26 @@ T = TypeVar("T")
 
 
 class Reason(Enum):
+    """Why a statement runs again. Each comment gives the cause, and then what the owner does before the next run."""
+
     STALE_PLAN = auto()  # a table has changed, or a shard has split: plan again
     TOO_LARGE = auto()  # the shards cannot run it in one piece: let PostgreSQL run it in pages
     WRITES = auto()  # a function of a SELECT writes: run it as a write
     NEEDS_STEPS = auto()  # one round was not enough: run it in steps
     LOST_CONFLICT = auto()  # its attempt was aborted: make another with the same priority
-    GAVE_WAY = auto()  # it was part of a deadlock: release its locks, and wait for the other
+    GAVE_WAY = auto()  # it was part of a deadlock: release its locks, and wait for the other transaction
     BUFFERED_ENTRIES = auto()  # it needs index entries that the gateway still has: write them first
-    SEARCH_ABANDONED = auto()  # release its locks, and search in the next way (isolation.py)
+    SEARCH_ABANDONED = auto()  # its way to find rows has failed: release its locks, try the next (isolation.py)
     ROW_CHANGED = auto()  # a row is newer than its snapshot: keep its locks, and take a new snapshot
     SNAPSHOT_TOO_OLD = auto()  # a stale read does not fit its plan: take a fresh snapshot
-    MISSING_LOCK = auto()  # take the advisory lock first
+    MISSING_LOCK = auto()  # it has stopped at an advisory lock: take that first
     TRANSIENT_ERROR = auto()  # such as a shard without a leader: pause
 
 
 class Restart(Exception):
-    """Ends a run for a reason that is no error."""
+    """An exception that ends a run although nothing is wrong with the statement, so that `with_restarts` starts the
+    next.
+    """
 
     def __init__(self, reason: Reason) -> None:
         self.reason = reason
@@ -49,7 +54,11 @@ Prepare = Callable[[Reason, Exception], Awaitable[bool]]
 
 
 async def with_restarts(run: Callable[[], Awaitable[T]], prepare: Prepare) -> T:
-    """Returns the result of the first run that has one. `prepare` returns whether it has made the next run ready."""
+    """Calls `run` until it succeeds, and returns its result.
+
+    After a failure that has a `Reason`, `prepare(reason, failure)` returns whether it has made the next run ready. If
+    it has not, or if there is no such reason, the failure is raised.
+    """
     while True:
         try:
             return await run()
@@ -61,6 +70,7 @@ async def with_restarts(run: Callable[[], Awaitable[T]], prepare: Prepare) -> T:
 
 
 def reason_of(failure: Exception) -> Reason | None:
+    """Returns why another run might succeed after this failure, or None if it is final."""
     if isinstance(failure, Restart):
         return failure.reason
     if isinstance(failure, StalePlan):
@@ -80,7 +90,9 @@ def _reason_of_error(error: StoreError) -> Reason | None:
     return Reason.TRANSIENT_ERROR if error.info.retryable or error.info.sqlstate in _RETRYABLE else None
 
 
-_RETRYABLE = ("40001", "40P01", "57P03")  # within a transaction, these are not `retryable` by themselves
+# These are the SQLSTATEs serialization_failure, deadlock_detected and cannot_connect_now. Within a transaction, such
+# errors are not `retryable` by themselves.
+_RETRYABLE = ("40001", "40P01", "57P03")
 _REASONS: dict[type, Reason | None] = {
     TooLarge: Reason.TOO_LARGE,
     SelectLocks: Reason.WRITES,
@@ -91,16 +103,19 @@ _REASONS: dict[type, Reason | None] = {
 
 
 def in_pages(statements: list[Statement]) -> list[Statement]:
+    """Returns copies of the statements that PostgreSQL will run, page by page, in place of the shards."""
     return [replace(statement, in_pages=True) for statement in statements]
 
 
 def as_writes(statements: list[Statement], error: SelectWrites) -> list[Statement]:
+    """Works like `mark_as_writes`, but returns copies."""
     writes = [replace(statement) for statement in statements]
     mark_as_writes(writes, error)
     return writes
 
 
 def mark_as_writes(statements: list[Statement], error: SelectWrites) -> None:
+    """Makes the statements count as writes. The one that has raised `error` will draw the same random values again."""
     for statement in statements:
         statement.writes = True
     statements[max(0, error.info.statement)].random_seed = error.seed

@@ -1,7 +1,11 @@
 """Tracks the snapshots that clients read in several requests, as dumps, paged reads and READ ONLY blocks do.
 
-Clients never close a snapshot. They name it with `as_of`, at any node, until they need it no more. A load or a
-restore also consists of many requests that name one timestamp, so it is listed and cancelled in the same way.
+Clients never close a snapshot. They name it with `as_of`, at any node, until they need it no more. Each read *holds*
+the snapshot for a while: heartbeats.py then tells the shards to keep the old versions that it needs. A snapshot in long
+use also appears in the list of running work, where its user or an operator can cancel it.
+
+A load or a restore also consists of many requests that name one timestamp, so it is listed and cancelled in the same
+way.
 """
 
 from __future__ import annotations
@@ -11,15 +15,18 @@ from nodes.core.txn.retention import Holds
 from nodes.gateway.base.host import GatewayHost
 from txstore.errors import TransactionAborted
 
-HEARTBEATS_PER_READ = 3  # because one may be lost
+HEARTBEATS_PER_READ = 3  # a read is covered by several heartbeats, because one may be lost
 MAX_SNAPSHOTS = 2_000  # limits those that are listed, and those that are cancelled; any number can hold history
-SQL_CHARACTERS = 500
+SQL_CHARACTERS = 500  # the list shows this much of a statement
 LONG_TICKS = 2_000 // TICK_MS  # a snapshot is listed once its reads span this time
-IDLE_TICKS = 30_000 // TICK_MS  # and until this long after the last one
+IDLE_TICKS = 30_000 // TICK_MS  # it stays listed for this long after its last read
 
 
 class SnapshotUsage:
-    """Adds up one user's reads of one snapshot at this gateway. `sql` is the beginning of the last one."""
+    """Adds up one user's reads of one snapshot at this gateway.
+
+    `begun_at` and `used_at` are the ticks of the first and the last read. `sql` is the beginning of the last statement.
+    """
 
     def __init__(self, user: int, ts: int, now: int) -> None:
         self.user = user
@@ -30,12 +37,14 @@ class SnapshotUsage:
 
 
 class SnapshotRegistry:
+    """Keeps one gateway's record of the snapshots that are held, in use, or cancelled."""
+
     def __init__(self, host: GatewayHost) -> None:
         self._host = host
         self._held_ms = HEARTBEATS_PER_READ * host.constants.hold_every_ms
         self._holds = Holds(self._held_ms)
         self._usages: dict[tuple[int, int], SnapshotUsage] = {}  # by (user, ts), least recently read first
-        self._cancelled: dict[tuple[int, int], None] = {}  # oldest first
+        self._cancelled: dict[tuple[int, int], None] = {}  # a set of (user, ts), oldest first
 
     def on_read(self, user: int, ts: int, sql: str, rows_read: int, bytes_read: int) -> None:
         """Records a successful request with `as_of`."""
@@ -49,6 +58,7 @@ class SnapshotRegistry:
         self._use(user, load_ts, sql).rows_written += rows_written
 
     def _use(self, user: int, ts: int, sql: str) -> SnapshotUsage:
+        """Returns the snapshot's record, which it creates if necessary, and marks as the most recently used."""
         usage = self._usages.pop((user, ts), None) or SnapshotUsage(user, ts, self._host.now)
         usage.used_at = self._host.now
         usage.sql = sql[:SQL_CHARACTERS]
@@ -62,21 +72,26 @@ class SnapshotRegistry:
         self._holds.add(ts, self._host.now)
 
     def oldest(self) -> int:
-        """Returns the timestamp for a heartbeat, or 0 if none is needed."""
+        """Returns the oldest timestamp that is still held, which the next heartbeat names, or 0 if there is none."""
         return self._holds.oldest(self._held_ms, self._host.now)
 
     def in_long_use(self) -> list[SnapshotUsage]:
         """Returns the snapshots for the list of running work, oldest first."""
-        recent = [each for each in self._usages.values() if self._host.now - each.used_at <= IDLE_TICKS]
-        return sorted([each for each in recent if each.used_at - each.begun_at >= LONG_TICKS], key=lambda each: each.ts)
+        recent = [usage for usage in self._usages.values() if self._host.now - usage.used_at <= IDLE_TICKS]
+        long_used = [usage for usage in recent if usage.used_at - usage.begun_at >= LONG_TICKS]
+        return sorted(long_used, key=lambda usage: usage.ts)
 
     def cancel(self, user: int, ts: int) -> SnapshotUsage | None:
-        """Refuses the user's further reads of the snapshot, even if only other nodes have served it so far."""
+        """Refuses the user's further reads of the snapshot, even if only other nodes have served it so far.
+
+        Returns the snapshot's record, or None if this gateway has none.
+        """
         self._cancelled[user, ts] = None
         if len(self._cancelled) > MAX_SNAPSHOTS:
             del self._cancelled[next(iter(self._cancelled))]
         return self._usages.pop((user, ts), None)
 
     def refuse_cancelled(self, user: int, ts: int) -> None:
+        """Raises TransactionAborted if the user's snapshot was cancelled."""
         if (user, ts) in self._cancelled:
             raise TransactionAborted("its user or an operator cancelled this dump, load or read", sqlstate="57014")

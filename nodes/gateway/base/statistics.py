@@ -1,6 +1,7 @@
-"""A gateway counts its statements by normalized text, by table and shard, and by key.
+"""Counts a gateway's statements by normalized text, by table and shard, and by key, for the reports on the workload.
 
-It closes a period every ten seconds and keeps the last few, until the Celery worker has copied them.
+The counts of ten seconds form a *period*. The gateway keeps the last few closed periods, until the Celery worker has
+copied them.
 
 *Invariants*: a period has a bounded size, and one user can fill only a part of it. No text contains a literal.
 """
@@ -31,27 +32,31 @@ from txstore.protocol.workload import (
 PERIOD_TICKS = 200
 MAX_PERIODS = 30
 PERIODS_PER_RESPONSE = 6
-MAX_TEXTS = 300
+MAX_TEXTS = 300  # in one period; further texts are counted together as OTHER_STATEMENTS
 MAX_TEXTS_PER_USER = 100
-MAX_SHARD_COUNTERS = 1_000
+MAX_SHARD_COUNTERS = 1_000  # pairs of a table and a shard, in one period
 MAX_TRACKED_KEYS = 512
 KEYS_REPORTED = 20
-KEY_BYTES = 200
-MAX_SAMPLED_LOCKS = 8
+KEY_BYTES = 200  # longer keys are not counted
+MAX_SAMPLED_LOCKS = 8  # only the keys of a fragment's first locks are counted
 
 
 class StatementStatistics:
-    """`current` maps each transaction to the statements that it runs now, so that lock waits find their text."""
+    """Collects the counts of the open period, and keeps the closed periods.
+
+    `current` maps each transaction to the statements that it runs now, so that lock waits find their text.
+    """
 
     def __init__(self, node: int, boot: int, table_of: TableOf) -> None:
         self.current: dict[bytes, list[BoundStatement]] = {}
         self._node = node
-        self._period_id = boot << 32
+        self._period_id = boot << 32  # of the last closed period; the numbers keep rising after a restart
         self._table_of = table_of
+        # Each closed period is paired with the tick at which it ended.
         self._closed: deque[tuple[int, StatisticsPeriod]] = deque(maxlen=MAX_PERIODS)
         self._statements: dict[str, StatementCounts] = {}
         self._texts_of_user: Counter[int] = Counter()
-        self._shards: dict[tuple[int, int], list[int]] = {}
+        self._shards: dict[tuple[int, int], list[int]] = {}  # [reads, writes], by table id and shard number
         self._keys: dict[Resource, int] = {}
 
     def record_run(self, bounds: list[BoundStatement], user: int, seconds: float, is_failed: bool) -> None:
@@ -71,15 +76,18 @@ class StatementStatistics:
                 self.record_access(bound.fragments.items())
 
     def record_abort(self, bounds: list[BoundStatement], user: int) -> None:
+        """Counts an abort for each of the statements."""
         for bound in bounds:
             self._counts(bound.text, user).aborts += 1
 
     def record_wait(self, wait: LockWaited) -> None:
+        """Adds a wait for a lock, which a shard has reported, to the statement that waited."""
         bounds = self.current.get(wait.txn, [])
         if 0 <= wait.statement < len(bounds):
             self._counts(bounds[wait.statement].text, ids.owner_of(wait.txn)).lock_wait_s += wait.waited_ms / 1_000
 
     def tick(self, now: int) -> None:
+        """Closes the period when its time is up, unless it is empty."""
         if now % PERIOD_TICKS == 0 and self._statements:
             self._period_id += 1
             statements = list(self._statements.values())
@@ -93,10 +101,13 @@ class StatementStatistics:
     def periods(self, after: int, now: int) -> list[StatisticsPeriod]:
         """Returns the oldest closed periods whose number is above `after`."""
         after = 0 if after > self._period_id else after  # the caller knew an earlier cluster
-        found = [replace(each, age_ms=(now - end) * TICK_MS) for end, each in self._closed if each.number > after]
-        return found[:PERIODS_PER_RESPONSE]
+        newer = [replace(period, age_ms=(now - end) * TICK_MS) for end, period in self._closed if period.number > after]
+        return newer[:PERIODS_PER_RESPONSE]
 
     def _counts(self, text: str, user: int) -> StatementCounts:
+        """Returns the counters of this text, or those of OTHER_STATEMENTS if the period or the user's share of it is
+        full.
+        """
         counts = self._statements.get(text)
         if counts is None:
             self._texts_of_user[user] += 1
@@ -108,22 +119,29 @@ class StatementStatistics:
     def record_access(self, fragments: Iterable[tuple[int, Fragment]]) -> None:
         """Counts one statement for the table and the keys of each fragment, on the shard with that number."""
         for shard, fragment in fragments:
+            # Neither `s0` nor a statement without a table is counted.
             if not shard or not fragment.tables:
                 continue
-            place = (fragment.tables[0][0], shard)
+            table_id = fragment.tables[0][0]
+            place = (table_id, shard)
             if place in self._shards or len(self._shards) < MAX_SHARD_COUNTERS:
                 self._shards.setdefault(place, [0, 0])[fragment.writes] += 1
             for lock in fragment.locks[:MAX_SAMPLED_LOCKS]:
+                # An empty key stands for the whole table, and the intention modes IS and IX only lead to deeper keys.
                 if 0 < len(lock.key) <= KEY_BYTES and lock.mode[0] != "I":
                     self._count_key((lock.table, lock.key))
 
     def _count_key(self, key: Resource) -> None:
-        """Finds frequent keys in bounded memory (Misra and Gries, 1982). A count is low by at most 1/512 of all."""
+        """Counts one use of a key, so that the frequent keys are found in bounded memory (Misra and Gries, 1982).
+
+        A count is too low by at most 1/512 of all uses.
+        """
         self._keys[key] = self._keys.get(key, 0) + 1
         if len(self._keys) > MAX_TRACKED_KEYS:
-            self._keys = {each: count - 1 for each, count in self._keys.items() if count > 1}
+            self._keys = {tracked: count - 1 for tracked, count in self._keys.items() if count > 1}
 
     def _listed_table(self, id: int) -> TableDef | None:
+        """Returns the table, or None if it was dropped or is a system table."""
         table = self._table_of(id)
         return None if table is None or table.name.startswith(SYSTEM_PREFIX) else table
 
@@ -132,9 +150,9 @@ class StatementStatistics:
         return [ShardCounts(table.name, f"s{shard}", *counts) for table, shard, counts in tables if table is not None]
 
     def _hot_keys(self) -> list[KeyCounts]:
-        found = []
+        hot_keys = []
         for (table_id, key), calls in Counter(self._keys).most_common(KEYS_REPORTED):
             table = self._listed_table(table_id)
             if table is not None and calls > 1:
-                found.append(KeyCounts(table.name, ", ".join(map(str, key_values(table, key))), calls))
-        return found
+                hot_keys.append(KeyCounts(table.name, ", ".join(map(str, key_values(table, key))), calls))
+        return hot_keys

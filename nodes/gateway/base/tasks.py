@@ -15,11 +15,14 @@ from txstore.errors import StoreError, Unavailable
 from txstore.protocol.requests import MAX_TIMEOUT_MS
 
 T = TypeVar("T")
-Canceller = Callable[[], None]
+Canceller = Callable[[], None]  # stops some running work
 
 
 class Future(Generic[T]):
-    """Holds a result that arrives later. Awaiting it returns the result, or raises it if it is a StoreError."""
+    """Holds a result that arrives later. Awaiting it returns the result, or raises it if it is a StoreError.
+
+    At most one task awaits it, the `waiter`. Whoever starts the work adds the functions that stop it to `cancellers`.
+    """
 
     def __init__(self) -> None:
         self.is_done = False
@@ -28,7 +31,7 @@ class Future(Generic[T]):
         self._result: Any = None
 
     def resolve(self, result: Any = None, error: StoreError | None = None) -> None:
-        """Continues the waiting task. Only the first call counts."""
+        """Stores the result or the error, and continues the waiting task at once. Only the first call counts."""
         if not self.is_done:
             self.is_done = True
             self._result = result if error is None else error
@@ -39,6 +42,7 @@ class Future(Generic[T]):
                 waiter.step()
 
     def cancel(self, error: StoreError) -> None:
+        """Stops the work, and raises `error` in the waiting task."""
         for stop in self.cancellers:
             stop()
         self.resolve(error)
@@ -53,7 +57,10 @@ class Future(Generic[T]):
 
 
 class Task:
-    """Runs a coroutine, and calls `callback` once with its result or its StoreError."""
+    """Runs a coroutine, and calls `callback` once with its result or its StoreError.
+
+    The coroutine starts within the constructor, so `callback` may be called before that returns.
+    """
 
     def __init__(self, coroutine: Coroutine[Any, Any, Any], callback: Callable[[Any], None]) -> None:
         self._running: tuple[Coroutine[Any, Any, Any], Callable[[Any], None]] | None = (coroutine, callback)
@@ -62,6 +69,7 @@ class Task:
         self.step()
 
     def step(self) -> None:
+        """Runs the coroutine until it awaits a future that is not done, or until it ends."""
         assert self._running is not None, "a task ends once"
         coroutine, callback = self._running
         self._awaited = None
@@ -72,15 +80,19 @@ class Task:
         except StoreError as error:
             result = error.with_traceback(None)  # the traceback would keep the whole request in memory
         else:
-            self._awaited, awaited.waiter = awaited, self
-            if self._cancelled is not None:
+            self._awaited = awaited
+            awaited.waiter = self
+            if self._cancelled is not None:  # a cancellation also applies to each later future
                 self.cancel(self._cancelled)
             return
         self._running = None
         callback(result)
 
     def cancel(self, error: StoreError) -> None:
-        """Stops all work that the task awaits from now on, if it can be stopped, and raises `error` there."""
+        """Cancels the future that the task awaits, and each later one, so that the coroutine gets `error` there.
+
+        A future without cancellers ends in its normal way.
+        """
         self._cancelled = error
         awaited = self._awaited
         if awaited is not None and awaited.cancellers:
@@ -91,24 +103,33 @@ class Deadlines:
     """Makes futures that end at a given tick at the latest."""
 
     def __init__(self, host: GatewayHost) -> None:
-        self.waiting: list[tuple[Future[None], int, str, str]] = []
+        self.waiting: list[tuple[Future[None], int, str, str]] = []  # each future with the arguments of `until`
         self._host = host
 
     def until(self, deadline: int, what: str = "", group: str = "") -> Future[None]:
-        """Fails at `deadline` with Unavailable, because `group` did not send `what`. Without these it is a pause."""
+        """Returns a future that fails with Unavailable at the tick `deadline`, unless the caller resolves it before.
+
+        The error says that `group` did not send `what`. Without these two, the future is a pause, and ends without an
+        error.
+        """
         future: Future[None] = Future()
         self.waiting.append((future, deadline, what, group))
         return future
 
     def tick(self) -> None:
+        """Forgets the futures that are done, and ends those whose deadline has come."""
         host = self._host
-        self.waiting = [each for each in self.waiting if not each[0].is_done]
-        for future, _, what, group in [each for each in self.waiting if each[1] <= host.now]:
+        self.waiting = [wait for wait in self.waiting if not wait[0].is_done]
+        overdue = [(future, what, group) for future, deadline, what, group in self.waiting if deadline <= host.now]
+        for future, what, group in overdue:
             message = what and f"no {what} by the deadline: {host.explain_timeout(group)}; nothing happened"
             future.resolve(Unavailable(message) if message else None)
 
 
 def deadline_after(now: int, timeout_ms: int) -> int:
-    """Returns the deadline in ticks. An invalid timeout counts as the maximum, which leaves time to report it."""
+    """Returns the tick at which `timeout_ms` will have passed since the tick `now`.
+
+    An invalid timeout counts as the maximum, which leaves time to report it.
+    """
     valid_ms = timeout_ms if 1 <= timeout_ms <= MAX_TIMEOUT_MS else MAX_TIMEOUT_MS
     return now + max(1, valid_ms // TICK_MS)

@@ -19,9 +19,9 @@ from txstore.errors import BadRequest
 from txstore.protocol import ids
 from txstore.protocol.requests import Request
 
-MAX_CHARACTERS = 64
+MAX_CHARACTERS = 64  # of a time
 MAX_TIMESTAMP = 2**63 - 1
-MAX_WAIT_MS = 1_000
+MAX_WAIT_MS = 1_000  # a read waits for a timestamp that is at most this far ahead of the oracle
 
 _TIMESTAMP = re.compile(r"[0-9]{1,19}", re.ASCII)
 _AGO = re.compile(r"-([0-9]{1,12})(ms|s|m|h)", re.ASCII)
@@ -30,7 +30,11 @@ _UNIT_MS = {"ms": 1, "s": 1_000, "m": 60_000, "h": 3_600_000}
 
 @dataclass(frozen=True)
 class AsOf:
-    """Names the timestamp `ts` or, if that is 0, the time `ago_ms` ago. It must not be below `session_token`."""
+    """The time at which a request reads: the timestamp `ts` or, if that is 0, the time `ago_ms` ago.
+
+    That time must not be below `session_token`. In the methods, `newest` is the newest timestamp of the oracle that the
+    caller knows.
+    """
 
     ts: int = 0
     ago_ms: int = 0
@@ -54,7 +58,10 @@ class AsOf:
 
 
 def parse_request(request: Request) -> AsOf | None:
-    """Parses `as_of`. Raises BadRequest if it is malformed or comes with `max_staleness_ms`."""
+    """Returns the request's `as_of` with its session token, or None if it reads the present.
+
+    Raises BadRequest if `as_of` is malformed or comes with `max_staleness_ms`.
+    """
     as_of = parse(request.as_of)
     if as_of is not None and request.max_staleness_ms:
         message = "as_of names the past, and max_staleness_ms leaves it open: leave one of them out; nothing happened"
@@ -63,7 +70,10 @@ def parse_request(request: Request) -> AsOf | None:
 
 
 def parse(text: str) -> AsOf | None:
-    """Returns None for "", which means now. Raises BadRequest for malformed text."""
+    """Parses one of the three forms above.
+
+    Returns None for "", which means now. Raises BadRequest for malformed text.
+    """
     if not text:
         return None
     if _TIMESTAMP.fullmatch(text) and 0 < int(text) <= MAX_TIMESTAMP:
@@ -81,6 +91,7 @@ def parse(text: str) -> AsOf | None:
 
 
 def _time(text: str) -> datetime | None:
+    """Parses an ISO 8601 date with a time, or returns None."""
     if len(text) > MAX_CHARACTERS or "T" not in text:
         return None
     try:

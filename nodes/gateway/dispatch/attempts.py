@@ -1,8 +1,9 @@
 """Tracks the attempts of one gateway: generates their ids, prioritizes them, delivers their messages and remembers
 outcomes.
 
-An id contains a timestamp of the oracle. The priority of a transaction is a different thing
-(nodes/core/txn/priorities.py).
+An *attempt* is one try to commit a transaction, under an id of its own. Its commit protocol is in
+nodes/core/txn/gateway/attempt.py. An id contains a timestamp of the oracle. The *priority* of a transaction, which
+decides who wins a lock, is a different thing (nodes/core/txn/priorities.py).
 
 *Invariant*: the timestamp of a new id is recent, because the groups forget the outcomes of old ids.
 """
@@ -38,9 +39,10 @@ from nodes.sql.schema import TableDef
 from txstore.errors import OutcomeUnknown, StoreError, Unavailable
 from txstore.protocol import ids
 
-PREFETCH_TICKS = 10
-TIMESTAMP_TTL_TICKS = 20
+PREFETCH_TICKS = 10  # while requests keep coming, a timestamp is fetched this often
+TIMESTAMP_TTL_TICKS = 20  # a timestamp serves for new ids for this long
 MAX_OUTCOMES = 1_000
+# Maps each kind of message to the method of `Attempt` that handles it.
 HANDLERS: dict[type, str] = {
     Voted: "on_voted", Finished: "on_finished", Refused: "on_refused",
     Decided: "on_decided", LeaderRedirect: "on_redirect", Wound: "on_wound",
@@ -48,7 +50,10 @@ HANDLERS: dict[type, str] = {
 
 
 class AttemptRegistry:
-    """`newest_ts` is the newest timestamp that this gateway has seen."""
+    """Holds a gateway's running attempts by their ids, and the timestamp from which it makes new ids.
+
+    `newest_ts` is the newest timestamp that this gateway has seen.
+    """
 
     def __init__(self, host: GatewayHost, catalog: Catalog, deadlines: Deadlines) -> None:
         self.running: dict[bytes, Attempt] = {}
@@ -67,6 +72,7 @@ class AttemptRegistry:
     # -- timestamps
 
     def observe(self, ts: int) -> None:
+        """Notes a timestamp that the oracle is known to have reached."""
         self.newest_ts = max(self.newest_ts, ts)
 
     def fetch_timestamp(self, deadline: int) -> Future[None]:
@@ -76,8 +82,10 @@ class AttemptRegistry:
         return future
 
     def has_recent_timestamp(self) -> bool:
-        """Returns whether an id may be generated without `fetch_timestamp`. While requests keep coming, it prefetches
-        for them."""
+        """Returns whether an id may be generated without `fetch_timestamp`.
+
+        It also fetches the next timestamp in the background, so that a steady stream of requests never waits for one.
+        """
         now = self._host.now
         half_max_age = self._host.constants.txn_age_max_ms // (2 * TICK_MS)
         if now - self._fetched_at >= min(TIMESTAMP_TTL_TICKS, half_max_age):
@@ -87,6 +95,7 @@ class AttemptRegistry:
         return True
 
     def _request_timestamp(self, callback: Callable[[], None]) -> None:
+        """Asks the oracle, and calls `callback` when `newest_ts` has its answer. There is no deadline."""
         self._requested_at = requested_at = self._host.now
 
         def on_timestamp(ts: int) -> None:
@@ -112,12 +121,19 @@ class AttemptRegistry:
         return available[(host.node + host.now) % len(available)]
 
     def _seems_available(self, group: str) -> bool:
-        """A node without a replica only guesses the leader, so it also counts the voters that it reaches."""
+        """Returns whether this node reaches the group's leader and a majority of its voters.
+
+        A node without a replica only guesses the leader, so the leader alone would say too little.
+        """
         voters = self._host.members_of(group)
         reachable = [node for node in voters if self._host.is_connected(node)]
         return self._host.leader_of(group) in reachable and 2 * len(reachable) > len(voters)
 
     def new_txn_id(self, commit_group: str, user: int, anchor: int = 0) -> bytes:
+        """Returns a new id. Its timestamp is `newest_ts`, which the caller must keep recent.
+
+        `anchor` is the number of a shard that may commit the transaction in one phase, or 0 (decision 031).
+        """
         self._counter += 1
         host = self._host
         return ids.new_txn_id(
@@ -125,11 +141,15 @@ class AttemptRegistry:
         )
 
     def begin(self, attempt: Attempt) -> None:
+        """Starts the attempt, and lets its messages find it. When it ends, the caller removes it from `running`."""
         self.running[attempt.txn] = attempt
         attempt.start()
 
     def renew(self, txns: list[bytes]) -> int:
-        """Records a heartbeat for those of these ids that are not outdated. Returns the time of the oldest, or 0."""
+        """Records a heartbeat for those of these ids that are not outdated.
+
+        Returns the timestamp in the oldest of them, or 0 if there is none.
+        """
         self._renewed = {txn: self.newest_ts for txn in txns if self.refuse_outdated(txn) is None}
         if not self._renewed:
             return 0
@@ -137,8 +157,11 @@ class AttemptRegistry:
         return ids.time_of(min(self._renewed))
 
     def refuse_outdated(self, txn: bytes) -> Refused | None:
-        """Refuses an id that became old between two heartbeats, because the oracle leapt or this node was cut off. Its
-        commit group may have forgotten that period, and could then not say that the attempt never committed."""
+        """Returns a refusal if the id is too old to commit, and None otherwise.
+
+        An id can become old between two heartbeats, because the oracle leapt or this node was cut off. Its commit group
+        may have forgotten that period, and could then not say that the attempt never committed.
+        """
         horizon = self.newest_ts - at_ms(self._host.constants.txn_age_max_ms)
         if ids.time_of(txn) >= horizon or self._renewed.get(txn, 0) >= horizon:
             return None
@@ -167,6 +190,9 @@ class AttemptRegistry:
     # -- messages and time
 
     def receive(self, sender: int, message: Any) -> None:
+        """Learns timestamps, leaders and splits from one of the messages in HANDLERS, and passes it to its attempt if
+        that still runs.
+        """
         kind = type(message)
         if kind is Finished or kind is Decided:
             self.observe(message.commit_ts)
@@ -183,12 +209,20 @@ class AttemptRegistry:
             getattr(attempt, HANDLERS[kind])(message)
 
     def tick(self) -> None:
+        """Ticks the attempts and the sessions.
+
+        Fetches a priority for the attempts that have run for a while with a provisional one.
+        """
         for attempt in list(self.running.values()):
             attempt.tick()
         for session in list(self.sessions.values()):
             session.tick()
         begun_by = self._host.now - TIMESTAMP_AFTER_TICKS
-        due = [each for each in self.running.values() if not has_timestamp(each.priority) and each.begun_at <= begun_by]
+        due = [
+            running
+            for running in self.running.values()
+            if not has_timestamp(running.priority) and running.begun_at <= begun_by
+        ]
         if due and not self._is_prioritizing:
             self._is_prioritizing = True
             self._request_timestamp(partial(self._assign_priority, due))

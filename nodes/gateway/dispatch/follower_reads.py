@@ -34,12 +34,12 @@ from nodes.gateway.base.host import GatewayHost
 from nodes.sql.schema import Fragment
 
 KEEP_POLLING_TICKS = 200  # the node keeps polling a shard's leader for this long after the last read
-# bounds of the polling interval, which is a quarter of the allowed staleness
+# The polling interval is a quarter of the allowed staleness, within these bounds.
 MIN_POLL_TICKS = 4
 MAX_POLL_TICKS = 40
-REMOTE_TIMEOUT_TICKS = 20
-MAX_CLOSED = 8
-MAX_FETCHES = 32
+REMOTE_TIMEOUT_TICKS = 20  # the leaders are asked if another node's replica has not answered by then
+MAX_CLOSED = 8  # the closed timestamps that are remembered for each shard
+MAX_FETCHES = 32  # the fetched timestamps whose age is remembered
 
 
 class StalenessBound(NamedTuple):
@@ -50,7 +50,10 @@ class StalenessBound(NamedTuple):
 
 
 class ClosedTimestamp(NamedTuple):
-    """`ts` is closed as of `slot`. The oracle issued it no earlier than `fetched_ms` on this node's monotonic clock."""
+    """Says that a shard's log has all commits up to the timestamp `ts`, once it is applied up to `slot`.
+
+    The oracle issued `ts` no earlier than `fetched_ms` on this node's monotonic clock.
+    """
 
     ts: int
     slot: int
@@ -58,46 +61,53 @@ class ClosedTimestamp(NamedTuple):
 
 
 class ClosedTimestamps:
-    """Tracks the closed timestamps of each shard."""
+    """Polls the shards' leaders for their closed timestamps, and chooses the timestamp of a read from these.
+
+    `observe` gets every timestamp that it learns.
+    """
 
     def __init__(self, host: GatewayHost, observe: Callable[[int], None]) -> None:
         self._host = host
         self._observe = observe
         self._closed: dict[str, deque[ClosedTimestamp]] = {}  # timestamps rise
         self._fetches: deque[tuple[int, int]] = deque(maxlen=MAX_FETCHES)  # (fetched_ms, ts), both rise
-        self._poll_until: dict[str, int] = {}
-        self._period = MAX_POLL_TICKS
+        self._poll_until: dict[str, int] = {}  # the tick at which the polling of each shard ends
+        self._period = MAX_POLL_TICKS  # the polling interval, which the most demanding reader decides
         self._fetched_at = -MAX_POLL_TICKS
         self._is_fetching = False
 
     def find(self, shards: Iterable[str], staleness: StalenessBound) -> dict[str, ClosedTimestamp] | None:
-        """Returns a common timestamp, with an applied slot for each shard, or None. Also starts polling the leaders."""
+        """Returns the newest timestamp that all shards have closed, with the slot from which each can serve it.
+
+        Returns None if there is none, or if it does not satisfy `staleness`. In any case it starts polling the leaders.
+        """
         host = self._host
         self._keep_polling(shards)
         self._period = min(self._period, max(MIN_POLL_TICKS, staleness.staleness_ms // (4 * TICK_MS)))
-        found: dict[str, ClosedTimestamp] = {}
+        newest: dict[str, ClosedTimestamp] = {}
         for shard in shards:
             closed = self._applied(shard)
             if closed:
-                found[shard] = closed[-1]
-        oldest = min(found.values(), default=None)
-        if oldest is None or len(found) < len(list(shards)):
+                newest[shard] = closed[-1]
+        oldest = min(newest.values(), default=None)
+        if oldest is None or len(newest) < len(list(shards)):
             return None
         is_fresh = host.env.monotonic_ms() - oldest.fetched_ms <= staleness.staleness_ms
         if not is_fresh or oldest.ts < staleness.session_token:
             return None
-        return {shard: each._replace(ts=oldest.ts) for shard, each in found.items()}
+        # A shard that has closed a timestamp has also closed all lower ones.
+        return {shard: latest._replace(ts=oldest.ts) for shard, latest in newest.items()}
 
     def find_past(self, shards: Iterable[str], ts: int) -> dict[str, ClosedTimestamp] | None:
         """Works like `find` for the given `ts`. Returns None unless every shard is known to have closed it."""
         self._keep_polling(shards)
-        found: dict[str, ClosedTimestamp] = {}
+        by_shard: dict[str, ClosedTimestamp] = {}
         for shard in shards:
-            closed = next((each for each in self._applied(shard) if each.ts >= ts), None)
+            closed = next((candidate for candidate in self._applied(shard) if candidate.ts >= ts), None)
             if closed is None:
                 return None
-            found[shard] = closed._replace(ts=ts)
-        return found
+            by_shard[shard] = closed._replace(ts=ts)
+        return by_shard
 
     def _keep_polling(self, shards: Iterable[str]) -> None:
         for shard in shards:
@@ -106,16 +116,19 @@ class ClosedTimestamps:
     def _applied(self, shard: str) -> list[ClosedTimestamp]:
         """Returns the closed timestamps whose slots the local replica has applied, or all if there is no replica."""
         applied = self._host.applied_slot(shard)
-        return [each for each in self._closed.get(shard, ()) if each.slot <= applied or applied < 0]
+        return [closed for closed in self._closed.get(shard, ()) if closed.slot <= applied or applied < 0]
 
     def on_closed(self, message: ClosedTimestampResponse) -> None:
+        """Records a leader's answer, if it is newer than the last one and its age is known."""
         closed = self._closed.setdefault(message.shard, deque(maxlen=MAX_CLOSED))
+        # The oracle issued this timestamp after each fetch of an equal or lower one had begun.
         fetched_ms = max((fetched_ms for fetched_ms, ts in self._fetches if ts <= message.ts), default=-1)
         if fetched_ms >= 0 and (not closed or message.ts > closed[-1].ts):
             self._observe(message.ts)  # it may answer the request for a recovery point
             closed.append(ClosedTimestamp(message.ts, message.slot, fetched_ms))
 
     def tick(self) -> None:
+        """Stops polling the shards that nobody has read lately, and starts the next poll of the others if it is due."""
         if not self._poll_until:
             return
         now = self._host.now
@@ -126,6 +139,7 @@ class ClosedTimestamps:
             self._fetch_timestamp()
 
     def _fetch_timestamp(self) -> None:
+        """Fetches a timestamp, and asks the leaders of the polled shards how far they have closed it."""
         host = self._host
         self._is_fetching = True
         self._fetched_at = host.now
@@ -142,7 +156,10 @@ class ClosedTimestamps:
 
 
 class FollowerRead:
-    """Reads from replicas. Calls `callback(rows by shard)`, or `callback(None)` if the caller must ask the leaders."""
+    """One read of a closed timestamp from one replica of each shard. The constructor sends it.
+
+    It calls `callback(rows by shard)`, or `callback(None)` if the caller must ask the leaders.
+    """
 
     def __init__(
         self,
@@ -156,13 +173,14 @@ class FollowerRead:
     ) -> None:
         self._host = host
         self._callback = callback
-        self._missing = dict.fromkeys(parts)
+        self._missing = dict.fromkeys(parts)  # the set of shards that have not answered
         self._rows: dict[str, msgspec.Raw] = {}
         ticks_left = max(1, deadline - host.now)
         self._request_id = request_id
         self._replicas = {shard: self._replica(shard, request_id) for shard in parts}
         is_local = set(self._replicas.values()) == {host.node}  # a local read may be slow, but cannot be lost
         timeout = ticks_left if is_local else REMOTE_TIMEOUT_TICKS
+        # Half of the time is left for the leaders.
         self._times_out_at = host.now + min(timeout, max(1, ticks_left // 2))
         for shard, fragments in parts.items():
             ts, slot, _ = closed[shard]
@@ -175,10 +193,11 @@ class FollowerRead:
             self._host.send(self._replicas[shard], shard, CancelRead(self._request_id, self._host.node))
 
     def _replica(self, shard: str, request_id: int) -> int:
+        """Returns the node to ask: this one if it has a replica, or else the connected members in turn."""
         host = self._host
         if host.applied_slot(shard) >= 0:
             return host.node
-        others = [each for each in host.members_of(shard) if each != host.node and host.is_connected(each)]
+        others = [node for node in host.members_of(shard) if node != host.node and host.is_connected(node)]
         return others[request_id % len(others)] if others else host.node
 
     def on_rows(self, message: SnapshotRows) -> None:

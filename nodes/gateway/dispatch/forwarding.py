@@ -1,4 +1,9 @@
-"""Forwards a call in an interactive transaction to the node that holds the transaction, and returns the answer."""
+"""Forwards a call in an interactive transaction to the node that holds the transaction, and returns the answer.
+
+A client may send its calls to any node, but only the *holder*, which generated the id, has the transaction's state
+(interactive.py). Each node plays both parts: `forward` and `on_response` are the sender's, and `on_request` is the
+holder's.
+"""
 
 from __future__ import annotations
 
@@ -16,10 +21,12 @@ from txstore.protocol.requests import Reply, Results
 
 Respond = Callable[[Any], None]
 RESEND_TICKS = 20
-MAX_RESPONSES = 1_000
+MAX_RESPONSES = 1_000  # the holder remembers this many answers for repeats
 
 
 class _ForwardedCall:
+    """A call that waits for the answer of the holder `node`. `deadline` and `sent_at` are ticks."""
+
     def __init__(self, node: int, request: ForwardRequest, deadline: int, callback: Respond) -> None:
         self.node = node
         self.request = request
@@ -29,17 +36,22 @@ class _ForwardedCall:
 
 
 class Forwarder:
-    """Resends a call until it is answered, while the holder is connected. The holder recognizes a repeat by its number,
-    and runs `handle(message, callback)` only once."""
+    """Sends calls to other nodes, and runs those that they send here.
+
+    It resends a call until it is answered, while the holder is connected. The holder recognizes a repeat by its request
+    id, and runs `handle(message, callback)` only once.
+    """
 
     def __init__(self, host: GatewayHost, handle: Callable[[TxnRequest, Respond], None]) -> None:
         self._host = host
         self._handle = handle
-        self._forwarded: dict[int, _ForwardedCall] = {}
-        self._responses: dict[tuple[int, int], ForwardResponse | None] = {}  # answers to other nodes, oldest first
-        self._request_id = host.boot << 40
+        self._forwarded: dict[int, _ForwardedCall] = {}  # by request id
+        # These are the answers to other nodes, by node and request id, oldest first. None marks a call that still runs.
+        self._responses: dict[tuple[int, int], ForwardResponse | None] = {}
+        self._request_id = host.boot << 40  # ids stay unique across restarts
 
     def forward(self, node: int, message: TxnRequest, callback: Respond) -> None:
+        """Sends the call to its holder `node`. Calls `callback` once, with a Reply, Results or a StoreError."""
         host = self._host
         if not host.is_connected(node):
             callback(_not_connected(node, host.node, message))
@@ -80,6 +92,7 @@ class Forwarder:
         self._handle(message.txn_request, callback)
 
     def on_response(self, message: ForwardResponse) -> None:
+        """Passes the holder's answer to the caller, unless the call has ended."""
         call = self._forwarded.pop(message.request_id, None)
         if call is None:
             return
@@ -89,6 +102,7 @@ class Forwarder:
             call.callback(message.reply if message.reply is not None else message.results)
 
     def tick(self) -> None:
+        """Resends the calls that are due, and fails those whose time is up or whose holder is disconnected."""
         now = self._host.now
         for request_id, call in list(self._forwarded.items()):
             is_due = now - call.sent_at >= RESEND_TICKS
@@ -103,12 +117,14 @@ class Forwarder:
 
 
 def _not_connected(node: int, local_node: int, txn_request: TxnRequest) -> StoreError:
+    """Returns the error for a call that was never sent."""
     holder = f"{node_name(node)}, which holds the transaction, is not connected to {node_name(local_node)}"
     message = f"{holder}: this was not done. Ask again, or begin anew, because a node that dies loses its transactions"
     return Unavailable(f"{message} (a fence makes that certain)", transaction=txn_request.id)
 
 
 def _lost(call: _ForwardedCall, reason: str) -> StoreError:
+    """Returns the error for a call that was sent, and so may have run."""
     txn_request = call.request.txn_request
     holder = f"{node_name(call.node)}, which holds the transaction, {reason}"
     if txn_request.op == COMMIT:

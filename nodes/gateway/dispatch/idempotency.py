@@ -1,8 +1,9 @@
 """Binds an idempotency key (`Idempotency-Key`) to a commit, and answers repeats
 (docs/architecture/6-two-phase-commit.md).
 
-A digest identifies the request. It covers the user's statements, their parameters and expected row counts, and
-`read_only`, but not the timeout.
+A client chooses the key, and at most one request commits under it. The commit group stores the key together with the
+decision, the results and a *digest* of the request. The digest tells a repeat from another request that reuses the key.
+It covers the user's statements, their parameters and expected row counts, and `read_only`, but not the timeout.
 """
 
 from __future__ import annotations
@@ -41,12 +42,15 @@ from txstore.protocol.requests import (
 
 MAX_RESULT_BYTES = 32 << 10  # a larger result is not kept, so a repeat gets the commit without its rows
 
-_encoder = msgspec.msgpack.Encoder(order="sorted")
+_encoder = msgspec.msgpack.Encoder(order="sorted")  # equal dicts must give equal digests
 _result_decoder: Any = msgspec.msgpack.Decoder(tuple[list[str], list[Result]])
 
 
 class IdempotencyKey:
-    """`text` is the key as its user wrote it, and `key` is its stored form."""
+    """The idempotency key of one request, with the request's digest.
+
+    `text` is the key as its user wrote it, and `key` is its stored form.
+    """
 
     def __init__(self, text: str, key: bytes, digest: bytes) -> None:
         self.text = text
@@ -54,6 +58,7 @@ class IdempotencyKey:
         self._digest = digest
 
     def binding(self, shards: list[str], results: Results) -> KeyBinding:
+        """Returns what the commit group stores under the key if the request commits with these results."""
         encoded = _encoder.encode((shards, results))
         return KeyBinding(self.key, self._digest, encoded if len(encoded) <= MAX_RESULT_BYTES else b"")
 
@@ -71,24 +76,38 @@ class IdempotencyKey:
 
 
 def idempotency_key_of(request: Request, user: int) -> IdempotencyKey | None:
-    """Returns None for a request without a key. Raises BadRequest for a malformed key."""
+    """Returns the request's key with its digest, or None if it has no key. Raises BadRequest for a malformed key."""
     if not request.key:
         return None
     try:
         key = key_of(request.key, user)
     except ValueError as error:
         raise BadRequest(f"{error}; nothing happened") from error
-    statements = [(each.sql, each.params, each.expect_rows) for each in request.statements if not each.is_internal]
-    times = [each.times for each in request.statements if each.times != DEFAULT_TIMES]  # older versions have none
-    databases = [each.context.database for each in request.statements if each.context.database != DEFAULT_DATABASE]
-    paths = [each.context.search_path for each in request.statements if each.context.search_path != ("public",)]
+    statements = [
+        (statement.sql, statement.params, statement.expect_rows)
+        for statement in request.statements
+        if not statement.is_internal
+    ]
+    # Settings count only if they differ from the defaults, because the digests of older versions have none.
+    times = [statement.times for statement in request.statements if statement.times != DEFAULT_TIMES]
+    databases = [
+        statement.context.database for statement in request.statements if statement.context.database != DEFAULT_DATABASE
+    ]
+    paths = [
+        statement.context.search_path
+        for statement in request.statements
+        if statement.context.search_path != ("public",)
+    ]
     content = _encoder.encode((statements, request.read_only, *times, *databases, *paths))
     return IdempotencyKey(request.key.lower(), key, hashlib.blake2b(content, digest_size=16).digest())
 
 
 def status_of_key(text: str, status: KeyStatusResponse, since: int) -> TxnStatus | StoreError:
-    """Returns NotFound for an unknown key. A key without a known commit is EXPIRED if its first use (`since`) precedes
-    the commit group's records: a commit may have been forgotten, even if the key was fenced later."""
+    """Turns the commit group's answer into the status of the key `text`. Returns NotFound for an unknown key.
+
+    `since` is a timestamp before the key's first use, or 0. A key without a known commit is EXPIRED if that precedes
+    the commit group's records: a commit may have been forgotten, even if the key was fenced later.
+    """
     record = status.record
     if (record is None or not record.txn) and 0 < since <= status.known_since:
         return TxnStatus(text, EXPIRED, UNKNOWN, 0, "", known_since=status.known_since)
@@ -96,6 +115,6 @@ def status_of_key(text: str, status: KeyStatusResponse, since: int) -> TxnStatus
         when = ids.time_at(status.known_since).isoformat()
         message = f"nothing is known of this key; that is conclusive if it was first sent after {when}"
         return NotFound(message, transaction=text, detail={"known_since": status.known_since})
-    if not record.txn:
+    if not record.txn:  # the key is fenced
         return TxnStatus(text, ABORTED, DID_NOT_HAPPEN, 0, FENCED)
     return TxnStatus(text, COMMITTED, HAPPENED, record.commit_ts, "", ids.to_text(record.txn))

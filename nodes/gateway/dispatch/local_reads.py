@@ -2,10 +2,15 @@
 
     fetch ts ──> one ReadIndexRequest(ts) to each node ──> epochs, slots, write locks ──> all rounds, without a message
 
+A shard's *read index* says how far a replica must have applied the log to serve a timestamp, and which rows the
+transactions in flight may still change. The shard's leader gives it, and it counts once a majority is known to be in
+that leader's epoch. reads.py asks for read indexes when a statement will need several rounds.
+
 The timestamp comes first. Each transaction that commits below it is then in flight or applied on all its shards.
 
 *Invariant*: a replica is read at `ts` only under a read index for `ts` or a later timestamp, when it has applied that
 slot, and if the read conflicts with none of those locks. In every other case the caller asks the leader.
+
 *Left out*: scans, which the leaders run in parallel. See Ongaro's dissertation, section 6.4, on reads at followers.
 """
 
@@ -29,13 +34,18 @@ MAX_PAIRED_REPLICAS = 3  # among this many, the leader and the gateway are a maj
 
 
 class ReadIndex(NamedTuple):
-    """Holds a LeaderState that a majority has confirmed."""
+    """Holds a LeaderState that a majority has confirmed.
+
+    The log up to `chosen` has all commits at or below `ts`, except for writes under `locks`. That maps each (table,
+    key) to its mode.
+    """
 
     ts: int
     chosen: LogPosition
     locks: dict[Resource, int]
 
     def conflicts_with(self, fragments: list[Fragment]) -> bool:
+        """Returns whether a transaction in flight may write what the fragments read."""
         for fragment in fragments if self.locks else ():
             for lock in fragment.locks:
                 held = self.locks.get((lock.table, lock.key))
@@ -45,14 +55,18 @@ class ReadIndex(NamedTuple):
 
 
 class _Barrier:
-    """Collects the answers for one timestamp. `missing` has the nodes that each open shard still waits for."""
+    """Collects the answers to the ReadIndexRequests for one timestamp.
+
+    `missing` maps each shard that is not settled yet to the nodes that it still waits for.
+    """
 
     def __init__(self) -> None:
         self.missing: dict[str, list[int]] = {}
-        self.leaders: dict[str, LeaderState] = {}
-        self.epochs: dict[int, dict[str, int]] = {}  # by node
+        self.leaders: dict[str, LeaderState] = {}  # by shard
+        self.epochs: dict[int, dict[str, int]] = {}  # the epochs of each node's replicas, by node and shard
 
     def confirmed(self, shard: str) -> LeaderState | None:
+        """Returns the state of the shard's leader if a majority of the voters has answered in its epoch."""
         state = self.leaders.get(shard)
         if state is None:
             return None
@@ -66,9 +80,10 @@ class LocalReads:
     def __init__(self, host: GatewayHost) -> None:
         self._host = host
         self._indexes: dict[str, ReadIndex] = {}
-        self._queued_ts = 0
+        self._queued_ts = 0  # the timestamp for the `_request` that is scheduled, or 0
         self._barriers: dict[int, _Barrier] = {}  # the open ones of this tick, by timestamp
-        self._waiting: dict[str, list[tuple[int, Callable[[], None]]]] = {}  # each with its timestamp
+        # These are the reads that wait for a read index, by shard, as (timestamp, resume).
+        self._waiting: dict[str, list[tuple[int, Callable[[], None]]]] = {}
 
     def prefetch(self, ts: int) -> None:
         """Requests read indexes for `ts`. All reads that one answer of the oracle has begun share the messages."""
@@ -79,6 +94,7 @@ class LocalReads:
         self._queued_ts = max(self._queued_ts, ts)
 
     def _request(self) -> None:
+        """Asks the other nodes about each shard of which this node has a replica, with one message for each node."""
         host = self._host
         own = host.replica_states(list(host.shards.names), self._queued_ts)
         self._queued_ts = 0
@@ -90,7 +106,9 @@ class LocalReads:
                 asked.setdefault(node, []).append(shard)
         for node, shards in asked.items():
             host.send(node, GATEWAY, ReadIndexRequest(own.ts, shards))
+        # This node's own replicas count towards the majorities.
         self.on_response(host.node, own)
+        # No answer will come for the shards that are not missing, so their reads go on at once.
         self._resume([shard for shard in self._waiting if shard not in barrier.missing], own.ts)
 
     def _witnesses(self, shard: str) -> list[int]:
@@ -106,6 +124,10 @@ class LocalReads:
         self._host.send(sender, GATEWAY, self._host.replica_states(message.shards, message.ts))
 
     def on_response(self, sender: int, message: ReadIndexResponse) -> None:
+        """Records one node's answer, and resumes the reads of the shards that it settles.
+
+        A shard is settled when its leader is confirmed, or when all its witnesses have answered without confirming one.
+        """
         barrier = self._barriers.get(message.ts)
         if barrier is None:
             return
@@ -127,13 +149,18 @@ class LocalReads:
         self._resume(settled, message.ts)
 
     def _keep(self, shard: str, state: LeaderState) -> None:
+        """Stores a confirmed state as the shard's read index, unless it had too many locks to list, or is not the
+        newest.
+        """
         if state.locks is not None and self._index_for(shard, state.ts) is None:
             locks: dict[Resource, int] = {}
             for table, key, mode in state.locks:
+                # Several transactions may hold the same lock, so their modes are combined.
                 locks[table, key] = JOIN[locks.get((table, key), mode)][mode]
             self._indexes[shard] = ReadIndex(state.ts, LogPosition(state.slot, state.epoch), locks)
 
     def _resume(self, shards: list[str], settled_ts: int) -> None:
+        """Continues the reads of these shards that wait for a timestamp up to `settled_ts`."""
         for shard in shards:
             for ts, resume in self._waiting.pop(shard, []):
                 if ts <= settled_ts:
@@ -145,14 +172,14 @@ class LocalReads:
         """Returns whether a read index for `ts` is on its way. If so, an answer within this tick calls `resume`."""
         if self._index_for(shard, ts) is not None:
             return False
-        barriers = [at for at, barrier in self._barriers.items() if shard in barrier.missing]
-        is_expected = max([self._queued_ts, *barriers]) >= ts
+        requested = [barrier_ts for barrier_ts, barrier in self._barriers.items() if shard in barrier.missing]
+        is_expected = max([self._queued_ts, *requested]) >= ts
         if is_expected:
             self._waiting.setdefault(shard, []).append((ts, resume))
         return is_expected
 
     def read(self, shard: str, fragments: list[Fragment], ts: int) -> msgspec.Raw | None:
-        """Returns the rows, or None if the leader must be asked."""
+        """Reads the local replica at `ts`. Returns the encoded rows, or None if the leader must be asked."""
         index = self._index_for(shard, ts)
         if index is None or not may_run_inline(fragments) or index.conflicts_with(fragments):
             return None
@@ -163,6 +190,6 @@ class LocalReads:
         return index if index is not None and index.ts >= ts else None
 
     def tick(self) -> None:
-        """Nothing is resent, because the waiting reads now ask the leaders."""
+        """Gives up the open requests. Nothing is resent, because the waiting reads ask the leaders in this tick."""
         self._barriers.clear()
         self._waiting.clear()

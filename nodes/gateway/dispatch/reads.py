@@ -1,8 +1,12 @@
 """Reads all shards of a read-only request at one timestamp, without locks (docs/architecture/5-shard-transactions.md).
 
+Callers use `ReadRouter`. They pass `parts`, which has the fragments of SQL that each shard runs, and get each shard's
+rows.
+
 The timestamp is fresh from the oracle, or a past one that the oracle is known to have reached. Replicas serve a past
-timestamp if it is closed. Otherwise the leaders do, and after a leader change the read is resent at the same timestamp.
-A read of the LATEST rows needs no oracle, and a snapshot of several rounds tries this node's replicas (local_reads.py).
+timestamp if it is closed (follower_reads.py). Otherwise the leaders do, and after a leader change the read is resent at
+the same timestamp. A read of the LATEST rows needs no oracle, and a snapshot of several rounds tries this node's
+replicas (local_reads.py).
 """
 
 from __future__ import annotations
@@ -42,16 +46,22 @@ from nodes.sql.schema import Fragment
 from txstore.errors import BadRequest, NotFound, StoreError, Unavailable
 
 RESEND_TICKS = 20
-# The `mode` of a fresh read says what will follow it. After MULTI_ROUND, more rounds are likely. After LATEST, nobody
-# may read at its timestamp again, because that may be outdated for other shards.
+# The `mode` of a fresh read says what will follow it. SNAPSHOT promises nothing. After MULTI_ROUND, more rounds are
+# likely. After LATEST, nobody may read at its timestamp again, because that may be outdated for other shards.
 SNAPSHOT, MULTI_ROUND, LATEST = range(3)
 Rows = dict[str, msgspec.Raw]  # each shard's rows, encoded as in SnapshotRows
 AddCanceller = Callable[[Canceller], None]  # receives the function that stops a read
-Parts = dict[str, list[Fragment]]
-ReadCallback = Callable[[int, Rows, StoreError | None, int], None]
+Parts = dict[str, list[Fragment]]  # the fragments that each shard runs
+ReadCallback = Callable[[int, Rows, StoreError | None, int], None]  # see `LeaderRead`
 
 
 class _ShardRead:
+    """One shard's part of a `LeaderRead`.
+
+    `rows` is None until it has answered. It was last sent at the tick `sent_at` to the node `sent_to`, which is 0 if no
+    leader has it.
+    """
+
     __slots__ = ("fragments", "rows", "sent_at", "sent_to")
 
     def __init__(self, fragments: list[Fragment]) -> None:
@@ -67,9 +77,15 @@ def no_followers(ts: int, callback: Callable[[Rows | None], None]) -> bool:
 
 
 class LeaderRead:
-    """Calls `callback(ts, rows by shard, error, stale)` once. `stale` is -1, or the catalog version of a shard that
-    refused the plan. `try_followers(ts, callback)` returns True if it tries replicas; it later passes their rows, or
-    None if they failed."""
+    """One round of a snapshot read: it gets a timestamp, and asks each shard until all have answered.
+
+    It calls `callback(ts, rows by shard, error, stale)` once. `stale` is -1, or the catalog version of a shard that
+    refused the plan.
+
+    Replicas may answer in place of the leaders. For a past timestamp, `try_followers(ts, callback)` returns True if it
+    tries them; it later passes their rows, or None if they failed. Otherwise `local` reads this node's replicas where
+    it can. `txn` is the id under which the deadlock detector sees the read's waits, or b"".
+    """
 
     def __init__(
         self,
@@ -108,9 +124,9 @@ class LeaderRead:
         return self._ts
 
     def begin(self, newest_ts: int) -> None:
-        """`newest_ts` is the newest timestamp that this gateway has seen."""
+        """Starts the read. `newest_ts` is the newest timestamp that this gateway has seen."""
         if self._as_of is not None and 0 < self._as_of.ts <= newest_ts:
-            self._on_timestamp(newest_ts)
+            self._on_timestamp(newest_ts)  # the oracle is known to have passed that time
         elif self._mode == LATEST and self._is_short():
             self._is_latest = True
             self._read_from_leaders()
@@ -118,24 +134,28 @@ class LeaderRead:
             self._host.timestamp(self._on_timestamp)
 
     def _is_short(self) -> bool:
+        """Returns whether it asks only one shard, and that can answer on its event loop."""
         return len(self._parts) == 1 and all(may_run_inline(part.fragments) for part in self._parts.values())
 
     def on_rows(self, message: SnapshotRows) -> None:
+        """Takes one shard's rows, and ends the read when it has those of all."""
         part = self._parts.get(message.shard)
         if self.is_done or part is None:
             return
-        self._ts = message.ts or self._ts
+        self._ts = message.ts or self._ts  # the leader chooses the timestamp of a LATEST read
         part.rows = message.rows
-        if all(p.rows is not None for p in self._parts.values()):
+        if all(shard_read.rows is not None for shard_read in self._parts.values()):
             self._end(None)
 
     def on_refused(self, message: SnapshotRefused) -> None:
+        """Handles a shard's refusal: the read is sent again, or ends with a stale plan or an error."""
         part = self._parts.get(message.shard)
         if self.is_done or part is None or part.rows is not None:
             return
         if message.cause == NOT_LEADER:
-            part.sent_to = 0
+            part.sent_to = 0  # the next tick resends it
         elif message.cause == BUSY:
+            # The leader could not serve the latest rows at once, so the read is repeated at a fresh timestamp.
             if self._is_latest:  # otherwise this is a duplicate
                 self._is_latest = False
                 self._host.timestamp(self._on_timestamp)
@@ -154,6 +174,7 @@ class LeaderRead:
                 self._host.send(part.sent_to, shard, CancelRead(self._request_id, self._host.node))
 
     def tick(self) -> None:
+        """Fails the read at its deadline. Until then it resends the unanswered parts to new or silent leaders."""
         now = self._host.now
         if now >= self._deadline:
             self._end(Unavailable(f"{self._explain_timeout()}; it was a read, nothing was changed"))
@@ -166,11 +187,13 @@ class LeaderRead:
 
     def _explain_timeout(self) -> str:
         is_sent = self._is_latest or self._ts > 0
+        # Until it is sent, the read waits for the oracle, which is in `c1`.
         pending = [shard for shard, part in self._parts.items() if part.rows is None] if is_sent else ["c1"]
         reason = "; ".join(map(self._host.explain_timeout, pending))
         return f"no {'rows' if is_sent else 'timestamp'} by the deadline: {reason}"
 
     def _on_timestamp(self, newest: int) -> None:
+        """Chooses the timestamp to read at, given the oracle's `newest`, and sends the read."""
         if self.is_done:
             return
         try:
@@ -196,6 +219,7 @@ class LeaderRead:
             self._read_now(shard)
 
     def _read_now(self, shard: str) -> None:
+        """Reads the local replica if it can serve the shard at once, and otherwise asks the leader."""
         local = self._local
         host = self._host
         if self.is_done:
@@ -207,6 +231,7 @@ class LeaderRead:
             host.send(host.node, GATEWAY, SnapshotRows(self._request_id, shard, rows))
 
     def _on_follower_rows(self, rows: Rows | None) -> None:
+        """Ends the read with the replicas' rows, or asks the leaders if there are none."""
         self._is_at_followers = False
         if self.is_done:
             return
@@ -238,8 +263,11 @@ class LeaderRead:
 
 
 class ReadRouter:
-    """`next_request_id` numbers each read for its answers. `newest_ts` returns the newest timestamp, and `observe`
-    records one."""
+    """Starts the snapshot reads of a gateway, at replicas or at leaders, and delivers their answers.
+
+    `next_request_id` numbers each read for its answers. `newest_ts` returns the newest timestamp that the gateway has
+    seen, and `observe` records one.
+    """
 
     def __init__(
         self,
@@ -248,7 +276,7 @@ class ReadRouter:
         newest_ts: Callable[[], int],
         observe: Callable[[int], None],
     ) -> None:
-        self.running: dict[int, LeaderRead | FollowerRead] = {}
+        self.running: dict[int, LeaderRead | FollowerRead] = {}  # by request id
         self._host = host
         self._next_request_id = next_request_id
         self._newest_ts = newest_ts
@@ -273,7 +301,11 @@ class ReadRouter:
         mode: int = SNAPSHOT,
         txn: bytes = b"",
     ) -> tuple[int, Rows]:
-        """Returns a timestamp and the rows at that timestamp. Raises StalePlan or a StoreError."""
+        """Reads the `parts` in one round. Returns a timestamp, and each shard's rows at that timestamp.
+
+        It reads the present, unless `as_of` names a past time or `staleness` allows one. `deadline` is a tick. Raises
+        StalePlan if a shard refuses the plan, or else a StoreError.
+        """
         done: Future[tuple[int, Rows, StoreError | None, int]] = Future()
 
         def on_done(ts: int, rows: Rows, error: StoreError | None, stale: int) -> None:
@@ -289,17 +321,21 @@ class ReadRouter:
 
     def read_at_once(self, parts: Parts, ts: int) -> Rows:
         """Returns the rows of those shards whose local replicas can serve `ts` now."""
-        found = {shard: self._local.read(shard, fragments, ts) for shard, fragments in parts.items()}
-        return {shard: rows for shard, rows in found.items() if rows is not None}
+        by_shard = {shard: self._local.read(shard, fragments, ts) for shard, fragments in parts.items()}
+        return {shard: rows for shard, rows in by_shard.items() if rows is not None}
 
     async def find_shard(self, name: str, deadline: int) -> int:
-        """Returns the number of a live or retired user shard that a client has named. Another node may have told it of
-        a split, so a fresh read of the shard's ancestor checks that. Raises NotFound or Unavailable."""
+        """Returns the number of a live or retired user shard that a client has named. Raises NotFound or Unavailable.
+
+        Another node may have told the client of a split that this one does not know yet. So for an unknown shard, it
+        sends an empty read to the shard's ancestor. If the ancestor has split, its refusal updates this node's map of
+        the shards.
+        """
         number = int(name[1:]) if re.fullmatch("s[1-9][0-9]{0,4}", name) else 0
         while number and (ancestor := self._host.shards.nearest_known(number)) != number:
             with suppress(StalePlan):
                 await self.read({f"s{ancestor}": []}, deadline, None, None, 0)
-                number = 0
+                number = 0  # the ancestor has answered, so it has not split
         if not number:
             live = ", ".join(self._host.shards.names)
             raise NotFound(f"there is no shard {name[:40]!r} with rows of tables: those are {live}")
@@ -317,8 +353,11 @@ class ReadRouter:
         mode: int = SNAPSHOT,
         txn: bytes = b"",
     ) -> None:
-        """Reads from replicas if they have the `staleness` snapshot, or else from leaders. See LeaderRead for
-        `callback`."""
+        """Starts a read like `read`, which ends with `callback` (see `LeaderRead`).
+
+        It asks replicas if they have a snapshot that satisfies `staleness`, and the leaders otherwise or if the
+        replicas fail.
+        """
         closed = None if staleness is None else self._closed.find(parts, staleness)
         if not closed:
             self._read_from_leaders(parts, deadline, as_of, callback, add_canceller, user, mode, txn)
@@ -348,10 +387,11 @@ class ReadRouter:
         add_canceller: AddCanceller,
         user: int,
     ) -> None:
+        """Starts a FollowerRead."""
         request_id = self._next_request_id()
 
         def on_done(rows: Rows | None) -> None:
-            if self.running.pop(request_id, None) is not None:
+            if self.running.pop(request_id, None) is not None:  # only the first outcome counts
                 callback(rows)
 
         add_canceller(partial(self._cancel, request_id))

@@ -1,12 +1,15 @@
 """Sends RPCs to group leaders: transaction status, fences, idempotency keys, the catalog and admin commands.
 
+Callers use `RpcClient`. Each kind of request is a subclass of `Rpc`, which resends it until it is answered or its
+deadline has come. Deadlines are ticks.
+
 A transaction's commit group reports its status. If the commit group has no decision, the gateway that generated the id
 is asked next. Only that gateway knows its open transactions, its aborts that were never proposed, and its read-only
 commits.
 
-A fence goes to that gateway first, so that an open transaction ends at once and a read-only commit is not aborted. If
-the gateway is unreachable, the commit group decides alone. That is safe, because a read-only commit has no visible
-effect.
+A *fence* aborts a transaction unless it has committed. It goes to that gateway first, so that an open transaction ends
+at once and a read-only commit is not aborted. If the gateway is unreachable, the commit group decides alone. That is
+safe, because a read-only commit has no visible effect.
 
 *Invariant*: a decision that the commit group made before the request arrived overrides the gateway's answer.
 """
@@ -69,13 +72,13 @@ GIVE_BACK_MS = 1_000  # after this time, unused values of a sequence just leave 
 RESEND_TICKS = 10
 
 StatusCallback = Callable[[TxnStatus | StoreError], None]
-RpcCallback = Callable[[Any, StoreError | None], None]
+RpcCallback = Callable[[Any, StoreError | None], None]  # gets the answer, or else the error
 
 OUTCOMES = {COMMITTED: HAPPENED, ABORTED: DID_NOT_HAPPEN}
 GATEWAY_TICKS = 20  # a connected gateway has this long to answer
-GATEWAY_SHARE = (
-    0.25  # a fence spends at most this share of its time on the gateway, because it must reach the commit group
-)
+# A fence spends at most this share of its time on the gateway, because it must reach the commit group.
+GATEWAY_SHARE = 0.25
+# The gateway passes these messages to `RpcClient.receive`.
 RESPONSES = (
     TxnStatusResponse,
     KeyStatusResponse,
@@ -90,7 +93,10 @@ RESPONSES = (
 
 
 class Rpc(ABC):
-    """Asks the leader of `group` for a message of type `response_type`, and calls `callback(answer, error)` once."""
+    """One request to the leader of `group`, which it sends at once and repeats until a `response_type` arrives.
+
+    It calls `callback(answer, error)` once.
+    """
 
     response_type: ClassVar[type[Any]]
 
@@ -114,6 +120,7 @@ class Rpc(ABC):
         self._sent_at = self._host.now
 
     def tick(self) -> None:
+        """Fails the request at its deadline. Until then it resends it to a new or silent leader."""
         now = self._host.now
         leader = self._host.leader_of(self.group)
         if now >= self._deadline:
@@ -122,6 +129,7 @@ class Rpc(ABC):
             self._send()
 
     def end(self, response: Any, error: StoreError | None) -> None:
+        """Calls the callback, unless the request has already ended."""
         if not self.is_done:
             self.is_done = True
             self._callback(response, error)
@@ -135,9 +143,11 @@ class Rpc(ABC):
         """Handles the leader's answer."""
 
     def on_not_leader(self) -> None:
+        """Makes the next tick resend the request."""
         self._sent_to = 0
 
     def timeout_error(self) -> StoreError:
+        """Returns the error with which the request ends at its deadline."""
         return Unavailable(f"no answer by the deadline: {self._host.explain_timeout(self.group)}; ask again")
 
 
@@ -165,7 +175,7 @@ class CatalogRpc(Rpc):
 
 
 class WatchRpc(Rpc):
-    """Ends when the shard has a commit to the table above `ts`."""
+    """Waits until the shard has a commit to the table above `ts`."""
 
     response_type = TableChanged
 
@@ -179,7 +189,10 @@ class WatchRpc(Rpc):
 
 
 class SequenceRpc(Rpc):
-    """Asks for values of a sequence, and ends with the state before them, or with None if the leader declines."""
+    """Asks for values of a sequence, and ends with the state before them, or with None if the leader declines.
+
+    If it `corrects` the request with that id, it gives `count` of that one's values back instead.
+    """
 
     response_type = SequenceResponse
 
@@ -335,7 +348,7 @@ class IdempotencyKeyRpc(Rpc):
 
 
 class TxnStatusRpc(Rpc):
-    """Looks up or fences a transaction id, and ends with a Status."""
+    """Looks up or fences a transaction id at one group, and ends with a TxnStatus."""
 
     response_type = TxnStatusResponse
 
@@ -370,8 +383,10 @@ class TxnStatusRpc(Rpc):
 
 
 class GatewayStatusRpc(Rpc):
-    """Asks the gateway that generated an id for its state. It always ends with a GatewayStatusResponse, never with an
-    error."""
+    """Asks the gateway that generated an id for its state.
+
+    It always ends with a GatewayStatusResponse, never with an error.
+    """
 
     response_type = GatewayStatusResponse
 
@@ -403,7 +418,10 @@ class GatewayStatusRpc(Rpc):
 
 
 class RpcClient:
-    """Repeats each open request until it is answered or times out. `next_id` returns a fresh request id."""
+    """Starts the RPCs of a gateway, and delivers their answers.
+
+    It repeats each open request until it is answered or times out. `next_id` returns a fresh request id.
+    """
 
     def __init__(self, host: GatewayHost, catalog: Catalog, next_id: Callable[[], int], reads: ReadRouter) -> None:
         self._host = host
@@ -417,7 +435,11 @@ class RpcClient:
     def txn_status(
         self, text: str, fence: bool, timeout_ms: int, callback: StatusCallback, since: int = 0, user: int = SYSTEM_USER
     ) -> None:
-        """Finds the status of an id or of the user's key. For a key, `since` is a timestamp before its first use."""
+        """Finds the status of `text`, which is a transaction id or an idempotency key of the user.
+
+        With `fence`, it first makes sure that the transaction cannot commit any more. `callback` gets the TxnStatus or
+        a StoreError. For a key, `since` is a timestamp before its first use, or 0.
+        """
         if ids.is_key(text):
             self._status_of_key(text, user, fence, since, timeout_ms, callback)
             return
@@ -437,7 +459,10 @@ class RpcClient:
         Task(self._fence(txn, deadline) if fence else self._status(txn, deadline), callback)
 
     def fence_at_anchor(self, txn: bytes, deadline: int, callback: StatusCallback) -> None:
-        """Only the gateway of a one-phase commit knows that the coordinator group need not be asked."""
+        """Fences a transaction only at its anchor, the shard that was asked to commit it in one phase (decision 031).
+
+        Only the gateway of such a commit knows that the coordinator group need not be asked.
+        """
         Task(self._ask_group(ids.anchor_of(txn), txn, True, deadline), callback)
 
     async def _status(self, txn: bytes, deadline: int) -> TxnStatus:
@@ -447,7 +472,10 @@ class RpcClient:
         return status
 
     async def _fence(self, txn: bytes, deadline: int) -> TxnStatus:
-        """Fences at the gateway first, which alone knows of a commit that has changed nothing."""
+        """Fences a transaction, and returns its status.
+
+        It begins at the transaction's gateway, which alone knows of a commit that has changed nothing.
+        """
         ticks = min(GATEWAY_TICKS, int((deadline - self._host.now) * GATEWAY_SHARE))
         gateway_status = await self._ask_gateway(txn, True, ticks)
         is_committed = gateway_status.state == COMMITTED
@@ -476,7 +504,9 @@ class RpcClient:
         return at_anchor if at_anchor.state == EXPIRED and status.state != COMMITTED else status
 
     async def _ask_group(self, group: str, txn: bytes, fence: bool, deadline: int) -> TxnStatus:
+        """Looks up or fences the transaction at one group."""
         code = ids.group_code(group)
+        # The id may name a shard from a split that this node has not heard of.
         if group[0] == "s" and self._host.shards.nearest_known(code) != code:
             try:
                 await self._reads.find_shard(group, deadline)
@@ -489,6 +519,7 @@ class RpcClient:
         return await status
 
     def _ask_gateway(self, txn: bytes, fenced: bool, ticks: int) -> Future[GatewayStatusResponse]:
+        """Asks the gateway that generated the id, and waits at most `ticks` for its answer."""
         response: Future[GatewayStatusResponse] = Future()
         self._start(GatewayStatusRpc, (txn, fenced), self._host.now + ticks, response.resolve)
         return response
@@ -519,8 +550,10 @@ class RpcClient:
         deadline: int,
         callback: Callable[[KeyStatusResponse | None, StoreError | None], None],
     ) -> None:
-        """Asks a key's commit group for its record. The commit group answers at a read index that it takes after this
-        call."""
+        """Asks a key's commit group for its record.
+
+        The commit group answers at a read index that it takes after this call.
+        """
         self._start(IdempotencyKeyRpc, (text, key, fence, since), deadline, callback)
 
     def refresh_catalog(self, deadline: int, callback: Callable[[StoreError | None], None]) -> None:
@@ -529,18 +562,20 @@ class RpcClient:
         self._start(CatalogRpc, (self._catalog.on_version,), deadline, lambda version, error: callback(error))
 
     def watch(self, table: int, ts: int, deadline: int, callback: Callable[[], None]) -> Callable[[], None]:
-        """Calls `callback` when some shard has a commit to the table above `ts`, or at the deadline. Returns the
-        function that ends the wait without that call."""
+        """Calls `callback` when some shard has a commit to the table above `ts`, or at the deadline.
+
+        Returns the function that ends the wait without that call.
+        """
         rpcs: list[Rpc] = []
 
         def stop() -> None:
-            others = rpcs[:]
+            stopped = rpcs[:]
             rpcs.clear()
-            for rpc in others:
+            for rpc in stopped:
                 rpc.end(None, None)
 
         def on_done(response: Any, error: StoreError | None) -> None:
-            if rpcs:
+            if rpcs:  # the first shard to answer ends the wait
                 stop()
                 callback()
 
@@ -549,13 +584,18 @@ class RpcClient:
         return stop
 
     def draw(self, shard: str, sequence: TableDef, count: int, ts: int, deadline: int, callback: RpcCallback) -> int:
-        """Returns the id of the request."""
+        """Asks the shard's leader for `count` values of a sequence (see `SequenceRpc`). `ts` is a recent timestamp.
+
+        Returns the id of the request, which `give_back` needs.
+        """
         return self._start(SequenceRpc, (shard, sequence, count, ts, None), deadline, callback).request_id
 
     def give_back(self, shard: str, sequence: TableDef, count: int, request_id: int, callback: RpcCallback) -> None:
+        """Gives the last `count` values of the draw with this `request_id` back to the sequence."""
         self._start(SequenceRpc, (shard, sequence, count, 0, request_id), self._deadline(GIVE_BACK_MS), callback)
 
     def fetch_spooled(self, node: int, page: PageRequest, user: int, deadline: int, callback: RpcCallback) -> None:
+        """Asks `node` for a page of a result that it keeps in temporary files (see `SpoolRpc`)."""
         self._start(SpoolRpc, (node, page, user), deadline, callback)
 
     def transfer_leader(
@@ -592,6 +632,10 @@ class RpcClient:
         self._start(AdminRpc, (order,), deadline, lambda response, error: callback(error or response.view))
 
     def _start(self, kind: Callable[..., Rpc], arguments: tuple[Any, ...], deadline: int, callback: RpcCallback) -> Rpc:
+        """Creates and sends an Rpc of this `kind`.
+
+        Its constructor gets the `arguments` after the host and the request id.
+        """
         request_id = self._next_request_id()
 
         def on_done(response: Any, error: StoreError | None) -> None:
@@ -607,6 +651,7 @@ class RpcClient:
     # -- messages and time
 
     def receive(self, sender: int, message: Any) -> None:
+        """Passes an answer to its request. If the sender is not the leader, it notes the hint for the next try."""
         rpc = self._open.get(message.request_id)
         if rpc is None or type(message) is not rpc.response_type:
             return

@@ -1,4 +1,17 @@
-"""Gives a statement that needs several rounds its access to the shards: one snapshot, or steps under locks."""
+"""Gives a statement that needs several rounds its access to the shards: one snapshot, or steps under locks.
+
+A *round* sends fragments of SQL to some shards and waits for their rows. In a transaction, each round is a *step*,
+whose locks and writes the shards keep. The code that runs a statement only calls `ShardAccess.run`, and the class
+decides what that means:
+
+| class | a round |
+|---|---|
+| `SnapshotAccess` | reads at one timestamp, without locks |
+| `LockingAccess` | is a step of a transaction. This class also has the transaction's state in the gateway |
+| `TxnSnapshotAccess` | reads a snapshot together with the transaction's own writes |
+| `LatestAccess` | is a step that ignores the transaction's snapshot, for the checks of constraints |
+| `PreparingAccess` | is the step that also prepares the transaction |
+"""
 
 from __future__ import annotations
 
@@ -38,22 +51,26 @@ _STATEMENT_SAVEPOINT = ""  # no client can give a savepoint this name
 # (nodes/core/txn/participant/execution.py).
 _LEADERSHIP_PROBE = Fragment(0, "", [], [(0, 0)], [], writes=False, point=True)
 
+# This fragment does nothing. Copies of it carry only locks or checks.
 NO_OP = Fragment(0, "", [], [], [], writes=False, point=True)
 
 T = TypeVar("T")
-MAX_EVENT_BYTES = 64 << 20
-FIRED_BYTES = 256 << 10
+MAX_EVENT_BYTES = 64 << 20  # of the rows for which a transaction defers triggers
+FIRED_BYTES = 256 << 10  # one run fires deferred triggers for about this many bytes of rows
 MAX_DEFERRED_BYTES = 128 << 20  # of the keys that wait for a check; about 25 million integers
-MAX_ROUNDS_AT_ONCE = 8  # later rounds of a snapshot are messages, so that the driver can interrupt a long chain
-MAX_REFRESHED_RANGES = 1_000  # the event loop of a shard compares this many
-MAX_BUFFERED_ENTRIES = 100  # a transaction that has this many buffers no more
+# A snapshot reads local replicas directly for this many rounds. Later ones are messages, so that the driver can
+# interrupt a long chain.
+MAX_ROUNDS_AT_ONCE = 8
+MAX_REFRESHED_RANGES = 1_000  # `refresh` asks a shard's event loop to compare at most this many
+MAX_BUFFERED_ENTRIES = 100  # a transaction that has buffered this many index entries buffers no more
 MAX_COLOCATED_ROWS = 20  # the rows of a larger transaction should spread over all shards
 
 
 class DeferredEvents(NamedTuple):
     """Holds the events of deferred triggers. They fire in the session of the last `statement` that added some.
 
-    Savepoints share the list, so it only grows. Its events beyond `length` were rolled back."""
+    Savepoints share the list, so it only grows. Its events beyond `length` were rolled back. `size` is in bytes.
+    """
 
     events: list[TriggerEvent]
     length: int
@@ -74,8 +91,11 @@ class _SavedState(NamedTuple):
 
 
 async def across_splits(host: GatewayHost, work: Callable[[], Awaitable[T]]) -> T:
-    """Runs work that no statement's new plan would repeat, and again if a shard has split. Each run must route by the
-    node's current map, and leave nothing behind if it raises StalePlan."""
+    """Runs `work`, and again whenever it raises StalePlan because a shard has split.
+
+    This is for work that no statement's new plan would repeat. Each run must route by the node's current map, and leave
+    nothing behind if it raises StalePlan.
+    """
     while True:
         shards = host.shards
         try:
@@ -86,12 +106,18 @@ async def across_splits(host: GatewayHost, work: Callable[[], Awaitable[T]]) -> 
 
 
 class ShardAccess(Protocol):
+    """A way to run rounds on the shards."""
+
     async def run(self, parts: FragmentsByShard, deadline: int) -> Rows:
-        """Returns each shard's rows. Raises StalePlan or a StoreError."""
+        """Runs one round until the tick `deadline`, and returns each shard's rows. Raises StalePlan or a StoreError."""
 
 
 class SnapshotAccess:
-    """Reads every round at the timestamp `ts` of the first one. `shards` collects the shards that were read."""
+    """Reads all rounds at one timestamp, without locks.
+
+    `ts` is 0 until the first round has chosen it, according to `as_of` or `staleness`. `shards` collects the shards
+    that were read.
+    """
 
     def __init__(
         self, reads: ReadRouter, user: int, as_of: AsOf | None = None, staleness: StalenessBound | None = None
@@ -101,7 +127,7 @@ class SnapshotAccess:
         self.is_single_statement = False
         self.bytes_read = 0
         self.effects: list[Effect] = []  # of its statements so far
-        self.txn = b""  # see SnapshotRead
+        self.txn = b""  # the id under which the deadlock detector sees its waits; see SnapshotRead
         self.shards: set[str] = set()
         self._rounds = 0
         self._reads = reads
@@ -112,15 +138,18 @@ class SnapshotAccess:
     async def run(self, parts: FragmentsByShard, deadline: int) -> Rows:
         as_of = self._as_of
         staleness = self._staleness
+        # Every later round names the timestamp of the first one.
         if self.ts:
             assert self.mode != LATEST, "the timestamp of the latest rows serves only one round"
             as_of = AsOf(ts=self.ts, is_recent=as_of is None and staleness is None)
             staleness = None
         self._rounds += 1
         rows = self._reads.read_at_once(parts, self.ts) if 1 < self._rounds <= MAX_ROUNDS_AT_ONCE and self.ts else {}
-        if others := {shard: fragments for shard, fragments in parts.items() if shard not in rows}:
-            self.ts, more = await self._reads.read(others, deadline, as_of, staleness, self._user, self.mode, self.txn)
-            rows.update(more)
+        if unread := {shard: fragments for shard, fragments in parts.items() if shard not in rows}:
+            self.ts, more_rows = await self._reads.read(
+                unread, deadline, as_of, staleness, self._user, self.mode, self.txn
+            )
+            rows.update(more_rows)
         self.shards.update(rows)
         for encoded in rows.values():
             self.bytes_read += len(encoded)
@@ -128,7 +157,10 @@ class SnapshotAccess:
 
     @property
     def can_restart(self) -> bool:
-        """Returns False if the client or another statement needs this snapshot."""
+        """Returns whether it may switch to a fresh snapshot.
+
+        It may not if the client or another statement needs this one.
+        """
         return self._as_of is None and self.is_single_statement
 
     def restart(self) -> bool:
@@ -141,42 +173,47 @@ class SnapshotAccess:
 
 
 class LockingAccess:
-    """Runs each round as a step of a transaction, and collects the checks that wait for its commit.
+    """Runs each round as a step of a transaction, and keeps what the gateway must know until the commit: savepoints,
+    deferred checks and triggers, effects, and the tables that were written.
 
     No constraint can refuse a new row's entry in an index that is not unique. So such entries may stay `buffered` here,
-    and travel with the prepare. *Invariant*: no round reads or deletes in an index that has buffered entries."""
+    and travel with the prepare.
+
+    *Invariant*: no round reads or deletes in an index that has buffered entries.
+    """
 
     def __init__(self, host: GatewayHost, session: TxnSession, record: AttemptRecord | None) -> None:
         self._host = host
         self.session = session
         self.own_rows = OwnRows()
-        self.allows_buffering = False  # the running statement does
-        self._has_flushed = False  # it uses its indexes, so buffering would only add rounds
+        self.allows_buffering = False  # whether the running statement may leave index entries buffered
+        self._has_flushed = False  # the transaction uses its indexes, so buffering would only add rounds
         self.rows_written = 0
         self._deferred_bytes = 0
         self.notices: list[dict[str, str]] = []  # of the triggers that fire at its commit
         self.spools: list[str] = []  # the directories of its spooled results
         self._record = record
-        self._awaited_shard = ""  # where the running statement has given way
+        self._awaited_shard = ""  # where the running statement has given way in a deadlock, or ""
         self._is_in_statement = False
-        self.snapshot: SnapshotAccess | None = None  # in which the running statement searches (isolation.py)
+        self.snapshot: SnapshotAccess | None = None  # the one that the running statement searches (isolation.py)
         self.repeatable_ts = 0  # the snapshot of the running call, under REPEATABLE READ
-        self.statement_locks: set[tuple[int, bytes, str]] = set()  # those on existing rows, if it has a `snapshot`
-        # The states of the sequences that its schema changes have locked, by id and version (`TxnSequences`).
+        # If the running statement has a `snapshot`, these are its locks on existing rows, as (table, key, mode).
+        self.statement_locks: set[tuple[int, bytes, str]] = set()
+        # These are the states of the sequences that its schema changes have locked, by id and version (`TxnSequences`).
         self.sequences: dict[int, dict[int, SequenceState]] = {}
-        self.returns_effects = False  # an SQL session keeps them itself (effects.py)
+        self.returns_effects = False  # the effects go to an SQL session, which keeps them itself (effects.py)
         self.temp_context: StatementContext | None = None  # for ON COMMIT, if its session has a temporary schema
         self.fired_effects: list[Effect] = []  # those that deferred triggers have left to the session at the commit
         self.sender = 0, ""  # the process id and the database of its notifications
         # The following are replaced, never modified, so that a savepoint can keep them.
         self.effects: list[Effect] = []
         self.catalog: PrivateCatalog | None = None  # once it has changed the schema
-        self.written: frozenset[tuple[str, int]] = frozenset()  # the shards and ids of tables
+        self.written: frozenset[tuple[str, int]] = frozenset()  # the (shard, table id) pairs that it has written
         self.triggers: DeferredEvents | None = None
-        self.buffered: list[tuple[TableWriter, Row]] = []
+        self.buffered: list[tuple[TableWriter, Row]] = []  # index entries, each with its index's writer
         self.deferred: list[ConstraintCheck] = []
         self.modes: dict[str, bool] = {}  # whether SET CONSTRAINTS has deferred a constraint; "" stands for all
-        self._saved: dict[str, _SavedState] = {}
+        self._saved: dict[str, _SavedState] = {}  # by the name of the savepoint
 
     @property
     def snapshot_ts(self) -> int:
@@ -184,11 +221,17 @@ class LockingAccess:
         return self.repeatable_ts if self.snapshot is None else self.snapshot.ts
 
     async def run(self, parts: FragmentsByShard, deadline: int) -> Rows:
-        """Fails with `concurrent_update` if it meets a row that differs from that snapshot."""
+        """Runs a step.
+
+        If the statement relies on a snapshot, the step fails with `concurrent_update` when it locks a row that has
+        changed since then.
+        """
         if self.snapshot is None and not self.repeatable_ts:
             return await self.run_on_latest(parts, deadline)
         ts = self.snapshot_ts
-        checked = {shard: [_unchanged_since(each, ts) for each in fragments] for shard, fragments in parts.items()}
+        checked = {
+            shard: [_unchanged_since(fragment, ts) for fragment in fragments] for shard, fragments in parts.items()
+        }
         rows = await self.run_on_latest(checked, deadline)
         for fragments in parts.values() if self.snapshot is not None else ():
             self.statement_locks.update([lock for fragment in fragments for lock in _locks_on_existing(fragment)])
@@ -197,14 +240,17 @@ class LockingAccess:
         return rows
 
     async def run_on_latest(self, parts: FragmentsByShard, deadline: int) -> Rows:
-        """Takes no notice of the snapshot, as the checks of constraints must."""
+        """Runs a step that takes no notice of the snapshot, as the checks of constraints must."""
         if self._is_in_statement:
             return await self._step(parts, deadline)
         return await self.as_statement(partial(self._step, parts, deadline), deadline)
 
     async def as_statement(self, work: Callable[[], Awaitable[T]], deadline: int) -> T:
-        """Runs `work`, and again whenever it must release its locks to break a deadlock. So it must undo its steps when
-        it fails, and keep nothing that it has read."""
+        """Runs `work` as one statement, and again whenever it must release its locks to break a deadlock, or needs the
+        buffered entries.
+
+        So `work` must undo its steps when it fails, and keep nothing that it has read.
+        """
         self._awaited_shard = ""
         try:
             return await with_restarts(
@@ -214,8 +260,11 @@ class LockingAccess:
             self._is_in_statement = False
 
     async def try_statement(self, work: Awaitable[None], probes: bool) -> bool:
-        """Runs `work` once. If that fails for any reason, it undoes its steps and returns False, and the caller must
-        `release_statement`."""
+        """Runs `work` once as a statement, and returns whether it has succeeded.
+
+        If it fails for any reason, its steps are undone, and the caller must `release_statement`. If it `probes`, a
+        step fails rather than wait for the lock of a row that is not stored (see `Execute`).
+        """
         self._is_in_statement = True
         self.session.begin_statement()
         self.session.probes = probes
@@ -235,11 +284,13 @@ class LockingAccess:
         self._is_in_statement = True
         self.session.begin_statement()
         self.statement_locks.clear()
+        # After giving way, it first waits for the contested locks, so that the winner of the deadlock goes first.
         if self._awaited_shard:
             await self._step({self._awaited_shard: [NO_OP]}, deadline, AWAIT)
         return await work()
 
     async def _prepare_restart(self, deadline: int, reason: Reason, failure: Exception) -> bool:
+        """Makes the statement's next run ready, and returns whether there should be one (see `with_restarts`)."""
         if reason is Reason.BUFFERED_ENTRIES:
             await self.flush(deadline)
             self._awaited_shard = ""
@@ -267,7 +318,7 @@ class LockingAccess:
         return self.allows_buffering and not self._has_flushed and len(self.buffered) < MAX_BUFFERED_ENTRIES
 
     def refuse_buffered(self, parts: FragmentsByShard) -> None:
-        """Restarts the statement if these fragments need buffered entries."""
+        """Raises Restart if these fragments read or delete in an index that has buffered entries."""
         indexes = {writer.table.id for writer, _ in self.buffered}
         for fragments in parts.values():
             for fragment in fragments:
@@ -290,7 +341,7 @@ class LockingAccess:
         self.buffered = []
 
     def _buffered_step(self) -> FragmentsByShard:
-        """Routes the entries only now, because a shard may have split."""
+        """Returns the step that writes the buffered entries. They are routed only now, in case a shard has split."""
         writers = {writer.table.id: writer for writer, _ in self.buffered}
         deltas = {id: TableDelta(writer.table) for id, writer in writers.items()}
         for writer, entry in self.buffered:
@@ -298,23 +349,33 @@ class LockingAccess:
         return together(changes.steps(ReadContext(0, self._host.shards), list(deltas.values()), writers))
 
     async def run_and_prepare(self, reads: FragmentsByShard, deadline: int) -> Rows:
-        """Runs a step that waits for no lock, writes the buffered entries, and tentatively prepares all shards. Unless
-        the commit follows, `unprepare` must."""
+        """Runs a step that waits for no lock, writes the buffered entries, and tentatively prepares all shards.
+
+        Unless the commit follows, `unprepare` must.
+        """
         self.session.begin_statement()
         self.savepoint(_STATEMENT_SAVEPOINT)
         parts = {shard: [NO_OP] for shard in self.session.shards} | together([reads, self._buffered_step()])
         return await self._step(parts, deadline, prepares=True)
 
     async def unprepare(self, deadline: int) -> None:
-        """Also undoes that step and releases its locks, so that they cause no deadlock while its next try waits."""
+        """Takes back the votes of `run_and_prepare`.
+
+        It also undoes that step and releases its locks, so that they cause no deadlock while its next try waits.
+        """
         self.rollback_to(_STATEMENT_SAVEPOINT)
         await self._step({shard: [NO_OP] for shard in self.session.shards}, deadline, RELEASE)
 
     async def _step(self, parts: FragmentsByShard, deadline: int, restart: int = 0, prepares: bool = False) -> Rows:
+        """Sends one step, and keeps its changes if all shards succeed. Raises Restart, StalePlan or a StoreError.
+
+        `restart` is 0, RELEASE or AWAIT. For that and `prepares`, see `Execute`.
+        """
         if self.buffered:
             self.refuse_buffered(parts)
         response: Future[tuple[Rows, StepResponse | None]] = Future()
         response.cancellers.append(self.session.roll_back)
+        # An ended transaction sends nothing. The task then waits here until its owner cancels it.
         if self.session.state != DONE:
             self.session.run(parts, deadline, lambda rows, error: response.resolve((rows, error)), restart, prepares)
         if self._record is not None:
@@ -335,6 +396,7 @@ class LockingAccess:
         raise StalePlan(refusal.version)
 
     def _count_written(self, parts: FragmentsByShard, rows: Rows) -> None:
+        """Notes which rows and tables a successful step has written."""
         for shard, fragments in parts.items():
             for number, result in enumerate(decoded(rows[shard])):
                 if fragments[number].writes:
@@ -349,7 +411,7 @@ class LockingAccess:
         return any((shard, table) in self.written for table, _ in read.tables) and self.own_rows.may_meet(read)
 
     def has_written_for(self, query: BoundStatement) -> bool:
-        """Returns whether a query may meet the writes of this transaction."""
+        """Returns whether a query may meet the writes or the schema changes of this transaction."""
         gathered = query.gathered
         if self.catalog is not None:
             return True
@@ -359,8 +421,11 @@ class LockingAccess:
         return any(gathered.plan.runs_code or table in tables for _, table in self.written)
 
     async def with_verified_errors(self, work: Awaitable[T], deadline: int) -> T:
-        """Runs `work`, whose errors may follow from the rows that it has read. A deposed leader may have sent these,
-        which otherwise only the commit would notice. So every shard must first confirm that it still has its locks."""
+        """Runs `work`, and raises an error that may follow from its rows only after these are confirmed.
+
+        A deposed leader may have sent outdated rows, which otherwise only the commit would notice. So every shard must
+        first confirm that it still has the transaction's locks.
+        """
         try:
             return await work
         except (BadRequest, ConstraintViolation, ExpectationFailed) as error:
@@ -383,55 +448,73 @@ class LockingAccess:
             self.session.savepoints.pop(name, None)
 
     def savepoint(self, name: str) -> None:
+        """Sets a savepoint, which replaces an older one of that name. It forgets the states of those that are gone."""
         self.session.savepoint(name)
-        self._saved = {each: state for each, state in self._saved.items() if each in self.session.savepoints}
+        self._saved = {
+            saved_name: state for saved_name, state in self._saved.items() if saved_name in self.session.savepoints
+        }
         self._saved[name] = _SavedState(
             self.deferred, self.modes, self.written, self.catalog, self.effects, self.triggers, self.buffered
         )
 
     def rollback_to(self, name: str) -> None:
-        """Also restores the checks that have passed since then, because the rows that they found may be gone."""
+        """Returns to a savepoint.
+
+        That also restores the checks that have passed since then, because the rows that they found may be gone.
+        """
         self.session.rollback_to(name)
         self.own_rows.on_undone()
         saved = self._saved[name]
         self.deferred, self.modes, self.written, self.catalog, self.effects, self.triggers, self.buffered = saved
 
     def note_context(self, context: StatementContext) -> None:
+        """Remembers the session's temporary schema, if it has one, for the ON COMMIT actions."""
         if context.temp_schema:
             self.temp_context = StatementContext(database=context.database, temp_schema=context.temp_schema)
 
     def set_constraints(self, names: tuple[str, ...], defers: bool) -> list[ConstraintCheck]:
-        """Returns the checks that are now due. If one fails, the caller must go back to a savepoint."""
+        """Carries out SET CONSTRAINTS for these `names`, where "" stands for ALL.
+
+        Returns the checks that are now due. If one fails, the caller must go back to a savepoint.
+        """
         self.modes = {**self.modes, **dict.fromkeys(names, defers)} if "" not in names else {"": defers}
         return self._take_due()
 
     def _take_due(self) -> list[ConstraintCheck]:
+        """Removes and returns the waiting checks whose constraints are not deferred."""
         due = [check for check in self.deferred if not self.is_deferred(check)]
         self.deferred = [check for check in self.deferred if self.is_deferred(check)]
         return due
 
     def move_modes(self, new_name: Callable[[str], str | None]) -> None:
-        """Lets SET CONSTRAINTS follow the constraints that a schema change renames or drops."""
+        """Lets SET CONSTRAINTS follow the constraints that a schema change renames or drops.
+
+        `new_name` returns None for a dropped one.
+        """
         moved = [(name and new_name(name), defers) for name, defers in self.modes.items()]
         self.modes = {name: defers for name, defers in moved if name is not None}
 
     def defer(self, checks: Iterable[ConstraintCheck], statement: GatherStatement) -> list[ConstraintCheck]:
         """Keeps the checks that wait for the commit or for the end of a COPY, and returns those that are due."""
-        part = statement.copy_part
+        copy_part = statement.copy_part
         due = []
         for check in checks:
+            # A later part of a COPY may add a missing parent, if it is in the same table or if code runs.
             may_get_parents = check.parent.table.id == check.child.table.id or statement.plan.runs_code
-            if (part is not None and may_get_parents) or self.is_deferred(check):
+            if (copy_part is not None and may_get_parents) or self.is_deferred(check):
                 self._add_deferred(check)
             else:
                 due.append(check)
-        return due + self._take_due() if part is not None and part.is_last else due
+        if copy_part is not None and copy_part.is_last:
+            return due + self._take_due()
+        return due
 
     def _add_deferred(self, check: ConstraintCheck) -> None:
+        """Merges a check into those that wait. Raises TooLarge if they have too many keys."""
         deferred = merge_check(self.deferred, check)
         self._deferred_bytes += len(check.keys)
         if self._deferred_bytes > MAX_DEFERRED_BYTES:  # checks may have run or been undone since they were counted
-            self._deferred_bytes = sum([len(kept.keys) for kept in deferred])
+            self._deferred_bytes = sum([len(waiting.keys) for waiting in deferred])
         if self._deferred_bytes > MAX_DEFERRED_BYTES:
             message = f"the transaction defers checks for over {MAX_DEFERRED_BYTES >> 20} MiB of keys"
             advice = "Run SET CONSTRAINTS ALL IMMEDIATE in between, or add the foreign key after loading"
@@ -439,7 +522,10 @@ class LockingAccess:
         self.deferred = deferred
 
     def without_own_parents(self, checks: Sequence[ConstraintCheck]) -> list[ConstraintCheck]:
-        """Call it just before the checks run. A parent that the transaction has written exists, and is locked."""
+        """Returns the checks without the keys of parents that the transaction has written, which exist and are locked.
+
+        Call it just before the checks run.
+        """
         return [rest for check in checks for rest in check.without(self.own_rows.present_in(check.parent.table.id))]
 
     def is_deferred(self, check: ConstraintCheck) -> bool:
@@ -447,50 +533,57 @@ class LockingAccess:
 
     @property
     def events(self) -> list[TriggerEvent]:
+        """Returns a copy of the events that wait for their deferred triggers."""
         return [] if self.triggers is None else self.triggers.events[: self.triggers.length]
 
     def defer_events(self, events: list[TriggerEvent], statement: GatherStatement) -> None:
-        size = (0 if self.triggers is None else self.triggers.size) + sum([each.size for each in events])
+        """Adds the statement's events to those that wait. Raises TooLarge if they have too many bytes."""
+        size = (0 if self.triggers is None else self.triggers.size) + sum([event.size for event in events])
         if size > MAX_EVENT_BYTES:
             message = f"the transaction defers triggers for over {MAX_EVENT_BYTES >> 20} MiB of rows"
             raise TooLarge(f"{message}; the statement had no effect. Run SET CONSTRAINTS ALL IMMEDIATE in between")
         last = self.triggers
+        # It appends in place, unless the list ends with events that were rolled back.
         shared = last.events if last is not None and last.length == len(last.events) else self.events
         shared.extend(events)
         self.triggers = DeferredEvents(shared, len(shared), statement, size)
 
     def take_events(self, is_commit: bool) -> DeferredEvents | None:
-        """Removes and returns the first events that are due, as many as one run can fire."""
+        """Removes and returns the first events that are due, as many as one run can fire, or None if none is due."""
         if self.triggers is None:
             return None
         statement = self.triggers.statement
         total = self.triggers.size
         due = list[TriggerEvent]()
-        kept = list[TriggerEvent]()
+        waiting = list[TriggerEvent]()
         size = 0
         events = self.events
-        for at, each in enumerate(events):
+        for position, event in enumerate(events):
             if size >= FIRED_BYTES:
-                kept += events[at:]
+                waiting += events[position:]
                 break
-            if is_commit or not is_deferred(self.modes, each.trigger, DEFERRED):
-                due.append(each)
-                size += each.size
+            if is_commit or not is_deferred(self.modes, event.trigger, DEFERRED):
+                due.append(event)
+                size += event.size
             else:
-                kept.append(each)
-        self.triggers = DeferredEvents(kept, len(kept), statement, total - size) if kept else None
+                waiting.append(event)
+        self.triggers = DeferredEvents(waiting, len(waiting), statement, total - size) if waiting else None
         return DeferredEvents(due, len(due), statement, size) if due else None
 
 
 def _unchanged_since(fragment: Fragment, ts: int) -> Fragment:
-    """A fragment without SQL, such as that of LOCK TABLE, relies on no row."""
+    """Returns the fragment with the demand that its rows have not changed since `ts`, unless that is 0.
+
+    A fragment without SQL, such as that of LOCK TABLE, relies on no row.
+    """
     return replace(fragment, unchanged_since=ts) if ts and fragment.sql else fragment
 
 
 def _locks_on_existing(fragment: Fragment) -> list[tuple[int, bytes, str]]:
-    """SKIP LOCKED has the keys of its chosen rows only as parameters."""
+    """Returns the (table, key, mode) of the fragment's locks on rows that may exist already."""
     if fragment.is_insert:
         return []
+    # SKIP LOCKED has the keys of its chosen rows only as parameters, so these stand in for a key.
     if fragment.rows is not None and fragment.rows.wait == SKIP_LOCKED and not fragment.rows.peeks:
         return [(fragment.tables[0][0], repr(fragment.params).encode(), fragment.rows.mode)]
     return [(lock.table, lock.key, lock.mode) for lock in fragment.locks if not lock.is_intention]
@@ -528,7 +621,8 @@ class TxnSnapshotAccess:
     def __init__(self, snapshot: SnapshotAccess, locking: LockingAccess) -> None:
         self._snapshot = snapshot
         self._locking = locking
-        self._searched: dict[str, set[tuple[int, bytes, str]]] = {}  # the locks that it has not taken, by shard
+        # These are the locks that its reads would have taken, by shard, as (table, key, mode). `refresh` needs them.
+        self._searched: dict[str, set[tuple[int, bytes, str]]] = {}
 
     @property
     def catalog(self) -> PrivateCatalog | None:
@@ -537,27 +631,39 @@ class TxnSnapshotAccess:
     async def run(self, parts: FragmentsByShard, deadline: int) -> Rows:
         self._locking.refuse_buffered(parts)
         for shard, fragments in parts.items():
-            ranges = [(lock.table, lock.key, lock.mode) for each in fragments for lock in each.locks]
+            ranges = [(lock.table, lock.key, lock.mode) for fragment in fragments for lock in fragment.locks]
             self._searched.setdefault(shard, set()).update(ranges)
-        own = [(shard, at) for shard in parts for at, each in enumerate(parts[shard]) if self._is_written(shard, each)]
+        # In the snapshot read, a placeholder stands for each fragment that may meet the transaction's own writes.
+        own_places = [
+            (shard, position)
+            for shard in parts
+            for position, fragment in enumerate(parts[shard])
+            if self._is_written(shard, fragment)
+        ]
         reads = {shard: list(fragments) for shard, fragments in parts.items()}
-        for shard, at in own:
-            reads[shard][at] = replace(NO_OP, locks=parts[shard][at].locks, grants=parts[shard][at].grants)
+        for shard, position in own_places:
+            reads[shard][position] = replace(
+                NO_OP, locks=parts[shard][position].locks, grants=parts[shard][position].grants
+            )
         rows = await self._snapshot.run(reads, deadline)
-        if not own:
+        if not own_places:
             return rows
+        # Those fragments then run in one step, and their rows replace those of the placeholders.
         step: FragmentsByShard = {}
-        for shard, at in own:
-            step.setdefault(shard, []).append(replace(parts[shard][at], read_ts=self._snapshot.ts))
+        for shard, position in own_places:
+            step.setdefault(shard, []).append(replace(parts[shard][position], read_ts=self._snapshot.ts))
         with_own_writes = await self._locking.run_on_latest(step, deadline)
-        answers = {shard: iter(decoded(each)) for shard, each in with_own_writes.items()}
+        answers = {shard: iter(decoded(encoded)) for shard, encoded in with_own_writes.items()}
         merged = {shard: decoded(rows[shard]) for shard in step}
-        for shard, at in own:
-            merged[shard][at] = next(answers[shard])
+        for shard, position in own_places:
+            merged[shard][position] = next(answers[shard])
         return {**rows, **merged}
 
     def _is_written(self, shard: str, fragment: Fragment) -> bool:
-        """No snapshot has the transaction's own schema changes either."""
+        """Returns whether the fragment must run as a step.
+
+        After a schema change all must, because no snapshot has that change either.
+        """
         return self._locking.catalog is not None or self._locking.has_written(shard, fragment)
 
     async def refresh(self, fresh: SnapshotAccess, deadline: int) -> None:

@@ -1,4 +1,8 @@
-"""Sends the rounds of a bound plan to the shards (nodes/sql/bound/). That needs no worker process.
+"""Sends the rounds of a bound plan to the shards (nodes/sql/bound/).
+
+A *bound plan* lets the gateway's event loop evaluate a small gathered statement itself, without a worker process and
+PostgreSQL. gathering.py and the known statements try it first. It *falls back* to PostgreSQL if it fails, takes too
+long, or meets a value that only PostgreSQL can judge.
 
 *Invariant*: a function that returns None has left no writes behind, so PostgreSQL can evaluate the statement instead.
 """
@@ -36,13 +40,18 @@ SAVEPOINT = "bound plan".ljust(64)  # no client can use so long a name
 MAX_FALLBACKS = 3
 RETRY_EVERY = 16
 UNIQUE_VIOLATION = "23505"
-VALUE_ERRORS = ("02", "0A", "22", "23", "53", "54")  # classes of SQLSTATEs; "02" is a guard's `expect_rows`
+# After an error in one of these classes of SQLSTATEs, PostgreSQL evaluates the statement: no data (a guard's
+# `expect_rows`), not supported, bad data, a violated constraint, lack of resources, and an exceeded limit.
+VALUE_ERRORS = ("02", "0A", "22", "23", "53", "54")
 
 
 async def run_bound_plan(
     gateway: Services, reads: ShardReads, context: ReadContext, bound: BoundStatement, gathered: GatherStatement
 ) -> GatherResult | None:
-    """The caller runs or defers the result's `checks`."""
+    """Runs the statement by its bound plan. Returns None if it has none, or if that falls back.
+
+    The caller runs or defers the result's `checks`.
+    """
     run = await finished_run(gateway, reads, context, bound, gathered)
     if run is None:
         return None
@@ -53,6 +62,7 @@ async def run_bound_plan(
 async def finished_run(
     gateway: Services, reads: ShardReads, context: ReadContext, bound: BoundStatement, gathered: GatherStatement
 ) -> PlanRun | None:
+    """Works like `run_bound_plan`, but returns the finished run, whose rows are not encoded."""
     plan = None if bound.is_explained or gathered.page is not None else gathered.plan.bound_plan
     access = reads.access
     # In a snapshot, only PostgreSQL tells which rows FOR UPDATE has chosen, and an UPDATE must not lock an unseen key.
@@ -72,6 +82,7 @@ async def finished_run(
 
 
 async def select_rows(reads: ShardReads, context: ReadContext, gathered: GatherStatement) -> list[rows.Row] | None:
+    """Returns the rows of a SELECT that has a bound plan, or None if that falls back."""
     plan = gathered.plan.bound_plan
     assert isinstance(plan, BoundSelect), "a known read has a bound plan"
     run = await _search(reads, plan, SelectRun(plan, gathered, context))
@@ -79,6 +90,7 @@ async def select_rows(reads: ShardReads, context: ReadContext, gathered: GatherS
 
 
 async def _search(reads: ShardReads, search: BoundSelect, run: PlanRun) -> PlanRun | None:
+    """Runs a plan that searches rows, unless its latest runs have all fallen back. Returns None after a fallback."""
     if (operators := try_inline(0, partial(search_operators, run.gathered.plan, search))) is None:
         return None
     is_promising = operators.fallbacks < MAX_FALLBACKS or operators.fallbacks % RETRY_EVERY == 0
@@ -96,6 +108,10 @@ async def _insert(
     gathered: GatherStatement,
     plan: BoundInsert,
 ) -> PlanRun | None:
+    """Draws the values of the sequences, and runs a bound INSERT. Returns None after a fallback.
+
+    With ON CONFLICT DO NOTHING, a duplicate leads to a second run, which looks for the conflicts first.
+    """
     await draw(gateway.sequences.source_for(access), context, gathered, reads.deadline, gathered.lock_timeout_ms)
     bound.effects = drawn_values(gathered)
     for skips_conflicts in (False, True):  # most rows are new, and looking for conflicts takes a step
@@ -120,12 +136,17 @@ async def _insert(
 
 
 async def _try_run(reads: ShardReads, run: PlanRun) -> PlanRun | None:
-    """PostgreSQL's errors have more details, but it leaves it to the shards to refuse a duplicate."""
+    """Sends the rounds of `run` until it has its result. Returns None if PostgreSQL should evaluate the statement.
+
+    That is also so after most errors about values, because PostgreSQL's have more details. A duplicate key is raised at
+    once, because PostgreSQL too would leave it to the shards to refuse that.
+    """
     access = reads.access
     try:
         with access.atomic(SAVEPOINT) if isinstance(access, LockingAccess) else nullcontext():
             rounds = run.rounds()
             parts = try_inline(length_of(run.gathered.values), partial(next, rounds))
+            # The generator yields {} when it is finished, and `try_inline` returns None if it fails.
             while parts:
                 answers = await reads.run(parts, run.is_searching and run.context.at_snapshot)
                 parts = try_inline(0, partial(rounds.send, answers))
@@ -158,21 +179,18 @@ async def draw(
 def drawn_values(gathered: GatherStatement) -> list[Effect]:
     """Returns the last value that a bound INSERT has taken from each sequence, in the order of its draws."""
     plan = gathered.plan
-    found = list[Effect]()
+    effects = list[Effect]()
     draws = plan.bound_plan.draws if isinstance(plan.bound_plan, BoundInsert) else []
-    for at in list(dict.fromkeys(draws[::-1]))[::-1]:
-        sequence, count = plan.sequences[at]
-        found.append(
-            Effect(
-                NEXTVAL,
-                str(sequence.first_id or sequence.id),
-                str(after(sequence, gathered.drawn[at], count).last_value),
-            )
-        )
-    return found
+    # Each sequence appears once, at the place of its last draw: [0, 1, 0] becomes [1, 0].
+    for position in list(dict.fromkeys(draws[::-1]))[::-1]:
+        sequence, count = plan.sequences[position]
+        last_value = after(sequence, gathered.drawn[position], count).last_value
+        effects.append(Effect(NEXTVAL, str(sequence.first_id or sequence.id), str(last_value)))
+    return effects
 
 
 def as_result(bound: BoundStatement, returned: ShardRows) -> Result:
+    """Turns the rows of a bound plan into the client's Result, as if one shard had returned them."""
     try:
         return merge(bound, {0: returned})
     except StoreError:

@@ -4,8 +4,15 @@
                         ^                                  │
                         └────── if there are new rows ─────┘
 
-A write by key that has run before begins with its own rows. If its triggers have read no rows, and twice drawn the
-same number of values, it also takes these values first. So a write with an audit trigger takes one run.
+*Code* means the functions, triggers and DO blocks of users. Each *run* is rolled back, and reports the scans that its
+statements have made. For example, a function reads an order and then its customer. The first run has no rows, and
+reports the scan for the order. The second has the order, and reports the scan for the customer. The third finds all
+that it looks for, so its result and its writes count.
+
+A statement's *footprint* is what the gateway remembers of its last execution: the tables that it wrote, and the values
+that it drew from sequences. A write by key that has a footprint begins with its own rows. If its triggers have read no
+rows, and twice drawn the same number of values, it also takes these values first. So a write with an audit trigger
+takes one run.
 
 *Invariant*: only a run counts that had every row which its statements could have found. All reads belong to the
 transaction, so the statement is serializable like any other. That run has no row that SKIP LOCKED only peeked at.
@@ -41,16 +48,23 @@ from txstore.protocol.effects import DEFERS, LOCK, NEXTVAL, NOTIFY, SETVAL, WROT
 from txstore.protocol.requests import MAX_TIMEOUT_MS, NOTICES
 from txstore.protocol.roles import ADMIN
 
+# Missing rows can make a loop endless, so a run has a timeout. It grows if a run has timed out with all its rows.
 FIRST_TIMEOUT_MS = 1_000
 TIMEOUT_GROWTH = 64
-MAX_NARROW_RUNS = 16  # that find new rows; later ones read whole tables
+MAX_NARROW_RUNS = 16  # after this many runs have found new rows, later ones read whole tables
 MAX_FOOTPRINTS = 2_000
-MAX_ANTICIPATED_BYTES = 256 << 10
-SPARE_ROWS = 32  # SKIP LOCKED peeks at this many more than its LIMIT
+MAX_ANTICIPATED_BYTES = 256 << 10  # of the rows that a statement reads before its first run
+SPARE_ROWS = 32  # SKIP LOCKED peeks at this many more rows than its LIMIT
 
 
 class CodeExecutor(ExternalExecutor):
-    """Runs the statement of `parent`, or fires the `events` of deferred triggers in its place."""
+    """Runs the statement of `parent` until it has all its rows, or fires the `events` of deferred triggers in its
+    place.
+
+    Each run extends the plan by the tables and scans that it has met. A table is identified by its position in that
+    plan. Afterwards, `replay` has the statements that the transaction must repeat if the code has changed the schema
+    (replay.py).
+    """
 
     def __init__(self, parent: GatherExecutor, events: list[TriggerEvent]) -> None:
         super().__init__(parent)
@@ -59,22 +73,25 @@ class CodeExecutor(ExternalExecutor):
         self._discovery = Discovery(
             self._bound.kind == BLOCK, modes, events, FIRST_TIMEOUT_MS, not self._bound.reads_only
         )
+        # Each table has an ordered set of packed rows.
         self._rows: list[dict[bytes, None]] = [{} for _ in self._plan.tables]
-        self._is_external = self._has_new_rows = False
-        self._narrow_runs = 0
+        self._is_external = False  # the runs use temporary files
+        self._has_new_rows = False  # the reads after the last run have found some
+        self._narrow_runs = 0  # the number of runs after which that was so
         if self._plan.context.role_id != ADMIN:  # EXPLAIN must not count the rows that only a function's owner may read
             self._reads.log = None
         self.replay: list[Replayed] = []
         self._lock_timeout_ms = access.session.lock_timeout_ms if isinstance(access, LockingAccess) else 0
         self._known: set[bytes] = set()  # `Discovery.known` before the last run
         self._peeked: dict[int, list[bytes]] = {}  # the rows that SKIP LOCKED could choose in the last run
-        self._wanted: dict[int, int] = {}  # how many more rows SKIP LOCKED wants, if it has not peeked at all
+        self._wanted: dict[int, int] = {}  # how many more rows SKIP LOCKED wants, if it has seen only the first ones
         self._searched: set[int] = set()  # the tables that any run has scanned
         self._may_catch_lock_errors = False
         self._scan_count = 0  # of all runs
         self._has_guessed = False  # it has taken values of sequences before its first run
 
     async def _run_at_any_size(self) -> GatherResult:
+        """Repeats the run until one counts, writes its changes, and remembers the statement's footprint."""
         try:
             work = self._work(True, self._bound.is_explained, b"")
             has_files = False
@@ -85,16 +102,16 @@ class CodeExecutor(ExternalExecutor):
                 await self._anticipate(footprint)
             while True:
                 run = await self._run_once(work)
-                has_files = has_files or run.found.spooled_pages > 0
+                has_files = has_files or run.result.spooled_pages > 0
                 if not await self._needs_another(run):
                     if work.spool is not None and not has_files:
-                        self._spools.pop()
-                    found = await self._finish(run)
+                        self._spools.pop()  # no run has made the directory, so there is nothing to delete
+                    outcome = await self._finish(run)
                     if key and run.footprint is not None:
-                        footprints[key] = self._with_draws(run.footprint, footprint, found)
+                        footprints[key] = self._with_draws(run.footprint, footprint, outcome)
                         if len(footprints) > MAX_FOOTPRINTS:
                             del footprints[next(iter(footprints))]
-                    return found
+                    return outcome
         except LockNotAvailable:
             if self._may_catch_lock_errors and self._reads.searches is not None:
                 # Only a scan that locks can pass the error to its own statement.
@@ -106,7 +123,10 @@ class CodeExecutor(ExternalExecutor):
                 self._gateway.spool.delete(self._directory)
 
     async def _anticipate(self, footprint: Footprint) -> None:
-        """Only a statement that has succeeded in this catalog has a footprint, so its role may lock these rows."""
+        """Reads the statement's own rows, and takes the values that the footprint predicts, before the first run.
+
+        Only a statement that has succeeded in this catalog has a footprint, so its role may lock these rows.
+        """
         row_count = 1
         if (scan := self._plan.own_scan) is not None:
             self._plan = replace(self._plan, scans=[scan])
@@ -115,34 +135,46 @@ class CodeExecutor(ExternalExecutor):
             if fetched is None or fetched[0].size > MAX_ANTICIPATED_BYTES:
                 return
             self._rows[scan.table].update(dict.fromkeys(fetched[0].packed))
-            row_count = sum([batch.found for batch in fetched[0].batches])
+            row_count = sum([batch.row_count for batch in fetched[0].batches])
         if not footprint.is_steady or not footprint.draws or not row_count:
             return
         await self._lock_marked(GatherResult(), self._rows)  # values rise in the order of the locks
         planned = [sequence.id for sequence, _ in self._plan.sequences]
         entries = [self._gateway.catalog.table_of(id) for id in footprint.draws if id not in planned]
-        expected = [(without_ddl(entry), -1) for entry in entries if entry is not None]
+        expected = [(without_ddl(entry), -1) for entry in entries if entry is not None]  # -1: the count is unknown
         self._plan = self._gathered.plan = replace(self._plan, sequences=self._plan.sequences + expected)
-        self._gathered.entries = self._gathered.entries + [(it.name, it.id, it.version) for it, _ in expected]
+        self._gathered.entries = self._gathered.entries + [
+            (added.name, added.id, added.version) for added, _ in expected
+        ]
         self._has_guessed = True
         with self._inherit_priority():
             ranges = await self._sequence_ranges()
             await ranges.take_expected({id: count * row_count for id, count in footprint.draws.items()})
 
-    def _with_draws(self, footprint: Footprint, before: Footprint | None, found: GatherResult) -> Footprint:
-        """Code that reads rows or takes locks must draw its values after that."""
+    def _with_draws(self, footprint: Footprint, before: Footprint | None, outcome: GatherResult) -> Footprint:
+        """Returns the new footprint with the number of values that each row has drawn, if the next execution may take
+        them in advance.
+
+        Code that reads rows or takes locks must draw its values after that, so its footprint gets none. `before` is the
+        footprint of the previous execution.
+        """
         has_own_scan = self._plan.own_scan is not None
-        takes_locks = self._discovery.table_locks or any(effect.kind in (LOCK, XACT_LOCK) for effect in found.effects)
-        if self._scan_count > has_own_scan or takes_locks or self._bound.kind not in ("insert", "update", "delete"):
+        takes_locks = self._discovery.table_locks or any(effect.kind in (LOCK, XACT_LOCK) for effect in outcome.effects)
+        has_other_scans = self._scan_count > int(has_own_scan)
+        if has_other_scans or takes_locks or self._bound.kind not in ("insert", "update", "delete"):
             return footprint
-        row_count = found.row_count if has_own_scan else 1
+        row_count = outcome.row_count if has_own_scan else 1
         if not row_count:
             return before or footprint
         draws = {id: count // row_count for id, (_, _, count) in (self._bound.drawn or {}).items()}
         return replace(footprint, draws=draws, is_steady=before is not None and before.draws == draws)
 
     def _footprint_key(self) -> bytes:
-        """Is the same for statements that differ only in their values, or empty if no footprint would help."""
+        """Returns the key of the statement's footprint, which is the same for statements that differ only in their
+        values.
+
+        Returns b"" if no footprint would help.
+        """
         bound = self._bound
         gathered = self._gathered
         access = self._reads.access
@@ -150,25 +182,29 @@ class CodeExecutor(ExternalExecutor):
             return b""
         if access.catalog is not None or access.sequences:
             return b""
-        triggers = sorted({each.trigger for each in self._discovery.events})
+        triggers = sorted({event.trigger for event in self._discovery.events})
         parts = [bound.text, self._gateway.catalog.version, self._plan.context, gathered.entries, triggers]
         return hashlib.blake2b(msgspec.msgpack.encode(parts), digest_size=16).digest()
 
     async def _run_once(self, work: EvaluateGathered) -> CodeResult:
+        """Has a worker run the statement on the rows that are known so far, and adopts the plan that the run has
+        extended.
+        """
         with self._inherit_priority():
             ranges = await self._sequence_ranges()
-        rows = [list(each) for each in self._rows]
-        self._peeked = {at: packed for at, (_, packed) in self._discovery.peeked.items()}
-        for at, peeked in self._peeked.items():
-            rows[at] = peeked + rows[at]  # the later version of a row counts
+        rows = [list(table_rows) for table_rows in self._rows]
+        self._peeked = {table: packed for table, (_, packed) in self._discovery.peeked.items()}
+        for table, peeked in self._peeked.items():
+            rows[table] = peeked + rows[table]  # the later version of a row counts
         gathered = replace(self._gathered, plan=replace(self._plan, scans=[], rounds=[]))
         work = replace(work, gathered=gathered, rows=rows, seq_states=ranges.starts)
         work.marked_tables = list(self._row_marks)
         self._discovery.drawn = set(ranges.blocks())
         task = EvaluateCode(EvaluateExternal(work, self._files, self._directory), self._is_external, self._discovery)
         run: CodeResult = await self._reads.compute(task)
-        if run.found.is_stale:
+        if run.result.is_stale:
             raise StalePlan(0)
+        # The run has met further sequences. So the ranges are made anew, and get the values that are already taken.
         if (run.plan.sequences, run.plan.sets_sequences) != (self._plan.sequences, self._plan.sets_sequences):
             self._gathered.unused = {**(self._gathered.unused or {}), **ranges.blocks()}
             self._ranges = None
@@ -185,9 +221,13 @@ class CodeExecutor(ExternalExecutor):
         return run
 
     async def _needs_another(self, run: CodeResult) -> bool:
-        """Values of sequences are taken last, so that a run on too few rows uses up none, and they rise in the order
-        in which statements get their locks."""
-        found = run.found
+        """Gets whatever the run has lacked, such as rows, locks, time or values of sequences. Returns whether it lacked
+        any.
+
+        Values of sequences are taken last, so that a run on too few rows uses up none, and they rise in the order in
+        which statements get their locks.
+        """
+        outcome = run.result
         discovery = self._discovery
         self._require_writing(run.writes_at_once)
         self._limit_lock_waits(run.lock_timeout_ms)
@@ -203,21 +243,24 @@ class CodeExecutor(ExternalExecutor):
             discovery.table_locks = {key: True for key, is_granted in discovery.table_locks.items() if is_granted}
             self._forget_lock_errors()
             return True
-        if found.error is not None and is_overflow(found.error) and not self._is_external:
+        if outcome.error is not None and is_overflow(outcome.error) and not self._is_external:
             self._is_external = True
             return True
-        notifies = any(each.kind == NOTIFY for each in found.effects)
+        notifies = any(effect.kind == NOTIFY for effect in outcome.effects)
         self._require_writing(run.writes or (notifies and not self._gathered.session))
         if self._end_peeking():
             return True
-        await self._lock_marked(found, self._rows)
+        await self._lock_marked(outcome, self._rows)
         with self._inherit_priority():
             ranges = await self._sequence_ranges()
-            is_extended = not discovery.is_replayed and await ranges.extend_if_exhausted(found.seq_states)
+            is_extended = not discovery.is_replayed and await ranges.extend_if_exhausted(outcome.seq_states)
         return is_extended or run.lacks_changes
 
     def _follow_search(self, run: CodeResult) -> bool:
-        """Returns whether the run has locked rows of a snapshot, and was not asked to tell which."""
+        """Notes what the run has scanned, and which tables it has marked for row locks.
+
+        Returns whether the run has locked rows of a snapshot without being asked to tell which, so that another must.
+        """
         marked_before = set(self._row_marks)
         self._note_row_marks()
         self._searched |= super()._searched_tables()
@@ -231,6 +274,7 @@ class CodeExecutor(ExternalExecutor):
         return self._searched
 
     def _require_writing(self, writes: bool) -> None:
+        """Raises SelectWrites if the code `writes`, although its statement runs as a read."""
         if writes and self._bound.reads_only and not self._bound.is_explained:
             raise SelectWrites(self._gathered.random_seed)
 
@@ -247,38 +291,43 @@ class CodeExecutor(ExternalExecutor):
         return bool(peeked)
 
     async def _finish(self, run: CodeResult) -> GatherResult:
-        found = run.found
+        """Takes the run that counts: raises its error, or writes its changes and defers its triggers."""
+        outcome = run.result
         access = self._reads.access
+        # The replay will draw the values and send the notifications again.
         if self._discovery.is_replayed:
-            found.seq_states = []
-            found.effects = [each for each in found.effects if each.kind not in (NEXTVAL, SETVAL, NOTIFY)]
-        if found.error is not None and run.notices:
-            found.error.detail[NOTICES] = run.notices
+            outcome.seq_states = []
+            outcome.effects = [effect for effect in outcome.effects if effect.kind not in (NEXTVAL, SETVAL, NOTIFY)]
+        if outcome.error is not None and run.notices:
+            outcome.error.detail[NOTICES] = run.notices
         with self._inherit_priority():
             ranges = await self._sequence_ranges()
-            if self._has_guessed and missing_lock(found.error) is None:  # the run after that lock takes them
-                await ranges.give_back_unused(found.seq_states)
+            if self._has_guessed and missing_lock(outcome.error) is None:  # the run after that lock takes them
+                await ranges.give_back_unused(outcome.seq_states)
             self._bound.drawn = ranges.blocks()
-            await self._conclude(found, ranges)
-        await self._write(found)
+            await self._conclude(outcome, ranges)
+        await self._write(outcome)
         if run.events and isinstance(access, LockingAccess):
             access.defer_events(run.events, self._gathered)
-            found.effects.append(Effect(DEFERS, "", None))
+            outcome.effects.append(Effect(DEFERS, "", None))
         if self._plan.written and self._bound.kind == "select":
-            found.effects.append(Effect(WROTE_ROWS, "", None))
+            outcome.effects.append(Effect(WROTE_ROWS, "", None))
         self.replay = run.replay
-        found.result = extended(found.result, run.notices, []) if run.notices else found.result
-        return found
+        outcome.result = extended(outcome.result, run.notices, []) if run.notices else outcome.result
+        return outcome
 
     # -- locks
 
     def _limit_lock_waits(self, timeout_ms: int) -> None:
-        """0 stands for the timeout of the statement."""
+        """Sets the lock timeout that the code has asked for. 0 restores that of the statement."""
         if isinstance(access := self._reads.access, LockingAccess):
             access.session.lock_timeout_ms = timeout_ms or self._lock_timeout_ms
 
     async def _lock_table(self, request: TableLockRequest) -> bool:
-        """Returns whether it is granted. One shard comes first, so that two requests do not each get a part."""
+        """Carries out a LOCK TABLE of the code. Returns whether the lock is granted; only NOWAIT can make that False.
+
+        One shard comes first, so that two requests do not each get a part.
+        """
         self._require_writing(request.mode != ACCESS_SHARE)
         access = self._reads.access
         table = request.table
@@ -298,7 +347,11 @@ class CodeExecutor(ExternalExecutor):
         return True
 
     def _pass_lock_error(self, run: CodeResult, planning: int, error: LockNotAvailable) -> None:
-        """Has the next run raise the error in the statement with this `Scan.planning`, or first number its plans."""
+        """Passes the failure to lock a scan's rows on to the code, which may catch it. Raises it if the code cannot.
+
+        The next run raises the error in the nested statement whose `Scan.planning` is `planning`. If the plans have no
+        such numbers yet, or rows are still missing, the next run only numbers them.
+        """
         discovery = self._discovery
         tables = {self._plan.tables[scan.table].table.name for scan in self._plan.scans}
         is_numbered = discovery.lock_errors is not None and tables <= discovery.probed
@@ -313,14 +366,20 @@ class CodeExecutor(ExternalExecutor):
         self._reads.start_over()
 
     def _forget_lock_errors(self) -> None:
-        """Call it if the next run may take another way, and so number other plans."""
+        """Drops the errors that `_pass_lock_error` has left.
+
+        Call it if the next run may take another way, and so number other plans.
+        """
         if self._discovery.lock_errors:
             self._discovery.lock_errors.clear()
 
     # -- reading
 
     async def _read_more(self, run: CodeResult) -> bool:
-        """Returns whether the run has missed rows. If SKIP LOCKED has chosen a row in vain, it reads nothing for it."""
+        """Reads all that the run has looked for, and returns whether it has missed rows.
+
+        If SKIP LOCKED has chosen a row in vain, nothing is read for that run.
+        """
         self._has_new_rows = False
         if run.chosen and not await self._lock_peeked(run.chosen):
             self._discovery.known = self._known
@@ -332,8 +391,8 @@ class CodeExecutor(ExternalExecutor):
                 self._pass_lock_error(run, planning, error)
                 return True
         self._known = self._discovery.known
-        await self._add_rows(run.found.dependent_reads)
-        for id in run.found.needed_tables:
+        await self._add_rows(run.result.dependent_reads)
+        for id in run.result.needed_tables:
             self._require_range_locks()
             await self._write_whole_to_files(self._position(id))
         self._narrow_runs += int(self._has_new_rows)
@@ -343,24 +402,30 @@ class CodeExecutor(ExternalExecutor):
         return self._has_new_rows or bool(run.chosen)
 
     async def _read_scans_of(self, planning: int) -> None:
-        found: dict[int, Fetched] = {}
-        for members in self._plan.rounds:
-            scans = [at for at in members if self._plan.scans[at].planning == planning]
-            plans = [await self._read_plan(at, found) for at in scans]
-            for at, fetched in zip(scans, await self._add_rows(plans), strict=True):
+        """Reads the scans with this `Scan.planning`, round by round, so that the rows of earlier scans restrict later
+        ones.
+        """
+        by_scan: dict[int, Fetched] = {}
+        for round_scans in self._plan.rounds:
+            numbers = [number for number in round_scans if self._plan.scans[number].planning == planning]
+            plans = [await self._read_plan(number, by_scan) for number in numbers]
+            for number, fetched in zip(numbers, await self._add_rows(plans), strict=True):
                 if fetched is not None:
-                    found[at] = fetched
-                    self._add_peeked(at, fetched)
+                    by_scan[number] = fetched
+                    self._add_peeked(number, fetched)
 
-    async def _read_plan(self, at: int, found: dict[int, Fetched]) -> ReadPlan:
-        locate = self._locate(at, found)
+    async def _read_plan(self, number: int, by_scan: dict[int, Fetched]) -> ReadPlan:
+        """Plans the read of the scan with this `number`, given the rows of earlier scans."""
+        locate = self._locate(number, by_scan)
         locate.limit += SPARE_ROWS if locate.limit and locate.context.peeks else 0
         plan: ReadPlan = await self._reads.compute(locate)
         return plan
 
     async def _lock_peeked(self, plans: list[ReadPlan]) -> bool:
-        """Returns whether it has got any row, and none has changed. A changed row may have other partners in a join, so
-        all scans must be read again."""
+        """Locks the rows that SKIP LOCKED has chosen. Returns whether it has got any row, and none has changed.
+
+        A changed row may have other partners in a join, so all scans must then be read again.
+        """
         total = 0
         has_changed = False
         for plan, fetched in zip(plans, await self._add_rows(plans), strict=True):
@@ -373,39 +438,53 @@ class CodeExecutor(ExternalExecutor):
                 has_changed = True
         return total > 0 and not has_changed
 
-    def _add_peeked(self, at: int, fetched: Fetched) -> None:
-        scan = self._plan.scans[at]
+    def _add_peeked(self, number: int, fetched: Fetched) -> None:
+        """Offers the next run the free rows that a scan with SKIP LOCKED has peeked at."""
+        scan = self._plan.scans[number]
         peeked = self._discovery.peeked
         if scan.wait == SKIP_LOCKED and fetched.packed and scan.table not in self._complete:
-            peeked[scan.table] = scan, (peeked[scan.table][1] if scan.table in peeked else []) + fetched.packed
+            earlier = peeked[scan.table][1] if scan.table in peeked else []
+            peeked[scan.table] = scan, earlier + fetched.packed
             self._has_new_rows = True
             if fetched.is_truncated:
                 self._wanted[scan.table] = scan.first_count
 
     async def _add_rows(self, plans: list[ReadPlan]) -> list[Fetched | None]:
-        """Returns None for a read whose whole table is in temporary files."""
-        tables = [self._position(each.table.id) for each in plans]
-        wanted = [at for at, table in enumerate(tables) if table not in self._complete]
-        found = await self._try_fetch([plans[at] for at in wanted])
-        if found is None and len(plans) > 1:
-            return [(await self._add_rows([each]))[0] for each in plans]
-        if found is None:
+        """Carries out the reads, and keeps their rows for the next run, except those that were only peeked at.
+
+        Returns the rows of each read, or None for one whose whole table is in temporary files.
+        """
+        tables = [self._position(plan.table.id) for plan in plans]
+        wanted = [number for number, table in enumerate(tables) if table not in self._complete]
+        all_fetched = await self._try_fetch([plans[number] for number in wanted])
+        # After an overflow, each read is tried alone. One that is too large even so moves its table to files.
+        if all_fetched is None and len(plans) > 1:
+            return [(await self._add_rows([plan]))[0] for plan in plans]
+        if all_fetched is None:
             await self._write_whole_to_files(tables[0])
             self._require_locks_of(plans)
             return [None]
-        by_plan = dict(zip(wanted, found, strict=True))
+        by_plan = dict(zip(wanted, all_fetched, strict=True))
         for table in dict.fromkeys(tables):
-            own = [each for at, each in by_plan.items() if tables[at] == table and not plans[at].context.peeks]
-            await self._keep(table, [packed for each in own for packed in each.packed])
+            of_table = [
+                fetched
+                for number, fetched in by_plan.items()
+                if tables[number] == table and not plans[number].context.peeks
+            ]
+            await self._keep(table, [packed for fetched in of_table for packed in fetched.packed])
         self._require_locks_of(plans)
-        return [by_plan.get(at) for at in range(len(plans))]
+        return [by_plan.get(number) for number in range(len(plans))]
 
     def _require_locks_of(self, plans: list[ReadPlan]) -> None:
-        """A table in temporary files replaces a locking read only if it was read under locks itself."""
+        """Gives up the search in a snapshot if one of these reads needs locks, but its table is in temporary files.
+
+        Such files replace a locking read only if they were read under locks themselves.
+        """
         if any(not plan.context.at_snapshot and self._position(plan.table.id) in self._complete for plan in plans):
             self._require_range_locks()
 
     async def _try_fetch(self, plans: list[ReadPlan]) -> list[Fetched] | None:
+        """Returns the rows of the reads, or None if they are too many for memory."""
         try:
             return await self._reads.fetch(plans)
         except TooLarge as error:
@@ -414,9 +493,13 @@ class CodeExecutor(ExternalExecutor):
         return None
 
     async def _keep(self, table: int, packed: list[bytes]) -> None:
+        """Adds packed rows to those of the table, if any of them is new.
+
+        Moves the table to files if memory would overflow.
+        """
         rows = self._rows[table]
-        packed = [each for each in dict.fromkeys(packed) if each not in rows]
-        if sum(map(len, packed)) + sum([sum(map(len, each)) for each in self._rows]) > MAX_IN_MEMORY_BYTES:
+        packed = [piece for piece in dict.fromkeys(packed) if piece not in rows]
+        if sum(map(len, packed)) + sum([sum(map(len, table_rows)) for table_rows in self._rows]) > MAX_IN_MEMORY_BYTES:
             await self._write_whole_to_files(table)
         elif packed and (
             not rows or await self._reads.compute(NewRows(self._plan.tables[table].table, [*rows], packed))
@@ -425,6 +508,7 @@ class CodeExecutor(ExternalExecutor):
             self._has_new_rows = True
 
     async def _write_whole_to_files(self, table: int) -> None:
+        """Replaces the table's rows in memory with temporary files that have all its rows."""
         if table in self._row_marks:
             self._require_range_locks()
         if table not in self._complete:
@@ -434,4 +518,5 @@ class CodeExecutor(ExternalExecutor):
             await self._write_table_to_files(table)
 
     def _position(self, id: int) -> int:
-        return [each.table.id for each in self._plan.tables].index(id)
+        """Returns the position in the plan of the table with this id."""
+        return [stored.table.id for stored in self._plan.tables].index(id)

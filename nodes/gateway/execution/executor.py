@@ -1,4 +1,13 @@
-"""Runs the statements of a request one after the other, for those requests that need more than one round."""
+"""Runs the statements of a request one after the other, for those requests that need more than one round.
+
+A statement is *direct* if the shards can run it themselves, so that the gateway only merges their rows. Any other one
+is usually *gathered*: PostgreSQL evaluates it over rows from the shards (gathering.py, code.py). `Executor` has three
+kinds of entry points:
+
+- `run` runs planned statements once, through any kind of access (access.py).
+- `run_with_locks` runs them in a transaction. It chooses how they find their rows (isolation.py), and restarts them.
+- `check` and `check_and_prepare` do what must precede the commit: deferred triggers, constraints and conditions.
+"""
 
 from __future__ import annotations
 
@@ -46,11 +55,11 @@ from txstore.errors import Conflict, LockLost, NotSupported, StoreError, TooLarg
 from txstore.protocol.effects import Effect
 from txstore.protocol.requests import Isolation, RandomSeed, Result, Results, Statement
 
-_split = msgspec.msgpack.Decoder(list[msgspec.Raw]).decode
+_split = msgspec.msgpack.Decoder(list[msgspec.Raw]).decode  # splits an encoded list without decoding its items
 
 _TRIGGERS_SAVEPOINT = "triggers".ljust(64)  # no client can use so long a name
 _KEYS_SAVEPOINT = "keys".ljust(64)
-MAX_FIRED_NOTICES = 1_000
+MAX_FIRED_NOTICES = 1_000  # further notices of deferred triggers are dropped
 
 T = TypeVar("T")
 Replay = Callable[[Statement, list[Replayed], int, int], Awaitable[list[Effect]]]  # see replay.py
@@ -63,17 +72,21 @@ class _LockingRun:
         self.access = access
         self.statements = statements
         self.bounds = bounds or []
-        self.search = Search.UNDER_LOCKS
-        self.abandoned: list[Search] = []
+        self.search = Search.UNDER_LOCKS  # how the current run finds its rows
+        self.abandoned: list[Search] = []  # the ways that have failed
 
     def may_use_pages(self, failure: Exception) -> bool:
+        """Returns whether the statements should run again in pages after this failure. After a Restart, they do."""
         if not isinstance(failure, StoreError):
             return True
         return needs_pages(failure, self.statements, self.bounds) and self.access.session.state != DONE
 
 
 class Executor:
-    """Runs statements for `user` until the tick `deadline`. `catalog_ts` is as in `StatementProcessor.plan`."""
+    """Runs statements through one `access` to the shards, for `user` and until the tick `deadline`.
+
+    `catalog_ts` is as in `StatementProcessor.plan`.
+    """
 
     def __init__(self, gateway: Services, access: ShardAccess, user: int, deadline: int, catalog_ts: int = 0) -> None:
         self._gateway = gateway
@@ -83,8 +96,8 @@ class Executor:
         self._catalog_ts = catalog_ts
         self._searches: TxnSnapshotAccess | None = None  # while it searches IN_SNAPSHOT
         self._running: Statement | None = None  # deferred triggers see its session
-        self._may_replay = False
-        self._recorded: list[Replayed] = []
+        self._may_replay = False  # whether code may change the schema
+        self._recorded: list[Replayed] = []  # the statements to replay if it has done so (replay.py)
 
     async def run(self, bounds: list[BoundStatement]) -> Results:
         """Returns one result for each statement. Raises StalePlan or a StoreError."""
@@ -97,31 +110,40 @@ class Executor:
                 later.gathered.drawn = []
         results: list[Result | msgspec.Raw] = []
         size = 0
+        # Neighbouring direct statements share a round. Every other statement runs alone.
         for is_direct, batch in groupby(bounds, lambda bound: bound.is_direct):
             for group in [list(batch)] if is_direct else [[bound] for bound in batch]:
                 number = len(results)
                 try:
-                    found = await (self._direct(group) if is_direct else self._indirect(number, group[0]))
+                    group_results = await (self._direct(group) if is_direct else self._indirect(number, group[0]))
                 except StoreError as error:
                     error.info.statement = error.info.statement if len(group) > 1 else number
                     add_sequence_effects(error, bounds)
                     raise
-                results += _split(found) if isinstance(found, msgspec.Raw) else found
-                size += sum(len(msgspec.msgpack.encode(each)) for each in results[number:]) if len(bounds) > 1 else 0
+                results += _split(group_results) if isinstance(group_results, msgspec.Raw) else group_results
+                size += (
+                    sum(len(msgspec.msgpack.encode(result)) for result in results[number:]) if len(bounds) > 1 else 0
+                )
                 if size > MAX_BYTES:
                     raise results_too_large()
         return results
 
     async def _direct(self, bounds: list[BoundStatement]) -> Results:
+        """Runs direct statements in one round, and merges their rows."""
         return await self._gateway.statements.merge(bounds, await self._on_shards(bounds), self._user, self._deadline)
 
     async def _on_shards(self, bounds: list[BoundStatement]) -> Rows:
+        """Runs the statements' fragments, and returns the shards' rows. It tells the table cache of a single SELECT."""
         rows = await self._access.run(parts_of(bounds), self._deadline)
         if len(bounds) == 1 and isinstance(self._access, SnapshotAccess) and self._access.can_restart:
             self._gateway.table_cache.record_pushdown(bounds[0], rows, self._user)
         return rows
 
     async def _indirect(self, number: int, bound: BoundStatement) -> Results:
+        """Runs a statement that is not direct: a description, SET CONSTRAINTS, a gathered statement or EXPLAIN.
+
+        `number` is its place in the request.
+        """
         if bound.description is not None:
             return [Result(list(bound.columns), description=bound.description)]
         gathered = bound.gathered
@@ -136,6 +158,7 @@ class Executor:
             await reads.check(due)
             return [fired]
         if gathered is not None:
+            # If its index is of no use, the statement's fragments run below, as those of a direct one.
             with suppress(IndexUnusable):
                 result = await self._gathered(reads, number, bound, gathered)
                 self._gateway.statistics.record_access(reads.accesses())
@@ -148,9 +171,10 @@ class Executor:
     async def _gathered(
         self, reads: ShardReads, number: int, bound: BoundStatement, gathered: GatherStatement
     ) -> msgspec.Raw:
-        kind = GatherExecutor if gathered.page is None else PageExecutor
-        kind = RestoreExecutor if bound.kind == RESTORE else kind
-        executor = kind(self._gateway, reads, number, bound, gathered, self._catalog_ts)
+        """Runs a gathered statement with the executor for its kind, and returns its encoded Result."""
+        executor_class = GatherExecutor if gathered.page is None else PageExecutor
+        executor_class = RestoreExecutor if bound.kind == RESTORE else executor_class
+        executor = executor_class(self._gateway, reads, number, bound, gathered, self._catalog_ts)
         if not gathered.plan.runs_code:
             return await executor.run()
         code = CodeExecutor(executor, [])
@@ -165,6 +189,7 @@ class Executor:
         fired = Result()
         with access.atomic(_TRIGGERS_SAVEPOINT) if access.events else nullcontext():
             while (due := access.take_events(is_commit)) is not None:
+                # The events fire as an empty statement with code, in the context of the last one that deferred some.
                 last = due.statement
                 plan = GatherPlan("", [], times=last.plan.times, context=last.plan.context, runs_code=True)
                 gathered = GatherStatement(
@@ -187,6 +212,7 @@ class Executor:
         return fired
 
     async def _fire_all_triggers(self, access: LockingAccess) -> Result:
+        """Fires all deferred triggers. Below SERIALIZABLE they search a snapshot, and lock ranges if that fails."""
         fire = partial(self._fire_triggers, access, True)
         if self._running is not None and self._running.isolation is not Isolation.SERIALIZABLE:
             try:
@@ -198,6 +224,7 @@ class Executor:
         return await access.with_verified_errors(fire(), self._deadline)
 
     async def _fire_at_commit(self, access: LockingAccess) -> Result:
+        """Fires all deferred triggers as one statement, and again after a deadlock or a split."""
         fire = partial(self._fire_all_triggers, access)
         try:
             return await across_splits(self._gateway.host, partial(access.as_statement, fire, self._deadline))
@@ -212,9 +239,11 @@ class Executor:
         bounds: list[BoundStatement] | None = None,
         replay: Replay | None = None,
     ) -> Results:
-        """Runs statements under locks, and plans them again if a table has changed or a write needs pages. `on_planned`
-        gets each plan before it runs. `bounds` is the first one, if the caller has it. Without `replay`, code may not
-        change the schema."""
+        """Runs statements in a transaction, and plans them again if a table has changed or a write needs pages.
+
+        `now_us` is the time that now() shows. `on_planned` gets each plan before it runs. `bounds` is the first one, if
+        the caller has it. Without `replay`, code may not change the schema. Raises the StoreError for the client.
+        """
         access = self._access
         assert isinstance(access, LockingAccess), "only steps can be undone"
         access.session.lock_timeout_ms = statements[0].lock_timeout_ms
@@ -253,6 +282,7 @@ class Executor:
     async def _run_once(
         self, run: _LockingRun, now_us: int, on_planned: Callable[[list[BoundStatement]], None]
     ) -> Results:
+        """Plans the statements if necessary, chooses how they find their rows, and runs them."""
         access = run.access
         if not run.bounds:
             planner = self._gateway.statements
@@ -267,11 +297,13 @@ class Executor:
             return await self._query(access, bounds)
         if run.search is Search.BY_KEY:
             return await self._by_key(access, bounds[0])
+        # Only a gathered plan can search a snapshot, and the restart in pages makes one.
         if not run.statements[0].in_pages and any(map(_lacks_gathered_plan, bounds)):
             raise Restart(Reason.TOO_LARGE)
         return await self._search_snapshot(access, bounds)
 
     async def _prepare_restart(self, run: _LockingRun, reason: Reason, failure: Exception) -> bool:
+        """Makes the next run ready, and returns whether there should be one (see `with_restarts`)."""
         if isinstance(failure, StalePlan):
             if failure.version >= 0:
                 await self._gateway.statements.catch_up(failure.version, self._deadline)
@@ -288,12 +320,18 @@ class Executor:
         return True
 
     async def _under_locks(self, access: LockingAccess, bounds: list[BoundStatement]) -> Results:
+        """Runs the statements so that they lock all that they search. If one fails, all their steps are undone."""
         if all(bound.is_direct for bound in bounds):  # a single step that fails undoes itself
             return await self._direct(bounds)
         with access.atomic():
             return await access.with_verified_errors(self.run(bounds), self._deadline)
 
     async def _by_key(self, access: LockingAccess, bound: BoundStatement) -> Results:
+        """Runs a statement that names the keys of its rows, and keeps only the locks of rows that it uses.
+
+        If it uses none, it releases its locks. If it uses only some, it raises Restart, so that the next run searches a
+        snapshot.
+        """
         key_count = isolation.named_keys(bound)
         access.session.probes = True
         try:
@@ -312,17 +350,21 @@ class Executor:
         return results
 
     async def _search_snapshot(self, access: LockingAccess, bounds: list[BoundStatement]) -> Results:
+        """Runs statements that find their rows in a snapshot, and lock only those that they change or choose."""
         has_several_queries = len(bounds) > 1 or bounds[0].constraints is not None
         for bound in bounds:
             if (gathered := bound.gathered) is not None:
                 bound.fragments = {}  # they would lock what they search
                 has_several_queries |= gathered.plan.runs_code
+                # The seed is fixed here, so that a run in a new snapshot gets the same random values.
                 fresh = self._gateway.statements.seed().hex()
                 gathered.random_seed = RandomSeed(*[part or fresh for part in gathered.random_seed.parts])
         return await self._in_snapshot(access, partial(self._run_with_same_values, bounds), has_several_queries)
 
     async def _run_with_same_values(self, bounds: list[BoundStatement]) -> Results:
-        """Code that runs again in a new snapshot takes the values that it has already drawn under its locks."""
+        """Works like `run`, but code that runs again in a new snapshot takes the values of sequences that it has
+        already drawn under its locks.
+        """
         first = bounds[0]
         if first.drawn and first.gathered is not None and len(bounds) == 1:
             first.gathered.unused = first.drawn
@@ -331,6 +373,7 @@ class Executor:
     async def _in_snapshot(
         self, access: LockingAccess, work: Callable[[], Awaitable[T]], has_several_queries: bool
     ) -> T:
+        """Runs `work` with its searches in a snapshot, and again in a newer one if `SnapshotSearch` decides so."""
         search = SnapshotSearch(self._gateway.reads, access, self._user, self._deadline)
         running = search.run(partial(self._searching_in, work), has_several_queries)
         return await access.with_verified_errors(running, self._deadline)
@@ -343,7 +386,10 @@ class Executor:
             self._searches = None
 
     async def _query(self, locking: LockingAccess, bounds: list[BoundStatement]) -> Results:
-        """A query that can meet no write of its transaction is an ordinary read, and may use the cached tables."""
+        """Runs plain queries in a transaction below SERIALIZABLE, without new locks.
+
+        A query that can meet no write of its transaction is an ordinary read, and may use the cached tables.
+        """
         if all(bound.is_direct and all(map(locking.own_rows.cover, bound.fragments.values())) for bound in bounds):
             return await self._direct(bounds)  # its own rows are the same in every snapshot, and need no new lock
         snapshot = SnapshotSearch(self._gateway.reads, locking, self._user, self._deadline).begin()
@@ -359,8 +405,11 @@ class Executor:
             locking.snapshot = None
 
     async def check_and_prepare(self, conditions: list[Statement], now_us: int) -> None:
-        """Works like `check`, but first tries the checks in the round that prepares. If that meets a lock or a problem,
-        it is taken back, and they run again in steps, which can wait and report errors (decision 016)."""
+        """Works like `check`, but first tries the checks in the round that prepares.
+
+        If that meets a lock or a problem, it is taken back, and they run again in steps, which can wait and report
+        errors (decision 016).
+        """
         access = self._access
         assert isinstance(access, LockingAccess), "only writes are checked"
         preparing = PreparingAccess(access)
@@ -368,6 +417,7 @@ class Executor:
         only_checks = not conditions and not has_last_writes(self._gateway, access)
         with suppress(Restart, StalePlan, StoreError):
             if only_checks and await reads.pass_in_one_round(access.without_own_parents(access.deferred)):
+                # If the checks have needed no round, the buffered index entries still travel with the prepare.
                 if access.buffered and not preparing.has_run:
                     await preparing.run({}, self._deadline)
                 return
@@ -376,7 +426,12 @@ class Executor:
         await self.check(conditions, now_us)
 
     async def check(self, conditions: list[Statement], now_us: int) -> None:
-        """Checks the deferred constraints and then the conditions. Raises a StoreError unless it may commit."""
+        """Does all that must precede the commit, and raises a StoreError unless the transaction may commit.
+
+        In this order, it writes the buffered index entries, fires the deferred triggers, checks the deferred
+        constraints, makes the last writes (effects.py), and runs the `conditions`. Each of these expects the lease of a
+        named lock, and fails with LockLost.
+        """
         access = self._access
         assert isinstance(access, LockingAccess), "only writes are checked"
         reads = ShardReads(self._gateway.statements, access, self._user, self._deadline)
@@ -391,15 +446,16 @@ class Executor:
         except StalePlan:  # the locks of the statements keep their tables from changing
             raise table_changed() from None
         notifying = await notifying_statements(self._gateway, access, self._deadline)
-        for last in filter(None, [emptying_statements(self._gateway, access), notifying]):
-            await self.run_with_locks(last, now_us, lambda bounds: None)
+        for last_writes in filter(None, [emptying_statements(self._gateway, access), notifying]):
+            await self.run_with_locks(last_writes, now_us, lambda bounds: None)
         try:
             if conditions:
                 await self.run_with_locks(conditions, now_us, lambda bounds: None)
         except StoreError as error:
             failed = conditions[min(error.info.statement, len(conditions) - 1)]  # the error may be about none of them
             error.info.statement = -1
-            raise LockLost.from_lease_check(error, str(next(iter(failed.params), ""))) from None
+            lock_name = str(next(iter(failed.params), ""))
+            raise LockLost.from_lease_check(error, lock_name) from None
 
 
 def _lacks_gathered_plan(bound: BoundStatement) -> bool:
@@ -410,4 +466,4 @@ def needs_pages(error: StoreError, statements: list[Statement], bounds: list[Bou
     """Returns whether the shards have refused a statement that may succeed if PostgreSQL runs it, page by page."""
     has_search = any(bound.kind in ("select", "update", "delete") and bound.fragments for bound in bounds)
     is_too_large = error.info.sqlstate in (TooLarge.sqlstate, OUT_OF_MEMORY)
-    return is_too_large and has_search and not all(each.in_pages for each in statements)
+    return is_too_large and has_search and not all(statement.in_pages for statement in statements)

@@ -21,46 +21,50 @@ from nodes.sql.schema import Fragment
 from nodes.sql.values import types
 from txstore.protocol.requests import Result
 
-MAX_LINES = 500
-MAX_CHARACTERS = 300
+MAX_LINES = 500  # of the reads of a gathered statement
+MAX_CHARACTERS = 300  # of each piece of SQL
 
 
 def gathered(reads: ShardReads, bound: BoundStatement, evaluated: msgspec.Raw) -> Result:
+    """Explains a gathered statement: first its reads, and then PostgreSQL's plan.
+
+    `evaluated` is the encoded Result of PostgreSQL's own EXPLAIN.
+    """
     lines = []
     for read_plan, batches, micros in reads.log or ():
-        figures = f"rows={sum(batch.found for batch in batches)} time={micros / 1000:.3f} ms"
+        figures = f"rows={sum(batch.row_count for batch in batches)} time={micros / 1000:.3f} ms"
         lines.append(f"Read {read_plan.table.local_name}, {read_plan.access_path} ({figures})")
         for shard, fragments in read_plan.parts.items():
-            count = sum(batch.found for batch in batches if batch.shard == shard)
-            conditions = [_condition_text(each, read_plan.limit > 0) for each in fragments]
+            count = sum(batch.row_count for batch in batches if batch.shard == shard)
+            conditions = [_condition_text(fragment, read_plan.limit > 0) for fragment in fragments]
             lines.append(f"  {shard}: {'; '.join(conditions)} (rows={count})")
     rows = msgspec.msgpack.decode(evaluated, type=Result).rows
     lines = [*lines[:MAX_LINES], f"PostgreSQL evaluates {reads.source}"]
     if bound.explain_format == "text":
         return _result([*lines, *(f"  {line}" for (line,) in rows)])
-    (found,) = msgspec.json.decode(rows[0][0])
-    time_ms = found["Execution Time"] + sum([micros for _, _, micros in reads.log or ()]) / 1000
-    return _document(bound, lines, int(found["Plan"]["Actual Rows"]), time_ms, [found["Plan"]])
+    (explained,) = msgspec.json.decode(rows[0][0])  # PostgreSQL's JSON is a list with one object
+    time_ms = explained["Execution Time"] + sum([micros for _, _, micros in reads.log or ()]) / 1000
+    return _document(bound, lines, int(explained["Plan"]["Actual Rows"]), time_ms, [explained["Plan"]])
 
 
 async def direct(
     reads: ShardReads, bound: BoundStatement, run: Callable[[list[BoundStatement]], Awaitable[Rows]]
 ) -> Result:
-    """Explains a statement that the shards run themselves."""
+    """Explains a statement that the shards run themselves. If it is a plain read, `run` runs it for the counts."""
     counts = {}
     title = f"The shards run the {bound.kind.upper()}"
     time_ms = 0.0
     if all(fragment.snapshot_sql for fragment in bound.fragments.values()):
         begun = reads.statements.clock_us()
         rows = await run([bound])
-        counts = {shard: f" (rows={decoded(each)[0].row_count})" for shard, each in rows.items()}
+        counts = {shard: f" (rows={decoded(encoded)[0].row_count})" for shard, encoded in rows.items()}
         time_ms = (reads.statements.clock_us() - begun) / 1000
         title += f" (time={time_ms:.3f} ms)"
         if bound.explain_format != "text":  # this counts the rows
             await reads.statements.merge([bound], rows, reads.user, reads.deadline)
     lines = [
-        f"  s{shard}: {_short(each.sql)}{counts.get(f's{shard}', '')}"
-        for shard, each in sorted(bound.fragments.items())
+        f"  s{shard}: {_short(fragment.sql)}{counts.get(f's{shard}', '')}"
+        for shard, fragment in sorted(bound.fragments.items())
     ]
     merge = [f"The gateway merges their rows: {_short(bound.merge.sql)}"] if bound.merge.sql else []
     lines = [title, *lines, *merge]
@@ -68,10 +72,10 @@ async def direct(
 
 
 def _condition_text(fragment: Fragment, has_limit: bool) -> str:
+    """Returns the fragment's WHERE clause. If it has a limit, the text goes on to its ORDER BY and LIMIT."""
     start, end = fragment.condition
-    return _short(
-        (fragment.sql[start:].removesuffix("))") if has_limit else fragment.sql[start:end]).strip() or "all rows"
-    )
+    text = fragment.sql[start:].removesuffix("))") if has_limit else fragment.sql[start:end]
+    return _short(text.strip() or "all rows")
 
 
 def _short(sql: str) -> str:
@@ -79,16 +83,18 @@ def _short(sql: str) -> str:
 
 
 def _result(lines: list[str]) -> Result:
+    """Returns the result for the format TEXT, with one row for each line."""
     return Result(list(EXPLAIN_COLUMNS["text"]), [[line] for line in lines], len(lines))
 
 
 def _document(bound: BoundStatement, steps: list[str], rows: int, time_ms: float, plans: list[Any]) -> Result:
+    """Returns the result for JSON, YAML or XML. `plans` has PostgreSQL's plan, or is empty for a direct statement."""
     top: dict[str, Any] = {"Node Type": "Custom Scan", "Custom Plan Provider": "txstore", "Plan Rows": rows}
     top |= {key: plans[0][key] if plans else 0 for key in ("Startup Cost", "Total Cost", "Plan Width")}
     top |= {"Actual Startup Time": time_ms, "Actual Total Time": time_ms, "Actual Rows": rows, "Actual Loops": 1}
     top["Steps"] = steps
     if plans:
-        top["Plans"] = [{"Parent Relationship": "Outer", **each} for each in plans]
+        top["Plans"] = [{"Parent Relationship": "Outer", **plan} for plan in plans]
     query = {"Plan": top, "Execution Time": time_ms}
     if bound.explain_format == "xml":
         text = f'<explain xmlns="http://www.postgresql.org/2009/explain">{_xml("Query", query)}</explain>'
@@ -99,10 +105,11 @@ def _document(bound: BoundStatement, steps: list[str], rows: int, time_ms: float
 
 
 def _xml(key: str, value: Any) -> str:
+    """Writes a value of the JSON form as an element, as PostgreSQL does: the key "Node Type" becomes <Node-Type>."""
     if isinstance(value, dict):
-        content = "".join([_xml(name, each) for name, each in value.items()])
+        content = "".join([_xml(name, child) for name, child in value.items()])
     elif isinstance(value, list):
-        content = "".join([_xml("Plan" if key == "Plans" else "Item", each) for each in value])
+        content = "".join([_xml("Plan" if key == "Plans" else "Item", child) for child in value])
     else:
         content = escape(value if isinstance(value, str) else msgspec.json.encode(value).decode())
     tag = re.sub(r"\W", "-", key)

@@ -1,5 +1,9 @@
 """Runs a gathered statement (docs/architecture/8-sql.md). Start reading at `run`.
 
+A statement is *gathered* if the shards cannot run it themselves. The gateway reads the rows that each *scan* of
+PostgreSQL's plan needs. A worker process loads them into the embedded PostgreSQL, runs the statement, and returns its
+result and the writes that it amounts to.
+
     gather rows ── PostgreSQL evaluates ── read the rows that its changes concern ── write ── check constraints
                         ^                                │
                         └───── if there are new ones ────┘
@@ -8,14 +12,18 @@ Every read belongs to the transaction. So the statement is serializable without 
 
 The event loop evaluates common statements itself (bound_plans.py), and leaves them to PostgreSQL if that fails.
 
-A statement is tried in memory first. If it overflows, it starts over on the node's cached tables (table_cache.py), or
-else through temporary files (`ExternalExecutor`).
+A statement is tried in memory first. If it *overflows*, because its rows are too many for that, it starts over on the
+node's cached tables (table_cache.py), or else through temporary files (`ExternalExecutor`).
 
-SKIP LOCKED is the exception. Its scans only peek at the rows that are free, and PostgreSQL chooses among them. Those
-that it has locked are then locked on their shards, before any write. If one is taken or changed, all begins again.
+SKIP LOCKED is the exception to the locking of reads. Its scans only *peek* at the rows that are free, and PostgreSQL
+chooses among them. Those that it has locked are then locked on their shards, before any write. If one is taken or
+changed, all begins again.
 
 Below SERIALIZABLE, the scans read a snapshot (isolation.py). The writes lock their rows, and `_lock_marked` locks those
-of FOR UPDATE. Conflicts, cascades and constraints read under locks at every level.
+of FOR UPDATE, which PostgreSQL calls a *row mark*. Conflicts, cascades and constraints read under locks at every level.
+
+Tables and scans are identified by their positions in the `GatherPlan`. Rows stay *packed*: all those from one fragment
+are one value of bytes, so that the event loop never touches a single row.
 """
 
 from __future__ import annotations
@@ -64,21 +72,26 @@ from txstore.protocol.limits import MAX_MESSAGE_BYTES
 from txstore.protocol.requests import END_OF_SHARD, MAX_PAGE_ROWS, RandomSeed, Result
 
 MAX_GATHERED_BYTES = MAX_MESSAGE_BYTES  # of the rows that PostgreSQL gets at once
-PAGE_ROWS = 500  # on each shard
+PAGE_ROWS = 500  # on each shard, for a write that runs page by page
 MAX_IN_MEMORY_BYTES = 8 << 20  # an external evaluation keeps small tables in memory
 PAGES_SAVEPOINT = "pages".ljust(64)  # no client can use so long a name
-OUT_OF_SPACE = ("53100", "53400")
+OUT_OF_SPACE = ("53100", "53400")  # disk_full and configuration_limit_exceeded
 
 
 class _RetrySkipLocked(Exception):
-    """SKIP LOCKED must peek again, at `growth` times as many rows. Nothing was written."""
+    """Signals that SKIP LOCKED must peek again, at `growth` times as many rows. Nothing was written."""
 
     def __init__(self, growth: int) -> None:
         self.growth = growth
 
 
 class GatherExecutor:
-    """`number` is the statement's place in its request, and `catalog_ts` is as in `StatementProcessor.plan`."""
+    """Runs one gathered statement, in memory if its rows fit.
+
+    `number` is the statement's place in its request, and `catalog_ts` is as in `StatementProcessor.plan`. The
+    subclasses replace single stages: for temporary files, for one page of a result, for a restore, and for code
+    (code.py).
+    """
 
     def __init__(
         self,
@@ -97,9 +110,9 @@ class GatherExecutor:
         self._plan = gathered.plan
         max_rows = gateway.host.constants.gather_rows if gathered.page is None else 0
         self._context = ReadContext(number, gateway.host.shards, max_rows=max_rows)
-        self._ranges: SequenceRanges | None = None
-        self._spools: list[str] = []  # the directories that may hold results
-        self._checks: list[ConstraintCheck] = []
+        self._ranges: SequenceRanges | None = None  # the values of sequences that the evaluation may use
+        self._spools: list[str] = []  # the directories that may hold the later pages of a large result
+        self._checks: list[ConstraintCheck] = []  # the checks of constraints, which follow the writes
         self._page_effects: list[Effect] = []  # of the pages that are written
         self._written_pages = 0
         self._needed = 0  # the rows that LIMIT and OFFSET take together
@@ -108,65 +121,78 @@ class GatherExecutor:
         self._note_row_marks()
 
     async def run(self) -> msgspec.Raw:
-        """Returns the encoded Result. Raises StalePlan, IndexUnusable if the shards should run the statement
-        themselves, or the error for the client."""
+        """Runs the statement with its writes and checks, and returns the encoded Result.
+
+        Raises StalePlan, IndexUnusable if the shards should run the statement themselves, or the error for the client.
+        """
         try:
-            found = await self._run_and_check()
-            if found.effects and not self._bound.is_explained:
-                found.result = record_effects(self._reads.access, self._gathered, found.effects, found.result)
-            if found.spooled_pages:
+            outcome = await self._run_and_check()
+            if outcome.effects and not self._bound.is_explained:
+                outcome.result = record_effects(self._reads.access, self._gathered, outcome.effects, outcome.result)
+            if outcome.spooled_pages:
                 access = self._reads.access
                 if isinstance(access, LockingAccess):
                     access.spools.append(self._spools[-1])
-                self._gateway.spool.keep(self._spools.pop(), self._reads.user, found.spooled_pages)
-            return found.result
+                self._gateway.spool.keep(self._spools.pop(), self._reads.user, outcome.spooled_pages)
+            return outcome.result
         finally:
             for directory in self._spools:
                 self._gateway.spool.delete(directory)
 
     async def _run_and_check(self) -> GatherResult:
+        """Runs the statement, and then verifies its plan, its constraints and its expected number of rows."""
         failure: StoreError | None = None
         try:
             with self._inherit_priority():
-                found = await self._run_at_any_size()
+                outcome = await self._run_at_any_size()
         except (BadRequest, ConstraintViolation) as error:
             failure = error
-            found = GatherResult(error=error.info)
+            outcome = GatherResult(error=error.info)
         await self._reads.validate_plan()  # an outdated plan may also have caused the error
-        if found.error is not None:
-            raise failure or StoreError.of(found.error)
+        if outcome.error is not None:
+            raise failure or StoreError.of(outcome.error)
         access = self._reads.access
         if isinstance(access, LockingAccess):
             await self._reads.check(access.defer(self._checks, self._gathered))
-        self._bound.row_count = found.row_count
-        if 0 <= self._bound.expect_rows != found.row_count and not self._bound.is_explained:
-            raise ExpectationFailed.of_rows(self._bound.expect_rows, found.row_count)
-        return found
+        self._bound.row_count = outcome.row_count
+        has_wrong_count = self._bound.expect_rows >= 0 and self._bound.expect_rows != outcome.row_count
+        if has_wrong_count and not self._bound.is_explained:
+            raise ExpectationFailed.of_rows(self._bound.expect_rows, outcome.row_count)
+        return outcome
 
     async def _run_at_any_size(self) -> GatherResult:
+        """Evaluates the statement and writes its changes, in the first way that works: in memory, on the cached tables,
+        or through temporary files.
+
+        A text that was a large read before begins with the cached tables.
+        """
         cache = self._gateway.table_cache
         bound = self._bound
         reads = self._reads
         may_use_cache = self._may_use_cache()
-        found = await self._on_cached_tables() if may_use_cache and cache.was_large(bound.text) else None
-        if found is not None:
-            return found
+        outcome = await self._on_cached_tables() if may_use_cache and cache.was_large(bound.text) else None
+        if outcome is not None:
+            return outcome
         is_large = False
         try:
-            found = await self._in_memory()
-            is_large = found is None or reads.row_count >= self._gateway.host.constants.table_cache_rows
-            if found is None and may_use_cache and not cache.was_large(bound.text):
-                found = await self._on_cached_tables()
-            if found is None:
+            outcome = await self._in_memory()
+            is_large = outcome is None or reads.row_count >= self._gateway.host.constants.table_cache_rows
+            if outcome is None and may_use_cache and not cache.was_large(bound.text):
+                outcome = await self._on_cached_tables()
+            if outcome is None:
                 self._checks.clear()
-                found = await self._evaluate_externally()
-            return found
+                outcome = await self._evaluate_externally()
+            return outcome
         finally:
             if is_large and may_use_cache:
-                cache.record_large_read(bound.text, [each.table for each in self._plan.tables], reads.user)
+                cache.record_large_read(bound.text, [stored.table for stored in self._plan.tables], reads.user)
 
     async def _in_memory(self) -> GatherResult | None:
-        """Returns None after an overflow, which leaves no writes behind."""
+        """Runs the statement by its bound plan, or else in PostgreSQL without temporary files.
+
+        Returns None after an overflow, which leaves no writes behind. Raises IndexUnusable instead if the shards can
+        run the statement.
+        """
         access = self._reads.access
         result = await run_bound_plan(self._gateway, self._reads, self._context, self._bound, self._gathered)
         if result is not None:
@@ -185,11 +211,13 @@ class GatherExecutor:
         return None
 
     async def _evaluate_externally(self) -> GatherResult:
+        """Runs the statement through temporary files."""
         while True:
             with suppress(_RetrySkipLocked):
                 return await ExternalExecutor(self).run_external({})
 
     def _may_use_cache(self) -> bool:
+        """Returns whether the statement is a plain read of a snapshot, whose plan uses today's catalog."""
         plan = self._plan
         if plan.has_effects:
             return False
@@ -199,6 +227,7 @@ class GatherExecutor:
         return isinstance(self._reads.access, SnapshotAccess) and self._gathered.page is None and not is_locking
 
     async def _on_cached_tables(self) -> GatherResult | None:
+        """Runs the statement on this node's copies of its tables. Returns None if they cannot serve it."""
         cache = self._gateway.table_cache
         reads = self._reads
         if not (copies := cache.copies_for(self._plan)):
@@ -206,21 +235,23 @@ class GatherExecutor:
         work = self._work(is_last=True, explains=self._bound.is_explained, prior_result=b"")
         reads.start_over()
         try:
-            found = await cache.read(copies, reads, work)
+            outcome = await cache.read(copies, reads, work)
         except StoreError as error:
+            # Another way may work, unless the statement was cancelled or its time is up.
             if error.info.sqlstate == "57014" or self._gateway.host.now >= reads.deadline:
                 raise
             return None
-        if found is None or (found.error is not None and is_overflow(found.error)):
+        if outcome is None or (outcome.error is not None and is_overflow(outcome.error)):
             return None
-        if found.error is not None and found.error.sqlstate in OUT_OF_SPACE and self._bound.fragments:
+        if outcome.error is not None and outcome.error.sqlstate in OUT_OF_SPACE and self._bound.fragments:
             return None  # the shards may return the result in pages, which need no files
-        if found.is_stale:
+        if outcome.is_stale:
             raise StalePlan(0)
         reads.source = "this node's cached tables"
-        return found
+        return outcome
 
     def _inherit_priority(self) -> AbstractContextManager[None]:
+        """Returns a context in which the statement's sequences have the priority of its transaction (sequences.py)."""
         access = self._reads.access
         ids = [sequence.id for sequence, _ in self._plan.sequences]
         if not ids or not isinstance(access, LockingAccess):
@@ -228,33 +259,35 @@ class GatherExecutor:
         return self._gateway.sequences.inherit_priority(ids, access)
 
     async def _run_unpaged(self) -> GatherResult:
-        """With ORDER BY … LIMIT it tries the first rows of one table, and then more until they are enough."""
+        """Gathers all rows at once, evaluates the statement, and writes its changes.
+
+        With ORDER BY … LIMIT it tries the first rows of one table, and then more until they are enough.
+        """
         top_n = self._plan.top_n
         wanted, limit = (0, 0) if top_n is None else await self._limits(top_n)
         while True:
             if limit > LIMIT_GROWTH * self._context.max_rows > 0:
-                limit = 0
+                limit = 0  # it has grown too large, so the scan reads all rows
             scans = await self._gather(top_n.scan if top_n and limit else -1, limit)
             try:
-                found = await self._evaluate(scans, is_last=True)
+                outcome = await self._evaluate(scans, is_last=True)
             except _RetrySkipLocked as retry:
                 limit *= retry.growth
                 continue
-            await self._write(found)
-            if top_n is None or not scans[top_n.scan].is_truncated or found.row_count >= wanted or found.locked:
-                return await self._evaluate(scans, is_last=True, explains=True) if self._bound.is_explained else found
+            await self._write(outcome)
+            if top_n is None or not scans[top_n.scan].is_truncated or outcome.row_count >= wanted or outcome.locked:
+                return await self._evaluate(scans, is_last=True, explains=True) if self._bound.is_explained else outcome
             limit *= LIMIT_GROWTH
 
     async def _limits(self, top_n: TopN) -> tuple[int, int]:
-        """Returns how many rows the statement wants, and how many to read at first. 0 means all."""
-        wanted, offset = [
-            value or 0 for value in await self._reads.compute(ComputeValues(top_n.limit, self._gathered.values))
-        ]
+        """Returns how many rows the statement wants, and how many to read at first, where 0 means all."""
+        limit_and_offset = await self._reads.compute(ComputeValues(top_n.limit, self._gathered.values))
+        wanted, offset = [value or 0 for value in limit_and_offset]
         self._needed = wanted + offset
-        return (
-            wanted,
-            wanted + offset + 1 if 0 < wanted < MAX_GATHERED_BYTES and 0 <= offset < MAX_GATHERED_BYTES else 0,
-        )
+        # A larger count of rows could never fit in memory, so it is treated like no limit.
+        if 0 < wanted < MAX_GATHERED_BYTES and 0 <= offset < MAX_GATHERED_BYTES:
+            return wanted, wanted + offset + 1
+        return wanted, 0
 
     async def _in_pages(self) -> GatherResult:
         """Runs a write for one page of rows after the other, so that no process needs memory for all of them."""
@@ -265,57 +298,70 @@ class GatherExecutor:
         while True:
             try:
                 scans = await self._gather(paged_scan, pages.rows, pages)
-                found = await self._evaluate(
-                    scans, not pages.remaining_after(scans[paged_scan]), prior_result=prior_result
-                )
+                is_last = not pages.remaining_after(scans[paged_scan])
+                outcome = await self._evaluate(scans, is_last, prior_result=prior_result)
             except TooLarge as error:
                 pages.shrink(error)
                 continue
-            await self._write(found)
+            await self._write(outcome)
             pages.advance(scans[paged_scan])
             self._written_pages += 1
-            self._page_effects = found.effects = compacted(self._page_effects + found.effects)
+            self._page_effects = outcome.effects = compacted(self._page_effects + outcome.effects)
             if not pages.after:
-                return found
-            prior_result = bytes(found.result)
+                return outcome
+            prior_result = bytes(outcome.result)
 
-    async def _write(self, found: GatherResult) -> None:
-        await self._reads.write(found.steps)
-        self._checks += found.checks
-        for name in found.change_files:
+    async def _write(self, outcome: GatherResult) -> None:
+        """Sends the steps that write an evaluation's changes, also from temporary files, and keeps their checks."""
+        await self._reads.write(outcome.steps)
+        self._checks += outcome.checks
+        for name in outcome.change_files:
             content: bytes = await self._reads.compute(ReadTempFile(name))
             await self._write(msgspec.msgpack.decode(content, type=GatherResult))
 
     async def _gather(self, limited: int, limit: int, pages: TablePages | None = None) -> dict[int, Fetched]:
-        """Returns the rows of each scan. The scan `limited` gets only `limit` rows: the first ones, or a page."""
+        """Reads the rows of all scans, round by round, and returns them by the number of the scan.
+
+        The scan `limited`, unless that is -1, gets only `limit` rows: the first ones, or the next of the `pages`.
+        """
         plan = self._plan
-        found = dict[int, Fetched]()
-        for scans in plan.rounds:
+        by_scan = dict[int, Fetched]()
+        for numbers in plan.rounds:
             plans = []
-            for at in scans:
-                locate = self._locate(at, found)
-                if at == limited and pages is not None:
+            for number in numbers:
+                locate = self._locate(number, by_scan)
+                if number == limited and pages is not None:
                     locate.limit = limit
                     locate.after = pages.after
                     locate.stored = locate.stored if pages.is_first_try else IndexedTable(locate.stored.table)
-                elif at == limited and plan.top_n is not None:
+                elif number == limited and plan.top_n is not None:
                     locate.limit = limit
                     locate.order = plan.top_n.order
                     locate.is_full_order = plan.top_n.is_full_order
                 plans.append(await self._reads.compute(locate))
-            found.update(zip(scans, await self._fetch_scans(plans), strict=True))
-            if sum([each.size for each in found.values()]) > 2 * MAX_GATHERED_BYTES:  # scans may share their rows
-                raise too_many_rows([each.table for each in plans])
-        return found
+            by_scan.update(zip(numbers, await self._fetch_scans(plans), strict=True))
+            # The limit is doubled, because scans may share their rows.
+            if sum([fetched.size for fetched in by_scan.values()]) > 2 * MAX_GATHERED_BYTES:
+                raise too_many_rows([read_plan.table for read_plan in plans])
+        return by_scan
 
     async def _fetch_scans(self, plans: list[ReadPlan]) -> list[Fetched]:
+        """Returns the rows of the read plans.
+
+        Where an index is of no use, it raises IndexUnusable if the shards can run the statement.
+        """
         return await self._reads.fetch(plans, may_scan=not self._bound.fragments)
 
-    def _locate(self, at: int, found: dict[int, Fetched]) -> PlanRead:
+    def _locate(self, number: int, by_scan: dict[int, Fetched]) -> PlanRead:
+        """Returns the task that plans the read of the scan with this `number`.
+
+        `by_scan` has the rows of earlier scans, whose values restrict this one in a join.
+        """
         plan = self._plan
-        scan = self._plan.scans[at]
-        numbers = [each.source[0] for each in scan.equal if each.source is not None and each.source[0] in found]
-        sources = {each: (plan.tables[plan.scans[each].table].table, found[each].packed) for each in numbers}
+        scan = self._plan.scans[number]
+        # The `source` of an equality is the number of another scan, and a column of its rows.
+        joined = [equal.source[0] for equal in scan.equal if equal.source is not None and equal.source[0] in by_scan]
+        sources = {source: (plan.tables[plan.scans[source].table].table, by_scan[source].packed) for source in joined}
         context = ReadContext(
             self._context.statement,
             self._context.shards,
@@ -333,50 +379,61 @@ class GatherExecutor:
             locate.order = scan.first_by
         return locate
 
-    async def _read_scan(self, at: int) -> Fetched:
+    async def _read_scan(self, number: int) -> Fetched:
         """Reads a scan that has a limit, without the help of the others."""
-        read_plan: ReadPlan = await self._reads.compute(self._locate(at, {}))
+        read_plan: ReadPlan = await self._reads.compute(self._locate(number, {}))
         return (await self._reads.fetch([read_plan]))[0]
 
     async def _evaluate(
         self, scans: dict[int, Fetched], is_last: bool, explains: bool = False, prior_result: bytes = b""
     ) -> GatherResult:
-        """Has PostgreSQL run the statement until it has seen every row that matters. It writes no row."""
+        """Has PostgreSQL run the statement until it has seen every row that matters, and locks the rows that it has
+        locked.
+
+        It writes no row; the caller does that with `_write`. It raises the statement's error. `is_last` says that no
+        page follows, and `prior_result` is the encoded Result that this one continues. With `explains`, the result is
+        PostgreSQL's plan.
+        """
         plan = self._plan
         rows: list[dict[bytes, None]] = [{} for _ in plan.tables]
-        for at, fetched in scans.items():
-            rows[plan.scans[at].table].update(dict.fromkeys(fetched.packed))
+        for number, fetched in scans.items():
+            rows[plan.scans[number].table].update(dict.fromkeys(fetched.packed))
         work = self._work(is_last, explains, prior_result)
         work.scanned = [len(table_rows) for table_rows in rows]
         work.marked_tables = list(self._row_marks)
         ranges = await self._sequence_ranges()
         has_files = False
+        # It runs again while it lacks values of sequences, or rows that its changes concern.
         while True:
             work.seq_states = ranges.starts
-            found = await self._compute(work, rows)
-            has_files = has_files or found.spooled_pages > 0
-            if found.is_stale:
+            outcome = await self._compute(work, rows)
+            has_files = has_files or outcome.spooled_pages > 0
+            if outcome.is_stale:
                 raise StalePlan(0)
-            if found.error is not None and is_overflow(found.error):
-                raise StoreError.of(found.error)
-            if plan.sequences and not plan.skip_locked_scans and found.error is None:
-                await self._lock_marked(found, rows)  # values that are drawn under a lock rise in its order
-            if await ranges.extend_if_exhausted(found.seq_states):
+            if outcome.error is not None and is_overflow(outcome.error):
+                raise StoreError.of(outcome.error)
+            if plan.sequences and not plan.skip_locked_scans and outcome.error is None:
+                await self._lock_marked(outcome, rows)  # values that are drawn under a lock rise in its order
+            if await ranges.extend_if_exhausted(outcome.seq_states):
                 continue
-            if found.locked or found.locked_files:
-                await self._lock_chosen(found, scans)
-            if not await self._add_dependent_rows(found, rows):
+            if outcome.locked or outcome.locked_files:
+                await self._lock_chosen(outcome, scans)
+            if not await self._add_dependent_rows(outcome, rows):
                 break
         if work.spool is not None and not has_files:
-            self._spools.pop()
+            self._spools.pop()  # no run has made the directory, so there is nothing to delete
         is_truncated = plan.top_n is not None and scans.get(plan.top_n.scan, Fetched([])).is_truncated
-        if found.error is not None and plan.skip_locked_scans and is_truncated:
+        if outcome.error is not None and plan.skip_locked_scans and is_truncated:
             raise _RetrySkipLocked(LIMIT_GROWTH)  # the cause may be that a subquery has found too few rows
-        await self._lock_marked(found, rows)
-        return await self._conclude(found, ranges)
+        await self._lock_marked(outcome, rows)
+        return await self._conclude(outcome, ranges)
 
     def _note_row_marks(self) -> None:
-        """Code may rely on a row that it does not write in the end, because a trigger or a handler prevents that."""
+        """Notes which scans of a snapshot need locks on their rows afterwards, and which tables will be written.
+
+        The scans of a write with code need these locks too. Code may rely on a row that it does not write in the end,
+        because a trigger or a handler prevents that.
+        """
         for scan in self._plan.scans if self._reads.searches is not None else ():
             if scan.table in self._plan.written and scan.wait == WAIT:
                 self._reads.will_write(self._plan.tables[scan.table].table)
@@ -384,39 +441,47 @@ class GatherExecutor:
                 self._row_marks.setdefault(scan.table, []).append(scan)
                 self._locked = {}  # its mode may be stronger
 
-    async def _lock_marked(self, found: GatherResult, rows: list[dict[bytes, None]]) -> None:
-        """Locks the rows of a snapshot that PostgreSQL has locked. Neither an error nor ON CONFLICT DO NOTHING tells
-        which row has caused it, and that row may just be being deleted. So they lock all that they could write."""
+    async def _lock_marked(self, outcome: GatherResult, rows: list[dict[bytes, None]]) -> None:
+        """Locks the rows of a snapshot that PostgreSQL has locked. Raises `concurrent_update` if one has changed since.
+
+        Neither an error nor ON CONFLICT DO NOTHING tells which row has caused it, and that row may just be being
+        deleted. So both lock all rows that the statement could write.
+        """
         plan = self._plan
-        if self._reads.searches is None or missing_lock(found.error) is not None:
+        if self._reads.searches is None or missing_lock(outcome.error) is not None:
             return
         if plan.sets_sequences and (plan.written or self._row_marks) and self._searched_tables():
             raise Restart(Reason.SEARCH_ABANDONED)  # a run in a new snapshot would repeat the setval
-        chosen = {at: [found.touched[at]] if at in found.touched else list(rows[at]) for at in self._row_marks}
-        if found.error is not None or plan.resolves_conflicts:
+        chosen = {
+            position: [outcome.touched[position]] if position in outcome.touched else list(rows[position])
+            for position in self._row_marks
+        }
+        if outcome.error is not None or plan.resolves_conflicts:
             searched = self._searched_tables()
-            chosen.update({at: list(rows[at]) for at in plan.written if at in searched})
+            chosen.update({position: list(rows[position]) for position in plan.written if position in searched})
         if chosen == self._locked:
             return
         self._locked = chosen
         read_plans = []
-        for at, packed in chosen.items():
-            table = plan.tables[at].table
-            context = self._locking_context(at)
+        for position, packed in chosen.items():
+            table = plan.tables[position].table
+            context = self._locking_context(position)
             parts = await self._reads.compute(RereadRows(context, table, packed))
             read_plans.append(ReadPlan(context, table, parts, "by key"))
         for read_plan, locked in zip(read_plans, await self._reads.fetch(read_plans), strict=True):
             if read_plan.context.row_mode == "KS":  # its rows may have changed, but must still be there
-                values = sum([len(fragment.params) for part in read_plan.parts.values() for fragment in part])
-                if sum([batch.found for batch in locked.batches]) < values // len(read_plan.table.primary_key):
+                key_values = sum([len(fragment.params) for part in read_plan.parts.values() for fragment in part])
+                if sum([batch.row_count for batch in locked.batches]) < key_values // len(read_plan.table.primary_key):
                     raise concurrent_update()
 
     def _searched_tables(self) -> set[int]:
+        """Returns the tables whose rows the statement has searched, and not just peeked at."""
         return {scan.table for scan in self._plan.scans if scan.wait != SKIP_LOCKED}
 
     def _locking_context(self, table: int) -> ReadContext:
-        """Returns the strongest way to lock among the marks of a table."""
+        """Returns the context that locks a table's rows in the strongest way among its marks."""
         marks = self._row_marks.get(table) or [Scan(table)]
+        # The order is KS, S, NX, X: a `row_mode` weakens the S of a read or the X of a write.
         strongest = max(marks, key=lambda scan: (scan.writes, not scan.row_mode))
         wait = NOWAIT if any(scan.wait == NOWAIT for scan in marks) else WAIT
         has_other_keys = any(detail_of(index).is_unique for index in self._plan.tables[table].indexes)
@@ -424,24 +489,27 @@ class GatherExecutor:
             return msgspec.structs.replace(self._context, wait=wait, row_mode="KS")
         return msgspec.structs.replace(self._context, writes=strongest.writes, wait=wait, row_mode=strongest.row_mode)
 
-    async def _conclude(self, found: GatherResult, ranges: SequenceRanges) -> GatherResult:
-        """Takes the run that counts, and raises its error."""
+    async def _conclude(self, outcome: GatherResult, ranges: SequenceRanges) -> GatherResult:
+        """Takes the run that counts: notes its effects, stores what setval has done, and raises its error."""
         self._ranges = None
-        self._bound.effects = self._page_effects + found.effects
-        if found.error is not None and self._gathered.session and not self._bound.is_explained:
-            found.error.detail[EFFECTS] = earlier_effects(self._reads.access) + self._page_effects + found.effects
-        if (missing := missing_lock(found.error)) is not None:
+        self._bound.effects = self._page_effects + outcome.effects
+        if outcome.error is not None and self._gathered.session and not self._bound.is_explained:
+            outcome.error.detail[EFFECTS] = earlier_effects(self._reads.access) + self._page_effects + outcome.effects
+        if (missing := missing_lock(outcome.error)) is not None:
             missing.drawn = ranges.blocks()
-            # The key of the lock could tell the next run what this one has drawn.
+            # The secrets are drawn anew, because the key of the lock could tell the next run what this one has drawn.
             missing.seed = self._gathered.random_seed.without_secrets()
         else:
-            await ranges.store_setval(found.seq_states)
-        if found.error is not None:
-            raise StoreError.of(found.error)
-        return found
+            await ranges.store_setval(outcome.seq_states)
+        if outcome.error is not None:
+            raise StoreError.of(outcome.error)
+        return outcome
 
     async def _sequence_ranges(self) -> SequenceRanges:
-        """An evaluation that was given up leaves its values to the next one."""
+        """Returns the values of sequences for the evaluation, and takes them if this is the first call.
+
+        An evaluation that was given up leaves its values to the next one.
+        """
         if self._ranges is not None:
             return self._ranges
         reads = self._reads
@@ -453,7 +521,7 @@ class GatherExecutor:
         return ranges
 
     def _work(self, is_last: bool, explains: bool, prior_result: bytes) -> EvaluateGathered:
-        """Returns the task for a worker, still without rows."""
+        """Returns the task for a worker, still without rows. The parameters are as in `_evaluate`."""
         bound = self._bound
         seed = self._gateway.statements.seed()
         work = EvaluateGathered(
@@ -476,7 +544,11 @@ class GatherExecutor:
         return work
 
     def _random_key(self, fresh: bytes) -> bytes:
-        """Is the same in each repeat of the statement, but not on its next page. No user can get that of another."""
+        """Returns the secret from which the worker derives the statement's random values.
+
+        It is the same in each repeat of the statement, but not on its next page. No user can get that of another.
+        `fresh` fills in the parts of the seed that are still empty.
+        """
         gathered = self._gathered
         gathered.random_seed = RandomSeed(*[part or fresh.hex() for part in gathered.random_seed.parts])
         key = b""
@@ -489,34 +561,43 @@ class GatherExecutor:
         return self._gathered.may_spool and not prior_result
 
     async def _compute(self, work: EvaluateGathered, rows: list[dict[bytes, None]]) -> GatherResult:
-        found: GatherResult = await self._reads.compute(msgspec.structs.replace(work, rows=self._bounded(rows)))
-        return found
+        """Has a worker evaluate the statement once over these rows."""
+        outcome: GatherResult = await self._reads.compute(msgspec.structs.replace(work, rows=self._bounded(rows)))
+        return outcome
 
-    async def _lock_chosen(self, found: GatherResult, scans: dict[int, Fetched]) -> None:
-        """Locks the rows that SKIP LOCKED has chosen, or raises _RetrySkipLocked."""
+    async def _lock_chosen(self, outcome: GatherResult, scans: dict[int, Fetched]) -> None:
+        """Locks the rows that SKIP LOCKED has chosen.
+
+        Raises _RetrySkipLocked if it has peeked at too few, or if one of them is taken or has changed.
+        """
         plan = self._plan
         top_n = self._plan.top_n
-        if top_n and scans[top_n.scan].is_truncated and found.locked[plan.scans[top_n.scan].table][0] < self._needed:
+        # Each entry of `locked` begins with the number of rows that PostgreSQL has locked in that table.
+        if top_n and scans[top_n.scan].is_truncated and outcome.locked[plan.scans[top_n.scan].table][0] < self._needed:
             raise _RetrySkipLocked(LIMIT_GROWTH)
         if self._bound.is_explained:
             return
-        seen = {plan.scans[at].table: set(each.untruncated or each.packed) for at, each in scans.items()}
-        fetched = await self._reads.fetch([read_plan for _, read_plan in found.locked.values()])
-        for (table, (count, _)), locked in zip(found.locked.items(), fetched, strict=True):
+        seen = {plan.scans[number].table: set(peeked.untruncated or peeked.packed) for number, peeked in scans.items()}
+        fetched = await self._reads.fetch([read_plan for _, read_plan in outcome.locked.values()])
+        for (table, (count, _)), locked in zip(outcome.locked.items(), fetched, strict=True):
             if len(seen[table].intersection(locked.packed)) < count:
                 raise _RetrySkipLocked(1)
 
-    async def _add_dependent_rows(self, found: GatherResult, rows: list[dict[bytes, None]]) -> bool:
-        """Returns whether PostgreSQL has missed rows that the changes concern."""
-        numbers = {stored.table.id: at for at, stored in enumerate(self._plan.tables)}
-        count = sum(map(len, rows))
+    async def _add_dependent_rows(self, outcome: GatherResult, rows: list[dict[bytes, None]]) -> bool:
+        """Reads the other rows that the changes concern, as in a conflict or a cascade, and adds them to `rows`.
+
+        Returns whether any is new, so that PostgreSQL must run the statement again.
+        """
+        position_by_id = {stored.table.id: position for position, stored in enumerate(self._plan.tables)}
+        count_before = sum(map(len, rows))
         for read_plan, fetched in zip(
-            found.dependent_reads, await self._reads.fetch(found.dependent_reads), strict=True
+            outcome.dependent_reads, await self._reads.fetch(outcome.dependent_reads), strict=True
         ):
-            rows[numbers[read_plan.table.id]].update(dict.fromkeys(fetched.packed))
-        return sum(map(len, rows)) > count
+            rows[position_by_id[read_plan.table.id]].update(dict.fromkeys(fetched.packed))
+        return sum(map(len, rows)) > count_before
 
     def _bounded(self, rows: list[dict[bytes, None]]) -> list[PackedRows]:
+        """Returns each table's rows as a list. Raises an overflow if they are too many for one task."""
         sizes = [sum(map(len, table_rows)) for table_rows in rows]
         if sum(sizes) > MAX_GATHERED_BYTES:
             raise too_many_rows([self._plan.tables[sizes.index(max(sizes))].table])
@@ -537,20 +618,24 @@ class ExternalExecutor(GatherExecutor):
         self._spools = parent._spools
         self._ranges = parent._ranges
         self._directory = directory_of(self._reads.user, self._gateway.statements.seed())
-        self._files: list[list[str]] = [[] for _ in self._plan.tables]
+        self._files: list[list[str]] = [[] for _ in self._plan.tables]  # the names of each table's files
         self._complete: set[int] = set()  # the tables whose files have all their rows
 
     async def run_external(self, scans: dict[int, Fetched], empty_result: bytes = b"") -> GatherResult:
-        """A page brings the rows of one of its `scans`, and an `empty_result` with the cursor that follows it."""
+        """Reads the scans, evaluates the statement, writes its changes, and deletes the files.
+
+        For one page of a result, the caller passes the rows of one of the `scans`, and an `empty_result` with the
+        cursor that follows the page.
+        """
         if self._row_marks:
             self._require_range_locks()
         self._reads.start_over()
         self._reads.source = "the gathered rows, from temporary files"
         try:
             await self._read_scans(scans)
-            found = await self._evaluate(scans, True, self._bound.is_explained, empty_result)
-            await self._write(found)
-            return found
+            outcome = await self._evaluate(scans, True, self._bound.is_explained, empty_result)
+            await self._write(outcome)
+            return outcome
         finally:
             self._gateway.spool.delete(self._directory)
 
@@ -558,55 +643,64 @@ class ExternalExecutor(GatherExecutor):
         return self._gathered.may_spool
 
     def _require_range_locks(self) -> None:
-        """Call it if rows in temporary files need locks. They are too many to lock them one by one."""
+        """Gives up a search in a snapshot, so that the statement runs again and locks all that it searches.
+
+        Call it if rows in temporary files need locks. They are too many to lock them one by one.
+        """
         if self._reads.searches is not None:
             raise Restart(Reason.SEARCH_ABANDONED)
 
-    async def _read_scans(self, found: dict[int, Fetched]) -> None:
-        """Adds the rows of the small scans, which restrict later ones."""
+    async def _read_scans(self, by_scan: dict[int, Fetched]) -> None:
+        """Reads the scans that `by_scan` lacks.
+
+        It adds the rows of small ones to it, where they restrict later scans, and writes those of large ones to files.
+        """
         plan = self._plan
-        order = [each for scans in plan.rounds for each in scans]
-        for at in order:
-            table = plan.scans[at].table
-            if at in found or table in self._complete:
+        order = [scan_number for scans in plan.rounds for scan_number in scans]
+        for number in order:
+            table = plan.scans[number].table
+            if number in by_scan or table in self._complete:
                 continue
-            if plan.scans[at].first_by is not None and (first := await self._first_row(at)) is not None:
-                found[at] = first
+            if plan.scans[number].first_by is not None and (first := await self._first_row(number)) is not None:
+                by_scan[number] = first
                 continue
-            scan = self._scan(msgspec.structs.replace(self._locate(at, found), order=[]))
+            scan = self._scan(msgspec.structs.replace(self._locate(number, by_scan), order=[]))
             page = await scan.next_page()
-            if scan.is_done and page.size + sum([each.size for each in found.values()]) <= MAX_IN_MEMORY_BYTES:
-                found[at] = page
-            elif [plan.scans[each].table for each in order].count(table) == 1:
+            if scan.is_done and page.size + sum([fetched.size for fetched in by_scan.values()]) <= MAX_IN_MEMORY_BYTES:
+                by_scan[number] = page
+            elif [plan.scans[scan_number].table for scan_number in order].count(table) == 1:
                 await self._write_to_files(table, scan, page)
             else:
                 await self._write_table_to_files(table)
 
-    async def _first_row(self, at: int) -> Fetched | None:
-        """Returns None if the row is too wide to stay in memory."""
-        first = await self._read_scan(at)
+    async def _first_row(self, number: int) -> Fetched | None:
+        """Reads a scan that needs only its first rows. Returns None if they are too wide to stay in memory."""
+        first = await self._read_scan(number)
         return first if first.size <= MAX_IN_MEMORY_BYTES // len(self._plan.scans) else None
 
     def _scan(self, read: PlanRead) -> TableScan:
+        """Returns a reader of pages that have only the columns which the statement uses."""
         read.projection = self._plan.projections.get(read.scan.table, ())
         return TableScan(self._reads, read, self._context.max_rows)
 
     async def _write_table_to_files(self, table: int) -> None:
+        """Writes all rows of a table to files, under locks that are strong enough for all its scans."""
         plan = self._plan
-        scans = [each for each in self._plan.scans if each.table == table]
-        writes = table in plan.written or any(each.writes for each in scans)
-        wait = NOWAIT if any(each.wait == NOWAIT for each in scans) else WAIT
+        scans = [scan for scan in self._plan.scans if scan.table == table]
+        writes = table in plan.written or any(scan.writes for scan in scans)
+        wait = NOWAIT if any(scan.wait == NOWAIT for scan in scans) else WAIT
         context = ReadContext(self._context.statement, self._context.shards, writes, wait)
-        if any(each.wait == SKIP_LOCKED for each in scans):
+        if any(scan.wait == SKIP_LOCKED for scan in scans):
             self._require_range_locks()
         if self._reads.searches is not None:
             context = ReadContext(self._context.statement, self._context.shards, at_snapshot=True)
-        scan = self._scan(PlanRead(context, plan.tables[table], Scan(table), [], []))
-        page = await scan.next_page()
-        await self._write_to_files(table, scan, page)
+        reader = self._scan(PlanRead(context, plan.tables[table], Scan(table), [], []))
+        page = await reader.next_page()
+        await self._write_to_files(table, reader, page)
         self._complete.add(table)
 
     async def _write_to_files(self, table: int, scan: TableScan, page: Fetched) -> None:
+        """Replaces the table's files with `page` and the remaining pages of `scan`."""
         files = self._files[table]
         files.clear()
         while True:
@@ -621,15 +715,18 @@ class ExternalExecutor(GatherExecutor):
         for table in self._complete:
             rows[table].clear()
         task = EvaluateExternal(msgspec.structs.replace(work, rows=self._bounded(rows)), self._files, self._directory)
-        found: GatherResult = await self._reads.compute(task)
-        return found
+        outcome: GatherResult = await self._reads.compute(task)
+        return outcome
 
-    async def _lock_chosen(self, found: GatherResult, scans: dict[int, Fetched]) -> None:
-        """It goes on after a row that has changed, so that fewer can change before the next try."""
+    async def _lock_chosen(self, outcome: GatherResult, scans: dict[int, Fetched]) -> None:
+        """Locks the rows that SKIP LOCKED has chosen, which are in files, or raises _RetrySkipLocked.
+
+        It goes on after a row that has changed, so that fewer can change before the next try.
+        """
         has_changed = False
-        for name in () if self._bound.is_explained else found.locked_files:
+        for name in () if self._bound.is_explained else outcome.locked_files:
             chosen = msgspec.msgpack.decode(await self._reads.compute(ReadTempFile(name)), type=ChosenRows)
-            if any(self._plan.tables[at].table.id == chosen.read.table.id for at in self._complete):
+            if any(self._plan.tables[table].table.id == chosen.read.table.id for table in self._complete):
                 continue  # a large cascade or upsert has locked the whole table
             (locked,) = await self._reads.fetch([chosen.read])
             if not await self._reads.compute(SameRows(chosen.read.table, [chosen.packed], locked.packed)):
@@ -637,12 +734,13 @@ class ExternalExecutor(GatherExecutor):
         if has_changed:
             raise _RetrySkipLocked(1)
 
-    async def _add_dependent_rows(self, found: GatherResult, rows: list[dict[bytes, None]]) -> bool:
+    async def _add_dependent_rows(self, outcome: GatherResult, rows: list[dict[bytes, None]]) -> bool:
+        """Works as in the base class, but reads a whole table into files if too many of its rows are concerned."""
         has_more = False
         for table, stored in enumerate(self._plan.tables):
-            plans = [each for each in found.dependent_reads if each.table.id == stored.table.id]
-            is_needed = stored.table.id in found.needed_tables
-            count = len(rows[table])
+            plans = [read_plan for read_plan in outcome.dependent_reads if read_plan.table.id == stored.table.id]
+            is_needed = stored.table.id in outcome.needed_tables
+            count_before = len(rows[table])
             if not (plans or is_needed):
                 continue
             if table in self._complete:
@@ -652,10 +750,11 @@ class ExternalExecutor(GatherExecutor):
                 rows[table].clear()
                 await self._write_table_to_files(table)
                 has_more = True
-            has_more = has_more or len(rows[table]) > count
+            has_more = has_more or len(rows[table]) > count_before
         return has_more
 
     async def _add_if_few(self, plans: list[ReadPlan], table: int, rows: list[dict[bytes, None]]) -> bool:
+        """Adds the rows of the read plans to those of the table. Returns False if they do not fit in memory."""
         try:
             for fetched in await self._reads.fetch(plans):
                 rows[table].update(dict.fromkeys(fetched.packed))
@@ -663,15 +762,17 @@ class ExternalExecutor(GatherExecutor):
             if not is_overflow(error.info):
                 raise
             return False
-        return sum([len(packed) for each in rows for packed in each]) <= MAX_IN_MEMORY_BYTES
+        return sum([len(packed) for table_rows in rows for packed in table_rows]) <= MAX_IN_MEMORY_BYTES
 
 
 class PageExecutor(GatherExecutor):
-    """Runs a SELECT for one page of its result.
+    """Runs a SELECT for one page of its result. No node keeps state: the page ends with a cursor that names its last
+    row.
 
-    A page that is too large is tried again with fewer rows, and the following pages grow back. The smallest one
-    finds its row by the keys of each shard's next row, so that only one wide row moves. If even that row joins too
-    many others, the page goes through temporary files."""
+    The pages follow the order of one scan, the plan's `stream`. A page that is too large is tried again with fewer
+    rows, and the following pages grow back. The smallest one finds its row by the keys of each shard's next row, so
+    that only one wide row moves. If even that row joins too many others, the page goes through temporary files.
+    """
 
     async def _run_unpaged(self) -> GatherResult:
         return await self._fitting_page(is_external=False)
@@ -679,23 +780,27 @@ class PageExecutor(GatherExecutor):
     async def _evaluate_externally(self) -> GatherResult:
         if self._last or self._shards:
             return await self._fitting_page(is_external=True)
-        # This takes the whole result at once. Otherwise each page might write a table to files again.
+        # The first page takes the whole result at once. Otherwise each page might write a table to files again.
         return await ExternalExecutor(self).run_external({})
 
     async def _fitting_page(self, is_external: bool) -> GatherResult:
+        """Reads the request's cursor, and tries smaller and smaller pages until one fits."""
         page = self._gathered.page
         stream = self._plan.stream
         assert page is not None, "the statement asks for a page"
         assert stream is not None, "its result can be split"
-        self._stream, self._table = stream, self._plan.tables[self._plan.scans[stream.scan].table].table
-        self._last: list[Any] = []
+        self._stream = stream
+        self._table = self._plan.tables[self._plan.scans[stream.scan].table].table
+        self._last: list[Any] = []  # the sort keys of the previous page's last row
         self._rows = min(max(page.rows, 1), MAX_PAGE_ROWS)
         named = self._context.shards.live_within(int(page.shard[1:])) if page.shard else []
-        self._shards = [f"s{each}" for each in named]
+        self._shards = [f"s{shard}" for shard in named]  # empty unless the request asks for the rows of one shard
         self._may_use_index = True
         if page.after:
             cursor = read_cursor(unseal(self._gateway.host.signing_secret, page.after), self._table, stream.order)
-            self._last, self._rows = cursor.last, min(self._rows, 2 * cursor.rows)
+            self._last = cursor.last
+            self._rows = min(self._rows, 2 * cursor.rows)
+            # now() shows the same time on all pages.
             clocks = [max(cursor.now_us, self._gathered.statement_us), cursor.now_us]
             self._gathered = msgspec.structs.replace(self._gathered, values=self._gathered.values[:-CLOCKS] + clocks)
         while True:
@@ -708,11 +813,13 @@ class PageExecutor(GatherExecutor):
                 self._may_use_index = False
 
     async def _page(self, is_external: bool) -> GatherResult:
+        """Runs the statement for the next rows of the stream, and ends its result with the cursor that follows them."""
         stream = self._stream
         scans = {stream.scan: await self._read_scan(stream.scan)} if is_external else await self._gather(-1, 0)
         work = NextRows(self._table, scans[stream.scan].packed, stream.order, self._last, self._rows_per_shard)
         packed, last = await self._reads.compute(work)
         scans[stream.scan] = Fetched([RowBatch("", 1, packed, None)])
+        # The smallest page has read only the keys so far.
         if self._is_smallest:
             parts = await self._reads.compute(RereadRows(self._context, self._table, [packed]))
             (scans[stream.scan],) = await self._reads.fetch([ReadPlan(self._context, self._table, parts, "by key")])
@@ -726,25 +833,27 @@ class PageExecutor(GatherExecutor):
 
     @property
     def _is_smallest(self) -> bool:
+        """Returns whether the page cannot shrink any further."""
         return self._rows == 1 and not self._may_use_index
 
     @property
     def _rows_per_shard(self) -> int:
         return max(1, self._rows // len(self._shards or self._context.shards.live))
 
-    def _locate(self, at: int, found: dict[int, Fetched]) -> PlanRead:
-        locate = super()._locate(at, found)
-        if at == self._stream.scan:
+    def _locate(self, number: int, by_scan: dict[int, Fetched]) -> PlanRead:
+        """Works as in the base class, but limits the stream to the rows of this page."""
+        locate = super()._locate(number, by_scan)
+        if number == self._stream.scan:
             locate.order = self._stream.order
             locate.limit = self._rows_per_shard
             locate.last = self._last
             locate.stored = locate.stored if self._may_use_index else IndexedTable(self._table)
             locate.shards = self._shards
             if self._is_smallest:  # later scans need the columns by which they are joined
-                sources = [each.source for scan in self._plan.scans for each in scan.equal if each.source]
+                sources = [equal.source for scan in self._plan.scans for equal in scan.equal if equal.source]
                 locate.projection = (
-                    *(each.column for each in locate.order),
-                    *(each[1] for each in sources if each[0] == at),
+                    *(sort_key.column for sort_key in locate.order),
+                    *(column for source_scan, column in sources if source_scan == number),
                 )
         return locate
 
@@ -754,9 +863,9 @@ class RestoreExecutor(GatherExecutor):
 
     async def _run_at_any_size(self) -> GatherResult:
         task = RestoreRows(self._context, self._gathered, self._gateway.statements.seed())
-        found: GatherResult = await self._reads.compute(task)
-        if found.is_stale:
+        outcome: GatherResult = await self._reads.compute(task)
+        if outcome.is_stale:
             raise StalePlan(0)
-        await self._write(found)
-        found.result = msgspec.Raw(msgspec.msgpack.encode(Result(row_count=found.row_count)))
-        return found
+        await self._write(outcome)
+        outcome.result = msgspec.Raw(msgspec.msgpack.encode(Result(row_count=outcome.row_count)))
+        return outcome

@@ -1,11 +1,13 @@
 """Decides how a statement of a transaction finds its rows (docs/architecture/5-shard-transactions.md).
 
-Below SERIALIZABLE, a statement locks only the rows that it changes or returns. Each way falls back to the next:
+Under SERIALIZABLE, a statement locks all that it searches. Below that level, it locks only the rows that it changes or
+returns. There are three ways to search, and each falls back to the next:
 
     BY_KEY ── a key names no committed row ──> IN_SNAPSHOT ── too many rows or conflicts ──> UNDER_LOCKS
 
 If a row has changed since the snapshot, REPEATABLE READ fails. READ COMMITTED keeps its locks, and runs the statement
-again in a new snapshot. PostgreSQL evaluates only that row again, so it does not see the rest of the other commit.
+again in a new snapshot. That differs from PostgreSQL, which evaluates only that row again, and so does not see the rest
+of the other commit.
 """
 
 from __future__ import annotations
@@ -30,15 +32,18 @@ T = TypeVar("T")
 
 
 class Search(Enum):
+    """The way in which a statement finds its rows."""
+
     BY_KEY = auto()  # it locks the keys that it names, and gives back those whose rows it does not need
     IN_SNAPSHOT = auto()  # it reads without locks, and then locks the rows that it has chosen
     UNDER_LOCKS = auto()  # it locks all that it searches
 
 
 def choose_search(level: Isolation, bounds: list[BoundStatement], abandoned: list[Search]) -> Search:
-    """The pages of a result are separate calls, which fit together only under locks."""
+    """Returns the way for the next run of the statements, given those that have been `abandoned`."""
     gathered = bounds[0].gathered
     is_paged = gathered is not None and gathered.page is not None
+    # The pages of a result are separate calls, which fit together only under locks.
     if level is Isolation.SERIALIZABLE or is_paged or Search.IN_SNAPSHOT in abandoned:
         return Search.UNDER_LOCKS
     if len(bounds) == 1 and _only_adds_rows(bounds[0]):
@@ -49,6 +54,7 @@ def choose_search(level: Isolation, bounds: list[BoundStatement], abandoned: lis
 
 
 def _only_adds_rows(bound: BoundStatement) -> bool:
+    """Returns whether the statement is an INSERT that searches nothing."""
     if bound.kind != "insert" or bound.is_explained:
         return False
     gathered = bound.gathered
@@ -58,13 +64,16 @@ def _only_adds_rows(bound: BoundStatement) -> bool:
 
 
 def is_plain_query(bound: BoundStatement) -> bool:
-    """Returns whether a snapshot is all that it needs. A sequence needs the priority of the transaction."""
+    """Returns whether a snapshot is all that the statement needs.
+
+    One with a sequence also needs the priority of its transaction.
+    """
     uses_sequences = bound.gathered is not None and bool(bound.gathered.plan.sequences)
     return bound.reads_only and bound.constraints is None and not uses_sequences
 
 
 def searches_by_key(bound: BoundStatement) -> bool:
-    """Returns whether it searches, but locks no range."""
+    """Returns whether the statement searches rows, but locks no range."""
     if bound.gathered is not None:
         return isinstance(bound.gathered.plan.bound_plan, BoundUpdate)
     return has_pushed_search(bound) and all(map(_locks_only_rows, bound.fragments.values()))
@@ -77,10 +86,12 @@ def _locks_only_rows(fragment: Fragment) -> bool:
 
 
 def has_pushed_search(bound: BoundStatement) -> bool:
+    """Returns whether the statement has fragments with which the shards search a table themselves."""
     return bound.kind != "insert" and any(fragment.tables for fragment in bound.fragments.values())
 
 
 def locks_pushed_range(bound: BoundStatement) -> bool:
+    """Returns whether the statement's fragments would lock more than single rows."""
     return has_pushed_search(bound) and not searches_by_key(bound)
 
 
@@ -110,10 +121,15 @@ class SnapshotSearch:
         return snapshot
 
     async def run(self, work: Callable[[TxnSnapshotAccess], Awaitable[T]], has_several_queries: bool) -> T:
-        """Raises Restart, or what `work` raises. It then leaves no writes behind."""
+        """Runs `work`, under READ COMMITTED again and again until no row that it locks has changed since its snapshot.
+
+        `has_several_queries` is True for code and for several statements (see `_refreshed`). Raises Restart, or what
+        `work` raises. It then leaves no writes behind.
+        """
         return await with_restarts(partial(self._search, work, has_several_queries), self._may_take_snapshot)
 
     async def _search(self, work: Callable[[TxnSnapshotAccess], Awaitable[T]], has_several_queries: bool) -> T:
+        """Runs `work` once in a new snapshot, or in that of REPEATABLE READ. If it fails, its steps are undone."""
         access = self._access
         searches = TxnSnapshotAccess(self.begin(), access)
         try:
@@ -125,6 +141,7 @@ class SnapshotSearch:
             access.snapshot = None
 
     async def _may_take_snapshot(self, reason: Reason, failure: Exception) -> bool:
+        """Returns whether the work runs again in a new snapshot (see `with_restarts`)."""
         if reason is not Reason.ROW_CHANGED or self._access.repeatable_ts:
             return False
         self._outdated_snapshots += 1
@@ -133,8 +150,12 @@ class SnapshotSearch:
         return True
 
     async def _refreshed(self, work: Awaitable[T], searches: TxnSnapshotAccess) -> T:
-        """In PostgreSQL, each query of a function has a new snapshot. So code may lock a row, and then expect to see
-        all that its last holder has written. One snapshot serves only if it is still valid under these locks."""
+        """Runs `work`, and then checks that its searches would still find the same rows. It also does that before it
+        raises an error that may follow from them.
+
+        In PostgreSQL, each query of a function has a new snapshot. So code may lock a row, and then expect to see all
+        that its last holder has written. One snapshot serves only if it is still valid under these locks.
+        """
         held_before = len(self._access.statement_locks)
         try:
             result = await work
@@ -147,5 +168,6 @@ class SnapshotSearch:
         raise failure
 
     async def _refresh(self, searches: TxnSnapshotAccess, held_before: int) -> None:
+        """Compares the searches with a fresh snapshot, if the statement has got further locks."""
         if len(self._access.statement_locks) > held_before:
             await searches.refresh(SnapshotAccess(self._reads, self._user), self._deadline)

@@ -1,7 +1,11 @@
-"""Keeps the statements whose texts a session has sent before, and runs the reads (docs/architecture/8-sql.md).
+"""Keeps the statements whose texts a session has sent before, and runs the reads among them.
 
-All that does not depend on their values is ready: the role, the plan, and the description of the rows. The shards still
+This is the gateway's part of the *short path* of SQL sessions (docs/architecture/8-sql.md). For a *known* statement,
+all that does not depend on its values is ready: the role, the plan, and the description of the rows. The shards still
 check the plan and the grants. known_steps.py runs those that need a transaction.
+
+A plan may be a *template*, in which literals have become parameters. It then serves all texts of the same *shape*, such
+as `… WHERE id = 7` and `… WHERE id = 8`.
 
 *Invariant*: a read here either has its whole result, or *declines*. It reports no error and never runs again, because
 the caller then runs the statement in the general way.
@@ -38,12 +42,16 @@ from txstore.errors import StoreError
 from txstore.protocol.requests import COMMITTED, Isolation, Statement, Value
 
 MAX_KNOWN = 1_000
-BEGINNING = len("SELECT")
+BEGINNING = len("SELECT")  # so many characters of a text show whether it may be known
 MAX_RUNNING = 256  # beyond this, reads take the general way, which limits each user
 
 
 class KnownStatement:
-    """Serves all texts that differ from `sample` only in the literals of the plan's template, if it has one."""
+    """A statement that is ready to be bound and run.
+
+    It serves all texts that differ from `sample` only in the literals of the plan's template, if it has one. `writers`
+    turn the values of its columns into text, and `description` is its RowDescription message.
+    """
 
     def __init__(self, binder: Binder, sample: SplitText, needs_grants: bool, is_read: bool) -> None:
         plan = binder.plan
@@ -51,28 +59,35 @@ class KnownStatement:
         self.columns = list(plan.columns)
         self.writers = writers_for([column.type for column in plan.columns], plan.times.zone)
         self.description = messages.row_description(self.columns, [0] * len(self.columns), UTF8)
-        self.declined = 0  # counts the runs in a row
+        self.declined = 0  # how many of its latest runs in a row have declined
         self._binder = binder
         self._sample = sample
         self._needs_grants = needs_grants
+        # These are the positions of the literals that the template takes as its last parameters. The others are fixed.
         self._variable = [] if plan.template is None else list(plan.template.literals)
         self._variable_types = plan.parameters[len(plan.parameters) - len(self._variable) :]
-        self._fixed = [at for at in range(len(sample.literals)) if at not in self._variable]
+        self._fixed = [position for position in range(len(sample.literals)) if position not in self._variable]
 
     def fits(self, text: SplitText) -> bool:
-        """Takes a text with the shape of the sample."""
-        return all(text.literals[at] == self._sample.literals[at] for at in self._fixed)
+        """Returns whether a text with the shape of the sample also has its fixed literals."""
+        return all(text.literals[position] == self._sample.literals[position] for position in self._fixed)
 
     def bind(
         self, gateway: Services, text: SplitText | None, params: list[Any], now_us: int, statement_us: int
     ) -> BoundStatement | None:
+        """Binds the plan to `params`, and to the literals of `text` if it is a template. Returns None if that fails.
+
+        `now_us` and `statement_us` are the times at which the transaction and the statement began.
+        """
         LOOP_BUDGET.begin(TIME_BUDGET_MS)
         try:
             if text is not None:
-                literals = [text.value(at) for at in self._variable]
+                literals = [text.value(position) for position in self._variable]
                 if not self._binder.takes_literals(literals):
                     return None
-                params = params + [as_parameter(self._variable_types[at], each) for at, each in enumerate(literals)]
+                params = params + [
+                    as_parameter(self._variable_types[position], literal) for position, literal in enumerate(literals)
+                ]
             bound = self._binder.bind(0, params, gateway.host.shards, -1, now_us, True, statement_us)
         except Exception:  # the general way reports the error, also that of a bug
             return None
@@ -84,19 +99,26 @@ class KnownStatement:
 
 
 class KnownStatements:
-    """Keeps the known statements of a node until the catalog changes. A `scope` is a user with its settings."""
+    """Keeps the known statements of a node until the catalog changes.
+
+    A `scope` identifies a user together with the settings of its session. Statements are shared only within one.
+    """
 
     def __init__(self, gateway: Services) -> None:
         self._gateway = gateway
         self._catalog_version = -1
         self._beginnings: set[str] = set()  # of their texts, so that most others are not even split
-        self._read_beginnings: set[str] = set()
+        self._read_beginnings: set[str] = set()  # the same for the reads alone
         self._has_lists = False  # some template has had IN lists
-        self._known: dict[object, KnownStatement] = {}
+        self._known: dict[object, KnownStatement] = {}  # by scope, and by the text or its shape
 
     def find(
         self, scope: bytes, sql: str, params: list[Any], now_us: int, statement_us: int, only_reads: bool
     ) -> tuple[KnownStatement, BoundStatement] | None:
+        """Returns the known statement for a text, and its plan bound to the text's values.
+
+        Returns None if the text must take the general way.
+        """
         gateway = self._gateway
         if self._catalog_version != gateway.catalog.version or len(gateway.reads.running) > MAX_RUNNING:
             return None
@@ -105,6 +127,7 @@ class KnownStatements:
         known, text = self._look_up(scope, sql)
         if known is None or (only_reads and not known.is_read):
             return None
+        # A statement that keeps declining is tried only now and then.
         if known.declined >= MAX_FALLBACKS and known.declined % RETRY_EVERY:
             known.declined += 1
             return None
@@ -112,7 +135,10 @@ class KnownStatements:
         return None if bound is None else (known, bound)
 
     def _look_up(self, scope: bytes, sql: str) -> tuple[KnownStatement | None, SplitText | None]:
-        """Also returns the text whose literals a template takes."""
+        """Returns the known statement or None.
+
+        If it is a template, also returns the text from which it takes its literals.
+        """
         if (known := self._known.get((scope, sql))) is not None:
             return known, None
         text = SplitText(sql)
@@ -127,7 +153,10 @@ class KnownStatements:
         return None, None
 
     def learn(self, scope: bytes, user: int, sql: str, statement: Statement) -> None:
-        """Takes a statement that has just run. `sql` is its text as the client has sent it."""
+        """Makes a statement that has just run known, if it suits the short path.
+
+        `sql` is its text as the client has sent it.
+        """
         catalog = self._gateway.catalog
         if self._catalog_version != catalog.version or len(self._known) > MAX_KNOWN:
             self._catalog_version = catalog.version
@@ -159,7 +188,10 @@ class KnownStatements:
         self._known[scope, key] = KnownStatement(binder, text, needs_grants, bound.reads_only)
 
     def _planned(self, statement: Statement) -> tuple[Binder, BoundStatement] | None:
-        """Returns None unless the plan is cached, and the role may run it."""
+        """Returns the statement's plan, and that plan bound.
+
+        Returns None unless the plan is cached, and the role may run it.
+        """
         gateway = self._gateway
         binder = gateway.statements.plans.get(key_of(statement), gateway.catalog)
         if (template := gateway.statements.plans.get_template(statement, gateway.catalog)) is not None:
@@ -171,11 +203,17 @@ class KnownStatements:
 
 
 def _shape_of(text: SplitText) -> tuple[str, ...]:
-    """A negative or a large number needs another template, which must not displace the first."""
+    """Returns the key of a template: the text between the literals, and the kinds of these.
+
+    The kinds count, because a negative or a large number needs another template, which must not displace the first.
+    """
     return text.pieces + tuple(text.kinds)
 
 
 def _is_short(bound: BoundStatement) -> bool:
+    """Returns whether the short path can run the statement: a read or a single write of users' tables, which needs no
+    worker.
+    """
     if bound.kind not in ("select", "insert", "update", "delete") or bound.is_explained or bound.catalog >= 0:
         return False
     if bound.reserved_table or bound.unlockable_table or 0 in bound.fragments:
@@ -183,7 +221,9 @@ def _is_short(bound: BoundStatement) -> bool:
     if not bound.reads_only and not is_single_write(bound):
         return False
     if bound.gathered is None:
-        return bound.is_direct and all(may_run_inline([each]) and each.tables for each in bound.fragments.values())
+        return bound.is_direct and all(
+            may_run_inline([fragment]) and fragment.tables for fragment in bound.fragments.values()
+        )
     plan = bound.gathered.plan
     if plan.runs_code or plan.has_effects:
         return False
@@ -191,7 +231,10 @@ def _is_short(bound: BoundStatement) -> bool:
 
 
 def is_single_write(bound: BoundStatement) -> bool:
-    """Returns whether it only adds rows, or changes or locks one row by its key. That may depend on its values."""
+    """Returns whether the statement only adds rows, or changes or locks one row by its key.
+
+    That may depend on its values.
+    """
     if bound.gathered is None and len(bound.fragments) != 1:
         return False
     search = isolation.choose_search(Isolation.READ_COMMITTED, [bound], [])
@@ -199,7 +242,7 @@ def is_single_write(bound: BoundStatement) -> bool:
 
 
 class ReadRun:
-    """Runs a known read once."""
+    """Runs a known read once, without locks. Call `start`, await its future, and then call `finish`."""
 
     def __init__(self, gateway: Services, user: int, known: KnownStatement, bound: BoundStatement) -> None:
         self.known = known
@@ -208,10 +251,11 @@ class ReadRun:
         self._user = user
         self._begun_us = gateway.host.env.clock_us()
         self._done: Future[None] = Future()
-        self._by_shard: Rows | None = None
-        self._selected: list[list[Value]] | None = None
+        self._by_shard: Rows | None = None  # the shards' answers, if they have run the statement themselves
+        self._selected: list[list[Value]] | None = None  # the rows of a bound plan
 
     def start(self, deadline: int) -> Future[None]:
+        """Sends the read. The future ends without an error when it has its rows or has declined."""
         if (gathered := self.bound.gathered) is None:
             parts = parts_of([self.bound])
             self._gateway.reads.begin(parts, deadline, None, self._on_rows, _ignore, None, self._user, LATEST)
@@ -225,6 +269,7 @@ class ReadRun:
         self._done.resolve()
 
     async def _select(self, gathered: GatherStatement, deadline: int) -> None:
+        """Runs the bound plan. A large read declines, so that the general way can tell the table cache of it."""
         gateway = self._gateway
         access = SnapshotAccess(gateway.reads, self._user)
         access.mode = MULTI_ROUND
@@ -241,7 +286,7 @@ class ReadRun:
             return
 
     def finish(self) -> list[list[Value]] | None:
-        """Returns the rows as texts, or None if it declines."""
+        """Returns the rows as texts, and counts the run. Returns None if it declines."""
         try:
             rows = self._rows()
         except (StoreError, BudgetExceeded):
@@ -258,6 +303,7 @@ class ReadRun:
         return rows
 
     def _rows(self) -> list[list[Value]] | None:
+        """Returns the rows as texts, or None if the read has failed, or they are too many for the event loop."""
         if self._selected is not None:
             return written_rows(self._selected, self.known.writers)
         by_shard = self._by_shard
@@ -267,8 +313,8 @@ class ReadRun:
             return written_rows(decode_rows(by_shard.popitem()[1])[0].rows, self.known.writers)
         self.bound.as_text = True
         with LOOP_BUDGET.limited_to(TIME_BUDGET_MS):
-            return results_of([self.bound], {shard: decode_rows(each) for shard, each in by_shard.items()})[0].rows
+            return results_of([self.bound], {shard: decode_rows(rows) for shard, rows in by_shard.items()})[0].rows
 
 
 def _ignore(canceller: object) -> None:
-    """Such a read has a near deadline, so nobody cancels it."""
+    """Drops the function that would cancel a known read. Such a read has a near deadline, so nobody cancels it."""

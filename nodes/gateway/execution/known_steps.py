@@ -1,5 +1,8 @@
 """Runs a known statement within a READ COMMITTED transaction: a single write, or a read of the transaction's own rows.
 
+A statement is *known* if a session has sent its text before, so that its plan is ready (known_statements.py).
+`InteractiveTxn.run_known` starts the run.
+
 *Invariant*: a run either has its whole result, or *declines*. It has then undone its writes and released its locks, and
 the caller runs the statement in the general way, which restarts it or reports its error.
 """
@@ -26,7 +29,10 @@ from txstore.protocol.requests import Value
 
 
 class StepRun:
-    """Runs a known statement once. It then has its `rows` as texts, or None if it has declined."""
+    """One run of a known statement in a transaction.
+
+    Afterwards `rows` has its rows as texts, or is None if it has declined.
+    """
 
     def __init__(self, gateway: Services, user: int, known: KnownStatement, bound: BoundStatement, sql: str) -> None:
         self.known = known
@@ -37,18 +43,21 @@ class StepRun:
         self._user = user
 
     async def run(self, access: LockingAccess, deadline: int) -> None:
+        """Runs the statement as steps of `access`, until the tick `deadline`."""
         bound = self.bound
-        searches = bound.kind != "insert" and not bound.reads_only  # as `Search.BY_KEY`
+        searches = bound.kind != "insert" and not bound.reads_only  # it searches as in `Search.BY_KEY`
         access.allows_buffering = True
         access.session.lock_timeout_ms = 0
-        is_done = await access.try_statement(self._evaluate(access, deadline), probes=searches)
-        self.known.declined = 0 if is_done else self.known.declined + 1
-        if not is_done or (searches and not bound.row_count):
+        has_succeeded = await access.try_statement(self._evaluate(access, deadline), probes=searches)
+        self.known.declined = 0 if has_succeeded else self.known.declined + 1
+        # Under READ COMMITTED, a search that has found no row keeps no lock either.
+        if not has_succeeded or (searches and not bound.row_count):
             await access.release_statement(deadline)
-        if not is_done and bound.gathered is not None:
+        if not has_succeeded and bound.gathered is not None:
             await self._give_back(bound.gathered)
 
     async def _evaluate(self, access: LockingAccess, deadline: int) -> None:
+        """Runs the only fragment or the bound plan, and sets `rows`. Any StoreError makes the run decline."""
         bound = self.bound
         if bound.gathered is None:
             ((number, fragment),) = bound.fragments.items()
@@ -62,6 +71,7 @@ class StepRun:
             raise NeedsPostgres("the event loop cannot encode its rows")
 
     async def _run_bound_plan(self, access: LockingAccess, gathered: GatherStatement, deadline: int) -> ShardRows:
+        """Runs the bound plan, and the checks of constraints that are due."""
         gateway = self._gateway
         reads = ShardReads(gateway.statements, access, self._user, deadline)
         reads.rely_on_plan(self.bound)
@@ -78,7 +88,10 @@ class StepRun:
         return ShardRows(run.result, run.row_count)
 
     async def _give_back(self, gathered: GatherStatement) -> None:
-        """The general way draws again, and an error should use up no more values than in PostgreSQL."""
+        """Returns the values that the run has drawn to their sequences.
+
+        The general way draws again, and an error should use up no more values than in PostgreSQL.
+        """
         for (sequence, count), start in zip(gathered.plan.sequences, gathered.drawn, strict=False):
             taken = after(sequence, start, count)
             if distance(sequence, start, taken) == count:  # at its limit, it has given out fewer

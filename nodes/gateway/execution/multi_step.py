@@ -1,4 +1,9 @@
-"""Runs a transaction of several steps that no client holds open: from its first step to its commit."""
+"""Runs a transaction of several steps that no client holds open: from its first step to its commit.
+
+A *step* is one round of messages to the shards, which keep its locks and writes. The caller passes the transaction's
+body as a coroutine function (`TxnBody`). `attempt_in_steps` runs it once, for a one-shot request. `run_internal_txn`
+runs it until it commits, for work of the gateway itself, such as filling an index.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +23,7 @@ from nodes.gateway.execution.services import Services
 from nodes.recorders.trace import AttemptRecord
 from txstore.errors import StoreError, Unavailable
 
-CANCELLED = "57014"  # the time is up, or nobody waits for the work any more
+CANCELLED = "57014"  # query_canceled: the time is up, or nobody waits for the work any more
 TxnBody = Callable[[LockingAccess], Awaitable[None]]
 
 
@@ -39,11 +44,18 @@ async def attempt_in_steps(
     work: TxnBody,
     validate: Validator,
 ) -> Any:
-    """Runs `work` and commits. Returns the end of the attempt (nodes/core/txn/gateway/attempt.py); an error of `work`
-    is an abort. Raises StalePlan after rolling back."""
+    """Runs `work` as the transaction `txn`, and commits it.
+
+    Returns the outcome of the attempt (nodes/core/txn/gateway/attempt.py); an error of `work` is an abort. Raises
+    StalePlan after rolling back. `validate` gets the shards' votes, and may still refuse the commit. `record` is the
+    trace, if there is one.
+    """
     attempts = gateway.attempts
-    done = Future[Refused | StalePlan | None]()
-    session = attempts.sessions[txn] = TxnSession(txn, priority, commit_group, gateway.host, on_lost=done.resolve)
+    # The steps end with None or with their failure. A shard that aborts the transaction ends them early.
+    steps_ended = Future[Refused | StalePlan | None]()
+    session = attempts.sessions[txn] = TxnSession(
+        txn, priority, commit_group, gateway.host, on_lost=steps_ended.resolve
+    )
 
     async def run() -> Refused | StalePlan | None:
         try:
@@ -57,11 +69,11 @@ async def attempt_in_steps(
         return None
 
     access = LockingAccess(gateway.host, session, record)
-    task = Task(run(), done.resolve)
-    done.cancellers.append(lambda: None)
+    task = Task(run(), steps_ended.resolve)
+    steps_ended.cancellers.append(lambda: None)  # this makes the wait cancellable; the rollback follows below
     failure: Refused | StalePlan | None
     try:
-        failure = await done
+        failure = await steps_ended
     except StoreError as cancelled:
         failure = Refused(txn, commit_group, ENDED, error=cancelled.info)
     del attempts.sessions[txn]
@@ -86,11 +98,14 @@ async def _join_any_shard(gateway: Services, access: LockingAccess, deadline: in
 
 
 async def run_internal_txn(gateway: Services, user: int, deadline: int, work: TxnBody, priority: bytes = b"") -> None:
-    """Runs `work` in a transaction of its own, and again after a conflict. Raises StalePlan or a StoreError, which says
-    that nothing happened, because no caller shows the effects of such a transaction to a client.
+    """Runs `work` in a transaction of its own, and again after a conflict.
+
+    Raises StalePlan or a StoreError, which says that nothing happened, because no caller shows the effects of such a
+    transaction to a client.
 
     A caller that holds locks meanwhile must pass its `priority`. Otherwise `work` could wait behind a transaction that
-    waits for the caller, and the deadlock detector would not see that cycle."""
+    waits for the caller, and the deadlock detector would not see that cycle.
+    """
     attempts = gateway.attempts
     while True:
         await attempts.fetch_timestamp(deadline)

@@ -1,7 +1,11 @@
 """Remembers which rows a transaction has written, so that its later statements need fewer rounds.
 
+A query that meets none of these rows can read a plain snapshot. A row that the transaction has written needs no
+snapshot, and no check as the parent of a foreign key (docs/architecture/5-shard-transactions.md).
+
 *Invariants*: a row that is not *touched* has no write of the transaction. A row that is *present* exists, and the
-transaction holds at least NX on it. In case of doubt, a row is touched, and not present.
+transaction holds at least NX on it, the lock of an UPDATE that keeps the key. In case of doubt, a row is touched, and
+not present.
 """
 
 from __future__ import annotations
@@ -11,27 +15,28 @@ from collections.abc import Set
 from nodes.sql.schema import Fragment
 
 MAX_KEYS = 2_000  # beyond this many, each write touches its whole table
-MAX_KEY_BYTES = 200
+MAX_KEY_BYTES = 200  # so does a write with a longer key
 
 
 class OwnRows:
-    """The encoded keys of a transaction's rows, by the ids of their tables."""
+    """Holds the encoded keys of a transaction's touched and present rows, by the ids of their tables."""
 
     def __init__(self) -> None:
-        self._touched: set[tuple[int, bytes]] = set()  # b"" stands for all rows
+        self._touched: set[tuple[int, bytes]] = set()  # (table id, key); the key b"" stands for all rows
         self._present: dict[int, set[bytes]] = {}
 
     def on_written(self, fragment: Fragment, row_count: int) -> None:
+        """Notes that the fragment has changed `row_count` rows."""
         keys = _keys_of(fragment) if len(self._touched) < MAX_KEYS else []
         for table, _ in fragment.tables:
             self._touched.update([(table, key) for key in keys or [b""]])
-            if not fragment.keeps_rows:
+            if not fragment.keeps_rows:  # it may have deleted rows, or changed their keys
                 self._present.pop(table, None)
-            elif row_count == len(keys):
+            elif row_count == len(keys):  # each of its keys has a row
                 self._present.setdefault(table, set()).update(keys)
 
     def on_undone(self) -> None:
-        """Call it whenever steps are undone or locks are released."""
+        """Forgets which rows are present. Call it whenever steps are undone or locks are released."""
         self._present.clear()
 
     def may_meet(self, read: Fragment) -> bool:
@@ -45,10 +50,11 @@ class OwnRows:
         return bool(keys) and all(key in self.present_in(table) for table, _ in read.tables for key in keys)
 
     def present_in(self, table: int) -> Set[bytes]:
+        """Returns the keys of the table's present rows."""
         return self._present.get(table) or frozenset()
 
 
 def _keys_of(fragment: Fragment) -> list[bytes]:
-    """Returns none unless the fragment names each of its rows by a short key."""
+    """Returns the keys of the fragment's rows, or [] unless it names each of them by a short key."""
     keys = fragment.locked_keys(fragment.tables[0][0]) if fragment.point and len(fragment.tables) == 1 else []
     return keys if all(0 < len(key) <= MAX_KEY_BYTES for key in keys) else []

@@ -20,37 +20,43 @@ from txstore.protocol.classifier import DDL
 from txstore.protocol.effects import CHANGED_SCHEMA, DEFERS, NEXTVAL, NOTIFY, SETVAL, Effect
 from txstore.protocol.requests import NO_SEED, Isolation, Statement
 
-MAX_GRANTS = 100  # in one change
-_OF_OWN_TEXT = ("position", MISSING_LOCK)  # these details of an error would be wrong for the client's
+MAX_GRANTS = 100  # so many GRANT statements share one schema change
+# These details of an error refer to the replayed statement, and would be wrong for the one that the client sent.
+_OF_OWN_TEXT = ("position", MISSING_LOCK)
 
 
 async def replay(
     begin_ddl: Callable[[], TransactionalDdl], statement: Statement, steps: list[Replayed], now_us: int, deadline: int
 ) -> list[Effect]:
-    """Returns the effects for the session that the code's own run has left out. After an error, the transaction must go
-    back to a savepoint."""
+    """Runs the `steps` that the code of `statement` has recorded, in the transaction of `begin_ddl()`.
+
+    Returns the effects for the session that the code's own run has left out. After an error, the transaction must go
+    back to a savepoint.
+    """
     ddl = begin_ddl()
     access = ddl.access
-    earlier = ddl.access.effects
+    earlier_effects = ddl.access.effects
     session_commits = access.returns_effects and bool(statement.session)
     kinds = [NEXTVAL, SETVAL, NOTIFY, DEFERS] if session_commits else [NEXTVAL, SETVAL]
     access.returns_effects = False  # each step must see the effects of those before it
     try:
         await _run_steps(ddl, statement, steps, now_us, deadline)
-        return [Effect(CHANGED_SCHEMA, "", None), *[each for each in access.effects if each.kind in kinds]]
+        return [Effect(CHANGED_SCHEMA, "", None), *[effect for effect in access.effects if effect.kind in kinds]]
     finally:
-        if session_commits:  # they would override what the session sends with its later statements
-            access.effects = earlier
+        if session_commits:  # the steps' effects would override what the session sends with its later statements
+            access.effects = earlier_effects
 
 
 async def _run_steps(
     ddl: TransactionalDdl, statement: Statement, steps: list[Replayed], now_us: int, deadline: int
 ) -> None:
+    """Plans and runs the recorded statements in order."""
     access = ddl.access
     executor = Executor(ddl.gateway, ddl.access, ddl.user, deadline)
+    # Each step inherits the settings of the client's statement, but nothing that concerns its text.
     plain = replace(statement, params=[], expect_rows=-1, page=None, may_spool=False, drawn=None, writes=True)
     plain.random_seed = NO_SEED
-    plain.isolation = Isolation.SERIALIZABLE  # the trial has locked what it has searched
+    plain.isolation = Isolation.SERIALIZABLE  # the code's own run has locked what it has searched
     plain.is_internal = plain.appends_timestamp = False
     try:
         for batch in _batches(steps):
@@ -65,6 +71,7 @@ async def _run_steps(
                 await executor.run_with_locks(nested, now_us, lambda bounds: None, bounds)
     except (BadRequest, ConstraintViolation) as error:
         error.info.detail = {key: value for key, value in error.info.detail.items() if key not in _OF_OWN_TEXT}
+        # These classes are bad data and violated constraints. The code has ended, so its handler cannot get them.
         if error.info.sqlstate[:2] in ("22", "23") and steps[0].may_be_caught:
             message = f"an exception handler around a schema change that the stored rows refuse ({error})"
             raise NotSupported(f"{message}: correct the rows") from None
@@ -72,7 +79,10 @@ async def _run_steps(
 
 
 def _batches(steps: list[Replayed]) -> list[list[Replayed]]:
-    """Code that copies privileges has dozens of GRANTs for each table."""
+    """Groups neighbouring GRANTs with the same context, and leaves every other step alone in its batch.
+
+    Code that copies privileges has dozens of GRANTs for each table.
+    """
     batches: list[list[Replayed]] = []
     for step in steps:
         last = batches[-1] if batches else []

@@ -6,6 +6,10 @@ because setval could not reach the values that another node keeps. It asks the r
 in advance (nodes/core/txn/participant/sequences.py). It runs the transaction itself only if that one declines, for
 example because it would have to wait for a lock.
 
+A sequence's *state* is PostgreSQL's `last_value` and `is_called`. A block of values is described by the state before
+it, and its length. `SequenceAllocator` takes such blocks for the whole node, and `TxnSequences` for a transaction that
+has changed sequences. `SequenceRanges` holds the blocks of one statement.
+
 *Invariant*: a sequence's transaction inherits the priority of the oldest transaction that needs its values. Otherwise
 it could wait behind a schema change which waits for that transaction, and no wound would end that cycle.
 """
@@ -36,26 +40,32 @@ from nodes.sql.schema import SequenceState, TableDef
 from nodes.sql.sequences import SequenceUpdate, after, arbitrary_value
 from txstore.errors import StoreError, Unavailable
 
-MAX_LAST_DRAWS = 10_000
+MAX_LAST_DRAWS = 10_000  # the last draws of this many sequences are remembered for `give_back`
 
 _Waiters = list[tuple[int, int, Future[SequenceState | None]]]  # the count, deadline and result of each statement
 
 
 class SequenceAllocator:
-    """The statements that ask while a sequence is being advanced share the next transaction, if they have the same
-    lock timeout."""
+    """Takes values from sequences for all statements of a node.
+
+    The statements that ask while a sequence is being advanced share the next transaction, if they have the same lock
+    timeout.
+    """
 
     def __init__(self, host: GatewayHost, attempts: AttemptRegistry, deadlines: Deadlines, rpc: RpcClient) -> None:
         self._rpc = rpc
         self._host = host
         self._attempts = attempts
         self._deadlines = deadlines
-        self._waiting: dict[tuple[int, int, int], _Waiters] = {}  # by id, version and lock timeout
-        self._last_draws: dict[int, tuple[int, SequenceState]] = {}  # each sequence's request, and the state after it
-        self._inherited: list[tuple[Collection[int], bytes]] = []
+        # The key is a sequence's id and version, and the lock timeout. It is present while a draw for it runs.
+        self._waiting: dict[tuple[int, int, int], _Waiters] = {}
+        # This maps a sequence's id to the request id of its last draw, and the state after that.
+        self._last_draws: dict[int, tuple[int, SequenceState]] = {}
+        self._inherited: list[tuple[Collection[int], bytes]] = []  # the ids and the priority of each `inherit_priority`
         self._running: dict[Attempt, int] = {}  # the id of the sequence that each attempt changes
 
     def source_for(self, access: ShardAccess) -> SequenceSource:
+        """Returns what a statement with this access takes its values from."""
         return (
             TxnSequences(self, access, self._host) if isinstance(access, LockingAccess) and access.sequences else self
         )
@@ -63,11 +73,14 @@ class SequenceAllocator:
     @contextmanager
     def inherit_priority(self, used: Collection[int], access: LockingAccess) -> Iterator[None]:
         """Makes the transactions of the sequences with these ids inherit the priority of `access` while the block runs.
-        It does not wait for those that it has locked, so they would show a deadlock where there is none."""
+
+        It leaves out the sequences that `access` has locked. It does not wait for their transactions, so they would
+        show a deadlock where there is none.
+        """
         ids = [id for id in used if id not in access.sequences]
         priority = access.session.priority
         for attempt, id in self._running.items():
-            if id in ids and priority < attempt.priority:
+            if id in ids and priority < attempt.priority:  # the lower value is the older, and wins
                 attempt.set_priority(priority)
         self._inherited.append((ids, priority))
         try:
@@ -76,29 +89,37 @@ class SequenceAllocator:
             self._inherited.remove((ids, priority))
 
     def slow_txns(self) -> list[tuple[bytes, bytes]]:
-        """Returns the ids of the transactions that have run for a tick, each after a priority that it inherits."""
+        """Returns (inherited priority, id) for the sequences' transactions that have run for over a tick
+        (deadlocks.py).
+        """
         slow = [(attempt.txn, id) for attempt, id in self._running.items() if attempt.begun_at < self._host.now - 1]
         return [(priority, txn) for txn, id in slow for ids, priority in self._inherited if id in ids]
 
     async def take(self, sequence: TableDef, count: int, deadline: int, lock_timeout_ms: int) -> SequenceState:
-        """Takes `count` consecutive values, and returns the state before them. Raises StalePlan or a StoreError."""
+        """Takes `count` consecutive values, and returns the state before them. With 0, it only reads the state.
+
+        Raises StalePlan if the sequence's definition has changed, or a StoreError.
+        """
         shard = sequences.shard_of(sequence, self._host.shards)
         taken: Future[Any] = self._deadlines.until(deadline, f"value of {sequence.name}", shard)
-        taken.cancellers.append(lambda: None)
+        taken.cancellers.append(lambda: None)  # the wait can be cancelled, but the shared draw goes on
         key = sequence.id, sequence.version, lock_timeout_ms
         is_idle = key not in self._waiting
         self._waiting.setdefault(key, []).append((count, deadline, taken))
         if is_idle:
             self._serve(sequence, lock_timeout_ms)
-        found: SequenceState | None = await taken
-        if found is None:
+        state: SequenceState | None = await taken
+        if state is None:
             raise StalePlan(0)
-        return found
+        return state
 
     async def set(
         self, sequence: TableDef, state: SequenceState, seen: SequenceState | None, deadline: int, lock_timeout_ms: int
     ) -> None:
-        """A statement that has `seen` the state and moves it ahead does not undo what others took since then."""
+        """Stores the `state` that setval has left. Raises StalePlan or a StoreError.
+
+        A statement that has `seen` the earlier state and moves it ahead does not undo what others took since then.
+        """
         is_ahead = seen is not None and sequences.is_ahead(sequence, state, seen)
         update = sequences.update_to_set(sequence, state, is_ahead)
         if await self._commit(sequence, update, deadline, lock_timeout_ms) is None:
@@ -107,13 +128,17 @@ class SequenceAllocator:
     async def give_back(self, sequence: TableDef, taken: SequenceState, count: int) -> None:
         """Gives back the `count` values up to `taken`, if they are still the last ones. It waits for no lock."""
         last_draw = self._last_draws.pop(sequence.id, None)
-        if last_draw is not None and last_draw[1] == taken:
+        if last_draw is None:
+            return
+        request_id, state_after = last_draw
+        if state_after == taken:
             answered: Future[None] = Future()
             shard = sequences.shard_of(sequence, self._host.shards)
-            self._rpc.give_back(shard, sequence, count, last_draw[0], lambda state, error: answered.resolve(None))
+            self._rpc.give_back(shard, sequence, count, request_id, lambda state, error: answered.resolve(None))
             await answered
 
     def _serve(self, sequence: TableDef, lock_timeout_ms: int) -> None:
+        """Starts one draw for all statements that wait, or marks the sequence as idle if there are none."""
         key = sequence.id, sequence.version, lock_timeout_ms
         waiters = self._waiting[key]
         self._waiting[key] = []
@@ -128,6 +153,10 @@ class SequenceAllocator:
         )
 
     def _on_taken(self, sequence: TableDef, lock_timeout_ms: int, waiters: _Waiters, state: Any) -> None:
+        """Hands out the values of a draw in order, and starts the next draw.
+
+        `state` is the state before them, or else None or a StoreError, which all waiters get.
+        """
         for count, _, future in waiters:
             if isinstance(state, SequenceState):
                 future.resolve(state)
@@ -139,7 +168,10 @@ class SequenceAllocator:
     async def _advance(
         self, sequence: TableDef, count: int, deadline: int, lock_timeout_ms: int
     ) -> SequenceState | None:
-        """Returns the state before `count` values, or None if the sequence has changed."""
+        """Takes `count` values, from the leader's reserve or else in a transaction.
+
+        Returns the state before them, or None if the sequence's definition has changed.
+        """
         if not self._attempts.has_recent_timestamp():
             await self._attempts.fetch_timestamp(deadline)
         drawn: Future[SequenceState | None] = Future()
@@ -155,7 +187,10 @@ class SequenceAllocator:
     async def _commit(
         self, sequence: TableDef, update: SequenceUpdate, deadline: int, lock_timeout_ms: int
     ) -> SequenceState | None:
-        """Returns the state before the update, or None if the sequence has changed."""
+        """Updates the sequence's row in a one-shard transaction, which it repeats until the deadline.
+
+        Returns the state before the update, or None if the sequence's definition has changed.
+        """
         attempts = self._attempts
         host = self._host
         shard = sequences.shard_of(sequence, host.shards)
@@ -183,6 +218,7 @@ class SequenceAllocator:
             outcome = await ended
             del attempts.running[txn], self._running[attempt]
             if isinstance(outcome, Committed):
+                # The three fragments create the row if it is missing, read it, and update it.
                 return sequences.from_row(outcome.rows[shard][1].rows[0])
             if isinstance(outcome, Aborted) and outcome.refusal.cause == STALE:
                 return None
@@ -194,9 +230,12 @@ class SequenceAllocator:
 
 
 class TxnSequences:
-    """Serves a transaction whose schema changes have locked sequences, which nobody else can advance for it. Their
-    states stay in memory until the commit, so that undoing a statement gives no value out twice. As in PostgreSQL,
-    undoing an ALTER also returns to the state before it."""
+    """Takes values for a transaction whose schema changes have locked sequences, which nobody else can advance for it.
+
+    Their states stay in memory until the commit, so that undoing a statement gives no value out twice. They are kept
+    for each version of the definition. So, as in PostgreSQL, undoing an ALTER also returns to the state before it. All
+    other sequences go to the `shared` allocator.
+    """
 
     def __init__(self, shared: SequenceAllocator, access: LockingAccess, host: GatewayHost) -> None:
         self._shared = shared
@@ -204,10 +243,11 @@ class TxnSequences:
         self._host = host
 
     async def take(self, sequence: TableDef, count: int, deadline: int, lock_timeout_ms: int) -> SequenceState:
+        """Works like `SequenceAllocator.take`."""
         if sequence.id not in self._access.sequences:
             return await self._shared.take(sequence, count, deadline, lock_timeout_ms)
         state = self._state_of(sequence)
-        if state is None:
+        if state is None:  # its first use reads the row, with the second of these fragments
             shard = sequences.shard_of(sequence, self._host.shards)
             fragments = sequences.fragments_of(sequence, sequences.update_to_advance(sequence, 0))
             rows = await self._access.run({shard: fragments}, deadline)
@@ -218,19 +258,26 @@ class TxnSequences:
     async def set(
         self, sequence: TableDef, state: SequenceState, seen: SequenceState | None, deadline: int, lock_timeout_ms: int
     ) -> None:
+        """Works like `SequenceAllocator.set`."""
         if sequence.id in self._access.sequences:
             self._access.sequences[sequence.id][sequence.version] = state
         else:
             await self._shared.set(sequence, state, seen, deadline, lock_timeout_ms)
 
     def adopt(self, sequence: TableDef) -> None:
-        """Call it with the current definition before and after each change. It forgets the versions that are undone."""
+        """Makes the transaction advance this sequence itself, and forgets the states of versions that are undone.
+
+        Call it with the current definition before and after each change.
+        """
         states = self._access.sequences.get(sequence.id, {})
-        self._access.sequences[sequence.id] = {at: each for at, each in states.items() if at <= sequence.version}
+        self._access.sequences[sequence.id] = {
+            version: state for version, state in states.items() if version <= sequence.version
+        }
 
     def _state_of(self, sequence: TableDef) -> SequenceState | None:
+        """Returns the state under the newest version up to that of `sequence`, or None if the row has not been read."""
         states = self._access.sequences[sequence.id]
-        return states.get(max([each for each in states if each <= sequence.version], default=0))
+        return states.get(max([version for version in states if version <= sequence.version], default=0))
 
     def writes(self, table_of: Callable[[int], TableDef | None]) -> FragmentsByShard:
         """Returns the step that stores the states."""
@@ -246,16 +293,22 @@ SequenceSource = SequenceAllocator | TxnSequences
 
 
 async def stored_state(sequence: TableDef, reads: ShardReads, context: ReadContext) -> SequenceState:
-    """Reads the row within the caller's transaction: at its snapshot, or under a lock."""
-    (found,) = await reads.fetch([ReadPlan(context, sequence, by_keys(context, sequence, [(sequence.id,)]), "by key")])
-    stored = unpack(sequence, found.packed)
+    """Returns the state in the sequence's row, which it reads within the caller's transaction: at its snapshot, or
+    under a lock.
+    """
+    (fetched,) = await reads.fetch(
+        [ReadPlan(context, sequence, by_keys(context, sequence, [(sequence.id,)]), "by key")]
+    )
+    stored = unpack(sequence, fetched.packed)
+    # The row's first column is its key. A sequence that was never used has no row.
     return sequences.from_row(stored[0][1:]) if stored else sequences.initial(sequence)
 
 
 class SequenceRanges:
     """Holds the values that one evaluation may take from its sequences, which follow the states `starts`.
 
-    If their number is not known, a first run with arbitrary values shows it. A run that `is_dry_run` takes nothing.
+    If their number is not known, a first run with arbitrary values shows it. A run that `is_dry_run` takes nothing. All
+    lists are in the order of `GatherPlan.sequences`. The parameter `ends` has the states that a run has left.
     """
 
     def __init__(self, source: SequenceSource, gathered: GatherStatement, deadline: int, is_dry_run: bool) -> None:
@@ -265,38 +318,49 @@ class SequenceRanges:
         self._plan = plan
         self._deadline = deadline
         self._is_dry = is_dry_run
-        # Every setval shows on a sequence that is called (`read_sequences`).
-        self.starts = [SequenceState(arbitrary_value(each), plan.sets_sequences) for each, _ in plan.sequences]
-        self._counts = [0] * len(self.starts)
+        # With setval, each sequence starts as called, because only then does every setval show (`read_sequences`).
+        self.starts = [SequenceState(arbitrary_value(sequence), plan.sets_sequences) for sequence, _ in plan.sequences]
+        self._counts = [0] * len(self.starts)  # how many values it has really taken after each start
         self._drawn = gathered.drawn
         self._unused = gathered.unused or {}
         self._seen: dict[int, SequenceState] = {}  # of the sequences that the statement reads, by id
 
     def vary_starts(self, fraction: float) -> None:
-        """Code looks up rows by the arbitrary values, so statements with the same ones would wait for each other."""
-        for at, (sequence, _) in enumerate(self._plan.sequences):
-            self.starts[at] = SequenceState(arbitrary_value(sequence, fraction), self.starts[at].is_called)
+        """Chooses other arbitrary values, according to a random `fraction` from 0 to 1.
+
+        Code looks up rows by these values, so statements with the same ones would wait for each other.
+        """
+        for position, (sequence, _) in enumerate(self._plan.sequences):
+            self.starts[position] = SequenceState(arbitrary_value(sequence, fraction), self.starts[position].is_called)
 
     async def begin(self, snapshot: ShardReads | None, context: ReadContext) -> None:
-        """A statement that was planned in the catalog of its `snapshot` passes that."""
-        for at, (sequence, count) in enumerate(self._plan.sequences):
-            if count == 0:
-                self.starts[at] = self._seen[sequence.id] = await self._read(sequence, snapshot, context)
-            elif self._drawn:
-                self.starts[at] = self._drawn[at]
-                self._counts[at] = count
-            elif sequence.id in self._unused:
-                last_value, is_called, self._counts[at] = self._unused.pop(sequence.id)
-                self.starts[at] = SequenceState(last_value, is_called)
+        """Sets the `starts`, and takes the values whose number the plan knows.
+
+        A statement that was planned in the catalog of its `snapshot` passes that.
+        """
+        for position, (sequence, count) in enumerate(self._plan.sequences):
+            if count == 0:  # the statement only looks at the sequence
+                self.starts[position] = self._seen[sequence.id] = await self._read(sequence, snapshot, context)
+            elif self._drawn:  # its bound plan has taken the values
+                self.starts[position] = self._drawn[position]
+                self._counts[position] = count
+            elif sequence.id in self._unused:  # an earlier run has left them
+                last_value, is_called, self._counts[position] = self._unused.pop(sequence.id)
+                self.starts[position] = SequenceState(last_value, is_called)
             elif count > 0 and not self._is_dry:
-                await self._take(at, count)
-            else:
-                self.starts[at] = self._seen.get(sequence.id, self.starts[at])
+                await self._take(position, count)
+            else:  # the number is unknown, or this is a dry run
+                self.starts[position] = self._seen.get(sequence.id, self.starts[position])
 
     def blocks(self) -> dict[int, tuple[int, bool, int]]:
-        """Returns the state before the values that it has taken, and their number, by the id of each sequence."""
+        """Maps the id of each sequence from which it has taken values to (last_value, is_called, count).
+
+        The first two are the state before these values.
+        """
         taken = zip(self._plan.sequences, self.starts, self._counts, strict=True)
-        return {each.id: (start.last_value, start.is_called, count) for (each, _), start, count in taken if count}
+        return {
+            sequence.id: (start.last_value, start.is_called, count) for (sequence, _), start, count in taken if count
+        }
 
     async def _read(self, sequence: TableDef, snapshot: ShardReads | None, context: ReadContext) -> SequenceState:
         """Returns the newest state, as PostgreSQL does, or the snapshot's if DDL has changed the sequence since."""
@@ -308,29 +372,34 @@ class SequenceRanges:
         return await stored_state(sequence, snapshot, context)
 
     async def extend_if_exhausted(self, ends: list[SequenceState | None]) -> bool:
-        """Takes more values if the evaluation, which has left these states, needed them."""
+        """Takes more values if the run has used more than it had.
+
+        Returns whether it has, so that the run must be repeated.
+        """
         counts = list(self._counts)
-        for at, sequence, end in self._changed(ends) if not self._plan.sets_sequences else ():
-            if (used := sequences.distance(sequence, self.starts[at], end)) > counts[at]:
-                await self._take(at, used)
+        for position, sequence, end in self._changed(ends) if not self._plan.sets_sequences else ():
+            if (used := sequences.distance(sequence, self.starts[position], end)) > counts[position]:
+                await self._take(position, used)
         return counts != self._counts
 
     async def take_expected(self, counts: dict[int, int]) -> None:
         """Takes this many values from the sequences with these ids, before a run has shown that it needs them."""
-        for at, (sequence, _) in enumerate(self._plan.sequences):
-            if counts.get(sequence.id, 0) > self._counts[at]:
-                await self._take(at, counts[sequence.id])
+        for position, (sequence, _) in enumerate(self._plan.sequences):
+            if counts.get(sequence.id, 0) > self._counts[position]:
+                await self._take(position, counts[sequence.id])
 
     async def give_back_unused(self, ends: list[SequenceState | None]) -> None:
-        """Makes sure that a wrong guess of `take_expected` leaves no gap, unless others draw at the same time."""
+        """Gives back what the run has not used, so that a wrong guess of `take_expected` leaves no gap, unless others
+        draw at the same time.
+        """
         assert isinstance(self._source, SequenceAllocator), "a transaction with schema changes does not guess"
-        for at, ((sequence, count), end) in enumerate(zip(self._plan.sequences, ends, strict=False)):
-            start = self.starts[at]
+        for position, ((sequence, count), end) in enumerate(zip(self._plan.sequences, ends, strict=False)):
+            start = self.starts[position]
             used = 0 if end is None else sequences.distance(sequence, start, end)
-            if count and used < self._counts[at] and not self._plan.sets_sequences:
-                taken = after(sequence, start, self._counts[at])
-                unused = self._counts[at] - used
-                self._counts[at] = used
+            if count and used < self._counts[position] and not self._plan.sets_sequences:
+                taken = after(sequence, start, self._counts[position])
+                unused = self._counts[position] - used
+                self._counts[position] = used
                 await self._source.give_back(sequence, taken, unused)
 
     async def store_setval(self, ends: list[SequenceState | None]) -> None:
@@ -340,16 +409,24 @@ class SequenceRanges:
                 await self._source.set(sequence, end, seen, self._deadline, self._lock_timeout_ms)
 
     def _changed(self, ends: list[SequenceState | None]) -> list[tuple[int, TableDef, SequenceState]]:
-        pairs = enumerate(zip(self._plan.sequences, ends, strict=False))
-        return [(at, sequence, end) for at, ((sequence, count), end) in pairs if count and end and not self._is_dry]
+        """Returns (position, sequence, end state) for each sequence that the run may have changed.
 
-    async def _take(self, at: int, count: int) -> None:
+        A dry run changes none.
+        """
+        pairs = enumerate(zip(self._plan.sequences, ends, strict=False))
+        return [
+            (position, sequence, end)
+            for position, ((sequence, count), end) in pairs
+            if count and end and not self._is_dry
+        ]
+
+    async def _take(self, position: int, count: int) -> None:
         """Extends a block to `count` values. It begins anew if someone else has taken the values that follow."""
-        sequence = self._plan.sequences[at][0]
-        reserved = self._counts[at]
+        sequence = self._plan.sequences[position][0]
+        reserved = self._counts[position]
         start = await self._source.take(sequence, count - reserved, self._deadline, self._lock_timeout_ms)
         if not reserved:
-            self.starts[at] = start
-        elif start != after(sequence, self.starts[at], reserved):
-            self.starts[at] = await self._source.take(sequence, count, self._deadline, self._lock_timeout_ms)
-        self._counts[at] = count
+            self.starts[position] = start
+        elif start != after(sequence, self.starts[position], reserved):
+            self.starts[position] = await self._source.take(sequence, count, self._deadline, self._lock_timeout_ms)
+        self._counts[position] = count

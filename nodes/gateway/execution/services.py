@@ -21,21 +21,25 @@ from txstore.protocol.requests import Request
 
 
 class Services(ABC):
-    """`Gateway` inherits this. It is not a Protocol, whose attributes compiled code would look up by name."""
+    """The parts of a gateway, as the code in this package sees them. `Gateway` inherits this class, and creates them.
 
-    host: GatewayHost
-    catalog: Catalog
-    attempts: AttemptRegistry
-    rpc: RpcClient
-    reads: ReadRouter
+    It is not a Protocol, whose attributes compiled code would look up by name.
+    """
+
+    host: GatewayHost  # the node
+    catalog: Catalog  # this node's view of the schema
+    attempts: AttemptRegistry  # ids, timestamps and running commits
+    rpc: RpcClient  # requests to the leaders of groups
+    reads: ReadRouter  # snapshot reads
     sequences: SequenceAllocator
-    spool: Spool
-    footprints: dict[bytes, Footprint]  # see code.py
+    spool: Spool  # large results in temporary files
+    footprints: dict[bytes, Footprint]  # what each statement with code did last time (code.py)
     large_writes: deque[bytes]  # the priorities of single attempts whose retries must run in pages
-    table_cache: TableCache
-    snapshots: SnapshotRegistry
-    statements: StatementProcessor
+    table_cache: TableCache  # this node's copies of large tables
+    snapshots: SnapshotRegistry  # the snapshots that clients use in several requests
+    statements: StatementProcessor  # planning, merging, and work in worker processes
     statistics: StatementStatistics
 
     @abstractmethod
-    def admit(self, request: Request, user: int | None = None) -> None: ...
+    def admit(self, request: Request, user: int | None = None) -> None:
+        """Raises a StoreError if the request is malformed or too large, or the user or the node is at its limit."""

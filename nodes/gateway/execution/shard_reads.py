@@ -1,4 +1,12 @@
-"""Carries out the read plans, writes and checks of one gathered statement or schema change."""
+"""Carries out the read plans, writes and checks of one gathered statement or schema change.
+
+A *read plan* (nodes/sql/gather/reads.py) says which fragments find some rows of one table, directly or through an
+index. `ShardReads` sends these through an access (access.py), and returns the rows as `Fetched`. They stay *packed*:
+the rows of one fragment are one value of bytes. `TableScan` and `TablePages` read a large table page by page.
+
+The catalog of this node may be outdated. So the first round also carries a *plan check*, a fragment that a shard
+refuses unless the statement's catalog entries still have the versions that it was planned with.
+"""
 
 from __future__ import annotations
 
@@ -24,28 +32,33 @@ from nodes.sql.schema import CATALOG_TABLE, NO_LAYER, Fragment, Lock, ShardRows,
 from nodes.sql.shard_map import ShardMap
 from txstore.errors import SnapshotTooOld, TooLarge
 
-CHECKED_BYTES = 32 << 10  # of keys, in one round
-ONE_ROUND_BYTES = 1 << 10  # of keys, which the event loop can compare with the rows that were found
+CHECKED_BYTES = 32 << 10  # one round checks constraints for about this many bytes of keys
+ONE_ROUND_BYTES = 1 << 10  # the event loop can compare this many bytes of keys with the rows that were found
 SHRINK_FACTOR = 8  # the factor by which a page gets fewer rows, when it had too many bytes
-FIRST_SCAN_ROWS = 2_000
-SCAN_BYTES = 4 << 20
-OUT_OF_MEMORY = "53200"
+FIRST_SCAN_ROWS = 2_000  # on each shard, in the first page of a `TableScan`
+SCAN_BYTES = 4 << 20  # the size at which its later pages aim
+OUT_OF_MEMORY = "53200"  # an SQLSTATE
 
 _decode_parts = msgspec.msgpack.Decoder(FragmentsByShard).decode
 
 
 class RowBatch(NamedTuple):
-    """Holds what one fragment found. `last` has the key of its last row, if it reads a page."""
+    """Holds what one fragment has read: the number of rows that it has `found`, and these rows `packed`.
+
+    `last` has the key of its last row, if it reads a page.
+    """
 
     shard: str
-    found: int
+    row_count: int
     packed: bytes
     last: bytes | None
 
 
 class Fetched(NamedTuple):
-    """Holds the rows of a read plan. It `is_truncated` if a limit has left some out. `untruncated` has what the shards
-    sent, if that was more."""
+    """Holds the rows of a read plan.
+
+    It `is_truncated` if a limit has left some out. `untruncated` has what the shards sent, if that was more.
+    """
 
     batches: list[RowBatch]
     is_truncated: bool = False
@@ -53,26 +66,31 @@ class Fetched(NamedTuple):
 
     @property
     def packed(self) -> PackedRows:
-        return [batch.packed for batch in self.batches if batch.found]
+        return [batch.packed for batch in self.batches if batch.row_count]
 
     @property
     def size(self) -> int:
+        """Returns the bytes of all rows."""
         return sum([len(batch.packed) for batch in self.batches])
 
     def resume_keys(self, table: TableDef, limit: int) -> dict[str, list[Any]]:
-        """Returns the key after which each shard that may have more rows continues."""
-        lasts = [(batch.shard, batch.last) for batch in self.batches if batch.last is not None and batch.found >= limit]
+        """Maps each shard that has filled its `limit`, and so may have more rows, to the key of its last row."""
+        lasts = [(batch.shard, batch.last) for batch in self.batches if batch.last is not None and batch.row_count >= limit]
         return {shard: list(rows.key_of(table, rows.unpack(table, [last])[0])) for shard, last in lasts}
 
 
 class TablePages:
-    """Tracks a walk through a table in pages of `rows` rows on each shard. After a page with too many bytes they have
-    fewer, down to one row of one shard, which always fits. Then they grow back."""
+    """Tracks a walk through a table in pages of `rows` rows on each shard.
+
+    After a page with too many bytes they have fewer, down to one row of one shard, which always fits. Then they grow
+    back. `is_first_try` is True until a page was read or has failed.
+    """
 
     def __init__(self, table: TableDef, shards: Iterable[int], max_rows: int) -> None:
         self.rows = self._max_rows = max_rows
         self.is_first_try = True
         self._table = table
+        # This maps each unfinished shard to the last key that was read there, or to [] at its start.
         self._remaining: dict[str, list[Any]] = {f"s{shard}": [] for shard in shards}
 
     @property
@@ -81,12 +99,13 @@ class TablePages:
         return self._remaining if self.rows > 1 or self.is_first_try else dict(islice(self._remaining.items(), 1))
 
     def remaining_after(self, page: Fetched) -> dict[str, list[Any]]:
+        """Returns the shards that are still unfinished after this page, each with its last key."""
         current = self.after
-        return {shard: key for shard, key in self._remaining.items() if shard not in current} | page.resume_keys(
-            self._table, self.rows
-        )
+        not_asked = {shard: key for shard, key in self._remaining.items() if shard not in current}
+        return not_asked | page.resume_keys(self._table, self.rows)
 
     def advance(self, page: Fetched) -> None:
+        """Moves past a page that was read, and lets the next one grow."""
         self._remaining = self.remaining_after(page)
         self.rows = min(2 * self.rows, self._max_rows)
         self.is_first_try = False
@@ -94,10 +113,10 @@ class TablePages:
     def follow_splits(self, shards: ShardMap) -> None:
         """Lets the children of each shard that has split continue after its last key."""
         remaining = self._remaining.items()
-        self._remaining = {f"s{each}": key for name, key in remaining for each in shards.live_within(int(name[1:]))}
+        self._remaining = {f"s{child}": key for name, key in remaining for child in shards.live_within(int(name[1:]))}
 
     def shrink(self, error: TooLarge) -> None:
-        """Raises the error if a smaller page cannot help."""
+        """Makes the next try smaller after this error. Raises the error if a smaller page cannot help."""
         if (self.rows == 1 and not self.is_first_try) or error.info.sqlstate not in (TooLarge.sqlstate, OUT_OF_MEMORY):
             raise error
         self.rows = max(1, self.rows // SHRINK_FACTOR)
@@ -106,8 +125,10 @@ class TablePages:
 
 class ShardReads:
     """Runs the rounds of one statement, and has a shard check the (id, version) pairs that it relies on.
+
     `log`, if it is a list, collects (read plan, batches, microseconds) for EXPLAIN. `touched` has one fragment for each
-    table id and shard, for the statistics; it is a write if there was one."""
+    table id and shard, for the statistics; it is a write if there was one.
+    """
 
     def __init__(self, statements: StatementProcessor, access: ShardAccess, user: int, deadline: int) -> None:
         self.statements = statements
@@ -116,26 +137,28 @@ class ShardReads:
         self.deadline = deadline
         self.log: list[tuple[ReadPlan, list[RowBatch], int]] | None = None
         self.searches: ShardAccess | None = None  # serves the plans that are `at_snapshot`
-        self.row_count = 0
-        self.absent: tuple[str, ...] = ()  # is checked with the entries; see `Fragment`
-        self.grants: list[tuple[str, int, int]] = []  # until a shard has confirmed them
+        self.row_count = 0  # how many rows the shards have scanned or returned
+        self.absent: tuple[str, ...] = ()  # names that no entry may have; they are part of the plan check
+        self.grants: list[tuple[str, int, int]] = []  # the entries that give the role its privileges, until confirmed
         self._written: set[int] = set()  # see `will_write`
         self.source = "the gathered rows"  # for EXPLAIN
         self.touched: dict[tuple[int, str], Fragment] = {}
-        self._rounds = access  # `check` replaces it for a while
-        self._entries: tuple[tuple[int, int], ...] = ()
-        self._unvalidated: tuple[tuple[int, int], ...] = ()
+        self._rounds = access  # runs all other rounds; `check` replaces it for a while
+        self._entries: tuple[tuple[int, int], ...] = ()  # all (id, version) pairs that it relies on
+        self._unvalidated: tuple[tuple[int, int], ...] = ()  # those that no shard has checked yet
 
     async def compute(self, work: Any) -> Any:
+        """Runs work for this statement, on the event loop or in a worker (see `StatementProcessor.compute`)."""
         return await self.statements.compute(work, self.user, self.deadline)
 
     def rely_on(self, entries: Sequence[tuple[int, int]]) -> None:
-        """Has the next round check these entries too."""
-        new = tuple([each for each in entries if each not in self._entries])
+        """Has the next round check these (id, version) pairs too."""
+        new = tuple([entry for entry in entries if entry not in self._entries])
         self._entries += new
         self._unvalidated += new
 
     def rely_on_plan(self, bound: BoundStatement) -> None:
+        """Has the next round check all that the statement was planned with."""
         self.absent = bound.absent
         if (gathered := bound.gathered) is not None:
             self.grants = gathered.grants
@@ -157,15 +180,19 @@ class ShardReads:
         self.log = None if self.log is None else []
 
     async def validate_plan(self) -> None:
-        """Makes sure that a shard has checked the plan. Raises StalePlan."""
+        """Makes sure that a shard has checked the plan, with a round of its own if necessary. Raises StalePlan."""
         if self._unvalidated:
             await self._with_plan_check({}, self.statements.any_shard())
 
     async def run(self, parts: FragmentsByShard, at_snapshot: bool = False) -> dict[str, list[ShardRows]]:
+        """Runs one round, and returns the rows of each shard's fragments. It adds the plan check if that is due.
+
+        With `at_snapshot`, the round reads the statement's snapshot instead of locking.
+        """
         for shard, fragments in parts.items():
-            for each in fragments:
-                if each.tables and (each.writes or (each.tables[0][0], shard) not in self.touched):
-                    self.touched[each.tables[0][0], shard] = each
+            for fragment in fragments:
+                if fragment.tables and (fragment.writes or (fragment.tables[0][0], shard) not in self.touched):
+                    self.touched[fragment.tables[0][0], shard] = fragment
         if self._unvalidated:
             shard = next((shard for shard in parts if shard != "s0"), "") or self.statements.any_shard()
             if not at_snapshot:
@@ -177,11 +204,12 @@ class ShardReads:
         return await self._round(access, parts)
 
     async def _with_plan_check(self, parts: FragmentsByShard, shard: str) -> dict[str, list[ShardRows]]:
+        """Runs a round with the plan check as the first fragment of `shard`. The check's empty answer is left out."""
         check = plan_check(self._unvalidated, self.absent)
         check.locks += [Lock(table, b"", "IX") for table in sorted(self._written)]
         self._unvalidated = ()
-        found = await self._round(self._rounds, {**parts, shard: [check, *parts.get(shard, [])]})
-        return {**found, shard: found[shard][1:]}
+        answers = await self._round(self._rounds, {**parts, shard: [check, *parts.get(shard, [])]})
+        return {**answers, shard: answers[shard][1:]}
 
     async def _round(self, access: ShardAccess, parts: FragmentsByShard) -> dict[str, list[ShardRows]]:
         answers = await access.run(with_grants(parts, self.grants), self.deadline)
@@ -190,31 +218,43 @@ class ShardReads:
         return {shard: decoded(encoded) for shard, encoded in answers.items()}
 
     async def write(self, steps: list[msgspec.Raw]) -> None:
+        """Runs the encoded steps of an evaluation, one after the other."""
         for step in steps:
             await self.run(_decode_parts(step))
 
     async def fetch(self, plans: Sequence[ReadPlan], may_scan: bool = True) -> list[Fetched]:
-        """Returns the rows of each read plan. If an index is of no use, it scans the table or raises IndexUnusable."""
+        """Returns the rows of each read plan. One with an index takes a second round, for the rows that its entries
+        name.
+
+        If an index is of no use, it scans the table if it `may_scan`, and raises IndexUnusable otherwise.
+        """
         try:
-            found = await self._read(plans)
-            next_plans = {at: await self._after_index(each, found[at]) for at, each in enumerate(plans) if each.index}
+            results = await self._read(plans)
+            next_plans = {
+                number: await self._after_index(original, results[number])
+                for number, original in enumerate(plans)
+                if original.index
+            }
         except SnapshotTooOld:  # an index may be younger than the snapshot
-            if all(each.fallback is None for each in plans):
+            if all(original.fallback is None for original in plans):
                 raise
-            found = [Fetched([])] * len(plans)
-            next_plans = {at: each.fallback or each for at, each in enumerate(plans)}
-        if not may_scan and any(plan is plans[at].fallback for at, plan in next_plans.items()):
+            results = [Fetched([])] * len(plans)
+            next_plans = {number: original.fallback or original for number, original in enumerate(plans)}
+        if not may_scan and any(plan is plans[number].fallback for number, plan in next_plans.items()):
             raise IndexUnusable
-        for (at, plan), fetched in zip(next_plans.items(), await self._read(list(next_plans.values())), strict=True):
-            found[at] = (
-                fetched
-                if plan is plans[at].fallback
-                else Fetched(fetched.batches, fetched.is_truncated or found[at].is_truncated)
-            )
-        return found
+        for (number, plan), fetched in zip(
+            next_plans.items(), await self._read(list(next_plans.values())), strict=True
+        ):
+            if plan is plans[number].fallback:
+                results[number] = fetched
+            else:  # rows are also missing if a limit has cut the index entries
+                results[number] = Fetched(fetched.batches, fetched.is_truncated or results[number].is_truncated)
+        return results
 
     async def _after_index(self, plan: ReadPlan, entries: Fetched) -> ReadPlan:
-        """Returns the read plan of the rows to which the entries point."""
+        """Returns the read plan of the rows to which the index entries point, or the plan's fallback if they are too
+        many.
+        """
         assert plan.index is not None, "the reading has read an index"
         if entries.is_truncated and plan.limit > reads.MAX_ENTRIES and plan.fallback is not None:
             return plan.fallback
@@ -222,7 +262,10 @@ class ShardReads:
         return ReadPlan(plan.context, plan.table, parts, "by key")
 
     async def _read(self, plans: Sequence[ReadPlan]) -> list[Fetched]:
-        """SKIP LOCKED peeks at the latest rows beside searches of the snapshot, which takes a round of its own."""
+        """Runs the fragments of the read plans, in one round if possible.
+
+        SKIP LOCKED peeks at the latest rows beside searches of the snapshot, which takes a round of its own.
+        """
         searches = [plan for plan in plans if plan.context.at_snapshot]
         if len(searches) in (0, len(plans)):
             return await self._read_together(plans, bool(searches))
@@ -231,34 +274,39 @@ class ShardReads:
         return [next(searched if plan.context.at_snapshot else latest) for plan in plans]
 
     async def _read_together(self, plans: Sequence[ReadPlan], at_snapshot: bool) -> list[Fetched]:
+        """Runs the fragments of all read plans in one round, and gives each plan its rows.
+
+        Raises an overflow if they are too many.
+        """
         parts = reads.together([plan.parts for plan in plans])
         begun = self.statements.clock_us()
         try:
-            answers = {
-                shard: iter(each) for shard, each in (await self.run(parts, at_snapshot) if parts else {}).items()
-            }
+            by_shard = await self.run(parts, at_snapshot) if parts else {}
+            answers = {shard: iter(responses) for shard, responses in by_shard.items()}
         except TooLarge as error:
             is_size = error.info.sqlstate in (TooLarge.sqlstate, OUT_OF_MEMORY)
-            raise (too_many_rows([each.table for each in plans]) if is_size else error) from None
-        found = []
+            raise (too_many_rows([read_plan.table for read_plan in plans]) if is_size else error) from None
+        results = []
         for plan in plans:
+            # Each shard answers in the order of the plans. A response's row has the count, the rows and the last key.
             answered = [(shard, next(answers[shard])) for shard, part in plan.parts.items() for _ in part]
             batches = [RowBatch(shard, *row[:3]) for shard, response in answered for row in response.rows]
-            counts = [batch.found for batch in batches]
+            counts = [batch.row_count for batch in batches]
             self.row_count += max(sum(counts), sum([response.scanned for _, response in answered]))
+            # A fragment without a limit stops after `max_rows` + 1 rows, so it may have left some out.
             if not plan.limit and 0 < plan.context.max_rows < max(counts, default=0):
                 raise too_many_rows([plan.table])
             if self.log is not None:
                 self.log.append((plan, batches, self.statements.clock_us() - begun))
-            found.append(await self._truncate(plan, batches))
-        return found
+            results.append(await self._truncate(plan, batches))
+        return results
 
     async def _truncate(self, plan: ReadPlan, batches: list[RowBatch]) -> Fetched:
         """Keeps only the rows that certainly come first, if the shards have sent their first ones in some order."""
-        counts = [batch.found for batch in batches]
+        counts = [batch.row_count for batch in batches]
         counts = [sum(counts)] if plan.context.peeks else counts
         fetched = Fetched(batches, any(0 < plan.limit <= count for count in counts))
-        if not plan.order or not (fetched.is_truncated or 0 < plan.limit < sum(batch.found for batch in batches)):
+        if not plan.order or not (fetched.is_truncated or 0 < plan.limit < sum(batch.row_count for batch in batches)):
             return fetched
         cut = TakeTopN(plan.index or plan.table, fetched.packed, plan.order, plan.is_full_order, plan.limit)
         return Fetched(
@@ -276,7 +324,8 @@ class ShardReads:
             self._rounds = self.access
 
     async def _check(self, checks: Sequence[ConstraintCheck]) -> None:
-        pending = [self._routed(each) for each in checks]
+        """Runs the checks to their end. Each asks for rows in several steps, and one round reads for many checks."""
+        pending = [self._routed(given) for given in checks]
         while pending:
             steps = []
             size = 0
@@ -284,29 +333,35 @@ class ShardReads:
                 size += len(pending[-1].keys)
                 steps += [step] if (step := await self.compute(pending.pop())) is not None else []
             for (check, _), fetched in zip(steps, await self.fetch([plan for _, plan in steps]), strict=True):
-                pending.append(msgspec.structs.replace(check, found=fetched.packed))
+                pending.append(msgspec.structs.replace(check, read_rows=fetched.packed))
                 if check.is_exclusion:
                     await self._check_exclusion(pending.pop())
 
     def _routed(self, check: ConstraintCheck) -> ConstraintCheck:
-        """A shard may have split since the check was deferred."""
+        """Returns the check with the current map of the shards, because one may have split since the check was
+        deferred.
+        """
         if check.context.shards == self.statements.shards:
             return check
         context = msgspec.structs.replace(check.context, shards=self.statements.shards)
         return msgspec.structs.replace(check, context=context)
 
     async def _check_exclusion(self, check: ConstraintCheck) -> None:
+        """Has PostgreSQL compare the rows that the check of an exclusion constraint has found."""
         catalog = self.access.catalog if isinstance(self.access, LockingAccess) else None
-        if check.found and not await self.compute(CheckExclusion(check, catalog.layer if catalog else NO_LAYER)):
+        if check.read_rows and not await self.compute(CheckExclusion(check, catalog.layer if catalog else NO_LAYER)):
             raise table_changed()
 
     async def pass_in_one_round(self, checks: Sequence[ConstraintCheck]) -> bool:
-        """Returns whether one round has shown that all checks hold. It reads nothing if they are likely to need more.
-        After that round it waits for no worker. It may raise a StoreError."""
-        is_large = sum([len(each.keys) for each in checks]) > ONE_ROUND_BYTES
-        if is_large or any(each.reason != NEW_CHILDREN for each in checks):
+        """Returns whether one round has shown that all checks hold.
+
+        It reads nothing if they are likely to need more. After that round it waits for no worker. It may raise a
+        StoreError.
+        """
+        is_large = sum([len(given.keys) for given in checks]) > ONE_ROUND_BYTES
+        if is_large or any(given.reason != NEW_CHILDREN for given in checks):
             return False
-        steps = [step for step in [await self.compute(self._routed(each)) for each in checks] if step is not None]
+        steps = [step for step in [await self.compute(self._routed(given)) for given in checks] if step is not None]
         if any(plan.index is not None or not all(map(may_run_inline, plan.parts.values())) for _, plan in steps):
             return False
         for (check, _), fetched in zip(steps, await self.fetch([plan for _, plan in steps]), strict=True):
@@ -329,8 +384,10 @@ class TableScan:
         return not self._pages.after
 
     async def next_page(self) -> Fetched:
+        """Reads the next page, with fewer rows if it is too large. Call it until the scan `is_done`."""
         pages = self._pages
         while True:
+            # Only the first try may use an index.
             stored = self._read.stored if pages.is_first_try else IndexedTable(self._read.stored.table)
             context = msgspec.structs.replace(self._read.context, shards=self._reads.statements.shards)
             pages.follow_splits(context.shards)
@@ -351,17 +408,24 @@ class TableScan:
 
 
 class IndexUnusable(Exception):
-    """An index finds too many rows, or is younger than the snapshot."""
+    """Signals that the shards should run the statement themselves, because its index finds too many rows, or is younger
+    than the snapshot.
+    """
 
 
 def plan_check(entries: Sequence[tuple[int, int]], absent: tuple[str, ...] = ()) -> Fragment:
-    """Returns a fragment that a shard refuses unless the entries with these ids have these versions."""
+    """Returns a fragment that a shard refuses unless the entries with these ids have these versions, and no entry has
+    one of the `absent` names.
+    """
     locks = [Lock(id, b"", "IS") for id, _ in entries]
     return Fragment(0, "", [], [], locks, writes=False, point=True, dependencies=tuple(entries), absent=absent)
 
 
 def with_grants(parts: FragmentsByShard, grants: list[tuple[str, int, int]]) -> FragmentsByShard:
-    """Has every shard confirm them, because the error of any one could show a value."""
+    """Returns the parts with the `grants` on each shard's first fragment.
+
+    Every shard must confirm them, because the error of any one could show a value.
+    """
     if not grants:
         return parts
     firsts = {shard: msgspec.structs.replace(part[0], grants=grants) for shard, part in parts.items() if part}
@@ -369,5 +433,6 @@ def with_grants(parts: FragmentsByShard, grants: list[tuple[str, int, int]]) -> 
 
 
 def too_many_rows(tables: list[TableDef]) -> TooLarge:
+    """Returns the overflow error, after which a statement may try pages or temporary files."""
     names = ", ".join(dict.fromkeys(table.local_name for table in tables))
     return overflow(f"this step needs too many rows of {names} at once; nothing happened. Split the statement")

@@ -49,9 +49,9 @@ from txstore.protocol.requests import Results, Statement
 
 MAX_PARAMETERS = 2_000  # the loop binds this many parameters per request; measured: 2 ms
 MAX_CHARACTERS = 50_000  # the same for the texts, whose constants also have to be bound
-MAX_COMPUTED = 8 << 10  # the size of a gathered statement's step that the loop runs itself; measured: 2 ms
+MAX_COMPUTED = 8 << 10  # the loop runs work below this `size` itself; measured: 2 ms
 MAX_MERGED_BYTES = 32 << 10  # the loop merges this many bytes of rows; measured: 2 ms
-TIME_BUDGET_MS = 5.0  # the time budget of SQL functions on the loop
+TIME_BUDGET_MS = 5.0  # the time that SQL functions get on the loop, before the work moves to a worker
 
 _encode = msgpack.Encoder().encode
 _decode_plan = msgpack.Decoder(Plan).decode
@@ -62,7 +62,11 @@ Rows = Mapping[str, list[ShardRows] | Raw]
 
 
 class StatementProcessor:
-    """Deadlines are ticks. The coroutines raise the StoreError that the client should get."""
+    """Plans statements and merges their rows, and decides whether such work runs on the event loop or in a worker.
+
+    `plans` is the node's cache of plans. Deadlines are ticks. The coroutines raise the StoreError that the client
+    should get.
+    """
 
     def __init__(
         self,
@@ -82,7 +86,7 @@ class StatementProcessor:
         self._reads = reads
         self._attempts = attempts
         self._deadlines = deadlines
-        self._seeds = 0
+        self._seeds = 0  # counts the calls of `seed`
 
     async def plan(
         self,
@@ -94,29 +98,41 @@ class StatementProcessor:
         private: PrivateCatalog | None = None,
         reads_latest: bool = False,
     ) -> list[BoundStatement]:
-        """Returns the statements bound to their parameters. With `catalog_ts`, it uses the catalog as of then. A
-        transaction that has changed the schema passes its `private` one. If the caller `reads_latest` rows, their
-        shards can confirm the role's privileges. Otherwise that takes a round to `s0`."""
+        """Returns the statements planned, and bound to their parameters. `now_us` is the time that now() shows.
+
+        With `catalog_ts`, it uses the catalog as of that timestamp; 0 means today's. A transaction that has changed the
+        schema passes its `private` one. If the caller `reads_latest` rows, their shards can confirm the role's
+        privileges. Otherwise that takes a round to `s0`.
+        """
         level = self._access_level(statements, user)
         if level is None:  # a newer catalog may know the role
             await self._refresh_roles(statements, user, deadline)
-        is_current = level is None
+        is_current = level is None  # whether the catalog has caught up with `s0` during this call
         statements = await self._completed(statements, deadline)
         while True:
-            found = None if catalog_ts else self._bind_inline(statements, now_us, private)
-            if found is None and (is_current or level != GRANTED):
-                found = await self._plan_in_worker(statements, now_us, user, deadline, catalog_ts, private)
-            if found is not None and found.error is not None and LONG_KEY in found.error.detail:
-                sql = statements[found.error.statement].sql
-                statements = [replace(each, in_pages=True) if each.sql == sql else each for each in statements]
-            elif found is not None and (is_current or _leave_to_shards(found, level, reads_latest and private is None)):
-                return self._permitted(statements, found, user)
+            prepared = None if catalog_ts else self._bind_inline(statements, now_us, private)
+            # A role that relies on grants gets a new plan only from a current catalog.
+            if prepared is None and (is_current or level != GRANTED):
+                prepared = await self._plan_in_worker(statements, now_us, user, deadline, catalog_ts, private)
+            if prepared is not None and prepared.error is not None and LONG_KEY in prepared.error.detail:
+                # Only PostgreSQL can validate a long key, so all statements with this text are gathered.
+                sql = statements[prepared.error.statement].sql
+                statements = [
+                    replace(statement, in_pages=True) if statement.sql == sql else statement for statement in statements
+                ]
+            elif prepared is not None and (
+                is_current or _leave_to_shards(prepared, level, reads_latest and private is None)
+            ):
+                return self._permitted(statements, prepared, user)
             else:
                 await self._refresh_roles(statements, user, deadline)
                 is_current = True
 
     async def _completed(self, statements: list[Statement], deadline: int) -> list[Statement]:
-        """Learns of the shards that they name, and appends the timestamp that they ask for."""
+        """Returns the statements with the timestamp appended that they ask for.
+
+        It also learns of the shards that their pages name.
+        """
         needs_timestamp = False
         for statement in statements:
             needs_timestamp |= statement.appends_timestamp
@@ -125,28 +141,39 @@ class StatementProcessor:
         if not needs_timestamp:
             return statements
         await self._attempts.fetch_timestamp(deadline)
-        return [_with_time(each, self._attempts.newest_ts) for each in statements]
+        return [_with_time(original, self._attempts.newest_ts) for original in statements]
 
-    def _permitted(self, statements: list[Statement], found: PreparedRequest, user: int) -> list[BoundStatement]:
-        if found.error is not None:
-            if DENIED_WRITE in found.error.detail and applications.WRITE in statements[found.error.statement].lacks:
+    def _permitted(self, statements: list[Statement], prepared: PreparedRequest, user: int) -> list[BoundStatement]:
+        """Returns the bound statements.
+
+        Raises the error of their planning, or that of a missing right or a reserved table.
+        """
+        if prepared.error is not None:
+            if (
+                DENIED_WRITE in prepared.error.detail
+                and applications.WRITE in statements[prepared.error.statement].lacks
+            ):
                 raise missing_right(applications.WRITE)
-            raise StoreError.of(found.error)
-        for at, bound in enumerate(found.bounds):
+            raise StoreError.of(prepared.error)
+        for number, bound in enumerate(prepared.bounds):
             check_reserved_table(bound.reserved_table, user)
-            if statements[at].lacks:
-                _check_rights(bound, statements[at].lacks)
+            if statements[number].lacks:
+                _check_rights(bound, statements[number].lacks)
             if bound.reads_only and len(bound.fragments) == 1:
                 self._spread(bound)
-        return found.bounds
+        return prepared.bounds
 
     def _spread(self, bound: BoundStatement) -> None:
-        """A SELECT without a table, such as a pool's `SELECT 1`, is bound to the first shard. Any other will do."""
+        """Moves a SELECT without a table, such as a pool's `SELECT 1`, to this gateway's `any_shard`.
+
+        It is bound to the first shard, but any other will do.
+        """
         ((shard, fragment),) = bound.fragments.items()
         if shard and not fragment.tables:
             bound.fragments = {ids.group_code(self.any_shard()): fragment}
 
     def _access_level(self, statements: list[Statement], user: int) -> int | None:
+        """Assigns the statements' roles. Returns their lowest access level (authorizer.py), or None on an error."""
         try:
             return self.authorizer.assign_roles(statements, user)
         except StoreError:
@@ -169,7 +196,10 @@ class StatementProcessor:
         return attempts.newest_ts
 
     async def compute(self, work: Any, user: int, deadline: int) -> Any:
-        """Runs work on the event loop if it has a small `size`, and in a worker process otherwise."""
+        """Runs work on the event loop if it has a small `size`, and in a worker process otherwise. Returns its result.
+
+        Work that exceeds its time budget on the loop starts over in a worker.
+        """
         if getattr(work, "size", MAX_COMPUTED) < MAX_COMPUTED:
             try:
                 with LOOP_BUDGET.limited_to(TIME_BUDGET_MS):
@@ -192,7 +222,7 @@ class StatementProcessor:
         return f"s{live[(self._host.node - 1) % len(live)]}"
 
     def guess_shard(self, statement: Statement, user: int) -> int:
-        """Works like `only_shard`, if the statement's plan is known."""
+        """Works like `only_shard` for a statement that is not planned yet. Returns 0 unless its plan is cached."""
         statements = [replace(statement)]
         prepared = None if self._access_level(statements, user) is None else self._bind_inline(statements, 0, None)
         return self.only_shard(prepared.bounds[0]) if prepared is not None and prepared.bounds else 0
@@ -214,6 +244,7 @@ class StatementProcessor:
         """Returns 14 bytes that no other call returns, and that rise with the time."""
         host = self._host
         self._seeds = self._seeds + 1
+        # The first two bytes of the time are always zero.
         return struct.pack(">QHHI", host.clock_ms(), host.node, host.boot & 0xFFFF, self._seeds & 0xFFFFFFFF)[2:]
 
     async def catch_up(self, version: int, deadline: int) -> None:
@@ -227,12 +258,12 @@ class StatementProcessor:
             await self.refresh_catalog(deadline)
 
     async def merge(self, bounds: list[BoundStatement], rows: Rows, user: int, deadline: int) -> Results:
-        """Returns one result for each statement."""
+        """Merges the shards' rows into one result for each statement, and sets each statement's `row_count`."""
         results = _merge_inline(bounds, rows)
         if results is None:
-            if not any(each.merge.sql for each in bounds) and sum(map(_bytes_of, rows.values())) > 2 * MAX_BYTES:
+            if not any(bound.merge.sql for bound in bounds) and sum(map(_bytes_of, rows.values())) > 2 * MAX_BYTES:
                 raise results_too_large()  # this saves the event loop from copying them for a worker
-            encoded = {shard: each if isinstance(each, Raw) else Raw(_encode(each)) for shard, each in rows.items()}
+            encoded = {shard: part if isinstance(part, Raw) else Raw(_encode(part)) for shard, part in rows.items()}
             results, counts = await self.in_worker(MergeRows(bounds, encoded), user, deadline)
         else:
             counts = [result.row_count for result in results]
@@ -241,12 +272,13 @@ class StatementProcessor:
         return results
 
     def refresh_catalog(self, deadline: int) -> Future[None]:
-        """Ends when this node's catalog has everything that was committed before the call."""
+        """Returns a future that ends when this node's catalog has everything that was committed before the call."""
         refreshed: Future[None] = Future()
         self._rpc.refresh_catalog(deadline, refreshed.resolve)
         return refreshed
 
     def in_worker(self, work: Work, user: int, deadline: int) -> Future[Any]:
+        """Starts `work` in a worker process, and returns the future of its result. Cancelling that stops the work."""
         done: Future[Any] = Future()
         done.cancellers.append(self._host.work(work, user, deadline, done.resolve))
         return done
@@ -260,19 +292,22 @@ class StatementProcessor:
         catalog_ts: int,
         private: PrivateCatalog | None,
     ) -> PreparedRequest:
+        """Has a worker plan and bind the statements, and caches the plans and templates that it returns."""
         work = PlanStatements(statements, self._host.shards, now_us, catalog_ts)
         plans, catalog = self._plans_for(private)
         if private is not None:
             work.layer = private.layer
         if not catalog_ts and _characters(statements) <= MAX_CHARACTERS:
-            work.templates = [at for at, each in enumerate(statements) if plans.wants_template(each, catalog)]
-        found: PreparedRequest = await self.in_worker(work, user, deadline)
-        found.unpack()
-        for number, plan in found.plans.items():
+            work.templates = [
+                position for position, statement in enumerate(statements) if plans.wants_template(statement, catalog)
+            ]
+        prepared: PreparedRequest = await self.in_worker(work, user, deadline)
+        prepared.unpack()
+        for number, plan in prepared.plans.items():
             plans.put(key_of(statements[number]), Binder(_decode_plan(plan)), len(plan))
-        for number, plan in found.templates.items():
+        for number, plan in prepared.templates.items():
             plans.put_template(statements[number], Binder(_decode_plan(plan)), len(plan))
-        return found
+        return prepared
 
     def _plans_for(self, private: PrivateCatalog | None) -> tuple[PlanCache, CatalogLookup]:
         if private is None:
@@ -282,7 +317,10 @@ class StatementProcessor:
     def _bind_inline(
         self, statements: Sequence[Statement], now_us: int, private: PrivateCatalog | None
     ) -> PreparedRequest | None:
-        """Returns None if a plan is missing, or if binding takes too long for the event loop."""
+        """Binds the statements on the event loop.
+
+        Returns None if a plan is missing, or if binding takes too long for the loop.
+        """
         if _characters(statements) > MAX_CHARACTERS:
             return None
         try:
@@ -294,13 +332,17 @@ class StatementProcessor:
     def _bind_cached(
         self, statements: list[Statement], now_us: int, private: PrivateCatalog | None
     ) -> PreparedRequest | None:
+        """Binds the statements to their cached plans or templates.
+
+        Returns None if one has none, or has too many values.
+        """
         plans, catalog = self._plans_for(private)
         binders: list[Binder] = []
         parameters = 0
         for number, statement in enumerate(statements):
             binder = plans.get(key_of(statement), catalog)
-            if binder is None and (found := plans.get_template(statement, catalog)) is not None:
-                statement, binder = found
+            if binder is None and (template := plans.get_template(statement, catalog)) is not None:
+                statement, binder = template
                 statements[number] = statement
             if binder is None or has_long_values(statement):
                 return None
@@ -311,11 +353,14 @@ class StatementProcessor:
         return prepare(statements, binders.__getitem__, self._host.shards, now_us)
 
 
-def _leave_to_shards(found: PreparedRequest, level: int | None, may_check_grants: bool) -> bool:
-    """Has the shards check all that the plans rely on. Returns False if only `s0` can tell that they are current."""
-    if found.error is not None:
-        return not found.may_be_stale
-    for bound in found.bounds:
+def _leave_to_shards(prepared: PreparedRequest, level: int | None, may_check_grants: bool) -> bool:
+    """Has the shards check all that the plans rely on. Returns False if only `s0` can tell that they are current.
+
+    For an error, it returns whether that stands even with a newer catalog.
+    """
+    if prepared.error is not None:
+        return not prepared.may_be_stale
+    for bound in prepared.bounds:
         needs_grants = must_check_grants(level, bound)
         if bound.catalog >= 0 or (needs_grants and not (may_check_grants and bound.grants)):
             return False
@@ -330,24 +375,24 @@ def must_check_grants(level: int | None, bound: BoundStatement) -> bool:
 
 
 def _characters(statements: Sequence[Statement]) -> int:
-    return sum([len(each.sql) for each in statements])
+    return sum([len(statement.sql) for statement in statements])
 
 
 def _elements(statement: Statement, binder: Binder) -> int:
     """Estimates the number of values within arrays and JSON. Binding does not look into JSON that comes as text."""
     params = statement.params
     if statement.as_text and not isinstance(params, dict):
-        params = [each for each, type in zip(params, binder.plan.parameters, strict=False) if type.endswith("[]")]
+        params = [value for value, type in zip(params, binder.plan.parameters, strict=False) if type.endswith("[]")]
     return len(_encode(params)) // 4
 
 
 def _merge_inline(bounds: list[BoundStatement], rows: Rows) -> Results | None:
-    """Returns None if merging takes too long for the event loop."""
+    """Merges the rows on the event loop. Returns None if they are too many, or if that takes too long."""
     if sum(map(_bytes_of, rows.values())) > MAX_MERGED_BYTES:
         return None
     try:
         with LOOP_BUDGET.limited_to(TIME_BUDGET_MS):
-            return results_of(bounds, {shard: decoded(each) for shard, each in rows.items()})
+            return results_of(bounds, {shard: decoded(part) for shard, part in rows.items()})
     except BudgetExceeded:
         return None
 
@@ -370,6 +415,7 @@ def _bytes_of(rows: list[ShardRows] | Raw) -> int:
 
 
 def decoded(rows: list[ShardRows] | Raw) -> list[ShardRows]:
+    """Returns one shard's answer as the rows of each fragment, whether or not it is still encoded."""
     return decode_rows(rows) if isinstance(rows, Raw) else rows
 
 
@@ -387,6 +433,12 @@ def _with_time(statement: Statement, ts: int) -> Statement:
 
 
 def _check_rights(bound: BoundStatement, lacks: tuple[str, ...]) -> None:
-    needed = applications.SCHEMA if bound.kind == DDL else applications.READ if bound.reads_only else applications.WRITE
+    """Raises Forbidden if the statement needs a right that the application `lacks`."""
+    if bound.kind == DDL:
+        needed = applications.SCHEMA
+    elif bound.reads_only:
+        needed = applications.READ
+    else:
+        needed = applications.WRITE
     if needed in lacks:
         raise missing_right(needed)

@@ -1,5 +1,9 @@
 """Decides which tables this node keeps copies of, and feeds these copies (docs/architecture/8-sql.md).
 
+The copies are in the embedded PostgreSQL (nodes/postgres/execution/table_cache.py), so that a large SELECT need not
+move all its rows each time. A read is *large* if the shards scan at least `table_cache_rows` rows for it, or if it
+overflows memory.
+
 A table is copied in the background after its second large read. A SELECT whose text has been a large read then reads
 only the changes up to its snapshot. No statement waits for a copy to be made, and none fails because one is lost.
 TiDB's TiFlash is the model.
@@ -35,17 +39,22 @@ from txstore.protocol.feed import MAX_PAGE_CHANGES
 MIN_LARGE_READS = 2
 MAX_TABLES = 200
 MAX_TEXTS = 2_000
-MAX_ROUNDS = 10  # in which copies try to reach a snapshot
+MAX_ROUNDS = 10  # the copies get this many rounds of changes to reach a snapshot
 IDLE_TICKS = 3_600_000 // TICK_MS  # an unused copy is evicted after this time, and a failed one may be tried again
-REFRESH_TICKS = 30_000 // TICK_MS
+REFRESH_TICKS = 30_000 // TICK_MS  # how often the copies are maintained in the background
 STEP_TICKS = 600_000 // TICK_MS  # the timeout of each step in the background
 
 log = logging.getLogger("txstore.node")
-_decode_counts = msgspec.msgpack.Decoder(list[tuple[msgspec.Raw, int, int]]).decode  # of ShardRows
+# This decodes each ShardRows as (rows, row_count, scanned), and leaves the rows encoded.
+_decode_counts = msgspec.msgpack.Decoder(list[tuple[msgspec.Raw, int, int]]).decode
 
 
 class TableCopy:
-    """`ts` is a timestamp that the copy has reached, or 0 if there is none. Its work is charged to `user`."""
+    """The gateway's record of one version of a table that it has copied, or may copy.
+
+    `ts` is a timestamp that the copy has reached, or 0 if there is no copy. Its work is charged to `user`. `used_at` is
+    the tick of its last use, and `blocked_until` the tick before which a failed copy is not tried again.
+    """
 
     def __init__(self, table: TableDef, user: int) -> None:
         self.table = table
@@ -53,10 +62,13 @@ class TableCopy:
         self.ts = self.large_reads = self.used_at = self.blocked_until = 0
 
     def reset(self) -> None:
+        """Notes that there is no copy. It takes new large reads to make one."""
         self.ts = self.large_reads = 0
 
 
 class TableCache:
+    """Counts large reads, makes and refreshes the copies of their tables, and runs SELECTs on these."""
+
     def __init__(
         self,
         host: GatewayHost,
@@ -72,12 +84,14 @@ class TableCache:
         self._copies: dict[tuple[int, int], TableCopy] = {}  # by id and version
         self._texts: dict[int, None] = {}  # the hashes of the texts of large reads, oldest first
         self._snapshots = snapshots
-        self._due_at = 0
-        self._is_busy = self._may_hold_rows = False
+        self._due_at = 0  # the tick of the next maintenance
+        self._is_busy = False  # the maintenance is running
+        self._may_hold_rows = False  # the embedded PostgreSQL may have copies that need cleaning
 
     # -- statements
 
     def was_large(self, text: str) -> bool:
+        """Returns whether a statement with this normalized text has lately been a large read."""
         return hash(text) in self._texts
 
     def replaces_pushdown(self, bound: BoundStatement) -> bool:
@@ -85,20 +99,21 @@ class TableCache:
         if not self._copies or not bound.fragments or bound.gathered is not None or not self.was_large(bound.text):
             return False
         tables = next(iter(bound.fragments.values())).tables
-        return any(each in self._copies and self._copies[each].ts > 0 for each in tables)
+        return any(table in self._copies and self._copies[table].ts > 0 for table in tables)
 
     def record_pushdown(self, bound: BoundStatement, rows: Rows, user: int) -> None:
         """Counts a SELECT that the shards have run as a large read if they have scanned many rows."""
         fragment = next(iter(bound.fragments.values()), None)
         if fragment is None or fragment.point or fragment.is_narrow or not fragment.tables:
             return
-        scanned = sum([_decode_counts(each)[0][2] for each in rows.values() if isinstance(each, msgspec.Raw)])
+        scanned = sum([_decode_counts(encoded)[0][2] for encoded in rows.values() if isinstance(encoded, msgspec.Raw)])
         table = self._catalog.table_of(fragment.tables[0][0])
         if table is not None and scanned >= self._host.constants.table_cache_rows:
             self.record_large_read(bound.text, [table], user)
 
     def record_large_read(self, text: str, tables: list[TableDef], user: int) -> None:
-        if any(each.id == CATALOG_TABLE or each.is_materialized_view for each in tables):
+        """Remembers the normalized text, and counts the read for each table. One that is worth a copy gets it soon."""
+        if any(table.id == CATALOG_TABLE or table.is_materialized_view for table in tables):
             return
         self._texts[hash(text)] = None
         if len(self._texts) > MAX_TEXTS:
@@ -112,35 +127,38 @@ class TableCache:
                     self._due_at = 0
 
     def copies_for(self, plan: GatherPlan) -> list[TableCopy]:
-        """Returns the copies of all its tables, or []."""
-        found = [self._copies.get((each.table.id, each.table.version)) for each in plan.tables]
-        copies = [each for each in found if each is not None and each.ts]
+        """Returns the copies of all the plan's tables, or [] if one is missing."""
+        candidates = [self._copies.get((stored.table.id, stored.table.version)) for stored in plan.tables]
+        copies = [candidate for candidate in candidates if candidate is not None and candidate.ts]
         for copy in copies:
             copy.used_at = self._host.now
-        return copies if len(copies) == len(found) else []
+        return copies if len(copies) == len(candidates) else []
 
     async def read(
         self, copies: list[TableCopy], reads: ShardReads, work: EvaluateGathered | None
     ) -> GatherResult | None:
-        """Advances the copies to the snapshot of `reads`, and runs `work` on them. Returns None if they cannot serve
-        that snapshot. Raises StalePlan or a StoreError."""
+        """Advances the copies to the snapshot of `reads`, and runs `work` on them, unless that is None.
+
+        Returns None if they cannot serve that snapshot. Raises StalePlan or a StoreError.
+        """
         snapshot = reads.access
         assert isinstance(snapshot, SnapshotAccess), "copies know nothing of locks and uncommitted writes"
         for _ in range(MAX_ROUNDS):
-            since = [each.ts for each in copies]
-            fragments = [_changes_of(each) for each in copies]
+            since = [cached.ts for cached in copies]
+            fragments = [_changes_of(cached) for cached in copies]
             parts = dict.fromkeys(self._host.shards.names, fragments)
             changes: Any = await snapshot.run(parts, reads.deadline)
-            task = ReadCache([each.table for each in copies], since, snapshot.ts, list(changes.values()), work)
+            task = ReadCache([cached.table for cached in copies], since, snapshot.ts, list(changes.values()), work)
             response: tuple[list[int], GatherResult | None] = await reads.compute(task)
-            reached, found = response
-            for at, copy in enumerate(copies):
-                if copy.ts == since[at] and not reached[at]:
+            reached, outcome = response
+            for position, copy in enumerate(copies):
+                # The worker reports 0 for a copy that is lost.
+                if copy.ts == since[position] and not reached[position]:
                     copy.reset()
                 elif copy.ts:
-                    copy.ts = max(copy.ts, reached[at])
-            if found is not None or not all(each.ts for each in copies):
-                return found
+                    copy.ts = max(copy.ts, reached[position])
+            if outcome is not None or not all(cached.ts for cached in copies):
+                return outcome
             # If they are not behind, then a statement with a later snapshot has come first.
             if min(reached) >= snapshot.ts and (work is None or not snapshot.restart()):
                 break
@@ -150,16 +168,19 @@ class TableCache:
 
     def tick(self) -> None:
         if (self._copies or self._may_hold_rows) and not self._is_busy and self._host.now >= self._due_at:
-            self._is_busy, self._due_at = True, self._host.now + REFRESH_TICKS
+            self._is_busy = True
+            self._due_at = self._host.now + REFRESH_TICKS
             Task(self._maintain(), self._on_maintained)
 
     def _on_maintained(self, error: StoreError | None) -> None:
         self._is_busy = False
 
     def _is_wanted(self, copy: TableCopy) -> bool:
+        """Returns whether the table has no copy, and should get one now."""
         return not copy.ts and copy.large_reads >= MIN_LARGE_READS and self._host.now >= copy.blocked_until
 
     async def _maintain(self) -> None:
+        """Evicts the copies that are outdated or unused, refreshes the others, and makes those that are wanted."""
         for key, copy in list(self._copies.items()):
             table = self._catalog.table(copy.table.name)
             if table is None or (table.id, table.version) != key or self._host.now > copy.used_at + IDLE_TICKS:
@@ -172,13 +193,14 @@ class TableCache:
         await self._clean()
 
     async def _clean(self) -> None:
-        ids = [each.table.id for each in self._copies.values() if each.ts]
+        """Has a worker drop all copies from the embedded PostgreSQL but those that are still in use."""
+        ids = [copy.table.id for copy in self._copies.values() if copy.ts]
         if self._may_hold_rows:
             await self._statements.compute(CleanCache(ids), 0, self._host.now + STEP_TICKS)
         self._may_hold_rows = bool(ids)
 
     async def _refresh(self, copy: TableCopy) -> None:
-        """Keeps the copy within the history of its table."""
+        """Advances a copy to the present, so that it stays within the history that the shards keep of its table."""
         snapshot = SnapshotAccess(self._router, copy.user)
         try:
             await self.read(
@@ -190,6 +212,7 @@ class TableCache:
             return  # the next pass tries again
 
     async def _build(self, copy: TableCopy) -> None:
+        """Copies a table page by page, from one snapshot."""
         host = self._host
         snapshot = SnapshotAccess(self._router, copy.user)
         reads = ShardReads(self._statements, snapshot, copy.user, 0)
@@ -209,16 +232,19 @@ class TableCache:
             copy.reset()
         except StoreError as error:
             copy.reset()
-            is_transient = error.info.retryable or error.info.sqlstate == "55P03"
+            is_transient = error.info.retryable or error.info.sqlstate == "55P03"  # lock_not_available
             copy.blocked_until = 0 if is_transient else host.now + IDLE_TICKS
             log.warning("n%d does not cache the table %s: %s", host.node, copy.table.name, error)
 
 
 def _changes_of(copy: TableCopy) -> Fragment:
-    """The lock makes the snapshot wait for the commits in flight, as in nodes/sql/feed.py."""
+    """Returns the fragment that reads a shard's changes since the copy's timestamp.
+
+    The lock makes the snapshot wait for the commits in flight, as in nodes/sql/feed.py.
+    """
     table = copy.table
-    keys = [table.columns[at].sql for at in table.primary_key]
-    columns = [each.sql for each in table.columns]
+    keys = [table.columns[position].sql for position in table.primary_key]
+    columns = [column.sql for column in table.columns]
     since = FeedScan(copy.ts, [], table.physical, keys, columns, MAX_PAGE_CHANGES, PAGE_BYTES, ALL_CHANGES, [])
     entries = [(table.id, table.version)]
     locks = [Lock(table.id, b"", "S")]

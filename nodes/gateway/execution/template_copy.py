@@ -1,6 +1,7 @@
 """Copies the rows and the sequences of a template to a database that is being created (nodes/sql/ddl/databases.py).
 
-Rows and index entries are copied as they are stored, so PostgreSQL sees none of them.
+This serves CREATE DATABASE … TEMPLATE. schema_changes.py calls it when the new database's entries are staged, and so
+still hidden. Rows and index entries are copied as they are stored, so PostgreSQL sees none of them.
 
 *Invariant*: all rows come from one snapshot, and the sequences are read after it.
 """
@@ -25,15 +26,15 @@ from nodes.sql.gather.steps import InsertRows, PlanRead
 from nodes.sql.plan import IndexedTable, Scan
 from nodes.sql.schema import INDEX, SEQUENCE, SequenceState, TableDef
 
-PROBED_TABLES = 50  # in one round
+PROBED_TABLES = 50  # one round finds out for this many tables whether they have rows
 PAGE_ROWS = 1_000  # on each shard
-# small tables share a transaction
+# Small tables share a transaction, until it has this many steps or bytes.
 TXN_STEPS = 20
 TXN_BYTES = 256 << 10
 
 
 class TemplateCopier:
-    """`commit` runs work in a transaction of its own. `run` raises a StoreError."""
+    """Makes one copy of a template. `commit(work)` runs work in a transaction of its own."""
 
     def __init__(
         self, gateway: Services, user: int, deadline: int, commit: Callable[[TxnBody], Awaitable[None]]
@@ -43,7 +44,7 @@ class TemplateCopier:
         self._snapshot = SnapshotAccess(gateway.reads, user)
         self._snapshot.mode = MULTI_ROUND
         self._reads = ShardReads(gateway.statements, self._snapshot, user, deadline)
-        self._steps: list[TxnBody] = []
+        self._steps: list[TxnBody] = []  # the writes that wait for the next transaction
         self._bytes = 0
 
     @property
@@ -51,15 +52,20 @@ class TemplateCopier:
         return ReadContext(0, self._gateway.host.shards)
 
     async def run(self, copies: list[tuple[int, int]]) -> None:
-        """`copies` is as in `DdlPlan`."""
+        """Copies the contents of each pair of (source id, target id) in `copies`. Raises a StoreError."""
         await self._gateway.statements.refresh_catalog(self._reads.deadline)
         pairs = [(self._entry(source), self._entry(target)) for source, target in copies]
         try:
             tables = [source for source, _ in pairs if source.kind != INDEX]
             filled = await across_splits(self._gateway.host, partial(self._with_rows, tables))
             for source, target in pairs:
-                if (source.depends_on[0] if source.kind == INDEX else source.name) in filled:
-                    await (self._sequence(source, target) if source.kind == SEQUENCE else self._rows(source, target))
+                table_name = source.depends_on[0] if source.kind == INDEX else source.name
+                if table_name not in filled:
+                    continue
+                if source.kind == SEQUENCE:
+                    await self._sequence(source, target)
+                else:
+                    await self._rows(source, target)
             await self._flush()
         except StalePlan:
             raise template_changed() from None
@@ -70,17 +76,19 @@ class TemplateCopier:
         return entry
 
     async def _with_rows(self, tables: list[TableDef]) -> set[str]:
-        found: set[str] = set()
-        for at in range(0, len(tables), PROBED_TABLES):
+        """Returns the names of those tables and sequences that have a row."""
+        names: set[str] = set()
+        for start in range(0, len(tables), PROBED_TABLES):
             plans = [
-                reads.find(self._context, IndexedTable(each), RowFilter(limit=1, projection=each.primary_key))
-                for each in tables[at : at + PROBED_TABLES]
+                reads.find(self._context, IndexedTable(table), RowFilter(limit=1, projection=table.primary_key))
+                for table in tables[start : start + PROBED_TABLES]
             ]
             fetched = await self._reads.fetch(plans)
-            found.update([plans[number].table.name for number in range(len(plans)) if fetched[number].packed])
-        return found
+            names.update([plans[number].table.name for number in range(len(plans)) if fetched[number].packed])
+        return names
 
     async def _rows(self, source: TableDef, target: TableDef) -> None:
+        """Copies all rows of a table, or all entries of an index."""
         scan = TableScan(self._reads, PlanRead(self._context, IndexedTable(source), Scan(0), [], []), PAGE_ROWS)
         while not scan.is_done:
             page = await across_splits(self._gateway.host, scan.next_page)
@@ -91,7 +99,10 @@ class TemplateCopier:
         await writes.write(await writes.compute(InsertRows(self._context, target, rows)))
 
     async def _sequence(self, source: TableDef, target: TableDef) -> None:
-        """Its row may be ahead of the values that it has given out."""
+        """Copies the state of a sequence.
+
+        It asks the allocator, because the row may be ahead of the values that were given out.
+        """
         state = await self._gateway.sequences.take(source, 0, self._reads.deadline, 0)
         await self._add(partial(self._set, target, state), 0)
 
@@ -100,6 +111,10 @@ class TemplateCopier:
         await access.run({sequences.shard_of(target, self._context.shards): fragments}, self._reads.deadline)
 
     async def _add(self, step: TxnBody, size: int) -> None:
+        """Queues a write of `size` bytes, and commits the queue if it is full.
+
+        It also keeps the snapshot from expiring.
+        """
         self._gateway.snapshots.hold(self._snapshot.ts)
         self._steps.append(step)
         self._bytes += size
@@ -107,6 +122,7 @@ class TemplateCopier:
             await self._flush()
 
     async def _flush(self) -> None:
+        """Commits the queued writes in one transaction."""
         if self._steps:
             await across_splits(self._gateway.host, partial(self._commit, self._write))
         self._steps = []

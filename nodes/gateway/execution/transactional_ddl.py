@@ -3,8 +3,12 @@
     each statement:  plan ── lock entries and names ── passes ── spill on the user shards ── private catalog
     the commit:      store the sequences ── give `s0` the net change ── two-phase commit
 
-Ids and versions come from a range that a transaction of its own has reserved on `s0`. So they are never used twice,
-and `s0` is locked only for moments. Savepoints and aborts undo the spills like those of rows.
+A change is *spilled*: the user shards put it into their stores before the commit, as they do with the writes of a large
+transaction. Savepoints and aborts undo these spills like those of rows. The transaction plans its later statements in a
+`PrivateCatalog`, which has its changes. A *pass* is a backfill over a table's existing rows (schema_changes.py).
+
+Ids and versions come from a range that a transaction of its own has reserved on `s0`. So they are never used twice, and
+`s0` is locked only for moments.
 
 *Invariant*: a change is planned with a catalog that was current after the transaction had all of the change's locks.
 """
@@ -48,14 +52,19 @@ from txstore.protocol.classifier import is_truncate
 from txstore.protocol.requests import Result, Results, Statement
 from txstore.protocol.workload import COORDINATION_TABLES
 
-MIN_SPARE = 8  # a statement that finds too few versions is planned twice
-MIN_RESERVED = 32  # versions; each further range of a transaction has twice as many as it has used
+# So many versions are kept in reserve, because a statement that finds too few is planned twice.
+MIN_SPARE = 8
+# The first range has this many versions. A later one has twice as many as the transaction has used, if that is more.
+MIN_RESERVED = 32
 SAVEPOINT = "ddl".ljust(64)  # no client can use so long a name
 
 
 class TransactionalDdl:
-    """Belongs to one transaction. It may use the versions above `last_version` and up to `reserved`. The coroutines
-    raise the StoreError that the client should get."""
+    """Runs the schema changes of one transaction.
+
+    It may use the catalog versions above `last_version` and up to `reserved`. `on_planned` gets the plan of each query
+    that fills a new table. The coroutines raise the StoreError that the client should get.
+    """
 
     def __init__(self, gateway: Services, access: LockingAccess, user: int) -> None:
         self.gateway = gateway
@@ -63,11 +72,12 @@ class TransactionalDdl:
         self.user = user
         self.sequences = TxnSequences(gateway.sequences, access, gateway.host)
         self.last_version = self.reserved = 0
-        self._used = 0
+        self._used = 0  # how many versions it has used
         self.on_planned: Callable[[list[BoundStatement]], None] = partial(refuse_locks_on_system_tables, user=user)
 
     @property
     def catalog(self) -> PrivateCatalog:
+        """Returns the catalog with the transaction's changes so far."""
         return self.access.catalog or PrivateCatalog(self.gateway.catalog)
 
     @property
@@ -76,6 +86,7 @@ class TransactionalDdl:
         return {table for _, table in self.access.written}
 
     async def run(self, statements: list[Statement], now_us: int, deadline: int) -> Results:
+        """Runs DDL statements, and returns one result for each. If one fails, all are undone."""
         results: list[Result] = []
         with self.access.atomic(SAVEPOINT):  # a query that needs an advisory lock comes again
             for number, statement in enumerate(statements):
@@ -95,12 +106,14 @@ class TransactionalDdl:
         await self._change(statements[0], now_us, deadline, *statements[1:])
 
     async def _change(self, statement: Statement, now_us: int, deadline: int, *more: Statement) -> _TxnSchemaChanger:
+        """Plans and makes one change, of this statement and any `more`. Returns the finished changer."""
         if self.reserved - self.last_version < MIN_SPARE and not is_truncate(statement.sql):
             await self.reserve(MIN_SPARE, deadline)
         self.access.note_context(statement.context)
         written = self.access.written
         changer = _TxnSchemaChanger(self, [statement, *more], deadline, statement.now_us or now_us)
         await changer.run(await self.access.with_verified_errors(changer.plan(), deadline), self.access)
+        # What the passes have copied does not count as written, but what a TRUNCATE has deleted does.
         self.access.written = written | changer.deleted
         return changer
 
@@ -117,33 +130,41 @@ class TransactionalDdl:
         return replace(result, tag=f"SELECT {result.row_count}") if fill.is_new_table else replace(result, row_count=0)
 
     async def reserve(self, needed: int, deadline: int) -> None:
+        """Reserves a new range of at least `needed` versions, by raising the version of `s0` in an internal
+        transaction.
+        """
         count = max(needed, MIN_RESERVED, 2 * self._used)
-        ends = list[int]()
+        ends = list[int]()  # the internal transaction may run several times, and the last run counts
 
         async def work(access: LockingAccess) -> None:
             ends.append(await self._change_catalog(access, Change(0), count, deadline))
 
         await run_internal_txn(self.gateway, self.user, deadline, work, self.access.session.priority)
-        self.last_version, self.reserved = ends[-1] - count, ends[-1]
+        self.last_version = ends[-1] - count
+        self.reserved = ends[-1]
         await wait_for_catalog(self.gateway, deadline)
 
     async def spill(self, fragment: Fragment, change: Change, deadline: int) -> None:
+        """Applies `change`, which `fragment` carries, on the user shards and in the private catalog."""
         catalog = self.catalog.after(change)
         self._used += change.version - self.last_version
         self.last_version = change.version
         await self.on_user_shards(replace(fragment, spills_ddl=True), deadline)
         self.access.move_modes(partial(_name_after, self.catalog, catalog))
         self.access.catalog = catalog
-        for each in change.put:
-            if each.kind == SEQUENCE:
-                self.sequences.adopt(each)
+        for entry in change.put:
+            if entry.kind == SEQUENCE:
+                self.sequences.adopt(entry)
 
     async def on_user_shards(self, fragment: Fragment, deadline: int) -> None:
+        """Runs the fragment on every user shard, as one step."""
         await self.access.run({shard: [fragment] for shard in self.gateway.host.shards.names}, deadline)
 
     async def before_commit(self, deadline: int) -> None:
-        """Runs the transaction's last steps."""
-        names = ", ".join([each.sql_name for each in self.catalog.own_entries if each.on_commit == DROP])
+        """Runs the transaction's last steps: it drops the tables with ON COMMIT DROP, stores the states of its
+        sequences, and gives `s0` the net change.
+        """
+        names = ", ".join([entry.sql_name for entry in self.catalog.own_entries if entry.on_commit == DROP])
         if names and (context := self.access.temp_context) is not None:
             await self._change(Statement(f"DROP TABLE {names} CASCADE", context=context), 0, deadline)
         if parts := self.sequences.writes(self.catalog.table_of):
@@ -155,7 +176,12 @@ class TransactionalDdl:
             await self._change_catalog(self.access, change, 1, deadline)
 
     async def _change_catalog(self, access: LockingAccess, change: Change, increase: int, deadline: int) -> int:
-        """Returns the new version of `s0`. A step that is refused keeps its lock, so no other change can win again."""
+        """Sends `change` to `s0` as a step of `access`, and raises the catalog's version by `increase`. Returns the new
+        version.
+
+        If another change has come first, it tries again. A step that is refused keeps its lock, so no other change can
+        win again.
+        """
         catalog = self.gateway.catalog
         while True:
             existing = [entry for id in change.ids if (entry := catalog.table_of(id)) is not None]
@@ -174,10 +200,10 @@ class _TxnSchemaChanger(SchemaChanger):
     def __init__(self, txn: TransactionalDdl, statements: list[Statement], deadline: int, now_us: int) -> None:
         # Not even a library may keep a reserved name locked for its user.
         super().__init__(
-            txn.gateway, [replace(each, is_internal=False) for each in statements], txn.user, deadline, now_us
+            txn.gateway, [replace(statement, is_internal=False) for statement in statements], txn.user, deadline, now_us
         )
         self._txn = txn
-        self.fill: Fill | None = None  # of its last plan
+        self.fill: Fill | None = None  # the query that fills its new table, according to its last plan
         self._sequences = txn.sequences
         self._request.empty_tables = txn.catalog.empty_tables(txn.written)
         self._request.may_delete = True
@@ -186,16 +212,21 @@ class _TxnSchemaChanger(SchemaChanger):
         self._min_version = 0  # the catalog's version after the last of these locks was granted
 
     async def plan(self, is_current: bool = False) -> DdlPlan:
-        self._request.layer, self._request.last_version = self._txn.catalog.layer, self._txn.last_version
+        self._request.layer = self._txn.catalog.layer
+        self._request.last_version = self._txn.last_version
         return await super().plan(is_current)
 
     async def _advance(self, change: DdlPlan, access: LockingAccess) -> bool:
+        """Works as in the base class, but first gets enough versions and all locks, and runs the deferred checks
+        that rely on the old definitions.
+        """
         self.fill = change.fill
         if change.truncated:
             return await self._truncate(change, access)
         txn = self._txn
         fragment = change.commit.broadcast or NO_OP
         ddl = Change(0) if fragment.ddl is None else as_change(fragment.ddl)
+        # The change needs a new range if it outgrows this one, or if one of its tables has a later version.
         if ddl.version > txn.reserved or any(version > txn.last_version for _, version in fragment.tables):
             await txn.reserve(len(ddl.put), self._deadline)
             return False
@@ -208,41 +239,58 @@ class _TxnSchemaChanger(SchemaChanger):
         return await super()._advance(change, access)
 
     async def _truncate(self, change: DdlPlan, access: LockingAccess) -> bool:
-        """Deletes the rows if they are few. Otherwise the next plan replaces the tables."""
+        """Locks the tables of a TRUNCATE, and deletes their rows if they are few. Returns whether the change is
+        complete.
+
+        If they are many, the next plan replaces the tables.
+        """
         shards = self._context.shards.names
-        measurements = [truncation.measurement(each) for each in change.truncated]
+        measurements = [truncation.measurement(stored) for stored in change.truncated]
         answers = await access.run(dict.fromkeys(shards, measurements), self._deadline)
-        if not self._locked.issuperset(locks := [each.locks[0] for each in measurements]):
+        if not self._locked.issuperset(locks := [measurement.locks[0] for measurement in measurements]):
             await self._on_locked(locks)
         if self._predates_locks(change):
             return False
-        sizes = [(at, row) for shard in shards for at, each in enumerate(decoded(answers[shard])) for row in each.rows]
-        rows, size = (sum([row[column] for _, row in sizes]) for column in (0, 1))
+        # A shard returns [rows, bytes] for each table that is not empty there.
+        sizes = [
+            (position, row)
+            for shard in shards
+            for position, answer in enumerate(decoded(answers[shard]))
+            for row in answer.rows
+        ]
+        rows = sum([row[0] for _, row in sizes])
+        size = sum([row[1] for _, row in sizes])
         if rows > truncation.MAX_DELETED_ROWS or size > truncation.MAX_DELETED_BYTES:
             self._request.may_delete = False
             return False
-        ids = {each.table.id for each in change.truncated}
+        ids = {stored.table.id for stored in change.truncated}
         await access.with_verified_errors(self._run_pending_checks(ids, access), self._deadline)
-        if deletions := [each for at in dict(sizes) for each in truncation.deletions(change.truncated[at])]:
+        if deletions := [
+            deletion for position in dict(sizes) for deletion in truncation.deletions(change.truncated[position])
+        ]:
             await access.run(dict.fromkeys(shards, deletions), self._deadline)
-            self.deleted = {(shard, each.tables[0][0]) for shard in shards for each in deletions}
+            self.deleted = {(shard, deletion.tables[0][0]) for shard in shards for deletion in deletions}
         return True
 
     def _refuse_coordination_tables(self, locks: list[Lock]) -> None:
+        """Raises NotSupported if a user's change would lock one of the COORDINATION_TABLES."""
         for lock in locks if self._user else []:
             if (entry := self._txn.catalog.table_of(lock.table)) and entry.name in COORDINATION_TABLES:
                 message = f"a view of {entry.name} within a transaction, because its lock could stop everybody else"
                 raise NotSupported(f"{message}: send the statement alone")
 
     async def _lock(self, fragment: Fragment, ddl: Change) -> None:
-        """A step that fails may keep some of its locks. So the row of each sequence gets a step of its own, after which
-        it is certain who advances that sequence."""
+        """Takes the locks that the change's fragment names.
+
+        A step that fails may keep some of its locks. So the row of each sequence gets a step of its own, after which it
+        is certain who advances that sequence.
+        """
         txn = self._txn
         locks = fragment.locks
         step = replace(NO_OP, revocation=fragment.revocation)
         sequences = {id: entry for id in ddl.ids if (entry := txn.catalog.table_of(id)) and entry.kind == SEQUENCE}
-        if others := [each for each in locks if each.table not in sequences]:
-            await txn.on_user_shards(replace(step, locks=others), self._deadline)
+        if other_locks := [lock for lock in locks if lock.table not in sequences]:
+            await txn.on_user_shards(replace(step, locks=other_locks), self._deadline)
         for id, sequence in sequences.items():
             locking = replace(step, locks=[Lock(id, b"", "X")])
             await txn.access.run({shard_of(sequence, self._context.shards): [locking]}, self._deadline)
@@ -250,28 +298,35 @@ class _TxnSchemaChanger(SchemaChanger):
         await self._on_locked(locks)
 
     def _predates_locks(self, change: DdlPlan) -> bool:
+        """Returns whether the change was planned with a catalog from before its locks were granted."""
         return change.commit.catalog[0].catalog < self._min_version
 
     async def _on_locked(self, locks: list[Lock]) -> None:
+        """Notes new locks, and refreshes the catalog, so that the next plan sees all that their last holders have
+        changed.
+        """
         await self._statements.refresh_catalog(self._deadline)
         self._locked.update(locks)
         self._min_version = self._gateway.catalog.version
 
     async def _run_pending_checks(self, ids: set[int], access: LockingAccess) -> None:
-        """Deferred checks rely on the old definitions. One that holds now is done, because a later write that could
-        violate it brings its own check."""
-        for name in {each.table for each in access.events}:
+        """Runs the deferred checks that involve the entries with these ids, because they rely on the old definitions.
+
+        One that holds now is done, because a later write that could violate it brings its own check. Raises BadRequest
+        if one fails, or if deferred triggers wait for one of the tables.
+        """
+        for name in {event.table for event in access.events}:
             if (entry := self._txn.catalog.table(name)) is not None and entry.id in ids:
                 message = f'cannot change the schema because table "{entry.local_name}" has pending trigger events'
                 raise BadRequest(message, sqlstate="55006", detail={"hint": "Run SET CONSTRAINTS ALL IMMEDIATE first."})
         try:
-            await self._reads(access).check([each for each in access.deferred if _relies_on(each, ids)])
+            await self._reads(access).check([check for check in access.deferred if _relies_on(check, ids)])
         except ConstraintViolation as error:
             table = error.info.detail["table"]
             hint = "Satisfy the deferred constraint before the schema change."
             message = f'cannot change the schema because table "{table}" has pending trigger events'
             raise BadRequest(message, sqlstate="55006", detail={"more": error.info.message, "hint": hint}) from None
-        access.deferred = [each for each in access.deferred if not _relies_on(each, ids)]
+        access.deferred = [check for check in access.deferred if not _relies_on(check, ids)]
 
     async def _apply(self, commit: CatalogCommit, access: LockingAccess) -> None:
         if (fragment := commit.broadcast) is not None and fragment.ddl is not None:
@@ -281,17 +336,18 @@ class _TxnSchemaChanger(SchemaChanger):
         await self._apply(commit, access)
 
     async def _lock_entries(self, commit: CatalogCommit, access: LockingAccess) -> None:
-        """`_advance` has done that."""
+        """Does nothing, because `_advance` has taken these locks."""
 
     async def _backfill(self, backfill: TablePass, access: LockingAccess) -> None:
         await super()._backfill(replace(backfill, is_online=False, is_private=True), access)
 
     async def _run_internal_txn(self, work: TxnBody, priority: bytes = b"") -> None:
+        """Runs `work` within the client's transaction, and not in one of its own."""
         with self._txn.access.atomic():  # a page that is too large is tried again
             await work(self._txn.access)
 
     async def _read_last_values(self, sequences: list[TableDef]) -> None:
-        with self._gateway.sequences.inherit_priority([each.id for each in sequences], self._txn.access):
+        with self._gateway.sequences.inherit_priority([sequence.id for sequence in sequences], self._txn.access):
             await super()._read_last_values(sequences)
 
     async def _locked_state(self, sequence: TableDef, access: LockingAccess) -> SequenceState:
@@ -299,7 +355,10 @@ class _TxnSchemaChanger(SchemaChanger):
 
 
 def _name_after(before: PrivateCatalog, after: PrivateCatalog, name: str) -> str | None:
-    """Returns None for a dropped entry. One whose table was copied keeps its name, but not its id."""
+    """Returns the name that an entry has after a change, or None if it is dropped.
+
+    An entry whose table was copied keeps its name, but not its id.
+    """
     old = before.table(name)
     new = None if old is None else after.table_of(old.id) or after.table(name)
     return None if new is None else new.name

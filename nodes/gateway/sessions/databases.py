@@ -1,7 +1,8 @@
-"""Connects sessions to their databases, and does for DROP and RENAME what concerns the sessions in a database.
+"""Looks up the database of a new session, and runs the statements about databases.
 
-That reaches the sessions of the same SQL server on all nodes. The others lose a dropped database at their next
-statement.
+DROP DATABASE and ALTER DATABASE … RENAME first wait until no other session uses the database, unless FORCE is given.
+DROP then ends the sessions that are left. That reaches the sessions of the same SQL server on all nodes. The sessions
+of other SQL servers lose a dropped database at their next statement.
 """
 
 from __future__ import annotations
@@ -25,14 +26,17 @@ from txstore.protocol.relay import FindSessions
 from txstore.protocol.requests import DatabaseInfo
 
 LOOKUP_MS = 3_000
-# like PostgreSQL, it gives other sessions five seconds to end
+# As in PostgreSQL, the other sessions in a database get five seconds to end.
 EXIT_POLLS = 100
 POLL_S = 0.05
 
 
 async def find(gateway: Gateway, name: str) -> DatabaseInfo:
-    """Raises FatalError. Without a leader of `s0`, this node's catalog serves, so that a new session can still read
-    stale rows. Each of its statements is checked anyway."""
+    """Returns the database to which a new session connects. Raises FatalError.
+
+    If `s0`, the shard of the catalog, has no leader, this node's copy of the catalog serves, so that a new session can
+    still read stale rows. Each of its statements is checked anyway.
+    """
     is_current = False
     with suppress(Unavailable):
         await gateway.statements.refresh_catalog(deadline_after(gateway.host.now, LOOKUP_MS))
@@ -56,9 +60,13 @@ async def run(
     in_store: Callable[[], Awaitable[ResultSet]],
     warn: Callable[..., None],
 ) -> ResultSet:
-    """Runs a statement about a database. Raises StoreError."""
+    """Runs CREATE, ALTER or DROP DATABASE. Raises StoreError.
+
+    `in_store` runs the statement itself in the store, and `warn` sends a notice to the client.
+    """
     statement.check_may_reread()
     command = database_commands.parse(statement.sql)
+    # A default that no session could take is refused here, by trying it on settings of no session.
     if command.action == SET and command.value is not None:
         SessionSettings("", 0).set_initial(command.setting, command.value)
     if command.action not in (DROP, RENAME) or command.name == transactions.settings.context.database:
@@ -67,6 +75,7 @@ async def run(
     if entry is not None and not command.options.get("force"):
         await _wait_until_unused(transactions.user, command.name, database_def(entry).namespace)
     result = await in_store()
+    # A missing database was no error, so the statement has IF EXISTS.
     if entry is None:
         warn("NOTICE", "00000", f'database "{command.name}" does not exist, skipping')
     elif command.action == DROP:

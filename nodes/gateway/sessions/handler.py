@@ -1,8 +1,14 @@
 """Answers the messages of a session, in the simple and the extended protocol.
 
-The source is the chapter "Message Flow" of PostgreSQL's manual. Two look-aheads save rounds in the store, and are
-safe because a client must send Sync or Flush before it may wait for an answer. An Execute that Sync follows can be a
-one-shot request. A Describe that Execute follows gets the columns of the result.
+In the simple protocol, one Query has a text with any number of statements. In the extended protocol, the client sends
+Parse, Bind, Describe and Execute for one statement at a time, and ends a series of these, a *pipeline*, with Sync.
+Unless BEGIN has opened a block, a Query or a pipeline is one *implicit* transaction, which commits at its end.
+
+Two look-aheads save rounds in the store, and are safe because a client must send Sync or Flush before it may wait for
+an answer. An Execute that Sync follows can be a one-shot request, which runs and commits in one go. A Describe that
+Execute follows gets the columns of the result.
+
+The source is the chapter "Message Flow" of PostgreSQL's manual.
 """
 
 from __future__ import annotations
@@ -38,35 +44,42 @@ from txstore.errors import DID_NOT_HAPPEN, NotSupported, ResultsLost, StoreError
 from txstore.protocol.classifier import DDL, READ, UTILITY, WRITE
 from txstore.protocol.requests import Column
 
-MAX_BATCH_STATEMENTS = 1_000
+MAX_BATCH_STATEMENTS = 1_000  # of one query that are sent to the store as one request
 
-_PASSIVE_MESSAGES = (FLUSH, CLOSE, b"d", b"c", b"f")  # the last three are the rest of a COPY that has failed
-_PIPELINED = (PARSE, BIND, DESCRIBE, EXECUTE, CLOSE)
+# These messages do not start the time of a statement. The last three are CopyData, CopyDone and CopyFail, which may
+# still arrive after a COPY has failed.
+_PASSIVE_MESSAGES = (FLUSH, CLOSE, b"d", b"c", b"f")
+_PIPELINED = (PARSE, BIND, DESCRIBE, EXECUTE, CLOSE)  # a retry can run these again
 UNMETERED_BYTES = 50_000  # a user at the limit can still send a query of this size, such as DEALLOCATE
+# These are the three forms of ReadyForQuery.
 _IDLE = messages.framed(b"Z", b"I")
 _IN_BLOCK = messages.framed(b"Z", b"T")
 _FAILED = messages.framed(b"Z", b"E")
-PARAMETERS_PER_TURN = 1_000
-_UNKNOWN = 705  # the type of a string literal
+PARAMETERS_PER_TURN = 1_000  # after decoding this many, a session lets others run
+_UNKNOWN = 705  # the oid of the type of a string literal
 
 
 class ProtocolHandler:
+    """The main loop of one session: it reads the client's messages from the channel, and answers them in order."""
+
     def __init__(self, channel: Channel, session: SqlSession) -> None:
         self._channel = channel
         self._session = session
         self._short_path = ShortPath(session)
-        self._has_declined = False  # the statement has begun on the short path, and so has its time
+        # The short path has begun the present statement, and started its time, but could not answer it.
+        self._has_declined = False
         self._is_skipping = False  # after an error in the extended protocol, until Sync
         self._has_executed = False  # since the last ReadyForQuery
         self._undescribed: Portal | None = None  # its Describe waits for the Execute that follows
 
     async def run(self) -> None:
-        """Returns when the client sends Terminate. Raises ClientDisconnected or FatalError."""
+        """Serves the client until it sends Terminate. Raises ClientDisconnected or FatalError."""
         await self._ready()
         while True:
             self._session.release_message()
             if not self._channel.has(HEADER_BYTES):
                 await self._channel.fill(HEADER_BYTES)
+            # The short path is tried once for each statement, and never in the middle of a pipeline.
             run = None if self._has_executed or self._is_skipping or self._has_declined else self._short_path.find()
             if run is not None:
                 self._begin_statement()
@@ -83,13 +96,14 @@ class ProtocolHandler:
         self._has_declined = not await self._short_path.answer_step(step)
 
     def _begin_statement(self) -> None:
+        """Starts the time of a statement, unless the short path has already done that."""
         if not self._has_declined:
             self._session.notifications.set_idle(False)
             self._session.transactions.interrupts.clear_pending()
             self._session.begin_statement()
 
     async def _process_message(self) -> bool:
-        """Returns whether the session goes on."""
+        """Reads and answers one message. Returns whether the session goes on."""
         kind, body = await self._session.message()
         if kind == TERMINATE:
             return False
@@ -98,7 +112,8 @@ class ProtocolHandler:
         if kind not in _HANDLERS:
             raise FatalError(f"invalid frontend message type {kind[0]}")
         if not self._is_skipping or kind == SYNC:
-            self._is_skipping = not await self._guarded(self._handle(kind, body)) and kind not in (QUERY, SYNC)
+            has_succeeded = await self._guarded(self._handle(kind, body))
+            self._is_skipping = not has_succeeded and kind not in (QUERY, SYNC)
             if kind in (QUERY, SYNC):
                 await self._guarded(self._end_implicit_block())
                 await self._ready()
@@ -107,21 +122,26 @@ class ProtocolHandler:
         return True
 
     async def _handle(self, kind: bytes, body: bytes) -> None:
-        # A failed check must not follow a statement that has committed.
+        # The user's rights are not checked at other messages, such as Sync, because a failed check must not follow a
+        # statement that has committed.
         if self._session.user.needs_check and kind in (QUERY, PARSE, BIND, EXECUTE):
             await self._session.user.check()
         await _HANDLERS[kind](self, MessageReader(body, encoding=self._session.settings.encoding))
 
     async def _guarded(self, work: Awaitable[None]) -> bool:
-        """Reports an error, which makes the transaction fail. Returns whether there was none."""
+        """Awaits the work, and returns whether it has succeeded. An error is sent to the client, and fails the
+        transaction.
+        """
         try:
             await work
             return True
         except StoreError as error:
             fields = error_fields(error)
             if error.info.outcome == DID_NOT_HAPPEN and self._session.runner.has_used_key:
+                # The error came after the commit, so it must not say that nothing has happened.
                 fields = error_fields(ResultsLost(f"the statement is committed, but its rows cannot be sent: {error}"))
             elif error.info.outcome == DID_NOT_HAPPEN:
+                # A session that must end sends its fatal error instead.
                 self._channel.check_termination()
             self._channel.send(messages.error_response(fields, encoding=self._session.settings.encoding))
         self._undescribed = None
@@ -135,6 +155,7 @@ class ProtocolHandler:
             await self._session.end_block(commits=True)
 
     async def _ready(self) -> None:
+        """Sends ParameterStatus for each changed setting and then ReadyForQuery, and flushes."""
         settings = self._session.settings
         for name, value in settings.unreported_changes():
             self._channel.send(messages.framed(b"S", messages.strings(name, value, encoding=settings.encoding)))
@@ -143,12 +164,18 @@ class ProtocolHandler:
         self._session.mark_idle()
         self._has_executed = False
         self._has_declined = False
-        self._channel.send(_IDLE if block is None else _FAILED if block.is_failed else _IN_BLOCK)
+        if block is None:
+            self._channel.send(_IDLE)
+        else:
+            self._channel.send(_FAILED if block.is_failed else _IN_BLOCK)
         await self._channel.flush()
         self._session.on_answered()
 
     def _begins_transaction(self) -> bool:
-        """Call it once for each Query or Execute. Only the first of a transaction can run again after a conflict."""
+        """Returns whether this Query or Execute is the first of its transaction. Call it once for each.
+
+        Only the first can run again after a conflict.
+        """
         is_first = not self._has_executed and self._session.transactions.block is None
         self._has_executed = True
         return is_first
@@ -159,7 +186,7 @@ class ProtocolHandler:
         text = fields.string()
         parsed = await self._session.split(text)
         fields.end()
-        self._session.statements.drop("")
+        self._session.statements.drop("")  # as in PostgreSQL, a Query destroys the unnamed prepared statement
         if not parsed:
             self._channel.send(messages.EMPTY_QUERY)
         with self._session.user.reserving(_metered_size(parsed)):
@@ -171,13 +198,18 @@ class ProtocolHandler:
             self._short_path.learn(text, parsed[0], [])
 
     async def _run_all(self, parsed: tuple[SqlCommand, ...]) -> None:
+        """Runs the commands of a Query and sends their results. The last ones go as one request if they can."""
         session = self._session
-        tail = _start_of_tail(parsed)
-        for at, command in enumerate(parsed):
+        tail_start = _start_of_tail(parsed)
+        for index, command in enumerate(parsed):
             session.mark_active(_shown(command))
-            if at:
+            if index:
                 session.begin_statement()
-            if at == tail and self._can_batch(parsed[at:]) and (results := await self._try_batch(parsed[at:])):
+            if (
+                index == tail_start
+                and self._can_batch(parsed[index:])
+                and (results := await self._try_batch(parsed[index:]))
+            ):
                 for rows in results:
                     self._complete(rows, await self._send_rows(rows))
                 return
@@ -189,16 +221,23 @@ class ProtocolHandler:
                 raise utility.not_alone(command.tag)
             if command.placeholders:
                 raise sql_error("42P02", f"there is no parameter {command.placeholders[0].text}")
-            is_autocommit = at == len(parsed) - 1 and not (command.kind == WRITE and self._may_fail_encoding(command))
+            is_last = index == len(parsed) - 1
+            # A write must not commit before its rows are sent, if sending them can fail.
+            is_autocommit = is_last and not (command.kind == WRITE and self._may_fail_encoding(command))
             rows = await utility.execute(
                 session, Portal(PreparedStatement(command, []), [], is_autocommit=is_autocommit)
             )
-            count = await self._send_rows(rows)
-            await (self._end_implicit_block() if at == len(parsed) - 1 else session.retries.yield_control())
-            self._complete(rows, count)
+            row_count = await self._send_rows(rows)
+            # The commit comes before the last CommandComplete, because it may still fail.
+            await (self._end_implicit_block() if is_last else session.retries.yield_control())
+            self._complete(rows, row_count)
 
     async def _try_batch(self, parsed: tuple[SqlCommand, ...]) -> list[ResultSet]:
-        """Returns [] for schema changes that the store cannot plan together. One by one, they take much longer."""
+        """Runs the commands as one request, and returns their results.
+
+        Returns [] for schema changes that the store cannot plan together. The caller then runs them one by one, which
+        takes much longer.
+        """
         self._session.check_not_failed(parsed[0])
         try:
             return await self._session.runner.run_batch(parsed)
@@ -208,15 +247,17 @@ class ProtocolHandler:
         return []
 
     def _can_batch(self, parsed: tuple[SqlCommand, ...]) -> bool:
-        """Returns whether these last statements of a query can be one request. It takes locks, so
-        reads take part only if an idempotency key requires that."""
-        kinds = {each.kind for each in parsed}
+        """Returns whether these last statements of a query can be one request.
+
+        Such a request takes locks, so reads take part only if an idempotency key requires that.
+        """
+        kinds = {command.kind for command in parsed}
         if len(parsed) == 1 or self._session.transactions.has_begun or len(parsed) > MAX_BATCH_STATEMENTS:
             return False
-        if any(each.tag == "DO" for each in parsed):  # it may change the schema
+        if any(command.tag == "DO" for command in parsed):  # a DO block may change the schema
             return False
         if kinds == {DDL}:
-            return not any(each.is_concurrent for each in parsed)
+            return not any(command.is_concurrent for command in parsed)
         has_idempotency_key = WRITE in kinds and self._session.settings[guc.IDEMPOTENCY_KEY] != ""
         return (kinds == {WRITE} or has_idempotency_key) and not any(map(self._may_fail_encoding, parsed))
 
@@ -225,27 +266,30 @@ class ProtocolHandler:
         return command.returns_rows and not self._session.settings.encoding.is_unicode
 
     async def _send_rows(self, rows: ResultSet, codes: list[int] | None = None, max_rows: int = 0) -> int:
-        """Sends up to `max_rows` rows, or all, and returns their number. `codes` are the formats of the extended
-        protocol, in which the client asks for the columns itself."""
+        """Sends up to `max_rows` rows, or all if that is 0, and returns their number.
+
+        `codes` are the result formats of the extended protocol, in which the client asks for the columns itself. None
+        stands for the simple protocol, in which RowDescription comes first.
+        """
         columns = rows.columns
         if columns is None:
             return 0
         session = self._session
         formats = formats_for(codes or [], len(columns))
-        binary: ValueTypes | None = None
+        binary_types: ValueTypes | None = None
         if BINARY in formats:
-            binary = await session.value_types(oids_in(formats, [types.oid_of(each) for each in columns]))
-            EncodeRows(binary, [], 0).run()  # refuses a type without a binary format
+            binary_types = await session.value_types(oids_in(formats, [types.oid_of(column) for column in columns]))
+            EncodeRows(binary_types, [], 0).run()  # refuses a type without a binary format
         if codes is None:
             self._send_columns(columns, [])
         count = 0
         while not rows.is_exhausted and not 0 < max_rows <= count:
             batch = await rows.next_batch(max_rows - count if max_rows else BATCH_ROWS)
-            if binary is None:
+            if binary_types is None:
                 data = messages.text_rows(batch, session.settings.encoding)
             else:
                 with session.user.holding(rows.size):
-                    data = await session.convert(EncodeRows(binary, batch, size_of(batch, CELL_WORK)))
+                    data = await session.convert(EncodeRows(binary_types, batch, size_of(batch, CELL_WORK)))
             await session.send_part(rows, data)
             count += len(batch)
         rows.release()
@@ -256,6 +300,7 @@ class ProtocolHandler:
         self._channel.send(messages.row_description(columns, formats, self._session.settings.encoding))
 
     def _complete(self, rows: ResultSet, count: int) -> None:
+        """Sends CommandComplete after `count` rows, or PortalSuspended if rows are left."""
         tag = f"{rows.tag} {count}" if rows.is_counted else rows.tag
         self._channel.send(
             messages.framed(b"C", messages.strings(tag)) if rows.is_exhausted else messages.PORTAL_SUSPENDED
@@ -275,17 +320,16 @@ class ProtocolHandler:
             raise sql_error("42601", "cannot insert multiple commands into a prepared statement")
         if name and session.statements.get(name) is not None:
             raise sql_error("42P05", f'prepared statement "{name:.80}" already exists')
-        statement = PreparedStatement(None, [0 if each == _UNKNOWN else each for each in oids])
-        for command in parsed:
+        statement = PreparedStatement(None, [0 if oid == _UNKNOWN else oid for oid in oids])
+        for command in parsed:  # there is one, unless the text is empty
             session.check_not_failed(command)
             with session.user.reserving(_metered_size(parsed)):
                 casts = await session.user_types.casts(oids, command.kind == DDL)
                 statement.command = command.with_casts(casts)
                 statement.oids += [0] * (command.count - len(oids))
                 if command.kind in (READ, WRITE) and await session.retries.source.next_type() == SYNC:
-                    await utility.describe(
-                        session, PreparedStatement(statement.command, statement.oids)
-                    )  # the client only wants to see its errors
+                    # The client only wants to see the statement's errors, so the description goes to a copy.
+                    await utility.describe(session, PreparedStatement(statement.command, statement.oids))
         session.statements.put(name, statement, statement.size)
         self._channel.send(messages.PARSE_COMPLETE)
 
@@ -304,6 +348,7 @@ class ProtocolHandler:
             raise sql_error("42P03", f'portal "{name:.80}" already exists')
         formats = formats_for(bind.parameter_formats, len(cells))
         if BINARY in formats:
+            # A binary value can be read only once its type is known.
             if 0 in oids_in(formats, statement.oids):
                 await utility.describe(session, statement)
             value_types = await session.value_types(oids_in(formats, statement.oids))
@@ -311,7 +356,8 @@ class ProtocolHandler:
         elif len(cells) <= PARAMETERS_PER_TURN:
             portal.params = self._as_texts(cells)
         else:
-            with session.user.reserving(fields.at + CELL_BYTES * len(cells)):  # its other sessions run meanwhile
+            # The values are counted, because the user's other sessions run meanwhile.
+            with session.user.reserving(fields.at + CELL_BYTES * len(cells)):
                 for first in range(0, len(cells), PARAMETERS_PER_TURN):
                     await session.user.tasks.take_turn()
                     portal.params += self._as_texts(cells[first : first + PARAMETERS_PER_TURN])
@@ -322,6 +368,10 @@ class ProtocolHandler:
         return [None if cell is None else self._session.settings.encoding.decode(cell) for cell in cells]
 
     async def _on_describe(self, fields: MessageReader) -> None:
+        """Describes a statement (S) or a portal (P).
+
+        If Execute comes next, the portal is described after it has run.
+        """
         session = self._session
         kind = fields.take(1)
         name = fields.string()
@@ -343,6 +393,7 @@ class ProtocolHandler:
         self._send_columns(portal.statement.columns if portal.rows is None else portal.rows.columns, portal.formats)
 
     async def _on_execute(self, fields: MessageReader) -> None:
+        """Runs a portal, or goes on with a suspended one. The first Execute of a transaction also runs its retries."""
         name = fields.string()
         max_rows = max(0, fields.integer())
         fields.end()
@@ -360,12 +411,14 @@ class ProtocolHandler:
         execute = partial(self._execute, name, portal, portal.rows is None, undescribed is portal, max_rows)
         is_repeatable = (_is_undone_by_rollback(command) or command.tag == "DEALLOCATE") and not portal.is_holdable
         if not self._begins_transaction():
+            # If this is part of an earlier Execute's attempt, it may make that attempt the last one.
             if not is_repeatable:
                 retries.disable()
             await execute()
             if not portal.result.is_exhausted:  # as in `_run_pipeline`
                 retries.disable()
         elif is_repeatable and not await self._channel.is_sync_next():
+            # More messages may follow in this transaction, and a retry must run them too.
             restore, size = self._session.checkpoint()
             await retries.run(partial(self._run_pipeline, restore, execute, portal), size)
         else:
@@ -374,14 +427,20 @@ class ProtocolHandler:
     async def _run_pipeline(
         self, restore: Callable[[], None], execute: Callable[[], Awaitable[None]], first: Portal
     ) -> None:
-        """Makes one attempt at an Execute and the messages that follow it, for as long as they could run again."""
+        """Makes one attempt at an Execute and the messages that follow it, for as long as they could run again.
+
+        `restore` brings back the statements and portals from before the first attempt. `execute` runs the portal
+        `first`.
+        """
         session = self._session
         retries = self._session.retries
         restore()
         self._undescribed = None
         await execute()
-        if not first.result.is_exhausted:  # its rows would stay in memory after its Close
+        # A suspended portal ends the retries, because the checkpoint would keep its rows in memory after its Close.
+        if not first.result.is_exhausted:
             retries.disable()
+        # The messages that earlier attempts have recorded come first, and then new ones from the channel.
         while retries.source is not self._channel or (
             retries.can_retry and await self._channel.next_type() in _PIPELINED
         ):
@@ -392,6 +451,10 @@ class ProtocolHandler:
             await self._commit_before_sync()
 
     async def _execute(self, name: str, portal: Portal, is_first: bool, describes: bool, max_rows: int) -> None:
+        """Sends up to `max_rows` rows of a portal. At the portal's first Execute, its statement runs.
+
+        If it `describes`, it also answers the Describe that has waited.
+        """
         try:
             if is_first:
                 await self._start(portal, portal.statement.query, max_rows)
@@ -409,14 +472,18 @@ class ProtocolHandler:
             raise
 
     async def _commit_before_sync(self) -> None:
-        """Does not leave the commit to a Sync that follows, which could not run the transaction again."""
+        """Commits an implicit transaction if Sync comes next.
+
+        The Sync itself could not run it again after a conflict.
+        """
         block = self._session.transactions.block
         is_implicit = block is not None and block.txn is not None and not block.is_explicit
         if is_implicit and await self._session.retries.source.is_sync_next():
             await self._end_implicit_block()
 
     async def _start(self, portal: Portal, command: SqlCommand, max_rows: int) -> None:
-        """A write must not commit before its rows are sent, if sending them can fail."""
+        """Runs a portal's statement, in autocommit if Sync comes next."""
+        # A write must not commit before its rows are sent, if sending them can fail.
         may_not_fit = max_rows > 0 or portal.may_fail_after_running or self._may_fail_encoding(command)
         may_fail = command.kind == WRITE and command.returns_rows and may_not_fit
         portal.is_autocommit = (
@@ -454,11 +521,14 @@ _HANDLERS: dict[bytes, Callable[[ProtocolHandler, MessageReader], Awaitable[None
 
 
 def _start_of_tail(parsed: tuple[SqlCommand, ...]) -> int:
-    """Returns the place after the last command that the session runs itself, or at which DDL begins or ends."""
-    at = len(parsed)
-    while at and not parsed[at - 1].tokens and (parsed[at - 1].kind == DDL) == (parsed[-1].kind == DDL):
-        at -= 1
-    return at
+    """Returns the index of the first of the last commands that might be sent as one request.
+
+    The session runs none of these itself, and either all or none of them are DDL.
+    """
+    start = len(parsed)
+    while start and not parsed[start - 1].tokens and (parsed[start - 1].kind == DDL) == (parsed[-1].kind == DDL):
+        start -= 1
+    return start
 
 
 def _is_undone_by_rollback(command: SqlCommand) -> bool:
@@ -468,16 +538,20 @@ def _is_undone_by_rollback(command: SqlCommand) -> bool:
 
 
 def _may_look_ahead(portal: Portal) -> bool:
-    """A client need not send another message before it waits for COPY to begin."""
+    """Returns whether the session may wait for the next message before it answers for this portal.
+
+    A client need not send another message before it waits for COPY to begin.
+    """
     command = portal.statement.command
     return command is not None and command.tag != "COPY"
 
 
 def _shown(command: SqlCommand) -> str:
-    """Hides passwords from the admin."""
+    """Returns the text that the admin shows for a command. One about roles shows only its tag, to hide passwords."""
     return command.tag if command.kind == UTILITY and command.manages_roles else command.sql
 
 
 def _metered_size(parsed: tuple[SqlCommand, ...]) -> int:
-    size = sum([each.size for each in parsed])
+    """Returns the bytes that the commands count against their user's memory, which is 0 for a small query."""
+    size = sum([command.size for command in parsed])
     return size if size > UNMETERED_BYTES else 0

@@ -1,5 +1,8 @@
 """Opens the sessions of this gateway, hands them what arrives from their SQL servers, and ends them.
 
+Each SQL server has one *link* to this node, which carries batches of items for all its sessions
+(txstore/protocol/relay.py). Each session runs as a task, and is known by its `pid`.
+
 *Invariants*: an exception in a session ends only its connection. The sessions of an SQL server that has gone, or is
 silent for SILENT_MS, are rolled back.
 """
@@ -31,19 +34,26 @@ DISCONNECT_GRACE_MS = 1_000  # a statement may still end for this long after its
 
 
 class _Server:
-    """Holds what this node has of one SQL server. A session has its channel before it is open."""
+    """Holds what this node has of one SQL server: its link, and the users and sessions on that link.
+
+    `users` is keyed by the user's id, and `channels` and `sessions` by pid. A session has its channel before it is
+    open.
+    """
 
     def __init__(self, id: bytes, link: Link) -> None:
         self.id = id
         self.link = link
-        self.heard_at = 0
+        self.heard_at = 0  # the tick of its last heartbeat
         self.users: dict[int, UserState] = {}
         self.channels: dict[int, Channel] = {}
         self.sessions: dict[int, SqlSession] = {}
 
 
 class SessionManager:
-    """A `connection` is any object that stands for one of the node's connections."""
+    """Owns all SQL sessions of a node. The node calls `receive`, `on_lost`, `tick` and `stop`.
+
+    A `connection` is any object that stands for one of the node's network connections.
+    """
 
     def __init__(self, gateway: Gateway) -> None:
         self._gateway = gateway
@@ -56,7 +66,9 @@ class SessionManager:
         self._is_leaving = False
 
     def receive(self, connection: object, items: list[Any], send_batch: SendBatch) -> None:
-        """Takes a batch of `relay.ToNode`. No session runs within this call."""
+        """Takes a batch of `relay.ToNode`. `send_batch` answers on the same connection. No session runs within this
+        call.
+        """
         for item in items:
             server = self._by_connection.get(connection)
             if server is not None and type(item) is relay.Input:
@@ -70,10 +82,12 @@ class SessionManager:
                 self._on_item(server, item)
 
     def on_lost(self, connection: object) -> None:
+        """Ends the sessions of a connection that has closed."""
         if (server := self._by_connection.pop(connection, None)) is not None:
             self._drop(server)
 
     def tick(self, is_leaving: bool) -> None:
+        """Ends the sessions of silent SQL servers. `is_leaving` says whether this node is leaving the cluster."""
         if is_leaving and not self._is_leaving:
             self._drain()
         self._is_leaving = is_leaving
@@ -81,7 +95,7 @@ class SessionManager:
         for server in list(self._servers.values()):
             if self._host.now - server.heard_at <= silent_ticks:
                 continue
-            if server.link.send_batch is None:
+            if server.link.send_batch is None:  # no new connection has taken the link over
                 self._drop(server)
             else:
                 server.heard_at = self._host.now
@@ -96,7 +110,10 @@ class SessionManager:
             self._terminate(server, f"terminating connection because n{self._host.node} stops")
 
     def _drain(self) -> None:
-        """Later sessions stay until the node ends, because their SQL server knows no other."""
+        """Ends each open session after its transaction, because this node leaves the cluster.
+
+        Sessions that open later stay until the node ends, because their SQL server knows no other node.
+        """
         for server in self._servers.values():
             self._on_heartbeat(server)  # its batch tells the server of the new members
             for session in server.sessions.values():
@@ -105,17 +122,20 @@ class SessionManager:
     # -- links
 
     def _attach(self, connection: object, id: bytes, send_batch: SendBatch) -> _Server:
+        """Makes a connection carry the link with this id, which is new or has been detached."""
         server = self._by_connection[connection] = self._servers.setdefault(id, _Server(id, Link(self._scheduler)))
         server.link.send_batch = send_batch
         return server
 
     def _detach(self, connection: object) -> None:
+        """Confirms that a link leaves its connection. The sessions stay, and wait for the next connection."""
         link = self._by_connection.pop(connection).link
         link.send(relay.Detach())
         link.flush()
         link.send_batch = None
 
     def _on_heartbeat(self, server: _Server) -> None:
+        """Notes that the SQL server is alive, and sends it this node's state."""
         host = self._host
         server.heard_at = host.now
         is_ready = host.is_ready and not self._is_stopping
@@ -128,6 +148,7 @@ class SessionManager:
             server.link.flush()
 
     def _drop(self, server: _Server) -> None:
+        """Forgets an SQL server, and ends its sessions without a message to their clients."""
         self._servers.pop(server.id, None)
         server.link.close()
         for pid in list(server.channels):
@@ -143,7 +164,10 @@ class SessionManager:
         elif isinstance(item, relay.Disconnect):
             self._disconnect(server, item.pid, DISCONNECT_GRACE_MS)
         elif (session := server.sessions.get(item.pid)) is not None:
-            session.cancel() if isinstance(item, relay.Cancel) else session.terminate(relay.ADMIN_COMMAND)
+            if isinstance(item, relay.Cancel):
+                session.cancel()
+            else:  # only Terminate is left
+                session.terminate(relay.ADMIN_COMMAND)
 
     # -- sessions
 
@@ -159,6 +183,10 @@ class SessionManager:
         user.tasks.spawn(self._run(server, user, request))
 
     async def _run(self, server: _Server, user: UserState, request: relay.Open) -> None:
+        """Runs one session, as its task.
+
+        However the session ends, this cleans up, and sends the client any fatal error.
+        """
         channel = server.channels[request.pid]
         fatal: FatalError | None = None
         try:
@@ -187,10 +215,11 @@ class SessionManager:
         session = server.sessions[request.pid] = SqlSession(user, request.pid, channel, self._hub, database)
         session.start(database, request.settings)
         server.link.send(relay.Opened(request.pid, database.namespace))
-        channel.send(messages.framed(b"K", request.cancel_key))
+        channel.send(messages.framed(b"K", request.cancel_key))  # BackendKeyData
         await ProtocolHandler(channel, session).run()
 
     def _disconnect(self, server: _Server, pid: int, grace_ms: int) -> None:
+        """Tells a session that its client has gone. A statement that still runs after `grace_ms` is cancelled."""
         if (channel := server.channels.get(pid)) is not None:
             channel.on_disconnected()
             self._host.env.call_later(grace_ms, partial(_abandon, server, pid))

@@ -2,12 +2,18 @@
 
 All three take effect when their transaction commits. A session gets notifications only between its transactions.
 
-Notifications reach the sessions of all nodes (docs/architecture/17-change-feeds.md).
-A transaction that notifies writes one row of `txstore_notifications`. While any of its sessions listens, a node
-follows that table's change feed. The rows are overwritten in place, so nobody has to delete them.
+Notifications reach the sessions of all nodes (docs/architecture/17-change-feeds.md). A transaction that notifies writes
+one row of `txstore_notifications`. While any of its sessions listens, a node follows that table's *change feed*, which
+lists the committed changes in order. The rows are overwritten in place, so nobody has to delete them. Within the node,
+a page of the feed takes this way:
 
-*Invariant*: a session that stays connected gets each notification of its channels once, in commit order. The
-listeners of one user cannot delay those of another.
+    NotificationHub (one per node) -> _UserSubscribers (one per user) -> SessionNotifications -> client
+
+A `channel` is mostly the name on which a session listens. The class `Channel` is unrelated: it is a client's
+connection.
+
+*Invariant*: a session that stays connected gets each notification of its channels once, in commit order. The listeners
+of one user cannot delay those of another.
 """
 
 from __future__ import annotations
@@ -47,21 +53,23 @@ from txstore.protocol.requests import Request, Statement
 LISTEN = "LISTEN"
 UNLISTEN = "UNLISTEN"
 NOTIFY = "NOTIFY"
-# as in PostgreSQL
+
+# The longest name of a channel and the longest payload are those of PostgreSQL.
 NAME_BYTES = 63
 PAYLOAD_BYTES = 7_999
-MAX_CHANNELS = 1_000
-MAX_QUEUED_BYTES = 16 << 20
-SELF_NOTIFY_WAIT_S = 1.0
-FEED_WAIT_MS = 1_000
+
+MAX_CHANNELS = 1_000  # of one session
+MAX_QUEUED_BYTES = 16 << 20  # of the notifications that one session has not sent to its client yet
+SELF_NOTIFY_WAIT_S = 1.0  # a commit waits this long for the session's own notifications
+FEED_WAIT_MS = 1_000  # a request for the next page waits this long for changes
 FEED_RETRY_S = 0.25
-MAX_BACKLOG_BYTES = 64 << 20
+MAX_BACKLOG_BYTES = 64 << 20  # of the batches that wait to be handed to one user's sessions
 
 log = logging.getLogger("txstore.sessions")
 
 
 class EncodedNotification(NamedTuple):
-    """Holds a notification as the protocol sends it."""
+    """One notification, with the NotificationResponse message in UTF-8 as its `data`."""
 
     commit_ts: int
     database: str
@@ -78,28 +86,37 @@ class NotificationBatch(NamedTuple):
 
 
 class Subscriber(Protocol):
+    """What the hub needs of a listening session. `SessionNotifications` implements it."""
+
     user: UserState
 
-    def deliver(self, batch: list[EncodedNotification]) -> None: ...
-    def end(self, error: FatalError) -> None: ...
+    def deliver(self, batch: list[EncodedNotification]) -> None:
+        """Takes a batch of notifications, which may include those of other channels and databases."""
+
+    def end(self, error: FatalError) -> None:
+        """Ends the connection with this error."""
 
 
 def _batch(page: Changes, channels: set[str]) -> NotificationBatch:
-    found = [
+    """Returns the notifications on these channels that a page of the feed has."""
+    notifications = [
         EncodedNotification(
-            each.commit_ts, database, channel, messages.notification(each.after["sender"], channel, payload)
+            change.commit_ts, database, channel, messages.notification(change.after["sender"], channel, payload)
         )
-        for each in page.changes
-        if each.after is not None
-        for database, sent in [msgspec.json.decode(each.after["sent"])]
+        for change in page.changes
+        if change.after is not None
+        for database, sent in [msgspec.json.decode(change.after["sent"])]
         for channel, payload in sent
         if channel in channels
     ]
-    return NotificationBatch(found, {each.channel for each in found}, size_of(found))
+    return NotificationBatch(
+        notifications, {notification.channel for notification in notifications}, size_of(notifications)
+    )
 
 
-def size_of(found: list[EncodedNotification]) -> int:
-    return sum([ENTRY_BYTES + len(each.data) for each in found])
+def size_of(notifications: list[EncodedNotification]) -> int:
+    """Returns the memory of the notifications in bytes, roughly."""
+    return sum([ENTRY_BYTES + len(notification.data) for notification in notifications])
 
 
 class _UserSubscribers:
@@ -113,12 +130,13 @@ class _UserSubscribers:
         user.tasks.spawn(self._check_user())
 
     def add(self, batch: NotificationBatch) -> None:
+        """Queues a batch for this user's listeners, or ends them all if they are too far behind."""
         if self._backlog_bytes > MAX_BACKLOG_BYTES:
             self.end(
                 FatalError("this user's listeners cannot keep up with their channels; the connection ends", "54000")
             )
         elif not self.subscribers.keys().isdisjoint(batch.channels):
-            if not self._batches:
+            if not self._batches:  # otherwise the task is still running
                 self._user.tasks.spawn(self._deliver())
             self._batches.append(batch)
             self._backlog_bytes += batch.size
@@ -130,16 +148,18 @@ class _UserSubscribers:
     async def _deliver(self) -> None:
         while self._batches:
             batch = self._batches[0]
-            for subscriber in set[Subscriber]().union(
-                *[self.subscribers[it] for it in self.subscribers.keys() & batch.channels]
-            ):
+            channels = self.subscribers.keys() & batch.channels
+            for subscriber in set[Subscriber]().union(*[self.subscribers[channel] for channel in channels]):
                 await self._user.tasks.take_turn()
                 subscriber.deliver(batch.messages)
             self._backlog_bytes -= batch.size
             self._batches.popleft()
 
     async def _check_user(self) -> None:
-        """A listener sends no statements, before which its rights would be checked."""
+        """Ends the listeners of a user who may not read any more.
+
+        Rights are otherwise checked before a statement, but a listener sends none.
+        """
         try:
             while self.subscribers:
                 await self._user.tasks.sleep(RECHECK_INTERVAL_S)
@@ -150,7 +170,10 @@ class _UserSubscribers:
 
 
 class NotificationHub:
-    """Delivers notifications to a node's sessions. `system` acts for the store. The coroutines raise StoreError."""
+    """Follows the feed of notifications while anybody listens, and hands them to the sessions of this node.
+
+    `system` makes requests for the store itself, and not for a user. The coroutines raise StoreError.
+    """
 
     def __init__(self, system: Requester) -> None:
         self.system = system
@@ -158,6 +181,7 @@ class NotificationHub:
         self._feed_number = 0  # grows when the last listener has gone, which ends the task that follows the feed
 
     async def create_table(self) -> None:
+        """Creates the table of notifications, unless it exists."""
         if self.system.gateway.catalog.table(TABLE) is None:
             try:
                 await self.system.submit(Request([Statement(CREATE_TABLE, is_internal=True)]))
@@ -169,7 +193,10 @@ class NotificationHub:
         return (await self._changes("", "1", 0)).resolved
 
     def add(self, channel: str, subscriber: Subscriber, since: int) -> None:
-        """The recipient gets at least the notifications that are committed after this call. `since` is from `now`."""
+        """Subscribes to a channel. The subscriber gets at least the notifications that are committed after this call.
+
+        `since` is a timestamp from `now`, at which the feed starts if nobody was listening.
+        """
         if not self._by_user:
             self.system.tasks.spawn(self._follow(self._feed_number, str(since)))
         if subscriber.user not in self._by_user:
@@ -187,14 +214,18 @@ class NotificationHub:
             self._feed_number += 1
 
     async def _changes(self, after: str, until: str, wait_ms: int) -> Changes:
+        """Returns the page of the feed that follows the position `after`. An `until` of "" sets no end."""
         page: Future[Changes | msgspec.Raw] = Future()
         request = ChangesRequest(0, TABLE, after, until, PAGE_CHANGES, wait_ms, TIMEOUT_MS)
         self.system.gateway.feeds.handle(request, page.resolve)
-        found = await page
-        return msgspec.msgpack.decode(found, type=Changes) if isinstance(found, msgspec.Raw) else found
+        answer = await page
+        return msgspec.msgpack.decode(answer, type=Changes) if isinstance(answer, msgspec.Raw) else answer
 
     async def _next_page(self, number: int, position: str, wait_ms: int) -> Changes | None:
-        """Outlasts an unavailable cluster. Returns None once nobody needs the feed with this number."""
+        """Returns the next page, for which it outlasts an unavailable cluster.
+
+        Returns None once nobody needs the feed with this number.
+        """
         while number == self._feed_number:
             try:
                 page = await self._changes(position, "", wait_ms)
@@ -206,12 +237,13 @@ class NotificationHub:
         return None
 
     async def _follow(self, number: int, position: str) -> None:
+        """Reads the feed from `position` on, in a task. If that fails, all listeners lose their connections."""
         wait_ms = 0
         try:
             while (page := await self._next_page(number, position, wait_ms)) is not None:
                 position = page.position
                 wait_ms = 0 if page.has_more else FEED_WAIT_MS
-                channels = set[str]().union(*[each.subscribers for each in self._by_user.values()])
+                channels = set[str]().union(*[listeners.subscribers for listeners in self._by_user.values()])
                 batch = _batch(page, channels)
                 for user_subscribers in list(self._by_user.values()):
                     user_subscribers.add(batch)
@@ -223,7 +255,10 @@ class NotificationHub:
 
 
 class SessionNotifications:
-    """`pid` identifies the session as a sender. The coroutines raise StoreError."""
+    """Runs LISTEN, UNLISTEN and NOTIFY for one session, and keeps its notifications until the client can get them.
+
+    `pid` identifies the session as a sender. The coroutines raise StoreError.
+    """
 
     def __init__(
         self,
@@ -242,9 +277,12 @@ class SessionNotifications:
         self._hub = hub
         self._since: dict[str, int] = {}  # the timestamp from which it listens, by channel
         self._queue: list[EncodedNotification] = []
-        self._queued_bytes = self._action_bytes = self._delivered_ts = 0
+        self._queued_bytes = 0
+        self._action_bytes = 0  # reserved for the commands that wait for the commit
+        self._delivered_ts = 0  # the commit timestamp of the last notification that the hub has handed over
         self._delivered = user.tasks.new_wakeup()
-        self._is_idle = self._is_stopped = False
+        self._is_idle = False
+        self._is_stopped = False
         channel.on_drained = self._send_queued
 
     @property
@@ -254,7 +292,9 @@ class SessionNotifications:
     # -- commands
 
     async def queue_action(self, command: str, channel: str, payload: str = "") -> None:
-        """Adds a command to the transaction. UNLISTEN takes "" for all channels."""
+        """Adds a LISTEN, UNLISTEN or NOTIFY to the transaction, to take effect at the commit. UNLISTEN takes "" for all
+        channels.
+        """
         if command != UNLISTEN and not 0 < len(channel.encode()) <= NAME_BYTES:
             raise sql_error("22023", "channel name too long" if channel else "channel name cannot be empty")
         if len(payload.encode()) > PAYLOAD_BYTES:
@@ -281,14 +321,15 @@ class SessionNotifications:
         if block.is_failed or not block.notify_actions:
             return await transactions.commit()
         before = self._since
-        payloads = list(
-            dict.fromkeys([(each.channel, each.payload) for each in block.notify_actions if each.command == NOTIFY])
-        )
+        notifies = [(action.channel, action.payload) for action in block.notify_actions if action.command == NOTIFY]
+        payloads = list(dict.fromkeys(notifies))  # as in PostgreSQL, a transaction sends duplicates only once
         try:
             after = await self._channels_after(block.notify_actions)
-            self._listen(before | after)  # it must not miss its own notifications, nor any if the commit fails
-            last = notify_statements(self._pid % SLOTS, self._pid, self._settings.context.database, payloads)
-            await self._commit_in_turn(block, last if payloads else [])
+            # During the commit, the session listens on its old and its new channels. It must not miss its own
+            # notifications, nor any on the old channels if the commit fails.
+            self._listen(before | after)
+            last_writes = notify_statements(self._pid % SLOTS, self._pid, self._settings.context.database, payloads)
+            await self._commit_in_turn(block, last_writes if payloads else [])
         except StoreError:
             self._listen(before)
             transactions.roll_back()
@@ -299,7 +340,11 @@ class SessionNotifications:
         return True
 
     async def _commit_in_turn(self, block: TransactionBlock, last: list[Statement]) -> None:
-        is_large = block.notify_actions[-1].size > SMALL_BYTES  # it delays the feed, which all users share
+        """Commits the block with its `last` writes.
+
+        Large notifications delay the feed, which all users share, so a user commits them one at a time.
+        """
+        is_large = block.notify_actions[-1].size > SMALL_BYTES
         turn = self.user.notify_locks[block.txn is not None] if is_large else Semaphore()
         await turn.acquire()
         try:
@@ -308,7 +353,9 @@ class SessionNotifications:
             turn.release()
 
     async def _wait_for_own(self, commit_ts: int) -> None:
-        """PostgreSQL delivers a session's own notifications before it is ready again."""
+        """Waits briefly for the notifications of this commit, because PostgreSQL delivers a session's own before it is
+        ready again.
+        """
         tasks = self.user.tasks
         deadline = tasks.now() + SELF_NOTIFY_WAIT_S
         while self._delivered_ts < commit_ts and tasks.now() < deadline:
@@ -316,23 +363,25 @@ class SessionNotifications:
             await self._delivered.wait(deadline - tasks.now())
 
     def end_block(self) -> None:
+        """Releases the memory of the block's queued actions."""
         self.user.release(self._action_bytes)
         self._action_bytes = 0
 
     async def _channels_after(self, actions: list[NotifyAction]) -> dict[str, int]:
-        found = dict(self._since)
+        """Returns what `_since` becomes if these actions commit."""
+        since = dict(self._since)
         now = 0
         for command, channel, _, _ in actions:
             if command == LISTEN:
                 now = now or await self._hub.now()
-                found[channel] = self._since.get(channel, now)
+                since[channel] = self._since.get(channel, now)
             elif command == UNLISTEN and channel:
-                found.pop(channel, 0)
+                since.pop(channel, 0)
             elif command == UNLISTEN:
-                found.clear()
-        if len(found) > MAX_CHANNELS:
+                since.clear()
+        if len(since) > MAX_CHANNELS:
             raise TooLarge(f"a session listens on at most {MAX_CHANNELS} channels")
-        return found
+        return since
 
     def stop(self) -> None:
         """Stops listening for good."""
@@ -342,6 +391,7 @@ class SessionNotifications:
         self._take_queued()
 
     def _listen(self, since: dict[str, int]) -> None:
+        """Makes the session listen on exactly these channels, each from its timestamp on."""
         since = {} if self._is_stopped else since
         for channel in since.keys() - self._since.keys():
             self._hub.add(channel, self, since[channel])
@@ -359,9 +409,17 @@ class SessionNotifications:
         self._send_queued()
 
     def deliver(self, batch: list[EncodedNotification]) -> None:
+        """Queues the notifications of a batch that are for this session, and sends them if it is idle."""
         since = self._since
-        local = [each for each in batch if each.database == self._settings.context.database]
-        matching = [each for each in local if each.commit_ts > since.get(each.channel, each.commit_ts)]
+        in_database = [
+            notification for notification in batch if notification.database == self._settings.context.database
+        ]
+        # For a channel on which the session does not listen, the default makes the comparison false.
+        matching = [
+            notification
+            for notification in in_database
+            if notification.commit_ts > since.get(notification.channel, notification.commit_ts)
+        ]
         size = size_of(matching)
         self._delivered_ts = batch[-1].commit_ts
         self._delivered.set()
@@ -375,9 +433,10 @@ class SessionNotifications:
 
     def _send_queued(self) -> None:
         if self._queue and self._is_idle and self._channel.is_writable:
-            matching = [each.data for each in self._take_queued() if each.channel in self._since]
+            # The session may have stopped listening on a channel since these were queued.
+            matching = [message.data for message in self._take_queued() if message.channel in self._since]
             encoding = self._settings.encoding
-            self._channel.send_now(b"".join([messages.notification_in(encoding, each) for each in matching]))
+            self._channel.send_now(b"".join([messages.notification_in(encoding, data) for data in matching]))
 
     def _take_queued(self) -> list[EncodedNotification]:
         queue = self._queue

@@ -1,4 +1,8 @@
-"""Defines prepared statements, and portals: statements with their parameters and their progress."""
+"""Defines prepared statements and portals, the two objects of PostgreSQL's extended protocol.
+
+Parse or PREPARE makes a prepared statement. Bind makes a *portal* of it: the statement with its parameters, and later
+with its rows. A cursor is a portal too, and so is each statement of a simple query while it runs.
+"""
 
 from __future__ import annotations
 
@@ -11,13 +15,17 @@ from nodes.pgwire.errors import sql_error
 from nodes.pgwire.messages import Row
 from txstore.protocol.requests import Column, StatementContext, TimeSettings
 
+# These are the protocol's codes for the format of a value.
 TEXT = 0
 BINARY = 1
 
 
 class PreparedStatement:
-    """`command` is None for an empty text. `oids` are the types of the parameters, or 0 while one is unknown. Once the
-    statement `is_described`, the client relies on its `columns`."""
+    """A statement that is ready to get its parameters, with what is known of their types and of its result.
+
+    `command` is None for an empty text. `oids` are the types of the parameters, or 0 while one is unknown. Once the
+    statement `is_described`, the client relies on its `columns`, which are None if it returns no rows.
+    """
 
     def __init__(
         self, command: SqlCommand | None, oids: list[int], is_from_sql: bool = False, source: str = ""
@@ -25,32 +33,38 @@ class PreparedStatement:
         self.command = command
         self.oids = oids
         self.is_from_sql = is_from_sql  # PREPARE has made it
-        self.source = source  # the PREPARE or DECLARE that has made it
+        self.source = source  # the text of the PREPARE or DECLARE that has made it
         self.is_described = False
         self.columns: list[Column] | None = None
-        self.memory: object = None  # counts its columns for the user
+        self.memory: object = None  # while this object exists, the columns count against the user's memory
         self.created_at = time.monotonic_ns()
 
     @property
     def query(self) -> SqlCommand:
+        """Returns the `command`, which must exist."""
         assert self.command is not None, "an empty statement does not run"
         return self.command
 
     def infer(self, inferred: list[int]) -> None:
         """Completes the description with the types that the store has found for the parameters."""
+        # A parameter that the client has declared without a type, and that the statement does not use, is text.
         oids = [*inferred, *[types.TEXT] * len(self.oids)]
-        self.oids = [oid or found for oid, found in zip(self.oids, oids, strict=False)]
+        self.oids = [declared or fallback for declared, fallback in zip(self.oids, oids, strict=False)]
         self.is_described = True
 
     @property
     def size(self) -> int:
+        """Returns its memory in bytes, roughly."""
         return (0 if self.command is None else self.command.size) + 40 * len(self.oids) + len(self.source)
 
 
 class Portal:
-    """`formats` is as in Bind. `rows` is None until the statement has run. A portal that `is_holdable` outlives its
-    transaction, once that has committed. If it `is_autocommit`, no other statement follows before the end of a block
-    that BEGIN did not open."""
+    """A prepared statement with the values of its parameters, and with its rows once it has run.
+
+    `formats` are the format codes of the result, as in Bind. `rows` is None until the statement has run. A portal that
+    `is_holdable` outlives its transaction, once that has committed. If it `is_autocommit`, no other statement follows
+    before the end of a block that BEGIN did not open.
+    """
 
     def __init__(
         self, statement: PreparedStatement, params: Row, is_holdable: bool = False, is_autocommit: bool = False
@@ -63,18 +77,23 @@ class Portal:
         self.rows: ResultSet | None = None
         self.created_at = time.monotonic_ns()
         self.is_uncommitted = True  # its transaction is still open
-        self.write_count = 0  # that of the session when its rows were last known to be current
-        self.declared_under: tuple[StatementContext, TimeSettings] | None = None  # if its rows have digests
+        # These two serve a cursor with FOR UPDATE (`check_not_stale` in statements/cursors.py). The first is
+        # `Transactions.write_count` when its rows were last known to be current. The second has the settings at its
+        # DECLARE, if its rows have digests.
+        self.write_count = 0
+        self.declared_under: tuple[StatementContext, TimeSettings] | None = None
 
     @property
     def result(self) -> ResultSet:
+        """Returns the `rows`, which must exist."""
         assert self.rows is not None, "its statement has run"
         return self.rows
 
     @property
     def size(self) -> int:
-        bound = sum([CELL_BYTES + len(each or "") for each in self.params]) + 40 * len(self.formats)
-        return self.statement.size + bound + (0 if self.rows is None else self.rows.size)
+        """Returns its memory in bytes, roughly, including that of its statement and its rows."""
+        bind_bytes = sum([CELL_BYTES + len(param or "") for param in self.params]) + 40 * len(self.formats)
+        return self.statement.size + bind_bytes + (0 if self.rows is None else self.rows.size)
 
     @property
     def may_fail_after_running(self) -> bool:
@@ -83,7 +102,10 @@ class Portal:
 
 
 def formats_for(codes: list[int], count: int) -> list[int]:
-    """Bind gives no format for text, one for all values, or one for each."""
+    """Returns the format of each of `count` values. Raises BadRequest.
+
+    Bind has no `codes` if all values are text, or else one for all values, or one for each.
+    """
     if not codes:
         return [TEXT] * count
     if len(codes) not in (1, count):
@@ -94,5 +116,5 @@ def formats_for(codes: list[int], count: int) -> list[int]:
 
 
 def oids_in(formats: list[int], oids: list[int]) -> list[int]:
-    """Returns the ids for `ValueTypes`."""
+    """Returns the ids for `ValueTypes`: a value's own if it is binary, and otherwise that of TEXT."""
     return [oid if format else types.TEXT for format, oid in zip(formats, oids, strict=True)]

@@ -1,6 +1,9 @@
-"""Runs an implicit transaction again after a conflict, if it has needed an interactive transaction of the store.
+"""Runs an implicit transaction again after a conflict, so that its client does not see the serialization failure.
 
-Its answers stay unsent until it has committed, and the messages of its pipeline or its COPY are kept.
+A transaction is *implicit* if no BEGIN has opened it. One that fits into a one-shot request is retried by the gateway.
+This module serves those that have needed an interactive transaction of the store, such as a pipeline or a COPY. Their
+answers stay unsent until they have committed, and the client's messages are recorded, so that the next attempt can read
+them again.
 
 *Invariant*: a transaction runs again only if it certainly did not happen, and the client has seen none of its answers.
 """
@@ -26,18 +29,19 @@ from nodes.pgwire.errors import (
 from nodes.pgwire.settings import SessionSettings
 from txstore.errors import StoreError
 
-MAX_MEMORY_BYTES = 1 << 20
+MAX_MEMORY_BYTES = 1 << 20  # beyond this, the recorded messages move to a temporary file
 MAX_BUFFERED_BYTES = 32 << 20  # that one transaction keeps in memory
-MAX_SPOOLED_BYTES = 1 << 30  # of one user
+MAX_SPOOLED_BYTES = 1 << 30  # of all recorded messages of one user
 INITIAL_BACKOFF_S = 0.002
 MAX_BACKOFF_S = 0.25
-_HEAD = struct.Struct(">cI")
+_HEAD = struct.Struct(">cI")  # the type of a recorded message, and the length of its body
 
 
 class RecordedMessages:
     """Keeps a client's messages in memory or in a temporary file, so that a transaction can read them again.
 
-    After `rewind`, it is read like a Channel for as long as it `has_unread` messages. Only then may it grow.
+    After `rewind`, it is read like a Channel for as long as it `has_unread` messages. More may be appended only after
+    all have been read.
     """
 
     def __init__(self) -> None:
@@ -46,11 +50,12 @@ class RecordedMessages:
         self._head = b""  # of the next unread message
 
     def append(self, kind: bytes, body: bytes) -> None:
-        """Raises OSError, and so does `rewind`."""
+        """Adds a message. Raises OSError."""
         self._file.writelines((_HEAD.pack(kind, len(body)), body))
         self.size += _HEAD.size + len(body)
 
     def rewind(self) -> None:
+        """Goes back to the first message. Raises OSError."""
         self._file.seek(0)
         self._head = self._file.read(_HEAD.size)
 
@@ -66,10 +71,11 @@ class RecordedMessages:
         return self._head[:1]
 
     async def is_sync_next(self) -> bool:
-        """The Sync that ends a transaction stays in the channel until the last attempt is over."""
+        """Returns False. The Sync that ends a transaction stays in the channel until the last attempt is over."""
         return False
 
     def message(self) -> tuple[bytes, bytes]:
+        """Returns the type and the body of the next message."""
         kind, length = _HEAD.unpack(self._head)
         body = self._file.read(length)
         self._head = self._file.read(_HEAD.size)
@@ -87,12 +93,14 @@ class AutoRetry:
         self._settings = settings
         self._transactions = transactions
         self._start: OutputPosition | None = None  # where the answers begin; None if nothing can run again
-        self._bytes = self._saved_bytes = 0
-        self._lock_calls = 0  # these two are the session's counts before the attempt
+        self._bytes = 0  # what this object counts against the user's memory
+        self._saved_bytes = 0  # see `run`
+        # These two are `AdvisoryLocks.lasting_calls` and `Transactions.begun_count` before the attempt.
+        self._lock_calls = 0
         self._txn_count = 0
-        self._deadline = 0.0
+        self._deadline = 0.0  # for the retries, in monotonic seconds; the first conflict sets it
         self._backoff_s = INITIAL_BACKOFF_S
-        self._is_copying = False
+        self._is_copying = False  # the client has already been asked for the data of COPY
         self._recorded: RecordedMessages | None = None
 
     @property
@@ -101,7 +109,7 @@ class AutoRetry:
 
     @property
     def source(self) -> Channel | RecordedMessages:
-        """Returns what has the client's next message."""
+        """Returns where the client's next message is: among the recorded ones, or else in the channel."""
         return self._recorded if self._recorded is not None and self._recorded.has_unread else self._channel
 
     def disable(self) -> None:
@@ -109,8 +117,11 @@ class AutoRetry:
         self._start = None
 
     async def run(self, attempt: Callable[[], Awaitable[None]], saved_bytes: int = 0) -> None:
-        """`attempt` begins a transaction, and changes nothing in the session that would disturb the next attempt. It
-        keeps `saved_bytes` of memory for that."""
+        """Calls `attempt`, and calls it again after each conflict that allows this. Raises the last attempt's error.
+
+        `attempt` begins a transaction, and changes nothing in the session that would disturb the next attempt. It keeps
+        `saved_bytes` of memory for that.
+        """
         self._start = self._channel.position
         self._saved_bytes = saved_bytes
         self._lock_calls = self._transactions.locks.lasting_calls
@@ -125,19 +136,23 @@ class AutoRetry:
             self._start = None
             self._is_copying = False
             self._close_recording()
+        # The answers that were held back can leave.
         if self._bytes:
             await self.yield_control()
             self.release()
 
     async def _prepare_restart(self, reason: Reason, failure: Exception) -> bool:
-        """Takes back the answers of an attempt that may run again."""
+        """Returns whether a failed attempt may run again. If so, it takes back the answers, rolls back, and pauses."""
         transactions = self._transactions
+        # A rollback does not undo a change of the session's own advisory locks.
         if not isinstance(failure, StoreError) or transactions.locks.lasting_calls != self._lock_calls:
             return False
         sqlstate = error_fields(failure)["C"]
-        may_recur = transactions.locks.outlast_transaction  # only the client can end a deadlock over those
+        # Only the client can end a deadlock over advisory locks that outlast the transaction.
+        may_recur = transactions.locks.outlast_transaction
         is_conflict = sqlstate == SERIALIZATION_FAILURE or (sqlstate == DEADLOCK_DETECTED and not may_recur)
-        if not (is_conflict and transactions.begun_count > self._txn_count and self._rewind()):
+        was_interactive = transactions.begun_count > self._txn_count
+        if not (is_conflict and was_interactive and self._rewind()):
             return False
         tasks = self._user.tasks
         self._txn_count = transactions.begun_count
@@ -151,7 +166,10 @@ class AutoRetry:
         return True
 
     def _rewind(self) -> bool:
-        """Returns whether the messages and the answers are back where the transaction began."""
+        """Moves the messages and the answers back to where the transaction began.
+
+        Returns False if that is impossible.
+        """
         if self._start is None:
             return False
         try:
@@ -162,7 +180,10 @@ class AutoRetry:
         return self._channel.discard_after(self._start)
 
     async def yield_control(self) -> None:
-        """Lets other users run. It flushes many answers, unless their transaction may run again."""
+        """Lets other users run.
+
+        If many answers are waiting, it flushes them, unless their transaction may run again.
+        """
         holds_back = False
         if self._start is not None and (block := self._transactions.block) is not None and block.txn is not None:
             self._update_memory_usage()
@@ -176,6 +197,7 @@ class AutoRetry:
         if not self._is_copying:
             self._channel.send(copy_in_response)
             await self._channel.flush()
+            # The client has seen this answer, so a retry takes back only the later ones.
             if self._start is not None:
                 self._start = self._channel.position
                 self._is_copying = True
@@ -195,7 +217,10 @@ class AutoRetry:
         self._update_memory_usage()
 
     def _update_memory_usage(self) -> None:
-        """Leaves half of the user's memory to work that cannot do without it."""
+        """Counts what a retry needs against the user's memory, or gives up the retry if that is too much.
+
+        It leaves half of the user's memory to work that cannot do without it.
+        """
         spooled = 0 if self._recorded is None else min(self._recorded.size, MAX_MEMORY_BYTES)
         size = self._saved_bytes + self._channel.unsent_memory + spooled
         if size > MAX_BUFFERED_BYTES or self._user.memory_bytes + size - self._bytes > MAX_USER_MEMORY_BYTES // 2:
@@ -214,5 +239,5 @@ class AutoRetry:
             self._recorded = None
 
     def release(self) -> None:
-        """The answers count for the user until this call, which follows their flush."""
+        """Stops counting the answers against the user's memory. Call it after they were flushed."""
         self._count(0)

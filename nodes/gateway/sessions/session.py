@@ -1,4 +1,9 @@
-"""Holds the state of one connection, and runs its statements, except for the utility statements (statements/)."""
+"""Holds the state of one connection, and runs its statements, except for the utility statements (statements/).
+
+`SqlSession` ties the parts of a session together: settings, transaction block, prepared statements, portals,
+notifications and timeouts. handler.py calls it for each message. It passes most statements on to the store
+(store/runner.py), and itself runs the functions that concern only the session, such as `set_config`.
+"""
 
 from __future__ import annotations
 
@@ -36,17 +41,21 @@ from txstore.protocol.limits import MAX_MESSAGE_BYTES
 from txstore.protocol.relay import SessionState, SignalBackend
 from txstore.protocol.requests import FIRST_TYPE_ID, Column, DatabaseInfo, Result, Statement
 
-# A longer message ends the connection, so a row that is too big must fit.
+# A longer message ends the connection. So this has room for a row that is too big, which then gets an ordinary error.
 MAX_FRONTEND_MESSAGE_BYTES = 2 * MAX_MESSAGE_BYTES
 MAX_SPLIT_COMMANDS = 200  # a worker splits a query with more
 SHOWN_CHARACTERS = 1_000  # of the current statement, in the admin
 
+# This reads a setting of the embedded PostgreSQL that the session does not keep.
 _SETTING = commands.split("SELECT current_setting($1, true)")[0]
 
 
 class SqlSession:
-    """Represents one session. `pid` is what clients take for the id of a server process. The methods raise
-    StoreError."""
+    """The state of one client's connection, which a backend process would hold in PostgreSQL.
+
+    `pid` is what clients take for the id of that process. `statements` and `portals` are keyed by name, where "" is the
+    unnamed one. The methods raise StoreError.
+    """
 
     def __init__(
         self, user: UserState, pid: int, channel: Channel, hub: NotificationHub, database: DatabaseInfo
@@ -66,15 +75,17 @@ class SqlSession:
         self.statements: MeteredDict[PreparedStatement] = MeteredDict(user)
         self.portals: MeteredDict[Portal] = MeteredDict(user)
         self.user_types = UserTypeCache(user, self.runner)
-        self._message_bytes = 0
-        self._changed_at_ms = user.tasks.scheduler.now_ms
+        self._message_bytes = 0  # reserved for the message that is being handled
+        self._changed_at_ms = user.tasks.scheduler.now_ms  # when it last became active or idle
         self._is_active = False
         self._current_sql = ""
-        self._drain_reason = ""
+        self._drain_reason = ""  # see `terminate_when_idle`
 
     def start(self, database: DatabaseInfo, settings: dict[str, str]) -> None:
-        """Applies the defaults and the client's `settings`. As in PostgreSQL, a default of the database that is not
-        valid only causes a warning."""
+        """Applies the defaults of the database and of the user, and then the client's `settings`.
+
+        As in PostgreSQL, a default of the database that is not valid only causes a warning.
+        """
         account = self.user.account
         for name, value in database.settings.items():
             try:
@@ -87,6 +98,7 @@ class SqlSession:
             self._authorize()
 
     async def check_role(self) -> None:
+        """Raises BadRequest unless the latest catalog lets the user have the role that was just set."""
         await self.transactions.current_catalog()
         self._authorize()
 
@@ -96,6 +108,8 @@ class SqlSession:
         self.gateway.statements.authorizer.assign_roles([statement], self.user.account.id)
 
     def mark_active(self, sql: str) -> None:
+        """Notes that the statement `sql` begins."""
+        # The id of an earlier commit in this query does not tell the outcome of this statement.
         if self.channel.has_committed:
             self.channel.announce("")
         self._is_active = True
@@ -103,6 +117,7 @@ class SqlSession:
         self._current_sql = sql[:SHOWN_CHARACTERS]
 
     def mark_idle(self) -> None:
+        """Notes that the session has answered all messages so far."""
         block = self.transactions.block
         self._is_active = False
         self.runner.has_used_key = False
@@ -112,11 +127,12 @@ class SqlSession:
             self._current_sql = ""
 
     def state(self) -> SessionState:
-        """Describes it for the admin."""
+        """Describes the session for the admin's list of connections."""
         block = self.transactions.block
-        idle = (
-            "idle" if block is None else "idle in transaction (aborted)" if block.is_failed else "idle in transaction"
-        )
+        if block is None:
+            idle = "idle"
+        else:
+            idle = "idle in transaction (aborted)" if block.is_failed else "idle in transaction"
         return SessionState(
             state="active" if self._is_active else idle,
             state_ms=self.user.tasks.env.monotonic_ms() - self._changed_at_ms,
@@ -126,6 +142,7 @@ class SqlSession:
         )
 
     async def close(self) -> None:
+        """Rolls back, and frees all that the session holds: memory, timers, advisory locks and temporary tables."""
         self.transactions.roll_back()
         self.transactions.interrupts.stop_timer()
         self.release_message()
@@ -140,6 +157,7 @@ class SqlSession:
         await self.runner.temp_schema.discard()
 
     def warn(self, severity: str, sqlstate: str, message: str, **details: str) -> None:
+        """Sends a notice, unless client_min_messages hides it. As in PostgreSQL, INFO is always sent."""
         if severity == "INFO" or self.settings.wants(severity):
             self.channel.send(
                 messages.notice_response(notice_fields(severity, sqlstate, message, details), self.settings.encoding)
@@ -153,12 +171,13 @@ class SqlSession:
             self.set(effect.name, effect.value, effect.kind == effects.SET_LOCAL)
 
     def begin_statement(self) -> None:
+        """Starts the timeouts of a statement."""
         self.runner.has_used_key = False
         self.timeouts.on_statement()
         self.transactions.interrupts.start_clock()
 
     def _on_lock_lost(self) -> None:
-        """In PostgreSQL, a session loses its advisory locks only together with its connection."""
+        """Ends the session, because in PostgreSQL a session loses its advisory locks only with its connection."""
         self.terminate("an advisory lock is lost, because its lease could not be renewed")
 
     def cancel(self) -> None:
@@ -185,14 +204,21 @@ class SqlSession:
             self.terminate(reason)
 
     def on_answered(self) -> None:
-        """Call it when ReadyForQuery has left."""
+        """Starts the idle timeouts, or ends a session that was to end when idle.
+
+        Call it when ReadyForQuery has left.
+        """
         self.retries.release()
         self.timeouts.on_idle(self.transactions.block is not None)
         if self._drain_reason and self.transactions.block is None:
             self.terminate(self._drain_reason)
 
     async def message(self) -> tuple[bytes, bytes]:
-        """Returns the client's next message. A long one counts against the user's memory until the next call."""
+        """Returns the type and the body of the client's next message. Raises FatalError or ClientDisconnected.
+
+        During a retry, the recorded messages come first. A long message counts against the user's memory until the next
+        call.
+        """
         self.release_message()
         source = self.retries.source
         if isinstance(source, RecordedMessages):
@@ -209,6 +235,7 @@ class SqlSession:
             await source.fill(1 + length)
         kind, body = source.take(length)
         self.retries.record(kind, body)
+        # If more messages are waiting, the session would otherwise never pause for other users.
         if source.needs_flush or source.has(1):
             await self.retries.yield_control()
         return kind, body
@@ -221,11 +248,12 @@ class SqlSession:
         self._message_bytes = size
 
     def release_message(self) -> None:
+        """Stops counting the last message against the user's memory."""
         self.user.release(self._message_bytes)
         self._message_bytes = 0
 
     async def execute(self, portal: Portal) -> ResultSet:
-        """Runs the portal's statement."""
+        """Runs the portal's statement, which is not a utility statement, and returns its rows."""
         statement = portal.statement
         command = statement.query
         if command.kind == DDL:
@@ -240,6 +268,7 @@ class SqlSession:
             if command.reads_session_views:
                 command, params = session_views.rewrite(command, params, self.portals, self.statements)
             rows = await self.runner.run(command, params, portal.is_autocommit)
+        # The schema has changed since the client was told the columns. The error is that of PostgreSQL.
         if statement.is_described and _oids(rows.columns) != _oids(statement.columns):
             raise NotSupported("cached plan must not change result type", detail={"routine": "RevalidateCachedQuery"})
         return rows
@@ -250,7 +279,7 @@ class SqlSession:
         return ValueTypes(oids, self.settings.encoding, {} if is_built_in else await self.user_types.with_parts(oids))
 
     async def convert(self, work: Any) -> Any:
-        """Runs one of nodes/pgwire/conversions.py."""
+        """Runs a job of nodes/pgwire/conversions.py, in a worker if it is large, and returns its result."""
         return work.run() if work.size < MAX_COMPUTED else await self._in_worker(work)
 
     async def _in_worker(self, work: Any) -> Any:
@@ -260,19 +289,23 @@ class SqlSession:
         return await self.transactions.interrupts.wait(converted, converted.cancel)
 
     async def split(self, text: str) -> tuple[SqlCommand, ...]:
-        if (known := commands.cached(self.user.account.id, text)) is not None:
-            return known
-        found: tuple[SqlCommand, ...] | None = None
+        """Returns the commands of a query. A worker splits a text that is long, or that needs the parser."""
+        if (cached := commands.cached(self.user.account.id, text)) is not None:
+            return cached
+        parsed: tuple[SqlCommand, ...] | None = None
         if len(text) < MAX_COMPUTED and text.count(";") < MAX_SPLIT_COMMANDS:
             with suppress(commands.NeedsParser):
-                found = commands.split(text, may_parse=False)
-        if found is None:
-            found = tuple(await self._in_worker(SplitQuery(text)))
-        commands.remember(self.user.account.id, text, found)
-        return found
+                parsed = commands.split(text, may_parse=False)
+        if parsed is None:
+            parsed = tuple(await self._in_worker(SplitQuery(text)))
+        commands.remember(self.user.account.id, text, parsed)
+        return parsed
 
     async def query_within(self, tokens: TokenStream, start: int, end: int) -> SqlCommand:
-        """Returns the statement between these tokens, which must be one for the store, and no schema change."""
+        """Returns the query that a command such as DECLARE has from its token `start` to before its token `end`.
+
+        The query must be a statement for the store, and no schema change.
+        """
         outer = tokens.command
         if start >= end:
             raise sql_error("42601", "syntax error: the query is missing")
@@ -287,7 +320,11 @@ class SqlSession:
         return query.replace(start=outer.start + offset)
 
     async def send_part(self, rows: ResultSet, data: bytes) -> None:
-        """Sends some encoded rows. Both forms count for the user until the client reads."""
+        """Sends `data`, which has some of the `rows` in encoded form, and raises the error of an interrupt between two
+        parts.
+
+        Both forms count against the user's memory until the client reads.
+        """
         self.channel.send(data)
         if self.channel.needs_flush or not rows.is_exhausted:
             with self.user.holding(rows.size + 2 * len(data)):  # the channel's buffer has a copy
@@ -302,7 +339,7 @@ class SqlSession:
         if command is None or (command.kind == DDL and not command.count):
             statement.columns = None
         elif calls := session_functions.parse_calls(command, [""] * command.count, self.pid):
-            statement.columns = [each.column for each in calls]
+            statement.columns = [call.column for call in calls]
         else:
             result = await self.runner.describe(command)
             statement.columns = result.columns if result.columns or command.tag == "SELECT" else None
@@ -312,6 +349,7 @@ class SqlSession:
         statement.infer(inferred)
 
     def check_not_failed(self, command: SqlCommand) -> None:
+        """Raises an error if the block has failed, unless the command is one that ends it, such as ROLLBACK."""
         block = self.transactions.block
         if (
             block is not None
@@ -321,8 +359,13 @@ class SqlSession:
             raise sql_error("25P02", "current transaction is aborted, commands ignored until end of transaction block")
 
     async def end_block(self, commits: bool) -> bool:
-        """Returns whether it has committed. Cursors end too, unless they are held."""
-        is_committed = commits and self.transactions.block is None  # its only statement has committed by itself
+        """Commits the transaction block, or rolls it back, and returns whether it has committed.
+
+        Its cursors end too, unless they are WITH HOLD. If the commit fails, the error is raised after all is cleaned
+        up.
+        """
+        # Without a block, the transaction's only statement has committed by itself.
+        is_committed = commits and self.transactions.block is None
         failure: StoreError | None = None
         if not commits:
             self.transactions.roll_back()
@@ -346,13 +389,16 @@ class SqlSession:
         return is_committed
 
     async def roll_back_to(self, name: str) -> None:
-        since = await self.transactions.roll_back_to(name)
-        for each, portal in self.portals.items():
-            if portal.created_at > since:
-                self.portals.drop(each)
+        """Rolls back to the savepoint `name`, and closes the portals that were made after it."""
+        saved_at = await self.transactions.roll_back_to(name)
+        for portal_name, portal in self.portals.items():
+            if portal.created_at > saved_at:
+                self.portals.drop(portal_name)
 
     def checkpoint(self) -> tuple[Callable[[], None], int]:
-        """Returns a function that brings back the present statements and portals, and the memory that it keeps."""
+        """Returns a function that brings back the present statements and portals for a retry, and the bytes that it
+        keeps.
+        """
         statements = self.statements.saved()
         portals = self.portals.saved()
 
@@ -367,14 +413,16 @@ class SqlSession:
         return restore, sum([size for _, size in (*statements.values(), *portals.values())])
 
     def statement(self, name: str) -> PreparedStatement:
-        if (found := self.statements.get(name)) is None:
+        """Returns the prepared statement with this name, which must exist."""
+        if (statement := self.statements.get(name)) is None:
             raise sql_error("26000", f'prepared statement "{name:.80}" does not exist')
-        return found
+        return statement
 
     def portal(self, name: str) -> Portal:
-        if (found := self.portals.get(name)) is None:
+        """Returns the portal with this name, which must exist."""
+        if (portal := self.portals.get(name)) is None:
             raise sql_error("34000", f'portal "{name:.80}" does not exist')
-        return found
+        return portal
 
     async def retain_portal(self, name: str, portal: Portal) -> None:
         """Keeps a portal whose rows the client will fetch later."""
@@ -383,6 +431,7 @@ class SqlSession:
             return
         rows.on_page = partial(self._update_portal_size, name)
         portal.write_count = self.transactions.write_count
+        # A suspended FETCH must take its rows before its cursor moves on, and a SCROLL cursor must know all its pages.
         if rows.tag == "FETCH" or rows.can_scroll:
             try:
                 await rows.load()
@@ -395,7 +444,8 @@ class SqlSession:
             self.portals.put(name, portal, portal.size)
 
     def set(self, name: str, value: str | None, is_local: bool) -> None:
-        self.transactions.current_block()
+        """Changes a setting or a mode of the transaction, as SET or SET LOCAL does. A `value` of None resets it."""
+        self.transactions.current_block()  # opens the block, whose rollback restores the settings
         if value is None and name in ("transaction_isolation", "transaction_read_only", "transaction_deferrable"):
             raise NotSupported(f'parameter "{name}" cannot be reset')
         if name == "transaction_read_only":
@@ -413,6 +463,7 @@ class SqlSession:
             self.transactions.use_historical_snapshot()
 
     async def show(self, name: str, is_optional: bool = False) -> str | None:
+        """Returns the value of a setting, as SHOW does. For an unknown one, it returns None if that `is_optional`."""
         if name == "transaction_read_only":
             return "on" if self.transactions.current_block().is_read_only else "off"
         if name == guc.ISOLATION:
@@ -435,20 +486,22 @@ class SqlSession:
 
 
 def _oids(columns: list[Column] | None) -> list[int]:
-    return [types.oid_of(each) for each in columns or ()]
+    return [types.oid_of(column) for column in columns or ()]
 
 
 async def _call_functions(session: SqlSession, calls: list[FunctionCall]) -> ResultSet:
-    if any(each.function == "pg_listening_channels" for each in calls):
+    """Returns the result of a SELECT whose columns are these calls."""
+    if any(call.function == "pg_listening_channels" for call in calls):
         if len(calls) > 1:
             raise NotSupported("pg_listening_channels beside other columns")
-        channels = [[each] for each in session.notifications.channels]
+        channels = [[channel] for channel in session.notifications.channels]
         return ResultSet("SELECT", Result([calls[0].column], channels), is_counted=True)
-    values = [await _call_function(session, each.function, each.arguments) for each in calls]
-    return ResultSet("SELECT", Result([each.column for each in calls], [values]), is_counted=True)
+    values = [await _call_function(session, call.function, call.arguments) for call in calls]
+    return ResultSet("SELECT", Result([call.column for call in calls], [values]), is_counted=True)
 
 
 async def _call_function(session: SqlSession, function: str, arguments: list[str | None]) -> str | None:
+    """Runs one function of session_functions.py, and returns its value as text, or None for NULL."""
     match function, arguments:
         case "set_config", [str(name), value, is_local]:
             session.set(name.lower(), value, is_on("is_local", is_local or "off"))
@@ -476,7 +529,11 @@ async def _call_function(session: SqlSession, function: str, arguments: list[str
 
 
 async def _state_of(session: SqlSession, id: str, fence: bool) -> str:
-    """Does not raise Unavailable, whose "did not happen" could be mistaken for the state."""
+    """Returns the state of the transaction `id`. With `fence`, it first aborts the transaction unless that has
+    committed.
+
+    It does not raise Unavailable, whose "did not happen" could be mistaken for the state.
+    """
     try:
         return (await session.transactions.requester.status(id[:200], fence)).state
     except Unavailable as error:
@@ -485,8 +542,10 @@ async def _state_of(session: SqlSession, id: str, fence: bool) -> str:
 
 
 async def _signal_backend(session: SqlSession, pid: str, terminates: bool) -> str:
-    """Cancels the statement of a session, or ends that session. Returns whether it exists. An administrator reaches the
-    sessions of all users. This needs no worker, which that session may keep busy."""
+    """Cancels the statement of the session `pid`, or ends that session. Returns "t" if it exists, and otherwise "f".
+
+    An administrator reaches the sessions of all users. This needs no worker, which the other session may keep busy.
+    """
     number = int(pid) if pid.isdecimal() and len(pid) <= 10 else 0
     await session.user.check_now()
     account = session.user.account
@@ -495,6 +554,7 @@ async def _signal_backend(session: SqlSession, pid: str, terminates: bool) -> st
     if not is_found:
         reason = "is not a PostgreSQL backend process" if is_administrator else "is none of your sessions"
         session.warn("WARNING", "01000", f"PID {number} {reason}")
+    # The session may have signalled itself.
     session.channel.check_termination()
     session.transactions.interrupts.check_for_interrupts()
     return "t" if is_found else "f"

@@ -1,7 +1,8 @@
-"""Parses a SELECT that only calls functions about the session with constants, which session.py runs without the store.
+"""Recognizes a SELECT that only calls functions about the session, with constants as their arguments.
 
-Like SET and SHOW, such a SELECT may choose the snapshot of its transaction. In other statements, the embedded
-PostgreSQL runs these functions as far as it can (decision 023).
+An example is `SELECT set_config('app.tenant', '7', false), pg_backend_pid()`. session.py runs such a SELECT without the
+store. So like SET and SHOW, it may choose the snapshot of its transaction. In other statements, the embedded PostgreSQL
+runs these functions as far as it can (decision 023).
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from txstore.errors import BadRequest
 from txstore.protocol.classifier import UTILITY
 from txstore.protocol.requests import Column
 
-# These are the numbers of arguments, and the type of the result.
+# For each function, this has the numbers of arguments that it takes, and the type of its result.
 _FUNCTIONS = {
     "current_setting": ((1, 2), "TEXT"), "set_config": ((3,), "TEXT"), "txstore.fate": ((1,), "TEXT"),
     "txstore.fence": ((1,), "TEXT"), "pg_backend_pid": ((0,), "INT"), "pg_advisory_unlock_all": ((0,), "VOID"),
@@ -27,19 +28,24 @@ _FUNCTIONS = {
 
 
 class FunctionCall(NamedTuple):
+    """One column of such a SELECT: the function's name, its arguments as texts, and the column of its result."""
+
     function: str
     arguments: list[str | None]
     column: Column
 
 
 def parse_calls(command: SqlCommand, params: Params, pid: int) -> list[FunctionCall]:
-    """Returns [] if the store must run the statement. `pid` is the value of pg_backend_pid() as an argument."""
+    """Returns the calls of a SELECT, or [] if the store must run the statement.
+
+    `pid` is the value of pg_backend_pid() as an argument.
+    """
     if command.kind != UTILITY and command.tokens:
         with suppress(BadRequest):
             tokens = TokenStream(command, params)
             tokens.expect("select")
             if tokens.take("* from pg_listening_channels"):
-                tokens.at -= 1
+                tokens.at -= 1  # the function's name is read again, as that of a call
             calls = [_parse_call(tokens, pid)]
             while tokens.take(","):
                 calls.append(_parse_call(tokens, pid))
@@ -49,11 +55,12 @@ def parse_calls(command: SqlCommand, params: Params, pid: int) -> list[FunctionC
 
 
 def _parse_call(tokens: TokenStream, pid: int) -> FunctionCall:
+    """Reads one call with its alias. Raises BadRequest for anything else."""
     tokens.take("pg_catalog .")
     schema = "txstore." if tokens.take("txstore .") else ""
     name = tokens.name()
     arguments = list[str | None]()
-    if not name.endswith("_user"):
+    if not name.endswith("_user"):  # current_user and session_user have no parentheses
         tokens.expect("(")
         while not tokens.take(")"):
             if arguments:
@@ -62,7 +69,7 @@ def _parse_call(tokens: TokenStream, pid: int) -> FunctionCall:
                 raise tokens.syntax_error()
             arguments.append(str(pid) if tokens.take("pg_backend_pid ( )") else tokens.value())
             tokens.take(":: text", ":: varchar", ":: int")
-    counts, type = _FUNCTIONS.get(schema + name, ((), ""))
-    if len(arguments) not in counts:
+    argument_counts, type = _FUNCTIONS.get(schema + name, ((), ""))
+    if len(arguments) not in argument_counts:
         raise tokens.syntax_error()
     return FunctionCall(schema + name, arguments, Column(tokens.name() if tokens.take("as") else name, type))

@@ -19,12 +19,12 @@ from nodes.pgwire.commands import SqlCommand
 from txstore.errors import TooLarge
 from txstore.protocol.lexer import tokenize
 
-# of all rows, and of one statement
-MAX_CHARACTERS = 400_000
-MAX_QUERY_LENGTH = 1_000
+MAX_CHARACTERS = 400_000  # of all rows together
+MAX_QUERY_LENGTH = 1_000  # the text of a statement is cut after this many characters
 ROW_CHARACTERS = 100  # a row counts this much besides its statement
 
 _VIEWS = ("pg_cursors", "pg_prepared_statements")
+# {0} becomes the new parameter, which is a JSON array with the rows of each view.
 _WITH = """WITH pg_cursors AS (SELECT * FROM json_to_recordset({0} -> 0) AS (name text, statement text,
     is_holdable bool, is_binary bool, is_scrollable bool, creation_time timestamptz)),
 pg_prepared_statements AS (SELECT * FROM json_to_recordset({0} -> 1) AS (name text, statement text,
@@ -37,23 +37,33 @@ def rewrite(
 ) -> tuple[SqlCommand, Params]:
     """Returns the command and its parameters as the store must run them. Raises TooLarge."""
     command.check_may_reread()
-    all_statements = [each.statement for _, each in portals.items()] + [each for _, each in statements.items()]
-    sizes = [ROW_CHARACTERS + len(_text(each)) + len(each.oids) + len(each.columns or ()) for each in all_statements]
+    all_statements = [portal.statement for _, portal in portals.items()]
+    all_statements += [statement for _, statement in statements.items()]
+    sizes = [
+        ROW_CHARACTERS + len(_text(statement)) + len(statement.oids) + len(statement.columns or ())
+        for statement in all_statements
+    ]
     if sum(sizes) > MAX_CHARACTERS:
         raise TooLarge("this session has too many cursors and prepared statements to list them: close some")
+    # The unnamed portal and the unnamed statement are not listed.
     cursors = [
-        {**_row(name, each.statement), "is_holdable": each.is_holdable, "is_binary": False,
-         "is_scrollable": bool(each.rows and each.rows.can_scroll), "creation_time": _time_of(each.created_at)}
-        for name, each in portals.items() if name
+        {**_row(name, portal.statement), "is_holdable": portal.is_holdable, "is_binary": False,
+         "is_scrollable": bool(portal.rows and portal.rows.can_scroll), "creation_time": _time_of(portal.created_at)}
+        for name, portal in portals.items() if name
     ]  # fmt: skip
     prepared = [
-        {**_row(name, each), "prepare_time": _time_of(each.created_at), "parameter_types": each.oids,
-         "from_sql": each.is_from_sql, "result_types": each.columns and [types.oid_of(c) for c in each.columns]}
-        for name, each in statements.items() if name
+        {**_row(name, statement), "prepare_time": _time_of(statement.created_at), "parameter_types": statement.oids,
+         "from_sql": statement.is_from_sql,
+         "result_types": statement.columns and [types.oid_of(column) for column in statement.columns]}
+        for name, statement in statements.items() if name
     ]  # fmt: skip
-    start = _WITH.format(f"${len(params) + 1}::text::json")
-    sql = start + _unqualified(command.sql)
-    shifts = ((len(start), len(start)), *((end + len(start), length) for end, length in command.shifts))
+    with_clause = _WITH.format(f"${len(params) + 1}::text::json")
+    sql = with_clause + _unqualified(command.sql)
+    # The clause counts like a cast, so that the position of an error still refers to the client's text.
+    shifts = (
+        (len(with_clause), len(with_clause)),
+        *((end + len(with_clause), length) for end, length in command.shifts),
+    )
     return command.replace(sql=sql, shifts=shifts), [*params, msgspec.json.encode([cursors, prepared]).decode()]
 
 
@@ -78,4 +88,5 @@ def _text(statement: PreparedStatement) -> str:
 
 
 def _time_of(monotonic_ns: int) -> datetime:
+    """Converts a reading of the monotonic clock to a time of day."""
     return datetime.now(UTC) - timedelta(microseconds=(time.monotonic_ns() - monotonic_ns) // 1_000)

@@ -1,6 +1,11 @@
-"""Answers a known statement (execution/known_statements.py) straight from the client's bytes.
+"""Answers a known statement straight from the client's bytes, which saves most of the work of the general way.
 
-It takes a Query. For a read, it also takes the Bind, Execute and Sync with which drivers run a prepared statement.
+A *known statement* is a simple one whose text this node has seen before, and whose plan is ready
+(nodes/gateway/execution/known_statements.py). A `ReadRun` runs one as a read of its own. A `StepRun` runs one within a
+READ COMMITTED transaction. Either may *decline*, and the handler then runs the statement in the general way.
+
+The short path takes a Query. For a read, it also takes the Bind, Execute and Sync with which drivers run a prepared
+statement.
 
 *Invariant*: the messages stay unread until the statement has its answer. So if it declines, the handler finds them.
 """
@@ -26,7 +31,9 @@ from txstore.errors import StoreError, TooManyRequests
 from txstore.protocol.classifier import READ, WRITE
 from txstore.protocol.requests import FIRST_TYPE_ID, Result, Statement
 
-MAX_WAIT_MS = 500  # the general way can be cancelled, shows up as running work, and takes part in finding deadlocks
+# A read that takes longer declines. The general way can be cancelled, shows up as running work, and takes part in
+# finding deadlocks.
+MAX_WAIT_MS = 500
 
 _TAGS = {"select": "SELECT", "insert": "INSERT 0", "update": "UPDATE", "delete": "DELETE"}
 _EXECUTE = framed(EXECUTE, bytes(5)) + framed(SYNC)  # all rows of the unnamed portal
@@ -34,18 +41,21 @@ _DESCRIBE_AND_EXECUTE = framed(DESCRIBE, b"P\0") + _EXECUTE
 
 
 class ShortPath:
-    """Serves one session. Between `find` and `answer`, it knows the messages of one statement."""
+    """Recognizes and answers the known statements of one session.
+
+    Between `find` and `answer`, its attributes describe the messages of one statement.
+    """
 
     def __init__(self, session: SqlSession) -> None:
         self._session = session
         self._known = session.gateway.known_statements
-        self._length = 0  # of the messages
+        self._length = 0  # of all these messages, in bytes
         self._sql = ""
-        self._statement: PreparedStatement | None = None
-        self._describes = False
+        self._statement: PreparedStatement | None = None  # None for a Query
+        self._describes = False  # the client expects RowDescription
 
     def learn(self, sql: str, command: SqlCommand, params: Row) -> None:
-        """Takes a statement that has run in the general way."""
+        """Offers a statement that has run in the general way to the node's known statements, if it may be one."""
         is_step = command.kind == WRITE and not params and self._session.transactions.takes_known_steps
         if command.kind != READ and not is_step:
             return
@@ -57,7 +67,10 @@ class ShortPath:
             self._known.learn(settings.plan_scope, self._session.user.account.id, sql, statement)
 
     def _is_open(self) -> bool:
-        """Returns whether the session's next query reads the latest rows, in a snapshot of its own."""
+        """Returns whether the session may take the short path.
+
+        Above all, its next query must read the latest rows, in a snapshot of its own.
+        """
         session = self._session
         if not session.settings.reads_all_latest or session.settings.encoding is not UTF8 or session.user.needs_check:
             return False
@@ -68,7 +81,9 @@ class ShortPath:
         return is_running and session.user.account.may_write and session.transactions.is_read_committed
 
     def find(self) -> ReadRun | StepRun | None:
-        """Looks at the next message, whose header has arrived."""
+        """Returns a run if the next messages ask for a known statement, or else None. The first header must have
+        arrived.
+        """
         channel = self._session.channel
         end = 1 + channel.length_at(0)
         if not HEADER_BYTES < end <= CACHED_CHARACTERS:
@@ -81,7 +96,7 @@ class ShortPath:
         self._length = end
         try:
             return self._find_query(fields) if kind == QUERY else self._find_prepared(fields, data[end:])
-        except StoreError:
+        except StoreError:  # the general way reports the error
             return None
 
     def _find_query(self, fields: MessageReader) -> ReadRun | StepRun | None:
@@ -92,6 +107,7 @@ class ShortPath:
         return self._find(sql, [])
 
     def _find_prepared(self, fields: MessageReader, following: bytes) -> ReadRun | StepRun | None:
+        """Takes the fields of a Bind, and the bytes `following` it, which must be [Describe,] Execute and Sync."""
         self._describes = following == _DESCRIBE_AND_EXECUTE
         if not self._describes and not following.startswith(_EXECUTE):
             return None
@@ -101,6 +117,7 @@ class ShortPath:
         command = statement.command
         if command is None or command.kind != READ or len(command.sql) > CACHED_CHARACTERS:
             return None
+        # Only the unnamed portal with rows in the text format is served here.
         if bind.portal or bind.result_formats not in ([], [0]) or len(bind.cells) != len(statement.oids):
             return None
         if (params := _parameters(bind, statement)) is None or (read := self._find(command.sql, params)) is None:
@@ -108,6 +125,9 @@ class ShortPath:
         return None if statement.is_described and statement.columns != read.known.columns else read
 
     def _find(self, sql: str, params: Row) -> ReadRun | StepRun | None:
+        """Looks up the text among the known statements, and returns the kind of run that fits the session's
+        transaction.
+        """
         session = self._session
         block = session.transactions.block
         if block is None and not session.portals.is_empty:  # the end of the transaction may have to drop them
@@ -116,12 +136,13 @@ class ShortPath:
         now_us = statement_us if block is None else block.now_us
         session.user.check_memory_limit()
         takes_steps = self._statement is None and session.transactions.takes_known_steps
-        found = self._known.find(session.settings.plan_scope, sql, params, now_us, statement_us, not takes_steps)
-        if found is None:
+        match = self._known.find(session.settings.plan_scope, sql, params, now_us, statement_us, not takes_steps)
+        if match is None:
             return None
-        known, bound = found
+        known, bound = match
         self._sql = sql
         txn = None if block is None else block.txn
+        # A read runs by itself if it needs nothing of the transaction, such as the rows that this has written.
         if known.is_read and (block is None or (txn is not None and txn.may_read_beside(bound))):
             return ReadRun(session.gateway, session.user.account.id, known, bound)
         is_step = txn is not None if known.is_read else is_single_write(bound)
@@ -130,7 +151,7 @@ class ShortPath:
         return None
 
     async def answer_step(self, step: StepRun) -> bool:
-        """Works like `answer`, but may raise StoreError. The message is read then."""
+        """Works like `answer`, for a step of the transaction. If it raises StoreError, the message counts as read."""
         session = self._session
         session.mark_active(self._sql)
         session.statements.drop("")
@@ -152,7 +173,7 @@ class ShortPath:
         return True
 
     async def answer(self, read: ReadRun) -> bool:
-        """Returns False if the read declines. Otherwise only ReadyForQuery is left to send."""
+        """Runs a read and sends its answer, except for ReadyForQuery. Returns False if the read declines."""
         session = self._session
         session.mark_active(self._sql)
         await read.start(
@@ -175,6 +196,7 @@ class ShortPath:
         return True
 
     def _leave_traces(self, read: ReadRun) -> None:
+        """Leaves the session in the state in which the general way would have left it after this read."""
         session = self._session
         block = session.transactions.block
         if block is None or block.txn is None:
@@ -190,7 +212,7 @@ class ShortPath:
 
 
 def _parameters(bind: messages.Bind, statement: PreparedStatement) -> Row | None:
-    """Returns None if the type of a binary value would have to be looked up."""
+    """Returns the parameters of a Bind as texts, or None if the type of a binary value would have to be looked up."""
     formats = formats_for(bind.parameter_formats, len(bind.cells))
     if BINARY not in formats:
         return [None if cell is None else UTF8.decode(cell) for cell in bind.cells]

@@ -20,7 +20,10 @@ _ERRORS = {
 
 
 class SessionTimeouts:
-    """Keeps a timer for each of these settings. `terminate` takes a message and a sqlstate."""
+    """Keeps the timers of one session: one for each setting in _ERRORS.
+
+    When a timer fires, it calls `terminate` with a message and a sqlstate.
+    """
 
     def __init__(self, env: Environment, settings: SessionSettings, terminate: Callable[[str, str], None]) -> None:
         self._settings = settings
@@ -29,29 +32,34 @@ class SessionTimeouts:
         self._timers: dict[str, Canceller] = {}
 
     def on_statement(self) -> None:
+        """Stops the idle timers, and starts that of the transaction unless it is running."""
         if self._timers:
             self._stop(IDLE_IN_TRANSACTION)
             self._stop(IDLE_SESSION)
         self._start(TRANSACTION_TIMEOUT)
 
     def on_idle(self, is_in_transaction: bool) -> None:
+        """Starts the timers of a session that waits for its client."""
         if is_in_transaction:
             self._start(TRANSACTION_TIMEOUT)  # the last statement may have set it
         self._start(IDLE_IN_TRANSACTION if is_in_transaction else IDLE_SESSION)
 
     def stop(self) -> None:
-        """Call it when a transaction or the session ends."""
+        """Stops all timers. Call it when a transaction or the session ends."""
         while self._timers:
-            self._timers.popitem()[1]()
+            _, cancel = self._timers.popitem()
+            cancel()
 
     def _start(self, name: str) -> None:
-        """As in PostgreSQL, a running timer keeps its time, unless the setting has become 0."""
+        """Starts the timer of a setting. As in PostgreSQL, a running timer keeps its time, unless the setting has
+        become 0.
+        """
         if not (self._settings.has_timeouts or self._timers):
             return
-        if not (ms := self._settings.timeouts_ms[name]):
+        if not (timeout_ms := self._settings.timeouts_ms[name]):
             self._stop(name)
         elif name not in self._timers:
-            self._timers[name] = self._env.call_later(ms, partial(self._terminate, *_ERRORS[name]))
+            self._timers[name] = self._env.call_later(timeout_ms, partial(self._terminate, *_ERRORS[name]))
 
     def _stop(self, name: str) -> None:
         if name in self._timers:

@@ -1,8 +1,10 @@
 """Finds the ALTER TABLE that leads from one script of an empty table to the next.
 
-Without it, each new column would make an embedded database drop the table, and load all its indexes and foreign keys
-again. The result must be what the new script creates. So no column is dropped, which would leave a gap in the numbers,
-and none is added together with its default, which PostgreSQL would evaluate.
+An entry's *script* is the SQL that creates it. database.py compares the script that it has loaded with the current one.
+
+Without an ALTER, each new column would make an embedded database drop the table, and load all its indexes and foreign
+keys again. The result must be what the new script creates. So no column is dropped, which would leave a gap in the
+numbers, and none is added together with its default, which PostgreSQL would evaluate.
 """
 
 from __future__ import annotations
@@ -14,7 +16,11 @@ from txstore.protocol.lexer import tokenize
 
 
 class _Part(NamedTuple):
-    """Holds a column or a CHECK. `sql` lacks the `default`."""
+    """A column or a CHECK in a CREATE TABLE.
+
+    `name` is its first token, which is `CONSTRAINT` for a CHECK. `default` is the clause ` DEFAULT (…)`, or "". `sql`
+    is the whole definition without that clause.
+    """
 
     name: str
     sql: str
@@ -22,7 +28,9 @@ class _Part(NamedTuple):
 
 
 def alter_table_sql(sql_name: str, old_script: str, new_script: str) -> str:
-    """Returns "" unless the scripts differ only in defaults, and in added columns and CHECKs."""
+    """Returns the statements that turn the table of `old_script` into that of `new_script`. Returns "" unless the
+    scripts differ only in defaults, and in added columns and CHECKs.
+    """
     head = f"CREATE TABLE {sql_name} ("
     if not (old_script.startswith(head) and new_script.startswith(head)):
         return ""
@@ -37,33 +45,36 @@ def alter_table_sql(sql_name: str, old_script: str, new_script: str) -> str:
         elif old is None or old.sql != new.sql:
             return ""
         if new.default != (old.default if old else ""):
-            actions.append(f"ALTER COLUMN {new.name} {f'SET{new.default}' if new.default else 'DROP DEFAULT'}")
-    actions += [f"ADD {each.sql}" for each in checks if each not in old_checks]
-    return "; ".join([f"ALTER TABLE {sql_name} {each}" for each in actions])
+            change = f"SET{new.default}" if new.default else "DROP DEFAULT"
+            actions.append(f"ALTER COLUMN {new.name} {change}")
+    actions += [f"ADD {check.sql}" for check in checks if check not in old_checks]
+    return "; ".join([f"ALTER TABLE {sql_name} {action}" for action in actions])
 
 
 def _split(script: str) -> tuple[list[_Part], list[_Part], str]:
     """Returns the columns, the CHECKs, and what follows them. `script` begins within their parentheses."""
     tokens = tokenize(script)
     parts = list[_Part]()
-    depth = first = opened = 0
-    default = slice(0, 0)
-    for at, token in enumerate(tokens):
+    depth = 0
+    first = 0  # the first token of the current part
+    opened = 0  # the token that opened its last outermost parenthesis
+    default = slice(0, 0)  # where its DEFAULT clause is in the script
+    for position, token in enumerate(tokens):
         if not depth and token.text in (",", ")"):
             start = tokens[first].start
             end = token.start
             sql = script[start : default.start] + script[default.stop : end] if default.stop else script[start:end]
             parts += [_Part(script[start : tokens[first].end], sql, script[default])] if sql else []
-            first = at + 1
+            first = position + 1
             default = slice(0, 0)
             if token.text == ")":
                 break
         elif token.text == "(":
-            opened = opened if depth else at
+            opened = opened if depth else position
             depth = depth + 1
         elif token.text == ")":
             depth -= 1
             if not depth and tokens[opened - 1].text == "default":
                 default = slice(tokens[opened - 2].end, token.end)
-    checks = [each for each in parts if each.name == "CONSTRAINT"]
-    return [each for each in parts if each not in checks], checks, script[tokens[first - 1].end :]
+    checks = [part for part in parts if part.name == "CONSTRAINT"]
+    return [part for part in parts if part not in checks], checks, script[tokens[first - 1].end :]

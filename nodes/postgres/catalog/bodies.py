@@ -1,6 +1,11 @@
 """Adapts the bodies of functions and DO blocks to the embedded PostgreSQL, as rewriting.py does with statements.
 
-No safety depends on this. What it misses, such as dynamic SQL, is refused when it runs (sandbox.py).
+- Keywords and literals for the time and the session get our clock and the client's session.
+- NOTIFY and LOCK TABLE become function calls, which report to the worker.
+- In a body that may change the schema, the statements with effects are *recorded*: added calls report them, so that
+  the gateway can replay them (routines/replay.py, setup/41-replay.sql).
+
+No safety depends on this. What it misses, such as dynamic SQL, is refused when it runs (client/sandbox.py).
 """
 
 from __future__ import annotations
@@ -16,11 +21,14 @@ from nodes.sql import text
 from txstore.errors import NotSupported
 from txstore.protocol.lexer import Token, name, tokenize
 
+# These are the first words of statements.
 SCHEMA_CHANGES = frozenset(("create", "alter", "drop", "comment", "grant", "revoke", "truncate", "refresh"))
 _REPLAYABLE = ("insert", "update", "delete", "merge", "with", "perform", "call")
-# pg_get_functiondef leaves out what is between any two of these
+
+# These two markers enclose what we add to a body. Our pg_get_functiondef leaves out what is between any two of them.
 _EDGE = "/*txstore*/"
 _QUOTE = "$txstore$"
+
 _RECORD = "pg_catalog.txstore_record"
 _MARK = "IF pg_catalog.txstore_mark() THEN END IF"
 _WITHOUT_LOCK = "pg_catalog.txstore_without_lock"
@@ -39,10 +47,10 @@ _HEADS = (
 
 @lru_cache(maxsize=500)
 def adapted_function(script: str) -> str:
-    """Takes a definition that PostgreSQL has printed."""
+    """Returns the definition of a routine with its body adapted. `script` must be as PostgreSQL has printed it."""
     if not (body := _body_of(script)):
         return script
-    tag = body[: body.index("$", 1) + 1]
+    tag = body[: body.index("$", 1) + 1]  # the dollar quote, such as $function$
     head = script[: _body_span(script)[0]]
     if "\n LANGUAGE sql\n" in head and "\n LANGUAGE plpgsql\n" not in head:
         return _with_body(script, tag + code_with_calls(body[len(tag) : -len(tag)]) + tag)
@@ -53,7 +61,7 @@ def adapted_function(script: str) -> str:
 
 
 def is_recorded(script: str) -> bool:
-    """Returns whether a routine may change the schema, and so records its statements (replay.py)."""
+    """Returns whether a routine may change the schema, and so records its statements (routines/replay.py)."""
     return _MARK in adapted_function(script)
 
 
@@ -65,6 +73,7 @@ def written_body(script: str) -> str:
 
 
 def refuse_markers(script: str) -> None:
+    """Raises NotSupported if a user's definition contains the markers of our own additions."""
     if _EDGE in script or _QUOTE in script:
         raise NotSupported(f"{_EDGE} or {_QUOTE} in a function: copy functions with pg_get_functiondef")
 
@@ -76,6 +85,7 @@ def restored_function(script: str, stored: str) -> str:
 
 
 def adapted_block(sql: str) -> str:
+    """Returns a DO statement with its body adapted."""
     tokens = tokenize(sql)
     languages = {after for before, after in pairwise(tokens) if before.text == "language"}
     for parts in text.quoted_parts(tokens):
@@ -87,8 +97,9 @@ def adapted_block(sql: str) -> str:
 
 @lru_cache(maxsize=500)
 def _body_span(script: str) -> tuple[int, int]:
-    bodies = (each for before, each in pairwise(tokenize(script)) if before.text == "as" and each.text[0] == "$")
-    return next(((each.start, each.end) for each in bodies), (0, 0))
+    """Returns the start and the end of a definition's body with its dollar quotes, or (0, 0) if it has none."""
+    bodies = (token for before, token in pairwise(tokenize(script)) if before.text == "as" and token.text[0] == "$")
+    return next(((token.start, token.end) for token in bodies), (0, 0))
 
 
 def _body_of(script: str) -> str:
@@ -101,12 +112,16 @@ def _with_body(script: str, body: str) -> str:
 
 
 def _adapted(body: str, may_record: bool, returned_time: str = "") -> str:
-    """Every statement keeps its line. PERFORM would change FOUND, so the added calls are conditions."""
+    """Returns a body in PL/pgSQL with all adaptations. `returned_time` is the function's result type if that is a date
+    or a time.
+
+    Every statement keeps its line. PERFORM would change FOUND, so the added calls are conditions of an IF.
+    """
     body = _with_time_casts(body, returned_time)
     edits = []
     statements = list(_statements(body))
     records = may_record and any(
-        each[0].text in (*SCHEMA_CHANGES, "set") or _only_executes(each) for each, _ in statements
+        statement[0].text in (*SCHEMA_CHANGES, "set") or _only_executes(statement) for statement, _ in statements
     )
     for tokens, semicolon in statements:
         first = tokens[0].text
@@ -117,19 +132,22 @@ def _adapted(body: str, may_record: bool, returned_time: str = "") -> str:
             edits.append((whole, f"IF pg_notify({quote_literal(name(tokens[1].text))}, {payload}) IS NULL THEN END IF"))
         elif first == "lock":
             edits.append((whole, f"{_EDGE}EXECUTE {_WITHOUT_LOCK}({_QUOTE} {sql} {_QUOTE}){_EDGE}"))
+        # The dynamic SQL may be a LOCK TABLE.
         elif not records and _only_executes(tokens) and "lock" in body.lower():
             rest = Token(body[tokens[0].end : whole.end], tokens[0].end, whole.end)
             edits.append((rest, f"{_EDGE}{_WITHOUT_LOCK}(({_EDGE}{rest.text}{_EDGE})::text){_EDGE}"))
+        # DDL and SET have no variables, so their text is recorded and then executed.
         elif records and first in (*SCHEMA_CHANGES, "set") and not _fills_table(tokens):
             edits.append((whole, f"{_EDGE}EXECUTE {_RECORD}({_QUOTE} {sql} {_QUOTE}); {_MARK}{_EDGE}"))
         elif records and _only_executes(tokens):
             rest = Token(body[tokens[0].end : whole.end], tokens[0].end, whole.end)
             edits.append((rest, f"{_EDGE}{_RECORD}(({_EDGE}{rest.text}{_EDGE})::text); {_MARK}{_EDGE}"))
+        # These may have variables, so they stay as they are, and a copy of their text is recorded.
         elif records and first in (*_REPLAYABLE, "create"):
             if first not in ("perform", "call"):  # PostgreSQL reports the others with a comment at their end
                 sql = body[whole.start : semicolon.start].rstrip()
-            run = code_with_calls("SELECT" + sql[len(first) :] if first == "perform" else sql)
-            escaped = quote_literal(run).replace("\\", "\\\\").replace("\n", "\\n")
+            replayed_sql = code_with_calls("SELECT" + sql[len(first) :] if first == "perform" else sql)
+            escaped = quote_literal(replayed_sql).replace("\\", "\\\\").replace("\n", "\\n")
             before = f"{_EDGE}IF {_RECORD}(E{escaped}) IS NULL THEN END IF;{_EDGE}"
             ended = Token(body[whole.start : semicolon.end], whole.start, semicolon.end)
             edits.append((ended, f"{before}{ended.text}{_EDGE}{_MARK};{_EDGE}"))
@@ -137,34 +155,37 @@ def _adapted(body: str, may_record: bool, returned_time: str = "") -> str:
 
 
 def _with_time_casts(body: str, returned_time: str) -> str:
-    """PL/pgSQL converts a result or a variable's default without our casts, and would read 'now' by its own clock."""
+    """Adds casts to literals such as 'now' that are returned, or are a variable's default. PL/pgSQL converts these
+    without our casts, and would read them by its own clock.
+    """
     tokens = tokenize(body) if mentions_relative_time(body) else []
     edits = []
-    for at, (each, following) in enumerate(pairwise(tokens)):
-        if each.text[0] == "'" and following.text == ";" and mentions_relative_time(each.text):
-            before = " ".join([it.text for it in tokens[max(0, at - 16) : at]])
+    for at, (token, following) in enumerate(pairwise(tokens)):
+        if token.text[0] == "'" and following.text == ";" and mentions_relative_time(token.text):
+            before = " ".join([earlier.text for earlier in tokens[max(0, at - 16) : at]])
             if declared := _DECLARES_TIME.search(before):
-                edits.append((each, f"{each.text}{_EDGE}::text::{declared[1]}{_EDGE}"))
+                edits.append((token, f"{token.text}{_EDGE}::text::{declared[1]}{_EDGE}"))
             elif returned_time and before.endswith((" return", " return next")):
-                edits.append((each, f"{each.text}{_EDGE}::text::{returned_time}{_EDGE}"))
+                edits.append((token, f"{token.text}{_EDGE}::text::{returned_time}{_EDGE}"))
     return text.StatementText(body, "").edited(edits).sql
 
 
 def _only_executes(tokens: list[Token]) -> bool:
-    return tokens[0].text == "execute" and all(each.text not in ("into", "using") for each in _outermost(tokens))
+    """Returns whether a statement is an EXECUTE without INTO or USING."""
+    return tokens[0].text == "execute" and all(token.text not in ("into", "using") for token in _outermost(tokens))
 
 
 def _fills_table(tokens: list[Token]) -> bool:
-    """CREATE TABLE AS is the only DDL that may have variables."""
-    words = [each.text for each in _outermost(tokens)]
+    """Returns whether a statement is CREATE TABLE AS, which is the only DDL that may have variables."""
+    words = [token.text for token in _outermost(tokens)]
     return words[0] == "create" and "table" in words[:3] and "as" in words
 
 
 def _statements(body: str) -> Iterator[tuple[list[Token], Token]]:
     """Yields the simple statements of PL/pgSQL other than assignments, and their semicolons."""
     tokens = tokenize(body)
-    first = -1
-    end = ""
+    first = -1  # the position at which the current statement or head begins
+    end = ""  # the word that will end it, or "" between two of them
     places = {token.start: at for at, token in enumerate(tokens)}
     for token in _outermost(tokens):
         if not end and token.text not in ("begin", "else", "loop", "exception", ">", ";"):
@@ -177,6 +198,7 @@ def _statements(body: str) -> Iterator[tuple[list[Token], Token]]:
 
 
 def _outermost(tokens: list[Token]) -> Iterator[Token]:
+    """Yields the tokens outside of parentheses, and each outermost closing parenthesis."""
     depth = 0
     for token in tokens:
         depth += (token.text == "(") - (token.text == ")")

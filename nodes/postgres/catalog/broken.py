@@ -37,8 +37,12 @@ _KINDS = {"materialized view": (TABLE,), "constraint": (INDEX, FOREIGN_KEY), "ro
 
 @contextmanager
 def naming_broken(database: EmbeddedDatabase, identifiers: set[str]) -> Iterator[None]:
-    """Encloses the analysis of a text, after its entries are loaded. The identifier may as well mean a column, so it
-    is refused in advance only if PostgreSQL might take another object instead, or none."""
+    """Encloses the analysis of a text, after its entries are loaded, so that its error names a broken entry that it
+    needs.
+
+    An identifier that matches a broken entry may as well mean a column. So the entry is refused in advance only if
+    PostgreSQL might take another object instead, or none. Otherwise it is refused once PostgreSQL misses an object.
+    """
     mentioned = database.entries.mentioned(identifiers) if database.broken else []
     broken = [entry for entry in mentioned if entry.name in database.broken]
     for entry in broken:
@@ -54,7 +58,10 @@ def naming_broken(database: EmbeddedDatabase, identifiers: set[str]) -> Iterator
 
 
 def plan_drop(database: EmbeddedDatabase, request: DdlRequest) -> DdlPlan | None:
-    """Returns None unless the request only drops one broken entry. Raises BadRequest."""
+    """Plans the DROP of a broken entry without PostgreSQL. Returns None unless the request only drops one such entry.
+
+    Raises BadRequest if the role owns neither the entry nor its schema, or if the statement needs CASCADE.
+    """
     entries = database.entries
     target = _target(entries, request.statements[0]) if database.broken and len(request.statements) == 1 else None
     if target is None or target.name not in database.broken:
@@ -71,7 +78,10 @@ def plan_drop(database: EmbeddedDatabase, request: DdlRequest) -> DdlPlan | None
 
 
 def dropped_along(database: EmbeddedDatabase, dry_run: DryRun, drops_public: bool) -> list[TableDef]:
-    """Returns the broken entries that go together with those that the dry run has dropped. Raises BadRequest."""
+    """Returns the broken entries that go together with those that the dry run of DDL has dropped.
+
+    Raises BadRequest if that needs CASCADE, or if the DDL has changed something that a broken entry depends on.
+    """
     entries = database.entries
     if not database.broken:
         return []
@@ -102,8 +112,13 @@ def _is_own_sequence(entries: Catalog, entry: TableDef, table: TableDef) -> bool
 def _dependents(
     entries: Catalog, dropped: list[TableDef], statements: list[str], only: set[str] | None = None
 ) -> list[TableDef]:
-    """Raises BadRequest if one of them needs CASCADE."""
-    everything = closure(dropped, lambda entry: [it for it in entries.dependents(entry) if not only or it.name in only])
+    """Returns the entries that depend on the `dropped` ones at any depth, following `only` these names if they are
+    given. Raises BadRequest if one of them needs CASCADE, and the statements lack it.
+    """
+    everything = closure(
+        dropped,
+        lambda entry: [dependent for dependent in entries.dependents(entry) if not only or dependent.name in only],
+    )
     dependents = everything[len(dropped) :]
     names = {entry.name for entry in everything}
     cascades = all(_spaced(sql).rstrip("; ").endswith(" cascade") for sql in statements)
@@ -115,23 +130,25 @@ def _dependents(
 
 
 def _spaced(sql: str) -> str:
+    """Returns the tokens of a text with a space after each, as the patterns expect them."""
     return "".join([f"{token.text} " for token in tokenize(sql)])
 
 
 def _target(entries: Catalog, sql: str) -> TableDef | None:
+    """Returns the one entry that a DROP or a DROP CONSTRAINT names, or None."""
     match = _DROP.fullmatch(_spaced(sql)) or _DROP_CONSTRAINT.fullmatch(_spaced(sql))
     if match is None:
         return None
     if match["table"]:
         tables = _look_up(entries, match["table"])
         parts = [part for table in tables for part in entries.dependents(table) if part.depends_on[0] == table.name]
-        found = [part for part in parts if part.short_name == name(match["name"].rstrip())]
+        candidates = [part for part in parts if part.short_name == name(match["name"].rstrip())]
     else:
-        found = _look_up(entries, match["name"])
-    found = [entry for entry in found if entry.kind in _KINDS.get(match["kind"], (match["kind"],))]
+        candidates = _look_up(entries, match["name"])
+    candidates = [entry for entry in candidates if entry.kind in _KINDS.get(match["kind"], (match["kind"],))]
     if match["arguments"]:
-        found = [entry for entry in found if _spaced(entry.sql_name).endswith(match["arguments"])]
-    return found[0] if len(found) == 1 else None
+        candidates = [entry for entry in candidates if _spaced(entry.sql_name).endswith(match["arguments"])]
+    return candidates[0] if len(candidates) == 1 else None
 
 
 def _look_up(entries: Catalog, written: str) -> list[TableDef]:
@@ -140,6 +157,7 @@ def _look_up(entries: Catalog, written: str) -> list[TableDef]:
     candidates = entries.mentioned({*schemas, short_name})
     for schema in schemas or entries.search_path:
         full_name = name_in_catalog(TABLE, schema, short_name)
-        if found := [entry for entry in candidates if f"{entry.local_name}(".startswith(f"{full_name}(")]:
-            return found
+        # A routine's name goes on with its arguments in parentheses.
+        if matching := [entry for entry in candidates if f"{entry.local_name}(".startswith(f"{full_name}(")]:
+            return matching
     return []

@@ -1,6 +1,9 @@
 """Computes the foldings that need ICU or the C library (nodes/sql/values/collations.py), and checks locales.
 
-It has a connection of its own, because a worker also needs keys in the middle of an evaluation, and for a shard.
+A *folding* maps the texts that count as equal to one key, which indexes and searches can compare (decision 022).
+
+This module has a connection of its own, because a worker also needs keys in the middle of an evaluation, and for a
+shard.
 """
 
 from __future__ import annotations
@@ -15,7 +18,7 @@ from nodes.sql.schema import Locale
 from nodes.sql.values.collations import Collation
 from txstore.errors import BadRequest
 
-MAX_CACHED_LENGTH = 200
+MAX_CACHED_LENGTH = 200  # the keys of longer texts are not cached
 # PostgreSQL does not show ICU's sort key, but it hashes it. Three seeds give 192 bits.
 _HASHES = " || ".join([f"int8send(hashtextextended({{0}}, {seed}))" for seed in (1, 2, 3)])
 
@@ -37,20 +40,25 @@ def check_locale(locale: Locale) -> None:
 
 
 class _Folder:
-    """Creates each collation in the temporary schema of its session."""
+    """Has PostgreSQL fold texts. It creates each collation in the temporary schema of its session."""
 
     def __init__(self, socket_dir: Path) -> None:
         self._connection = PostgresConnection(socket_dir, COLLATIONS_DATABASE)
         self._queries: dict[Collation, str] = {}
 
     def fold(self, collation: Collation, text: str) -> str:
+        """Returns the text in lower case for a deterministic collation, and otherwise a hash of its sort key."""
         if collation not in self._queries:
             value = f"$1::text COLLATE {self._create(collation)}"
             key = f"lower({value})" if collation.is_deterministic else f"encode({_HASHES.format(value)}, 'base64')"
             self._queries[collation] = f"SELECT {key}"
-        return (self._connection.execute(self._queries[collation], [text])[0][0][0] or b"").decode()
+        rows, _ = self._connection.execute(self._queries[collation], [text])
+        return (rows[0][0] or b"").decode()
 
     def _create(self, collation: Collation) -> str:
+        """Creates the collation, and returns its name. Raises BadRequest if this node's version of it is not the
+        required one.
+        """
         name = f"pg_temp.c{len(self._queries)}"
         create = _create_sql(name, collation)
         ((version,),) = self._connection.rows(f"{create}; SELECT pg_collation_actual_version('{name}'::regcollation)")
@@ -69,6 +77,7 @@ _folder = cache(_Folder)
 
 
 def _fold(collation: Collation, text: str) -> str:
+    """Folds a text, and tries once more with a new connection if the server has been restarted."""
     with suppress(PostgresLost):
         return _folder(space.root).fold(collation, text)
     _folder.cache_clear()
@@ -79,4 +88,5 @@ _fold_cached = lru_cache(maxsize=4_096)(_fold)
 
 
 def fold(collation: Collation, text: str) -> str:
+    """Returns the key by which a text is compared under this collation. Raises BadRequest like `_Folder._create`."""
     return (_fold_cached if len(text) <= MAX_CACHED_LENGTH else _fold)(collation, text)

@@ -1,9 +1,13 @@
 """Keeps a database of the embedded PostgreSQL in step with the catalog.
 
-The database is only a cache. It gets an entry when a statement needs it, and loses the entry when that has changed. So
-neither the number of tables nor the history of the schema makes a statement or a start slower.
+An *entry* of the catalog is a schema object, with the *script* that creates it. The *parts* of a table are the entries
+that belong to it, such as its indexes, foreign keys and triggers.
 
-*Invariants*: between two tasks every table is empty, except in the database of table_cache.py.
+The database is only a cache. It *loads* an entry when a statement needs it, and drops the entry when that has changed.
+So neither the number of tables nor the history of the schema makes a statement or a start slower. Its table
+`txstore_loaded` lists what it holds, so the next worker can go on with it.
+
+*Invariants*: between two tasks every table is empty, except in the database of execution/table_cache.py.
 Everything that the database holds is as the catalog says.
 """
 
@@ -61,13 +65,13 @@ from txstore.protocol.roles import ADMIN
 
 LOAD_BATCH_SIZE = 100  # a transaction of PostgreSQL can lock only so many tables
 MAX_DEAD_ROWS = 200  # every scan has to skip the rows that were rolled back
-MAX_DEAD_ENTRIES = 300
+MAX_DEAD_ENTRIES = 300  # after about this many changes of PostgreSQL's catalogs, they are vacuumed
 FIRST_TABLE_ID = FIRST_TYPE_ID + FIRST_TYPE_ID // 2  # see `table_oid`
 SCRATCH_SCHEMA = f"txstore_scratch_{secrets.token_hex(8)}"  # no user can take this name
 TABLE_KINDS = (TABLE, INDEX, SEQUENCE, FOREIGN_KEY, TRIGGER)  # tables and their parts
 
 MAX_REASON_CHARACTERS = 200
-_SCRIPT_ERRORS = ("0A", "22", "23", "3F", "42", "P0")  # classes of sqlstates
+_SCRIPT_ERRORS = ("0A", "22", "23", "3F", "42", "P0")  # the classes of SQLSTATEs for which a script may be to blame
 _LACKS_LOCALE = re.compile(r"^(ICU is not supported|could not create locale|collation .* does not exist)")
 _TABLE_COUNTS = {INDEX: 1, SEQUENCE: 1, TRIGGER: 1, FOREIGN_KEY: 2}  # a part's first dependencies are its tables
 _MATERIALIZED = "materialized view"  # the kind by which it is dropped
@@ -76,14 +80,18 @@ _READS_CATALOGS = re.compile(
     r"|information_schema|(to_)?reg(class|type|namespace|proc|procedure)|(col|obj)_description"
     r"|has_\w+_privilege|(to_)?regrole"
 )
+# Loading and DDL leave dead rows in these catalogs.
 _CATALOGS = "pg_class, pg_attribute, pg_type, pg_depend, pg_constraint, pg_index, pg_attrdef, pg_trigger, pg_statistic"
 
 _available: set[str] = set()  # the extensions of this node's build
-collations.fold_in_postgres = fold
+collations.fold_in_postgres = fold  # nodes/sql does no I/O, so it gets this function from here
 
 
 class LoadedEntry(NamedTuple):
-    """Describes an entry that the database holds, so that it can be dropped when the catalog no longer has it."""
+    """Describes an entry that the database holds, so that it can be dropped when the catalog no longer has it.
+
+    `digest` is a hash of all that went into creating it. It is "" while the entry is being dropped.
+    """
 
     digest: str
     kind: str
@@ -101,7 +109,9 @@ class ObjectName(NamedTuple):
 
     @property
     def lookup_names(self) -> set[str]:
-        """A table of version 0.2.0 has no entry for the index of its primary key, so its own name must find that."""
+        """Returns the names under which `ids_of` finds the object. An index is also found by its table's name, because
+        a table of version 0.2.0 has no entry for the index of its primary key.
+        """
         return {self.name, self.table} if self.kind == INDEX else {self.name}
 
 
@@ -109,10 +119,14 @@ ObjectNames = dict[str, ObjectName]  # by PostgreSQL's id
 
 
 class EmbeddedDatabase:
-    """`entries` is the catalog that the database follows. This also looks up the names behind the ids in a tree.
+    """A worker's database in the embedded PostgreSQL, with the entries that are loaded into it.
 
-    `maintenance` encloses the work that serves all tasks. A database that `is_for_tools` never gets rows. Its catalogs
-    leave out the store's own tables, which no dump should have.
+    `sync` drops what has changed, and `load` creates what a statement needs. `entries` is the catalog that the database
+    follows. The class also looks up the names behind the ids in a typed tree, as an `OidResolver`.
+
+    `maintenance` encloses the work that serves all tasks. A database that `is_for_tools` answers catalog queries of
+    programs such as psql and pg_dump, and never gets rows. Its catalogs leave out the store's own tables, which no dump
+    should have.
     """
 
     def __init__(
@@ -123,7 +137,8 @@ class EmbeddedDatabase:
     ) -> None:
         self.connection = connection
         self._is_for_tools = is_for_tools
-        # These kinds get their `type_id`. Dropping one costs a new connection.
+        # Entries of these kinds get the object id `type_id`, which is the same on all nodes. Dropping one costs a new
+        # connection.
         self._renumbered = [TYPE, DOMAIN, TABLE, VIEW, _MATERIALIZED] if is_for_tools else [TYPE, DOMAIN]
         self._maintenance = maintenance
         self._is_vacuuming = False
@@ -131,31 +146,36 @@ class EmbeddedDatabase:
         self.roles = Roles(None)
         self._access: tuple[int, str] | None = None  # what `_sync_roles` has last done
         self.context = DEFAULT_CONTEXT  # of the task
-        self._caller: object = None
+        self._caller: object = None  # the role and the search path of the last task
         self._has_other_callers = False  # since the last `recompile`
         self.is_changing = False  # the task runs DDL, so the catalog may lack some of its schemas
         self.revision: object = None  # see `DatabaseCatalog`
-        self._listing = ""
+        self._listing = ""  # the statement that has last filled pg_database
         self.times = DEFAULT_TIMES  # of the statement that is being analysed
-        self.literals: list[int] = []  # the same; see `OidResolver`
+        self.literals: list[int] = []  # the parameters of a template that stand for literals; see `OidResolver`
         self.broken: dict[str, str] = {}  # why each entry could not be loaded; see broken.py
         self._loaded: dict[str, LoadedEntry] = {}
         self._scripts: dict[str, str] = {}  # of the entries that this connection has loaded
         self.read_loaded()
-        self._objects: ObjectNames = {}
-        self._ids_by_name: dict[str, dict[str, int]] = {}  # each with its place in the order of listing
+        self._objects: ObjectNames = {}  # what `objects` has listed so far
+        self._ids_by_name: dict[str, dict[str, int]] = {}  # each id with its place in the order of listing
         self._listed_count = 0
         self.has_listed_domain = False
-        self.descriptions: dict[str, tuple[str, PgObject]] = {}  # by id; see descriptions.py
+        self.descriptions: dict[str, tuple[str, PgObject]] = {}  # by id; see ddl/descriptions.py
         self._newest_id = 0  # among the objects, apart from the renumbered ones
         self._has_new_objects = True
-        self._names: dict[tuple[str, str], str] = {}
-        self._dead_rows = Counter[str](dict.fromkeys((each.sql_name for each in self._loaded.values()), MAX_DEAD_ROWS))
+        self._names: dict[tuple[str, str], str] = {}  # caches the answers of `_name`
+        # This counts each table's rolled-back rows. Those of earlier workers are unknown, so it assumes the most.
+        self._dead_rows = Counter[str](
+            dict.fromkeys((loaded.sql_name for loaded in self._loaded.values()), MAX_DEAD_ROWS)
+        )
         self._dead_entries = 0
-        if not connection.database:  # the last worker may have been killed while it was writing
+        # Only the workers' ordinary databases have no name. The last worker may have been killed while it was writing.
+        if not connection.database:
             connection.send("CALL txstore_shrink(NULL)")
 
     def begin_task(self, context: StatementContext) -> None:
+        """Adopts the role and the search path of the next task, and forgets what the last one has left."""
         self._has_other_callers |= (context.role_id, context.search_path) != self._caller
         self._caller = context.role_id, context.search_path
         self.context = context
@@ -163,7 +183,9 @@ class EmbeddedDatabase:
         self.connection.trees.clear()
 
     def forget_types(self) -> None:
-        """Call it if functions may have been compiled with types that the rollback removes."""
+        """Makes the next `recompile` discard all compiled functions. Call it if they may use types that the rollback
+        removes.
+        """
         self._has_other_callers = True
 
     def recompile(self) -> None:
@@ -176,16 +198,21 @@ class EmbeddedDatabase:
     # -- following the catalog
 
     def read_loaded(self) -> None:
+        """Reads which entries the database holds, including those that other workers have loaded."""
         rows = self.connection.rows("TABLE txstore_loaded")
         self._loaded = {name: LoadedEntry(*json.loads(loaded)) for name, loaded in rows}
         self._unlisted = set(self._loaded)  # `objects` may not have seen these
 
     def sync(self, entries: Catalog, changed: set[str] | None) -> bool:
-        """Drops what differs from `entries`, which must not change until the next call. The caller may know the names
-        that have `changed` since the last one.
+        """Makes the database follow `entries`, by dropping or altering what differs from them.
 
-        Returns whether this database can go on. It cannot after it has dropped a type, whose id will return while
-        PostgreSQL's session still knows it."""
+        `entries` must not change until the next call. `changed` has the names that have changed since the last one, or
+        is None if they are unknown.
+
+        Returns False if the caller must connect anew. That is so after a type was dropped, because its id will return
+        while PostgreSQL's session still knows the old type, or if a routine may have remembered a dropped table's
+        types.
+        """
         self.entries = entries
         self.broken = {}
         self._sync_roles()
@@ -199,49 +226,57 @@ class EmbeddedDatabase:
         stale = self._stale_names(changed)
         altered = self._alter(stale)
         stale -= altered.keys()
+        # Sequences are dropped last. Indexes, foreign keys and triggers go with their tables.
         names = sorted(self._dropped_with(stale), key=lambda name: self._loaded[name].kind == SEQUENCE) if stale else []
         drops = [self._loaded[name] for name in names if self._loaded[name].kind not in (INDEX, FOREIGN_KEY, TRIGGER)]
         script = [f"DROP {drop_keyword(loaded.kind)} IF EXISTS {loaded.sql_name} CASCADE" for loaded in drops]
+        # The drops may take several transactions. Their digests are cleared first, so that the next worker finishes the
+        # job if this one is killed.
         if names:
             self._commit(
                 [f"UPDATE txstore_loaded SET entry = jsonb_set(entry, '{{0}}', '\"\"') WHERE name IN ({_list(names)})"]
             )
-            for at in range(0, len(script), LOAD_BATCH_SIZE):
-                self._commit(script[at : at + LOAD_BATCH_SIZE])
+            for start in range(0, len(script), LOAD_BATCH_SIZE):
+                self._commit(script[start : start + LOAD_BATCH_SIZE])
             self._commit([f"DELETE FROM txstore_loaded WHERE name IN ({_list(names)})"])
             self._forget(set(names))
-        has_dropped_type = any(each.kind in (*self._renumbered, EXTENSION) for each in drops)
+        has_dropped_type = any(drop.kind in (*self._renumbered, EXTENSION) for drop in drops)
         return not has_dropped_type and not self._may_declare([*drops, *altered.values()])
 
     def _alter(self, stale: set[str]) -> dict[str, LoadedEntry]:
-        """Alters tables, and drops their parts, where that spares loading the table again. Returns these entries."""
+        """Alters stale tables, and drops their stale parts, where that spares loading the table again. Returns the
+        entries that it has dealt with, as they were loaded before.
+        """
         if len(stale) > LOAD_BATCH_SIZE or self.connection.database.startswith(CACHE_DATABASE):
             return {}
         scripts = {name: sql for name in sorted(stale) if (sql := self._alter_sql(name))}
         if not scripts:
             return {}
         excluded = self._dropped_with(others) if (others := stale - scripts.keys()) else set()
-        for each in self._loaded.values():  # any other use of a table may rely on its row type
-            excluded.update(each.depends_on[_TABLE_COUNTS.get(each.kind, 0) :])
-        if not (found := {name: self._loaded[name] for name in scripts if name not in excluded}):
+        # Only a table's own parts may depend on it. Any other use of the table may rely on its row type.
+        for dependent in self._loaded.values():
+            excluded.update(dependent.depends_on[_TABLE_COUNTS.get(dependent.kind, 0) :])
+        if not (alterable := {name: self._loaded[name] for name in scripts if name not in excluded}):
             return {}
-        tables = [self.entries.by_name[name] for name, each in found.items() if each.kind == TABLE]
-        loaded = {each.name: found[each.name]._replace(digest=self._digest(each)) for each in tables}
-        script = [self._adapted(scripts[name]) for name in found]
+        tables = [self.entries.by_name[name] for name, old in alterable.items() if old.kind == TABLE]
+        loaded = {table.name: alterable[table.name]._replace(digest=self._digest(table)) for table in tables}
+        script = [self._adapted(scripts[name]) for name in alterable]
         try:
             self._commit(
-                [*script, f"DELETE FROM txstore_loaded WHERE name IN ({_list([*found])})", _insert_sql(loaded)]
+                [*script, f"DELETE FROM txstore_loaded WHERE name IN ({_list([*alterable])})", _insert_sql(loaded)]
             )
         except (BadRequest, NotSupported, TooLarge):  # unlike CREATE TABLE, it computes the constants of a CHECK
             return {}
         self._loaded |= loaded
-        self._scripts |= {each.name: each.script for each in tables}
-        if dropped := found.keys() - loaded.keys():
+        self._scripts |= {table.name: table.script for table in tables}
+        if dropped := alterable.keys() - loaded.keys():
             self._forget(dropped)
-        return found
+        return alterable
 
     def _alter_sql(self, name: str) -> str:
-        """Returns "" if the stale entry has to go together with its table. A domain or a function could run code."""
+        """Returns the SQL that updates a stale table or drops a stale part, or "" if the entry has to go together with
+        its table.
+        """
         loaded = self._loaded[name]
         script = self._scripts.get(name, "")
         entry = self.entries.table(name)
@@ -251,38 +286,53 @@ class EmbeddedDatabase:
             return f"ALTER TABLE {self._loaded[loaded.depends_on[0]].sql_name} DROP CONSTRAINT {loaded.sql_name}"
         if script.startswith("CREATE INDEX "):
             return f"DROP INDEX {loaded.sql_name}"
+        # Nothing but the script may have changed.
         if entry is None or loaded.kind != TABLE or self._digest(replace(entry, script=script)) != loaded.digest:
             return ""
-        is_plain = all(it.kind in (SCHEMA, SEQUENCE, COLLATION, EXTENSION) for it in self.entries.dependencies(entry))
+        # A domain or a function could run code.
+        is_plain = all(
+            needed.kind in (SCHEMA, SEQUENCE, COLLATION, EXTENSION) for needed in self.entries.dependencies(entry)
+        )
         return alter_table_sql(entry.sql_name, script, entry.script) if is_plain else ""
 
     def _forget(self, gone: set[str]) -> None:
-        for id in [id for id, it in self._objects.items() if it.name in gone or it.table in gone]:
+        """Removes the dropped entries with these names from all caches."""
+        for id in [id for id, obj in self._objects.items() if obj.name in gone or obj.table in gone]:
             self._remove_object(id)
-        self.descriptions = {id: it for id, it in self.descriptions.items() if id in self._objects}
+        self.descriptions = {id: description for id, description in self.descriptions.items() if id in self._objects}
         self._forget_descriptions([self._loaded[name] for name in gone])
         for name in gone:
             del self._dead_rows[self._loaded.pop(name).sql_name]
             self._scripts.pop(name, None)
 
     def _forget_descriptions(self, created_or_dropped: Iterable[LoadedEntry]) -> None:
-        if any(each.kind not in TABLE_KINDS for each in created_or_dropped):
+        """Clears the cached descriptions, unless only tables and their parts have come or gone."""
+        if any(loaded.kind not in TABLE_KINDS for loaded in created_or_dropped):
             self.descriptions.clear()
 
     def _may_declare(self, dropped: list[LoadedEntry]) -> bool:
         """Returns whether a routine may have variables with types of these relations, such as `t.a%TYPE`. PL/pgSQL
         looks them up only once in a session."""
-        names = identifiers_in(" ".join([it.sql_name for it in dropped if it.kind in (TABLE, VIEW, _MATERIALIZED)]))
-        code = (self.entries.by_name[name] for name, each in self._loaded.items() if each.kind in ROUTINES)
-        return bool(names) and any(names & routines.names_in(each.script) for each in code)
+        names = identifiers_in(
+            " ".join([gone.sql_name for gone in dropped if gone.kind in (TABLE, VIEW, _MATERIALIZED)])
+        )
+        loaded_routines = (
+            self.entries.by_name[name] for name, loaded in self._loaded.items() if loaded.kind in ROUTINES
+        )
+        return bool(names) and any(names & routines.names_in(routine.script) for routine in loaded_routines)
 
     def _stale_names(self, changed: set[str] | None) -> set[str]:
-        """The digest of each entry depends on the roles."""
+        """Returns the loaded entries that differ from the catalog. If the roles have changed, it compares all, because
+        the digest of each entry depends on them.
+        """
         names = self._loaded.keys() if changed is None or ROLES_ENTRY in changed else self._loaded.keys() & changed
         return {name for name in names if self._loaded[name].digest != self._digest(self.entries.table(name))}
 
     def _note_missing_extensions(self) -> None:
-        names = {each.short_name for each in self.entries.implicit.values() if each.kind == EXTENSION}
+        """Tells the connection which of the catalog's extensions this node's build lacks, so that it can explain
+        errors.
+        """
+        names = {entry.short_name for entry in self.entries.implicit.values() if entry.kind == EXTENSION}
         if names and not _available:
             _available.update([name for (name,) in self.connection.rows("SELECT name FROM pg_available_extensions")])
         self.connection.missing_extensions = sorted(names - _available)
@@ -293,10 +343,11 @@ class EmbeddedDatabase:
         return ADMIN in self.roles.of(self.context.role_id)
 
     def _sync_roles(self) -> None:
+        """Updates the roles, and the privileges on the database and on the schema public, if any have changed."""
         self.roles = self.roles.following(self.entries.table(ROLES_ENTRY))
-        own = privileges.database_sql(self.roles.effective(self.entries.database.privileges), is_trial=False)
+        database_sql = privileges.database_sql(self.roles.effective(self.entries.database.privileges), is_trial=False)
         comment = self.public_schema.script.removeprefix(PUBLIC_DROPPED)
-        script = f"{own}; {self.hand_over_sql(self.public_schema)}; {comment}"
+        script = f"{database_sql}; {self.hand_over_sql(self.public_schema)}; {comment}"
         if self._access != (self.roles.version, script):
             self.connection.run(privileges.set_roles_sql(self.roles))
             self.connection.run(script)
@@ -312,18 +363,20 @@ class EmbeddedDatabase:
         sequences that a table needs may be its own."""
         loaded = self._loaded
         dependents = dict[str, list[str]]()
-        for name, each in loaded.items():
-            for dep in each.depends_on:
-                dependents.setdefault(dep, []).append(name)
+        for name, entry in loaded.items():
+            for needed in entry.depends_on:
+                dependents.setdefault(needed, []).append(name)
         parts = [loaded[name] for name in stale if loaded[name].kind in (INDEX, FOREIGN_KEY, SEQUENCE, TRIGGER)]
-        pending = [*stale, *(dep for part in parts for dep in part.depends_on[:1] if dep in loaded)]
-        found = set[str]()
+        pending = [*stale, *(needed for part in parts for needed in part.depends_on[:1] if needed in loaded)]
+        dropped = set[str]()
         while pending:
-            if (name := pending.pop()) not in found:
-                found.add(name)
+            if (name := pending.pop()) not in dropped:
+                dropped.add(name)
                 pending += dependents.get(name, [])
-                pending += [dep for dep in loaded[name].depends_on if dep in loaded and loaded[dep].kind == SEQUENCE]
-        return found
+                pending += [
+                    needed for needed in loaded[name].depends_on if needed in loaded and loaded[needed].kind == SEQUENCE
+                ]
+        return dropped
 
     def named(self, identifiers: set[str]) -> list[TableDef]:
         """Returns the entries that PostgreSQL needs to analyse a statement with these identifiers."""
@@ -331,35 +384,44 @@ class EmbeddedDatabase:
         return self.with_dependencies(implicit + self.entries.mentioned(identifiers))
 
     def referenced(self, identifiers: set[str]) -> list[TableDef]:
-        """Returns the entries that a statement with these identifiers may refer to."""
+        """Returns the entries that a statement with these identifiers may refer to. If it reads the catalogs, that is
+        all of them.
+        """
         named = self.named(identifiers)
         if self.reads_catalogs(identifiers, named):
-            found = [
+            all_entries = [
                 entry for entry in self.entries.by_name.values() if not entry.job_id and entry.kind not in SHARED_KINDS
             ]
             hidden = {
-                each.name for each in found if self._is_for_tools and each.name.startswith(RESERVED_PREFIX)
+                entry.name for entry in all_entries if self._is_for_tools and entry.name.startswith(RESERVED_PREFIX)
             } - identifiers
-            return [each for each in found if each.name not in hidden]
+            return [entry for entry in all_entries if entry.name not in hidden]
         return named
 
     def reads_catalogs(self, identifiers: set[str], entries: list[TableDef]) -> bool:
+        """Returns whether a statement with these identifiers, or one of these entries, may look at PostgreSQL's
+        catalogs.
+        """
         return any(map(_READS_CATALOGS.fullmatch, identifiers)) or any(map(_reads_catalogs, entries))
 
     def with_dependencies(self, entries: list[TableDef]) -> list[TableDef]:
+        """Returns the entries together with all that they need and with their parts, at any depth."""
         return closure(entries, lambda entry: [*self.entries.dependencies(entry), *self.entries.parts(entry)])
 
     def with_named(self, entries: Iterable[TableDef]) -> list[TableDef]:
         """Works like `with_dependencies`, and also follows the names in the bodies of routines."""
-        known = self.entries
-        return closure(entries, lambda e: [*known.dependencies(e), *known.parts(e), *routines.named_by(known, e)])
+        catalog = self.entries
+        return closure(
+            entries,
+            lambda entry: [*catalog.dependencies(entry), *catalog.parts(entry), *routines.named_by(catalog, entry)],
+        )
 
     def needs_loading(self, entry: TableDef) -> bool:
         is_built_in = (entry.kind, entry.short_name) == (SCHEMA, "public")
         return entry.name not in self._loaded and entry.name not in self.broken and not is_built_in
 
     def refuse_broken(self, entries: Iterable[TableDef]) -> None:
-        """Call it after `load`. Raises BadRequest."""
+        """Raises BadRequest if one of the entries could not be loaded. Call it after `load`."""
         for entry in entries if self.broken else ():
             if entry.name in self.broken:
                 message = f"{self.describe_broken(entry.name)}; nothing happened"
@@ -374,6 +436,7 @@ class EmbeddedDatabase:
         missing: dict[str, TableDef] = {}
 
         def add(entry: TableDef, path: tuple[str, ...]) -> None:
+            """Lists an entry after its dependencies and before its parts. `path` guards against cycles."""
             if entry.name not in path and entry.name not in missing:
                 for dep in self.entries.dependencies(entry) if entry.name not in self._loaded else ():
                     add(dep, (*path, entry.name))
@@ -383,17 +446,19 @@ class EmbeddedDatabase:
                     add(part, (entry.name,))
 
         if self.entries.has_code:  # creating an index may already need what the body of its function names
-            absent = [each for each in self.with_named(entries) if each.name not in self._loaded]
-            entries = sorted(absent, key=lambda each: not routines.needs_no_table(self.entries, each))
+            absent = [entry for entry in self.with_named(entries) if entry.name not in self._loaded]
+            entries = sorted(absent, key=lambda entry: not routines.needs_no_table(self.entries, entry))
         for entry in entries:
             add(entry, ())
-        ordered = [each for each in missing.values() if self.needs_loading(each)]
-        for at in range(0, len(ordered), LOAD_BATCH_SIZE):
+        ordered = [entry for entry in missing.values() if self.needs_loading(entry)]
+        for start in range(0, len(ordered), LOAD_BATCH_SIZE):
             with self._maintenance():
-                self._create_loadable(ordered[at : at + LOAD_BATCH_SIZE])
+                self._create_loadable(ordered[start : start + LOAD_BATCH_SIZE])
 
     def _create_loadable(self, entries: list[TableDef]) -> None:
-        """After a failure, it tries the entries one by one."""
+        """Creates the entries, except those that are or turn out to be `broken`. After a failure, it tries them one by
+        one to find out which.
+        """
         for entry in entries if self.broken else ():
             for needed in self.entries.dependencies(entry):
                 if needed.name in self.broken:
@@ -412,7 +477,9 @@ class EmbeddedDatabase:
                     self._create_loadable([entry])
 
     def _is_fault_of_script(self, error: StoreError) -> bool:
-        """A dump must not leave out what another node could load, or this one later."""
+        """Returns whether an error proves that an entry is broken. It must not depend on this node or this moment,
+        because a dump must not leave out what another node could load, or this one later.
+        """
         connection = self.connection
         if not connection.is_open or connection.database.startswith(CACHE_DATABASE):
             return False
@@ -420,50 +487,72 @@ class EmbeddedDatabase:
         return error.info.sqlstate[:2] in _SCRIPT_ERRORS and not depends_on_build
 
     def staged_indexes_sql(self, tables: Iterable[TableDef]) -> str:
-        """Returns the statements that create the tables' staged indexes, and loads what these need. Only the
-        transaction of a write has them, so that neither DDL nor a query of the catalogs sees them."""
-        staged = [each for table in tables for each in self.entries.staged(table)]
-        for each in staged:
-            self.load(self.entries.dependencies(each))
+        """Returns the statements that create the tables' staged indexes, and loads what these need.
+
+        A *staged* index is one that a schema change is still building. Only the transaction of a write has it, so that
+        neither DDL nor a query of the catalogs sees it.
+        """
+        staged = [index for table in tables for index in self.entries.staged(table)]
+        for index in staged:
+            self.load(self.entries.dependencies(index))
             self._dead_entries += 1
-        return "; ".join([self._without_domain_checks(each, each.script) for each in staged])
+        return "; ".join([self._without_domain_checks(index, index.script) for index in staged])
 
     def _create(self, entries: list[TableDef]) -> None:
+        """Creates the entries in this order, in one transaction, and gives them their owners and privileges."""
         loaded = {
-            each.name: LoadedEntry(
-                self._digest(each),
-                _MATERIALIZED if each.is_materialized_view else each.kind,
-                each.sql_name,
-                list(each.depends_on),
+            entry.name: LoadedEntry(
+                self._digest(entry),
+                _MATERIALIZED if entry.is_materialized_view else entry.kind,
+                entry.sql_name,
+                list(entry.depends_on),
             )
-            for each in entries
+            for entry in entries
         }
-        keys = [each for each in entries if each.kind == FOREIGN_KEY and not self._is_for_tools]
-        disarm = [*map(self._order_sql, keys), "CALL txstore_disable_fk_checks()"] if keys else []
+        # The store checks foreign keys itself, so PostgreSQL only carries out their actions.
+        foreign_keys = [entry for entry in entries if entry.kind == FOREIGN_KEY and not self._is_for_tools]
+        disable_checks = (
+            [*map(self._order_sql, foreign_keys), "CALL txstore_disable_fk_checks()"] if foreign_keys else []
+        )
         scripts = map(self._adapted, map(self._script, entries))
         insert = _insert_sql(loaded)
-        needed = {dep for each in entries for dep in self.entries.dependencies(each) if dep.name in self._loaded}
-        indexed = {each.depends_on[0] for each in entries if each.kind == INDEX and each.depends_on[1:]}
+        # The login borrows the loaded entries that the new ones need, and hands them back afterwards (privileges.py).
+        needed = {dep for entry in entries for dep in self.entries.dependencies(entry) if dep.name in self._loaded}
+        indexed = {entry.depends_on[0] for entry in entries if entry.kind == INDEX and entry.depends_on[1:]}
         needed.add(self.public_schema)
-        taken = {each: sql for each in needed if (sql := privileges.take_back_sql(each, each.name in indexed))}
-        handed = [self.hand_over_sql(each) for each in (*entries, *taken)]
-        self._commit([*taken.values(), *map(self._without_domain_checks, entries, scripts), *handed, *disarm, insert])
+        take_back = {entry: sql for entry in needed if (sql := privileges.take_back_sql(entry, entry.name in indexed))}
+        hand_over = [self.hand_over_sql(entry) for entry in (*entries, *take_back)]
+        self._commit(
+            [
+                *take_back.values(),
+                *map(self._without_domain_checks, entries, scripts),
+                *hand_over,
+                *disable_checks,
+                insert,
+            ]
+        )
         self._loaded |= loaded
-        self._scripts |= {each.name: each.script for each in entries}
+        self._scripts |= {entry.name: entry.script for entry in entries}
         self._unlisted.update(loaded)
         self._forget_descriptions(loaded.values())
 
     def _order_sql(self, key: TableDef) -> str:
+        """Returns the statement that makes a foreign key act in the order of its entry's id, and not in the order of
+        loading.
+        """
         table = self.entries.by_name[key.depends_on[0]]
         return f"CALL txstore_order_actions({_list([table.sql_name, key.short_name])}, {key.id})"
 
     def _adapted(self, script: str) -> str:
+        """Returns a script with keywords such as CURRENT_DATE in the form that this database needs (rewriting.py)."""
         return script_with_keywords(script) if self._is_for_tools else script_with_calls(script)
 
     def hand_over_sql(self, entry: TableDef) -> str:
         return privileges.hand_over_sql(entry, self.roles.effective(entry.privileges), self._is_for_tools)
 
     def _script(self, entry: TableDef) -> str:
+        """Returns the statements that create an entry in this database."""
+        # No code runs in the table cache, so it has no triggers, and its routines are disabled.
         if entry.kind == TRIGGER and self.connection.database.startswith(CACHE_DATABASE):
             return ""
         if entry.kind in ROUTINES:
@@ -475,7 +564,7 @@ class EmbeddedDatabase:
             return f"CALL txstore_load_extension({_list([entry.short_name, entry.script])})"
         if entry.kind == SCHEMA and temporary.schema_of(entry.name):
             return f"CALL txstore_create_temp_schema('{entry.short_name}')"
-        if refresh := refresh_sql(entry):  # that would run its query
+        if refresh := refresh_sql(entry):  # refreshing a materialized view would run its query
             populate = f"; CALL txstore_populate({quote_literal(entry.sql_name)})"
             entry = replace(entry, script=entry.script.removesuffix(refresh) + populate)
         if entry.kind == TABLE and not self.connection.database.startswith(CACHE_DATABASE):
@@ -487,15 +576,20 @@ class EmbeddedDatabase:
         return f"{entry.script}; CALL {procedure}({quote_literal(entry.sql_name)}, {type_id(entry)})"
 
     def _digest(self, entry: TableDef | None) -> str:
+        """Returns a hash of all that goes into loading an entry. None stands for an entry that the catalog no longer
+        has.
+        """
         if entry is None:
             return "none"
         access = self.roles.effective(entry.privileges)
         return xxhash.xxh3_128_hexdigest(f"{entry.kind}{entry.depends_on}{self._script(entry)}{access}".encode())
 
     def _without_domain_checks(self, entry: TableDef, script: str) -> str:
-        """A domain would validate the constant arrays and records in a script again, and might refuse them by now."""
+        """Returns the entry's script, with the constraints of domains suspended around it if necessary. A domain would
+        validate the constant arrays and records in the script again, and might refuse them by now.
+        """
         if not may_check_domains(script) or all(
-            each.kind != DOMAIN for each in closure([entry], self.entries.dependencies)
+            needed.kind != DOMAIN for needed in closure([entry], self.entries.dependencies)
         ):
             return script
         return f"CALL txstore_suspend(txstore_rules('{{}}', '{{}}')); {script}; CALL txstore_resume_constraints()"
@@ -508,7 +602,12 @@ class EmbeddedDatabase:
     # -- cleaning up
 
     def roll_back(self, filled: dict[str, int] | None = None) -> None:
-        """Ends the transaction, which has `filled` this many rows into each table, or else has changed the schema."""
+        """Rolls the transaction back, and starts a VACUUM where many dead rows have piled up. It does not wait for
+        either.
+
+        `filled` says how many rows the transaction has put into each table, by SQL name. None means that it has changed
+        the schema instead. So a transaction that has done both calls this twice.
+        """
         if not self.connection.is_open:
             return
         self.connection.send("ROLLBACK")
@@ -530,7 +629,7 @@ class EmbeddedDatabase:
             self.connection.send(f"VACUUM {_CATALOGS}, pg_proc, pg_statistic_ext, txstore_loaded")
 
     def count_dead_entries(self, count: int) -> None:
-        """Call it for changes of PostgreSQL's catalogs that will be rolled back."""
+        """Counts changes of PostgreSQL's catalogs that will be rolled back, towards the next VACUUM."""
         self._dead_entries += count
 
     def wait_for_vacuum(self) -> None:
@@ -543,12 +642,15 @@ class EmbeddedDatabase:
     # -- ids
 
     def objects(self) -> ObjectNames:
+        """Returns the names of the database's objects by their ids. It asks PostgreSQL only after something was loaded
+        or dropped.
+        """
         if self._has_new_objects:
             loaded = filter(None, map(self.entries.table, self._unlisted))
             table_ids = {str(table_oid(entry)) for entry in loaded if entry.kind == TABLE}
-            for id, each in self.read_objects([id for id in table_ids if id not in self._objects]).items():
+            for id, obj in self.read_objects([id for id in table_ids if id not in self._objects]).items():
                 if id not in self._objects:
-                    self._add_object(id, each)
+                    self._add_object(id, obj)
             self._unlisted.clear()
             self._has_new_objects = False
         return self._objects
@@ -577,28 +679,35 @@ class EmbeddedDatabase:
         return sorted(places, key=places.__getitem__)
 
     def read_objects(self, ids: list[str]) -> ObjectNames:
-        """Returns the objects that DDL has added or has left of `ids`, and the renumbered types. New ones come in the
-        order of their creation, in which their entries then get their ids."""
+        """Asks PostgreSQL for the objects that `objects` has not listed yet, those of `ids` that still exist, and the
+        renumbered types.
+
+        After DDL, that shows what it has added and what it has left. New objects come in the order of their creation,
+        in which their entries then get their ids.
+        """
         arguments = f"'{{{','.join(ids)}}}', {self._newest_id}, {FIRST_TABLE_ID}"
         rows = self.connection.rows(f"SELECT * FROM txstore_list_objects({arguments})")
-        found: ObjectNames = {}
+        listed: ObjectNames = {}
         namespace = self.entries.namespace
         for id, kind, schema, word, owner, suffix in rows:  # a table comes before its parts
-            parent = found.get(owner) or self._objects.get(owner)
+            parent = listed.get(owner) or self._objects.get(owner)
             table = "" if parent is None else parent.name.removeprefix(namespace)
             is_part = kind in (FOREIGN_KEY, TRIGGER)
             name = f"{table}/{word}{suffix}" if is_part else name_in_catalog(kind, schema, word + suffix)
-            found[id] = _in_namespace(ObjectName(kind, name, word, table), namespace)
-        return found
+            listed[id] = _in_namespace(ObjectName(kind, name, word, table), namespace)
+        return listed
 
     def entry_of(self, id: str) -> TableDef | None:
-        found = self.objects().get(id) if int(id) >= FIRST_USER_ID else None
-        return None if found is None else self.entries.table(found.name)
+        """Returns the entry for one of PostgreSQL's object ids, or None for a built-in or unknown object."""
+        obj = self.objects().get(id) if int(id) >= FIRST_USER_ID else None
+        return None if obj is None else self.entries.table(obj.name)
 
     def operator(self, id: str) -> str:
+        """Returns the name of the operator with this id."""
         return self._name("SELECT txstore_qualified(oid, oprname) FROM pg_operator WHERE oid = ", id)
 
     def function(self, id: str) -> str:
+        """Returns the name of the function with this id."""
         return self._name("SELECT txstore_qualified(oid, proname) FROM pg_proc WHERE oid = ", id)
 
     @cached_property
@@ -613,7 +722,9 @@ class EmbeddedDatabase:
         return self.result_type(id)[0]
 
     def result_type(self, id: str) -> tuple[str, int]:
-        """Returns the `type` and the `type_id` of a `Column`."""
+        """Returns the `type` and the `type_id` of a `Column` with this type: our name for it, and an id that is the
+        same on all nodes. That id is 0 unless it is a user's type or a row type.
+        """
         if int(id) in types.NATIVE:
             return types.NATIVE[int(id)], 0
         oid, base, relation, is_array, name = self._name(_TYPE, id).split(" ", 4)
@@ -625,6 +736,7 @@ class EmbeddedDatabase:
         return f"{name}[]" if is_array == "t" else name, stable_id
 
     def operand_type(self, operator: str) -> str:
+        """Returns the id of the type of an operator's left operand."""
         return self._name("SELECT oprleft FROM pg_operator WHERE oid = ", operator)
 
     def extension_type(self, id: str) -> str:
@@ -652,6 +764,9 @@ class EmbeddedDatabase:
         return [self.type(id) for (id,) in self.connection.rows(f"SELECT atttypid FROM {fields} ORDER BY attnum")]
 
     def _name(self, query: str, id: str) -> str:
+        """Completes `query` with the id, and returns its single value. The answer is cached, except for the description
+        of a user's type.
+        """
         if (query, id) not in self._names or (query is _TYPE and int(id) >= FIRST_USER_ID):
             self._names[query, id] = self.connection.rows(f"{query}{int(id)}")[0][0]
         return self._names[query, id]
@@ -659,6 +774,8 @@ class EmbeddedDatabase:
 
 _decode_collation = msgspec.json.Decoder(collations.Collation).decode
 
+# This describes a type, with domains resolved. It gives its id, the id of its element (or its own), that element's
+# relation (or 0), whether it is an array, and the element's name.
 _TYPE = """SELECT concat_ws(' ', t.oid, e::oid, (SELECT typrelid FROM pg_type WHERE oid = e), e <> t.oid,
     format_type(e, NULL)) FROM pg_type AS given JOIN pg_type AS t ON t.oid = pg_basetype(given.oid),
     pg_basetype(CASE WHEN t.typname LIKE '\\_%' AND t.typelem <> 0 THEN t.typelem ELSE t.oid END) AS e
@@ -666,7 +783,11 @@ _TYPE = """SELECT concat_ws(' ', t.oid, e::oid, (SELECT typrelid FROM pg_type WH
 
 
 def drop_keyword(kind: str) -> str:
-    """DROP AGGREGATE wants other arguments than `sql_name` has. DROP ROUTINE would also match OUT parameters."""
+    """Returns the word with which DROP names this kind of entry.
+
+    DROP AGGREGATE wants other arguments than `sql_name` has, so an aggregate is dropped as a ROUTINE. Other routines
+    are not, because DROP ROUTINE would also match OUT parameters.
+    """
     return "ROUTINE" if kind == "aggregate" else kind
 
 
@@ -676,6 +797,9 @@ def may_check_domains(script: str) -> bool:
 
 
 def _in_namespace(local: ObjectName, namespace: str) -> ObjectName:
+    """Returns the object with its database's namespace in front of its names. Raises NotSupported if its own name looks
+    as if it had one.
+    """
     if prefix := namespace_of(local.name):
         raise NotSupported(f'a name with "{prefix}" in front, which stands for a database: choose another one')
     return (
@@ -703,7 +827,8 @@ def table_oid(entry: TableDef) -> int:
 
 
 def _insert_sql(loaded: dict[str, LoadedEntry]) -> str:
-    rows = ", ".join([f"({_list([name, json.dumps(each)])})" for name, each in loaded.items()])
+    """Returns the statement that lists these entries in `txstore_loaded`, or "" if there are none."""
+    rows = ", ".join([f"({_list([name, json.dumps(entry)])})" for name, entry in loaded.items()])
     return f"INSERT INTO txstore_loaded VALUES {rows}" if rows else ""
 
 

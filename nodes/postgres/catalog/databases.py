@@ -1,4 +1,9 @@
-"""Gives a worker the catalog of each database, and shows the store's databases in the embedded PostgreSQL."""
+"""Gives a worker the catalog of each database, and shows the store's databases in the embedded PostgreSQL.
+
+The store has one catalog. A database is a *namespace* in it, which is a prefix of its entries' names (decision 019).
+Roles and the databases themselves are shared, so each database sees them. A *layer* has the uncommitted schema changes
+of one transaction.
+"""
 
 from __future__ import annotations
 
@@ -37,7 +42,9 @@ class CommittedEntries:
         self.by_id: dict[int, TableDef] = {}
 
     def replace(self, entries: list[TableDef]) -> list[TableDef]:
-        """Returns those that have gone or come. The store returns the same object for an entry until it changes."""
+        """Adopts the store's current entries, and returns those that have gone or come. It compares them by identity,
+        because the store returns the same object for an entry until it changes.
+        """
         old = self.by_id
         self.by_id = {entry.id: entry for entry in entries}
         added = [entry for entry in entries if old.get(entry.id) is not entry]
@@ -55,8 +62,10 @@ class CommittedEntries:
 class DatabaseCatalog:
     """The `entries` that one database sees: the committed ones, and a transaction's layer over them.
 
-    A migration changes them with each statement, so it looks only at the names that are `outdated`. `revision` is
-    replaced when the entries change."""
+    A migration changes them with each statement, so `update` looks only at the names that are `outdated`. `revision` is
+    a token that is replaced when the entries change. An embedded database remembers it, and asks for what has
+    `changed_since`.
+    """
 
     def __init__(self, committed: CommittedEntries, namespace: str) -> None:
         self.entries = Catalog()
@@ -68,7 +77,8 @@ class DatabaseCatalog:
         self._layer = NO_LAYER
         self._own: dict[str, TableDef] = {}  # the entries of the layer
         self._hidden: set[int] = set()  # the ids that the layer replaces or drops
-        self._history: deque[tuple[object, list[str]]] = deque(maxlen=KEPT_REVISIONS)  # with the names that ended each
+        # This has the earlier revisions, each with the names whose change ended it.
+        self._history: deque[tuple[object, list[str]]] = deque(maxlen=KEPT_REVISIONS)
 
     def sees(self, entry: TableDef) -> bool:
         return _group_of(entry) in (_SHARED, self._namespace)
@@ -83,6 +93,7 @@ class DatabaseCatalog:
         return None
 
     def update(self, layer: CatalogLayer) -> None:
+        """Brings `entries` up to date with the committed entries and with this layer."""
         if layer != self._layer:
             self._use_layer(layer)
         named = self._committed.groups.get(self._namespace, {})
@@ -91,6 +102,7 @@ class DatabaseCatalog:
             entry = named.get(name) or self._committed.groups[_SHARED].get(name)
             if name in self._own or entry is None or entry.id in self._hidden:
                 entry = self._own.get(name)
+            # The layer has dropped or renamed a committed entry.
             if entry is None and name in named:
                 self.entries.dropped_names.add(name)
             else:
@@ -102,10 +114,11 @@ class DatabaseCatalog:
         self.outdated = set()
 
     def _use_layer(self, layer: CatalogLayer) -> None:
+        """Switches to another layer, and marks the names in which the two differ as outdated."""
         # A statement mostly changes the newest entries, and comparing the others is cheaper than hashing them.
-        same = len(list(takewhile(bool, map(eq, self._layer.entries, layer.entries))))
-        old = set(self._layer.entries[same:])
-        new = set(layer.entries[same:])
+        common_length = len(list(takewhile(bool, map(eq, self._layer.entries, layer.entries))))
+        old = set(self._layer.entries[common_length:])
+        new = set(layer.entries[common_length:])
         removed = list(filter(self.sees, map(_decode, old - new)))
         added = list(filter(self.sees, map(_decode, new - old)))
         for entry in removed:
@@ -120,6 +133,7 @@ class DatabaseCatalog:
         self._layer = layer
 
     def _apply(self, changed: dict[str, TableDef | None]) -> None:
+        """Starts a new revision with these entries, by name. None stands for one that is gone."""
         self._history.append((self.revision, list(changed)))
         self.revision = object()
         for name in changed:
@@ -140,9 +154,11 @@ class Catalogs:
         self._catalogs: dict[str, DatabaseCatalog] = {}  # by namespace
 
     def is_current(self, evaluator: Evaluator, catalog_ts: int, is_for_tools: bool) -> bool:
+        """Returns whether a `read` with these arguments would change nothing."""
         return self._source == (evaluator, catalog_ts, is_for_tools, evaluator.catalog_version)
 
     def read(self, evaluator: Evaluator, catalog_ts: int, is_for_tools: bool) -> None:
+        """Reads the catalog from the store of `s0`, as of `catalog_ts` unless that is 0."""
         version = evaluator.catalog_version
         entries = evaluator.tables()
         if catalog_ts:
@@ -160,7 +176,10 @@ class Catalogs:
         return all_databases(self._committed.groups[_SHARED].values())
 
     def of(self, context: StatementContext, layer: CatalogLayer) -> DatabaseCatalog:
-        """Raises BadRequest."""
+        """Returns the catalog of the context's database, with this layer and the context's search path.
+
+        Raises BadRequest if the database does not exist or accepts no connections.
+        """
         database = require_database(self._committed.groups[_SHARED].get, context.database, context.namespace)
         namespace = database_def(database).namespace
         if not database_def(database).allows_connections and (not context.namespace or context.database == "template0"):
@@ -178,9 +197,11 @@ class Catalogs:
         """Returns the entries of all databases."""
         own = list(map(_decode, layer.entries))
         hidden = {*layer.dropped, *[entry.id for entry in own]}
-        kept = [entry for entry in self._committed.by_id.values() if entry.id not in hidden]
-        kept.sort(key=lambda entry: entry.kind not in SHARED_KINDS)  # a clean-up looks for a database's marker first
-        return Catalog(self._version, map(with_loadable_script, kept + own))
+        committed = [entry for entry in self._committed.by_id.values() if entry.id not in hidden]
+        committed.sort(
+            key=lambda entry: entry.kind not in SHARED_KINDS
+        )  # a clean-up looks for a database's marker first
+        return Catalog(self._version, map(with_loadable_script, committed + own))
 
 
 def _group_of(entry: TableDef) -> str:
@@ -188,18 +209,21 @@ def _group_of(entry: TableDef) -> str:
 
 
 def suffix_of(database: DatabaseDef) -> str:
-    """Returns how the names of its embedded databases end."""
+    """Returns how the names of a database's embedded databases end: with a hash of its namespace and locale, or with ""
+    if both are the defaults.
+    """
     key = database.namespace, database.locale
     return "" if key == ("", Locale()) else f"_{xxhash.xxh3_64_hexdigest(msgspec.msgpack.encode(key))}"
 
 
 def listing_sql(entries: Catalog, roles: Roles) -> str:
     """Returns the statement that fills pg_database (setup/20-databases.sql)."""
-    rows = [_row(each, entries.namespace, roles) for each in all_databases(entries.shared.values())]
+    rows = [_row(database, entries.namespace, roles) for database in all_databases(entries.shared.values())]
     return f"CALL txstore_list_databases({quote_literal(json.dumps(rows))})"
 
 
 def _row(entry: TableDef, current: str, roles: Roles) -> dict[str, Any]:
+    """Returns a database's row for `listing_sql`. `current` is the namespace of the database in use."""
     detail = database_def(entry)
     privileges = roles.effective(entry.privileges)
     return {

@@ -1,7 +1,8 @@
 """Builds the statements that give the embedded PostgreSQL its roles, and its objects their owners and privileges.
 
-The login `txstore` creates all objects, and then hands them over. It is a member of every owner. If an owner has
-revoked privileges from itself, the login needs a grant of its own, which no entry records and no tool sees.
+Workers connect as the *login* `txstore`. It creates all objects, and then hands them over to their owners. It is a
+member of every owner. If an owner has revoked privileges from itself, the login needs a grant of its own, which no
+entry records and no tool sees.
 """
 
 from __future__ import annotations
@@ -14,7 +15,8 @@ from nodes.sql.privileges import Roles
 from nodes.sql.schema import SEQUENCE, TableDef
 from txstore.protocol.roles import ADMIN, PUBLIC, Grant, Privileges
 
-# Each kind that has an owner: the SQL that finds it, its word in GRANT, and the number of its privileges.
+# This maps each kind of entry that has an owner to the SQL that finds its id by its name, its word in GRANT, and the
+# number of its privileges.
 OWNED_KINDS = {
     **dict.fromkeys(("table", "view"), ("{}::regclass", "TABLE", 8)),
     **dict.fromkeys(("type", "domain"), ("{}::regtype", "TYPE", 1)),
@@ -30,24 +32,34 @@ OWNED_KINDS = {
 
 
 def as_json(value: object) -> str:
+    """Returns an SQL literal with the value as JSON."""
     return quote_literal(msgspec.json.encode(value).decode())
 
 
 def set_roles_sql(roles: Roles) -> str:
+    """Returns the statement that replaces the server's roles, unless it has a later version of them."""
     return f"CALL pg_catalog.txstore_set_roles({roles.version}, {as_json(roles.all)}, {ADMIN})"
 
 
 def database_sql(own: Privileges, is_trial: bool) -> str:
-    """The embedded database needs only CREATE, and must not allow temporary objects. The trial of a GRANT gets all."""
+    """Returns the statement that gives the embedded database the owner and the privileges of a database of the store.
+
+    It normally gets only CREATE, because it needs no more and must not allow temporary objects. For the trial of a
+    GRANT (`is_trial`), it gets all.
+    """
     acl = own.acl
     if acl is None:
+        # These are PostgreSQL's defaults.
         acl = Grant(PUBLIC, own.owner, "TEMPORARY,CONNECT"), Grant(own.owner, own.owner, "CREATE,TEMPORARY,CONNECT")
     if not is_trial:
-        acl = tuple([Grant(each.grantee, each.grantor, "CREATE") for each in acl if "CREATE" in each.privileges])
+        acl = tuple([Grant(grant.grantee, grant.grantor, "CREATE") for grant in acl if "CREATE" in grant.privileges])
     return f"CALL pg_catalog.txstore_set_privileges(0, 'database', {as_json(replace(own, acl=acl))})"
 
 
 def hand_over_sql(entry: TableDef, privileges: Privileges, is_for_tools: bool) -> str:
+    """Returns the statements that give a loaded entry its owner and its privileges, or "" if its kind has none. In a
+    database for tools, the login gets no grant of its own.
+    """
     if entry.kind not in OWNED_KINDS:
         return ""
     return f"{_set_sql(entry, as_json(privileges))}; {'' if is_for_tools else _grant_sql(entry)}"
@@ -67,10 +79,11 @@ def _set_sql(entry: TableDef, privileges: str) -> str:
 
 
 def _grant_sql(entry: TableDef) -> str:
+    """Returns the login's own GRANT on an entry whose owner lacks some of its privileges, or else ""."""
     owner = entry.privileges.owner
     acl = entry.privileges.acl
     if acl is None or entry.kind not in OWNED_KINDS:
         return ""
     _, word, count = OWNED_KINDS[entry.kind]
-    kept = {name for each in acl if each.grantee == owner for name in each.privileges.split(",")}
-    return f"GRANT ALL ON {word} {entry.sql_name} TO txstore" if len(kept) < count else ""
+    owners_privileges = {name for grant in acl if grant.grantee == owner for name in grant.privileges.split(",")}
+    return f"GRANT ALL ON {word} {entry.sql_name} TO txstore" if len(owners_privileges) < count else ""

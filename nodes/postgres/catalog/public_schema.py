@@ -1,7 +1,8 @@
 """Lets clients drop the schema public, create it again, and comment on it.
 
 An embedded database always has that schema, because the store's own tables are in it, and survive its drop. The
-script of its entry says what clients must see instead, and their transactions begin by dropping it if it is gone.
+script of its entry says what clients must see instead: it is a COMMENT, or `PUBLIC_DROPPED`. In the latter case, the
+transactions for clients' statements begin by dropping the schema, which their rollback undoes.
 """
 
 from __future__ import annotations
@@ -29,48 +30,62 @@ _STATE = """SELECT pg_catalog.quote_nullable(pg_catalog.obj_description(oid, 'pg
 
 def action_of(sql: str) -> str:
     """Returns "create", "drop" or "comment" if the statement may do that to the schema public, or else ""."""
-    match [each.text for each in islice(scan(sql), 3)]:
+    match [token.text for token in islice(scan(sql), 3)]:
         case ["create" | "drop" as action, "schema", _] | ["comment" as action, "on", "schema"]:
             return action if "public" in identifiers_in(sql) else ""
     return ""
 
 
 def unnamed_objects(statements: Sequence[str], entries: Catalog) -> set[str]:
-    """Returns the short names and kinds of what a drop may take along. No entry depends on the schema public."""
-    found = entries.by_name.values() if action_of(statements[0]) == "drop" else ()
-    own = [each for each in found if each.kind not in (SCHEMA, *SHARED_KINDS) and not each.job_id]
-    own = [each for each in own if not _is_reserved([each.name, *each.depends_on[:1]], each.kind)]
-    return {word for each in own for word in (each.short_name, each.kind)}
+    """Returns the short names and kinds of what a drop of the schema may take along, so that these entries get loaded.
+    Dependencies do not show them, because no entry depends on the schema public.
+    """
+    candidates = entries.by_name.values() if action_of(statements[0]) == "drop" else ()
+    affected = [entry for entry in candidates if entry.kind not in (SCHEMA, *SHARED_KINDS) and not entry.job_id]
+    affected = [entry for entry in affected if not _is_reserved([entry.name, *entry.depends_on[:1]], entry.kind)]
+    return {word for entry in affected for word in (entry.short_name, entry.kind)}
 
 
 def _is_reserved(names: Sequence[str], kind: str) -> bool:
-    return any(each.startswith(RESERVED_PREFIX) for each in (names if kind == "index" else names[:1]))
+    """Returns whether an object is one of the store's own tables, or an index of one. `names` has its own name, and
+    then its table's.
+    """
+    return any(name.startswith(RESERVED_PREFIX) for name in (names if kind == "index" else names[:1]))
 
 
 def hiding_sql(database: EmbeddedDatabase) -> str:
+    """Returns the statement that drops the schema public if clients must not see it, or else ""."""
     return f"{PUBLIC_DROPPED} CASCADE" if database.public_schema.script == PUBLIC_DROPPED else ""
 
 
 def prelude_sql(database: EmbeddedDatabase, statements: Sequence[str], affected: set[str]) -> str:
-    """Returns what comes before the dry run of DDL, which may change the entries with the `affected` names."""
+    """Returns what comes before the dry run of DDL, which may change the entries with the `affected` names.
+
+    That hides the schema if it is gone. Before a DROP of the schema, it removes the store's own tables from it.
+    """
     if hiding := hiding_sql(database):
         return "" if any(RESERVED_PREFIX in sql for sql in statements) else hiding
     loaded = map(database.entry_of, database.objects()) if action_of(statements[0]) == "drop" else ()
-    own = [each for each in loaded if each and each.kind == TABLE and each.name.startswith(RESERVED_PREFIX)]
-    return "; ".join([f"DROP TABLE {each.sql_name} CASCADE" for each in own if each.name not in affected])
+    own_tables = [entry for entry in loaded if entry and entry.kind == TABLE and entry.name.startswith(RESERVED_PREFIX)]
+    return "; ".join([f"DROP TABLE {entry.sql_name} CASCADE" for entry in own_tables if entry.name not in affected])
 
 
 def changed_entry(database: EmbeddedDatabase, dry_run: DryRun) -> list[TableDef]:
-    """Returns the new entry after the dry run, from which it takes the schema. Raises BadRequest."""
+    """Returns the new entry for the schema public after a dry run, or [] if it has not changed. It removes the schema
+    and the store's own tables from the dry run's objects.
+
+    Raises BadRequest if the DDL has put an object into the schema although that is dropped.
+    """
     old = database.public_schema
     if not action_of(dry_run.statements[0]):
         if old.script == PUBLIC_DROPPED:
             _refuse_objects_in_it(dry_run)
         return []
     for objects in (dry_run.before, dry_run.after):
-        for id, each in list(objects.items()):
-            if each.name == old.name or _is_reserved([each.name, *each.dependency_names[:1]], each.kind):
+        for id, obj in list(objects.items()):
+            if obj.name == old.name or _is_reserved([obj.name, *obj.dependency_names[:1]], obj.kind):
                 del objects[id]
+    # The query has a row only if the schema still exists.
     new = replace(old, script=PUBLIC_DROPPED)
     for comment, text in database.connection.rows(_STATE):
         privileges = database.roles.effective(msgspec.json.decode(text, type=Privileges))
@@ -79,8 +94,10 @@ def changed_entry(database: EmbeddedDatabase, dry_run: DryRun) -> list[TableDef]
 
 
 def _refuse_objects_in_it(dry_run: DryRun) -> None:
-    """The dry run has kept the schema for a statement that looked like one for the store's own tables."""
-    for each in dry_run.after.values():
-        has_schema = each.kind == SCHEMA or each.tables or any(name.endswith(".") for name in each.dependency_names)
-        if not has_schema and RESERVED_PREFIX in "".join(dry_run.statements) and not _is_reserved([each.name], ""):
+    """Raises BadRequest if a user's object is in the dropped schema. PostgreSQL may have allowed that, because the dry
+    run keeps the schema for a statement that looks like one for the store's own tables.
+    """
+    for obj in dry_run.after.values():
+        has_schema = obj.kind == SCHEMA or obj.tables or any(name.endswith(".") for name in obj.dependency_names)
+        if not has_schema and RESERVED_PREFIX in "".join(dry_run.statements) and not _is_reserved([obj.name], ""):
             raise BadRequest('schema "public" does not exist', sqlstate="3F000")

@@ -1,6 +1,12 @@
 """Rewrites the parts of a statement for which PostgreSQL would use its own clock or its own session.
 
-setup/ can replace functions, but neither keywords such as CURRENT_DATE nor literals such as 'now'.
+All nodes and all runs of a statement must see the client's time and role. So setup/ replaces functions such as now()
+with ones that read what comes with the statement. It cannot replace keywords or literals, so we edit the text:
+
+    CURRENT_DATE         becomes a call of the function "current_date"() from setup/
+    'now'::timestamptz   is *written out*: the word becomes the statement's time
+
+An *edit* is a token of the text together with its replacement. A *lexeme* is the text of a token.
 """
 
 from __future__ import annotations
@@ -21,6 +27,7 @@ from txstore.protocol.requests import FIRST_TYPE_ID, TYPE_BY_ID
 
 _RELATIVE_TIMES = re.compile(r"\b(now|today|tomorrow|yesterday)\b(\(\))?", re.I | re.ASCII)
 _RELATIVE_TIME_VALUE = re.compile(rb"""(?:^|['"{(\[,]) *(?:now|today|tomorrow|yesterday)\b(?!\s*\()""", re.I)
+# These functions convert texts without a cast, and the next ones try a conversion without raising its error.
 _CONVERTS_TEXTS = re.compile(r"(jsonb?_to_|(jsonb?_)?populate_)record\w*|xmltable", re.I)
 _TESTS_TEXTS = re.compile(r"pg_input_\w+|jsonb_populate_record_valid|json_(value|query|table)", re.I)
 _ESCAPED = re.compile(r"[\\\r\n]|^[uU]&")  # such a string constant may hide a word
@@ -28,15 +35,16 @@ _TIME_CASTS = [["::", type] for type in ("date", "time", "timetz", "timestamp", 
 _TYPE_ID = re.compile(TYPE_BY_ID + "([0-9]{10})")
 
 _QUOTED_NAME = ('"', 'u&"', 'U&"')
-_NO_TIME = "txstore "
-_TEXT = "25"
-_DATE = "1082"
+_NO_TIME = "txstore "  # with this in it, a string is no valid time
+_TEXT = "25"  # the id of this type
+_DATE = "1082"  # the id of this type
 _TIME_TYPES = frozenset(  # the ids of dates and times, and of their arrays, ranges and multiranges
     map(str, (1082, 1083, 1114, 1184, 1266, 1182, 1183, 1115, 1185, 1270, *range(3908, 3914), 4533, 4534, 4535))
 )
 _KEYWORDS = re.compile(
     r"\b(current_(timestamp|date|time|user|role|catalog|schema)|localtime(stamp)?|(session_)?user)\b", re.I | re.ASCII
 )
+# By these neighbours, `_is_expression` tells a keyword from a variable or an alias of the same name.
 _BEFORE_VARIABLE = ("declare", ";", "for", "foreach")
 _AFTER_ALIAS = (",", ")", ";", "", "from", "into", "where", "union", "order", "loop")
 _BEFORE_EXPRESSION = frozenset((
@@ -49,8 +57,11 @@ _FIRST = "SELECT;"  # PostgreSQL parses a text with two statements, and then ref
 
 
 def with_calls(connection: PostgresConnection, stmt: text.StatementText) -> text.StatementText:
-    """Turns the keywords into calls. A call allows more than a keyword does, so PostgreSQL parses the text before that.
-    It also finds the keywords that are no expressions, as in `SELECT 1 user`."""
+    """Returns the statement with its keywords for the clock and the session turned into calls.
+
+    A call is allowed in more places than a keyword, so PostgreSQL first parses the unchanged text. Its parser also
+    finds the keywords that are no expressions, as in `SELECT 1 user`, because a call is a syntax error there.
+    """
     edits = _calls(stmt.sql)
     if edits and _syntax_error_at(connection, stmt.sql):
         return stmt  # running it reports the error
@@ -58,16 +69,18 @@ def with_calls(connection: PostgresConnection, stmt: text.StatementText) -> text
         called = text.StatementText(stmt.sql, stmt.kind).edited(edits)
         if not (position := _syntax_error_at(connection, called.sql)):
             break
-        del edits[max(0, sum(start < position for start, _ in called.shifts[0]) - 1)]
+        # The last call before the error must stay a keyword.
+        calls_before_error = sum(start < position for start, _ in called.shifts[0])
+        del edits[max(0, calls_before_error - 1)]
     return stmt.edited(edits)
 
 
 def with_type_names(entries: Catalog, stmt: text.StatementText) -> text.StatementText:
-    """Names the types that a session has given by their ids."""
+    """Returns the statement with names in place of the types that a session has given by their ids (`TYPE_BY_ID`)."""
     edits = []
     for token in tokenize(stmt.sql) if TYPE_BY_ID in stmt.sql else ():
-        if found := _TYPE_ID.fullmatch(token.text):
-            id, is_array = divmod(int(found[1]) - FIRST_TYPE_ID, 2)
+        if match := _TYPE_ID.fullmatch(token.text):
+            id, is_array = divmod(int(match[1]) - FIRST_TYPE_ID, 2)
             if entry := entries.created_as(id):
                 schema = "public." if len(tokenize(entry.sql_name)) == 1 else ""
                 edits.append((token, schema + entry.sql_name + "[]" * is_array))
@@ -75,7 +88,9 @@ def with_type_names(entries: Catalog, stmt: text.StatementText) -> text.Statemen
 
 
 def code_with_calls(code: str) -> str:
-    """Also turns `'now'::date` and the like into casts of texts, which use our clock."""
+    """Returns the body of a routine with its keywords turned into calls. It also turns `'now'::date` and the like into
+    casts of texts, which use our clock.
+    """
     tokens = tokenize(code) if _RELATIVE_TIMES.search(code) else []
     edits = [
         (token, f"{token.text}::text")
@@ -92,13 +107,16 @@ def code_with_calls(code: str) -> str:
 
 
 def _is_expression(lexemes: list[str], at: int) -> bool:
-    """Returns False for the name of a variable or an alias. The sandbox refuses a keyword that this misses."""
+    """Returns whether the keyword at this position is an expression, and not the name of a variable or an alias. The
+    sandbox refuses a keyword that this misses.
+    """
     previous = lexemes[at - 1]
     if previous in _BEFORE_VARIABLE or _is_target_of_into(lexemes, at):
         return False
     if lexemes[at + 1] not in _AFTER_ALIAS or _is_target_of_into(lexemes, at - 1):
         return True
     if previous == ")":
+        # Find the matching opening parenthesis.
         depths = accumulate([(lexeme == ")") - (lexeme == "(") for lexeme in reversed(lexemes[:at])])
         opening = at - next((distance for distance, depth in enumerate(depths, 1) if not depth), at)
         return lexemes[opening - 1] in ("on", "operator")  # as in DISTINCT ON (…)
@@ -106,13 +124,16 @@ def _is_expression(lexemes: list[str], at: int) -> bool:
 
 
 def _is_target_of_into(lexemes: list[str], at: int) -> bool:
+    """Returns whether the lexeme at this position is in the list of variables after INTO."""
     while at > 2 and lexemes[at - 1] in (",", "."):
         at -= 2
     return lexemes[at - 1] in ("into", "strict")
 
 
 def script_with_calls(script: str) -> str:
-    """Version 0.3.0 has left some keywords in definitions. PostgreSQL has printed these, so all are expressions."""
+    """Returns an entry's script with its keywords turned into calls. Version 0.3.0 has left some keywords in
+    definitions. PostgreSQL has printed these, so all are expressions.
+    """
     return text.StatementText(script, DDL).edited(_calls(script)).sql
 
 
@@ -150,6 +171,7 @@ def mentions_keywords(sql: str) -> bool:
 
 
 def _calls(sql: str) -> list[tuple[Token, str]]:
+    """Returns the edits that turn the keywords into calls, except after AS or a dot, where they are names."""
     tokens = tokenize(sql) if mentions_keywords(sql) else []
     lexemes = [*(token.text for token in tokens), ""]
     return [
@@ -160,7 +182,7 @@ def _calls(sql: str) -> list[tuple[Token, str]]:
 
 
 def _syntax_error_at(connection: PostgresConnection, sql: str) -> int:
-    """Returns the position of the first error, or 0. Outside a transaction, the savepoint fails without harm."""
+    """Returns the position of the first syntax error, or 0. Outside a transaction, the savepoint fails without harm."""
     connection.send("SAVEPOINT parsing")
     position = 0
     try:
@@ -174,48 +196,61 @@ def _syntax_error_at(connection: PostgresConnection, sql: str) -> int:
 def time_literals(connection: PostgresConnection, sql: str, query: Node, clock: str) -> list[tuple[Token, str]]:
     """Returns the edits that write out 'now', 'today' and the like, wherever the typed tree reads them as times.
     `clock` has the statements that set the time, its zone, and the role for the CHECKs of domains."""
-    types: dict[int, str] = {}  # by the offset of a constant
+    types: dict[int, str] = {}  # the ids of the constants' types, by their offsets in bytes
     for node in tree.walk(query):
-        constant, type = (
-            (node["arg"], node["resulttype"]) if node[""] == "COERCEVIAIO" else (node, node.get("consttype", ""))
-        )
+        if node[""] == "COERCEVIAIO":  # a cast through the text form, whose result type counts
+            constant = node["arg"]
+            type = node["resulttype"]
+        else:
+            constant = node
+            type = node.get("consttype", "")
         if constant[""] == "CONST" and (type in _TIME_TYPES or int(type) >= FIRST_USER_ID):
             types[int(constant["location"])] = type
     if not types:
         return []
-    suspects = [each for each in _strings(sql) if _RELATIVE_TIMES.search(each.text) or _ESCAPED.search(each.text)]
-    literals = [(each, types[at]) for each in suspects if (at := len(sql[: each.start].encode())) in types]
+    suspects = [
+        string for string in _strings(sql) if _RELATIVE_TIMES.search(string.text) or _ESCAPED.search(string.text)
+    ]
+    literals = [
+        (string, types[offset]) for string in suspects if (offset := len(sql[: string.start].encode())) in types
+    ]
     if not literals:
         return []
-    values = ", ".join([f"({each.text}, {type})" for each, type in literals])
+    values = ", ".join([f"({string.text}, {type})" for string, type in literals])
     changed = f"SELECT nullif(txstore_write_out(column1, column2), column1) FROM (VALUES {values})"
     try:
         texts = connection.rows(f"BEGIN; {clock}; {changed}")
     finally:
         if connection.is_open:
             connection.send("ROLLBACK")
-    return [(each, quote_literal(new)) for (each, _), (new,) in zip(literals, texts, strict=True) if new]
+    return [(string, quote_literal(new)) for (string, _), (new,) in zip(literals, texts, strict=True) if new]
 
 
 def ddl_time_literals(connection: PostgresConnection, sql: str) -> list[tuple[Token, str]]:
-    """Does the same for DDL, so that all its plans and pages get one time. DDL has no tree, so each word is tried."""
+    """Returns the edits that write out 'now' and the like in DDL, so that all its plans and pages get one time.
+
+    DDL has no typed tree. So each such word is tried: if spoiling it makes the DDL fail with an invalid time,
+    PostgreSQL reads it as a time. The bodies of functions are left alone.
+    """
     strings = _strings(sql) if _RELATIVE_TIMES.search(sql) else []
-    bodies = {each.start for before, each in pairwise(tokenize(sql) if strings else ()) if before.text == "as"}
-    lexemes = [
+    bodies = {token.start for before, token in pairwise(tokenize(sql) if strings else ()) if before.text == "as"}
+    words = [
         Token(word[0], *word.span())
-        for each in strings
-        if each.start not in bodies
-        for word in _RELATIVE_TIMES.finditer(sql, each.start, each.end)
+        for string in strings
+        if string.start not in bodies
+        for word in _RELATIVE_TIMES.finditer(sql, string.start, string.end)
     ]
     return [
-        (each, connection.rows(f"SELECT txstore_write_out({quote_literal(each.text)})")[0][0])
-        for each in lexemes
-        if _has_invalid_time(connection, sql[: each.start] + _NO_TIME + sql[each.start :])
+        (word, connection.rows(f"SELECT txstore_write_out({quote_literal(word.text)})")[0][0])
+        for word in words
+        if _has_invalid_time(connection, sql[: word.start] + _NO_TIME + sql[word.start :])
     ]
 
 
 def _has_invalid_time(connection: PostgresConnection, ddl: str) -> bool:
-    """Only a literal fails, because without the clock a cast of such a word gives NULL."""
+    """Runs the DDL in a savepoint, and returns whether it fails because of `_NO_TIME`. Only a literal fails, because
+    without the clock a cast of such a word gives NULL.
+    """
     connection.send("SAVEPOINT probe; SET LOCAL txstore.now = ''")
     try:
         connection.execute(ddl)
@@ -227,14 +262,16 @@ def _has_invalid_time(connection: PostgresConnection, ddl: str) -> bool:
 
 
 def time_parameter(connection: PostgresConnection, type: str, value: str) -> str:
-    """Does the same for the text of a parameter, by the clock of the open transaction."""
+    """Returns the text of a parameter with 'now' and the like written out, by the clock of the open transaction."""
     if (type.startswith(("DATE", "TIME", "TS")) or not is_built_in(type)) and _RELATIVE_TIMES.search(value):
         return connection.rows(f"SELECT txstore_write_out({quote_literal(value)}, {quote_literal(type)})")[0][0]
     return value
 
 
 def date_parameters(sql: str, query: Node, function: Callable[[str], str]) -> list[tuple[Token, str]]:
-    """Returns the edits that keep `date($1)` the date of a TIMESTAMPTZ, although setup/ adds `date(text)`."""
+    """Returns the edits that keep `date($1)` the date of a TIMESTAMPTZ, although setup/ adds `date(text)`. `function`
+    gives the name of a function by its id.
+    """
     starts = set()
     for node in tree.walk(query):
         if node.get("funcresulttype") == _DATE and node["funcformat"] == "0" and function(node["funcid"]) == "date":
@@ -250,5 +287,5 @@ def date_parameters(sql: str, query: Node, function: Callable[[str], str]) -> li
 
 def _strings(sql: str) -> list[Token]:
     """Returns each string constant as one token, together with its U&, its further lines and its UESCAPE."""
-    spans = [(each[0].start, each[-1].end) for each in text.quoted_parts(tokenize(sql))]
+    spans = [(parts[0].start, parts[-1].end) for parts in text.quoted_parts(tokenize(sql))]
     return [Token(sql[start:end], start, end) for start, end in spans if not sql.startswith(_QUOTED_NAME, start)]

@@ -24,17 +24,22 @@ _UNDEFINED = ("42883", "42704")  # a function, an operator or a type does not ex
 
 
 def refuse_missing_locale(reason: str) -> None:
-    """Raises NotSupported if a connection has failed for this reason, which no further attempt can change."""
-    if found := _NO_LOCALE.search(reason):
-        message = f"this database on a node that lacks its locale ({found[0]}); nothing happened"
+    """Raises NotSupported if the `reason` of a failed connection is a missing locale, which no further attempt can
+    change.
+    """
+    if missing := _NO_LOCALE.search(reason):
+        message = f"this database on a node that lacks its locale ({missing[0]}); nothing happened"
         raise NotSupported(f"{message}. Generate that locale with locale-gen, if it is the system's. {_INSTALL}")
 
 
 def explained(error: StoreError, missing_extensions: list[str]) -> StoreError:
-    """`missing_extensions` are those that the catalog has, and this build does not."""
+    """Returns the error with advice added if this node's build may have caused it, and otherwise unchanged.
+
+    `missing_extensions` are those that the catalog has, and this build does not.
+    """
     info = error.info
-    if (found := _UNTRUSTED.fullmatch(info.message)) and "superuser" in info.detail.get("hint", ""):
-        return NotSupported(f"the extension {found[1]}: pg_available_extensions lists the supported ones")
+    if (untrusted := _UNTRUSTED.fullmatch(info.message)) and "superuser" in info.detail.get("hint", ""):
+        return NotSupported(f"the extension {untrusted[1]}: pg_available_extensions lists the supported ones")
     if _LACKS.fullmatch(info.message):
         info.message += (
             f"; nothing happened. If docs/reference/sql.md lists it, this node's PostgreSQL lacks it. {_INSTALL}"

@@ -1,8 +1,15 @@
-"""Connects to the embedded PostgreSQL, and turns its errors into ours.
+"""Connects a worker process to the embedded PostgreSQL, and turns its errors into ours.
 
 Two sessions that fill the same row into one table would block each other. So each connection has a database of its own,
-which outlives it and serves the next one. But a rollback does not undo everything, such as setval. So the database is
-dropped if code has run there that the sandbox has refused, or has not seen to its end.
+which outlives it and serves the next one. A worker reserves a database by locking its *slot*, which is a file of the
+same name in the server's socket directory. The size of that file records the database's state (`_USED`, `_TAINTED`), so
+the state survives a worker that is killed.
+
+A rollback does not undo everything, such as setval. So a database is *tainted*, and is dropped, if code has run there
+that the sandbox (sandbox.py) has refused, or has not seen to its end.
+
+PostgreSQL's notices carry more than messages for the client: the trees of statements, and the reports of our functions
+in setup/. The connection passes them on to the sandbox, or collects them.
 """
 
 from __future__ import annotations
@@ -42,25 +49,26 @@ from txstore.errors import (
     truncate_message,
 )
 
-CONNECT_S = 60.0
-RETRY_S = 0.01
+CONNECT_S = 60.0  # how long a new connection waits for the server
+RETRY_S = 0.01  # the pause between its attempts
 SUPERUSER = "txstore_superuser"
-MAX_CLAIMS = 200  # each waits for 50 ms
-CHUNK_ROWS = 100
+MAX_CLAIMS = 200  # attempts to take over a database; each waits for 50 ms
+CHUNK_ROWS = 100  # libpq delivers a result in chunks of this many rows
 MAX_WARNINGS = 100
 DROP_TIMEOUT_MS = 2_000
 SPACE_CHECK_S = 0.25  # how often a running statement looks at the disk space
 FIRST_USER_ID = sandbox.FIRST_USER_ID
 MAX_DATABASES = 48  # beyond this many, unused ones are dropped; an empty one takes 8 MB of disk
-MAX_BACKEND_BYTES = 200 << 20
-COLLATIONS_DATABASE = "collations"  # see collations.py
+MAX_BACKEND_BYTES = 200 << 20  # see `is_bloated`
+COLLATIONS_DATABASE = "collations"  # see catalog/collations.py
 
 C_LOCALE = Locale()
 
 Result = pq.abc.PGresult
 CopyData = bytes | Iterator[bytes]
-Cells = list[list[bytes | None]]
+Cells = list[list[bytes | None]]  # rows of values in PostgreSQL's text form; None is NULL
 
+# These are our errors by the class of a SQLSTATE. Any other class gives a BadRequest.
 _CLASSES: dict[str, type[StoreError]] = {
     "0A": NotSupported, "23": ConstraintViolation, "44": ConstraintViolation, "53": TooLarge, "54": TooLarge,
 }  # fmt: skip
@@ -68,12 +76,16 @@ _CLASSES: dict[str, type[StoreError]] = {
 FILE_FUNCTIONS = "pg_(?:read_|ls_|stat_file)|lo_..port"
 _DENIED = re.compile(rf"permission denied for function (?!{FILE_FUNCTIONS})(\w+)")
 _SYSTEM = re.compile(r"permission denied for (table pg_(?!authid)\w+|schema pg_catalog)")
-_NOT_GRANTED = ("01006", "01007")
-_SLOT = re.compile(r"[a-z]+\d+_[0-9a-f]{16}")
-# bits in the size of a slot's file: its database must be shrunk, or dropped
-_USED = 1
-_TAINTED = 2
+_NOT_GRANTED = ("01006", "01007")  # the warnings privilege_not_revoked and privilege_not_granted
+_SLOT = re.compile(r"[a-z]+\d+_[0-9a-f]{16}")  # only the slots with a suffix, which `_drop_unused` may drop
+
+# These are bits in the size of a slot's file.
+_USED = 1  # its database may have rolled-back rows, and must be shrunk
+_TAINTED = 2  # its database must be dropped
 _DATABASE_ID = "SELECT oid FROM txstore_real_pg_database WHERE datname = txstore_real_current_database()"
+
+# These map our names to the fields of PostgreSQL's messages. An error has the `_RAISED` ones only if it comes from a
+# user's routine.
 _DETAILS = {
     "more": DiagnosticField.MESSAGE_DETAIL,
     "hint": DiagnosticField.MESSAGE_HINT,
@@ -98,27 +110,33 @@ class PostgresLost(Unavailable):
 
 
 class PostgresConnection:
-    """Talks to the server whose socket is in `socket_dir`, and waits for it if it is starting. Raises PostgresLost, as
-    all methods do. `trees` has the last tree that PostgreSQL printed. It waits until `database` is free, if that is
-    given. Each database of the store has its own `suffix` for that name, and its `locale`."""
+    """A session in one database of the embedded PostgreSQL.
+
+    The constructor connects to the server whose socket is in `socket_dir`, and waits for it if it is starting. If
+    `database` is given, it waits until that one is free. Otherwise it takes any free one. Each database of the store
+    has its own `suffix` for these names, and its `locale`.
+
+    The constructor and all methods raise PostgresLost if the server is gone. A statement that fails raises a StoreError
+    with PostgreSQL's message, and one that the sandbox refuses raises NotSupported and closes the connection.
+    """
 
     def __init__(self, socket_dir: Path, database: str = "", suffix: str = "", locale: Locale = C_LOCALE) -> None:
-        self.trees: list[str] = []
+        self.trees: list[str] = []  # holds the last tree that PostgreSQL printed outside of any function
         self.sandbox = sandbox.Sandbox()
-        self.is_watched = False
-        self._refusal = ""  # of the sandbox
-        self.effects: list[bytes] = []  # see effects.py
+        self.is_watched = False  # see `watch`
+        self._refusal = ""  # the feature that the sandbox has refused
+        self.effects: list[bytes] = []  # the encoded reports for session/effects.py
         self.missing_extensions: list[str] = []  # see builds.py
-        self.routines: Container[str] = ()  # the names of the users' own
-        self.warnings: list[dict[str, str]] = []  # that a GRANT or a REVOKE has not done all that it says
-        until = time.monotonic() + CONNECT_S
+        self.routines: Container[str] = ()  # the names of the users' own routines
+        self.warnings: list[dict[str, str]] = []  # each tells that a GRANT or a REVOKE has not done all that it says
+        deadline = time.monotonic() + CONNECT_S
         while True:
             try:
                 self._slot, self._connection = _open(socket_dir, database, suffix, locale)
                 break
             except OSError as error:
                 refuse_missing_locale(str(error))
-                if time.monotonic() > until:
+                if time.monotonic() > deadline:
                     message = f"this node's private PostgreSQL does not start, see its log ({error}); nothing happened"
                     raise PostgresLost(message) from error
                 select.select([], [], [], RETRY_S)  # time.sleep fails under libfaketime
@@ -126,10 +144,10 @@ class PostgresConnection:
         self.pid = self._connection.backend_pid
         self.database = database
         self.row_count = 0  # of the last `stream`
-        self._check_at = 0.0
+        self._check_at = 0.0  # when the disk space is checked next
         self._readable = select.poll()
         self._readable.register(self._connection.socket, select.POLLIN)
-        self._database_id = 0
+        self._database_id = 0  # the next query may already need it for `_check_space`
         self._database_id = int(self.rows(_DATABASE_ID)[0][0])
 
     def close(self) -> None:
@@ -173,16 +191,20 @@ class PostgresConnection:
             self.close()
 
     def _on_notice(self, notice: Result) -> None:
-        """libpq ignores an exception, such as MemoryError, so a report counts as refused until it was examined."""
+        """Handles a notice, and remembers the first refusal."""
         if not self._refusal:
+            # libpq ignores an exception, such as MemoryError, so a report counts as refused until it was examined.
             self._refusal = "code whose statements are too large to be examined"
             self._refusal = self._examine(notice)
 
     def _examine(self, notice: Result) -> str:
+        """Passes a notice to whoever needs it. Returns the feature that the sandbox refuses, or ""."""
+        # This is an effect on the session (setup/60-session.sql), unless a user's code has forged it.
         if notice.error_field(DiagnosticField.SQLSTATE) == b"TX001":
             if sandbox.is_raised_by("txstore_report", _field(notice, DiagnosticField.CONTEXT)):
                 self.effects.append(notice.error_field(DiagnosticField.MESSAGE_PRIMARY) or b"")
             return ""
+        # This is any other message that is not a tree.
         if notice.error_field(DiagnosticField.SOURCE_FUNCTION) != b"elog_node_display":
             fields = {name: text for name, code in _NOTICE.items() if (text := _field(notice, code))}
             if fields["sqlstate"] in _NOT_GRANTED and "where" not in fields and len(self.warnings) < MAX_WARNINGS:
@@ -192,6 +214,7 @@ class PostgresConnection:
                 return self.sandbox.on_refusal(truncate_message(fields.get("message", "")), stack)
             self.sandbox.on_message(fields)
             return ""
+        # This is a tree that one of the settings `debug_print_*` has asked for.
         tree = (notice.error_field(DiagnosticField.MESSAGE_DETAIL) or b"").decode("latin1")
         title = _field(notice, DiagnosticField.MESSAGE_PRIMARY)
         stack = _field(notice, DiagnosticField.CONTEXT)
@@ -206,6 +229,7 @@ class PostgresConnection:
             self.is_watched = True
 
     def _check_sandbox(self) -> None:
+        """Ends the session and raises NotSupported if the sandbox has refused something."""
         if self._refusal:
             if self.is_open:  # the code may have switched off the check for a closed connection
                 with suppress(OSError):
@@ -214,7 +238,9 @@ class PostgresConnection:
             raise NotSupported(self._refusal)
 
     def commit(self, script: str, copies: Sequence[CopyData] = ()) -> None:
-        """Runs our own statements. They may call a function, so the commit waits until the sandbox has seen all."""
+        """Runs our own statements in a transaction, and commits it. They may call a user's function, so the COMMIT is
+        sent only after the sandbox has seen all reports.
+        """
         try:
             self.run(f"BEGIN; {script}", copies)
         finally:
@@ -242,7 +268,9 @@ class PostgresConnection:
         return list(self._results())[-1]
 
     def execute(self, sql: str, params: Sequence[str | None] = (), max_bytes: int = 0) -> tuple[Cells, int]:
-        """Runs a client's statement, and returns its rows and its row count. Raises TooLarge beyond `max_bytes`."""
+        """Runs a client's statement, and returns its rows and its row count. Raises TooLarge, and closes the
+        connection, if the rows exceed a nonzero `max_bytes`.
+        """
         rows: Cells = []
         size = 0
         for chunk in self.stream(sql, params):
@@ -282,6 +310,7 @@ class PostgresConnection:
             return False
 
     def _begin(self, send: object, *arguments: object, may_run_code: bool = True) -> None:
+        """Discards the results of an earlier `send`, and calls this function of libpq to start a request."""
         self._check_sandbox()
         if may_run_code:
             self._mark(_USED | _TAINTED)  # in advance, because the worker may be killed
@@ -294,10 +323,14 @@ class PostgresConnection:
             raise _lost() from error
 
     def _mark(self, state: int) -> None:
+        """Records the database's state in its slot, if users' code may run there. After a refusal it stays tainted."""
         if self.is_watched and self.is_open and not self._refusal:
             self._slot.truncate(state)
 
     def _results(self, copies: Iterator[CopyData] | None = None) -> Iterator[Result]:
+        """Yields the results of the running request, and feeds its COPYs. Raises its first error after all results are
+        read.
+        """
         failure = None
         try:
             while (result := self._next_result()) is not None:
@@ -316,6 +349,9 @@ class PostgresConnection:
             raise explained(_error_of(failure, self.routines), self.missing_extensions) if self.is_open else _lost()
 
     def _next_result(self) -> Result | None:
+        """Waits for the next result, and checks the sandbox and the disk space meanwhile. Returns None after the last
+        one.
+        """
         while self._connection.is_busy():
             self._check_sandbox()
             self._readable.poll(SPACE_CHECK_S * 1000)
@@ -350,6 +386,9 @@ class PostgresConnection:
 
 
 def size_of(row: list[bytes | None]) -> int:
+    """Estimates the bytes of a row in a result: the texts of its values, and some overhead for each value and for the
+    row.
+    """
     return sum(map(len, filter(None, row))) + 8 * len(row) + 4
 
 
@@ -377,6 +416,7 @@ def _field(result: Result, name: DiagnosticField) -> str:
 
 
 def missing_function(name: str) -> NotSupported:
+    """Returns the error for a built-in function of PostgreSQL that the store does not offer."""
     if name == "pg_stat_get_activity":
         return NotSupported(f"pg_stat_activity and the function {name}: the admin lists the connections")
     return NotSupported(
@@ -386,6 +426,9 @@ def missing_function(name: str) -> NotSupported:
 
 
 def _error_of(result: Result, routines: Container[str] = ()) -> StoreError:
+    """Returns our error for one of PostgreSQL. Where it comes from a restriction of the embedded server, the error
+    names the unsupported feature instead. `routines` are the names of the users' own.
+    """
     field = partial(_field, result)
     sqlstate = field(DiagnosticField.SQLSTATE)
     message = field(DiagnosticField.MESSAGE_PRIMARY)
@@ -396,8 +439,9 @@ def _error_of(result: Result, routines: Container[str] = ()) -> StoreError:
         detail |= {name: truncate_message(field(code)) for name, code in _RAISED.items() if field(code)}
     if sqlstate == "55P03" and sandbox.is_raised_by_store(field(DiagnosticField.CONTEXT)):
         return LockNotAvailable(message)
+    # The server itself is well if a statement has timed out, or if a user's RAISE has chosen such a code.
     if sqlstate == "57014" or (sqlstate[:1] == "5" and field(DiagnosticField.SOURCE_FUNCTION) == "exec_stmt_raise"):
-        return BadRequest(message, sqlstate=sqlstate, detail=detail)  # the server itself is well
+        return BadRequest(message, sqlstate=sqlstate, detail=detail)
     if message in ("permission denied for language c", "permission denied for language internal"):
         return NotSupported("a function in another language than SQL or PL/pgSQL")
     if message == "invalid transaction termination":
@@ -412,18 +456,23 @@ def _error_of(result: Result, routines: Container[str] = ()) -> StoreError:
         return NotSupported("a base type of your own: use a domain, an enum or a composite type")
     if sqlstate == "53100":
         return Unavailable(f"the disk for this node's temporary files is full ({message}); nothing happened")
+    # These are a shutdown, a system error, and an error of libpq itself.
     if sqlstate[:2] in ("57", "58", ""):
         return PostgresLost(f"this node's private PostgreSQL failed ({message}); nothing happened")
     return _CLASSES.get(sqlstate[:2], BadRequest)(message, sqlstate=sqlstate, detail=detail)
 
 
 def _open(socket_dir: Path, dbname: str, suffix: str, locale: Locale) -> tuple[IO[str], pq.abc.PGconn]:
-    """Returns a slot and a connection to its database. Raises OSError while the server is not there."""
+    """Returns a slot and a connection to its database, which it creates if necessary. An empty `dbname` takes any free
+    one. Raises OSError while the server is not there.
+    """
+    # All workers share these two databases, so they get a dummy slot.
     if dbname == COLLATIONS_DATABASE:
         return io.StringIO(), _open_collations(socket_dir)
     if dbname == CACHE_DATABASE:
         return io.StringIO(), _open_cache(socket_dir, suffix, locale)
-    for slot, database in [_slot(socket_dir, dbname + suffix)] if dbname else _free_slots(socket_dir, suffix):
+    candidates = [_slot(socket_dir, dbname + suffix)] if dbname else _free_slots(socket_dir, suffix)
+    for slot, database in candidates:
         if _state_of(slot) & _TAINTED and not drop_database(socket_dir, database):
             slot.close()
             continue
@@ -444,7 +493,9 @@ def _open(socket_dir: Path, dbname: str, suffix: str, locale: Locale) -> tuple[I
 
 
 def _open_again(path: Path) -> tuple[IO[str], pq.abc.PGconn]:
-    """Raises PostgresLost if another worker has taken the slot, or the last session does not end."""
+    """Returns the slot at `path` and a new connection to its database, even a tainted one. Raises PostgresLost if
+    another worker has taken the slot, or the last session does not end.
+    """
     try:
         slot, database = _slot(path.parent, path.name, fcntl.LOCK_NB)
     except OSError as error:
@@ -458,10 +509,13 @@ def _open_again(path: Path) -> tuple[IO[str], pq.abc.PGconn]:
 
 
 def _open_cache(socket_dir: Path, suffix: str, locale: Locale) -> pq.abc.PGconn:
-    """All workers share this database, so it needs no slot. Dropping a table there must not wait for a long SELECT."""
+    """Connects to the database of execution/table_cache.py, which all workers share. Its `lock_timeout` is short,
+    because dropping a table there must not wait for a long SELECT.
+    """
     options = "options='-c lock_timeout=200 -c default_statistics_target=100 -c random_page_cost=1.5'"
     connection = _connect(socket_dir, "txstore", CACHE_DATABASE + suffix, options)
     if b"does not exist" in connection.error_message:
+        # temp_files.py tells the files of a cache from others by this id. A suffix is "_" and a hash.
         id = CACHE_DATABASE_ID + int(suffix[1:] or "0", 16) % CACHE_DATABASE_IDS
         _create(socket_dir, CACHE_DATABASE + suffix, locale, f"OWNER txstore OID {id}")
         connection = _connect(socket_dir, "txstore", CACHE_DATABASE + suffix, options)
@@ -495,6 +549,7 @@ def _state_of(slot: IO[str]) -> int:
 
 
 def _shrink(socket_dir: Path, database: str) -> bool:
+    """Frees the space in one abandoned database, and returns whether nothing remains to be done."""
     connection = _connect(socket_dir, "txstore", database, "connect_timeout=2")
     try:
         if not _claim(connection):
@@ -505,7 +560,9 @@ def _shrink(socket_dir: Path, database: str) -> bool:
 
 
 def _claim(connection: pq.abc.PGconn) -> bool | None:
-    """Returns False while an earlier session uses the database, and None if the server does not answer."""
+    """Takes over the connection's database, and returns True. Returns False while an earlier session uses the database,
+    and None if the server does not answer.
+    """
     with suppress(psycopg.OperationalError):
         if _is_open(connection) and (rows := cells(connection.exec_(b"CALL txstore_claim(NULL)"))):
             return rows == [[b"t"]]
@@ -522,7 +579,9 @@ def _connect(socket_dir: Path, user: str, database: str, more: str = "") -> pq.a
 
 
 def _slot(socket_dir: Path, database: str, flags: int = 0) -> tuple[IO[str], str]:
-    """Returns a locked file, and the name of the database that belongs to it."""
+    """Locks a database's slot, and returns that file and the database's name. With LOCK_NB among the `flags`, it raises
+    BlockingIOError instead of waiting.
+    """
     slot = (socket_dir / database).open("a")
     try:
         fcntl.flock(slot, fcntl.LOCK_EX | flags)
@@ -535,13 +594,16 @@ def _slot(socket_dir: Path, database: str, flags: int = 0) -> tuple[IO[str], str
 
 
 def _free_slots(socket_dir: Path, suffix: str) -> Iterator[tuple[IO[str], str]]:
+    """Yields the workers' slots that nobody holds, locked, without end."""
     for number in itertools.count():
         with suppress(BlockingIOError):
             yield _slot(socket_dir, f"worker{number}{suffix}", fcntl.LOCK_NB)
 
 
 def _create(socket_dir: Path, database: str, locale: Locale, options: str = "") -> None:
-    """Tries to copy the template. It gets its name together with its locale, because the worker may be killed."""
+    """Tries to create a database as a copy of the template. The copy gets its name last, together with its locale,
+    because the worker may be killed in between.
+    """
     columns = ", ".join(
         [f"{name} = {literal(value)}" for name, value in {**locale.columns, "datname": database}.items()]
     )
@@ -553,7 +615,9 @@ def _create(socket_dir: Path, database: str, locale: Locale, options: str = "") 
 
 
 def drop_database(socket_dir: Path, database: str) -> bool:
-    """Returns whether it is gone. PostgreSQL waits for all its processes, of which one may be stuck."""
+    """Tries to drop a database, and returns whether it is gone. It gives up after DROP_TIMEOUT_MS, because PostgreSQL
+    waits for all its processes, of which one may be stuck.
+    """
     status = None
     with _in_template(socket_dir) as connection:
         connection.exec_(f"SET statement_timeout = {DROP_TIMEOUT_MS}".encode())
@@ -563,9 +627,9 @@ def drop_database(socket_dir: Path, database: str) -> bool:
 
 def _drop_unused(socket_dir: Path, connection: pq.abc.PGconn) -> None:
     """Drops the free databases that were opened longest ago, down to MAX_DATABASES."""
-    slots = [each for each in socket_dir.iterdir() if _SLOT.fullmatch(each.name)]
+    slots = [path for path in socket_dir.iterdir() if _SLOT.fullmatch(path.name)]
     excess = len(slots) - MAX_DATABASES
-    for path in sorted(slots, key=lambda each: each.stat().st_mtime):
+    for path in sorted(slots, key=lambda slot: slot.stat().st_mtime):
         if excess <= 0:
             return
         with suppress(BlockingIOError), _slot(socket_dir, path.name, fcntl.LOCK_NB)[0]:
@@ -577,7 +641,9 @@ def _drop_unused(socket_dir: Path, connection: pq.abc.PGconn) -> None:
 
 @contextmanager
 def _in_template(socket_dir: Path) -> Iterator[pq.abc.PGconn]:
-    """Nobody else may be connected to the template while it is copied."""
+    """Yields a superuser's connection to the template, and suppresses the error if it breaks. A file lock admits one
+    worker at a time, because nobody else may be connected to the template while it is copied.
+    """
     with (socket_dir / "template").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         connection = _connect(socket_dir, SUPERUSER, "template1")

@@ -1,7 +1,9 @@
 """Decides what the code of users may do in the embedded PostgreSQL (decision 021).
 
-With `debug_print_parse`, PostgreSQL sends the tree of each statement before it runs that, with the stack of calls. So
-the statement that would switch these reports off is reported too. Code can add lines to its stack, but not remove any.
+*Code* means the users' functions, procedures, triggers and DO blocks. With `debug_print_parse`, PostgreSQL *reports*
+each statement before running it: a notice has its tree, and the *stack* of calls (the CONTEXT field, innermost first).
+So the statement that would switch these reports off is reported too. Code can add lines to its stack, but not remove
+any. connection.py passes the reports to a `Sandbox`.
 
 *Invariant*: after a forbidden statement the connection is closed without a commit, and nothing that it sent is used.
 No exception handler can prevent that. Until then the code goes on, within the limits of setup/95-sandbox.sql, so its
@@ -13,17 +15,21 @@ from __future__ import annotations
 import re
 
 FIRST_USER_ID = 16384  # PostgreSQL's own objects have lower ids
-# the titles of reports
+
+# These are the titles of reports.
 PARSED = "parse tree:"
 PLANNED = "plan:"
-REFUSAL = "TX005"  # see setup/10-base.sql
+
+REFUSAL = "TX005"  # the SQLSTATE of the notice from `txstore_refuse` (setup/10-base.sql)
 WATCH_SQL = "SET client_min_messages = log; SET debug_print_parse = on"
 
+# These three match the lines of a stack.
 _PLPGSQL_FRAME = re.compile(r"^PL/pgSQL function (?!txstore_\w+\()", re.M)
 _SQL_FRAME = re.compile(r'^SQL function "(?!txstore_).{1,63}?" (?:statement|during startup)', re.M | re.S)
 _ROUTINE = re.compile(
     r'^(?=(?:PL/pgSQL function (?:\w+\.|(?:"[^"]*")+\.)?|SQL function )(?:"([^"]{0,63})|(\w+)))', re.M
 )
+# These match parts of a tree.
 _UTILITY = re.compile(r"\{QUERY [^{]*:utilityStmt \{(\w+)")
 _RELATION = re.compile(r" :relid (\d+) ")
 _STATISTICS = re.compile(r" :relid (2619|3429) ")  # these catalogs have samples of the loaded rows
@@ -37,6 +43,7 @@ _HARMLESS_SETTING = re.compile(
     re.I,
 )
 _RESERVED_NAME = re.compile(r' (?::funcname|:defnames) \((?:"(?:[^ \\]|\\.)*" ){0,2}"txstore_')
+# These are the refusals of the utility statements that have their own advice.
 _NAMES = {
     "VARIABLESETSTMT": "SET or RESET in a function or a DO block: use set_config, or a SET clause of the function",
     "CONSTRAINTSSETSTMT": "SET CONSTRAINTS in a function or a DO block: send it as a statement of its own",
@@ -46,12 +53,12 @@ _NAMES = {
 
 
 def user_frames(stack: str) -> int:
-    """Returns the number of running routines that are not ours, or more."""
+    """Returns the number of users' routines in a stack. Forged lines can make it too high, but never too low."""
     return len(_PLPGSQL_FRAME.findall(stack)) + len(_SQL_FRAME.findall(stack))
 
 
 def routines_in(stack: str) -> set[str]:
-    """Returns the names of the running routines, or more. Each ends before its first double quote."""
+    """Returns the names of the routines in a stack, including forged ones. Each is cut off at a double quote."""
     return {quoted or plain for quoted, plain in _ROUTINE.findall(stack)}
 
 
@@ -61,31 +68,38 @@ def is_raised_by(function: str, stack: str) -> bool:
 
 
 def is_raised_by_store(stack: str) -> bool:
+    """Returns whether a message comes from any function of ours."""
     return re.match(r"PL/pgSQL function txstore_\w+\(", stack) is not None
 
 
 def utility_of(tree: str) -> str:
     """Returns the kind of a utility statement, or "" for a query."""
-    return found[1] if (found := _UTILITY.match(tree)) else ""
+    return match[1] if (match := _UTILITY.match(tree)) else ""
 
 
 def relations_in(tree: str) -> list[str]:
-    """Returns the ids of the users' tables, views and sequences."""
+    """Returns the ids of the users' tables, views and sequences in a tree."""
     return [id for id in _RELATION.findall(tree) if int(id) >= FIRST_USER_ID]
 
 
 class Sandbox:
-    """Lets code only compute, as it must in an index, in a generated column and during a schema change. Nobody gathers
-    rows for it there. Methods return the name of the feature that they refuse, or ""."""
+    """Judges the reports about users' code. Its methods return the name of the feature that they refuse, or "".
+
+    This class lets code only compute, as it must in an index, in a generated column and during a schema change, because
+    nobody gathers rows for it there. The subclasses in routines/ allow more.
+    """
 
     def on_tree(self, title: str, tree: str, stack: str) -> str:
+        """Judges the tree of a statement that is about to run. `title` is PARSED or PLANNED."""
         if title != PARSED:
             return ""
         utility = utility_of(tree)
         if refusal := _refused_definition(utility, tree):
             return refusal
+        # The statement is ours or the client's own, and not part of any code.
         if not stack or not user_frames(stack):
             return ""
+        # The only utility statement that code may always run is a CALL of a user's procedure.
         if utility and not (utility == "CALLSTMT" and min(map(int, _CALLED.findall(tree)), default=0) >= FIRST_USER_ID):
             return self._on_utility(utility, stack)
         if _KEYWORD.search(tree):
@@ -93,17 +107,21 @@ class Sandbox:
         return self._on_query(tree, stack)
 
     def on_refusal(self, feature: str, stack: str) -> str:
-        """Gets what a function of ours is about to refuse. If a handler caught that, wrong values could be stored."""
+        """Judges the notice that a function of ours is about to refuse `feature` with an error. Within code, a handler
+        could catch that error, and wrong values could be stored.
+        """
         return feature if user_frames(stack) else ""
 
     def on_message(self, fields: dict[str, str]) -> None:
-        """Gets every other message that is no error."""
+        """Receives the fields of every other message that is no error."""
 
     def _on_utility(self, utility: str, stack: str) -> str:
+        """Judges a utility statement within code. `utility` is the type of its node."""
         statement = stack.partition("\nPL/pgSQL function ")[0]
         return _NAMES.get(utility) or f"this command in a function or a DO block ({statement:.200}): send it by itself"
 
     def _on_query(self, tree: str, stack: str) -> str:
+        """Judges a query within code, which may neither use a relation nor write."""
         if not relations_in(tree) and not _WRITE.search(tree) and not _STATISTICS.search(tree):
             return ""
         return (
@@ -113,13 +131,19 @@ class Sandbox:
 
 
 class LoadingSandbox(Sandbox):
-    """Lets no code run. If it failed while a definition is loaded, nobody could query the catalogs or drop that."""
+    """A sandbox that lets no code run, for testing whether loading a new definition would call a user's function.
+
+    If such a function failed while the definition is loaded, nobody could query the catalogs or drop the object.
+    """
 
     def _on_query(self, tree: str, stack: str) -> str:
         return "a call of your function with only constants in an index or a generated column: write its result"
 
 
 def _refused_definition(utility: str, tree: str) -> str:
+    """Returns what is forbidden in a statement that defines a routine, or "": an unsafe SET clause, or one of our
+    names.
+    """
     if utility in ("CREATEFUNCTIONSTMT", "ALTERFUNCTIONSTMT"):
         for name in _SETTING.findall(tree):
             if not _HARMLESS_SETTING.fullmatch(name):

@@ -19,24 +19,30 @@ import msgspec
 from nodes.constants import Constants
 from txstore.errors import TooLarge, Unavailable
 
-# it has a quota of its own (table_cache.py)
+# This database has the copies of execution/table_cache.py, and a quota of its own.
 CACHE_DATABASE = "cache"
 CACHE_DATABASE_ID = 1_000_000_000
 CACHE_DATABASE_IDS = 100_000_000  # each database of the store has its own, with one of this many ids
-_CACHES = "10????????"
+_CACHES = "10????????"  # this pattern matches these ids
 MIN_COUNTED_BYTES = 2 << 20  # smaller files of a database are mostly its catalogs
-RESERVED_BYTES = 2 << 30  # or a tenth of a small disk, which the node's data may share
+RESERVED_BYTES = 2 << 30  # stays free, or a tenth of a small disk, because the node's data may share the disk
 
 
 class TempSpace:
-    """`root` is the directory of the embedded PostgreSQL. It is set before the first task, like the `constants`."""
+    """The disk space that a node's statements use temporarily: their files, and the tables of the embedded databases.
+
+    `root` is the directory of the embedded PostgreSQL. It is set before the first task, like the `constants`.
+    """
 
     def __init__(self) -> None:
         self.root = Path()
         self.constants = Constants()
 
     def write(self, name: str, content: bytes) -> None:
-        """`name` is "directory/file". Raises TooLarge or Unavailable."""
+        """Writes the file `name`, which is "directory/file" (see `directory_of`).
+
+        Raises TooLarge if that would exceed the quota, of which one user gets half, and Unavailable if the disk fails.
+        """
         self._check(len(content))
         user = name.partition("-")[0]
         if _bytes_in(self._glob(f"temp/{user}-*")) + len(content) > self.constants.temp_bytes // 2:
@@ -49,7 +55,7 @@ class TempSpace:
             raise _unusable(error) from error
 
     def read(self, name: str) -> bytes:
-        """Raises Unavailable."""
+        """Returns the content of a file that `write` has made. Raises Unavailable."""
         try:
             return (self.root / "temp" / name).read_bytes()
         except OSError as error:
@@ -62,9 +68,11 @@ class TempSpace:
             self._check(0)
 
     def database_bytes(self, database_id: int) -> int:
+        """Returns the size of the large files in one embedded database."""
         return _bytes_in(self._glob(f"data*/base/{database_id}"), MIN_COUNTED_BYTES)
 
     def cache_bytes(self) -> int:
+        """Returns the size of the large files in the databases of the table cache."""
         return _bytes_in(self._glob(f"data*/base/{_CACHES}"), MIN_COUNTED_BYTES)
 
     def is_disk_low(self) -> bool:
@@ -72,7 +80,8 @@ class TempSpace:
         return disk.free < min(RESERVED_BYTES, disk.total // 10)
 
     def _check(self, added: int) -> None:
-        databases = [each for each in self._glob("data*/base/*") if not each.match(_CACHES)]
+        """Raises TooLarge if `added` more bytes would exceed the node's quota, or if the disk is almost full."""
+        databases = [directory for directory in self._glob("data*/base/*") if not directory.match(_CACHES)]
         used = _bytes_in(self._glob("temp/*")) + _bytes_in(databases, MIN_COUNTED_BYTES)
         if used + added > self.constants.temp_bytes:
             raise self._exceeded("this node's temporary files exceed")
@@ -95,14 +104,18 @@ space = TempSpace()
 
 
 def directory_of(user: int, seed: bytes) -> str:
+    """Returns the name of a statement's directory. It begins with the user's id, by which `write` finds that user's
+    files.
+    """
     return f"{user}-{seed.hex()}"
 
 
 def _bytes_in(directories: Iterable[Path], min_bytes: int = 0) -> int:
+    """Returns the total size of the files in these directories that have at least `min_bytes`."""
     sizes: list[int] = []
     for directory in directories:
         with suppress(OSError), os.scandir(directory) as files:  # others delete files meanwhile
-            sizes.extend(each.stat().st_size for each in files)
+            sizes.extend(file.stat().st_size for file in files)
     return sum([size for size in sizes if size >= min_bytes])
 
 
@@ -111,7 +124,7 @@ def _unusable(error: OSError) -> Unavailable:
 
 
 class WriteTempFile(msgspec.Struct, array_like=True, tag="write temp"):
-    """Writes a list of packed rows."""
+    """A task that writes a list of packed rows to the temporary file `name`."""
 
     result_type: ClassVar[Any] = None
     name: str
@@ -122,6 +135,8 @@ class WriteTempFile(msgspec.Struct, array_like=True, tag="write temp"):
 
 
 class ReadTempFile(msgspec.Struct, array_like=True, tag="read temp"):
+    """A task that returns the content of the temporary file `name`."""
+
     result_type: ClassVar[Any] = bytes
     name: str
 
@@ -130,6 +145,8 @@ class ReadTempFile(msgspec.Struct, array_like=True, tag="read temp"):
 
 
 class DeleteTempFiles(msgspec.Struct, array_like=True, tag="delete temp"):
+    """A task that deletes the directories of finished statements."""
+
     result_type: ClassVar[Any] = None
     directories: list[str]
 

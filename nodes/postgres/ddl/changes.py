@@ -1,7 +1,10 @@
-"""Has the embedded PostgreSQL run schema changes.
+"""Has the embedded PostgreSQL run schema changes (docs/architecture/8-sql.md).
 
-`PlanDdl` makes a dry run, and describes the objects before and after it. `BackfillPage` applies the change to one page
-of existing rows, which it thereby converts, checks and indexes.
+`PlanDdl` makes a *dry run*: it runs the DDL on the empty tables, describes the objects before and after it, and rolls
+back. nodes/sql/ddl/ turns the difference into changes of the catalog.
+
+Some changes then need a *pass* over the existing rows. `BackfillPage` applies the change to one page of these rows,
+which it thereby converts, checks and indexes.
 """
 
 from __future__ import annotations
@@ -88,7 +91,9 @@ from txstore.protocol.requests import TimeSettings
 
 # With these keywords, ALTER can change the limits of a sequence.
 _CHANGES_LIMITS = frozenset(("minvalue", "maxvalue", "as", "type"))
-_DEFINES_CODE = frozenset((*ROUTINES, "routine"))
+_DEFINES_CODE = frozenset((*ROUTINES, "routine"))  # with these keywords, DDL may define a routine
+
+# Objects from the id 16384 on are those of users. `_MEMBERS` names the objects that extensions have created.
 _NOT_VALID = "SELECT oid FROM pg_constraint WHERE oid >= 16384 AND contype IN ('c', 'n') AND NOT convalidated"
 _MEMBERS = "SELECT string_agg((pg_identify_object(class, id, 0)).identity, ' ') FROM txstore_members"
 _FILES = "SELECT oid, relfilenode FROM pg_class WHERE oid >= 16384 AND relkind IN ('r', 'S')"
@@ -97,7 +102,9 @@ _NEW_NULL = re.compile(r'null value in (column ".*") violates not-null constrain
 
 
 class PlanDdl(msgspec.Struct, array_like=True, tag="change"):
-    """Plans the DDL statements of one request together. Without any, it drops the request's staged entries."""
+    """A task that plans the DDL statements of one request together. For a request without any, it plans to drop the
+    staged entries, which an unfinished change has left behind.
+    """
 
     result_type: ClassVar[Any] = DdlPlan
 
@@ -107,6 +114,7 @@ class PlanDdl(msgspec.Struct, array_like=True, tag="change"):
         return with_database(evaluator, 0, self._plan, self.request.layer, self.request.context)
 
     def _plan(self, database: EmbeddedDatabase) -> DdlPlan:
+        """Passes the special kinds of requests to their own planners, and all others to PostgreSQL."""
         if not self.request.statements:
             return plan_clean_up(self.request, process.catalogs.whole(self.request.layer))
         if is_system_change(self.request):
@@ -115,8 +123,9 @@ class PlanDdl(msgspec.Struct, array_like=True, tag="change"):
             return grants.plan_for_databases(database, self.request)
         if any(map(database_commands.is_database_command, self.request.statements)):
             return _plan_database(database, self.request)
+        # A one-shot request is outside of any transaction. The gateway must open one for the next two cases.
         is_one_shot = not self.request.last_version and not self.request.is_restore
-        if is_one_shot and any(_creation_in(each).needs_transaction for each in self.request.statements):
+        if is_one_shot and any(_creation_in(sql).needs_transaction for sql in self.request.statements):
             return DdlPlan(CatalogCommit([]), [], needs_transaction=True)
         if (
             len(self.request.statements) > 1
@@ -137,6 +146,7 @@ class PlanDdl(msgspec.Struct, array_like=True, tag="change"):
             return self._plan_in_postgres(database, identifiers)
 
     def _plan_in_postgres(self, database: EmbeddedDatabase, identifiers: set[str]) -> DdlPlan:
+        """Plans by a dry run, which first leaves out the foreign keys. A TRUNCATE may become a deletion of rows."""
         if not any(map(is_truncate, self.request.statements)):
             # Most changes leave the foreign keys alone, which may lead to hundreds of other tables.
             try:
@@ -156,34 +166,44 @@ class PlanDdl(msgspec.Struct, array_like=True, tag="change"):
         database.objects()
         try:
             database.connection.run(f"BEGIN; {set_clock_sql(self.request.now_us, self.request.session)}")
+            # TRUNCATE gives each table that it empties, and each sequence that it restarts, a new file.
             before = set(map(tuple, database.connection.rows(_FILES)))
             run_ddl(database, 0, self.request.statements[0], self.request.times)
-            found = [database.entry_of(id) for id, file in database.connection.rows(_FILES) if (id, file) not in before]
-            database.count_dead_entries(len(found))
+            renewed = [
+                database.entry_of(id) for id, file in database.connection.rows(_FILES) if (id, file) not in before
+            ]
+            database.count_dead_entries(len(renewed))
         finally:
             database.roll_back()
-        tables = [each for each in found if each and each.kind == TABLE and each.id != CATALOG_TABLE]
-        return sorted(tables, key=lambda each: each.id) if tables == found else []
+        tables = [entry for entry in renewed if entry and entry.kind == TABLE and entry.id != CATALOG_TABLE]
+        return sorted(tables, key=lambda table: table.id) if tables == renewed else []
 
     def _plan_change(self, database: EmbeddedDatabase, identifiers: set[str], with_keys: bool) -> DdlPlan:
+        """Makes dry runs until PostgreSQL has seen all entries that matter, and returns the plan. It may instead ask
+        the gateway for the values of sequences.
+
+        Without `with_keys`, it raises NeedsForeignKeys if the change turns out to concern foreign keys.
+        """
         while True:
             affected = load_affected(database, identifiers, with_keys)
             unread_sequences = [
-                each for each in affected if each.kind == SEQUENCE and each.id not in self.request.last_values
+                entry for entry in affected if entry.kind == SEQUENCE and entry.id not in self.request.last_values
             ]
             if unread_sequences and "alter" in identifiers and identifiers & _CHANGES_LIMITS:
-                return DdlPlan(CatalogCommit([]), [], unread_sequences=[without_ddl(each) for each in unread_sequences])
+                return DdlPlan(
+                    CatalogCommit([]), [], unread_sequences=[without_ddl(entry) for entry in unread_sequences]
+                )
             names = {entry.name for entry in affected}
             try:
                 dry_run = self._dry_run(database, names, init_sequences_sql(self.request, affected))
                 # PostgreSQL may have chosen a name that belongs to an entry which the embedded database does not hold.
-                others = [each for each in dry_run.after.values() if each.name not in names]
-                taken = {each.short_name for each in others if database.entries.table(each.name)}
-                if not with_keys and any(each.kind == FOREIGN_KEY and each.short_name in taken for each in others):
+                new_objects = [obj for obj in dry_run.after.values() if obj.name not in names]
+                taken = {obj.short_name for obj in new_objects if database.entries.table(obj.name)}
+                if not with_keys and any(obj.kind == FOREIGN_KEY and obj.short_name in taken for obj in new_objects):
                     raise NeedsForeignKeys
-                if any(each.kind == EXTENSION for each in others):
+                if any(obj.kind == EXTENSION for obj in new_objects):
                     members = text.identifiers_in(database.connection.rows(_MEMBERS)[0][0])
-                    taken |= {each.short_name for each in database.entries.mentioned(members)}
+                    taken |= {entry.short_name for entry in database.entries.mentioned(members)}
                 if taken <= identifiers:
                     return self._plan_with_fill(database, dry_run)
             finally:
@@ -191,17 +211,19 @@ class PlanDdl(msgspec.Struct, array_like=True, tag="change"):
                 if any(map(is_type_command, self.request.statements)) and database.connection.is_open:
                     # In the cached plans of setup/, a call may have become a cast to a type that is gone now.
                     database.connection.send("DISCARD PLANS")
-            identifiers |= taken
+            identifiers |= taken  # the next dry run has these entries too
 
     def _plan_with_fill(self, database: EmbeddedDatabase, dry_run: DryRun) -> DdlPlan:
-        """Adds what PostgreSQL was not told. Such a statement comes alone, or with the script of its own object."""
-        creations = [each for each in map(_creation_in, self.request.statements) if each.needs_transaction]
+        """Returns the plan for a dry run, including what PostgreSQL was not told: the rows from a query, and ON COMMIT
+        (planning/creation.py). A statement with these comes alone, or with the script of its own object.
+        """
+        creations = [creation for creation in map(_creation_in, self.request.statements) if creation.needs_transaction]
         fill = None
-        for creation, (id, each) in product(creations, dry_run.after.items()):
-            if each.kind == TABLE and (id not in dry_run.before or dry_run.before[id].filenode != each.filenode):
-                each.on_commit = creation.on_commit or each.on_commit
-                each.is_populated |= creation.fills
-                fill = fill_of(database, creation, each) if creation.fills and not self.request.is_restore else None
+        for creation, (id, obj) in product(creations, dry_run.after.items()):
+            if obj.kind == TABLE and (id not in dry_run.before or dry_run.before[id].filenode != obj.filenode):
+                obj.on_commit = creation.on_commit or obj.on_commit
+                obj.is_populated |= creation.fills
+                fill = fill_of(database, creation, obj) if creation.fills and not self.request.is_restore else None
         built_in = grants.changed_built_ins(database, self.request.statements)
         built_in += public_schema.changed_entry(database, dry_run)
         unloaded = broken.dropped_along(database, dry_run, any(entry.script == PUBLIC_DROPPED for entry in built_in))
@@ -213,6 +235,9 @@ class PlanDdl(msgspec.Struct, array_like=True, tag="change"):
         return plan
 
     def _dry_run(self, database: EmbeddedDatabase, names: set[str], init_sql: str) -> DryRun:
+        """Runs the statements, and describes the objects with these `names`, and the new ones, before and after. It
+        leaves the transaction open for the caller to roll back.
+        """
         database.connection.warnings = []
         existing = objects = database.objects()
         ids = database.ids_of(names)
@@ -230,7 +255,7 @@ class PlanDdl(msgspec.Struct, array_like=True, tag="change"):
             stmt = run_ddl(database, number, sql, self.request.times)
             previous = objects
             objects = database.read_objects(ids)
-            if stmt.name_list is not None:
+            if stmt.name_list is not None:  # the statement has SHARD BY
                 shard_by |= {id: stmt.name_list for id in objects.keys() - previous.keys() if objects[id].kind == TABLE}
         if is_restore:
             database.connection.run("CALL txstore_resume_constraints()")
@@ -239,16 +264,19 @@ class PlanDdl(msgspec.Struct, array_like=True, tag="change"):
             _refuse_domain_constants(database, supported + [id for id in objects if id not in existing])
         with reading_printed_texts():
             after = describe_after(database, objects, before)
-        old_names = {each.name for each in before.values()}
-        refuse_other_sessions([each for each in after.values() if each.name not in old_names], self.request.context)
+        old_names = {obj.name for obj in before.values()}
+        refuse_other_sessions([obj for obj in after.values() if obj.name not in old_names], self.request.context)
         if database.connection.is_watched and not is_restore:
-            _refuse_code_in_loading(database, [id for id, each in after.items() if each != before.get(id)])
-        if keys := ",".join([id for id, each in after.items() if each.kind == FOREIGN_KEY and each != before.get(id)]):
+            _refuse_code_in_loading(database, [id for id, obj in after.items() if obj != before.get(id)])
+        if keys := ",".join([id for id, obj in after.items() if obj.kind == FOREIGN_KEY and obj != before.get(id)]):
             database.connection.run(f"CALL txstore_try_foreign_keys('{{{keys}}}')")
         return DryRun(self.request.statements, before, after, shard_by, is_restore)
 
 
 def _plan_database(database: EmbeddedDatabase, request: DdlRequest) -> DdlPlan:
+    """Plans a statement that creates, alters or drops a database. PostgreSQL only checks its syntax, its setting and
+    its locale.
+    """
     if len(request.statements) > 1:
         raise NotSupported("a statement about a database together with others: send it alone", sqlstate="25001")
     database.connection.describe(request.statements[0])  # this only checks the syntax
@@ -261,9 +289,9 @@ def _plan_database(database: EmbeddedDatabase, request: DdlRequest) -> DdlPlan:
             database.roll_back({})
     plan = DatabasePlanner(request, command, process.catalogs.whole(request.layer)).plan()
     change = plan.commit.catalog[0].ddl
-    for each in as_change(change).put if change and command.action == database_commands.CREATE else ():
-        if isinstance(each.detail, DatabaseDef) and each.detail.locale not in (Locale(), DEFAULT_LOCALE):
-            check_locale(each.detail.locale)
+    for entry in as_change(change).put if change and command.action == database_commands.CREATE else ():
+        if isinstance(entry.detail, DatabaseDef) and entry.detail.locale not in (Locale(), DEFAULT_LOCALE):
+            check_locale(entry.detail.locale)
     return plan
 
 
@@ -272,13 +300,18 @@ def _creation_in(sql: str) -> Creation:
 
 
 def _refuse_domain_constants(database: EmbeddedDatabase, ids: list[str]) -> None:
-    """The refusal in an index's description comes too late for its keys, because describing them reads their text."""
+    """Raises NotSupported if the key of one of these indexes has a constant array or record with a domain in it. The
+    same refusal in an index's description comes too late for its keys, because describing them reads their text.
+    """
     query = f"SELECT 1 FROM pg_index WHERE indexrelid = ANY('{{{','.join(ids)}}}')"
     if database.connection.rows(f"{query} AND txstore_has_domain_constant(indexprs)"):
         raise NotSupported("a constant array or record with a domain in an index: write ARRAY[…] or ROW(…)")
 
 
 def _refuse_code_in_loading(database: EmbeddedDatabase, ids: list[str]) -> None:
+    """Raises NotSupported if loading one of these objects would call a user's function, because its arguments are
+    constants.
+    """
     database.connection.sandbox = LoadingSandbox()
     try:
         with reading_printed_texts():
@@ -290,12 +323,13 @@ def _refuse_code_in_loading(database: EmbeddedDatabase, ids: list[str]) -> None:
 def init_sequences_sql(request: DdlRequest, affected: list[TableDef]) -> str:
     """Returns the statements that give the sequences their last values, if those matter, against which PostgreSQL
     checks new limits. All count as called, so that a RESTART shows."""
-    sequences = [each for each in affected if each.kind == SEQUENCE]
-    values = [request.last_values.get(each.id, definition_of(each).first) for each in sequences]
+    sequences = [entry for entry in affected if entry.kind == SEQUENCE]
+    values = [request.last_values.get(entry.id, definition_of(entry).first) for entry in sequences]
     return set_sequences_sql(sequences, [SequenceState(value, True) for value in values])
 
 
 def identifiers_of(request: DdlRequest) -> set[str]:
+    """Returns the identifiers in the request's statements, including those in the bodies of routines."""
     return {
         short_name
         for sql in request.statements
@@ -313,25 +347,31 @@ def load_affected(database: EmbeddedDatabase, identifiers: set[str], with_keys: 
     named = database.entries.mentioned(identifiers)
     database.load([*database.entries.implicit.values(), *database.entries.path_schemas, *named])
     # Many tables may use an extension or a collation, which only DDL that has this keyword can change.
-    named = [each for each in named if each.kind not in (EXTENSION, COLLATION) or each.kind in identifiers]
+    named = [entry for entry in named if entry.kind not in (EXTENSION, COLLATION) or entry.kind in identifiers]
     affected = database.with_dependencies(closure(named, neighbours))
     database.load(affected)
     return [entry for entry in affected if entry.kind != SEQUENCE or entry.name not in database.broken]
 
 
 def _affected(entries: Catalog, truncates: bool, with_keys: bool, entry: TableDef) -> list[TableDef]:
-    """Returns what may change together with an entry: its dependents, its own sequences, and the table of a part."""
+    """Returns what may change together with an entry: its dependents, its own sequences, and the table of a part. It
+    leaves out schemas, and the entries that a change is still filling.
+    """
     depends_on = entries.dependencies(entry)
     is_part = entry.kind in (INDEX, SEQUENCE) or (entry.kind == FOREIGN_KEY and truncates)
-    found = [
-        *(each for each in entries.dependents(entry) if with_keys or each.kind != FOREIGN_KEY),
-        *(each for each in depends_on if each.kind == SEQUENCE),
-        *depends_on[: int(is_part)],
+    candidates = [
+        *(related for related in entries.dependents(entry) if with_keys or related.kind != FOREIGN_KEY),
+        *(related for related in depends_on if related.kind == SEQUENCE),
+        *depends_on[: int(is_part)],  # a part's first dependency is its table
     ]
-    return [each for each in found if not each.job_id and each.kind != SCHEMA]
+    return [related for related in candidates if not related.job_id and related.kind != SCHEMA]
 
 
 def run_ddl(database: EmbeddedDatabase, number: int, sql: str, times: TimeSettings) -> text.StatementText:
+    """Adapts one DDL statement, and runs it as the client in the open transaction. Returns the text that has run.
+
+    Raises StoreError, with `number` as the position of the statement in its request.
+    """
     try:
         stmt = with_temp_schema(text.read(sql, text.NUMBERED), database.context)
         creation = read_creation(with_calls(database.connection, stmt))
@@ -359,7 +399,9 @@ def run_ddl(database: EmbeddedDatabase, number: int, sql: str, times: TimeSettin
 
 
 def _use_written_path(database: EmbeddedDatabase) -> None:
-    """FROM CURRENT must store "$user", for which the context has the name of the role."""
+    """Sets the search path as the client has written it, for a SET search_path FROM CURRENT. That must store "$user",
+    for which the context has the name of the role.
+    """
     context = database.context
     if context.temp_schema:
         raise NotSupported("SET search_path FROM CURRENT in a session with temporary objects: write the path")
@@ -371,7 +413,9 @@ def _use_written_path(database: EmbeddedDatabase) -> None:
 
 
 def _refuse_disabled_keys(entries: Catalog, ddl: str) -> None:
-    """The store checks foreign keys without PostgreSQL's triggers, so it would go on doing that."""
+    """Raises NotSupported for DISABLE TRIGGER ALL on a table with foreign keys. The store checks these without
+    PostgreSQL's triggers, so it would go on doing that.
+    """
     words = [token.text for token in tokenize(ddl)] if "disable" in ddl.lower() else []
     disables_all = any(words[at : at + 3] == ["disable", "trigger", "all"] for at in range(len(words)))
     if disables_all and any(map(entries.foreign_keys, entries.mentioned(text.identifiers_in(ddl)))):
@@ -379,11 +423,13 @@ def _refuse_disabled_keys(entries: Catalog, ddl: str) -> None:
 
 
 class BackfillPage(msgspec.Struct, array_like=True, tag="convert"):
-    """Returns the steps that write a page to the new table and the new indexes, and the checks of new foreign keys.
+    """A task that applies a schema change to one page of existing rows, which are `packed`.
+
+    It returns the steps that write the page to the new table and the new indexes, and the checks of new foreign keys.
     `seed` makes hidden keys, and `seq_states` has the states of the pass's sequences.
 
-    The engine does not enforce every unique index. So the answer says which rows of the new table are
-    `dependent_reads`, and another run compares the page with these `conflicting_rows`.
+    The engine does not enforce every unique index. So the answer's `dependent_reads` say which rows of the new table
+    may conflict, and another run compares the page with these `conflicting_rows`.
     """
 
     result_type: ClassVar[Any] = GatherResult
@@ -422,17 +468,20 @@ class BackfillPage(msgspec.Struct, array_like=True, tag="convert"):
         finally:
             database.roll_back({source.sql_name: len(stored)})
             database.roll_back()
-        found = loader.parse_rows(result, table_pass.target, table_pass.indexes, set())
-        loader.refuse_new_names(database.entries, table_pass.target, [each.row for each in found], named)
+        fetched = loader.parse_rows(result, table_pass.target, table_pass.indexes, set())
+        loader.refuse_new_names(database.entries, table_pass.target, [new.row for new in fetched], named)
         if table_pass.target.has_hidden_key and table_pass.copies:
-            loader.assign_hidden_keys(table_pass.target, found, self.seed)
+            loader.assign_hidden_keys(table_pass.target, fetched, self.seed)
         elif table_pass.target.has_hidden_key and table_pass.indexes:
-            loader.restore_hidden_keys(table_pass.target, found, stored)
-        written = self._to_result(found, states)
-        written.is_converted = table_pass.copies and not loader.is_same(table_pass.target, found, stored)
+            loader.restore_hidden_keys(table_pass.target, fetched, stored)
+        written = self._to_result(fetched, states)
+        written.is_converted = table_pass.copies and not loader.is_same(table_pass.target, fetched, stored)
         return written
 
     def _fill_and_change(self, database: EmbeddedDatabase, stored: list[Row]) -> None:
+        """Loads the rows and runs the DDL, in the order that `TablePass.names` asks for. It leaves the transaction
+        open.
+        """
         table_pass = self.table_pass
         connection = database.connection
         init_sql = init_sequences_sql(self.request, load_affected(database, identifiers_of(self.request)))
@@ -461,14 +510,19 @@ class BackfillPage(msgspec.Struct, array_like=True, tag="convert"):
         leave(database, self.request.times)
 
     def _copy_as_client(self, database: EmbeddedDatabase, stored: list[Row]) -> tuple[str, bytes]:
-        """New defaults and CHECKs need the client's search path. But values such as a REGCLASS need the default one."""
+        """Returns the statements and the data that load the rows after the DDL, as the client's role.
+
+        New defaults and CHECKs need the client's search path. But values such as a REGCLASS need the default one.
+        """
         table_pass = self.table_pass
         table = table_pass.source if table_pass.copies else table_pass.target
         name = table_pass.target.sql_name
         name = name if len(tokenize(name)) > 1 else f"public.{name}"
         grant = f"GRANT INSERT ON {name} TO PUBLIC"  # its owner may have given that up
         names_objects = loader.named_in(database.entries, table_pass.source, stored)
-        path = [it for it in database.context.search_path if it == "public" or database.entries.schema(it)]
+        path = [
+            schema for schema in database.context.search_path if schema == "public" or database.entries.schema(schema)
+        ]
         if names_objects and path != ["public"] and "default" in identifiers_of(self.request):
             feature = "a new default beside other changes, for rows that have a regclass or the like"
             raise NotSupported(f"{feature}: set the search path to public, or use separate statements")
@@ -478,16 +532,19 @@ class BackfillPage(msgspec.Struct, array_like=True, tag="convert"):
         return loader.copy_in(table, filled, name, table_pass.names, enter_sql=f"{grant}; {client}")
 
     def _existing_rules(self, database: EmbeddedDatabase) -> str:
-        """Returns the rules that need no new check. A domain that the change names may be new to the rows, and a
-        constraint that is NOT VALID may become valid."""
+        """Returns the ids of the rules (loader.py) that need no new check, as the text of an array. A domain that the
+        change names may be new to the rows, and a constraint that is NOT VALID may become valid, so these are left out.
+        """
         mentioned = database.entries.mentioned(identifiers_of(self.request))
-        named = [each for each in mentioned if each.kind in (TYPE, DOMAIN)]
-        excluded = [each for each in database.with_dependencies(named) if each.kind == DOMAIN]
+        named = [entry for entry in mentioned if entry.kind in (TYPE, DOMAIN)]
+        excluded = [entry for entry in database.with_dependencies(named) if entry.kind == DOMAIN]
         rules = f"SELECT unnest({loader.rules_sql([self.table_pass.source], excluded)})"
         return database.connection.rows(f"SELECT ARRAY({rules} EXCEPT {_NOT_VALID})")[0][0]
 
     def _load_conflicting_rows(self, database: EmbeddedDatabase) -> None:
-        """Only the unique indexes validate these rows."""
+        """Adds the rows that may conflict with the page, so that PostgreSQL reports a duplicate. Only the unique
+        indexes and the exclusion constraints validate them.
+        """
         target = self.table_pass.target
         script, data = loader.copy_in(target, rows.unpack(target, self.conflicting_rows), runs_code=True)
         unique = "SELECT indexrelid FROM pg_index WHERE indisunique OR indisexclusion"
@@ -497,25 +554,28 @@ class BackfillPage(msgspec.Struct, array_like=True, tag="convert"):
         database.connection.run(f"{prelude}; {script}", [data])
 
     def _refuse_older_sequences(self, database: EmbeddedDatabase) -> None:
-        """The embedded database does not know which values an existing sequence has given out."""
+        """Raises NotSupported if the change has drawn from an existing sequence. The embedded database does not know
+        which values that has given out.
+        """
         used = "SELECT seqrelid::regclass FROM pg_sequence WHERE txstore_last_value(seqrelid) IS NOT NULL"
         for (name,) in database.connection.rows(used):
-            if all(name != each.sql_name for each in self.table_pass.sequences):
+            if all(name != sequence.sql_name for sequence in self.table_pass.sequences):
                 raise NotSupported(f"filling a column from the existing sequence {name}: add it, and then use UPDATE")
 
-    def _to_result(self, found: list[loader.FetchedRow], states: list[SequenceState | None]) -> GatherResult:
+    def _to_result(self, fetched: list[loader.FetchedRow], states: list[SequenceState | None]) -> GatherResult:
+        """Returns the writes, checks and further reads for the converted rows."""
         table_pass = self.table_pass
         context = ReadContext(0, self.request.shards)
-        new_rows = TableDelta(table_pass.target, added=[each.row for each in found])
-        entries = [each.entries(table_pass.target, table_pass.indexes) for each in found]
+        new_rows = TableDelta(table_pass.target, added=[new.row for new in fetched])
+        entries = [new.entries(table_pass.target, table_pass.indexes) for new in fetched]
         changed = [new_rows] if table_pass.copies else []
         for at, index in enumerate(table_pass.indexes):
-            added = [entry for each in entries if (entry := each[at]) is not None]
-            # A writer may have added the entry already.
+            added = [entry for of_row in entries if (entry := of_row[at]) is not None]
+            # A concurrent writer may have added the entries already, so they are deleted first.
             changed.append(TableDelta(index, [] if table_pass.copies or table_pass.is_private else added, added))
         checks = [check for template in table_pass.checks for check in changes.new_children(template, new_rows)]
         dependent_reads = [
-            changes.with_same_keys(context, table_pass.target, each) for each in changed if _is_compared(each.table)
+            changes.with_same_keys(context, table_pass.target, delta) for delta in changed if _is_compared(delta.table)
         ]
         return GatherResult(
             steps=encoded_steps(context, changed), dependent_reads=dependent_reads, checks=checks, seq_states=states
@@ -524,17 +584,22 @@ class BackfillPage(msgspec.Struct, array_like=True, tag="convert"):
 
 @contextmanager
 def _as_existing_rows() -> Iterator[None]:
-    """PostgreSQL takes the rows that are loaded after the DDL for new ones, and would say so."""
+    """Rewords the violation of a constraint as one by an existing row. PostgreSQL takes the rows that are loaded after
+    the DDL for new ones, and would say so.
+    """
     try:
         yield
     except ConstraintViolation as error:
-        if found := _NEW_ROW.fullmatch(error.info.message):
-            error.info.message = f"check constraint {found[2]} of relation {found[1]} is violated by some row"
-        elif found := _NEW_NULL.fullmatch(error.info.message):
-            error.info.message = f"{found[1]} contains null values"
+        if match := _NEW_ROW.fullmatch(error.info.message):
+            error.info.message = f"check constraint {match[2]} of relation {match[1]} is violated by some row"
+        elif match := _NEW_NULL.fullmatch(error.info.message):
+            error.info.message = f"{match[1]} contains null values"
         raise
 
 
 def _is_compared(entry: TableDef) -> bool:
+    """Returns whether the entry is a unique index that the engine does not enforce, so that PostgreSQL must compare the
+    rows.
+    """
     index = entry.detail
     return isinstance(index, IndexDef) and index.is_unique and (index.timing != IMMEDIATE or not index.is_lossless)

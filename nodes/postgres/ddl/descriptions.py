@@ -25,14 +25,15 @@ from nodes.sql.schema import EXTENSION, ROUTINES, SEQUENCE, TABLE, VIEW
 
 
 def describe_before(database: EmbeddedDatabase, ids: list[str]) -> Objects:
+    """Describes the objects with these ids before the DDL, and caches the descriptions."""
     objects = database.objects()
     versions = _row_versions(database, ids)
-    found = _cached(database, versions)
-    for id, each in _describe(database, objects, [id for id in ids if id not in found]).items():
-        found[id] = each
-        if id in versions and not _uses_row_type(each, objects):
-            database.descriptions[id] = versions[id], each
-    return _completed(database, found, ids)
+    described = _cached(database, versions)
+    for id, obj in _describe(database, objects, [id for id in ids if id not in described]).items():
+        described[id] = obj
+        if id in versions and not _uses_row_type(obj, objects):
+            database.descriptions[id] = versions[id], obj
+    return _completed(database, described, ids)
 
 
 def describe_after(database: EmbeddedDatabase, listed: ObjectNames, before: Objects) -> Objects:
@@ -41,58 +42,75 @@ def describe_after(database: EmbeddedDatabase, listed: ObjectNames, before: Obje
     objects = ChainMap(listed, existing)
     ids = [id for id in listed if id in before or id not in existing]
     cached = _cached(database, _row_versions(database, [id for id in ids if id in database.descriptions]))
-    found = cached | _describe(database, objects, [id for id in ids if id not in cached])
+    described = cached | _describe(database, objects, [id for id in ids if id not in cached])
+    # The cached descriptions count only under the conditions in the module docstring.
     is_renamed = any(objects[id] != existing[id] for id in ids if id in before)
-    others = [id for id, each in (before | found).items() if each.kind not in TABLE_KINDS]
-    if is_renamed or any(before.get(id) != found.get(id) for id in others):
-        found |= _describe(database, objects, list(cached))
-    return _completed(database, found, ids)
+    other_kinds = [id for id, obj in (before | described).items() if obj.kind not in TABLE_KINDS]
+    if is_renamed or any(before.get(id) != described.get(id) for id in other_kinds):
+        described |= _describe(database, objects, list(cached))
+    return _completed(database, described, ids)
 
 
 def _row_versions(database: EmbeddedDatabase, ids: list[str]) -> dict[str, str]:
+    """Returns a text for each table, index or sequence among the ids, which changes whenever its rows in the catalogs
+    do.
+    """
     query = f"SELECT * FROM pg_catalog.txstore_row_versions('{{{','.join(ids)}}}')"
     return dict(database.connection.rows(query)) if ids else {}
 
 
 def _cached(database: EmbeddedDatabase, versions: dict[str, str]) -> Objects:
-    known = database.descriptions
-    return {id: known[id][1] for id in versions if id in known and known[id][0] == versions[id]}
+    """Returns the cached descriptions that still have these row versions."""
+    cache = database.descriptions
+    return {id: cache[id][1] for id in versions if id in cache and cache[id][0] == versions[id]}
 
 
-def _uses_row_type(each: PgObject, objects: ObjectNames) -> bool:
-    """Such an object may show the columns of another table."""
-    needed = [objects[str(id)] for id in each.depends_on if str(id) in objects]
-    return each.kind != SEQUENCE and any(it.kind in (TABLE, VIEW) and it.name != each.name for it in needed)
+def _uses_row_type(obj: PgObject, objects: ObjectNames) -> bool:
+    """Returns whether the object depends on another table or view. It may then show that one's columns, so it is not
+    cached.
+    """
+    needed = [objects[str(id)] for id in obj.depends_on if str(id) in objects]
+    return obj.kind != SEQUENCE and any(
+        relation.kind in (TABLE, VIEW) and relation.name != obj.name for relation in needed
+    )
 
 
-def _completed(database: EmbeddedDatabase, found: Objects, ids: list[str]) -> Objects:
+def _completed(database: EmbeddedDatabase, described: Objects, ids: list[str]) -> Objects:
     """Returns copies in the order of `ids`, with what PostgreSQL does not know."""
-    copies = {id: copy(found[id]) for id in ids}
-    for id, each in copies.items():
-        if each.kind == TABLE and (stored := database.entry_of(id)):
-            each.on_commit = stored.on_commit
+    copies = {id: copy(described[id]) for id in ids}
+    for id, obj in copies.items():
+        if obj.kind == TABLE and (stored := database.entry_of(id)):
+            obj.on_commit = stored.on_commit
     return copies
 
 
 def _describe(database: EmbeddedDatabase, objects: Mapping[str, ObjectName], ids: list[str]) -> Objects:
+    """Has PostgreSQL describe the objects with these ids, and adds their names, their dependencies and their
+    privileges.
+    """
     values = ", ".join(f"({id}::oid, {quote_literal(objects[id].kind)})" for id in ids)
     query = f"SELECT txstore_describe(column1, column2) FROM (VALUES {values}) v"
     rows = database.connection.rows(query) if ids else []
-    found = {id: msgspec.json.decode(row[0], type=PgObject) for id, row in zip(ids, rows, strict=True)}
-    unlisted = {str(id) for each in found.values() for id in each.depends_on if str(id) not in objects}
+    described = {id: msgspec.json.decode(row[0], type=PgObject) for id, row in zip(ids, rows, strict=True)}
+    unlisted = {str(id) for obj in described.values() for id in obj.depends_on if str(id) not in objects}
     may_have_extensions = database.entries.implicit or any(objects[id].kind == EXTENSION for id in ids)
     extensions = database.extensions_of(unlisted) if may_have_extensions else {}
-    for id, each in found.items():
-        each.depends_on = [int(extensions.get(str(other), other)) for other in each.depends_on]
-        each.kind, each.name, each.short_name, _ = objects[id]
-        if each.kind in ROUTINES and (stored := database.entry_of(id)):
-            each.script = restored_function(each.script, stored.script)
-        if each.kind in ROUTINES:
-            refuse_markers(each.script)
-        tables = [objects[str(other)].name for other in each.tables]
-        others = {objects[str(other)].name for other in each.depends_on if str(other) in objects}
-        if each.kind == SEQUENCE:  # like any part, an identity sequence needs its table first
-            tables = [it.name for other in each.depends_on if (it := objects.get(str(other))) and it.kind == TABLE][:1]
-        each.dependency_names = tables + sorted(others - {each.name, *tables})
-    grants.describe(database, found)
-    return found
+    for id, obj in described.items():
+        # A dependency on a part of an extension becomes one on the extension.
+        obj.depends_on = [int(extensions.get(str(needed_id), needed_id)) for needed_id in obj.depends_on]
+        obj.kind, obj.name, obj.short_name, _ = objects[id]
+        if obj.kind in ROUTINES and (stored := database.entry_of(id)):
+            obj.script = restored_function(obj.script, stored.script)
+        if obj.kind in ROUTINES:
+            refuse_markers(obj.script)
+        tables = [objects[str(needed_id)].name for needed_id in obj.tables]
+        other_names = {objects[str(needed_id)].name for needed_id in obj.depends_on if str(needed_id) in objects}
+        if obj.kind == SEQUENCE:  # like any part, an identity sequence needs its table first
+            tables = [
+                owner.name
+                for needed_id in obj.depends_on
+                if (owner := objects.get(str(needed_id))) and owner.kind == TABLE
+            ][:1]
+        obj.dependency_names = tables + sorted(other_names - {obj.name, *tables})
+    grants.describe(database, described)
+    return described

@@ -1,4 +1,8 @@
-"""Supports the dry run of the statements that change owners and privileges, and reads their effects."""
+"""Supports the dry run of the statements that change owners and privileges, and reads their effects.
+
+These are GRANT, REVOKE, ALTER … OWNER, ALTER DEFAULT PRIVILEGES, DROP OWNED and REASSIGN OWNED. PostgreSQL runs them
+like any other DDL (changes.py), and the resulting privileges are stored in the entries (decision 020).
+"""
 
 from __future__ import annotations
 
@@ -24,50 +28,60 @@ from txstore.errors import BadRequest, NotSupported
 from txstore.protocol.lexer import name, tokenize
 from txstore.protocol.roles import ADMIN, Privileges
 
+# The catalog has no entries for these kinds of objects.
 _WITHOUT_ENTRIES = (["language"], ["parameter"], ["tablespace"], ["large", "object"], ["foreign"])
+# If one of these follows, the word after ON is the name of a table, and not a kind of object.
 _AFTER_A_TABLE = (["to"], ["from"], [","], ["."])
+# This finds the functions that an extension must not offer. They belong to the superuser, whose id is 10.
 _REVOKED_MEMBERS = "SELECT oid FROM pg_proc WHERE oid >= 16384 AND proowner = 10 AND proacl IS NOT NULL"
-_PUBLIC_ID = 2200
+_PUBLIC_ID = 2200  # of the schema public
 _BEFORE_ROLES = ("to", "from", "authorization", "role", "user", "by")
 
 
 def _lexemes(sql: str) -> list[str]:
-    """Returns [] unless the statement changes only owners or privileges."""
-    found = [token.text for token in tokenize(sql) if token.text != ";"]
-    return found if syntax_of(sql, found).changes_privileges else []
+    """Returns the texts of a statement's tokens if it changes only owners or privileges, and otherwise []."""
+    lexemes = [token.text for token in tokenize(sql) if token.text != ";"]
+    return lexemes if syntax_of(sql, lexemes).changes_privileges else []
 
 
 def _target(lexemes: list[str]) -> list[str]:
+    """Returns all that follows the first ON."""
     return lexemes[lexemes.index("on") + 1 :] if "on" in lexemes else []
 
 
 def unnamed_objects(statements: Sequence[str], entries: Catalog) -> set[str]:
     """Returns identifiers for what the statements may change without naming it. The store's own tables stay."""
-    found = set[str]()
+    identifiers = set[str]()
     for lexemes in map(_lexemes, statements):
         is_by_owner = lexemes[1:2] == ["owned"]
         if is_by_owner or ("on", "all") in pairwise(lexemes):
-            for each in entries.by_name.values():
+            for entry in entries.by_name.values():
                 # The objects of another schema than public come with that schema.
-                is_needed = is_by_owner or all(it.kind != SCHEMA for it in (each, *entries.dependencies(each)))
+                is_needed = is_by_owner or all(
+                    related.kind != SCHEMA for related in (entry, *entries.dependencies(entry))
+                )
                 if (
                     is_needed
-                    and each.kind in OWNED_KINDS
-                    and not (each.job_id or each.name.startswith(RESERVED_PREFIX))
+                    and entry.kind in OWNED_KINDS
+                    and not (entry.job_id or entry.name.startswith(RESERVED_PREFIX))
                 ):
-                    found |= {each.short_name, each.kind} if is_by_owner else {each.short_name}
-    return found
+                    identifiers |= {entry.short_name, entry.kind} if is_by_owner else {entry.short_name}
+    return identifiers
 
 
 def prepare(database: EmbeddedDatabase, sql: str) -> None:
-    """Call it before a statement's dry run. Raises NotSupported for effects that no entry would record."""
+    """Lets the dry run of a statement that changes privileges behave as it would in a real PostgreSQL. Call it just
+    before.
+
+    Raises NotSupported for effects that no entry would record, and BadRequest for the store's own tables.
+    """
     if not (lexemes := _lexemes(sql)):
         return
     target = _target(lexemes)
     for kind in _WITHOUT_ENTRIES:
         if target[: len(kind)] == kind and target[1:2] not in _AFTER_A_TABLE:
             raise NotSupported(f"privileges ON {' '.join(kind).upper()}")
-    roles = lexemes[next((at for at, each in enumerate(lexemes) if each in _BEFORE_ROLES), 0) :]
+    roles = lexemes[next((at for at, lexeme in enumerate(lexemes) if lexeme in _BEFORE_ROLES), 0) :]
     if {"session_user", "txstore", "txstore_superuser"} & set(map(name, roles)):
         raise NotSupported("SESSION_USER or an internal role as an owner or a grantee: name a user or a group")
     if (lexemes[0] == "reassign" or syntax_of(sql, lexemes).changes_owner) and database.is_admin:
@@ -75,32 +89,40 @@ def prepare(database: EmbeddedDatabase, sql: str) -> None:
     if ("on", "all") in pairwise(lexemes):
         _own_internal_objects(database)
     elif target and any(
-        each.name.startswith(RESERVED_PREFIX) for each in database.entries.mentioned(set(map(name, target)))
+        entry.name.startswith(RESERVED_PREFIX) for entry in database.entries.mentioned(set(map(name, target)))
     ):
         raise BadRequest("permission denied for the store's own tables", sqlstate="42501")
 
 
 def _own_internal_objects(database: EmbeddedDatabase) -> None:
-    """PostgreSQL would refuse ON ALL because of the store's own tables, or of a function that an extension must not
-    offer. So the role owns them until the rollback."""
+    """Makes the role the owner of the store's own tables, and of the functions that an extension must not offer, until
+    the rollback. Otherwise PostgreSQL would refuse ON ALL because of them.
+    """
     owner = Privileges(database.context.role_id)
-    loaded = [database.entries.table(each.name) for each in database.objects().values()]
-    script = [hand_over_sql(each, owner, False) for each in loaded if each and each.name.startswith(RESERVED_PREFIX)]
+    loaded = [database.entries.table(obj.name) for obj in database.objects().values()]
+    script = [
+        hand_over_sql(entry, owner, False) for entry in loaded if entry and entry.name.startswith(RESERVED_PREFIX)
+    ]
     for (id,) in database.connection.rows(_REVOKED_MEMBERS):
         script.append(f"CALL txstore_set_privileges({id}, 'function', {as_json(owner)})")
     database.connection.run("; ".join(script))
 
 
 def describe(database: EmbeddedDatabase, objects: dict[str, PgObject]) -> None:
-    """Sets their `privileges`. The store's own tables never get any, not even by default."""
-    owned = {id: it for id, it in objects.items() if it.kind in OWNED_KINDS and not it.name.startswith(RESERVED_PREFIX)}
-    values = ", ".join([f"({id}::oid, '{each.kind}')" for id, each in owned.items()])
+    """Sets the `privileges` of the objects to those in PostgreSQL. The store's own tables never get any, not even by
+    default.
+    """
+    owned = {
+        id: obj for id, obj in objects.items() if obj.kind in OWNED_KINDS and not obj.name.startswith(RESERVED_PREFIX)
+    }
+    values = ", ".join([f"({id}::oid, '{obj.kind}')" for id, obj in owned.items()])
     query = f"SELECT pg_catalog.txstore_privileges(column1, column2) FROM (VALUES {values}) v"
-    for each, (text,) in zip(owned.values(), database.connection.rows(query) if owned else [], strict=True):
-        each.privileges = database.roles.effective(msgspec.json.decode(text, type=Privileges))
+    for obj, (text,) in zip(owned.values(), database.connection.rows(query) if owned else [], strict=True):
+        obj.privileges = database.roles.effective(msgspec.json.decode(text, type=Privileges))
 
 
 def _read(database: EmbeddedDatabase, id: int, kind: str) -> Privileges:
+    """Returns the owner and the privileges of one object. The id 0 stands for the current database."""
     ((text,),) = database.connection.rows(f"SELECT pg_catalog.txstore_privileges({id}, '{kind}')")
     return database.roles.effective(msgspec.json.decode(text, type=Privileges))
 
@@ -112,33 +134,41 @@ def changed_built_ins(database: EmbeddedDatabase, statements: Sequence[str]) -> 
     has_public = bool(database.connection.rows(f"SELECT 1 FROM pg_namespace WHERE oid = '{_PUBLIC_ID}'"))
     if not has_public and database.public_schema.script != PUBLIC_DROPPED:
         raise NotSupported("DROP OWNED by the owner of the schema public: drop that schema first")
-    found = [(database.public_schema, _read(database, _PUBLIC_ID, "schema"))] if has_public else []
+    entries_with_privileges = [(database.public_schema, _read(database, _PUBLIC_ID, "schema"))] if has_public else []
     for entry in all_databases(database.entries.by_name.values()):
         new = database.roles.effective(entry.privileges)
         if entry.name == database.entries.database.name:
             new = replace(new, defaults=_read(database, 0, "database").defaults)
-        for lexemes in [each for each in changes if each[1] == "owned"]:
+        for lexemes in [change for change in changes if change[1] == "owned"]:
             new = _after_owned(database, lexemes, new)
-        found.append((entry, new))
-    return [replace(old, privileges=new) for old, new in found if new != database.roles.effective(old.privileges)]
+        entries_with_privileges.append((entry, new))
+    return [
+        replace(old, privileges=new)
+        for old, new in entries_with_privileges
+        if new != database.roles.effective(old.privileges)
+    ]
 
 
 def _after_owned(database: EmbeddedDatabase, lexemes: list[str], old: Privileges) -> Privileges:
     """Applies a DROP OWNED or a REASSIGN OWNED, which PostgreSQL has allowed, to a database."""
-    roles = [database.roles.named(name(each), database.context) for each in lexemes[3::2]]
+    # The roles follow OWNED BY, with commas or TO between them.
+    roles = [database.roles.named(name(word), database.context) for word in lexemes[3::2]]
     if lexemes[0] == "reassign":
         return with_owner(old, roles[-1]) if old.owner in roles[:-1] else old
     gone = set(roles) - {old.owner}
-    return replace(old, acl=old.acl and tuple([it for it in old.acl if gone.isdisjoint((it.grantee, it.grantor))]))
+    return replace(
+        old, acl=old.acl and tuple([grant for grant in old.acl if gone.isdisjoint((grant.grantee, grant.grantor))])
+    )
 
 
 def is_on_database(sql: str) -> bool:
+    """Returns whether the statement is a GRANT or a REVOKE … ON DATABASE."""
     target = _target(_lexemes(sql))
     return target[:1] == ["database"] and target[1:2] not in _AFTER_A_TABLE
 
 
 def plan_for_databases(database: EmbeddedDatabase, request: DdlRequest) -> DdlPlan:
-    """Plans a GRANT or a REVOKE. The embedded database stands in for each database that it names."""
+    """Plans a GRANT or a REVOKE … ON DATABASE. The embedded database stands in for each database that it names."""
     if len(request.statements) > 1:
         raise NotSupported("privileges ON DATABASE together with other statements: send them alone")
     (sql,) = request.statements
@@ -152,15 +182,15 @@ def plan_for_databases(database: EmbeddedDatabase, request: DdlRequest) -> DdlPl
     first = lexemes.index("on") + 2
     end = lexemes.index("to" if lexemes[0] == "grant" else "from")
     ((own_name,),) = connection.rows("SELECT pg_catalog.txstore_real_current_database()")
-    for entry in [require_database(database.entries.table, name(each)) for each in lexemes[first:end:2]]:
+    for entry in [require_database(database.entries.table, name(word)) for word in lexemes[first:end:2]]:
         try:
             connection.run(f"BEGIN; {database_sql(database.roles.effective(entry.privileges), is_trial=True)}")
             enter(database, request.times)
             connection.execute(f"{sql[: tokens[first].start]} {quote(own_name)} {sql[tokens[end].start :]}")
             leave(database, request.times)
             put[entry.name] = replace(entry, privileges=_read(database, 0, "database"))
-            for each in connection.warnings:
-                each["message"] = each["message"].replace(own_name, entry.short_name)
+            for warning in connection.warnings:
+                warning["message"] = warning["message"].replace(own_name, entry.short_name)
         except BadRequest as error:
             error.info.message = error.info.message.replace(f"database {own_name}", f"database {entry.short_name}")
             raise

@@ -2,7 +2,8 @@
 
 PostgreSQL never needs that. It prints some expressions in a form that it does not read, or reads with other operators,
 and it allows changes that an existing trigger or call would not have allowed. No embedded database could load or drop
-such an object, and no backup of it could be restored.
+such an object, and no backup of it could be restored. So each doubtful object gets a *trial*: within the dry run
+(changes.py), it is created once more from its script, and the copy must use the same operators.
 """
 
 from __future__ import annotations
@@ -53,7 +54,9 @@ def refuse_unloadable(database: EmbeddedDatabase, dry_run: DryRun) -> None:
 
 @contextmanager
 def reading_printed_texts() -> Iterator[None]:
-    """Encloses the steps that already use such texts before the trials, so that they give the same refusal."""
+    """Encloses the steps that read PostgreSQL's printed expressions before the trials, so that they give the same
+    refusal.
+    """
     try:
         yield
     except BadRequest as error:
@@ -68,11 +71,14 @@ def _unreadable(subject: str, error: StoreError, example: str = "") -> NotSuppor
 
 
 def _is_redefined(before: PgObject | None, after: PgObject) -> bool:
-    """Privileges do not count, so that nobody's object can hold off a REVOKE."""
+    """Returns whether an object is new or has changed. Privileges do not count, so that nobody's object can hold off a
+    REVOKE.
+    """
     return before is None or replace(before, privileges=after.privileges) != after
 
 
 def _trial_of(obj: PgObject, objects: dict[str, PgObject]) -> _Trial | None:
+    """Returns the trial for an object, or None if it has no expressions."""
     name = quote_literal(obj.sql_name)
     if obj.kind == TABLE:
         return _trial_of_table(obj)
@@ -91,7 +97,9 @@ def _trial_of(obj: PgObject, objects: dict[str, PgObject]) -> _Trial | None:
 
 
 def _trial_of_table(table: PgObject) -> _Trial | None:
-    """The copy has the table's name, which its expressions may use."""
+    """Returns the trial for a table or a materialized view, or None if it has no expressions. The copy is in a scratch
+    schema, so that it can have the table's name, which its expressions may use.
+    """
     name = f"{SCRATCH_SCHEMA}.{quote(table.short_name)}"
     checks = [check.sql for check in table.checks if check.tree]
     if table.query:
@@ -105,6 +113,7 @@ def _trial_of_table(table: PgObject) -> _Trial | None:
 
 
 def _run_trial(database: EmbeddedDatabase, id: str, obj: PgObject, trial: _Trial) -> None:
+    """Runs and undoes a trial. Raises NotSupported if it fails, or if the copy means something else."""
     subject = f'the {obj.kind} "{obj.short_name}"'
     database.count_dead_entries(1)
     try:
@@ -121,7 +130,9 @@ def _run_trial(database: EmbeddedDatabase, id: str, obj: PgObject, trial: _Trial
 
 
 def _has_same_operators(database: EmbeddedDatabase, id: str, trial: _Trial) -> bool:
-    """Creates the copy after the savepoint `trial`, under the conditions of loading."""
+    """Creates the copy under the conditions of loading, and returns whether it uses the same operators as the object
+    `id`. It leaves the savepoint `trial` open.
+    """
     statements = [
         "SET LOCAL check_function_bodies = off",
         f"SELECT txstore_operators({id})",

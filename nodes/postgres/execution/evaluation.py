@@ -2,7 +2,11 @@
 
     BEGIN ── fill the tables ── the client's own text ── compare the tables with what they held ── ROLLBACK
 
-So an evaluation has no effect, and the gateway may repeat it with more rows.
+So an evaluation has no effect, and the gateway may repeat it with more rows. It returns the changes as *steps*, which
+the gateway sends to the shards. It also returns *dependent reads* for the rows that the changes may concern although
+they were not gathered, such as those with which ON CONFLICT collides, and the children of a deleted row.
+
+A result that is too large for one answer is *spooled*: its later pages go to temporary files.
 """
 
 from __future__ import annotations
@@ -59,15 +63,17 @@ from txstore.protocol.limits import MAX_ROW_BYTES
 from txstore.protocol.requests import LEFT_OUT, SPOOLED, Column
 from txstore.protocol.requests import Result as StatementResult
 
-# more changes go through external.py
+# A statement with more changes is evaluated by external.py.
 MAX_CHANGED_ROWS = 50_000
 MAX_CHANGED_BYTES = 5 * MAX_ROW_BYTES // 2
-# of a page of a spooled result
+
+# These limit a page of a spooled result.
 SPOOL_ROWS = 20_000
 SPOOL_BYTES = 4 << 20
+
 MAX_UNSPOOLED_CELLS = 1_000_000  # a session decodes a page in one step of the event loop
-ROW_CELLS = 4  # a row by itself costs as much as this many
-_BODY_COLUMNS = re.compile(r"\b(prosrc|routine_definition)\b", re.I)
+ROW_CELLS = 4  # a row by itself costs as much as this many cells
+_BODY_COLUMNS = re.compile(r"\b(prosrc|routine_definition)\b", re.I)  # these show the bodies of routines
 _UNTOUCHED = " WHERE xmax = '0'"  # finds the rows that nothing has locked or changed
 
 
@@ -99,12 +105,12 @@ class GatherResult(msgspec.Struct, array_like=True):
 
 
 class EvaluateGathered(msgspec.Struct, array_like=True, tag="gathered"):
-    """Runs a statement on the `rows` of its tables. `seq_states` has the state of each of its sequences.
+    """A task that runs a statement on the `rows` of its tables. `seq_states` has the state of each of its sequences.
 
-    `seed` is different for each statement, and makes its hidden keys. The result continues the
-    encoded Result `prior_result`, if there is one. `catalog_ts` is as in `with_database`. If it `is_dry_run`, nothing
-    is to be written. With `explains`, the result is PostgreSQL's account of the run. `as_text` is
-    as in `Statement`.
+    `seed` is different for each statement, and makes its hidden keys. The result continues the encoded Result
+    `prior_result`, if there is one. `catalog_ts` and `layer` are as in `with_database`. If it `is_dry_run`, nothing is
+    to be written. With `explains`, the result is PostgreSQL's account of the run. `as_text` is as in `Statement`.
+    `earlier_effects` are those on the session that `gathered.session` does not show yet.
     """
 
     result_type: ClassVar[Any] = GatherResult
@@ -131,7 +137,8 @@ class EvaluateGathered(msgspec.Struct, array_like=True, tag="gathered"):
     random_key: bytes = b""  # is secret, and makes the random values of all runs
 
     def run(self, evaluator: Evaluator) -> GatherResult:
-        plan = self.gathered.plan  # only the database for tools has stable ids, and the bodies as they were written
+        plan = self.gathered.plan
+        # Only the database for tools (worker.py) has stable ids, and the bodies as they were written.
         is_for_tools = plan.reads_catalogs and (self.as_text or uses_name(plan.sql, _BODY_COLUMNS))
         session = self.gathered.session
         with process.in_database_of(self.user, session, self.layer) if is_for_tools else nullcontext():
@@ -145,7 +152,11 @@ class EvaluateGathered(msgspec.Struct, array_like=True, tag="gathered"):
 
 
 class Evaluation:
-    """Evaluates once, in memory. external.py and table_cache.py replace some of its steps."""
+    """One run of a statement on rows that fit in memory.
+
+    external.py, table_cache.py and routines/code.py replace some of its steps. Methods name a table by its position in
+    `plan.tables`.
+    """
 
     chunk_rows = CHUNK_ROWS
 
@@ -155,50 +166,55 @@ class Evaluation:
         self._plan = work.gathered.plan
         self._written = [] if work.is_dry_run else [self._plan.tables[at] for at in self._plan.written]
         self._rows = [
-            rows.unpack(each.table, packed) for each, packed in zip(self._plan.tables, work.rows, strict=True)
+            rows.unpack(stored.table, packed) for stored, packed in zip(self._plan.tables, work.rows, strict=True)
         ]
         self._identifiers = text.identifiers_in(self._plan.sql)
         self._spooled_pages = 0
         self._added = MAX_CHANGED_ROWS  # the number of rows that the statement added, which is unknown if it fails
 
     def run(self) -> GatherResult:
+        """Runs the statement, and rolls back. The statement's own error is returned in the result. Raises PostgresLost,
+        or a StoreError if the statement cannot even begin.
+        """
         database = self._database
         plan = self._plan
         entries = [database.entries.table(name) for name, _, _ in self._work.gathered.entries]
-        if [(each.name, each.id, each.version) for each in entries if each] != self._work.gathered.entries:
+        if [(entry.name, entry.id, entry.version) for entry in entries if entry] != self._work.gathered.entries:
             return GatherResult(is_stale=True)
         if any(map(database.entries.table, self._work.gathered.absent)):
             return GatherResult(is_stale=True)
-        keys = [database.entries.by_name[each.key.name] for each in plan.references if each.detail.has_action]
-        self._load([*filter(None, entries), *keys, *database.referenced(self._identifiers)])
-        database.refuse_broken([*filter(None, entries), *keys])
+        foreign_keys = [
+            database.entries.by_name[reference.key.name] for reference in plan.references if reference.detail.has_action
+        ]
+        self._load([*filter(None, entries), *foreign_keys, *database.referenced(self._identifiers)])
+        database.refuse_broken([*filter(None, entries), *foreign_keys])
         filled = {
-            each.table.sql_name: len(table_rows) for each, table_rows in zip(plan.tables, self._rows, strict=True)
+            stored.table.sql_name: len(table_rows) for stored, table_rows in zip(plan.tables, self._rows, strict=True)
         }
         before: list[Result] | None = None  # until the tables are filled, the sequences have an earlier task's states
-        refuse_other_sessions([each.table for each in plan.tables], plan.context)
-        database.count_dead_entries(sum([loader.changes_catalog(each.table) for each in plan.tables]))
+        refuse_other_sessions([stored.table for stored in plan.tables], plan.context)
+        database.count_dead_entries(sum([loader.changes_catalog(stored.table) for stored in plan.tables]))
         database.connection.effects.clear()
         try:
             before = self._fill()
-            found = self._execute(before)
+            outcome = self._execute(before)
         except PostgresLost:
             raise
         except StoreError as error:
             error.info.detail.pop("position", None)
             lock_calls, lock_needed = effects.of_failure(database.connection)
-            found = GatherResult(error=(lock_needed or error).info, effects=lock_calls)
+            outcome = GatherResult(error=(lock_needed or error).info, effects=lock_calls)
         finally:
             for stored in (plan.tables[at] for at in plan.written):
                 filled[stored.table.sql_name] += self._added
             self._roll_back(filled)
-        found.spooled_pages = self._spooled_pages
+        outcome.spooled_pages = self._spooled_pages
         if plan.sequences and before is not None and database.connection.is_open:
-            found.seq_states = read_sequences(database, [sequence for sequence, _ in plan.sequences])
-            found.effects += effects.of_sequences(database.connection, plan, found.seq_states)
-        if found.error is not None and plan.resolves_conflicts and self._written and database.connection.is_open:
-            self._find_conflicts(found, filled)
-        return found
+            outcome.seq_states = read_sequences(database, [sequence for sequence, _ in plan.sequences])
+            outcome.effects += effects.of_sequences(database.connection, plan, outcome.seq_states)
+        if outcome.error is not None and plan.resolves_conflicts and self._written and database.connection.is_open:
+            self._find_conflicts(outcome, filled)
+        return outcome
 
     def _load(self, entries: list[TableDef]) -> None:
         self._database.load(entries)
@@ -211,42 +227,50 @@ class Evaluation:
     def _roll_back(self, filled: dict[str, int]) -> None:
         self._database.roll_back(filled)
 
-    def _find_conflicts(self, found: GatherResult, filled: dict[str, int]) -> None:
-        if found.error is not None and not is_overflow(found.error):
+    def _find_conflicts(self, outcome: GatherResult, filled: dict[str, int]) -> None:
+        """Adds dependent reads to a failed statement with ON CONFLICT (see `_conflict_reads`)."""
+        if outcome.error is not None and not is_overflow(outcome.error):
             with suppress(BadRequest, ConstraintViolation):
-                found.dependent_reads = self._conflict_reads(filled)
+                outcome.dependent_reads = self._conflict_reads(filled)
 
     def _conflict_reads(self, filled: dict[str, int]) -> list[ReadPlan]:
-        """A row that has caused an error might not have been inserted, had PostgreSQL seen the row that it conflicts
-        with. So the statement runs once more, only to list the rows that it wants to insert."""
+        """Returns the reads for the rows with which a failed statement's new rows may conflict.
+
+        A row that has caused an error might not have been inserted, had PostgreSQL seen the row that it conflicts with.
+        So the statement runs once more, only to list the rows that it wants to insert. They are diverted to tables
+        without constraints.
+        """
         connection = self._database.connection
-        found = list[ReadPlan]()
+        reads = list[ReadPlan]()
         try:
             self._fill()
             leave(self._database, self._plan.times)
-            for at, each in enumerate(self._written):
-                connection.run(f"CALL txstore_divert({quote_literal(each.table.sql_name)}, '{SCRATCH_SCHEMA}{at}')")
+            for at, stored in enumerate(self._written):
+                connection.run(f"CALL txstore_divert({quote_literal(stored.table.sql_name)}, '{SCRATCH_SCHEMA}{at}')")
             enter(self._database, self._plan.times)
             connection.execute(self._plan.sql, self._params(), MAX_BYTES)
             leave(self._database, self._plan.times)
-            for at, each in enumerate(self._written):
+            for at, stored in enumerate(self._written):
                 table = msgspec.structs.replace(
-                    each.table, sql_name=f"{SCRATCH_SCHEMA}{at}.{quote(each.table.short_name)}"
+                    stored.table, sql_name=f"{SCRATCH_SCHEMA}{at}.{quote(stored.table.short_name)}"
                 )
-                (result,) = connection.run(f"{loader.select_all_sql(table, each.indexes)} LIMIT {MAX_CHANGED_ROWS}")
+                (result,) = connection.run(f"{loader.select_all_sql(table, stored.indexes)} LIMIT {MAX_CHANGED_ROWS}")
                 if result.ntuples >= MAX_CHANGED_ROWS:
                     raise _too_many_changes()
-                candidates = loader.parse_rows(result, table, each.indexes, set())
+                candidates = loader.parse_rows(result, table, stored.indexes, set())
                 if table.has_hidden_key:
                     loader.assign_hidden_keys(table, candidates, self._work.seed)
                 candidates = [new for new in candidates if None not in rows.key_of(table, new.row)]
-                found += changes.conflict_reads(self._work.context, self._plan, each, as_changes(each, [], candidates))
+                reads += changes.conflict_reads(
+                    self._work.context, self._plan, stored, as_changes(stored, [], candidates)
+                )
         finally:
             self._database.roll_back(filled)
             self._database.roll_back()
-        return found
+        return reads
 
     def _params(self) -> list[str | None]:
+        """Returns the statement's parameters as texts for PostgreSQL."""
         values = zip(self._plan.parameters, self._work.gathered.values, strict=False)
         return [
             None if value is None else time_parameter(self._database.connection, type, types.printer(type)(value))
@@ -254,34 +278,41 @@ class Evaluation:
         ]
 
     def _execute(self, before: list[Result]) -> GatherResult:
+        """Runs the statement on the filled tables, and collects its result, effects, locks and changes. `before` has
+        the earlier rows of the written tables.
+        """
         work = self._work
-        free = self._unlocked()
+        unlocked = self._unlocked()
         tracked = work.marked_tables
         filled = self._select_all(tracked, "")
         options = "COSTS OFF" if work.explain_format == "text" else "FORMAT JSON"
         sql = f"EXPLAIN (ANALYZE, BUFFERS OFF, {options}) {self._plan.sql}" if work.explains else self._plan.sql
-        found = self._result(sql)
-        found.effects = effects.reported(self._database.connection, self._plan)
-        self._add_locked(found, free)
+        outcome = self._result(sql)
+        outcome.effects = effects.reported(self._database.connection, self._plan)
+        self._add_locked(outcome, unlocked)
         if tracked:
-            found.touched = self._touched(tracked, filled)
+            outcome.touched = self._touched(tracked, filled)
         if self._written:
             leave(self._database, self._plan.times)
-            self._add_changes(found, before)
-        return found
+            self._add_changes(outcome, before)
+        return outcome
 
-    def _add_changes(self, found: GatherResult, before: list[Result]) -> None:
+    def _add_changes(self, outcome: GatherResult, before: list[Result]) -> None:
+        """Adds the steps that write the statement's changes, and the reads and checks that these need."""
         context = self._work.context
         changed = self._changes(before)
-        found.dependent_reads = changes.dependent_reads(context, self._plan, changed)
-        found.checks = changes.checks(context, self._plan, changed)
-        found.steps = encoded_steps(context, list(changed.values()))
+        outcome.dependent_reads = changes.dependent_reads(context, self._plan, changed)
+        outcome.checks = changes.checks(context, self._plan, changed)
+        outcome.steps = encoded_steps(context, list(changed.values()))
 
     def _unlocked(self) -> list[Result]:
         """Returns the rows that nothing has locked or changed, for each scan with SKIP LOCKED."""
-        return self._select_all([each.table for each in self._plan.skip_locked_scans], _UNTOUCHED)
+        return self._select_all([scan.table for scan in self._plan.skip_locked_scans], _UNTOUCHED)
 
     def _select_all(self, tables: list[int], where: str) -> list[Result]:
+        """Reads the rows of these tables that match `where`, under the server's settings, and then returns to the
+        client's.
+        """
         if not tables:
             return []
         script = [leave_sql(self._database, self._plan.times)]
@@ -289,28 +320,34 @@ class Evaluation:
         return self._database.connection.run("; ".join([*script, enter_sql(self._database, self._plan.times)]))
 
     def _touched(self, tables: list[int], filled: list[Result]) -> dict[int, bytes]:
-        found = {}
+        """Returns the packed rows that the statement has changed or locked, for each of these tables. `filled` has all
+        their rows from before it ran. A table is left out if its rows cannot be told for sure.
+        """
+        by_table = {}
         for at, before, after in zip(tables, filled, self._select_all(tables, _UNTOUCHED), strict=True):
             table = self._plan.tables[at].table
             marked = loader.parse_rows(before, table, [], loader.ctids_in(after))
             if table.has_hidden_key:
                 loader.restore_hidden_keys(table, marked, self._rows[at])
-            keys = {rows.key_of(table, each.row) for each in marked}
+            keys = {rows.key_of(table, fetched.row) for fetched in marked}
             touched = [row for row in self._rows[at] if rows.key_of(table, row) in keys]
             if len(touched) == len(keys):  # a key that PostgreSQL spells differently must not spare its row the lock
-                found[at] = rows.pack(touched)
-        return found
+                by_table[at] = rows.pack(touched)
+        return by_table
 
-    def _add_locked(self, found: GatherResult, free: list[Result]) -> None:
+    def _add_locked(self, outcome: GatherResult, free: list[Result]) -> None:
+        """Adds the rows that SKIP LOCKED has chosen, with the reads that lock them on the shards. `free` is what
+        `_unlocked` returned before the statement.
+        """
         for scan, before, after in zip(self._plan.skip_locked_scans, free, self._unlocked(), strict=True):
             table = self._plan.tables[scan.table].table
             locked = loader.parse_rows(before, table, [], loader.ctids_in(after))
             if table.has_hidden_key:
                 loader.restore_hidden_keys(table, locked, self._rows[scan.table])
             peeked = rows.unpack(table, self._work.rows[scan.table][: self._work.scanned[scan.table]])
-            chosen = {rows.key_of(table, each.row) for each in locked}
+            chosen = {rows.key_of(table, fetched.row) for fetched in locked}
             keys = [key for row in peeked if (key := rows.key_of(table, row)) in chosen]
-            found.locked[scan.table] = len(keys), self._locking_read(scan, keys)
+            outcome.locked[scan.table] = len(keys), self._locking_read(scan, keys)
 
     def _locking_read(self, scan: Scan, keys: Tuples) -> ReadPlan:
         table = self._plan.tables[scan.table].table
@@ -320,10 +357,14 @@ class Evaluation:
         return ReadPlan(context, table, by_keys(context, table, keys), "by key")
 
     def _fill(self) -> list[Result]:
-        """Returns the rows of the tables that may be written. Suspending their rules takes milliseconds, so it waits
-        until one of them has refused a stored row."""
+        """Begins the transaction, fills the tables, and enters the client's context. Returns the rows of the tables
+        that may be written.
+
+        Suspending the tables' rules (loader.py) takes milliseconds. So that happens only after one of them has refused
+        a stored row, or if they would run a user's code.
+        """
         entries = self._database.entries
-        runs_code = any(routines.is_checked_by_routine(entries, each.table) for each in self._plan.tables)
+        runs_code = any(routines.is_checked_by_routine(entries, stored.table) for stored in self._plan.tables)
         if not runs_code:
             try:
                 return self._try_to_fill(suspends=False)
@@ -344,29 +385,31 @@ class Evaluation:
             raise
 
     def _batches(self, at: int) -> Iterator[list[Row]]:
+        """Yields the rows of one table, in batches that fit in memory."""
         if self._rows[at]:
             yield self._rows[at]
 
     def _try_to_fill(self, suspends: bool) -> list[Result]:
+        """Makes one attempt of `_fill`, which `suspends` the rules or not."""
         plan = self._plan
         fills = [
             loader.copy_in(
-                each.table, table_rows, runs_code=routines.has_index_with_code(self._database.entries, each.table)
+                stored.table, table_rows, runs_code=routines.has_index_with_code(self._database.entries, stored.table)
             )
-            for each, table_rows in zip(plan.tables, self._rows, strict=True)
+            for stored, table_rows in zip(plan.tables, self._rows, strict=True)
             if table_rows
         ]
         script = [self._begin_sql()]
-        script += [loader.suspend_rules_sql(each.table for each in plan.tables)] if suspends else []
+        script += [loader.suspend_rules_sql(stored.table for stored in plan.tables)] if suspends else []
         copies = [statement for statement, _ in fills]
-        filled = [each.table for each, table_rows in zip(plan.tables, self._rows, strict=True) if table_rows]
+        filled = [stored.table for stored, table_rows in zip(plan.tables, self._rows, strict=True) if table_rows]
         script += copies if suspends else loader.without_triggers(self._database, filled, copies)
-        script += [loader.select_all_sql(each.table, each.indexes) for each in self._written]
+        script += [loader.select_all_sql(stored.table, stored.indexes) for stored in self._written]
         script += [self._resume_sql() if suspends else "", self._session_sql()]
         return self._database.connection.run("; ".join(script), [data for _, data in fills])
 
     def _begin_sql(self) -> str:
-        staged = self._database.staged_indexes_sql(each.table for each in self._written)
+        staged = self._database.staged_indexes_sql(stored.table for stored in self._written)
         return f"BEGIN; SET CONSTRAINTS ALL DEFERRED; {staged}"
 
     def _resume_sql(self, skipped: str = "'{}'") -> str:
@@ -375,12 +418,17 @@ class Evaluation:
         return loader.resume_rules_sql(written, plan.resolves_conflicts, skipped)
 
     def _session_sql(self) -> str:
+        """Returns the statements between the filling and the client's text. They set the clock, the session, the
+        sequences and the planner's switches, and enter the client's context.
+        """
         plan = self._plan
         work = self._work
         session = effects.session_after(work.gathered.session, work.earlier_effects, self._database.entries)
-        script = [loader.set_clock_sql(work.gathered.values[-1], session, work.gathered.statement_us)]
+        now_us = work.gathered.values[-1]  # the transaction's time follows the parameters
+        script = [loader.set_clock_sql(now_us, session, work.gathered.statement_us)]
         script += [effects.begin_sql(work.is_dry_run)]
         script += [self._random_sql(), self._bodies_sql(), self._time_input_sql()]
+        # The sizes in pg_class would count the loaded rows. Only the workers' ordinary databases have no name.
         if not self._database.connection.database and self._may_read_catalogs():
             self._database.count_dead_entries(1 + len(plan.tables))
             script += ["CALL txstore_hide_sizes()"]
@@ -393,7 +441,7 @@ class Evaluation:
         script += [] if plan.tables else [public_schema.hiding_sql(self._database)]
         # A nested loop could run the LIMIT again for each outer row, and get other rows each time.
         script += ["SET LOCAL enable_nestloop = off"] if plan.skip_locked_scans else []
-        script += [loader.avoid_indexes_sql(self._database.entries, [each.table for each in plan.tables])]
+        script += [loader.avoid_indexes_sql(self._database.entries, [stored.table for stored in plan.tables])]
         return "; ".join([*script, enter_sql(self._database, plan.times)])
 
     def _used_entries(self) -> list[TableDef]:
@@ -403,14 +451,17 @@ class Evaluation:
         return self._database.reads_catalogs(self._identifiers, self._used_entries())
 
     def _random_sql(self) -> str:
-        """The results of random() give its seed away, so that comes from another part of the key."""
+        """Returns the statements that give all runs of this statement the same random values (decision 021).
+
+        The results of random() give its seed away, so that comes from another part of the key than the other values.
+        """
         key = self._work.random_key
         seed = f"SET seed = {int.from_bytes(key[:8]) / 2**64}"
         may_repeat = self._plan.runs_code or self._plan.resolves_conflicts or self._plan.has_effects
         return f"{seed}; CALL txstore_set_random_key('\\x{key[8:].hex()}')" if may_repeat else seed
 
     def _bodies_sql(self) -> str:
-        """Shows a query the bodies of routines as they were written."""
+        """Returns the statement that shows a query the bodies of routines as they were written, or else ""."""
         database = self._database
         if not database.entries.has_code or not any(uses_name(sql, _BODY_COLUMNS) for sql in self._texts()):
             return ""
@@ -422,6 +473,9 @@ class Evaluation:
         return "" if database.connection.database else f"CALL txstore_show_bodies({as_json(bodies)})"
 
     def _time_input_sql(self) -> str:
+        """Returns the statement that makes PostgreSQL's input functions read 'now' and the like by our clock. Returns
+        "" if no text may be converted without a cast, or if the statement needs the built-in functions.
+        """
         plan = self._plan
         parameters = (value.encode() for value in self._work.gathered.values if isinstance(value, str))
         data = chain(parameters, *self._work.rows)
@@ -444,7 +498,7 @@ class Evaluation:
         connection = self._database.connection
         spool = self._work.spool
         pages = self._pages(sql)
-        first, has_more = next(pages)
+        first_page, has_more = next(pages)
         for number, (page, is_followed) in enumerate(pages, 1):
             self._spooled_pages = number
             assert spool is not None, "only a spooled result has several pages"
@@ -454,10 +508,10 @@ class Evaluation:
             except BaseException:
                 connection.close()
                 raise
-        count = len(first) if has_more and not self._plan.written else connection.row_count
-        found = self._encode(first, count, int(has_more))
-        found.row_count += connection.row_count - count
-        return found
+        count = len(first_page) if has_more and not self._plan.written else connection.row_count
+        outcome = self._encode(first_page, count, int(has_more))
+        outcome.row_count += connection.row_count - count
+        return outcome
 
     def _pages(self, sql: str) -> Iterator[tuple[Cells, bool]]:
         """Yields each page, and whether another one follows."""
@@ -483,9 +537,15 @@ class Evaluation:
         return self._work.gathered.may_spool and self._work.spool is None
 
     def _too_large(self) -> TooLarge:
+        """Returns the error for a result that is too large. If the result could be spooled, the error makes the gateway
+        try that.
+        """
         return overflow(str(result_too_large())) if self._could_spool else result_too_large()
 
     def _encode(self, returned: Cells, count: int, next_page: int) -> GatherResult:
+        """Encodes one page of the result, after the rows of `prior_result`. `count` is added to its row count.
+        `next_page` is the number of the spooled page that follows, or 0.
+        """
         work = self._work
         kinds = [TEXT] if work.explains else [TEXT if work.as_text else column.type for column in work.columns]
         parsers = [types.result_parser(kind) for kind in kinds]
@@ -511,36 +571,46 @@ class Evaluation:
         return GatherResult(msgspec.Raw(encoded), result.row_count)
 
     def _changes(self, before: list[Result]) -> Deltas:
+        """Returns what the statement has changed in the written tables and their indexes, compared with the rows
+        `before`. Raises TooLarge if that is too much for memory.
+        """
         connection = self._database.connection
         sizes = " + ".join(  # a bare `t` would mean a column of that name
-            f"(SELECT coalesce(sum(octet_length(ROW(t.*)::text)), 0) FROM {each.table.sql_name} AS t)"
-            for each in self._written
+            f"(SELECT coalesce(sum(octet_length(ROW(t.*)::text)), 0) FROM {stored.table.sql_name} AS t)"
+            for stored in self._written
         )
         limit = MAX_CHANGED_ROWS + max(map(len, self._rows))
         guard = f"WHERE (SELECT {sizes}) <= {MAX_CHANGED_BYTES}"
-        queries = [f"{loader.select_all_sql(each.table, each.indexes)} {guard} LIMIT {limit}" for each in self._written]
-        with loader.refusing_virtual_errors([each.table for each in self._written]):
+        queries = [
+            f"{loader.select_all_sql(stored.table, stored.indexes)} {guard} LIMIT {limit}" for stored in self._written
+        ]
+        with loader.refusing_virtual_errors([stored.table for stored in self._written]):
             after = connection.run("; ".join(queries))
-        size = 0 if any(each.ntuples for each in after) else int(connection.rows(f"SELECT {sizes}")[0][0])
-        if size > MAX_CHANGED_BYTES or any(each.ntuples >= limit for each in after):
+        # If no query has rows, the tables are either empty or too large.
+        size = 0 if any(result.ntuples for result in after) else int(connection.rows(f"SELECT {sizes}")[0][0])
+        if size > MAX_CHANGED_BYTES or any(result.ntuples >= limit for result in after):
             raise _too_many_changes()
-        found: Deltas = {}
+        deltas: Deltas = {}
         self._added = 0
         for at, stored, old, new in zip(self._plan.written, self._written, before, after, strict=False):
-            found |= self._compare(stored, self._rows[at], old, new, self._work.seed)
-        return found
+            deltas |= self._compare(stored, self._rows[at], old, new, self._work.seed)
+        return deltas
 
     def _compare(
         self, stored: IndexedTable, gathered: list[Row], before: Result, after: Result, key_prefix: bytes
     ) -> Deltas:
-        """A changed row has another place in its table."""
+        """Returns the changes of one table and its indexes, and refuses those that must not be stored.
+
+        An updated row has a new ctid. So the rows whose ctids are only in `before` count as removed, and those only in
+        `after` as added. `key_prefix` begins the hidden keys of new rows.
+        """
         table = stored.table
         removed = loader.parse_rows(before, table, stored.indexes, loader.ctids_in(after))
         added = loader.parse_rows(after, table, stored.indexes, loader.ctids_in(before))
         self._added += len(added)
         entries = self._database.entries
-        new = [each.row for each in added]
-        loader.refuse_new_names(entries, table, new, loader.named_in(entries, table, gathered))
+        new_rows = [fetched.row for fetched in added]
+        loader.refuse_new_names(entries, table, new_rows, loader.named_in(entries, table, gathered))
         loader.refuse_unreadable(self._database.connection, table)
         if table.has_hidden_key:
             loader.restore_hidden_keys(table, removed, gathered)
@@ -556,39 +626,47 @@ class Evaluation:
 
 
 def _left_out_notice(database: EmbeddedDatabase, name: str) -> dict[str, str]:
+    """Returns the warning that a query of the catalogs does not show this broken entry."""
     message = f"{database.describe_broken(name)}, so the catalogs and dumps leave it out"
     return {"severity": "WARNING", "sqlstate": LEFT_OUT, "message": message}
 
 
 def as_changes(stored: IndexedTable, removed: list[loader.FetchedRow], added: list[loader.FetchedRow]) -> Deltas:
+    """Returns the removed and added rows of a table, and the entries that its indexes lose and gain, by the ids of all
+    these. An index entry that would be removed and added again is left out.
+    """
     table = stored.table
-    found = {table.id: TableDelta(table, [each.row for each in removed], [each.row for each in added])}
+    deltas = {table.id: TableDelta(table, [fetched.row for fetched in removed], [fetched.row for fetched in added])}
     if not stored.indexes:
-        return found
-    old, new = ([each.entries(table, stored.indexes) for each in group] for group in (removed, added))
+        return deltas
+    old, new = ([fetched.entries(table, stored.indexes) for fetched in group] for group in (removed, added))
     for at, index in enumerate(stored.indexes):
         deleted, inserted = (
-            [tuple(entry) for each in group if (entry := each[at]) is not None] for group in (old, new)
+            [tuple(entry) for of_row in group if (entry := of_row[at]) is not None] for group in (old, new)
         )
-        same = set(deleted) & set(inserted)
+        unchanged = set(deleted) & set(inserted)
         detail = indexes.detail_of(index)
         # A new value with the same hash must still be checked for conflicts.
         if detail.is_unique and not detail.is_lossless:
             old_values, new_values = (
                 {
-                    (tuple(entries[at] or ()), *[each.row[c] for c in detail.columns])
-                    for each, entries in zip(*side, strict=True)
+                    (tuple(entries[at] or ()), *[fetched.row[column] for column in detail.columns])
+                    for fetched, entries in zip(*side, strict=True)
                 }
                 for side in ((removed, old), (added, new))
             )
-            same -= {each[0] for each in new_values - old_values}  # code may write a row several times
-        gone, fresh = ([list(each) for each in group if each not in same] for group in (deleted, inserted))
-        found[index.id] = TableDelta(index, gone, fresh)
-    return found
+            # Each item is an entry with the values behind it. Code may write a row several times.
+            unchanged -= {item[0] for item in new_values - old_values}
+        gone, fresh = ([list(entry) for entry in group if entry not in unchanged] for group in (deleted, inserted))
+        deltas[index.id] = TableDelta(index, gone, fresh)
+    return deltas
 
 
 def encoded_steps(context: ReadContext, changed: list[TableDelta]) -> list[msgspec.Raw]:
-    """The gateway decodes one step at a time, so that its event loop is never busy for long."""
+    """Returns the steps that write these changes. Raises TooLarge if they have too many bytes.
+
+    Each is encoded by itself, so that the gateway can decode one at a time, and its event loop is never busy for long.
+    """
     steps = [msgspec.msgpack.encode(step) for step in changes.steps(context, changed)]
     if sum(map(len, steps)) > MAX_CHANGED_BYTES:
         raise _too_many_changes()
@@ -612,10 +690,12 @@ def set_sequences_sql(sequences: list[TableDef], states: list[SequenceState]) ->
 
 
 def read_sequences(database: EmbeddedDatabase, sequences: list[TableDef]) -> list[SequenceState | None]:
-    """Returns the state of each sequence, or None if it is called and has been unused since its `set_sequences_sql`."""
+    """Returns the state of each sequence. None stands for one that is marked as called, and has given out no value
+    since its `set_sequences_sql`.
+    """
     state = "SELECT CASE WHEN is_called THEN txstore_last_value({0}) ELSE last_value END, is_called"
     state += " FROM pg_get_sequence_data({0})"
-    query = " UNION ALL ".join(state.format(quote_literal(each.sql_name)) for each in sequences)
+    query = " UNION ALL ".join(state.format(quote_literal(sequence.sql_name)) for sequence in sequences)
     return [
         SequenceState(int(last), is_called == "t") if last else None
         for last, is_called in database.connection.rows(query)

@@ -18,8 +18,11 @@ from txstore.protocol.requests import StatementContext
 
 
 class CheckExclusion(msgspec.Struct, array_like=True, tag="exclusion"):
-    """Raises ConstraintViolation if two of the rows that the `check` has found conflict. Returns False if the
-    constraint has changed, which means that the transaction has lost its locks."""
+    """A task that raises ConstraintViolation if two of the rows that the `check` has found conflict.
+
+    It returns True if none do, and False if the constraint has changed, which means that the transaction has lost its
+    locks.
+    """
 
     result_type: ClassVar[Any] = bool
 
@@ -36,9 +39,10 @@ class CheckExclusion(msgspec.Struct, array_like=True, tag="exclusion"):
         if current is None or current.version != table.version:
             return False
         database.load([current])
-        found = rows.unpack(table, self.check.found)
-        copy, data = loader.copy_in(table, found)
+        candidates = rows.unpack(table, self.check.read_rows)
+        copy, data = loader.copy_in(table, candidates)
         try:
+            # The rows are loaded with the index suspended. Building it again then compares them.
             fill = f"BEGIN; {loader.suspend_rules_sql([table])}; {copy}"
             database.connection.run(f"{fill}; REINDEX INDEX {index.sql_name}", [data])
         except ConstraintViolation as error:
@@ -46,6 +50,6 @@ class CheckExclusion(msgspec.Struct, array_like=True, tag="exclusion"):
             error.info.detail.pop("more", None)  # the user may lack the right to read these values
             raise
         finally:
-            database.roll_back({table.sql_name: len(found)})
+            database.roll_back({table.sql_name: len(candidates)})
             database.roll_back()
         return True

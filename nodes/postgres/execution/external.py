@@ -28,7 +28,7 @@ from nodes.sql.gather.reads import ReadPlan
 from nodes.sql.gather.rows import Row
 from nodes.sql.plan import IndexedTable
 
-# of changed rows
+# These limit a batch of changed rows.
 BATCH_ROWS = 5_000
 BATCH_BYTES = 4 << 20
 SMALL_FILES = 8  # a table with more files gets only its B-trees, because other indexes take long to build
@@ -37,7 +37,11 @@ _SIZES = "SELECT t.ctid, octet_length(ROW(t.*)::text) FROM {} AS t"
 
 
 class EvaluateExternal(msgspec.Struct, array_like=True, tag="external"):
-    """`files` has the names of each table's further rows. The changes are written to `directory`."""
+    """A task that works like `EvaluateGathered`, with more rows than its `work` can carry.
+
+    `files` has the names of the temporary files with each table's further rows. The changes are written to files in
+    `directory`.
+    """
 
     result_type: ClassVar[Any] = GatherResult
     work: EvaluateGathered
@@ -62,6 +66,8 @@ class ChosenRows(msgspec.Struct, array_like=True):
 
 
 class ExternalEvaluation(Evaluation):
+    """One run of a statement whose rows are in temporary files, and whose changes go to such files."""
+
     chunk_rows = 8  # libpq holds this many rows of the result, however wide they are
 
     def __init__(self, database: EmbeddedDatabase, task: EvaluateExternal) -> None:
@@ -69,42 +75,51 @@ class ExternalEvaluation(Evaluation):
         self._task = task
         self._connection = database.connection
         self._batch_count = self._changed_rows = 0
-        self._insertions: list[str] = []
+        self._insertions: list[str] = []  # the files with new keys, which follow all others
 
     def _batches(self, at: int) -> Iterator[list[Row]]:
-        """Dependent rows come in memory, and take the place of their copies in the files."""
+        """Yields the rows of one table: first those in memory, and then those of each file. The dependent rows come in
+        memory, and take the place of their copies in the files.
+        """
         yield from super()._batches(at)
         table = self._plan.tables[at].table
-        known = {rows.key_of(table, row) for row in self._rows[at]}
+        keys_in_memory = {rows.key_of(table, row) for row in self._rows[at]}
         for name in self._task.files[at]:
             batch = rows.unpack(table, msgspec.msgpack.decode(space.read(name)))
-            if batch := [row for row in batch if rows.key_of(table, row) not in known] if known else batch:
+            if keys_in_memory:
+                batch = [row for row in batch if rows.key_of(table, row) not in keys_in_memory]
+            if batch:
                 yield batch
 
     def _try_to_fill(self, suspends: bool) -> list[Result]:
-        """Always suspends the rules, because building an index afterwards is faster. A table that the transaction has
-        truncated needs no WAL, and the rollback deletes its files."""
+        """Fills the tables from the files, and opens the cursors that will show their old rows.
+
+        It always suspends the rules, because building an index afterwards is faster. It truncates the tables first,
+        because then they need no WAL, and the rollback deletes their files.
+        """
         plan = self._plan
-        tables = [each.table for each in self._plan.tables]
+        tables = [stored.table for stored in self._plan.tables]
         script = [self._begin_sql(), "SET LOCAL synchronize_seqscans = off", "CALL txstore_mute(NULL, false)"]
-        script += [loader.as_table(each, f"TRUNCATE {each.sql_name} CASCADE") for each in tables]
+        script += [loader.as_table(table, f"TRUNCATE {table.sql_name} CASCADE") for table in tables]
         script.append(loader.suspend_rules_sql(tables))
-        skipped = ["'{}'"]
+        skipped_indexes = ["'{}'"]
         for at, table in enumerate(tables):
             name = quote_literal(table.sql_name)
             loaded = plan.projections.get(at, table.visible)
             numbers = [number for number, column in enumerate(table.visible, 1) if column in loaded]
+            # A table that is only read may lack the columns that the statement does not use, and their indexes.
             if at not in plan.written:
                 script.append(f"CALL txstore_allow_nulls({name}, ARRAY{numbers}::int2[])")
                 is_small = len(self._task.files[at]) <= SMALL_FILES
-                skipped.append(f"txstore_other_indexes({name}, ARRAY{numbers}::int2[], {is_small})")
+                skipped_indexes.append(f"txstore_other_indexes({name}, ARRAY{numbers}::int2[], {is_small})")
             script += [loader.copy_in(table, [])[0], f"ANALYZE {table.sql_name}"]
-        script.append(self._resume_sql(" || ".join(skipped)))
-        for at, each in enumerate(self._written):
-            script.append(f"DECLARE {_SECRET}old_ctids{at} NO SCROLL CURSOR FOR SELECT ctid FROM {each.table.sql_name}")
+        script.append(self._resume_sql(" || ".join(skipped_indexes)))
+        for at, stored in enumerate(self._written):
             script.append(
-                f"DECLARE {_SECRET}old_rows{at} NO SCROLL CURSOR FOR {loader.select_all_sql(each.table, each.indexes)}"
+                f"DECLARE {_SECRET}old_ctids{at} NO SCROLL CURSOR FOR SELECT ctid FROM {stored.table.sql_name}"
             )
+            all_rows = loader.select_all_sql(stored.table, stored.indexes)
+            script.append(f"DECLARE {_SECRET}old_rows{at} NO SCROLL CURSOR FOR {all_rows}")
         for scan in plan.skip_locked_scans:
             query = f"SELECT ctid FROM {tables[scan.table].sql_name}"
             script.append(f"DECLARE {_SECRET}peeked{scan.table} NO SCROLL CURSOR FOR {query}")
@@ -118,13 +133,15 @@ class ExternalEvaluation(Evaluation):
         self._database.roll_back(dict.fromkeys(filled, self._added))  # this also clears their statistics
         self._database.roll_back()
 
-    def _find_conflicts(self, found: GatherResult, filled: dict[str, int]) -> None:
-        found.needed_tables = {each.table.id for each in self._written}
+    def _find_conflicts(self, outcome: GatherResult, filled: dict[str, int]) -> None:
+        """Asks for the whole written tables, instead of the rows that may conflict."""
+        outcome.needed_tables = {stored.table.id for stored in self._written}
 
     def _unlocked(self) -> list[Result]:
         return []
 
-    def _add_locked(self, found: GatherResult, free: list[Result]) -> None:
+    def _add_locked(self, outcome: GatherResult, free: list[Result]) -> None:
+        """Writes the rows that SKIP LOCKED has chosen to files. They are locked, so their `xmax` is not 0."""
         for scan in self._plan.skip_locked_scans:
             leave(self._database, self._plan.times)  # the client's search path may find another table
             table = self._plan.tables[scan.table].table
@@ -137,36 +154,43 @@ class ExternalEvaluation(Evaluation):
                 chosen = [row for row, ctid in zip(batch, ctids, strict=True) if ctid not in untouched]
                 for part in [chosen[at : at + BATCH_ROWS] for at in range(0, len(chosen), BATCH_ROWS)]:
                     read = self._locking_read(scan, [rows.key_of(table, row) for row in part])
-                    found.locked_files.append(f"{self._task.directory}/locked{len(found.locked_files)}")
-                    space.write(found.locked_files[-1], msgspec.msgpack.encode(ChosenRows(read, rows.pack(part))))
+                    outcome.locked_files.append(f"{self._task.directory}/locked{len(outcome.locked_files)}")
+                    space.write(outcome.locked_files[-1], msgspec.msgpack.encode(ChosenRows(read, rows.pack(part))))
 
-    def _add_changes(self, found: GatherResult, before: list[Result]) -> None:
+    def _add_changes(self, outcome: GatherResult, before: list[Result]) -> None:
         self._connection.run("SET LOCAL enable_seqscan = off; SET LOCAL cursor_tuple_fraction = 1")
-        with loader.refusing_virtual_errors([each.table for each in self._written]):
+        with loader.refusing_virtual_errors([written.table for written in self._written]):
             for number, stored in enumerate(self._written):
                 self._connection.run(f"CREATE TABLE {_SECRET}seen{number} (seen tid)")
                 for deltas in self._updated_and_deleted(number, stored):
-                    self._save(found, deltas)
+                    self._save(outcome, deltas)
                 for deltas in self._inserted(number, stored):
-                    self._save(found, deltas)
-        found.change_files += self._insertions
+                    self._save(outcome, deltas)
+        outcome.change_files += self._insertions
 
     def _updated_and_deleted(self, number: int, stored: IndexedTable) -> Iterator[Deltas]:
+        """Yields the changes to the old rows of the written table with this `number`, in batches. It notes where their
+        newest versions are in a table `seen`, for `_inserted`.
+        """
         connection = self._connection
         name = stored.table.sql_name
         for batch in self._batches(self._plan.written[number]):
-            old = [ctid for (ctid,) in connection.rows(f"FETCH {len(batch)} FROM {_SECRET}old_ctids{number}")]
-            new = connection.rows(f"CALL txstore_newest({quote_literal(name)}, '{' '.join(old)}')")[0][0].split()
-            connection.run(f"INSERT INTO {_SECRET}seen{number} SELECT unnest({_array(new)})")
-            sizes = dict(connection.rows(f"{_SIZES.format(name)} WHERE ctid = ANY({_array(new)})"))
-            for part in _slices([int(sizes.get(ctid, 0)) for ctid in new]):
-                if all(ctid in sizes for ctid in old[part]):
-                    connection.run(f"MOVE {len(old[part])} FROM {_SECRET}old_rows{number}")
+            old_ctids = [ctid for (ctid,) in connection.rows(f"FETCH {len(batch)} FROM {_SECRET}old_ctids{number}")]
+            new_ctids = connection.rows(f"CALL txstore_newest({quote_literal(name)}, '{' '.join(old_ctids)}')")[0][
+                0
+            ].split()
+            connection.run(f"INSERT INTO {_SECRET}seen{number} SELECT unnest({_array(new_ctids)})")
+            sizes = dict(connection.rows(f"{_SIZES.format(name)} WHERE ctid = ANY({_array(new_ctids)})"))
+            for part in _slices([int(sizes.get(ctid, 0)) for ctid in new_ctids]):
+                # A row that still exists at its old place has not changed.
+                if all(ctid in sizes for ctid in old_ctids[part]):
+                    connection.run(f"MOVE {len(old_ctids[part])} FROM {_SECRET}old_rows{number}")
                 else:
-                    (before,) = connection.run(f"FETCH {len(old[part])} FROM {_SECRET}old_rows{number}")
-                    yield self._compare_batch(stored, batch[part], before, new[part])
+                    (before,) = connection.run(f"FETCH {len(old_ctids[part])} FROM {_SECRET}old_rows{number}")
+                    yield self._compare_batch(stored, batch[part], before, new_ctids[part])
 
     def _inserted(self, number: int, stored: IndexedTable) -> Iterator[Deltas]:
+        """Yields the rows that are no version of an old row, in batches."""
         unseen = f"NOT EXISTS (SELECT FROM {_SECRET}seen{number} AS s WHERE s.seen = t.ctid)"
         query = f"{_SIZES.format(stored.table.sql_name)} WHERE {unseen}"
         nothing = self._select(stored, [])
@@ -182,23 +206,33 @@ class ExternalEvaluation(Evaluation):
         return self._connection.run(query)[0]
 
     def _compare_batch(self, stored: IndexedTable, gathered: list[Row], before: Result, ctids: list[str]) -> Deltas:
+        """Compares the rows `before` with those that are at these `ctids` after the statement."""
         self._batch_count += 1
         key_prefix = self._work.seed + self._batch_count.to_bytes(4, "big")
         return self._compare(stored, gathered, before, self._select(stored, ctids), key_prefix)
 
-    def _save(self, found: GatherResult, deltas: Deltas) -> None:
+    def _save(self, outcome: GatherResult, deltas: Deltas) -> None:
+        """Writes the steps and the checks of one batch to files, and adds its dependent reads to the result. After many
+        changes, it asks for the whole tables instead.
+        """
         context = self._work.context
         plan = self._plan
-        complete = {each.id: TableDelta(each) for stored in self._written for each in (stored.table, *stored.indexes)}
+        complete = {
+            entry.id: TableDelta(entry) for stored in self._written for entry in (stored.table, *stored.indexes)
+        }
         complete |= deltas
-        self._changed_rows += max(max(len(each.removed), len(each.added)) for each in deltas.values())
-        found.dependent_reads += changes.dependent_reads(context, plan, complete)
+        self._changed_rows += max(max(len(delta.removed), len(delta.added)) for delta in deltas.values())
+        outcome.dependent_reads += changes.dependent_reads(context, plan, complete)
         if self._changed_rows > BATCH_ROWS:
-            found.needed_tables |= {each.table.id for each in found.dependent_reads}
-            found.dependent_reads = []
-        first, last = (encoded_steps(context, list(each)) for each in zip(*map(_split, deltas.values()), strict=True))
+            outcome.needed_tables |= {read.table.id for read in outcome.dependent_reads}
+            outcome.dependent_reads = []
+        first, last = (encoded_steps(context, list(half)) for half in zip(*map(_split, deltas.values()), strict=True))
         for names, part, kind in (
-            (found.change_files, GatherResult(steps=first, checks=changes.checks(context, plan, complete)), "changed"),
+            (
+                outcome.change_files,
+                GatherResult(steps=first, checks=changes.checks(context, plan, complete)),
+                "changed",
+            ),
             (self._insertions, GatherResult(steps=last), "inserted"),
         ):
             if part.steps or part.checks:
@@ -207,7 +241,9 @@ class ExternalEvaluation(Evaluation):
 
 
 def _split(delta: TableDelta) -> tuple[TableDelta, TableDelta]:
-    """Separates the rows with new keys, which a later batch may still have to delete."""
+    """Returns two parts of a delta: its deletions and updates, and its rows with new keys. The second part must wait,
+    because a later batch may still have to delete these keys.
+    """
     table = delta.table
     first = TableDelta(delta.table, delta.removed)
     last = TableDelta(delta.table)

@@ -2,7 +2,7 @@
 
 No rule judges them, and no code of users runs: the backup has their generated columns, and their keys in each index
 that calls a routine. PostgreSQL computes only the keys of other expressions, and what a backup of 0.4.0 lacks. Code
-that runs for the latter can use no table (sandbox.py).
+that runs for the latter can use no table (client/sandbox.py).
 """
 
 from __future__ import annotations
@@ -28,7 +28,10 @@ from txstore.protocol.versions import SavedRows
 
 
 class RestoreRows(msgspec.Struct, array_like=True, tag="restore"):
-    """The parameter of the statement has encoded `SavedRows`. `seed` makes hidden keys."""
+    """A task that returns the steps which write rows of a backup to their table and its indexes.
+
+    The parameter of the statement has the encoded `SavedRows`. `seed` makes hidden keys.
+    """
 
     result_type: ClassVar[Any] = GatherResult
     context: ReadContext
@@ -47,6 +50,7 @@ class RestoreRows(msgspec.Struct, array_like=True, tag="restore"):
         saved = msgspec.msgpack.decode(self.gathered.values[0], type=SavedRows)
         names = _positions(table, saved.columns)
         rows = self._parse(table, list(names), saved)
+        # PostgreSQL is needed only if the backup lacks a column, or lacks keys that must be computed.
         unsaved = [index for index in stored.indexes if index.local_name not in saved.index_keys]
         if len(names) < len(table.visible) or any(map(_is_computed, unsaved)):
             completed = _compute(database, current, names, rows, unsaved)
@@ -63,6 +67,9 @@ class RestoreRows(msgspec.Struct, array_like=True, tag="restore"):
         return GatherResult(row_count=len(rows), steps=encoded_steps(self.context, deltas))
 
     def _parse(self, table: TableDef, positions: list[int], saved: SavedRows) -> list[Row]:
+        """Returns the saved rows with all columns of the table. Their values go to these `positions`, and the others
+        stay None.
+        """
         parsers = [versions.parser(table.columns[at].type) for at in positions]
         rows = []
         for number, texts in enumerate(saved.rows):
@@ -76,6 +83,7 @@ class RestoreRows(msgspec.Struct, array_like=True, tag="restore"):
 
 
 def _positions(table: TableDef, columns: list[str]) -> dict[int, str]:
+    """Maps the positions of these columns in the table to their names. Raises BadRequest if one does not exist."""
     by_name = {table.columns[at].name: at for at in table.visible}
     if missing := set(columns) - by_name.keys():
         raise BadRequest(f'column "{min(missing)}" of relation "{table.local_name}" does not exist', sqlstate="42703")
@@ -83,11 +91,13 @@ def _positions(table: TableDef, columns: list[str]) -> dict[int, str]:
 
 
 def _is_computed(index: TableDef) -> bool:
+    """Returns whether an index has a condition or an expression, which only PostgreSQL can compute."""
     detail = indexes.detail_of(index)
     return bool(detail.condition) or any(key.column < 0 for key in detail.keys)
 
 
 def _with_plain_keys(rows: list[Row], index_defs: list[TableDef]) -> list[loader.FetchedRow]:
+    """Returns the rows with their keys in indexes that are over plain columns."""
     key_columns = [[key.column for key in indexes.detail_of(index).keys] for index in index_defs]
     return [loader.FetchedRow(row, [[row[at] for at in columns] for columns in key_columns], b"") for row in rows]
 

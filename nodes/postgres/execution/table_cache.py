@@ -38,7 +38,11 @@ _decode_rows = msgspec.msgpack.Decoder(list[ShardRows]).decode
 
 
 class CopyState(NamedTuple):
-    """Holds a row of `txstore_cached`. `ts` is 0 until the copy is complete."""
+    """Says how far the copy of a table has come, as a row of `txstore_cached`.
+
+    `id` and `version` are the table's. The copy equals the table from `changed_ts` to `ts`, and `ts` is 0 until the
+    copy is complete. `pages` counts the pages with which it was filled.
+    """
 
     id: int = 0
     version: int = 0
@@ -48,22 +52,24 @@ class CopyState(NamedTuple):
 
 
 class LockedCache:
-    """Gives access to the copies until `unlock`."""
+    """Gives access to the copies until `unlock` is called. The constructor evicts those whose tables have changed."""
 
     def __init__(self, database: EmbeddedDatabase, lock: IO[str]) -> None:
         self.database = database
         self.connection = database.connection
         self.unlock = lock.close
         self.connection.send("DELETE FROM txstore_cached WHERE NOT EXISTS (SELECT FROM pg_class WHERE oid = relation)")
-        found = self.connection.rows(f"SELECT relation, {', '.join(CopyState._fields)} FROM txstore_cached")
-        self._states = {name: CopyState(*map(int, numbers)) for name, *numbers in found}
+        state_rows = self.connection.rows(f"SELECT relation, {', '.join(CopyState._fields)} FROM txstore_cached")
+        self._states = {name: CopyState(*map(int, numbers)) for name, *numbers in state_rows}
         self.evict(lambda state: not self.is_current(state.id, state.version))
 
     def is_current(self, id: int, version: int) -> bool:
+        """Returns whether the catalog still has this version of the table."""
         return (entry := self.database.entries.by_id.get(id)) is not None and entry.version == version
 
     def state(self, table: TableDef) -> CopyState:
-        return next((each for each in self._states.values() if each[:2] == (table.id, table.version)), CopyState())
+        """Returns the state of the table's copy, which is all zeros if there is none."""
+        return next((state for state in self._states.values() if state[:2] == (table.id, table.version)), CopyState())
 
     def evict(self, is_evicted: Callable[[CopyState], bool]) -> None:
         for name, state in list(self._states.items()):
@@ -90,9 +96,11 @@ class LockedCache:
 
 @contextmanager
 def _locked(evaluator: Evaluator, namespace: str) -> Iterator[LockedCache]:
-    """Raises Unavailable if the database is gone."""
+    """Locks and yields the cache of the database with this namespace. Raises Unavailable if the database is gone."""
     databases = process.read_catalogs(evaluator, 0).databases
-    if (entry := next((each for each in databases if database_def(each).namespace == namespace), None)) is None:
+    if (
+        entry := next((candidate for candidate in databases if database_def(candidate).namespace == namespace), None)
+    ) is None:
         raise Unavailable("the database was dropped; nothing happened")
     with (space.root / (CACHE_DATABASE + suffix_of(database_def(entry)))).open("a") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
@@ -107,21 +115,23 @@ def _delete_by_key_sql(table: TableDef, deleted: list[Row]) -> str:
 
 
 def _delete_by_values_sql(table: TableDef, deleted: list[Row]) -> str:
-    """The copy lacks the hidden keys, so this scans it for as many equal rows. It fails unless it finds them all."""
+    """Returns the DELETE for rows of a table with hidden keys. The copy lacks these keys, so the statement scans it for
+    as many equal rows. It fails, by a division by zero, unless it finds them all.
+    """
     name = table.sql_name
     records = ", ".join([quote_literal(_record(table, row)) for row in deleted])
     wanted = f"SELECT r::{name}::text AS r, count(*) FROM unnest(ARRAY[{records}]) AS r GROUP BY 1"
-    found = (
+    ctids = (
         f"SELECT unnest((array_agg(t.ctid))[:w.count]) FROM {name} AS t JOIN ({wanted}) AS w ON w.r = ROW(t.*)::text"
     )
-    delete = f"DELETE FROM {name} WHERE ctid = ANY(ARRAY({found} GROUP BY w.r, w.count)) RETURNING 1"
+    delete = f"DELETE FROM {name} WHERE ctid = ANY(ARRAY({ctids} GROUP BY w.r, w.count)) RETURNING 1"
     return f"WITH gone AS ({delete}) SELECT 1 / (count(*) = {len(deleted)})::int FROM gone"
 
 
 def _record(table: TableDef, row: Row) -> str:
     """Returns the row as the text of a composite value."""
     texts = [None if row[at] is None else types.printer(table.columns[at].type)(row[at]) for at in table.visible]
-    return "(" + ",".join(["" if each is None else quote(each.replace("\\", "\\\\")) for each in texts]) + ")"
+    return "(" + ",".join(["" if text is None else quote(text.replace("\\", "\\\\")) for text in texts]) + ")"
 
 
 def _unnest(column: ColumnDef, values: list[Any]) -> str:
@@ -133,7 +143,10 @@ def _is_full() -> bool:
 
 
 class FillCopy(msgspec.Struct, array_like=True, tag="fill copy"):
-    """Adds the page with this `number` of the table's rows at `ts`. Raises a StoreError if the copy cannot be made."""
+    """A task that adds one page of a table's rows at `ts` to its copy. The page with the `number` 0 begins a new copy.
+
+    Raises a StoreError if the copy cannot be made.
+    """
 
     result_type: ClassVar[Any] = None
     table: TableDef
@@ -152,9 +165,9 @@ class FillCopy(msgspec.Struct, array_like=True, tag="fill copy"):
             if not cache.is_current(table.id, table.version) or (self.number and state not in (before, after)):
                 raise Unavailable("the table has changed, or PostgreSQL was restarted")
             if not self.number:
-                cache.evict(lambda each: each.id == table.id)
+                cache.evict(lambda copy: copy.id == table.id)
                 cache.database.load([cache.database.entries.by_id[table.id]])
-            if cache.state(table) != after:
+            if cache.state(table) != after:  # otherwise this task is being repeated
                 cache.write(table, after, [], added)
             if _is_full():
                 raise TooLarge("the copies exceed table_cache_bytes, or the disk is almost full")
@@ -164,14 +177,16 @@ class FillCopy(msgspec.Struct, array_like=True, tag="fill copy"):
 
 
 class CleanCache(msgspec.Struct, array_like=True, tag="clean cache"):
-    """Evicts all copies but those with these `ids`, and vacuums the ones that have changed much."""
+    """A task that evicts all copies but those of the tables with these `ids`, and vacuums the ones that have changed
+    much. It also drops the caches of databases that are gone.
+    """
 
     result_type: ClassVar[Any] = None
     ids: list[int]
 
     def run(self, evaluator: Evaluator) -> None:
         databases = map(database_def, process.read_catalogs(evaluator, 0).databases)
-        namespaces = {CACHE_DATABASE + suffix_of(each): each.namespace for each in databases}
+        namespaces = {CACHE_DATABASE + suffix_of(detail): detail.namespace for detail in databases}
         for lock in sorted(space.root.glob(f"{CACHE_DATABASE}*")):
             if lock.name in namespaces:
                 self._clean(evaluator, namespaces[lock.name])
@@ -180,8 +195,8 @@ class CleanCache(msgspec.Struct, array_like=True, tag="clean cache"):
 
     def _clean(self, evaluator: Evaluator, namespace: str) -> None:
         with _locked(evaluator, namespace) as cache:
-            cache.evict(lambda each: each.id not in self.ids)
-            cache.evict(lambda each: _is_full())
+            cache.evict(lambda state: state.id not in self.ids)
+            cache.evict(lambda state: _is_full())
             due = "FROM pg_class WHERE oid = relation AND changes > 50 + reltuples / 10"
             names = cache.connection.rows(f"UPDATE txstore_cached SET changes = 0 {due} RETURNING relation")
             cache.unlock()
@@ -195,10 +210,12 @@ def _vacuum(cache: LockedCache, name: str) -> None:
 
 
 class ReadCache(msgspec.Struct, array_like=True, tag="read cache"):
-    """Advances the copies of `tables` towards `ts`, and runs the SELECT `work` if all of them are right for `ts`.
+    """A task that advances the copies of `tables` towards `ts`, and runs the SELECT `work` if all of them are right for
+    `ts`.
 
-    `changes` has each shard's feeds of these tables, which begin at the timestamps `since`. Returns the timestamp that
-    each copy has reached, or 0 if it is lost, and the result if there is one."""
+    `changes` has each shard's change feeds of these tables, which begin at the timestamps `since`. It returns the
+    timestamp that each copy has reached, or 0 if the copy is lost, and the result if there is one.
+    """
 
     result_type: ClassVar[Any] = tuple[list[int], GatherResult | None]
     tables: list[TableDef]
@@ -208,27 +225,36 @@ class ReadCache(msgspec.Struct, array_like=True, tag="read cache"):
     work: EvaluateGathered | None
 
     def run(self, evaluator: Evaluator) -> tuple[list[int], GatherResult | None]:
-        feeds = [[each.rows[0] for each in shards] for shards in zip(*map(_decode_rows, self.changes), strict=True)]
+        by_table = zip(*map(_decode_rows, self.changes), strict=True)
+        feeds = [[response.rows[0] for response in shards] for shards in by_table]
         with _locked(evaluator, namespace_of(self.tables[0].name)) as cache:
-            states = [self._advance(cache, *each) for each in zip(self.tables, self.since, feeds, strict=True)]
-            found = None
-            if self.work is not None and all(each.changed_ts <= self.ts <= each.ts for each in states):
-                found = _CachedEvaluation(cache, self.work).run()
+            states = [
+                self._advance(cache, *arguments) for arguments in zip(self.tables, self.since, feeds, strict=True)
+            ]
+            result = None
+            if self.work is not None and all(state.changed_ts <= self.ts <= state.ts for state in states):
+                result = _CachedEvaluation(cache, self.work).run()
                 if evaluator.catalog_version != cache.database.entries.version:
-                    found = None  # another worker may have replaced a view or a type just before the statement
-            return [each.ts for each in states], found
+                    result = None  # another worker may have replaced a view or a type just before the statement
+            return [state.ts for state in states], result
 
     def _advance(self, cache: LockedCache, table: TableDef, since: int, feeds: list[list[Any]]) -> CopyState:
+        """Applies the changes to one table's copy, and returns its new state, which is all zeros if the copy is lost.
+
+        `feeds` has one item for each shard: a page of changes, and the commit timestamp of the next change or 0. A
+        change is [commit timestamp, key, row before, row after, bytes].
+        """
         state = cache.state(table)
+        # The changes are complete only up to where the first shard's page ends.
         until = min([next_ts - 1 if next_ts else self.ts for _, next_ts in feeds])
         if state.ts < since or until <= since < self.ts:  # copying again is faster than reading a large transaction
             return CopyState()
         if state.ts >= until:
             return state
-        changes = [each for page, _ in feeds for each in page if state.ts < each[0] <= until]
+        changes = [change for page, _ in feeds for change in page if state.ts < change[0] <= until]
         oldest = {tuple(key): before for _, key, before, _, _ in reversed(changes)}
         newest = {tuple(key): after for _, key, _, after, _ in changes}
-        state = state._replace(changed_ts=max([state.changed_ts, *(each[0] for each in changes)]), ts=until)
+        state = state._replace(changed_ts=max([state.changed_ts, *(change[0] for change in changes)]), ts=until)
         try:
             cache.write(table, state, list(filter(None, oldest.values())), list(filter(None, newest.values())))
         except (BadRequest, ConstraintViolation, NotSupported, TooLarge):  # a stored row may break a rule (loader.py)
@@ -237,6 +263,8 @@ class ReadCache(msgspec.Struct, array_like=True, tag="read cache"):
 
 
 class _CachedEvaluation(Evaluation):
+    """Evaluates a SELECT on the copies, instead of on rows that it loads."""
+
     def __init__(self, cache: LockedCache, work: EvaluateGathered) -> None:
         super().__init__(cache.database, work)
         cache.database.context = work.gathered.plan.context
@@ -244,13 +272,14 @@ class _CachedEvaluation(Evaluation):
         self._unlock = cache.unlock
 
     def _load(self, entries: list[TableDef]) -> None:
-        super()._load([each for each in entries if each.kind != FOREIGN_KEY])  # each copy advances by itself
+        super()._load([entry for entry in entries if entry.kind != FOREIGN_KEY])  # each copy advances by itself
 
     def _time_input_sql(self) -> str:
         return ""  # its transaction is read-only
 
     def _fill(self) -> list[Result]:
-        names = ", ".join([each.table.sql_name for each in self._plan.tables])
+        """Takes a snapshot of the copies, and then releases the cache's lock. The empty SELECT fixes the snapshot."""
+        names = ", ".join([stored.table.sql_name for stored in self._plan.tables])
         begin = f"BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY; LOCK {names} IN ACCESS SHARE MODE; SELECT"
         self._database.connection.run(f"{begin}; SET LOCAL lock_timeout = 0; {self._session_sql()}")
         self._unlock()

@@ -1,7 +1,18 @@
 """Has PostgreSQL analyse a text, and makes its plan from the typed trees that PostgreSQL prints.
 
-It refuses statements that depend on where and how PostgreSQL stores rows, because they are there only briefly.
-It reads the typed tree, which includes views and defaults. setup/ takes care of the functions about the server.
+Start at `_analyse`. A query gets one of three kinds of plan (docs/architecture/8-sql.md):
+
+- With *pushdown*, the shards run it themselves.
+- If it is *gathered*, the shards send the rows that it needs, and PostgreSQL runs it on these. PostgreSQL's generic
+  plan tells which rows. It may also get a *bound plan*, by which the gateway evaluates it without PostgreSQL.
+- If it may run a function or a trigger of a user, its runs find its rows (routines/code.py).
+
+A tree consists of dictionaries (nodes/sql/tree.py). `node[""]` is the type of a node, and the other keys are
+PostgreSQL's own field names.
+
+This module also refuses statements that depend on where and how PostgreSQL stores rows, because the rows are there only
+briefly. It finds these in the typed tree, which includes views and defaults. setup/ takes care of the functions about
+the server.
 """
 
 from __future__ import annotations
@@ -62,14 +73,16 @@ from txstore.protocol.lexer import tokenize
 from txstore.protocol.requests import DEFAULT_TIMES, FIRST_TYPE_ID, Column
 from txstore.protocol.versions import RESTORE_ROWS
 
-# a typed tree may have this size, and this much more for each character
+# A typed tree may have this size, and this much more for each character of the statement.
 TREE_BYTES = 8 << 20
 TREE_GROWTH = 500
 
 # The plan shows every condition at a plain scan, because the embedded database's indexes are not those of the shards.
 _SWITCHES = ("indexscan", "indexonlyscan", "bitmapscan", "tidscan", "mergejoin", "memoize", "incremental_sort")
 _PLAIN_PLAN = "".join(f"SET LOCAL enable_{name} = off; " for name in _SWITCHES)
+# This takes the statements that enter the context, further settings, and the kind of tree to print.
 _PRINTING = "BEGIN; {}; SET LOCAL client_min_messages = log; {}SET LOCAL debug_print_{} = on"
+# These fields may have the id of a collation, or of a part of an extension.
 _AUXILIARY_FIELDS = ("funcid", "opno", "consttype", "paramtype", "resulttype", "collOid")
 _ANALYZED_WRITE = "EXPLAIN ANALYZE of a write, because EXPLAIN changes nothing: leave out ANALYZE"
 _CALLS = ("FUNCEXPR", "AGGREF", "WINDOWFUNC", "COERCEVIAIO", "RELABELTYPE")  # a cast may be written as a call
@@ -79,7 +92,7 @@ _RAW_NODES = re.compile(
     r"\A(\(\{QUERY[^{]*\{(?:DO|CALL)STMT)\s.*?(?<!\\)[)}](\}\s:resultRelation\s|\s:funcexpr\s)", re.S
 )
 _EXPLAIN = "EXPLAIN (GENERIC_PLAN, COSTS OFF) "
-_WITH_DATES: tuple[str, ...] = ("DATE", "TIMESTAMP", "TSRANGE", "TSMULTIRANGE", "TSTZ")  # so begin the types' names
+_WITH_DATES: tuple[str, ...] = ("DATE", "TIMESTAMP", "TSRANGE", "TSMULTIRANGE", "TSTZ")  # prefixes of the types' names
 # Lists the columns of each index, and whether it may refuse a value for another reason than its length.
 _INDEXED = """SELECT txstore_indexed(i), NOT indimmediate OR indexprs IS NOT NULL OR indpred IS NOT NULL
     OR amname NOT IN ('btree', 'hash') AND txstore_index_validates(i)
@@ -87,8 +100,11 @@ FROM pg_index AS i JOIN pg_class AS c ON c.oid = indexrelid JOIN pg_am AS a ON a
 
 
 def analyse(database: EmbeddedDatabase, key: PlanKey, now_us: int = 0) -> Plan:
-    """Returns the plan for the embedded database's catalog. Raises PostgreSQL's error, or NotSupported. `now_us` is the
-    time that the literal 'now' stands for."""
+    """Returns the plan of a statement for the embedded database's catalog. Raises PostgreSQL's error, or NotSupported.
+
+    `key` has the text, the style of its parameters, whether it must run in pages, its time settings and its context.
+    `now_us` is the time that the literal 'now' stands for.
+    """
     sql, style, in_pages, database.times, database.context = key
     try:
         if style == text.SAVED_ROWS:
@@ -99,7 +115,10 @@ def analyse(database: EmbeddedDatabase, key: PlanKey, now_us: int = 0) -> Plan:
 
 
 def _analyse(database: EmbeddedDatabase, sql: str, style: int, in_pages: bool, now_us: int) -> Plan:
+    """Does the work of `analyse`, once the database has the statement's settings."""
     stmt = with_temp_schema(with_type_names(database.entries, text.read(sql, style)), database.context)
+    # DDL is planned when it runs. Only the query of a CREATE TABLE AS may have parameters, whose types the client
+    # needs.
     if stmt.kind == DDL and (creation := read_creation(stmt)).parameter_count:
         source = _analyse(database, creation.query, text.NUMBERED, False, now_us)
         return Plan(DDL, normalized(sql), source.parameters, type_ids=source.type_ids, is_reusable=False)
@@ -109,6 +128,8 @@ def _analyse(database: EmbeddedDatabase, sql: str, style: int, in_pages: bool, n
         constraints = _constraints(database, stmt) if stmt.kind == text.CONSTRAINTS else None
         is_reusable = constraints is None or stmt.name_list == ("",)  # only names depend on the catalog
         return Plan(stmt.kind, normalized(sql), constraints=constraints, is_reusable=is_reusable)
+
+    # Get the typed tree. If it shows times that depend on PostgreSQL's clock, edit the text and get it again.
     stmt = with_calls(database.connection, stmt)
     with client_error_positions(stmt):
         loaded = database.referenced(identifiers := text.identifiers_in(stmt.sql))
@@ -125,11 +146,14 @@ def _analyse(database: EmbeddedDatabase, sql: str, style: int, in_pages: bool, n
     plan.is_reusable = not literals
     if stmt.is_explained:
         _mark_explained(database, plan, sql, query)
+
     if plan.kind in (BLOCK, CALL) or _runs_code(database, query):
         return _plan_code(database, plan, stmt.sql, query)
     permission_checks.check(database, plan, query, loaded, lambda: _generic_plan(database, stmt.sql, loaded))
     if plan.denial is not None:
         return plan
+
+    # Try pushdown first. The statement is gathered if that fails, or if an index or pages may serve it better.
     table = None if _row_types(plan, loaded) else _plan_pushdown(database, plan, query)
     if (in_pages and _may_be_too_large(plan)) or _shows_stored_offsets(plan) or _is_styled(database, plan):
         plan.pushdown = None
@@ -137,7 +161,7 @@ def _analyse(database: EmbeddedDatabase, sql: str, style: int, in_pages: bool, n
         plan.pushdown = None  # a shard would check only the table
     if plan.pushdown is None or (in_pages and plan.kind == "select") or _may_use_index(database, plan, table, query):
         _plan_gathered(database, plan, stmt.sql, loaded, in_pages)
-        plan.entries += [(each.name, each.id, each.version) for each in auxiliary]
+        plan.entries += [(entry.name, entry.id, entry.version) for entry in auxiliary]
     if stmt.is_explained:
         if plan.changed and text.asks_to_analyze(sql):
             raise NotSupported(_ANALYZED_WRITE)
@@ -151,7 +175,9 @@ def _analyse(database: EmbeddedDatabase, sql: str, style: int, in_pages: bool, n
 
 
 def _describe_intact(database: EmbeddedDatabase, sql: str, identifiers: set[str]) -> tuple[Plan, Node]:
-    """A table with a broken index or trigger can still be read."""
+    """Works like `describe`, and refuses a statement that needs a broken entry (catalog/broken.py). A table with a
+    broken index or trigger can still be read, but not written.
+    """
     with naming_broken(database, identifiers):
         plan, query = describe(database, sql)
     for table in _targets(database, query) if database.broken else ():
@@ -160,7 +186,9 @@ def _describe_intact(database: EmbeddedDatabase, sql: str, identifiers: set[str]
 
 
 def _plan_restore(database: EmbeddedDatabase, sql: str) -> Plan:
-    """PostgreSQL must not plan it, because that could call the function of a default (restoring.py)."""
+    """Returns the plan that writes a backup's rows into a table (execution/restoring.py). PostgreSQL must not plan
+    that, because it could call the function of a default.
+    """
     entries = database.entries
     name = sql.removeprefix(RESTORE_ROWS)
     table = entries.table(entries.namespace + name)
@@ -174,6 +202,7 @@ def _plan_restore(database: EmbeddedDatabase, sql: str) -> Plan:
 
 
 def _mark_explained(database: EmbeddedDatabase, plan: Plan, sql: str, query: Node) -> None:
+    """Marks the plan as an EXPLAIN. Raises NotSupported if that would run a write, or reveal what a view hides."""
     plan.is_explained = True
     plan.explain_format = text.explain_format(sql)
     if plan.kind != "select" and text.asks_to_analyze(sql):
@@ -183,6 +212,9 @@ def _mark_explained(database: EmbeddedDatabase, plan: Plan, sql: str, query: Nod
 
 
 def _add_name_dependencies(entries: Catalog, plan: Plan, identifiers: set[str], query: Node) -> None:
+    """Records what could change the meaning of the statement's names: a new entry that would hide another, a new
+    overload of a function that it calls, or a change of its database.
+    """
     plan.absent = entries.absent_names(identifiers)
     if any(node[""] in _CALLS and node["location"] != "-1" for node in tree.walk(query)):
         plan.absent += (entries.next_overload_marker,)
@@ -204,17 +236,20 @@ def _runs_code(database: EmbeddedDatabase, query: Node) -> bool:
     }
     ids |= {str(int(id) - 1) for id in ids if int(id) >= FIRST_TYPE_ID}  # the element of an array
     written = closure(_targets(database, query), entries.cascades)
-    parts = [part for each in written for part in entries.parts(each)]
-    used = [*filter(None, map(database.entry_of, ids)), *[each for each in written if each.kind == TABLE], *parts]
-    return any(each.kind == TRIGGER for each in parts) or routines.needs_routine(entries, used)
+    parts = [part for entry in written for part in entries.parts(entry)]
+    used = [*filter(None, map(database.entry_of, ids)), *[entry for entry in written if entry.kind == TABLE], *parts]
+    return any(entry.kind == TRIGGER for entry in parts) or routines.needs_routine(entries, used)
 
 
 def _plan_code(database: EmbeddedDatabase, plan: Plan, sql: str, query: Node) -> Plan:
-    """Planning could already call a function, so even the statement's own scans come from its runs. Any new entry may
-    change what a body means."""
+    """Completes the plan of a statement that may run the code of users.
+
+    Planning could already call a function, so even the statement's own scans come from its runs. Any new entry may
+    change what a body means, so the plan holds only for this version of the catalog.
+    """
     if plan.kind == CALL and database.entry_of(query["utilityStmt"]["funcexpr"]["funcid"]) is None:
         raise NotSupported("CALL of one of the store's own procedures")
-    if any(each.type == "REFCURSOR" for each in plan.columns):
+    if any(column.type == "REFCURSOR" for column in plan.columns):
         raise NotSupported("a function that returns a cursor: return SETOF its rows")
     sql = adapted_block(sql) if plan.kind == BLOCK else sql
     targets = _targets(database, query)
@@ -226,10 +261,10 @@ def _plan_code(database: EmbeddedDatabase, plan: Plan, sql: str, query: Node) ->
         scope = Scope(database, targets[0], len(plan.parameters))
         gathered.own_scan = scan_by_keys(query, targets[0], gathered.written[0], scope)
     ids = {node[name] for node in tree.walk(query) for name in ("relid", "funcid") if name in node}
-    used = [*filter(None, map(database.entry_of, sorted(ids))), *[each.table for each in gathered.tables]]
-    used += [each for each, _ in gathered.sequences]
-    plan.entries = list(dict.fromkeys([(each.name, each.id, each.version) for each in used]))
-    plan.changed = [] if plan.is_explained else [each.name for each in targets]
+    used = [*filter(None, map(database.entry_of, sorted(ids))), *[stored.table for stored in gathered.tables]]
+    used += [sequence for sequence, _ in gathered.sequences]
+    plan.entries = list(dict.fromkeys([(entry.name, entry.id, entry.version) for entry in used]))
+    plan.changed = [] if plan.is_explained else [entry.name for entry in targets]
     plan.gathered = gathered
     plan.catalog = database.entries.version
     plan.outline = outline(plan)
@@ -238,7 +273,9 @@ def _plan_code(database: EmbeddedDatabase, plan: Plan, sql: str, query: Node) ->
 
 
 def _plan_lock(database: EmbeddedDatabase, sql: str) -> Plan:
-    """LOCK TABLE takes the same way as in code (locking.py)."""
+    """Plans LOCK TABLE as a query that calls our function for each table, just as it runs within code
+    (routines/locking.py).
+    """
     database.connection.describe(sql)  # this only checks the syntax
     without_comments = " ".join([token.text for token in tokenize(sql) if token.text not in "()"])
     ((calls,),) = database.connection.rows(f"SELECT txstore_without_lock({quote_literal(without_comments)})")
@@ -256,17 +293,22 @@ def _plan_lock(database: EmbeddedDatabase, sql: str) -> Plan:
 
 
 def _certain_draws(database: EmbeddedDatabase, query: Node) -> list[tuple[TableDef, int]]:
-    """An INSERT of one row needs no run to count its values. Other roles need one that checks their privileges."""
+    """Returns the sequences from which an INSERT of one row will draw, each with the number of values, or [] if only a
+    run can tell.
+
+    This serves only the administrator, because other roles need a run that checks their privileges.
+    """
     if query["commandType"] != INSERT or not database.is_admin:
         return []
     if query["jointree"]["fromlist"] or query["jointree"]["quals"]:
         return []
-    ids = certain_draws([each["expr"] for each in query["targetList"] or ()], database)
-    found = [(database.entry_of(id), ids.count(id)) for id in dict.fromkeys(ids)]
-    return [(without_ddl(each), count) for each, count in found if each and each.kind == SEQUENCE]
+    ids = certain_draws([target["expr"] for target in query["targetList"] or ()], database)
+    counted = [(database.entry_of(id), ids.count(id)) for id in dict.fromkeys(ids)]
+    return [(without_ddl(entry), count) for entry, count in counted if entry and entry.kind == SEQUENCE]
 
 
 def _targets(database: EmbeddedDatabase, query: Node) -> list[TableDef]:
+    """Returns the tables and views that the statement writes, also within a WITH."""
     ids = [node["rtable"][int(node["resultRelation"]) - 1]["relid"] for node in tree.walk(query) if _is_write(node)]
     return list(filter(None, map(database.entry_of, ids)))
 
@@ -275,14 +317,14 @@ def _auxiliary_entries(database: EmbeddedDatabase, query: Node) -> list[TableDef
     """Returns the extensions and collations that the statement itself uses, beside those of its tables."""
     ids = {node[field] for node in tree.walk(query) for field in _AUXILIARY_FIELDS if field in node}
     extensions = database.extensions_of(ids).values() if database.entries.implicit else ()
-    found = map(database.entry_of, sorted({*ids, *extensions}))
-    return [each for each in found if each and each.kind in (EXTENSION, COLLATION)]
+    entries = map(database.entry_of, sorted({*ids, *extensions}))
+    return [entry for entry in entries if entry and entry.kind in (EXTENSION, COLLATION)]
 
 
 def _row_types(plan: Plan, loaded: list[TableDef]) -> list[TableDef]:
     """Returns the tables and views whose row types the parameters or the columns have."""
-    ids = {*plan.type_ids.values(), *(each.type_id for each in plan.columns)}
-    return [each for each in loaded if each.kind in (TABLE, VIEW) and ids & {type_id(each), type_id(each) + 1}]
+    ids = {*plan.type_ids.values(), *(column.type_id for column in plan.columns)}
+    return [entry for entry in loaded if entry.kind in (TABLE, VIEW) and ids & {type_id(entry), type_id(entry) + 1}]
 
 
 def _may_be_too_large(plan: Plan) -> bool:
@@ -293,12 +335,16 @@ def _may_be_too_large(plan: Plan) -> bool:
 
 
 def _shows_stored_offsets(plan: Plan) -> bool:
-    """Arrays and ranges are stored as texts in UTC, so only PostgreSQL can show their times in another zone."""
-    return bool(plan.times.zone) and any(each.type.startswith(("TIMESTAMPTZ[", "TSTZ")) for each in plan.columns)
+    """Returns whether the result has arrays or ranges of times, and the session has its own zone. These are stored as
+    texts in UTC, so only PostgreSQL can show them in another zone.
+    """
+    return bool(plan.times.zone) and any(column.type.startswith(("TIMESTAMPTZ[", "TSTZ")) for column in plan.columns)
 
 
 def _is_styled(database: EmbeddedDatabase, plan: Plan) -> bool:
-    """Only PostgreSQL can show a result in another DateStyle or IntervalStyle."""
+    """Returns whether the result may have a value that the session's DateStyle or IntervalStyle changes. Only
+    PostgreSQL can show it in that style.
+    """
     styled = () if plan.times.shows_iso_dates else _WITH_DATES
     styled += ("INTERVAL",) if plan.times.interval_style else ()
     for column in plan.columns if styled else ():
@@ -310,7 +356,7 @@ def _is_styled(database: EmbeddedDatabase, plan: Plan) -> bool:
 
 def _shows_stored_texts(database: EmbeddedDatabase, plan: Plan, loaded: list[TableDef]) -> bool:
     """Returns whether the result is the same with and without PostgreSQL. A user's type may contain times."""
-    if plan.times.zone and not all(is_built_in(each.type) for each in plan.columns):
+    if plan.times.zone and not all(is_built_in(column.type) for column in plan.columns):
         return False
     return not (_row_types(plan, loaded) or _shows_stored_offsets(plan) or _is_styled(database, plan))
 
@@ -327,6 +373,11 @@ def client_error_positions(stmt: text.StatementText) -> Iterator[None]:
 
 
 def describe(database: EmbeddedDatabase, sql: str) -> tuple[Plan, Node]:
+    """Has PostgreSQL analyse a text whose entries are loaded. Returns a plan that has only its kind and its types, and
+    the typed tree after views are written out.
+
+    Raises PostgreSQL's error, TooLarge if the tree is too large, or NotSupported.
+    """
     connection = database.connection
     connection.send(_PRINTING.format(enter_sql(database, database.times), "", "rewritten"))
     try:
@@ -359,7 +410,9 @@ def _typed(database: EmbeddedDatabase, kind: str, described: Result) -> Plan:
 
 
 def _plan_pushdown(database: EmbeddedDatabase, plan: Plan, query: Node) -> TableDef | None:
-    """Sets `plan.pushdown` if the shards can run the statement, and returns its table."""
+    """Sets `plan.pushdown` if the shards can run the statement. Returns its first table, or None if it has none that
+    they could use.
+    """
     first = (query["rtable"] or [{}])[0]
     table = database.entry_of(first["relid"]) if first.get("rtekind") == RELATION else None
     changes = plan.kind != "select" or bool(query["rowMarks"])
@@ -379,12 +432,14 @@ def _plan_pushdown(database: EmbeddedDatabase, plan: Plan, query: Node) -> Table
 
 
 def _index_may_refuse(database: EmbeddedDatabase, plan: Plan, table: TableDef, query: Node) -> bool:
-    """The shards keep nothing for INCLUDE or for an index such as GIN, but PostgreSQL may refuse their values."""
+    """Returns whether an index of the table may refuse a value that the statement writes. The shards keep nothing for
+    INCLUDE or for an index such as GIN, so only PostgreSQL would notice.
+    """
     parts = database.entries.parts(table)
-    has_only_key = all(each.short_name == table.key_name and "INCLUDE" not in each.script for each in parts)
+    has_only_key = all(part.short_name == table.key_name and "INCLUDE" not in part.script for part in parts)
     if plan.kind not in ("insert", "update") or (has_only_key and not database.entries.staged(table)):
         return False
-    numbers = [int(each["resno"]) for each in query["targetList"] or ()]
+    numbers = [int(target["resno"]) for target in query["targetList"] or ()]
     changed = f"ARRAY{numbers}::int2[]" if plan.kind == "update" else "NULL"
     query_sql = f"SELECT txstore_may_refuse({quote_literal(table.sql_name)}, {changed})"
     try:
@@ -394,6 +449,7 @@ def _index_may_refuse(database: EmbeddedDatabase, plan: Plan, table: TableDef, q
 
 
 def _may_use_index(database: EmbeddedDatabase, plan: Plan, table: TableDef | None, query: Node) -> bool:
+    """Returns whether gathering through an index may beat a pushdown that does not search by the whole key."""
     if query["hasAggs"] == "true" and not query["jointree"]["quals"] and not query["groupClause"]:
         return True  # for min and max
     pushdown = plan.pushdown
@@ -408,21 +464,25 @@ def _may_use_index(database: EmbeddedDatabase, plan: Plan, table: TableDef | Non
 
 
 def _generic_plan(database: EmbeddedDatabase, sql: str, loaded: list[TableDef]) -> Node:
-    """If the target of ON CONFLICT has parameters, only their values tell which index it means. That does not change
-    which rows are gathered, so a made-up index serves for the plan."""
+    """Returns the tree of PostgreSQL's generic plan, which holds for all values of the parameters.
+
+    If the target of ON CONFLICT has parameters, only their values tell which index it means. That does not change which
+    rows are gathered, so a made-up index serves for the plan.
+    """
     try:
         return _explain(database, sql)
     except BadRequest as error:
         if any(map(database.needs_loading, loaded)):  # PostgreSQL may look up a computed name to estimate a condition
             database.load(loaded)
             return _generic_plan(database, sql, loaded)
-        if error.info.sqlstate != "42P10" or (other := text.with_conflict_target(sql, "((0))")) == sql:
+        if error.info.sqlstate != "42P10" or (retargeted := text.with_conflict_target(sql, "((0))")) == sql:
             raise
-    indexes = [f"CREATE UNIQUE INDEX ON {each.sql_name} ((0)); " for each in loaded if each.kind == TABLE]
-    return _explain(database, other, "".join(indexes))
+    indexes = [f"CREATE UNIQUE INDEX ON {entry.sql_name} ((0)); " for entry in loaded if entry.kind == TABLE]
+    return _explain(database, retargeted, "".join(indexes))
 
 
 def _explain(database: EmbeddedDatabase, sql: str, ddl: str = "") -> Node:
+    """Has PostgreSQL plan the text after running `ddl`, rolls back, and returns the plan's tree."""
     connection = database.connection
     connection.send(_PRINTING.format(ddl + enter_sql(database, database.times), _PLAIN_PLAN, "plan"))
     try:
@@ -434,6 +494,9 @@ def _explain(database: EmbeddedDatabase, sql: str, ddl: str = "") -> Node:
 
 
 def _plan_gathered(database: EmbeddedDatabase, plan: Plan, sql: str, loaded: list[TableDef], in_pages: bool) -> None:
+    """Sets `plan.gathered`, and the entries that it relies on. A plan with pushdown stays as it is, unless gathering
+    uses an index or the statement runs `in_pages`.
+    """
     statement = _generic_plan(database, sql, loaded)
     gather_plan = GatherPlan(sql, plan.parameters, times=plan.times, context=database.context)
     planner = GatherPlanner(gather_plan, database.entries, database.entry_of, database)
@@ -447,8 +510,8 @@ def _plan_gathered(database: EmbeddedDatabase, plan: Plan, sql: str, loaded: lis
     relations = [database.entry_of(str(id)) for id in tree.numbers(statement["relationOids"])]
     used = [
         *filter(None, relations),
-        *(each.table for each in gathered.tables),
-        *(each for each, _ in gathered.sequences),
+        *(stored.table for stored in gathered.tables),
+        *(sequence for sequence, _ in gathered.sequences),
     ]
     used += (
         [entry for entry in loaded if entry.kind in (TYPE, DOMAIN, SEARCH_CONFIGURATION)]
@@ -457,13 +520,13 @@ def _plan_gathered(database: EmbeddedDatabase, plan: Plan, sql: str, loaded: lis
     )
     used += _row_types(plan, loaded)
     plan.gathered = gathered
-    plan.entries = list({each.name: (each.name, each.id, each.version) for each in used}.values())
+    plan.entries = list({entry.name: (entry.name, entry.id, entry.version) for entry in used}.values())
     plan.changed = [*planner.locked, *(gathered.tables[at].table.name for at in gathered.written)]
     plan.changed += [entry.name for entry, count in gathered.sequences if count]
     if planner.reads_catalogs or database.reads_catalogs(text.identifiers_in(sql), loaded):
         plan.catalog = database.entries.version
         # The embedded database for tools has keywords in its views, which would show its own session and clock.
-        has_keywords = any(mentions_keywords(each.script) for each in used if each.kind == VIEW)
+        has_keywords = any(mentions_keywords(entry.script) for entry in used if entry.kind == VIEW)
         gathered.reads_catalogs = not gathered.tables and not plan.changed and not has_keywords
 
 
@@ -473,8 +536,8 @@ def _bind_in_advance(
     """Sets `gathered.bound_plan`, or else may raise Untranslatable. `table` is the first one of the query."""
     planner = BoundPlanner(query, gathered, database.entry_of, database)
     entries = database.entries
-    refuse_other_sessions([each.table for each in gathered.tables], database.context)
-    if any(each.table.detail == MaterializedViewDef(False) for each in gathered.tables):
+    refuse_other_sessions([stored.table for stored in gathered.tables], database.context)
+    if any(stored.table.detail == MaterializedViewDef(False) for stored in gathered.tables):
         return
     if plan.kind == "select":
         gathered.bound_plan = planner.plan_select()
@@ -484,13 +547,16 @@ def _bind_in_advance(
         return
     indexed = IndexedColumns(set(table.primary_key), set())
     for number, is_opaque in database.connection.rows(_INDEXED.format(query["rtable"][0]["relid"])):
-        (indexed.opaque if is_opaque == "t" else indexed.sized).add(table.visible[int(number) - 1])
+        columns = indexed.opaque if is_opaque == "t" else indexed.sized
+        columns.add(table.visible[int(number) - 1])
     if plan.kind == "update" and plan.pushdown is None:
         with suppress(Untranslatable):
             gathered.bound_plan = planner.plan_update(indexed)
     if plan.kind != "insert":
         gathered.bound_plan = gathered.bound_plan or planner.plan_change(indexed, plan.kind == "delete")
-    elif all(each.kind != DOMAIN for each in entries.dependencies(table)):  # a domain also validates an omitted column
+    elif all(
+        entry.kind != DOMAIN for entry in entries.dependencies(table)
+    ):  # a domain also validates an omitted column
         gathered.bound_plan = planner.plan_insert(table, indexed)
 
 
@@ -501,27 +567,28 @@ def _constraints(database: EmbeddedDatabase, stmt: text.StatementText) -> tuple[
     defers = stmt.sql.lower().endswith("deferred")
     if stmt.name_list == ("",):
         return ("",), defers
-    checked = [each for each in entries.by_name.values() if any(check.name in identifiers for check in each.checks)]
-    checked_names = {each.short_name or each.name for each in checked if not each.job_id}
+    # A name may also be that of a CHECK, which has no entry. PostgreSQL needs its table to give the right error.
+    checked = [entry for entry in entries.by_name.values() if any(check.name in identifiers for check in entry.checks)]
+    checked_names = {entry.short_name or entry.name for entry in checked if not entry.job_id}
     database.load(database.referenced(identifiers | checked_names))
     database.connection.send(f"BEGIN; {enter_sql(database, database.times)}")
     try:
         database.connection.run(stmt.sql)
     finally:
         database.roll_back({})
-    found = [
-        (entries.by_name[each.depends_on[0]], each)
-        for each in entries.mentioned(identifiers)
-        if isinstance(each.detail, IndexDef | ForeignKeyDef) or each.kind == TRIGGER
+    constraints = [
+        (entries.by_name[entry.depends_on[0]], entry)
+        for entry in entries.mentioned(identifiers)
+        if isinstance(entry.detail, IndexDef | ForeignKeyDef) or entry.kind == TRIGGER
     ]
     by_name: dict[str, list[str]] = {}
-    for table, each in found:
+    for table, constraint in constraints:
         schema = table.local_name.removesuffix(table.short_name) or "public."
-        by_name.setdefault(schema + each.short_name, []).append(each.name)
+        by_name.setdefault(schema + constraint.short_name, []).append(constraint.name)
     names = []
     for name in stmt.name_list or ():
         candidates = [name, *[f"{schema}.{name}" for schema in entries.search_path]]
-        names += next((by_name[each] for each in candidates if each in by_name), [])
+        names += next((by_name[candidate] for candidate in candidates if candidate in by_name), [])
     return tuple(names), defers
 
 
@@ -529,16 +596,19 @@ def _constraints(database: EmbeddedDatabase, stmt: text.StatementText) -> tuple[
 
 _SYSTEM_COLUMNS = {"-1": "ctid", "-2": "xmin", "-3": "cmin", "-4": "xmax", "-5": "cmax", "-6": "tableoid"}
 _SIZES = re.compile("pg_(relation|total_relation|table|indexes|database|tablespace)_size")
-# ids of types; the second is tid[]
+# These are ids of types. The first two are those of tid and tid[].
 _TIDS = ("27", "1010")
 _REGCLASS = "2205"
 _RECORD = "2249"
 _TYPE_FIELDS = ("vartype", "consttype", "paramtype", "resulttype", "funcresulttype", "aggtype", "wintype")
+# These nodes only compare a tid or pass it on.
 _COMPARING = ("OPEXPR", "SCALARARRAYOPEXPR", "TARGETENTRY", "WINDOWFUNC", "RANGETBLENTRY")
 
 
 def refuse_physical(database: EmbeddedDatabase, query: Node) -> None:
-    """Raises NotSupported."""
+    """Raises NotSupported if the answer would depend on how the embedded database stores the rows, as with system
+    columns, the sizes of relations, or a repeatable TABLESAMPLE.
+    """
     nodes = list(tree.walk(query))
     for node in nodes:
         if node[""] == "TABLESAMPLECLAUSE" and node["repeatable"]:
@@ -546,17 +616,19 @@ def refuse_physical(database: EmbeddedDatabase, query: Node) -> None:
         if node[""] == "CURRENTOFEXPR":
             raise NotSupported("WHERE CURRENT OF: name the row by its primary key")
         is_size = node[""] == "FUNCEXPR" and _SIZES.fullmatch(database.function(node["funcid"]))
-        if is_size and all(each[""] != "VAR" for each in tree.walk(node["args"])):  # listings show NULL
+        if is_size and all(argument[""] != "VAR" for argument in tree.walk(node["args"])):  # listings show NULL
             raise NotSupported(f"the function {database.function(node['funcid'])}: the admin shows the store's sizes")
     columns = [node for node in nodes if _system_column(node)]
     if columns and any(node.get("relkind") in ("r", "m") and int(node["relid"]) >= FIRST_USER_ID for node in nodes):
-        allowed = {id(each) for each in _allowed_uses(database, query, nodes)}
-        for name in [_system_column(each) for each in columns if id(each) not in allowed]:
+        allowed = {id(column) for column in _allowed_uses(database, query, nodes)}
+        for name in [_system_column(column) for column in columns if id(column) not in allowed]:
             raise NotSupported(f"the system column {name}: use the primary key, or a column of your own")
 
 
 def refuse_physical_conversion(ddl: str) -> None:
-    """PostgreSQL prints no tree for the USING of a new type, but no other column of a table can have such a name."""
+    """Raises NotSupported for a system column in the USING of ALTER … TYPE. PostgreSQL prints no tree for that, so this
+    looks at the words: no other column of a table can have such a name.
+    """
     lexemes = [token.text.strip('"') for token in tokenize(ddl)]
     if lexemes[0] == "alter" and "using" in lexemes:
         for at in range(lexemes.index("using"), len(lexemes)):
@@ -565,24 +637,27 @@ def refuse_physical_conversion(ddl: str) -> None:
 
 
 def _system_column(node: Node) -> str:
+    """Returns the name of the system column that a node reads, or ""."""
     return _SYSTEM_COLUMNS.get(node["varattno"], "") if node[""] == "VAR" else ""
 
 
 def _allowed_uses(database: EmbeddedDatabase, query: Node, nodes: list[Node]) -> list[Node]:
     """Returns the uses whose answers are right: `tableoid::regclass`, the `xmax = 0` that tells which rows an upsert
     has inserted, and a `ctid` that an UPDATE or a DELETE only compares with another one."""
-    found = [node["arg"] for node in nodes if node[""] == "RELABELTYPE" and node["resulttype"] == _REGCLASS]
+    allowed = [node["arg"] for node in nodes if node[""] == "RELABELTYPE" and node["resulttype"] == _REGCLASS]
     for node in tree.walk(query["returningList"]) if query["commandType"] == INSERT else ():
+        # The last operand must be a constant whose bytes are all zero.
         if node[""] == "OPEXPR" and not any(node["args"][-1].get("datum", b"\1")):
-            found += [each for each in node["args"] if _system_column(each) == "xmax"]
+            allowed += [operand for operand in node["args"] if _system_column(operand) == "xmax"]
     if query["commandType"] in (UPDATE, DELETE) and not any(map(_converts_tid, nodes)):
         outputs = tree.walk([[node["targetList"], node["returningList"]] for node in nodes if _is_write(node)])
-        if all(_type(each) not in (*_TIDS, _RECORD) for each in outputs) and not _has_stored_tids(database, nodes):
-            found += [node for node in nodes if _system_column(node) == "ctid"]
-    return found
+        if all(_type(output) not in (*_TIDS, _RECORD) for output in outputs) and not _has_stored_tids(database, nodes):
+            allowed += [node for node in nodes if _system_column(node) == "ctid"]
+    return allowed
 
 
 def _has_stored_tids(database: EmbeddedDatabase, nodes: list[Node]) -> bool:
+    """Returns whether one of the statement's tables has a column of the type tid, which could keep a `ctid`."""
     tables = filter(None, [database.entry_of(node["relid"]) for node in nodes if node.get("relkind") in ("r", "m")])
     return any(table.columns[at].type in ("TID", "TID[]") for table in tables for at in table.visible)
 
@@ -595,9 +670,10 @@ def _converts_tid(node: Node) -> bool:
     """Returns whether the node makes a tid of something else, or something else of a tid."""
     if _type(node) in _TIDS:
         return node[""] not in ("VAR", "AGGREF", "WINDOWFUNC") and node.get("paramkind", "0") == "0"  # 0 is a client's
-    children = [each for value in node.values() for each in (value if type(value) is list else [value])]
-    return node[""] not in _COMPARING and any(type(each) is dict and _type(each) in _TIDS for each in children)
+    children = [child for value in node.values() for child in (value if type(value) is list else [value])]
+    return node[""] not in _COMPARING and any(type(child) is dict and _type(child) in _TIDS for child in children)
 
 
 def _type(node: Node) -> str:
+    """Returns the id of an expression's type, or "" if the node does not name one."""
     return next((node[field] for field in _TYPE_FIELDS if field in node), "")

@@ -26,7 +26,7 @@ from txstore.protocol.classifier import DDL, WRITE, outer_tokens
 from txstore.protocol.lexer import Token, name, tokenize
 from txstore.protocol.requests import DEFAULT_TIMES, StatementContext
 
-Edits = list[tuple[Token, str]]
+Edits = list[tuple[Token, str]]  # tokens, each with its replacement
 
 _TEMP = r"(?:(?:global |local )?temp(?:orary)? )"
 _KINDS = (
@@ -39,13 +39,18 @@ _CREATE = re.compile(rf"create (?:or replace )?(?P<temp>{_TEMP})?(?P<kind>{_KIND
 _REFRESH = re.compile(rf"refresh materialized view (?P<concurrently>concurrently )?{_NAME}")
 _INTO = re.compile(rf"into (?:(?P<temp>{_TEMP})(?!from |\. )|unlogged (?!from |\. ))?(?:table )?{_NAME}")
 _ON_COMMIT = {"drop": DROP, "delete rows": DELETE_ROWS, "preserve rows": ""}
+# These functions take the name of a relation as a string.
 _TAKE_NAMES = ("to_regclass", "nextval", "currval", "setval", "pg_get_serial_sequence")
 _HIDDEN = "table being filled"
 
 
 class Creation(NamedTuple):
-    """Describes a CREATE or a REFRESH of the object whose `name` is in `stmt`. The `edits` remove what PostgreSQL must
-    not see. It `fills` the object if that gets the rows of `query`, or of a materialized view's own one."""
+    """Describes a CREATE or a REFRESH statement. Any other statement has the `kind` "".
+
+    `kind` is that of the object, such as "table", or "refresh". `name` has the tokens of the object's name in `stmt`.
+    The `edits` remove what PostgreSQL must not see. `on_commit` is None without that clause, and "" for PRESERVE ROWS.
+    The statement `fills` the object if that gets the rows of `query`, or of a materialized view's own query.
+    """
 
     stmt: StatementText
     kind: str = ""
@@ -63,41 +68,53 @@ class Creation(NamedTuple):
 
     @property
     def parameter_count(self) -> int:
-        numbers = [each.text[1:] for each in tokenize(self.query) if each.text[0] == "$"]
-        return max([int(each) for each in numbers if each.isdecimal() and len(each) < 6], default=0)
+        """Returns the highest number of a parameter in `query`, or 0."""
+        numbers = [token.text[1:] for token in tokenize(self.query) if token.text[0] == "$"]
+        return max([int(number) for number in numbers if number.isdecimal() and len(number) < 6], default=0)
 
 
 def read_creation(stmt: StatementText) -> Creation:
+    """Finds out what a statement creates or refreshes, from its tokens. SELECT INTO becomes CREATE TABLE AS.
+
+    Raises NotSupported or BadRequest for the few forms that cannot be adapted.
+    """
     tokens = tokenize(stmt.sql)
     while tokens[-1].text == ";":
         tokens.pop()
-    words = [each.text for each in tokens]
+    words = [token.text for token in tokens]
     if stmt.kind == DDL and words[0] in ("select", "with", "("):  # the grammar has found that it is SELECT INTO
         return read_creation(_as_create_table(stmt, tokens[_into_at(words) :]))
     parts = _match(_CREATE, tokens) or _match(_REFRESH, tokens)
     if not parts or (parts.get("temp") and parts["kind"][0].text not in ("table", "view", "recursive", "sequence")):
         return Creation(stmt)
-    kind = " ".join([each.text for each in parts.get("kind", tokens[:1])])
-    edits = [_blank(each) for each in parts.get("temp", []) + parts.get("concurrently", [])]
-    found = Creation(stmt, kind, tuple(parts["name"]), (), "temp" in parts, is_concurrent="concurrently" in parts)
+    kind = " ".join([token.text for token in parts.get("kind", tokens[:1])])
+    edits = [_blank(token) for token in parts.get("temp", []) + parts.get("concurrently", [])]
+    creation = Creation(stmt, kind, tuple(parts["name"]), (), "temp" in parts, is_concurrent="concurrently" in parts)
     outer = [at for at in outer_tokens(words) if tokens[at].start > parts["name"][-1].start]
+    # This is the position of the query's first token, or 0 if there is no query.
     query_at = next((at + 1 for at in outer if words[at] == "as" and kind in ("table", "materialized view")), 0)
     for at in [at for at in outer if kind == "table" and words[at] == "on" and at < (query_at or len(words))]:
         for phrase, action in _ON_COMMIT.items():
             if words[at + 1 : (end := at + 2 + len(phrase.split()))] == ["commit", *phrase.split()]:
-                found = found._replace(on_commit=action)
+                creation = creation._replace(on_commit=action)
                 edits += map(_blank, tokens[at:end])
-    end = len(words) - (3 if words[-3:] == ["with", "no", "data"] else 2 if words[-2:] == ["with", "data"] else 0)
+    has_no_data = words[-3:] == ["with", "no", "data"]
+    end = len(words)  # of the query
+    if has_no_data:
+        end -= 3
+    elif words[-2:] == ["with", "data"]:
+        end -= 2
     if 0 < query_at < end or kind == "refresh":
         if words[query_at] == "execute":
             raise NotSupported("CREATE TABLE AS EXECUTE: write the query itself")
         query = stmt.sql[tokens[query_at].start : tokens[end - 1].end] if query_at else ""
-        found = found._replace(query=query, fills=len(words) - end != 3)
+        creation = creation._replace(query=query, fills=not has_no_data)
         edits.append((Token("", tokens[end - 1].end, tokens[-1].end), " WITH NO DATA"))
-    return found._replace(edits=tuple(edits))
+    return creation._replace(edits=tuple(edits))
 
 
 def _into_at(words: list[str]) -> int:
+    """Returns the position of the INTO of a SELECT INTO."""
     for at in outer_tokens(words):
         if words[at] == "into" and words[at - 1] not in ("as", "."):
             return at
@@ -105,21 +122,25 @@ def _into_at(words: list[str]) -> int:
 
 
 def _match(pattern: re.Pattern[str], tokens: list[Token]) -> dict[str, list[Token]]:
-    """Returns the tokens of each group that matches."""
-    head = "".join(['" ' if " " in each.text or '"' in each.text else f"{each.text} " for each in tokens[:20]])
-    found = pattern.match(head)
-    if found is None:
+    """Matches the pattern against the first tokens, and returns the tokens of each named group. Returns {} if it does
+    not match.
+    """
+    head = "".join(['" ' if " " in token.text or '"' in token.text else f"{token.text} " for token in tokens[:20]])
+    match = pattern.match(head)
+    if match is None:
         return {}
-    spans = {group: (head.count(" ", 0, found.start(group)), text) for group, text in found.groupdict().items() if text}
+    # Each token ends with one space, so the spaces before a group count its position.
+    spans = {group: (head.count(" ", 0, match.start(group)), text) for group, text in match.groupdict().items() if text}
     return {group: tokens[start : start + len(text.split())] for group, (start, text) in spans.items()}
 
 
 def _blank(token: Token) -> tuple[Token, str]:
+    """Returns the edit that overwrites a token with spaces, so that the positions of errors stay the same."""
     return token, " " * (token.end - token.start)
 
 
 def _as_create_table(stmt: StatementText, tokens: list[Token]) -> StatementText:
-    """`tokens` begin with the INTO of a SELECT."""
+    """Turns a SELECT INTO into a CREATE TABLE AS. `tokens` begin with its INTO."""
     parts = _match(_INTO, tokens)
     if not parts:
         raise BadRequest("syntax error after INTO", sqlstate="42601")
@@ -135,7 +156,7 @@ def _as_create_table(stmt: StatementText, tokens: list[Token]) -> StatementText:
 def with_temp_schema(stmt: StatementText, context: StatementContext) -> StatementText:
     """Replaces `pg_temp` with the session's schema. Raises NotSupported for that of another session."""
     tokens = tokenize(stmt.sql) if temporary.ALIAS in stmt.sql.lower() else []
-    words = [each.text for each in tokens]
+    words = [token.text for token in tokens]
     own = context.temp_schema
     edits = Edits()
     for at, word in enumerate(words):
@@ -150,7 +171,8 @@ def with_temp_schema(stmt: StatementText, context: StatementContext) -> Statemen
 
 
 def refuse_other_sessions(tables: Sequence[TableDef | PgObject], context: StatementContext) -> None:
-    if any(temporary.schema_of(each.name) not in ("", context.temp_schema) for each in tables):
+    """Raises NotSupported if one of the tables is a temporary one of another session."""
+    if any(temporary.schema_of(table.name) not in ("", context.temp_schema) for table in tables):
         raise _of_other_session()
 
 
@@ -159,23 +181,31 @@ def _of_other_session() -> NotSupported:
 
 
 def placed(database: EmbeddedDatabase, creation: Creation) -> tuple[StatementText, bool]:
-    """Returns the statement for PostgreSQL, and whether it needs the temporary schema. That comes first on the search
-    path, so a new object that is not temporary gets the name of the next schema."""
-    own = database.context.temp_schema
+    """Returns the statement for PostgreSQL, with the new object's schema written out, and whether that is the temporary
+    schema.
+
+    The temporary schema comes first on the search path, so a new object that is not temporary gets the name of the next
+    schema. Raises BadRequest or NotSupported if the object cannot be created there.
+    """
+    temp_schema = database.context.temp_schema
     edits = list(creation.edits)
     schema = name(creation.name[-3].text) if len(creation.name) > 1 else ""
-    if not own and (creation.is_temporary or schema == temporary.ALIAS):
+    if not temp_schema and (creation.is_temporary or schema == temporary.ALIAS):
         raise NotSupported("temporary objects outside a session of PostgreSQL's protocol, or in a DO block")
-    if creation.is_temporary and schema not in ("", own):
+    if creation.is_temporary and schema not in ("", temp_schema):
         raise BadRequest("cannot create temporary relation in non-temporary schema", sqlstate="42P16")
-    if own and creation.kind not in ("", "refresh") and not schema:
-        schema = own if creation.is_temporary or _is_view_of_temporary(database, creation) else _first_schema(database)
+    if temp_schema and creation.kind not in ("", "refresh") and not schema:
+        schema = (
+            temp_schema
+            if creation.is_temporary or _is_view_of_temporary(database, creation)
+            else _first_schema(database)
+        )
         edits.append((Token("", creation.name[0].start, creation.name[0].start), f" {quote(schema)}."))
-    words = [each.text for each in tokenize(creation.stmt.sql) if each.text != ";"] if own else []
+    words = [token.text for token in tokenize(creation.stmt.sql) if token.text != ";"] if temp_schema else []
     if words[:2] == ["create", "extension"] and "schema" not in words:
         end = tokenize(creation.stmt.sql)[len(words) - 1].end
         edits.append((Token("", end, end), f" SCHEMA {quote(_first_schema(database))}"))
-    is_temporary = schema == own != ""
+    is_temporary = schema == temp_schema != ""
     current = database.entries.database
     if is_temporary and not database.roles.holds(database.context.role_id, "TEMPORARY", current, current):
         message = f'permission denied to create temporary tables in database "{current.short_name}"'
@@ -186,45 +216,55 @@ def placed(database: EmbeddedDatabase, creation: Creation) -> tuple[StatementTex
 
 
 def context_of_block(database: EmbeddedDatabase, sql: str) -> StatementContext:
-    """Nothing places what a DO block creates in its trial run. So the temporary schema moves to the end of its path."""
+    """Returns the context in which a DO block runs. If it may create something, the temporary schema moves to the end
+    of its path, because `placed` does not see the statements within a block.
+
+    Raises NotSupported if that would change what a name means.
+    """
     context = database.context
     entries = database.entries
     schema = entries.schema(context.temp_schema)
     if schema is None or context.search_path[:1] != (context.temp_schema,) or "create" not in identifiers_in(sql):
         return context
-    for each in entries.mentioned({own.short_name for own in entries.dependents(schema)}):
-        if not temporary.schema_of(each.name):
-            raise NotSupported(f'CREATE in a DO block while a temporary object hides "{each.short_name}": drop that')
+    for namesake in entries.mentioned({temp_entry.short_name for temp_entry in entries.dependents(schema)}):
+        if not temporary.schema_of(namesake.name):
+            raise NotSupported(
+                f'CREATE in a DO block while a temporary object hides "{namesake.short_name}": drop that'
+            )
     return replace(context, search_path=(*context.search_path[1:], context.temp_schema))
 
 
 def _is_view_of_temporary(database: EmbeddedDatabase, creation: Creation) -> bool:
-    """Such a view is temporary too. A trial shows what it needs."""
+    """Returns whether the statement creates a view over a temporary object, which makes the view temporary too. A trial
+    in a savepoint shows what it needs.
+    """
     connection = database.connection
-    own = quote_literal(database.context.temp_schema)
+    temp_schema = quote_literal(database.context.temp_schema)
     if creation.kind not in ("view", "recursive view"):
         return False
     needs = f"""SELECT FROM pg_rewrite AS r JOIN pg_depend ON objid = r.oid JOIN pg_class AS c ON c.oid = refobjid
         WHERE r.oid = (SELECT max(oid) FROM pg_rewrite)
-            AND c.oid <> ev_class AND relnamespace = to_regnamespace({own})"""
+            AND c.oid <> ev_class AND relnamespace = to_regnamespace({temp_schema})"""
     trial = creation.stmt.edited([(creation.name[0], " txstore_trial ")] if creation.kind == "view" else [])
     connection.run(f"SAVEPOINT trial; {enter_sql(database, DEFAULT_TIMES)}")
     try:
         connection.execute(trial.sql)
-        found = bool(connection.rows(needs))
+        needs_temporary = bool(connection.rows(needs))
     except BadRequest:
-        found = False
+        needs_temporary = False
     connection.run("ROLLBACK TO trial; RELEASE trial")
-    return found
+    return needs_temporary
 
 
 def _first_schema(database: EmbeddedDatabase) -> str:
-    own = database.context.temp_schema
+    """Returns the first existing schema on the search path, skipping the temporary one in front. Raises BadRequest."""
+    temp_schema = database.context.temp_schema
     path = database.context.search_path
-    existing = {own, *[each for (each,) in database.connection.rows("SELECT nspname FROM pg_namespace")]}
-    for each in path[path[:1] == (own,) :]:
-        if each in existing:
-            return each
+    existing = {temp_schema, *[schema for (schema,) in database.connection.rows("SELECT nspname FROM pg_namespace")]}
+    start = 1 if path[:1] == (temp_schema,) else 0
+    for schema in path[start:]:
+        if schema in existing:
+            return schema
     raise BadRequest("no schema has been selected to create in", sqlstate="3F000")
 
 
@@ -232,7 +272,9 @@ def _first_schema(database: EmbeddedDatabase) -> str:
 
 
 def fill_of(database: EmbeddedDatabase, creation: Creation, table: PgObject) -> Fill:
-    """Returns what gives the new or emptied table its rows."""
+    """Returns the INSERT that gives the new or emptied table its rows, with its context. A materialized view is filled
+    as its owner.
+    """
     context = database.context
     is_new = creation.kind != "refresh"
     if table.query:  # PostgreSQL has printed it for the default search path
@@ -250,15 +292,19 @@ def fill_of(database: EmbeddedDatabase, creation: Creation, table: PgObject) -> 
 
 
 def _insert(table: str, query: str) -> str:
-    """A WITH that writes must stay at the top."""
+    """Returns an INSERT of the query's rows into the table. A WITH that writes must stay at the top, so the INSERT
+    follows it.
+    """
     tokens = tokenize(query)
-    words = [each.text for each in tokens]
+    words = [token.text for token in tokens]
     starts = [tokens[at].start for at in outer_tokens(words) if words[at] in ("select", "table", "values")]
     at = starts[0] if starts and syntax_of(query, words).kind == WRITE else 0
     return f"{query[:at]} INSERT INTO {table} {query[at:]}"
 
 
 def check_concurrent_refresh(database: EmbeddedDatabase, creation: Creation) -> None:
-    """No refresh makes a snapshot wait, so CONCURRENTLY only has its conditions."""
-    view = quote_literal("".join([each.text for each in creation.name]))
+    """Raises PostgreSQL's error if the view does not meet the conditions of REFRESH … CONCURRENTLY. The keyword has no
+    other effect, because no refresh makes a snapshot wait.
+    """
+    view = quote_literal("".join([token.text for token in creation.name]))
     database.connection.run(f"SELECT pg_catalog.txstore_check_concurrent_refresh({view}, {creation.fills})")

@@ -1,4 +1,8 @@
-"""Has PostgreSQL check a role's privileges when a statement is planned, because most plans never reach it again."""
+"""Has PostgreSQL check a role's privileges when a statement is planned, because most plans never reach it again.
+
+The plan records the versions of the entries that gave the role its privileges, and the shards confirm these when it
+runs (decision 020). `refuse_unauthorized` checks the changes of an evaluation once more, without PostgreSQL.
+"""
 
 from __future__ import annotations
 
@@ -18,6 +22,7 @@ from txstore.errors import BadRequest, NotSupported
 from txstore.protocol.roles import ADMIN
 
 _BARRIER = re.compile("security_barrier=(?!false|off)")
+# Each of these functions needs one of these privileges on its sequence.
 _SEQUENCE_PRIVILEGES = {"nextval": "USAGE, UPDATE", "setval": "UPDATE"}
 # The role pg_read_all_data may read these tables, which describe the embedded server.
 _HIDDEN_TABLES = {"1260": "pg_authid", "2619": "pg_statistic", "3429": "pg_statistic_ext_data"}
@@ -27,19 +32,23 @@ _WRITES = ("INSERT", "UPDATE", "DELETE")
 def check(
     database: EmbeddedDatabase, plan: Plan, query: Node, loaded: list[TableDef], explain: Callable[[], Node]
 ) -> None:
-    """Sets `plan.grants`, and `plan.denial` if a privilege is missing. `explain` starts PostgreSQL's executor."""
+    """Sets `plan.grants`, and `plan.denial` if a privilege is missing.
+
+    `loaded` has the entries that the statement may use. `explain` returns its generic plan, and thereby starts
+    PostgreSQL's executor, which checks the privileges.
+    """
     _refuse_hidden_tables(query)
     role = database.context.role_id
     # A view uses the privileges of its owner.
-    has_views = any(each.kind == VIEW and each.privileges.owner != ADMIN for each in loaded)
+    has_views = any(entry.kind == VIEW and entry.privileges.owner != ADMIN for entry in loaded)
     if role != ADMIN or has_views:
         roles_entry = database.entries.table(ROLES_ENTRY)
         plan.grants = [(ROLES_ENTRY, roles_entry.id if roles_entry else 0, database.roles.version)]
     if database.is_admin and not has_views:
         return
-    owned = [each for each in loaded if each.kind in OWNED_KINDS]
+    owned = [entry for entry in loaded if entry.kind in OWNED_KINDS]
     plan.grants += [
-        (each.name, each.id, each.version) for each in (*owned, database.public_schema, database.entries.database)
+        (entry.name, entry.id, entry.version) for entry in (*owned, database.public_schema, database.entries.database)
     ]
     try:
         _check_sequences(database, explain())
@@ -53,7 +62,9 @@ def check(
 
 
 def refuse_explaining_barriers(database: EmbeddedDatabase, relation_ids: set[str]) -> None:
-    """Our EXPLAIN runs the statement and counts the rows that it reads, also those that a view hides."""
+    """Raises NotSupported if the relations include a security_barrier view whose tables the role may not read. Our
+    EXPLAIN runs the statement and counts the rows that it reads, also those that a view hides.
+    """
     entries = database.entries
     used = closure(filter(None, map(database.entry_of, relation_ids)), entries.dependencies)
     barriers = [entry for entry in used if entry.kind == VIEW and _BARRIER.search(entry.script)]
@@ -65,20 +76,24 @@ def refuse_explaining_barriers(database: EmbeddedDatabase, relation_ids: set[str
 def acting_roles(
     database: EmbeddedDatabase, plan: GatherPlan, used: list[TableDef], deferring: Iterable[int] = ()
 ) -> set[int]:
-    """Returns the role of a statement, and the owners of its definers, its cascades and its writable views.
-    The `deferring` roles have queued the triggers that it fires."""
+    """Returns the ids of all roles as which a statement may write.
+
+    These are its own role, and the owners of the SECURITY DEFINER functions, of the tables with cascading foreign keys,
+    and of the writable views among the `used` entries. The `deferring` roles, who have queued the triggers that it
+    fires, count too.
+    """
     acting = [entry for entry in used if entry.kind != VIEW and "SECURITY DEFINER" in entry.script]
     cascades = [key for key in plan.references if key.detail.has_action and key.parent in plan.written]
     acting += [database.entries.by_name[plan.tables[key.child].table.name] for key in cascades]
     roles = database.roles
-    found = [plan.context.role_id, *deferring, *[roles.effective(entry.privileges).owner for entry in acting]]
+    role_ids = [plan.context.role_id, *deferring, *[roles.effective(entry.privileges).owner for entry in acting]]
     views = [entry for entry in used if entry.kind == VIEW]
-    for role in found:  # it grows, because a view may write through another one
+    for role in role_ids:  # it grows, because a view may write through another one
         for view in views:
             owner = roles.effective(view.privileges).owner
-            if owner not in found and roles.may_write(role, _WRITES, view, database.entries.database):
-                found.append(owner)
-    return set(found)
+            if owner not in role_ids and roles.may_write(role, _WRITES, view, database.entries.database):
+                role_ids.append(owner)
+    return set(role_ids)
 
 
 def refuse_unauthorized(database: EmbeddedDatabase, roles: set[int], delta: TableDelta) -> None:
@@ -93,15 +108,19 @@ def refuse_unauthorized(database: EmbeddedDatabase, roles: set[int], delta: Tabl
 
 
 def _writes(database: EmbeddedDatabase, node: Node) -> bool:
+    """Returns whether a node of the tree writes or locks rows, or changes a sequence."""
     if node[""] == "FUNCEXPR":
         return database.function(node["funcid"]) in _SEQUENCE_PRIVILEGES
     return node[""] == "QUERY" and (node["resultRelation"] != "0" or bool(node["rowMarks"]))
 
 
 def _check_sequences(database: EmbeddedDatabase, statement: Node) -> None:
-    """PostgreSQL checks only when it calls the function, but the gateway draws the values before that."""
+    """Raises BadRequest if the role may not use a sequence that the plan names in nextval or setval. PostgreSQL checks
+    that only when it calls the function, but the gateway draws the values before that.
+    """
+    # These are the calls whose first argument is a constant. The first four bytes of a regclass are the object id.
     calls = [node for node in tree.walk(statement) if node[""] == "FUNCEXPR" and "datum" in (node["args"] or [{}])[0]]
-    for function, datum in {(database.function(each["funcid"]), each["args"][0]["datum"][:4]) for each in calls}:
+    for function, datum in {(database.function(call["funcid"]), call["args"][0]["datum"][:4]) for call in calls}:
         id = int.from_bytes(datum, "little")
         needed = _SEQUENCE_PRIVILEGES.get(function)
         held = f"has_sequence_privilege({database.context.role_id}, oid, '{needed}')"
@@ -113,6 +132,7 @@ def _check_sequences(database: EmbeddedDatabase, statement: Node) -> None:
 
 def _refuse_hidden_tables(query: Node) -> None:
     for node in tree.walk(query):
+        # The system's views may read these tables. They do so as their owner, the superuser with the id 10.
         if node[""] == "RTEPERMISSIONINFO" and node["checkAsUser"] != "10" and node["relid"] in _HIDDEN_TABLES:
             if (name := _HIDDEN_TABLES[node["relid"]]) == "pg_authid":
                 raise BadRequest("permission denied for table pg_authid", sqlstate="42501")

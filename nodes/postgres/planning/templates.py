@@ -1,5 +1,8 @@
 """Makes a statement's template: a plan that also serves the texts with other literals (nodes/sql/literals.py).
 
+For example, `SELECT * FROM t WHERE id = 7` is planned as `SELECT * FROM t WHERE id = ($1::INT)`. The gateway can then
+bind the 8 of the next such text itself, without asking PostgreSQL.
+
 A literal becomes a parameter only if all of this holds. Otherwise it stays in the text, and is part of the cache's key.
 
 1. The typed tree shows it as a plain value: it is assigned to a column, is an operand beside a column or the current
@@ -40,17 +43,23 @@ from nodes.sql.values.types import NATIVE, NATIVE_ARRAYS, NORMALIZED_ARRAYS
 from txstore.errors import BadRequest
 from txstore.protocol.requests import DEFAULT_TIMES
 
+# A literal may become a parameter of these types, which are keyed by PostgreSQL's ids.
 _TYPES = NATIVE | {id: f"{type}[]" for id, type in (NATIVE_ARRAYS | NORMALIZED_ARRAYS).items()}
 _TYPES |= {114: "JSON", 3802: "JSONB", 869: INET, 1186: INTERVAL}
 _IMPLICIT_CAST = "2"  # PostgreSQL's CoercionForm
+# PostgreSQL matches the expressions in these fields against others (rule 2).
 _MATCHED_FIELDS = ("groupexprs", "arbiterElems", "arbiterWhere")
 _MATCHING_CLAUSES = ("groupClause", "sortClause", "distinctClause", "windowClause")  # they search the result list
-_POSITIONS = ("location", "stmt_len", "list_start", "list_end")  # so end the names of the fields
+_POSITIONS = ("location", "stmt_len", "list_start", "list_end")  # fields with these endings hold positions in the text
 _TYPE_PREFIX = re.compile(r"\b(date|time|timestamp|timestamptz|zone|uuid|numeric|text|jsonb?|inet|interval)\s*\Z", re.I)
 
 
 class _Candidate(NamedTuple):
-    """The literal with the number `literal` is `node` in the tree. `expression` includes its casts."""
+    """A literal that may become a parameter of this `type`.
+
+    `literal` is its number among the text's literals. `node` is what the parameter replaces in the tree, and
+    `expression` includes the casts around that.
+    """
 
     literal: int
     type: str
@@ -59,7 +68,10 @@ class _Candidate(NamedTuple):
 
 
 def make_template(database: EmbeddedDatabase, key: PlanKey, own: Plan) -> Plan | None:
-    """`own` is the statement's own plan. Raises StoreError if PostgreSQL refuses the text with parameters."""
+    """Returns the template for the statement with this `key` and the plan `own`, or None if it can have none.
+
+    Raises StoreError if PostgreSQL refuses the text with parameters.
+    """
     fires_triggers = own.kind in ("insert", "update", "delete") and own.gathered is not None and own.gathered.runs_code
     if own.is_explained or not own.is_reusable or (own.catalog >= 0 and not fires_triggers) or not own.entries:
         return None
@@ -75,6 +87,7 @@ def make_template(database: EmbeddedDatabase, key: PlanKey, own: Plan) -> Plan |
 
 
 def _read(database: EmbeddedDatabase, key: PlanKey) -> tuple[SplitText, Node]:
+    """Returns the text as PostgreSQL gets it, split at its literals, and its typed tree."""
     sql = with_calls(database.connection, with_type_names(database.entries, text.read(key[0], key[1]))).sql
     database.load(database.referenced(text.identifiers_in(sql)))
     return SplitText(sql), _typed_tree(database, key, sql)
@@ -84,16 +97,16 @@ def _arrays_for_lists(database: EmbeddedDatabase, original: Node, changed: Node)
     """Returns the constants that have replaced IN lists, or none if the trees differ in more than these."""
     arrays = []
 
-    def compare_list(one: Node, other: Node) -> bool | None:
-        if one[""] != "SCALARARRAYOPEXPR" or other[""] != one[""] or one["args"][1][""] == other["args"][1][""]:
+    def compare_list(old: Node, new: Node) -> bool | None:
+        if old[""] != "SCALARARRAYOPEXPR" or new[""] != old[""] or old["args"][1][""] == new["args"][1][""]:
             return None
-        operand, array = other["args"]
+        operand, array = new["args"]
         arrays.append(array)
         return (
             NATIVE_ARRAYS.get(int(array.get("consttype", 0))) in LISTED_TYPES
-            and all(database.operator(node["opno"]) == "=" and node["useOr"] == "true" for node in (one, other))
-            and one["inputcollid"] == other["inputcollid"]
-            and _is_same_tree(one["args"][0], operand, compare_list)
+            and all(database.operator(node["opno"]) == "=" and node["useOr"] == "true" for node in (old, new))
+            and old["inputcollid"] == new["inputcollid"]
+            and _is_same_tree(old["args"][0], operand, compare_list)
         )
 
     return arrays if _is_same_tree(original, changed, compare_list) else []
@@ -102,7 +115,9 @@ def _arrays_for_lists(database: EmbeddedDatabase, original: Node, changed: Node)
 def _template_of(
     database: EmbeddedDatabase, key: PlanKey, own: Plan, split: SplitText, query: Node, arrays: list[Node]
 ) -> Plan | None:
-    """All the `arrays` must become parameters."""
+    """Returns the template for one form of the text, or None. All the `arrays`, which stand for IN lists, must become
+    parameters.
+    """
     if split.literals != SplitText(key[0]).literals or any(node.get("groupingSets") for node in tree.walk(query)):
         return None
     finder = _CandidateFinder(database, split, own, arrays)
@@ -140,23 +155,27 @@ class _CandidateFinder:
         self._database = database
         self._split = split
         self._times = plan.times
+        # The tree locates a constant by its offset in bytes. The text alternates between other pieces and literals.
         parts = [part for pair in zip(split.pieces, split.literals, strict=True) for part in pair]
         starts = list(accumulate([len(part.encode()) for part in parts]))[::2]
         self._by_location = {str(start): at for at, start in enumerate(starts) if split.kinds[at]}
         self._predicates: dict[str, str] = {}  # the engine's SQL for the partial indexes of each table
         self._definitions: dict[str, str] = {}  # the same, together with the keys that are expressions
         for name, _, _ in plan.entries:
-            details = [detail_of(each) for each in database.entries.indexes(database.entries.by_name[name])]
-            conjuncts = [each for detail in details for each in detail.conjuncts if not _is_null_test(each)]
+            details = [detail_of(index) for index in database.entries.indexes(database.entries.by_name[name])]
+            conjuncts = [conjunct for detail in details for conjunct in detail.conjuncts if not _is_null_test(conjunct)]
             keys = [key.compared for detail in details for key in detail.keys if key.column < 0]
-            self._predicates[name], self._definitions[name] = " ".join(conjuncts), " ".join(conjuncts + keys)
+            self._predicates[name] = " ".join(conjuncts)
+            self._definitions[name] = " ".join(conjuncts + keys)
 
     def within(self, statement: Node) -> Iterator[_Candidate]:
+        """Yields the candidates in a statement's tree, apart from its LIMIT and OFFSET."""
+        # Each part of the tree comes with the innermost query around it.
         pending: list[tuple[Any, Node]] = [(statement, statement)]
         while pending:
             item, query = pending.pop()
             if type(item) is list:
-                pending += [(each, query) for each in item]
+                pending += [(element, query) for element in item]
             elif type(item) is dict:
                 query = item if item[""] == "QUERY" else query
                 yield from self.among(_assigned(item), is_assigned=True)
@@ -168,8 +187,11 @@ class _CandidateFinder:
                 pending += [(value, query) for field, value in item.items() if field not in skipped]
 
     def among(self, expressions: list[Node], is_assigned: bool = False) -> Iterator[_Candidate]:
-        """Elsewhere than in an assignment, a cast that may fail would change the order in which the engine tests
-        conditions."""
+        """Yields the candidates among expressions that are in a suitable place.
+
+        One with a cast that may fail counts only if it `is_assigned`. Elsewhere it would change the order in which the
+        engine tests conditions.
+        """
         for candidate in filter(None, map(self._candidate, filter(None, expressions))):
             try:
                 if not _translated(self._database, candidate, 1).may_fail or is_assigned:
@@ -178,6 +200,7 @@ class _CandidateFinder:
                 pass
 
     def _candidate(self, expression: Node) -> _Candidate | None:
+        """Returns the candidate if the expression is a plain literal within casts, or else None."""
         node = parent = expression
         while argument := self._converted(node):
             parent = node
@@ -192,7 +215,7 @@ class _CandidateFinder:
             return None  # both change how PostgreSQL reads the literal
         is_widened = self._split.kinds[at] != STRING and parent.get("funcformat") == _IMPLICIT_CAST
         if is_widened and len(parent["args"]) == 1 and _TYPES.get(int(parent["funcresulttype"])) in (NUMERIC, DOUBLE):
-            # only a bare parameter can name a key
+            # The parameter replaces the cast too, because only a bare parameter can name a key.
             node = parent
             type = _TYPES[int(parent["funcresulttype"])]
         return _Candidate(at, type, node, expression) if has_plain_form(type, self._split.value(at)) else None
@@ -207,10 +230,15 @@ class _CandidateFinder:
         return argument
 
     def _unnested(self, call: Node) -> list[Node]:
-        """Django's `bulk_create` and `add` send each column as an array."""
+        """Returns the arguments of a call of unnest. Django's `bulk_create` and `add` send each column as such an
+        array.
+        """
         return call["args"] if call[""] == "FUNCEXPR" and self._database.function(call["funcid"]) == "unnest" else []
 
     def _operands(self, node: Node, query: Node) -> list[Node]:
+        """Returns the operands of an operator, or the result of a WHEN, unless the definition of an index may have to
+        match them.
+        """
         if node[""] == "CASEWHEN":
             return [node["result"]] if self._is_free(node["expr"], query, self._definitions) else []
         if node[""] not in ("OPEXPR", "SCALARARRAYOPEXPR") or len(node["args"]) != 2:
@@ -229,13 +257,14 @@ class _CandidateFinder:
 
     def _is_free(self, node: Node, query: Node, indexed: dict[str, str]) -> bool:
         """Returns whether the expression depends on rows or the time, but on no column that `indexed` mentions."""
-        inputs = [each for each in tree.walk(node) if each[""] in ("VAR", "AGGREF") or self._is_clock(each)]
-        return bool(inputs) and not any(self._is_in(each, query, indexed) for each in inputs if each[""] == "VAR")
+        inputs = [part for part in tree.walk(node) if part[""] in ("VAR", "AGGREF") or self._is_clock(part)]
+        return bool(inputs) and not any(self._is_in(part, query, indexed) for part in inputs if part[""] == "VAR")
 
     def _is_clock(self, node: Node) -> bool:
         return node[""] == "FUNCEXPR" and self._database.function(node["funcid"]) in CLOCK_POSITIONS
 
     def _is_in(self, variable: Node, query: Node, indexed: dict[str, str]) -> bool:
+        """Returns whether the column that `variable` reads may occur in the SQL that `indexed` has for its table."""
         sources = query["rtable"] or []
         number = int(variable["varattno"])
         source = dict(enumerate(sources, 1)).get(int(variable["varno"]), {}) if variable["varlevelsup"] == "0" else {}
@@ -253,8 +282,8 @@ def _assigned(node: Node) -> list[Node]:
     """Returns the new values of columns, if the node is a write."""
     command = node.get("commandType") if node[""] == "QUERY" else None
     targets = node["targetList"] if command in (INSERT, UPDATE) else node.get("onConflictSet")
-    rows = [row for each in node["rtable"] for row in each.get("values_lists") or ()] if command == INSERT else []
-    return [each["expr"] for each in targets or ()] + [value for row in rows for value in row]
+    rows = [row for source in node["rtable"] for row in source.get("values_lists") or ()] if command == INSERT else []
+    return [target["expr"] for target in targets or ()] + [value for row in rows for value in row]
 
 
 def _translated(database: EmbeddedDatabase, candidate: _Candidate, number: int) -> TypedExpr:
@@ -262,10 +291,10 @@ def _translated(database: EmbeddedDatabase, candidate: _Candidate, number: int) 
     scope = Scope(database, None, -1)
     parameter = TypedExpr(candidate.type.removesuffix("[]"), f"?{number}")
     scope.override = lambda node: parameter if node is candidate.node else None
-    found = scope.element_of(candidate.expression, scope.translate)
-    if found.may_fail and candidate.type.endswith("[]"):
+    translated = scope.element_of(candidate.expression, scope.translate)
+    if translated.may_fail and candidate.type.endswith("[]"):
         raise Untranslatable  # `Template.casts` has only single values
-    return found
+    return translated
 
 
 # -- rules 3 and 4
@@ -274,17 +303,19 @@ def _translated(database: EmbeddedDatabase, candidate: _Candidate, number: int) 
 def _with_parameters(
     database: EmbeddedDatabase, key: PlanKey, split: SplitText, query: Node, candidates: list[_Candidate], before: int
 ) -> Plan | None:
-    """The client's own parameters come `before` the new ones."""
-    types = dict(sorted([(each.literal, each.type) for each in candidates]))
+    """Returns the plan of the text with parameters for these candidates, or None if that changes its tree in another
+    way. The client's own parameters, whose number is `before`, come first.
+    """
+    types = dict(sorted([(candidate.literal, candidate.type) for candidate in candidates]))
     numbers = {at: number for number, at in enumerate(types, before + 1)}
     sql = split.replaced({at: f"(${numbers[at]}::{type})" for at, type in types.items()})
-    expected = {id(each.node): (str(numbers[each.literal]), each.type) for each in candidates}
+    expected = {id(candidate.node): (str(numbers[candidate.literal]), candidate.type) for candidate in candidates}
 
-    def compare_parameter(one: Node, other: Node) -> bool | None:
-        if id(one) not in expected:
+    def compare_parameter(old: Node, new: Node) -> bool | None:
+        if id(old) not in expected:
             return None
-        is_parameter = other.get("paramkind") == "0"
-        return is_parameter and expected[id(one)] == (other["paramid"], _TYPES.get(int(other["paramtype"])))
+        is_parameter = new.get("paramkind") == "0"
+        return is_parameter and expected[id(old)] == (new["paramid"], _TYPES.get(int(new["paramtype"])))
 
     if not _is_same_tree(query, _typed_tree(database, key, sql), compare_parameter):
         return None
@@ -293,32 +324,36 @@ def _with_parameters(
         plan = analyse(database, (sql, text.NUMBERED, *key[2:]))
     finally:
         database.literals = []
-    casts = [_translated(database, each, numbers[each.literal] - before) for each in candidates]
-    plan.template = Template(list(types), shard_sql(", ".join([each.sql for each in casts if each.may_fail])))
+    casts = [_translated(database, candidate, numbers[candidate.literal] - before) for candidate in candidates]
+    plan.template = Template(list(types), shard_sql(", ".join([cast.sql for cast in casts if cast.may_fail])))
     return plan if plan.parameters[before:] == list(types.values()) else None
 
 
 def _is_same_tree(original: Node, changed: Node, compare: Callable[[Node, Node], bool | None]) -> bool:
-    """`compare` judges the nodes that may differ, and returns None for all others."""
+    """Returns whether two trees are equal, apart from positions in the text. `compare` judges the nodes that may
+    differ, and returns None for all others.
+    """
     pending: list[tuple[Any, Any]] = [(original, changed)]
     while pending:
-        one, other = pending.pop()
-        if type(one) is not type(other):
+        old, new = pending.pop()
+        if type(old) is not type(new):
             return False
-        if type(one) is dict and (is_same := compare(one, other)) is not None:
+        if type(old) is dict and (is_same := compare(old, new)) is not None:
             if not is_same:
                 return False
-        elif type(one) is dict and one.keys() == other.keys():
-            pending += [(one[field], other[field]) for field in one if not field.endswith(_POSITIONS)]
-        elif type(one) is list and len(one) == len(other):
-            pending += zip(one, other, strict=True)
-        elif type(one) in (dict, list) or one != other:
+        elif type(old) is dict and old.keys() == new.keys():
+            pending += [(old[field], new[field]) for field in old if not field.endswith(_POSITIONS)]
+        elif type(old) is list and len(old) == len(new):
+            pending += zip(old, new, strict=True)
+        elif type(old) in (dict, list) or old != new:
             return False
     return True
 
 
 def _is_as_good(plan: Plan, own: Plan) -> bool:
-    """Each optional part of a gathered plan saves work, so the template may have more of them, but must lack none."""
+    """Returns whether a template finds its rows like the statement's `own` plan. Each optional part of a gathered plan
+    saves work, so the template may have more of them, but must lack none.
+    """
     parts = zip(astuple(plan.gathered), astuple(own.gathered), strict=True) if plan.gathered and own.gathered else ()
     return _access_paths(plan) == _access_paths(own) and all(new is not None or old is None for new, old in parts)
 
@@ -330,10 +365,11 @@ def _access_paths(plan: Plan) -> list[Any]:
         paths += [route.key_columns, route.depth]
     if gathered := plan.gathered:
         paths += [len(gathered.rounds), gathered.paged_scan < 0]
-        paths += sorted([(gathered.tables[each.table].table.name, *_filters(each)) for each in gathered.scans])
+        paths += sorted([(gathered.tables[scan.table].table.name, *_filters(scan)) for scan in gathered.scans])
     return paths
 
 
 def _filters(scan: Scan) -> tuple[Any, ...]:
-    equal = sorted({(each.compared, each.source is None) for each in scan.equal})
-    return equal, sorted([each.compared for each in scan.ranges]), len(scan.conjuncts), scan.first_by is None
+    """Returns how a scan restricts its rows, without the values."""
+    equal = sorted({(condition.compared, condition.source is None) for condition in scan.equal})
+    return equal, sorted([condition.compared for condition in scan.ranges]), len(scan.conjuncts), scan.first_by is None

@@ -1,7 +1,14 @@
 """Runs a statement with functions or triggers once, and finds out what that run depended on (decision 021).
 
-It works like evaluation.py or external.py, on the rows that are known so far. The plan has no scans beforehand. It gets
-its tables, scans and sequences from what PostgreSQL reports (recorder.py), and the gateway repeats the run with them.
+No plan tells in advance which rows such *code* will read. So a run works like execution/evaluation.py or
+execution/external.py, on the rows that are known so far. Its plan gets its tables, scans and sequences from what
+PostgreSQL reports (recorder.py). The gateway reads these scans, and repeats the run (nodes/gateway/execution/code.py).
+A run *counts* if they find no new row, because it would have been the same on the whole database.
+
+For example, a function that looks up an order and then its customer takes three runs. The first one finds no order, but
+reports that scan. The second one has the order, and reports the scan for the customer. The third one counts.
+
+`_Run` makes one run, and `_Dependencies` evaluates its reports.
 """
 
 from __future__ import annotations
@@ -65,13 +72,15 @@ from txstore.protocol.effects import SET, SET_LOCAL
 from txstore.protocol.limits import MAX_ROW_BYTES
 
 MAX_EVENT_BYTES = 2 * MAX_ROW_BYTES  # of one statement
-MAX_CACHED_CHARACTERS = 100_000  # of a plan
+MAX_CACHED_CHARACTERS = 100_000  # a longer plan is parsed anew each time
+# These kinds of plan nodes are switched off, so that the plans show their conditions at plain scans.
 _SWITCHES = ("indexonlyscan", "bitmapscan", "mergejoin", "memoize", "incremental_sort")
+# This finds a call whose sequence or setting is not a plain constant, or that changes the search path.
 _COMPUTES_NAME = re.compile(
     r"\b(?:nextval|setval|currval|set_config)\b(?!\s*\(\s*'(?!search_path')[^']*'\s*(?:[,)]|::regclass))", re.I
 )
 _REPLAYABLE_SETTING = re.compile(r"\w+_timeout|client_min_messages|search_path")
-_FIELD = re.compile(r'("(?:[^"]|"")*+"|[^,]*+),')
+_FIELD = re.compile(r'("(?:[^"]|"")*+"|[^,]*+),')  # in the text of a record
 
 
 class Footprint(msgspec.Struct, array_like=True, frozen=True):
@@ -88,10 +97,10 @@ class Footprint(msgspec.Struct, array_like=True, frozen=True):
 class Discovery(msgspec.Struct, array_like=True):
     """Holds what the runs of one statement pass on to each other, besides its plan and its rows."""
 
-    is_block: bool  # it is a DO
-    modes: dict[str, bool]  # see `is_deferred`
+    is_block: bool  # the statement is a DO
+    modes: dict[str, bool]  # what SET CONSTRAINTS has said; see `is_deferred`
     events: list[TriggerEvent]  # if there are any, it fires these instead of running its text
-    timeout_ms: int  # missing rows can make a loop endless
+    timeout_ms: int  # limits a run, because missing rows can make a loop endless
     may_write: bool
     known: set[bytes] = set()  # the hashes of the scans that were read
     exact_keys: set[str] = set()  # the foreign keys that PostgreSQL checks after each nested statement
@@ -100,7 +109,7 @@ class Discovery(msgspec.Struct, array_like=True):
     peeks_all: bool = False
     reads_whole_tables: bool = False
     is_replayed: bool = False  # the last run has changed the schema
-    has_run_ddl: bool = False  # any run has; DDL must not meet the CHECKs that report rows
+    has_run_ddl: bool = False  # any run has changed it; DDL must not meet the CHECKs that report rows
     footprint: Footprint | None = None  # for the first run
     drawn: set[int] = set()  # the ids of the sequences whose values are no longer arbitrary
     is_bulk: bool = False  # a run has written many rows, or run many statements
@@ -116,10 +125,17 @@ class Discovery(msgspec.Struct, array_like=True):
 
 
 class CodeResult(msgspec.Struct, array_like=True):
-    """The run counts if it `is_complete`, and if neither the scans of `plan` nor its dependent reads find new rows.
-    `chosen` locks the rows that SKIP LOCKED has chosen. If it `writes_at_once`, no missing row has caused that."""
+    """Holds the outcome of one run, and what the next one needs.
 
-    found: GatherResult
+    `found` is the result of the evaluation. `plan` and `entries` are extended by what the run has used. The run counts
+    if it `is_complete`, and if neither the scans of `plan` nor its dependent reads find new rows.
+
+    `chosen` has the reads that lock the rows which SKIP LOCKED has chosen. The statement `writes` if the run has tried
+    to. If it `writes_at_once`, no missing row has caused that. `events` are the triggers that it has deferred, and
+    `replay` has its statements if it has changed the schema (replay.py).
+    """
+
+    result: GatherResult
     plan: GatherPlan
     entries: list[tuple[str, int, int]]
     discovery: Discovery
@@ -134,13 +150,15 @@ class CodeResult(msgspec.Struct, array_like=True):
     footprint: Footprint | None = None
     seq_starts: list[SequenceState] = []  # the states before the run
     lacks_changes: bool = False  # it could not count, so its tables were not compared
-    table_lock: TableLockRequest | None = None  # it has stopped there
+    table_lock: TableLockRequest | None = None  # the run has stopped at this LOCK TABLE
     lock_timeout_ms: int = 0  # that the code has asked for
     may_catch_lock_errors: bool = False
 
 
 class EvaluateCode(msgspec.Struct, array_like=True, tag="code"):
-    """Unless it `is_external`, only the `work` of `task` counts."""
+    """A task that makes one run of a statement with code. Unless it `is_external`, the rows fit in memory, and only the
+    `work` of `task` counts.
+    """
 
     result_type: ClassVar[Any] = CodeResult
 
@@ -158,35 +176,44 @@ class EvaluateCode(msgspec.Struct, array_like=True, tag="code"):
         if (footprint := self.discovery.footprint) is not None:
             work = _expecting(database, work, footprint)
             keys = _immediate_keys(work.gathered.plan, discovery)
-            discovery.exact_keys = footprint.exact_keys & {each.key.name for each in keys}
+            discovery.exact_keys = footprint.exact_keys & {reference.key.name for reference in keys}
         run = _ExternalRun(database, self.task) if self.is_external else _Run(database, work)
-        whole = {at for at, names in enumerate(self.task.files) if names}
-        return run.discover(discovery, self.is_external, whole)
+        whole_tables = {at for at, names in enumerate(self.task.files) if names}
+        return run.discover(discovery, self.is_external, whole_tables)
 
 
 def _expecting(database: EmbeddedDatabase, work: EvaluateGathered, footprint: Footprint) -> EvaluateGathered:
-    """Extends the task of a first run."""
-    known = database.entries
+    """Extends the task of a first run with the written tables and the sequences of the statement's footprint. These
+    sequences start at arbitrary values.
+    """
+    catalog = database.entries
     plan = work.gathered.plan
     names = [*[plan.tables[at].table.name for at in plan.written], *footprint.written]
-    planner = NestedPlanner(plan, known, database.entry_of, database)
-    planner.write_to([each for each in map(known.table, names) if each and each.kind == TABLE])
-    drawn = [without_ddl(each) for each in map(known.table, footprint.sequences) if each and each.kind == SEQUENCE]
-    drawn = [each for each in drawn if all(each.id != other.id for other, _ in plan.sequences)]
-    plan = replace(planner.plan, sequences=plan.sequences + [(each, -1) for each in drawn])
-    used = [(each.name, each.id, each.version) for each in [*[each.table for each in plan.tables], *drawn]]
+    planner = NestedPlanner(plan, catalog, database.entry_of, database)
+    planner.write_to([entry for entry in map(catalog.table, names) if entry and entry.kind == TABLE])
+    drawn = [
+        without_ddl(entry) for entry in map(catalog.table, footprint.sequences) if entry and entry.kind == SEQUENCE
+    ]
+    drawn = [sequence for sequence in drawn if all(sequence.id != planned.id for planned, _ in plan.sequences)]
+    plan = replace(planner.plan, sequences=plan.sequences + [(sequence, -1) for sequence in drawn])
+    tables = [stored.table for stored in plan.tables]
+    used = [(entry.name, entry.id, entry.version) for entry in [*tables, *drawn]]
     gathered = replace(work.gathered, plan=plan, entries=list(dict.fromkeys(work.gathered.entries + used)))
     fraction = xxhash.xxh3_64_intdigest(work.seed) / 2**64
-    starts = [SequenceState(sequences.arbitrary_value(each, fraction), False) for each in drawn]
+    starts = [SequenceState(sequences.arbitrary_value(sequence, fraction), False) for sequence in drawn]
     own_rows = work.rows + [[] for _ in plan.tables[len(work.rows) :]]
     return replace(work, gathered=gathered, rows=own_rows, seq_states=work.seq_states + starts)
 
 
 class _Run(Evaluation):
-    _locked_ids: list[str] | None = None  # until the statement has run
+    """An evaluation that lets code use tables, and records what it does."""
+
+    _locked_ids: list[str] | None = None  # the ids of the sequences that it has used; None until the statement has run
 
     def discover(self, discovery: Discovery, is_external: bool, whole: set[int]) -> CodeResult:
-        """It has all rows of the tables at the positions `whole`."""
+        """Runs the statement once, and returns its outcome with all that it has depended on. The run has all rows of
+        the tables at the positions `whole`.
+        """
         database = self._database
         plan = self._plan
         self._discovery = discovery
@@ -194,13 +221,13 @@ class _Run(Evaluation):
         self._outcome = outcome = CodeResult(GatherResult(is_stale=True), plan, self._work.gathered.entries, discovery)
         self._before: list[Result] = []
         self._written = [] if discovery.is_replayed else self._written
-        if not all(database.entries.table(each.trigger) for each in discovery.events):
+        if not all(database.entries.table(event.trigger) for event in discovery.events):
             return outcome
         database.connection.watch()
         database.recompile()
         self._recorder = Recorder()
         self._missing_functions = database.missing_functions  # its query must not get the client's search path
-        outcome.found = self.run()
+        outcome.result = self.run()
         outcome.notices = self._recorder.notices
         outcome.seq_starts = self._work.seq_states
         if self._locked_ids is not None and database.connection.is_open:
@@ -208,7 +235,7 @@ class _Run(Evaluation):
             dependencies.add(self._locked_ids, self._before, whole)
             if not self._may_use_any_entry and not (plan := outcome.plan).sets_sequences:
                 written = [plan.tables[at].table.name for at in plan.written]
-                drawn = [each.name for each, count in plan.sequences if count]
+                drawn = [sequence.name for sequence, count in plan.sequences if count]
                 outcome.footprint = Footprint(written, drawn, discovery.exact_keys)
         elif self._recorder.plans:  # the sandbox has ended the run, perhaps only because rows were missing
             with database.connection.reopened():
@@ -218,37 +245,45 @@ class _Run(Evaluation):
     # -- before the statement
 
     def _load(self, entries: list[TableDef]) -> None:
-        """One routine's search path also holds for those that it calls. Computed names and queries of the catalogs
-        may need any entry."""
+        """Loads all entries that the code may use, and chooses the recorder.
+
+        It follows the names in the bodies of routines until it finds no more, because one routine's search path also
+        holds for those that it calls. Computed names and queries of the catalogs may need any entry.
+        """
         database = self._database
-        known = self._database.entries
-        names = {*self._discovery.exact_keys, *[each.trigger for each in self._discovery.events]}
-        own = [known.by_name[each] for each in {*names, *[name for name, _, _ in self._work.gathered.entries]}]
+        catalog = self._database.entries
+        names = {*self._discovery.exact_keys, *[event.trigger for event in self._discovery.events]}
+        own = [catalog.by_name[name] for name in {*names, *[planned for planned, _, _ in self._work.gathered.entries]}]
         in_text = self._identifiers
         words: set[str] = set()
         while True:
-            reached = database.with_named([*own, *known.mentioned(in_text | words)])
-            self._code = [each for each in reached if each.kind in ROUTINES]
-            before = words
-            words = set[str]().union(*[routines.names_in(each.script) for each in self._code])
-            if words == before:
+            reached = database.with_named([*own, *catalog.mentioned(in_text | words)])
+            self._code = [entry for entry in reached if entry.kind in ROUTINES]
+            earlier_words = words
+            words = set[str]().union(*[routines.names_in(routine.script) for routine in self._code])
+            if words == earlier_words:
                 break
-        may_change = self._discovery.is_block or "execute" in words or any(is_recorded(e.script) for e in self._code)
-        if may_change and not self._discovery.events and not self._work.is_dry_run:
+        may_run_ddl = (
+            self._discovery.is_block or "execute" in words or any(is_recorded(routine.script) for routine in self._code)
+        )
+        if may_run_ddl and not self._discovery.events and not self._work.is_dry_run:
             database.is_changing = True
             self._recorder = ReplayRecorder(database, self._discovery.is_replayed, self._is_large or any(self._rows))
         # Without indexes, plans tell their rows more exactly. But a query of information_schema can take seconds.
-        self._uses_indexes = self._is_large or (may_change and database.reads_catalogs(words | in_text, []))
+        self._uses_indexes = self._is_large or (may_run_ddl and database.reads_catalogs(words | in_text, []))
         self._uses_indexes |= self._discovery.is_bulk and self._discovery.needs_details
-        is_open = may_change or database.reads_catalogs(words, reached)
-        is_open = is_open or any(map(_COMPUTES_NAME.search, [self._plan.sql, *[each.script for each in self._code]]))
-        self._may_use_any_entry = is_open
-        database.load([*entries, *reached, *(database.referenced({"pg_catalog"}) if is_open else ())])
+        may_use_any = may_run_ddl or database.reads_catalogs(words, reached)
+        may_use_any = may_use_any or any(
+            map(_COMPUTES_NAME.search, [self._plan.sql, *[routine.script for routine in self._code]])
+        )
+        self._may_use_any_entry = may_use_any
+        database.load([*entries, *reached, *(database.referenced({"pg_catalog"}) if may_use_any else ())])
         database.refuse_broken(entry for entry in reached if entry.kind not in (INDEX, TRIGGER))
         self._refuse_broken_parts()
-        self._ids = {each.name: id for id, each in database.objects().items()}
+        self._ids = {obj.name: id for id, obj in database.objects().items()}
         self._deferred, self._immediate = self._constraint_triggers()
-        for index in [each for at in self._plan.written for each in self._plan.tables[at].indexes if not each.job_id]:
+        indexes = [index for at in self._plan.written for index in self._plan.tables[at].indexes if not index.job_id]
+        for index in indexes:
             timing = detail_of(index).timing
             if timing != IMMEDIATE and not is_deferred(self._discovery.modes, index.name, timing):
                 self._immediate.append(self._ids[index.name])
@@ -258,9 +293,9 @@ class _Run(Evaluation):
         database = self._database
         discovery = self._discovery
         parts = [part for at in self._plan.written for part in database.entries.parts(self._plan.tables[at].table)]
-        names = {self._ids[each.name]: each.name for each in parts if each.script.startswith("CREATE CONSTRAINT")}
+        names = {self._ids[part.name]: part.name for part in parts if part.script.startswith("CREATE CONSTRAINT")}
         query = f"SELECT oid, tginitdeferred FROM pg_trigger WHERE tgdeferrable AND oid = ANY({_ids(list(names))})"
-        fired = {each.trigger for each in discovery.events}
+        fired = {event.trigger for event in discovery.events}
         deferred = list[str]()
         immediate = list[str]()
         for id, initially in database.connection.rows(query) if names else ():
@@ -269,7 +304,9 @@ class _Run(Evaluation):
         return deferred, immediate
 
     def _begin_sql(self) -> str:
-        """A CHECK sees each row that the statement tries to write, before the indexes do."""
+        """Also adds a CHECK to each written table that reports its rows. A CHECK sees each row that the statement tries
+        to write, before the indexes do.
+        """
         script = [super()._begin_sql()]
         for at in () if self._discovery.has_run_ddl or self._discovery.omits_details else self._plan.written:
             report = f"txstore_version({at}, ROW({', '.join(_reported_items(self._plan, at))}))"
@@ -280,11 +317,12 @@ class _Run(Evaluation):
         return "; ".join(script)
 
     def _session_sql(self) -> str:
+        """Also queues the deferred events that are to fire, makes constraints immediate, and installs the probes."""
         discovery = self._discovery
         script = []
-        if events := [(self._ids[each.trigger], each.role, each.old, each.new) for each in discovery.events]:
+        if events := [(self._ids[event.trigger], event.role, event.old, event.new) for event in discovery.events]:
             encoded = quote_literal(msgspec.json.encode(events).decode())
-            script.append(f"CALL txstore_queue_events({_ids(list({each[0] for each in events}))}, {encoded})")
+            script.append(f"CALL txstore_queue_events({_ids(list({id for id, _, _, _ in events}))}, {encoded})")
         if immediate := self._immediate + [self._ids[name] for name in discovery.exact_keys]:
             script.append(f"CALL txstore_make_immediate({_ids(immediate)})")
         if probed := [self._ids[name] for name in discovery.probed if name in self._ids]:
@@ -300,7 +338,8 @@ class _Run(Evaluation):
         return [*super()._texts(), *[routine.script for routine in self._code]]
 
     def _firing_sql(self) -> str:
-        names = {f"txstore_{self._ids[each.trigger]}" for each in self._discovery.events}
+        """Returns the statement that fires the queued events, in place of a client's text."""
+        names = {f"txstore_{self._ids[event.trigger]}" for event in self._discovery.events}
         query = (
             f"SELECT connamespace::regnamespace, conname FROM pg_constraint WHERE conname = ANY({_ids(list(names))})"
         )
@@ -311,16 +350,17 @@ class _Run(Evaluation):
 
     def _execute(self, before: list[Result]) -> GatherResult:
         self._before = before
-        found = super()._execute(before)
-        for name in [each.name for each in found.effects if each.kind == SET_LOCAL]:
-            if any(routines.may_undo_setting(self._database.entries, each, name) for each in self._code):
+        result = super()._execute(before)
+        for name in [effect.name for effect in result.effects if effect.kind == SET_LOCAL]:
+            if any(routines.may_undo_setting(self._database.entries, routine, name) for routine in self._code):
                 raise NotSupported(f"a local set_config of {name} in a function with a SET clause for it: use only one")
-        for each in found.effects if self._outcome.replay else ():  # the replay has only one value of each setting
-            if each.kind in (SET, SET_LOCAL) and not _REPLAYABLE_SETTING.fullmatch(each.name):
-                raise NotSupported(f"set_config of {each.name} in code that changes the schema: use SET before it")
-        return found
+        for effect in result.effects if self._outcome.replay else ():  # the replay has only one value of each setting
+            if effect.kind in (SET, SET_LOCAL) and not _REPLAYABLE_SETTING.fullmatch(effect.name):
+                raise NotSupported(f"set_config of {effect.name} in code that changes the schema: use SET before it")
+        return result
 
     def _result(self, sql: str) -> GatherResult:
+        """Runs the statement in a savepoint, while PostgreSQL reports all its plans to the recorder."""
         connection = self._database.connection
         discovery = self._discovery
         sql = self._firing_sql() if discovery.events else sql
@@ -340,13 +380,15 @@ class _Run(Evaluation):
         if isinstance(self._recorder, ReplayRecorder):
             self._recorder.begin(discovery.may_write)
         self._recorder.refuse_times(connection.rows("; ".join([OWN_TIMES_SQL, "SAVEPOINT code", *script]))[0])
-        connection.sandbox, begun, ending = self._recorder, time.monotonic(), "ROLLBACK TO code"
+        connection.sandbox = self._recorder
+        started_at = time.monotonic()
+        ending = "ROLLBACK TO code"  # this undoes the settings after an error
         try:
-            found = super()._result(sql)
+            result = super()._result(sql)
             ending = "; ".join([f"SET LOCAL {name} TO DEFAULT" for name in reversed(settings)])
         finally:
             connection.sandbox = Sandbox()
-            self._outcome.has_timed_out = time.monotonic() - begun >= discovery.timeout_ms / 1000
+            self._outcome.has_timed_out = time.monotonic() - started_at >= discovery.timeout_ms / 1000
             if connection.is_open:
                 self._end_code(ending, free)
         self._raise_caught_refusal()
@@ -355,24 +397,31 @@ class _Run(Evaluation):
             self._outcome.replay = self._replay(self._recorder) if discovery.is_replayed else []
         elif self._deferred and self._written:
             self._capture_events()
-        return found
+        return result
 
     # -- after the statement
 
     def _raise_caught_refusal(self) -> None:
-        """PostgreSQL would have raised no error, so a handler that has caught ours has led the code astray."""
+        """Raises the error for a feature that we have refused, even if the code has caught it. A real PostgreSQL would
+        have raised no error, so a handler that has caught ours has led the code astray.
+        """
         if self._recorder.refusal:
             raise NotSupported(self._recorder.refusal)
         if called := self._recorder.functions & self._missing_functions.keys():
             raise missing_function(self._missing_functions[min(called)])
 
     def _replay(self, recorder: ReplayRecorder) -> list[Replayed]:
+        """Returns the statements that the gateway must replay for code that has changed the schema."""
         called = [*self._code, *filter(None, map(self._database.entry_of, recorder.functions))]
-        scripts = [self._plan.sql, *[each.script for each in called]]
+        scripts = [self._plan.sql, *[routine.script for routine in called]]
         self._database.connection.run("SET LOCAL search_path = pg_catalog")
-        return recorder.replay(any({"exception", "when"} <= routines.names_in(each) for each in scripts))
+        return recorder.replay(any({"exception", "when"} <= routines.names_in(script) for script in scripts))
 
     def _end_code(self, ending: str, free: list[Result]) -> None:
+        """Runs `ending`, which switches the reports off. Then it notes the sequences that the code has used, and moves
+        the rows that SKIP LOCKED has chosen from `peeked` to the outcome. `free` has the rows of these tables from
+        before the run.
+        """
         connection = self._database.connection
         try:
             connection.run(f"{ending}; DISCARD PLANS")
@@ -393,29 +442,31 @@ class _Run(Evaluation):
                 self._discovery.peeked[at] = scan, [rows.pack(list(candidates.values()))]
 
     def _cannot_count(self) -> bool:
-        """Returns whether the run has used an unknown sequence, or has large changes with arbitrary values."""
+        """Returns whether another run must follow anyway, because this one has used an unknown sequence, or has large
+        changes with arbitrary values.
+        """
         plan = self._plan
         drawn = self._discovery.drawn
         used = filter(None, map(self._database.entry_of, self._locked_ids or ()))
-        if {each.id for each in used if each.kind == SEQUENCE} - {each.id for each, _ in plan.sequences}:
+        if {entry.id for entry in used if entry.kind == SEQUENCE} - {entry.id for entry, _ in plan.sequences}:
             return True
         is_large = self._is_large or self._discovery.is_bulk or self._recorder.is_bulk
         if not plan.sequences or plan.sets_sequences or not is_large:
             return False
-        ends = read_sequences(self._database, [each for each, _ in plan.sequences])
+        ends = read_sequences(self._database, [sequence for sequence, _ in plan.sequences])
         return any(
-            count and each.id not in drawn and end and sequences.distance(each, start, end) > 0
-            for (each, count), start, end in zip(plan.sequences, self._work.seq_states, ends, strict=True)
+            count and sequence.id not in drawn and end and sequences.distance(sequence, start, end) > 0
+            for (sequence, count), start, end in zip(plan.sequences, self._work.seq_states, ends, strict=True)
         )
 
-    def _add_changes(self, found: GatherResult, before: list[Result]) -> None:
+    def _add_changes(self, outcome: GatherResult, before: list[Result]) -> None:
         if self._cannot_count():
             self._outcome.lacks_changes = True
             return
         for stored in self._written:
             loader.refuse_unstable(self._database, stored.table)
         loader.refuse_unstable_keys(self._database, self._written, self._plan.times, only_written=True)
-        super()._add_changes(found, before)
+        super()._add_changes(outcome, before)
 
     def _acting_roles(self) -> set[int]:
         database = self._database
@@ -425,12 +476,13 @@ class _Run(Evaluation):
         return acting_roles(database, self._plan, used, [role.id for role in deferring if role])
 
     def _aside(self, script: str) -> list[list[str]]:
-        """Runs our own query between `enter` and `leave`."""
+        """Runs our own query under the server's settings while the client's are in force, and returns its rows."""
         database = self._database
         times = self._plan.times
         return database.connection.rows(f"{leave_sql(database, times)}; {script}; {enter_sql(database, times)}")
 
     def _capture_events(self) -> None:
+        """Adds the pending events of the deferred triggers to the outcome, so that a later task can fire them."""
         database = self._database
         recorder = EventRecorder()
         database.connection.sandbox = recorder
@@ -445,8 +497,9 @@ class _Run(Evaluation):
             self._outcome.events.append(TriggerEvent(trigger.name, trigger.table, role, old, new))
 
     def _roll_back(self, filled: dict[str, int]) -> None:
-        for each in self._discovery.events:
-            name = self._database.entries.by_name[each.table].sql_name
+        # Queueing an event inserts, updates and deletes a row, which leaves two dead versions.
+        for event in self._discovery.events:
+            name = self._database.entries.by_name[event.table].sql_name
             filled[name] = filled.get(name, 0) + 2
         # The reports tell the number of new rows even if the run has failed, which spares it a VACUUM.
         versions = self._recorder.versions
@@ -462,7 +515,7 @@ class _Run(Evaluation):
 
 
 class _ExternalRun(_Run, ExternalEvaluation):
-    pass
+    """A run whose rows and changes are in temporary files."""
 
 
 class _Dependencies:
@@ -487,13 +540,18 @@ class _Dependencies:
         self._discovery = outcome.discovery
         self._code = code
         self._planner = NestedPlanner(self._plan, database.entries, database.entry_of, database)
-        scripts = [self._plan.sql, *[each.script for each in code]]
-        self._catches = any(routines.may_catch_violations(database.entries, each) for each in scripts)
+        scripts = [self._plan.sql, *[routine.script for routine in code]]
+        self._catches = any(routines.may_catch_violations(database.entries, script) for script in scripts)
         self._refusal: StoreError | None = None
         outcome.may_catch_lock_errors = any(map(routines.may_catch_lock_errors, scripts))
         outcome.lock_timeout_ms = lock_timeout_ms(code, effects.assigned_values(database.connection, "lock_timeout"))
 
     def add(self, locked_ids: list[str], before: list[Result], whole: set[int]) -> None:
+        """Extends the outcome's plan by what the run has reported, and decides whether the run is complete.
+
+        `locked_ids` are the sequences that it has used. `before` has the earlier rows of the written tables. The run
+        has had all rows of the tables at the positions `whole`.
+        """
         planner = self._planner
         outcome = self._outcome
         discovery = self._discovery
@@ -502,7 +560,10 @@ class _Dependencies:
         versions = self._versions()
         planner.known = set(discovery.known)
         planner.peeks_all = discovery.peeks_all
-        planner.versions = None if versions is None else {at: [e.row for e in each] for at, each in versions.items()}
+        if versions is None:
+            planner.versions = None
+        else:
+            planner.versions = {at: [version.row for version in of_table] for at, of_table in versions.items()}
         planner.add_writes([statement for statement, _ in statements])
         for statement, executions in statements:
             planner.add_scans(statement, None if discovery.reads_whole_tables else executions)
@@ -513,15 +574,17 @@ class _Dependencies:
         needs_details = self._needs_details(whole)
         self._add_conflicts(None if self._recorder.is_bulk and not needs_details else versions, before)
         discovery.has_run_ddl |= discovery.is_replayed
-        outcome.plan, outcome.is_complete = planner.plan, assumed == _assumptions(planner.plan, discovery)
-        writes = [bool(each["resultRelations"] or each["rowMarks"]) for each, _ in statements]
+        outcome.plan = planner.plan
+        outcome.is_complete = assumed == _assumptions(planner.plan, discovery)
+        writes = [bool(statement["resultRelations"] or statement["rowMarks"]) for statement, _ in statements]
         outcome.writes = any(writes) or discovery.is_replayed or bool(self._recorder.functions & (NEXTVAL | SETVAL))
         outcome.writes_at_once = writes[0] if writes else discovery.is_replayed
-        if needs_details and discovery.omits_details and not discovery.has_overflowed:  # the next run will have them
+        # Without the details, these scans would read too much. The next run will have them.
+        if needs_details and discovery.omits_details and not discovery.has_overflowed:
             outcome.plan = replace(outcome.plan, scans=[], rounds=[])
             outcome.is_complete = False
-            outcome.found.dependent_reads = []
-            outcome.found.needed_tables = set()
+            outcome.result.dependent_reads = []
+            outcome.result.needed_tables = set()
         else:
             discovery.known = planner.known
         discovery.is_bulk |= self._recorder.is_bulk
@@ -530,23 +593,26 @@ class _Dependencies:
         self._add_entries()
         self._add_table_lock()
         if self._refusal is not None:
-            outcome.found = replace(outcome.found, error=self._refusal.info, effects=[], seq_states=[])
+            outcome.result = replace(outcome.result, error=self._refusal.info, effects=[], seq_states=[])
             outcome.notices = []
 
     @contextmanager
     def _deferring_refusals(self) -> Iterator[None]:
+        """Keeps the first refusal as the error of the run, instead of raising it."""
         try:
             yield
         except (BadRequest, NotSupported) as error:
             self._refusal = self._refusal or error
 
     def _refuse_closed_tables(self, tables: list[TableDef]) -> None:
+        """Raises an error for the temporary tables of other sessions, and for the store's own tables."""
         refuse_other_sessions(tables, self._plan.context)
         for table in tables:
             if table.name.startswith(RESERVED_PREFIX):
                 raise BadRequest(f"permission denied for table {table.name}", sqlstate="42501")
 
     def _add_table_lock(self) -> None:
+        """Passes on the LOCK TABLE at which the run has stopped, if any (locking.py)."""
         request = self._recorder.table_lock
         if request is not None and self._refusal is None and (table := self._database.entry_of(request.oid)):
             with self._deferring_refusals():
@@ -554,6 +620,7 @@ class _Dependencies:
                 self._outcome.table_lock = replace(request, table=without_ddl(table))
 
     def _needs_details(self, whole: set[int]) -> bool:
+        """Returns whether more rows would be read without the report of each row and each execution."""
         recorder = self._recorder
         planner = self._planner
         if recorder.has_generic_scans or recorder.repeats_scans or planner.joins_written_rows:
@@ -566,13 +633,16 @@ class _Dependencies:
         return [at for at, operations in self._planner.operations.items() if resolves or operations != {INSERT}]
 
     def _statements(self) -> list[tuple[Node, Executions]]:
-        """Nothing is read or locked for a statement that PostgreSQL has planned, and then denied."""
+        """Returns the reported plans as trees, each with its executions.
+
+        It leaves out a last one that PostgreSQL has planned and then denied, so that nothing is read or locked for it.
+        """
         database = self._database
-        error = self._outcome.found.error
+        error = self._outcome.result.error
         plans = list(self._recorder.plans.items())
         if error is not None and error.sqlstate == "42501" and self._recorder.is_last_plan_new:
             used = filter(None, map(database.entry_of, relations_in(plans[-1][0])))
-            if error.message in [f"permission denied for {each.kind} {each.short_name}" for each in used]:
+            if error.message in [f"permission denied for {entry.kind} {entry.short_name}" for entry in used]:
                 plans.pop()
         statements: list[tuple[Node, Executions]] = []
         with self._deferring_refusals():
@@ -584,18 +654,23 @@ class _Dependencies:
         return statements
 
     def _permitted(self, statements: list[tuple[Node, Executions]]) -> list[tuple[Node, Executions]]:
+        """Returns the statements up to the first one whose privileges are missing or not proven yet
+        (nested_privileges.py).
+        """
         if self._database.is_admin:
             return statements
-        privileges = NestedPrivileges(self._database, self._recorder, [each for each, _ in statements])
+        privileges = NestedPrivileges(self._database, self._recorder, [statement for statement, _ in statements])
         count, self._discovery.probed = privileges.check(self._discovery.probed, self._outcome.has_timed_out)
         if privileges.refusal:  # it comes before any other
             self._refusal = NotSupported(privileges.refusal)
         return statements[:count]
 
     def _versions(self) -> dict[int, list[loader.FetchedRow]] | None:
-        """Returns None if they are unknown. A row may be unreadable, because it has not passed all checks yet."""
+        """Returns the rows that the run has tried to write, by the position of their table, or None if they are
+        unknown. A row may be unreadable, because it has not passed all checks yet.
+        """
         reported = None if self._discovery.omits_details else self._recorder.versions
-        found = {}
+        by_table = {}
         if reported is None or self._discovery.has_run_ddl or self._discovery.reads_whole_tables:
             return None
         for at in self._plan.written:
@@ -603,85 +678,114 @@ class _Dependencies:
             records = [record for table, record in reported if table == str(at)]
             result = cast("Result", _Records(records, len(_reported_items(self._plan, at))))
             try:
-                found[at] = loader.parse_rows(result, stored.table, stored.indexes, set())
+                by_table[at] = loader.parse_rows(result, stored.table, stored.indexes, set())
             except (StoreError, ValueError, LookupError):
                 return None
             if stored.table.has_hidden_key:
-                loader.assign_hidden_keys(stored.table, found[at], b"")
-        return found
+                loader.assign_hidden_keys(stored.table, by_table[at], b"")
+        return by_table
 
     def _add_sequences(self, locked_ids: list[str]) -> None:
+        """Adds the sequences that the run has used to the plan: with the count 0 if it looks at their state, and with
+        -1, which means an unknown number, if it draws from them.
+        """
         database = self._database
         plan = self._planner.plan
         functions = self._recorder.functions
-        used = [without_ddl(each) for id in locked_ids if (each := database.entry_of(id)) and each.kind == SEQUENCE]
+        used = [without_ddl(entry) for id in locked_ids if (entry := database.entry_of(id)) and entry.kind == SEQUENCE]
         samples = any(database.function(id) in SEQUENCE_STATES for id in functions if int(id) < FIRST_USER_ID)
         sampled = [*self._planner.sampled.values(), *(used if samples or self._recorder.changes_schema else ())]
-        used = [each for each in used if not any(count and each.id == it.id for it, count in plan.sequences)]
-        counts = dict.fromkeys([*plan.sequences, *[(each, 0) for each in sampled], *[(each, -1) for each in used]])
-        plan.sequences = sorted(counts, key=lambda each: each[1] != 0)
+        used = [
+            sequence
+            for sequence in used
+            if not any(count and sequence.id == planned.id for planned, count in plan.sequences)
+        ]
+        counts = dict.fromkeys(
+            [*plan.sequences, *[(sequence, 0) for sequence in sampled], *[(sequence, -1) for sequence in used]]
+        )
+        plan.sequences = sorted(counts, key=lambda counted: counted[1] != 0)
         plan.sets_sequences |= bool(functions & SETVAL)
         if plan.sets_sequences and functions & NEXTVAL and not self._recorder.changes_schema:
             self._refusal = self._refusal or NotSupported("setval and nextval in one statement")
 
     def _exact_keys(self) -> set[str]:
-        """A check after the whole statement is too late if a handler or a later write could mend the violation."""
-        found = set()
+        """Returns the foreign keys that PostgreSQL must check itself, after each nested statement. A check after the
+        whole statement is too late if a handler or a later write could mend the violation.
+        """
+        names = set()
         operations = self._planner.operations
-        for each in _immediate_keys(self._planner.plan, self._discovery):
-            may_catch = self._catches and (each.child in operations or each.parent in operations)
-            if may_catch or self._planner.may_mend(each):
-                found.add(each.key.name)
-        return found
+        for reference in _immediate_keys(self._planner.plan, self._discovery):
+            may_catch = self._catches and (reference.child in operations or reference.parent in operations)
+            if may_catch or self._planner.may_mend(reference):
+                names.add(reference.key.name)
+        return names
 
     def _add_conflicts(self, versions: dict[int, list[loader.FetchedRow]] | None, before: list[Result]) -> None:
-        """No plan shows the rows that a unique index would find."""
+        """Adds reads for the rows that a unique index or an exact foreign key would find, because no plan shows these.
+        If the written `versions` are unknown, the whole tables are read.
+        """
         planner = self._planner
-        found = self._outcome.found
+        result = self._outcome.result
         context = self._work.context
         if versions is None:
             for at in self._conflicting_tables():
                 planner.add_table(at)
             return
         plan = replace(self._plan, resolves_conflicts=True)
-        plans = list[ReadPlan]()
+        reads = list[ReadPlan]()
         for number, (at, new) in enumerate(versions.items()):
             stored = plan.tables[at]
             is_comparable = new and before and not self._work.is_dry_run and not stored.table.has_hidden_key
             old = loader.parse_rows(before[number], stored.table, stored.indexes, set()) if is_comparable else []
             deltas = as_changes(stored, old, new)
-            keys = {rows.key_of(stored.table, each.row) for each in old}
-            deltas[stored.table.id].added = [e.row for e in new if rows.key_of(stored.table, e.row) not in keys]
-            plans += changes.conflict_reads(context, plan, stored, deltas)
-        for each in [each for each in plan.references if each.key.name in self._discovery.exact_keys and found.error]:
-            child, parent = sides_of(each.detail, plan.tables[each.child], plan.tables[each.parent])
-            wanted = {child.key_in(version.row) for version in versions.get(each.child, ())}
-            plans.append(parent.find(context, [key for key in wanted if None not in key]))
-        found.dependent_reads = [each for each in plans if each.parts]
-        found.needed_tables = set()
+            keys = {rows.key_of(stored.table, fetched.row) for fetched in old}
+            deltas[stored.table.id].added = [
+                version.row for version in new if rows.key_of(stored.table, version.row) not in keys
+            ]
+            reads += changes.conflict_reads(context, plan, stored, deltas)
+        for reference in [
+            ref for ref in plan.references if ref.key.name in self._discovery.exact_keys and result.error
+        ]:
+            child, parent = sides_of(reference.detail, plan.tables[reference.child], plan.tables[reference.parent])
+            wanted = {child.key_in(version.row) for version in versions.get(reference.child, ())}
+            reads.append(parent.find(context, [key for key in wanted if None not in key]))
+        result.dependent_reads = [read for read in reads if read.parts]
+        result.needed_tables = set()
 
     def _add_entries(self) -> None:
+        """Adds the tables, sequences, views and routines that the run has used to the entries on which its outcome
+        relies.
+        """
         outcome = self._outcome
         ids = {id for printed in self._recorder.plans for id in relations_in(printed)}
         if self._work.explains:  # PostgreSQL may have inlined a function that uses such a view
             with self._deferring_refusals():
                 refuse_explaining_barriers(self._database, ids)
-        used = [*[each.table for each in outcome.plan.tables], *[each for each, _ in outcome.plan.sequences]]
-        used += [each for id in sorted(ids) if (each := self._database.entry_of(id)) and each.kind == VIEW]
-        self._refuse_closed_tables([each.table for each in outcome.plan.tables])
-        outcome.entries = list(dict.fromkeys(outcome.entries + [(e.name, e.id, e.version) for e in used + self._code]))
+        used = [stored.table for stored in outcome.plan.tables]
+        used += [sequence for sequence, _ in outcome.plan.sequences]
+        used += [view for id in sorted(ids) if (view := self._database.entry_of(id)) and view.kind == VIEW]
+        self._refuse_closed_tables([stored.table for stored in outcome.plan.tables])
+        outcome.entries = list(
+            dict.fromkeys(outcome.entries + [(entry.name, entry.id, entry.version) for entry in used + self._code])
+        )
 
 
 def _immediate_keys(plan: GatherPlan, discovery: Discovery) -> list[ForeignKeyRef]:
     """Returns the foreign keys that PostgreSQL may check after each nested statement."""
-    return [each for each in plan.references if not is_deferred(discovery.modes, each.key.name, each.detail.timing)]
+    return [
+        reference
+        for reference in plan.references
+        if not is_deferred(discovery.modes, reference.key.name, reference.detail.timing)
+    ]
 
 
 def _parsed(plan: str) -> Node:
-    """The same plans return in each run. The planner changes its tree, so the cache has them encoded."""
+    """Returns the tree of a printed plan. The same plans return in each run, so small ones are cached. The planner
+    changes its tree, so the cache has them encoded.
+    """
     is_small = len(plan) <= MAX_CACHED_CHARACTERS
-    found: Node = msgspec.msgpack.decode(_encoded(plan)) if is_small else tree.parse(plan, is_wrapped=False)
-    return found
+    parsed: Node = msgspec.msgpack.decode(_encoded(plan)) if is_small else tree.parse(plan, is_wrapped=False)
+    return parsed
 
 
 @lru_cache(maxsize=128)
@@ -696,10 +800,12 @@ def _assumptions(plan: GatherPlan, discovery: Discovery) -> tuple[object, ...]:
 
 
 class _Records:
-    """Shows the texts of records as a result of libpq."""
+    """Shows the texts of records, such as `(1,"a b",)`, as a result of libpq, so that `loader.parse_rows` can read
+    them.
+    """
 
     def __init__(self, records: list[str], width: int) -> None:
-        self._rows = [_FIELD.findall(f"{each[1:-1]},") for each in records]
+        self._rows = [_FIELD.findall(f"{record[1:-1]},") for record in records]
         self.ntuples = len(records)
         self.nfields = width
 
@@ -711,11 +817,13 @@ class _Records:
 
 
 def _reported_items(plan: GatherPlan, at: int) -> list[str]:
-    """Leaves out the ctid, and the values by which no row is looked up."""
+    """Returns the select list by which the CHECK reports a row of the table at this position. It has placeholders for
+    the ctid, and for large values by which no row is looked up.
+    """
     table = plan.tables[at].table
     items = loader.selected_items(plan.tables[at].table, plan.tables[at].indexes)
-    keys = {column for each in plan.references if each.child == at for column in each.detail.columns}
-    keys |= {column for each in plan.tables[at].indexes for column in detail_of(each).columns}
+    keys = {column for reference in plan.references if reference.child == at for column in reference.detail.columns}
+    keys |= {column for index in plan.tables[at].indexes for column in detail_of(index).columns}
     for number, column in enumerate(table.visible, 1):
         if column not in keys and table.columns[column].type in ("JSON", "JSONB", "TSVECTOR", "XML"):
             items[number] = "NULL::text"

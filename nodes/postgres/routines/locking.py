@@ -31,7 +31,11 @@ _UNIT_MS = {"us": 0.001, "": 1, "ms": 1, "s": 1_000, "min": 60_000, "h": 3_600_0
 
 
 class TableLockRequest(msgspec.Struct, array_like=True, frozen=True):
-    """`oid` is the embedded PostgreSQL's id of the table, and `mode` is one of PostgreSQL's, in lower case."""
+    """A LOCK TABLE at which a run has stopped.
+
+    `oid` is the embedded PostgreSQL's id of the table, and `mode` is one of PostgreSQL's, in lower case. code.py fills
+    in the `table`.
+    """
 
     oid: str
     mode: str
@@ -44,11 +48,14 @@ class TableLockRequest(msgspec.Struct, array_like=True, frozen=True):
         return f"{self.oid} {self.mode}"
 
     def lock_on(self, table: TableDef) -> Lock:
+        """Returns the lock on the whole table that a shard must grant for this request."""
         return Lock(table.id, b"", _SHARD_MODES[self.mode])
 
 
 def lock_timeout_ms(routines: Iterable[TableDef], assigned: Iterable[str]) -> int:
-    """Returns the shortest timeout among the routines' SET clauses and the `assigned` values, or 0."""
+    """Returns the shortest lock timeout among the routines' SET clauses and the values that set_config has `assigned`,
+    or 0 if there is none.
+    """
     heads = [routine.script.partition("\nAS $")[0] for routine in routines]
     values = [*assigned, *[value for head in heads for value in _TIMEOUT_CLAUSE.findall(head)]]
     durations = [round(float(match[1]) * _UNIT_MS[match[2]]) for match in map(_DURATION.fullmatch, values) if match]

@@ -19,17 +19,26 @@ from nodes.sql.tree import Node
 
 
 class NestedPrivileges:
-    """`statements` are the first plans of the `recorder`, in its order."""
+    """Checks the privileges for the statements that code has planned in one run.
+
+    `statements` are the trees of the first plans of the `recorder`, in its order. Methods name a statement by its
+    position there.
+    """
 
     def __init__(self, database: EmbeddedDatabase, recorder: Recorder, statements: list[Node]) -> None:
         self._database = database
         self._recorder = recorder
         self._statements = statements
-        self._roles = [recorder.planners[each] for each in recorder.plans]
+        self._roles = [recorder.planners[shape] for shape in recorder.plans]
         self.refusal = ""
 
     def check(self, probed: set[str], has_timed_out: bool) -> tuple[int, set[str]]:
-        """Returns how many of the statements count, and the tables that need probes. May set `refusal`."""
+        """Returns how many of the statements may have their rows read, and the names of the tables that need probes.
+
+        `probed` has the tables that had probes in this run. If a role has lacked a privilege, so that a handler must
+        have caught that error, this also sets `refusal`.
+        """
+        # The caller's own privileges are not enough for these statements, but they may have run as another role.
         unproven = self._denied([(at, str(self._database.context.role_id)) for at in range(len(self._statements))])
         needed = {name for at in unproven for name in self._tables(self._statements[at]["rtable"]).values()}
         if not needed <= probed:
@@ -42,30 +51,36 @@ class NestedPrivileges:
         return min(denied, default=len(self._statements)), probed
 
     def _denied(self, runs: list[tuple[int, str]]) -> dict[int, str]:
-        """Takes statements with roles. Maps those that lack a privilege to the name of the relation."""
+        """Takes pairs of a statement and the id of a role. Maps each statement whose role lacks a privilege to the name
+        of the relation.
+        """
         wanted = [
-            (at, role if each["checkAsUser"] == "0" else each["checkAsUser"], each["relid"], each["requiredPerms"])
+            (at, role if info["checkAsUser"] == "0" else info["checkAsUser"], info["relid"], info["requiredPerms"])
             for at, role in runs
-            for each in self._statements[at]["permInfos"] or ()
-            if self._database.entry_of(each["relid"])
+            for info in self._statements[at]["permInfos"] or ()
+            if self._database.entry_of(info["relid"])
         ]
         query = f"SELECT * FROM txstore_denied({quote_literal(msgspec.json.encode(wanted).decode())})"
         return {int(at): name for at, name in self._database.connection.rows(query)} if wanted else {}
 
     def _has_known_role(self, at: int) -> bool:
-        """Only a scan surely reports its own role. Another statement may have got the role of a failed planning."""
+        """Returns whether the probes have told as which role the statement has run.
+
+        Only a scan surely reports its own role. Another statement may have got the role of a failed planning. An INSERT
+        needs no role if its probe has fired, because that happens only after its privileges were checked.
+        """
         nodes = list(tree.walk(self._statements[at]))
         ranges = self._statements[at]["rtable"]
-        if self._tables([ranges[int(each["scanrelid"]) - 1] for each in nodes if each.get("scanrelid", "0") != "0"]):
+        if self._tables([ranges[int(node["scanrelid"]) - 1] for node in nodes if node.get("scanrelid", "0") != "0"]):
             return "" not in self._roles[at]
         return all(
-            id in self._recorder.inserted if each["operation"] == INSERT else "" not in self._roles[at]
-            for each in nodes
-            if each[""] == "MODIFYTABLE"
-            for id in self._tables([ranges[int(each["nominalRelation"]) - 1]])
+            id in self._recorder.inserted if node["operation"] == INSERT else "" not in self._roles[at]
+            for node in nodes
+            if node[""] == "MODIFYTABLE"
+            for id in self._tables([ranges[int(node["nominalRelation"]) - 1]])
         )
 
     def _tables(self, ranges: list[Node]) -> dict[str, str]:
-        """Returns their names by their ids."""
-        entries = {each["relid"]: self._database.entry_of(each["relid"]) for each in ranges if "relid" in each}
-        return {id: each.name for id, each in entries.items() if each is not None and each.kind == TABLE}
+        """Returns the names of the users' tables among these items of a range table, by their ids."""
+        entries = {item["relid"]: self._database.entry_of(item["relid"]) for item in ranges if "relid" in item}
+        return {id: entry.name for id, entry in entries.items() if entry is not None and entry.kind == TABLE}

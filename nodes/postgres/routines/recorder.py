@@ -1,5 +1,9 @@
 """Records what PostgreSQL reports while a statement runs the code of users (decision 021).
 
+The reports are notices (client/sandbox.py): the plan of each nested statement, and messages from our functions in
+setup/. code.py turns them into scans. A plan's *shape* is its tree without constants and estimates, so a statement in a
+loop has one shape and many *executions*. A *version* is a row that the statement has tried to write.
+
 *Invariant*: every plan that uses a table is reported before it runs, even if it fails. A plan with parameters is made
 anew for their values, or else holds for all values. No cached plan outlives the statement.
 
@@ -17,8 +21,8 @@ from nodes.postgres.routines.locking import TableLockRequest
 from txstore.errors import truncate_message
 
 MAX_EXACT_BYTES = 16 << 20  # of plans; later ones only tell their tables
-EXECUTION_BYTES = 700  # so about 20,000 executions are examined
-MAX_BYTES = 64 << 20
+EXECUTION_BYTES = 700  # each execution counts as this much, so about 20,000 are examined
+MAX_BYTES = 64 << 20  # of all reports; beyond this, the code is refused
 MAX_VERSIONS = 20_000
 MAX_VERSION_BYTES = 16 << 20
 BULK_REPORTS = 1_000  # of rows or of plans; so many cost more than the rest of a run
@@ -29,32 +33,41 @@ OWN_TIMES_SQL = "SELECT " + ", ".join(
     [f"pg_catalog.encode(pg_catalog.{type}_send('now'), 'hex')" for type in ("timestamptz", "timestamp", "time")]
 )
 
-# see setup/40-routines.sql
-_VERSION = "TX002"
-_EVENT = "TX004"
+# These are the SQLSTATEs of our functions' reports.
+_VERSION = "TX002"  # see setup/40-routines.sql
+_EVENT = "TX004"  # see setup/40-routines.sql
 _TABLE_LOCK = "TX006"  # see setup/43-locks.sql
 _PROBE = "TX010"  # see setup/42-probes.sql
+
 _VALUE = re.compile(r":constvalue \d+ \[[^\]]*+\]")
 _ESTIMATE = re.compile(r" :(?:location|stmt_len|[a-z.]*(?:startup_cost|total_cost|plan_rows)) [-+.\de]+")
 _SCAN = re.compile(r"\{(?:SEQ|INDEX|INDEXONLY|BITMAPHEAP|TID|TIDRANGE|SAMPLE)SCAN ")
 _FUNCTION = re.compile(r" :funcid (\d+) ")
-# the ids of these functions
+
+# These are PostgreSQL's ids of the functions.
 NEXTVAL = {"1574"}
 SETVAL = {"1576", "1765"}
 
 
 def functions_in(tree: str) -> set[str]:
+    """Returns the ids of the functions that a printed tree calls. An identity column counts as a call of nextval."""
     return {*_FUNCTION.findall(tree), *(NEXTVAL if "{NEXTVALUEEXPR " in tree else ())}
 
 
 def has_scan(plan: str) -> bool:
+    """Returns whether a printed plan reads a table."""
     return _SCAN.search(plan) is not None
 
 
 class Recorder(Sandbox):
-    """Lets code use tables. `plans` maps each plan without its constants to those of its executions, or to None if it
-    needs whole tables. `versions` has the rows that were written to each table, or is None if they were too many.
-    `physical` has the queries with system columns."""
+    """A sandbox that lets code use tables, and records which rows it reads and writes.
+
+    - `plans` maps each shape to the constants of its executions, or to None if it needs whole tables.
+    - `versions` has the table's position and the text of each written row, or is None if they were too many.
+    - `functions` has the ids of the functions that were called.
+    - `physical` has the queries with system columns or TABLESAMPLE.
+    - `notices` has the messages for the client.
+    """
 
     def __init__(self) -> None:
         self.plans: dict[str, dict[tuple[str, ...], int] | None] = {}  # each with its `Scan.planning`
@@ -72,12 +85,13 @@ class Recorder(Sandbox):
         self.changes_schema = False
         self.has_generic_scans = False
         self._plan_count = self._scan_count = 0
-        self._is_exact = True
+        self._is_exact = True  # if this is false, all further plans need whole tables
         self._bytes = self._version_bytes = self._notice_bytes = 0
         self._own_times: set[str] = set()
 
     @property
     def is_bulk(self) -> bool:
+        """Returns whether the run has written so many rows, or run so many statements, that reports are costly."""
         return self.versions is None or max(len(self.versions), self._plan_count) > BULK_REPORTS
 
     @property
@@ -86,15 +100,20 @@ class Recorder(Sandbox):
 
     @property
     def has_overflowed(self) -> bool:
+        """Returns whether the reports were too many to keep their details."""
         return self.versions is None or self._bytes > MAX_EXACT_BYTES
 
     def refuse_times(self, times: list[str]) -> None:
-        """Takes the row of OWN_TIMES_SQL. A tree prints their bytes with or without signs, depending on the CPU."""
-        values = [memoryview(bytes.fromhex(each)[::-1]) for each in times]
-        self._own_times = {f"[ {' '.join(map(str, it))} ]" for each in values for it in (each, each.cast("b"))}
+        """Makes the recorder refuse any tree with a constant that has PostgreSQL's own current time. `times` is the row
+        of OWN_TIMES_SQL.
+
+        A tree prints the bytes of a constant with or without signs, depending on the CPU, so both forms count.
+        """
+        values = [memoryview(bytes.fromhex(time)[::-1]) for time in times]
+        self._own_times = {f"[ {' '.join(map(str, form))} ]" for value in values for form in (value, value.cast("b"))}
 
     def on_tree(self, title: str, tree: str, stack: str) -> str:
-        if any(each in tree for each in self._own_times):
+        if any(time in tree for time in self._own_times):
             return "the time 'now' at this place in a function or a DO block: use now()"
         if title == PLANNED:
             self._on_plan(tree, stack)
@@ -105,6 +124,7 @@ class Recorder(Sandbox):
         return super().on_tree(title, tree, stack)
 
     def _on_plan(self, tree: str, stack: str) -> None:
+        """Records a plan under its shape, with the constants of this execution."""
         self.functions |= functions_in(tree)
         if not relations_in(tree):
             return
@@ -117,7 +137,7 @@ class Recorder(Sandbox):
         scans = has_scan(shape)
         self._plan_count += 1
         self._scan_count += scans
-        self.has_generic_scans |= scans and ":paramkind 0 " in shape
+        self.has_generic_scans |= scans and ":paramkind 0 " in shape  # it has parameters instead of values
         if not self._is_exact or self._bytes > MAX_EXACT_BYTES or not scans:
             self.plans[shape] = None
         elif executions is not None and (values := tuple(_VALUE.findall(tree))) not in executions:
@@ -131,13 +151,14 @@ class Recorder(Sandbox):
         return ""
 
     def on_refusal(self, feature: str, stack: str) -> str:
-        """The run goes on, because it may only have lacked rows."""
+        """Only notes the refusal. The run goes on, because it may only have lacked rows."""
         self.refusal = self.refusal or feature
         return ""
 
     def on_message(self, fields: dict[str, str]) -> None:
         stack = fields.get("where", "")
         if fields["sqlstate"] == _PROBE and is_raised_by("txstore_planner", stack):
+            # Without the probe's own line, its stack is that of the plan which will follow.
             self._planning[len(stack.partition("\n")[2])] = fields["message"], int(fields["more"])
         elif fields["sqlstate"] == _TABLE_LOCK and is_raised_by("txstore_lock_table", stack):
             self.table_lock = self.table_lock or msgspec.json.decode(fields["message"], type=TableLockRequest)

@@ -1,5 +1,10 @@
 """Finds the statements that the gateway must replay for code that changes the schema (decision 021).
 
+DDL within a function or a DO block runs only in the embedded PostgreSQL, and is rolled back. So catalog/bodies.py adds
+calls that *record* each statement, and that set a *mark* before and after it. The transaction then *replays* those that
+had an effect, as statements of its own. Marks are numbered by a counter that an exception sets back, so they show which
+statements a handler has undone.
+
 Recorded statements nest, because they call functions. One that contains DDL is replaced by its parts. Any other one
 is replayed as a whole, if it had an effect.
 
@@ -29,11 +34,13 @@ from txstore.protocol.lexer import split_statements, words_of
 from txstore.protocol.requests import StatementContext
 
 _STATEMENT = "TX003"  # see setup/41-replay.sql
-_RECORD_BYTES = 500
+_RECORD_BYTES = 500  # each mark counts as this much towards the recorder's limit
+# These utility statements are no schema changes, so the sandbox refuses them as usual.
 _NO_SCHEMA_CHANGE = re.compile(
     r"VARIABLE|CONSTRAINTSSET|CALL|DO|PREPARE|EXECUTE|DISCARD|FETCH|CLOSE|COPY|.*LISTEN|NOTIFY|.*ROLE"
 )
 _EFFECTFUL = {"nextval", "setval", "pg_notify"}
+# This finds an added column that gives the existing rows values from a sequence.
 _NUMBERS_ROWS = re.compile(
     r"""\badd\s++(?!generated\b)(column\s++)?+(if\s+not\s+exists\s++)?+("[^"]*"|\w*+)  # the name of the column
     .*\b((small|big)?serial\d?|as\s+identity|nextval)\b""",
@@ -46,6 +53,8 @@ _UNREPEATABLE = re.compile(r"random|uuidv|uuid_generate_v[14]|gen_salt|clock_tim
 
 
 class Replayed(msgspec.Struct, array_like=True):
+    """A statement that the gateway must run again, with the role and the search path that it had in the code."""
+
     sql: str
     context: StatementContext
     may_be_caught: bool  # the code has an exception handler
@@ -58,7 +67,7 @@ class _Record(msgspec.Struct, eq=False):
     executed: str = ""  # the text that the run has in its place
     role: str = ""
     search_path: str = ""
-    styles: str = ""
+    styles: str = ""  # the time settings and thresholds; see `txstore_styles`
     depth: int = 0  # the number of routines around it
     parent: _Record | None = None
     has_begun: bool = False
@@ -71,9 +80,10 @@ class _Record(msgspec.Struct, eq=False):
     written: set[str] = set()  # the ids of all relations in its writes
     named: set[str] = set()  # the ids of the relations in its constants, such as sequences
     scanned: dict[str, int] = {}  # when it last read each relation
-    time: int = 0
+    time: int = 0  # times count the statements that were recorded before
 
     def is_in(self, stack: str) -> bool:
+        """Returns whether a report with this stack comes from within the statement."""
         frame = f'SQL statement "{self.executed}"\n'
         while frame in stack:
             stack = stack.partition(frame)[2]
@@ -88,20 +98,28 @@ class _Record(msgspec.Struct, eq=False):
 
 
 class ReplayRecorder(Recorder):
-    """Also lets code change the schema. Only a run that `is_replayed`, and so expects that, can tell its `replay`."""
+    """A recorder that also lets code change the schema, and collects the statements to replay.
+
+    Only a run that `is_replayed`, and so expects a schema change, can tell its `replay`. `has_rows` says whether any
+    rows were loaded.
+    """
 
     def __init__(self, database: EmbeddedDatabase, is_replayed: bool, has_rows: bool) -> None:
         super().__init__()
         self._database = database
         self._is_replayed = is_replayed
         self._has_rows = has_rows
-        self._running = self._top = _Record(contains_ddl=True)
+        self._running = self._top = _Record(contains_ddl=True)  # `_top` stands for the client's own statement
         self._records = [self._top]
         self._routines: set[str] = set()  # the names in all stacks
         self._marks: list[_Record | None] = []  # without those that an exception has undone
 
     def begin(self, allows_ddl: bool) -> None:
-        """Call it with the statement's settings. A read may as well fail at its first DDL, because it comes again."""
+        """Starts the recording. Call it with the statement's settings in force.
+
+        A statement that runs as a read passes False for `allows_ddl`. It may as well fail at its first DDL, because it
+        then comes again as a write.
+        """
         call = f"CALL pg_catalog.txstore_begin_recording({allows_ddl}, {self._is_replayed})"
         script = f"SET LOCAL ROLE NONE; {call}; {set_role_sql(self._database)}; SELECT pg_catalog.txstore_styles()"
         self._top.styles = self._database.connection.rows(script)[0][0]
@@ -116,6 +134,7 @@ class ReplayRecorder(Recorder):
             self._running.has_begun = True
             self._innermost(stack)
             if self._is_replayed:
+                # The message has the mark's number. An exception has undone any earlier marks from that number on.
                 self._marks[int(fields["message"]) :] = [None]
                 self._bytes += _RECORD_BYTES
         elif is_raised_by("txstore_record", stack):
@@ -129,7 +148,9 @@ class ReplayRecorder(Recorder):
                 self._bytes += len(fields["message"])
 
     def _innermost(self, stack: str) -> _Record:
-        """Also forgets the statements that have ended."""
+        """Returns the recorded statement from which a report with this stack comes. It also forgets the statements that
+        have ended.
+        """
         if self._is_replayed:
             self._routines |= routines_in(stack)
         record = self._running
@@ -158,7 +179,7 @@ class ReplayRecorder(Recorder):
             return  # the replay validates the new foreign key
         super()._on_plan(tree, stack)
         record.functions |= functions_in(tree)
-        record.named.update(str(int.from_bytes(parse_datum(it), "little")) for it in _REGCLASS.findall(tree))
+        record.named.update(str(int.from_bytes(parse_datum(datum), "little")) for datum in _REGCLASS.findall(tree))
         if has_scan(tree):
             record.scanned |= dict.fromkeys(relations_in(tree), len(self._records))
         if "{MODIFYTABLE " in tree:
@@ -167,6 +188,7 @@ class ReplayRecorder(Recorder):
             self._is_exact = self._is_exact and not self._is_replayed
 
     def _on_utility(self, utility: str, stack: str) -> str:
+        """Allows the DDL of a recorded statement, and marks the statements around it as containing DDL."""
         record = self._innermost(stack)
         is_ddl = any(tokens[0].text in SCHEMA_CHANGES for tokens in split_statements(record.sql))
         if not is_ddl or user_frames(stack) != record.depth or _NO_SCHEMA_CHANGE.match(utility):
@@ -188,51 +210,62 @@ class ReplayRecorder(Recorder):
     # -- after the run
 
     def replay(self, may_be_caught: bool) -> list[Replayed]:
-        """Call it before the rollback. Raises NotSupported."""
+        """Returns the statements that had an effect, in their order. Call it before the rollback.
+
+        `may_be_caught` says whether the code has an exception handler. Raises NotSupported if a replay could differ
+        from the run.
+        """
         connection = self._database.connection
         ids = ",".join(self.functions)
         query = f"SELECT oid, proname FROM pg_catalog.pg_proc WHERE oid OPERATOR(pg_catalog.=) ANY('{{{ids}}}')"
         names = dict(connection.rows(query))  # under the client's search path
-        kept = {self._top, *self._marks[: int(connection.rows("SHOW txstore.recorded")[0][0])]}
+        not_undone = {self._top, *self._marks[: int(connection.rows("SHOW txstore.recorded")[0][0])]}
+        # Add up what each statement has done, together with those within it. `calls` has the names of their functions.
         calls: dict[_Record, set[str]] = {}
-        for each in self._records:
-            calls.setdefault(each.whole, set()).update([names.get(id, "") for id in each.functions])
-            each.whole.written |= each.written
-            each.whole.named |= each.named
-            each.whole.chooses_any_rows |= each.chooses_any_rows
-            if each not in kept and each.has_nested_writes:  # their plans stay cached, and may have run again
+        for record in self._records:
+            calls.setdefault(record.whole, set()).update([names.get(id, "") for id in record.functions])
+            record.whole.written |= record.written
+            record.whole.named |= record.named
+            record.whole.chooses_any_rows |= record.chooses_any_rows
+            if record not in not_undone and record.has_nested_writes:  # their plans stay cached, and may have run again
                 raise _refusal("an exception handler around a function or a trigger that writes", "split the work")
-        effectful = [each for each in calls if each.is_ddl or each.written or calls[each] & _EFFECTFUL]
-        chosen = [each for each in effectful if each in kept]
-        if len({each.role for each in effectful if each is not self._top}) > 1:  # code can make its own look undone
+        effectful = [record for record in calls if record.is_ddl or record.written or calls[record] & _EFFECTFUL]
+        chosen = [record for record in effectful if record in not_undone]
+        if (
+            len({record.role for record in effectful if record is not self._top}) > 1
+        ):  # code can make its own look undone
             raise _refusal("changes under several roles", "call a SECURITY DEFINER function by itself")
-        for each in chosen:
-            self._check(each, calls[each])
+        for record in chosen:
+            self._check(record, calls[record])
         self._refuse_reading_back(chosen, calls)
         if chosen:
             self._refuse_untrusted_code(self._context_of(chosen[0]).role_id)
         return [
-            Replayed(each.sql[tokens[0].start : tokens[-1].end], self._context_of(each), may_be_caught)
-            for each in chosen
-            for tokens in split_statements(each.sql)
+            Replayed(record.sql[tokens[0].start : tokens[-1].end], self._context_of(record), may_be_caught)
+            for record in chosen
+            for tokens in split_statements(record.sql)
         ]
 
     def _refuse_untrusted_code(self, role: int) -> None:
-        """By adding lines to its stack, code could pass off its writes as part of a definer's failed statement. The
-        definer would then act on writes that the replay leaves out."""
+        """Raises NotSupported if the replay acts as `role`, while code has run whose owner is no member of that role.
+
+        By adding lines to its stack, such code could pass off its writes as part of a definer's failed statement. The
+        definer would then act on writes that the replay leaves out.
+        """
         database = self._database
         roles = self._database.roles
         if roles.is_member(database.context.role_id, role):
             return
         owners = [
-            roles.effective(each.privileges).owner
-            for each in database.entries.by_name.values()
-            if each.kind in ROUTINES and each.short_name.partition('"')[0] in self._routines
+            roles.effective(entry.privileges).owner
+            for entry in database.entries.by_name.values()
+            if entry.kind in ROUTINES and entry.short_name.partition('"')[0] in self._routines
         ]
-        if "inline_code_block" in self._routines or not all(roles.is_member(each, role) for each in owners):
+        if "inline_code_block" in self._routines or not all(roles.is_member(owner, role) for owner in owners):
             raise _refusal("a SECURITY DEFINER function beside the code of another role", "call it by itself")
 
     def _check(self, record: _Record, calls: set[str]) -> None:
+        """Raises NotSupported if the statement's text alone, under the client's settings, would not do the same."""
         if record.contains_ddl or record.has_variables:
             what = "a write with variables or INTO, or outside the function that has the DDL,"
             raise _refusal(what, "send it separately, or use EXECUTE format(…)")
@@ -242,29 +275,37 @@ class ReplayRecorder(Recorder):
             raise _refusal("set_config beside other statements of one EXECUTE", "give it its own")
 
     def _refuse_reading_back(self, chosen: list[_Record], calls: dict[_Record, set[str]]) -> None:
-        """The replay gets other random values, and other sessions may draw from an existing sequence. The replay also
-        lacks the draws that a handler has undone, and numbers stored rows in another order."""
-        others = calls.keys() - set(chosen)
-        if any("setval" in calls[each] for each in others):
+        """Raises NotSupported if the code has read values that the replay of the `chosen` statements may write
+        differently.
+
+        The replay gets other random values, and other sessions may draw from an existing sequence. The replay also
+        lacks the draws that a handler has undone, and numbers stored rows in another order.
+        """
+        not_replayed = calls.keys() - set(chosen)
+        if any("setval" in calls[record] for record in not_replayed):
             raise _refusal("setval before an error that a handler catches", "send it separately")
-        has_lost_draws = any("nextval" in calls[each] for each in others)
-        read = dict(sorted(item for each in self._records if each.whole in others for item in each.scanned.items()))
-        asks_sequences = any(calls[each] & {"currval", "lastval"} for each in others)
+        has_lost_draws = any("nextval" in calls[record] for record in not_replayed)
+        last_read = dict(
+            sorted(item for record in self._records if record.whole in not_replayed for item in record.scanned.items())
+        )
+        asks_sequences = any(calls[record] & {"currval", "lastval"} for record in not_replayed)
         written = set[str]()  # a later write may copy the values
-        for each in reversed(chosen):
-            written |= each.written
-            is_shared = not each.written or any(map(self._database.entry_of, each.written | each.named))
-            draws = "nextval" in calls[each] and (is_shared or has_lost_draws)
-            draws |= each.is_ddl and _NUMBERS_ROWS.search(words_of(each.sql)) is not None
-            is_read = any(read.get(id, 0) > each.time for id in (read if each.is_ddl else written))
-            words = identifiers_in(each.sql) if each.is_ddl else set()  # no plan shows how ALTER fills a column
-            is_random = any(map(_UNREPEATABLE.search, calls[each] | words if "alter" in words else calls[each]))
+        for record in reversed(chosen):
+            written |= record.written
+            # Objects that the code has created have no entries, so no other session draws from their sequences.
+            is_shared = not record.written or any(map(self._database.entry_of, record.written | record.named))
+            draws = "nextval" in calls[record] and (is_shared or has_lost_draws)
+            draws |= record.is_ddl and _NUMBERS_ROWS.search(words_of(record.sql)) is not None
+            is_read = any(last_read.get(id, 0) > record.time for id in (last_read if record.is_ddl else written))
+            words = identifiers_in(record.sql) if record.is_ddl else set()  # no plan shows how ALTER fills a column
+            is_random = any(map(_UNREPEATABLE.search, calls[record] | words if "alter" in words else calls[record]))
             if (is_read and (draws or is_random)) or (draws and asks_sequences):
                 raise _refusal("reading back random values or new ids", "read them in a later statement")
-            if is_read and each.chooses_any_rows and each.scanned:
+            if is_read and record.chooses_any_rows and record.scanned:
                 raise _refusal("reading back rows that LIMIT or a window has chosen in any order", "add ORDER BY")
 
     def _context_of(self, record: _Record) -> StatementContext:
+        """Returns the context for replaying a statement. Raises NotSupported if its role is unknown."""
         context = self._database.context
         role = self._database.roles.by_name.get(record.role)
         if role is None:

@@ -24,12 +24,15 @@ SYSTEM_FILES = (
     "/lib", "/lib64", "/usr/lib", "/usr/lib64", "/usr/local/lib", "/usr/share", "/nix/store", "/etc/ld.so.cache",
     "/etc/localtime", "/etc/ssl/openssl.cnf", "/etc/pki/tls/openssl.cnf", "/etc/crypto-policies", "/dev/urandom",
 )  # fmt: skip
+# These are relative to the directory in which PostgreSQL is installed.
 BUILD_FILES = ("bin", "lib", "lib64", "share", "ssl/openssl.cnf")
 
 _libc = ctypes.CDLL(None, use_errno=True)
 
 
 class _Access(IntFlag):
+    """Landlock's kinds of access to files (LANDLOCK_ACCESS_FS_*), and the sets of them that our rules grant."""
+
     EXECUTE = 1 << 0
     WRITE_FILE = 1 << 1
     READ_FILE = 1 << 2
@@ -41,14 +44,14 @@ class _Access(IntFlag):
     MAKE_SOCK = 1 << 9
     TRUNCATE = 1 << 14
 
-    OF_FILES = EXECUTE | WRITE_FILE | READ_FILE | TRUNCATE
+    OF_FILES = EXECUTE | WRITE_FILE | READ_FILE | TRUNCATE  # the others apply only to directories
     RUN = EXECUTE | READ_FILE | READ_DIR
     # No symbolic links: the node's workers open files in the same directory, and would follow them.
     OWN = READ_FILE | READ_DIR | WRITE_FILE | TRUNCATE | REMOVE_DIR | REMOVE_FILE | MAKE_DIR | MAKE_REG | MAKE_SOCK
 
 
 class _Landlock(IntEnum):
-    """The numbers of its system calls, which are the same on all processors."""
+    """The numbers of Landlock's system calls, which are the same on all processors."""
 
     CREATE_RULESET = 444
     ADD_RULE = 445
@@ -63,7 +66,7 @@ _FIRST_VERSION_WITH_SCOPES = 6
 
 
 class _Processor(NamedTuple):
-    """Its AUDIT_ARCH constant, and the numbers of its system calls."""
+    """Describes a processor to seccomp: its AUDIT_ARCH constant, and the numbers of its system calls."""
 
     architecture: int
     socket: int
@@ -76,6 +79,8 @@ _PROCESSORS = {"x86_64": _Processor(0xC000003E, 41, 53, 42), "aarch64": _Process
 
 
 class _Bpf(IntEnum):
+    """The operations of classic BPF, the language of a seccomp filter."""
+
     LOAD = 0x20
     IF_EQUAL = 0x15
     IF_AT_LEAST = 0x35
@@ -83,7 +88,7 @@ class _Bpf(IntEnum):
 
 
 class _Offset(IntEnum):
-    """The fields of `struct seccomp_data`."""
+    """The offsets of the fields in `struct seccomp_data`, which describes a system call to the filter."""
 
     CALL = 0
     ARCHITECTURE = 4
@@ -91,9 +96,9 @@ class _Offset(IntEnum):
     SECOND_ARGUMENT = 24
 
 
-_ALLOW = 0x7FFF0000
-_DENY = 0x00050000 | errno.EACCES
-_FIRST_X32_CALL = 0x40000000
+_ALLOW = 0x7FFF0000  # SECCOMP_RET_ALLOW
+_DENY = 0x00050000 | errno.EACCES  # SECCOMP_RET_ERRNO
+_FIRST_X32_CALL = 0x40000000  # the x32 ABI has the same calls under other numbers, which would pass the filter
 _PR_SET_SECCOMP = 22
 _PR_SET_NO_NEW_PRIVS = 38
 _SECCOMP_MODE_FILTER = 2
@@ -118,11 +123,13 @@ def confine(server: Path, directory: Path) -> None:
     if _has_seccomp():
         instructions = _socket_filter(_PROCESSORS[platform.machine()])
         code = ctypes.create_string_buffer(b"".join(instructions))
+        # This is a `struct sock_fprog`.
         program = struct.pack("HP", len(instructions), ctypes.addressof(code))
         _call("prctl", _PR_SET_SECCOMP, _SECCOMP_MODE_FILTER, program, 0, 0)
 
 
 def _landlock_version() -> int:
+    """Returns the kernel's version of Landlock, or 0 if it has none."""
     try:
         return _call("syscall", _Landlock.CREATE_RULESET, 0, 0, _ASK_FOR_VERSION)
     except OSError:
@@ -130,8 +137,12 @@ def _landlock_version() -> int:
 
 
 def _restrict_files(version: int, rules: dict[Path, _Access]) -> None:
+    """Denies this process all access to files but what the `rules` grant beneath each path. With a recent Landlock, it
+    also cannot signal any process outside its confinement.
+    """
     handled = (1 << _ACCESS_BITS[min(version, max(_ACCESS_BITS))]) - 1
     scopes = _SCOPE_SIGNAL if version >= _FIRST_VERSION_WITH_SCOPES else 0
+    # This is a `struct landlock_ruleset_attr`: the handled kinds of access to files and to the network, and the scopes.
     attributes = struct.pack("QQQ", handled, 0, scopes)
     ruleset = _call("syscall", _Landlock.CREATE_RULESET, attributes, len(attributes), 0)
     for path, access in rules.items():
@@ -146,7 +157,10 @@ def _restrict_files(version: int, rules: dict[Path, _Access]) -> None:
 
 
 def _has_seccomp() -> bool:
-    """Only a kernel that has filters gets as far as missing the program."""
+    """Returns whether the kernel has seccomp filters, and we know this processor.
+
+    It tries to install a null pointer as the filter. Only a kernel that has filters gets as far as reporting EFAULT.
+    """
     try:
         _call("prctl", _PR_SET_SECCOMP, _SECCOMP_MODE_FILTER, 0, 0, 0)
     except OSError as error:
@@ -155,7 +169,9 @@ def _has_seccomp() -> bool:
 
 
 def _socket_filter(processor: _Processor) -> list[bytes]:
-    """Allows only listening on a Unix socket. Connecting to one could reach systemd or a container engine."""
+    """Returns a seccomp filter that allows no use of sockets but listening on a Unix socket. Connecting to one could
+    reach systemd or a container engine.
+    """
 
     def instruction(operation: _Bpf, value: int, skip_if_true: int = 0, skip_if_false: int = 0) -> bytes:
         return struct.pack("HBBI", operation, skip_if_true, skip_if_false, value)
@@ -182,6 +198,7 @@ def _socket_filter(processor: _Processor) -> list[bytes]:
 
 
 def _call(function: str, *arguments: int | bytes) -> int:
+    """Calls a function of the C library, and returns its result. Raises OSError if that is negative."""
     converted = [ctypes.c_long(argument) if isinstance(argument, int) else argument for argument in arguments]
     result: int = getattr(_libc, function)(*converted)
     if result < 0:

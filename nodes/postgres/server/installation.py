@@ -68,6 +68,7 @@ def install(report: Callable[[str], None]) -> None:
 
 
 def _problem_of(server: Path) -> str:
+    """Returns why this program cannot serve as the embedded PostgreSQL, or "" if it can."""
     try:
         result = subprocess.run([server, "--version"], stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)
     except OSError as error:
@@ -80,6 +81,7 @@ def _problem_of(server: Path) -> str:
 
 
 def _venv_prefix() -> Path | None:
+    """Returns the place for the build in the virtual environment, or None if Python runs outside of one."""
     return Path(sys.prefix).resolve() / "postgres" if sys.prefix != sys.base_prefix else None
 
 

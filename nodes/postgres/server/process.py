@@ -35,11 +35,12 @@ from nodes.postgres.server.confinement import confine
 from nodes.postgres.server.installation import BUILD, PostgresStartError, installation
 
 SETUP = Path(__file__).parents[1] / "setup"
-MAX_MEMORY_BYTES = 1 << 30  # of memory, for each of its processes
+MAX_MEMORY_BYTES = 1 << 30  # for each of the server's processes
 RESTART_DELAY_S = 0.5  # the least time between two starts
 START_TIMEOUT_S = 120.0
 READY_MESSAGE = "ready to accept connections"
 WATCH_S = 1.0  # how often the supervisor looks whether the server's files still exist, and for abandoned databases
+# The server keeps no data, so it does without durability, replication and background work.
 SETTINGS = {
     "listen_addresses": "", "max_connections": 240, "restart_after_crash": "off", "log_min_messages": "panic",
     "log_checkpoints": "off", "fsync": "off", "synchronous_commit": "off", "full_page_writes": "off",
@@ -57,7 +58,11 @@ log = logging.getLogger("txstore.node")
 
 
 class PostgresServer:
-    """`socket_dir` is the directory in which clients find the socket. Raises PostgresStartError."""
+    """Starts a node's embedded PostgreSQL, and starts it again whenever it ends.
+
+    `socket_dir` is the directory in which clients find the socket. The constructor raises PostgresStartError if the
+    machine cannot run the server.
+    """
 
     def __init__(self) -> None:
         self._programs = installation()
@@ -71,13 +76,13 @@ class PostgresServer:
         """Keeps the server running until the other end of `shutdown_fd` is closed."""
         try:
             while not select.select([shutdown_fd], [], [], 0)[0]:
-                begun = time.monotonic()
+                started_at = time.monotonic()
                 try:
                     with self._locked_directory():
                         self._run(shutdown_fd)
                 except (OSError, subprocess.SubprocessError, tarfile.TarError) as error:
                     log.error("the private PostgreSQL cannot start: %s", error)
-                select.select([shutdown_fd], [], [], max(0.0, begun + RESTART_DELAY_S - time.monotonic()))
+                select.select([shutdown_fd], [], [], max(0.0, started_at + RESTART_DELAY_S - time.monotonic()))
         finally:
             shutil.rmtree(self.socket_dir, ignore_errors=True)
 
@@ -112,6 +117,7 @@ class PostgresServer:
             os.close(lock)
 
     def _run(self, shutdown_fd: int) -> None:
+        """Runs the server until the shutdown, or until it ends or loses its files."""
         data = self._new_data_directory()
         with self._running(self._arguments(data), stderr=None) as (_, ended):
             while not (ready := select.select([shutdown_fd, ended], [], [], WATCH_S)[0]) and data.exists():
@@ -120,9 +126,10 @@ class PostgresServer:
                 log.error("the private PostgreSQL has ended or lost its files, and is started again")
 
     def _new_data_directory(self) -> Path:
+        """Unpacks the template into a new data directory, and removes what the last server has left."""
         for old in self.socket_dir.glob("data*"):
             shutil.rmtree(old, ignore_errors=True)
-        # The last server's processes may still be ending.
+        # The directory gets a new name, because the last server's processes may still be ending.
         data = Path(tempfile.mkdtemp(prefix="data", dir=self.socket_dir))
         with tarfile.open(self._template()) as archive:
             archive.extraction_filter = getattr(tarfile, "fully_trusted_filter", None)
@@ -165,15 +172,28 @@ class PostgresServer:
         return path
 
     def _initialize(self, data: Path) -> None:
+        """Creates the data directory for the template, with the scripts of setup/ applied to `template1`."""
         locale = ("--locale=C", "--encoding=UTF8")
         self._run_to_completion("initdb", "-D", data, "-U", SUPERUSER, "-A", "trust", "-N", "--wal-segsize=1", *locale)
-        single = ("--single", "-j", "-D", data, "--exit_on_error=on", "--allow_system_table_mods=on", "--fsync=off")
-        others = "ALTER DATABASE template0 IS_TEMPLATE false", "DROP DATABASE template0", "DROP DATABASE postgres"
-        sql = ";\n\n".join([_setup_script(), *others, "VACUUM FREEZE"])
-        self._run_to_completion("postgres", *single, "template1", stdin_text=sql)
+        single_user = (
+            "--single",
+            "-j",
+            "-D",
+            data,
+            "--exit_on_error=on",
+            "--allow_system_table_mods=on",
+            "--fsync=off",
+        )
+        drop_other_databases = (
+            "ALTER DATABASE template0 IS_TEMPLATE false",
+            "DROP DATABASE template0",
+            "DROP DATABASE postgres",
+        )
+        sql = ";\n\n".join([_setup_script(), *drop_other_databases, "VACUUM FREEZE"])
+        self._run_to_completion("postgres", *single_user, "template1", stdin_text=sql)
 
     def _run_to_completion(self, *command: Any, stdin_text: str = "") -> None:
-        # These run only our own scripts, and need a shell.
+        # These programs are not confined, because they run only our own scripts, and need a shell.
         process = self._start(*command, stderr=subprocess.PIPE, is_trusted=True)
         _, printed = process.communicate(stdin_text)
         if process.returncode:
@@ -189,6 +209,9 @@ class PostgresServer:
         )  # fmt: skip
 
     def _prepare_process(self, program: str, is_trusted: bool) -> None:
+        """Runs in the child before its program starts. It drops root, limits the memory, ties the child's life to this
+        process, and confines it unless it `is_trusted`.
+        """
         if self._user is not None:
             os.setgroups([])
             os.setgid(self._user.pw_gid)
@@ -207,6 +230,9 @@ def _setup_script() -> str:
 
 
 def _shared_directory() -> Path:
+    """Creates and returns the directory in which all nodes of this user keep their servers and templates. Raises
+    PostgresStartError if somebody else owns it.
+    """
     path = Path(tempfile.gettempdir()) / f"txstore-{os.geteuid()}"
     path.mkdir(exist_ok=True)
     if path.is_symlink() or path.stat().st_uid != os.geteuid():

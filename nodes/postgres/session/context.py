@@ -1,5 +1,7 @@
 """Applies a statement's context and its time settings in the embedded PostgreSQL.
 
+The *context* (`StatementContext`) has the client's role, search path and thresholds for pg_trgm.
+
 *Invariant*: only a client's own text runs between `enter_sql` and `leave_sql`. Rows and definitions are loaded and read
 back under the server's defaults, so nothing that is stored depends on a session.
 """
@@ -18,18 +20,23 @@ _SYSTEM_SCHEMAS = ("public", "pg_catalog", "information_schema")
 def _settings(database: EmbeddedDatabase) -> dict[str, str]:
     """Returns the SQL for the values of the settings in which the task's context differs from the defaults."""
     entries = database.entries
-    found = dict[str, str]()
+    settings = dict[str, str]()
     # Leaving out the schemas that do not exist spares most sessions these statements.
     path = [
-        each for each in entries.search_path if database.is_changing or each in _SYSTEM_SCHEMAS or entries.schema(each)
+        schema
+        for schema in entries.search_path
+        if database.is_changing or schema in _SYSTEM_SCHEMAS or entries.schema(schema)
     ]
     if path != ["public"]:
-        found["search_path"] = ", ".join(map(quote, path)) or "''"
-    found |= {name: literal(value) for name, value in database.context.thresholds if name in TRIGRAM_THRESHOLDS}
-    return found
+        settings["search_path"] = ", ".join(map(quote, path)) or "''"
+    settings |= {name: literal(value) for name, value in database.context.thresholds if name in TRIGRAM_THRESHOLDS}
+    return settings
 
 
 def _refill_sql(database: EmbeddedDatabase) -> str:
+    """Returns the statement that lets its owner write the materialized view that is being filled, or "" if there is
+    none.
+    """
     view = database.context.refilled
     return f"CALL txstore_refill({quote_literal(view)})" if view else ""
 
@@ -52,8 +59,10 @@ def leave_sql(database: EmbeddedDatabase, times: TimeSettings) -> str:
 
 
 def enter(database: EmbeddedDatabase, times: TimeSettings) -> None:
+    """Switches the open transaction to the client's role and settings. Raises BadRequest."""
     database.connection.run(enter_sql(database, times))
 
 
 def leave(database: EmbeddedDatabase, times: TimeSettings) -> None:
+    """Switches the open transaction back to the server's defaults."""
     database.connection.run(leave_sql(database, times))

@@ -1,4 +1,12 @@
-"""Shows an evaluation its session, and collects its effects on that session (setup/60-session.sql, decision 023)."""
+"""Shows an evaluation its session, and collects its effects on that session (setup/60-session.sql, decision 023).
+
+An *effect* is a change of the client's session: a notification, a setting, an advisory lock, or the value for
+`currval`. The session lives in the node, and not in the embedded PostgreSQL. So functions such as `set_config` only
+report their calls there, in notices that the connection collects.
+
+Each report has a number. An exception in a user's code sets the counter back, but cannot take back a notice. So the
+numbers show which effects were undone: after the reports 0, 1, 1, the second one no longer counts.
+"""
 
 from __future__ import annotations
 
@@ -18,20 +26,23 @@ from txstore.protocol import effects, notifications
 from txstore.protocol.effects import LOCK, NEXTVAL, NOTIFY, SET, SET_LOCAL, SETVAL, UNLOCK, XACT_LOCK, Effect
 
 MAX_LOCK_CALLS = 10_000  # in the detail of an error
+# These functions have effects.
 FUNCTIONS = re.compile(r"pg_notify|set_config|pg_trgm[.]set_limit|pg_(try_)?advisory_\w+")
 
+# A plan depends on these settings.
 _SHAPE_PLANS = ("timezone", "datestyle", "intervalstyle", "search_path")
+# These are the settings that a statement may change in its session.
 _SETTINGS = re.compile(
     r"(?!txstore\.)[\w$]+(\.[\w$]+)+|\w+_timeout|default_transaction_\w+|application_name|client_min_messages|work_mem"
     f"|jit|synchronous_commit|{'|'.join(_SHAPE_PLANS)}"
 )
-_KEY = re.compile(r"[-,0-9]{0,25}")
+_KEY = re.compile(r"[-,0-9]{0,25}")  # of an advisory lock
 _LOCK_REQUESTS = (effects.WAIT_FOR_LOCK, effects.TRY_LOCK)
 _decode_report = msgspec.json.Decoder(tuple[int, Effect]).decode
 
 
 def begin_sql(is_dry_run: bool) -> str:
-    """In a dry run, every advisory lock counts as free."""
+    """Returns the statements that begin the counting of effects. In a dry run, every advisory lock counts as free."""
     return f"SET LOCAL txstore.effects = 0; DISCARD SEQUENCES{'; SET LOCAL txstore.dry_run = on' * is_dry_run}"
 
 
@@ -39,59 +50,77 @@ def session_after(session: str, earlier: Sequence[Effect], entries: Catalog) -> 
     """Returns `Statement.session` as the embedded PostgreSQL needs it, after the effects that it does not know yet."""
     state: dict[str, Any] = msgspec.json.decode(session or "{}")
     values, settings, locks = (state.setdefault(key, {}) for key in ("sequences", "settings", "locks"))
-    for each in earlier:
-        lock = f"{each.name} {each.value}"
-        if each.kind in (NEXTVAL, SETVAL):
-            effects.record_sequence(values, each)
-        elif each.kind in (SET, SET_LOCAL):
-            settings[each.name] = state.get("initial", {}).get(each.name, "") if each.value is None else each.value
-        elif each.kind == UNLOCK and not each.name:
+    for effect in earlier:
+        lock = f"{effect.name} {effect.value}"
+        if effect.kind in (NEXTVAL, SETVAL):
+            effects.record_sequence(values, effect)
+        elif effect.kind in (SET, SET_LOCAL):
+            settings[effect.name] = (
+                state.get("initial", {}).get(effect.name, "") if effect.value is None else effect.value
+            )
+        elif effect.kind == UNLOCK and not effect.name:
             locks.clear()
-        elif each.kind in (LOCK, UNLOCK):
-            locks[lock] = max(0, locks.get(lock, 0) + (1 if each.kind == LOCK else -1))
+        elif effect.kind in (LOCK, UNLOCK):
+            locks[lock] = max(0, locks.get(lock, 0) + (1 if effect.kind == LOCK else -1))
+    # The session knows sequences by their ids, and PostgreSQL needs their names.
     last = state.pop("sequences").pop(effects.LAST_SEQUENCE, "0")
-    state["currval"] = {it.sql_name: value for id, value in values.items() if (it := entries.created_as(int(id)))}
+    state["currval"] = {
+        sequence.sql_name: value for id, value in values.items() if (sequence := entries.created_as(int(id)))
+    }
     state["lastval"] = values.get(last) if entries.created_as(int(last)) else None
     return msgspec.json.encode(state).decode()
 
 
 def reported(connection: PostgresConnection, plan: GatherPlan) -> list[Effect]:
-    """Returns the effects of the statement that has just succeeded. Raises NotSupported or TooLarge."""
+    """Returns the effects of the statement that has just succeeded, in their order and without those that were undone.
+
+    Raises NotSupported or TooLarge, or the error of `MissingLock` if the session must first take an advisory lock.
+    """
     if not connection.effects:
         return []
     reports = _reports(connection)
-    found = list[Effect]()
+    surviving = list[Effect]()
     count = int(connection.rows("SHOW txstore.effects")[0][0] or 0)
     unlocks_later = False
-    for number, each in reversed(reports):
+    # Going backwards, a report was undone if a later one, or the final counter, is not above its number.
+    for number, effect in reversed(reports):
         is_undone = number >= count
         count = min(number, count)
-        if each.kind in _LOCK_REQUESTS:
-            raise MissingLock(each).as_error()
-        if is_undone and unlocks_later and each.kind in (LOCK, UNLOCK):
+        if effect.kind in _LOCK_REQUESTS:
+            raise MissingLock(effect).as_error()
+        if is_undone and unlocks_later and effect.kind in (LOCK, UNLOCK):
             raise NotSupported("pg_advisory_unlock after an exception has ended a block that locked or unlocked")
-        if plan.context.refilled and each.kind in (SET, SET_LOCAL):  # its owner must not change another's session
+        # A materialized view is filled as its owner, who must not change another role's session.
+        if plan.context.refilled and effect.kind in (SET, SET_LOCAL):
             continue
-        if (plan.written or plan.skip_locked_scans) and each.kind in (SET, SET_LOCAL) and each.name in _SHAPE_PLANS:
-            raise NotSupported(f"set_config of {each.name} in a statement that writes or skips rows: use SET before it")
-        unlocks_later = unlocks_later or (each.kind == UNLOCK and each.name != "")
-        if not is_undone or each.kind in (LOCK, UNLOCK):
-            found.append(each)
-    found = effects.compacted(reversed(found))
-    if sum([notifications.bytes_of(each.name, each.value) for each in found]) > 2 * notifications.MAX_ACTION_BYTES:
+        if (plan.written or plan.skip_locked_scans) and effect.kind in (SET, SET_LOCAL) and effect.name in _SHAPE_PLANS:
+            raise NotSupported(
+                f"set_config of {effect.name} in a statement that writes or skips rows: use SET before it"
+            )
+        unlocks_later = unlocks_later or (effect.kind == UNLOCK and effect.name != "")
+        # As in PostgreSQL, no exception undoes the calls on a session's advisory locks.
+        if not is_undone or effect.kind in (LOCK, UNLOCK):
+            surviving.append(effect)
+    surviving = effects.compacted(reversed(surviving))
+    if (
+        sum([notifications.bytes_of(effect.name, effect.value) for effect in surviving])
+        > 2 * notifications.MAX_ACTION_BYTES
+    ):
         raise TooLarge("a statement has over 1 MiB of notifications, settings and advisory locks; it had no effect")
-    return found
+    return surviving
 
 
 def of_failure(connection: PostgresConnection) -> tuple[list[Effect], NotSupported | None]:
-    """Returns the calls on advisory locks before an error, and the true error if the statement needs another lock."""
-    found = list[Effect]()
-    for _, each in _reports(connection):
-        if each.kind in _LOCK_REQUESTS:
-            return list(dict.fromkeys(found))[:MAX_LOCK_CALLS], MissingLock(each).as_error()
-        if each.kind in (LOCK, XACT_LOCK, UNLOCK):
-            found.append(each)
-    return effects.compacted(found)[:MAX_LOCK_CALLS], None
+    """Returns the calls on advisory locks before a statement's error. If it has only stopped because it needs another
+    lock, the second result is the error that says so, and otherwise None.
+    """
+    lock_calls = list[Effect]()
+    for _, effect in _reports(connection):
+        if effect.kind in _LOCK_REQUESTS:
+            return list(dict.fromkeys(lock_calls))[:MAX_LOCK_CALLS], MissingLock(effect).as_error()
+        if effect.kind in (LOCK, XACT_LOCK, UNLOCK):
+            lock_calls.append(effect)
+    return effects.compacted(lock_calls)[:MAX_LOCK_CALLS], None
 
 
 def assigned_values(connection: PostgresConnection, setting: str) -> list[str]:
@@ -101,23 +130,27 @@ def assigned_values(connection: PostgresConnection, setting: str) -> list[str]:
 
 
 def of_sequences(connection: PostgresConnection, plan: GatherPlan, ends: list[SequenceState | None]) -> list[Effect]:
-    """Returns the values for `currval`. That for `lastval` comes last."""
-    found = [
+    """Returns the effects that set `currval`, given the states in which the plan's sequences have ended. The one for
+    `lastval` comes last.
+    """
+    sequence_effects = [
         Effect(SETVAL if plan.sets_sequences else NEXTVAL, str(sequence.first_id or sequence.id), str(end.last_value))
         for (sequence, _), end in zip(plan.sequences, ends, strict=True)
         if end is not None and end.is_called
     ]
-    if len(found) > 1:
+    if len(sequence_effects) > 1:
         ((last,),) = connection.rows("SELECT pg_catalog.lastval()")
-        found.sort(key=lambda each: each.value == last)
-    return found
+        sequence_effects.sort(key=lambda effect: effect.value == last)
+    return sequence_effects
 
 
 def _reports(connection: PostgresConnection) -> list[tuple[int, Effect]]:
-    return [each for each in map(_decode_report, connection.effects) if _is_valid(each[1])]
+    """Returns the number and the effect of each valid report of the last run."""
+    return [(number, effect) for number, effect in map(_decode_report, connection.effects) if _is_valid(effect)]
 
 
 def _is_valid(effect: Effect) -> bool:
+    """Returns whether a reported effect is well-formed and allowed."""
     if effect.kind == NOTIFY:
         return effect.value is not None and "\0" not in effect.value and len(effect.value) < 8_000
     if effect.kind in (SET, SET_LOCAL):

@@ -1,5 +1,8 @@
 """Evaluates bound plans in an in-memory SQLite database, within the time budget of the event loop.
 
+A bound plan lets the gateway run a small gathered statement without PostgreSQL (planner.py). The gathered rows are put
+into *scratch tables*, the plan's query runs over these, and a rollback empties them again.
+
 *Invariant*: nothing here has an effect or reports an error to a client. After any of the `FALLBACKS`, PostgreSQL
 evaluates the statement instead.
 """
@@ -27,7 +30,7 @@ from txstore.protocol.requests import Value
 MAX_RESULT_VALUES = 3_000
 MAX_RESULT_BYTES = 64 << 10
 MAX_NORMALIZED_BYTES = 32 << 10  # of one array
-PROGRESS_STEPS = 500
+PROGRESS_STEPS = 500  # SQLite checks the time budget after this many of its instructions
 
 _NATIVE_TYPES = frozenset([name + suffix for name in types.NATIVE.values() for suffix in ("", "[]")])
 _NORMALIZERS: dict[str, Callable[[str], str | None]] = {
@@ -37,12 +40,12 @@ _NORMALIZERS: dict[str, Callable[[str], str | None]] = {
 }
 
 T = TypeVar("T")
-Answers = dict[str, list[ShardRows]]
+Answers = dict[str, list[ShardRows]]  # for each shard, the result of each of its fragments
 Rounds = Generator[FragmentsByShard, Answers, None]
 
 
 class NeedsPostgres(StoreError):
-    """Only PostgreSQL can evaluate the statement with these values. No client sees this error."""
+    """Reports that only PostgreSQL can evaluate the statement with these values. No client sees this error."""
 
 
 FALLBACKS = (StoreError, BudgetExceeded, apsw.Error, ArithmeticError, ValueError)
@@ -50,7 +53,11 @@ FALLBACKS = (StoreError, BudgetExceeded, apsw.Error, ArithmeticError, ValueError
 
 @cache
 def _connection() -> apsw.Connection:
-    """A merge creates a table each time, after which a shared connection would prepare all statements again."""
+    """Returns the connection for bound plans.
+
+    It is not `functions.scratch_connection`, where each merge creates a table, after which SQLite prepares all
+    statements again.
+    """
     connection = apsw.Connection(":memory:", statementcachesize=256)
     connection.config(apsw.SQLITE_DBCONFIG_ENABLE_QPSG, 1)
     connection.config(apsw.SQLITE_DBCONFIG_DQS_DML, 0)
@@ -61,24 +68,32 @@ def _connection() -> apsw.Connection:
 
 
 def query(sql: ShardSql, values: list[Value]) -> list[Row]:
+    """Returns the rows of a query.
+
+    Raises one of the FALLBACKS if it fails, takes too long, or has too large a result.
+    """
     connection = _connection()
-    found = []
+    result = []
     size = 0
     cursor = connection.cursor()
     connection.set_progress_handler(LOOP_BUDGET.is_exhausted, PROGRESS_STEPS)
     try:
         for row in cursor.execute(sql.current, tuple(values[: sql.values])):
-            found.append(list(row))
+            result.append(list(row))
             size += length_of(row)
-            if size > MAX_RESULT_BYTES or len(found) * len(row) > MAX_RESULT_VALUES:
+            if size > MAX_RESULT_BYTES or len(result) * len(row) > MAX_RESULT_VALUES:
                 raise BudgetExceeded
     finally:
         connection.set_progress_handler(None)
         cursor.close(True)
-    return found
+    return result
 
 
 def check_folded(folded: ShardSql, values: list[Value]) -> None:
+    """Evaluates the expressions whose errors count even if there is no row.
+
+    Raises one of the FALLBACKS if one fails.
+    """
     if folded.current:
         query(ShardSql(f"SELECT {folded.current}", values=folded.values), values)
 
@@ -86,32 +101,35 @@ def check_folded(folded: ShardSql, values: list[Value]) -> None:
 def stored_values(gathered: GatherStatement, arrays: Sequence[int] = ()) -> list[Value]:
     """Returns the values as the engine stores them. Those at the positions `arrays` are lists of such values."""
     values = list(gathered.values)
-    for at, type in enumerate(gathered.plan.parameters):
+    for position, type in enumerate(gathered.plan.parameters):
         if type in _NATIVE_TYPES:
             continue
-        if at not in arrays:
-            values[at] = _stored(gathered.plan, type, values[at])
+        if position not in arrays:
+            values[position] = _stored(gathered.plan, type, values[position])
         else:
-            if length_of(values[at]) > MAX_NORMALIZED_BYTES:
+            if length_of(values[position]) > MAX_NORMALIZED_BYTES:
                 raise BudgetExceeded
-            values[at] = [_stored(gathered.plan, type[:-2], each) for each in values[at]]
+            values[position] = [_stored(gathered.plan, type[:-2], element) for element in values[position]]
     return values
 
 
 def _stored(plan: GatherPlan, type: str, value: Value) -> Value:
-    """A value whose type the engine only stores becomes the text that PostgreSQL prints for it."""
+    """Returns the text that PostgreSQL prints for a value whose type the engine only stores. Raises NeedsPostgres."""
     if value is None:
         return value
     LOOP_BUDGET.check(())
     is_known = type in _NORMALIZERS and not (type == "INTERVAL" and plan.times.interval_style)
-    found = _NORMALIZERS[type](value) if is_known else None
-    if found is None:
+    normalized = _NORMALIZERS[type](value) if is_known else None
+    if normalized is None:
         raise NeedsPostgres("the engine cannot read a parameter")
-    return found
+    return normalized
 
 
 class PlanRun(ABC):
-    """One run of a bound plan. It does no I/O: its caller sends the fragments of its `rounds` to the shards."""
+    """Represents one run of a bound plan.
+
+    It does no I/O: its caller sends the fragments of its `rounds` to the shards.
+    """
 
     def __init__(self, gathered: GatherStatement, context: ReadContext) -> None:
         self.gathered = gathered
@@ -124,11 +142,16 @@ class PlanRun(ABC):
 
     @abstractmethod
     def rounds(self) -> Rounds:
-        """Yields the fragments of each round, and takes their rows. It yields no fragments once it has the `result`."""
+        """Yields the fragments of each round, and is sent their answers. It yields an empty dict once it has the
+        `result`.
+        """
 
 
 def operators_of(bound_plan: BoundPlan, build: Callable[[], T]) -> T:
-    """Builds the operators at the plan's first run. They then stay with it, for as long as the node keeps the plan."""
+    """Returns the plan's operators, which hold what its runs can share, such as SQL texts and encoders.
+
+    `build` makes them at the first run. They then stay with the plan, for as long as the node keeps it.
+    """
     attached = vars(bound_plan)
     if "operators" not in attached:
         attached["operators"] = build()
@@ -145,32 +168,38 @@ def scratch_table(at: int, table: TableDef) -> str:
 
 
 def _width(table: TableDef) -> int:
+    """Returns the number of columns of a scratch table. It is a power of two, so that tables can share one."""
     return 1 << len(table.columns).bit_length()
 
 
 @cache
 def _columns(count: int) -> str:
-    return ", ".join([f"c{at}" for at in range(count)])
+    return ", ".join([f"c{position}" for position in range(count)])
 
 
 @cache
 def _create(name: str, width: int) -> None:
+    """Creates a scratch table. The cache makes sure that this happens only once."""
     _connection().execute(f"CREATE TABLE {name} ({_columns(width)})")
 
 
-def select(plan: GatherPlan, bound_plan: BoundSelect, values: list[Value], found: dict[int, list[Row]]) -> list[Row]:
-    """Returns the result over the rows that were `found`, by the positions of their tables in the plan."""
+def select(
+    plan: GatherPlan, bound_plan: BoundSelect, values: list[Value], rows_by_table: dict[int, list[Row]]
+) -> list[Row]:
+    """Returns the result of the plan's query over the gathered rows, which are keyed by their tables' positions in the
+    plan.
+    """
     connection = _connection()
-    tables = [each.table for each in plan.tables]
-    for at, table in enumerate(tables):
-        _create(scratch_table(at, table), _width(table))
+    tables = [stored.table for stored in plan.tables]
+    for position, table in enumerate(tables):
+        _create(scratch_table(position, table), _width(table))
     connection.execute("BEGIN")
     try:
-        for at in found:
-            table = tables[at]
+        for position in rows_by_table:
+            table = tables[position]
             count = len(table.columns)
-            sql = f"INSERT INTO {scratch_table(at, table)} ({_columns(count)}) VALUES ({','.join('?' * count)})"
-            connection.executemany(sql, map(tuple, rows.in_key_order(table, found[at])))
+            sql = f"INSERT INTO {scratch_table(position, table)} ({_columns(count)}) VALUES ({','.join('?' * count)})"
+            connection.executemany(sql, map(tuple, rows.in_key_order(table, rows_by_table[position])))
         check_folded(bound_plan.folded, values)
         return query(bound_plan.query, values)
     finally:

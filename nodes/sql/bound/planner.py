@@ -1,5 +1,6 @@
-"""Plans how the event loop evaluates a gathered statement itself (docs/architecture/8-sql.md).
+"""Plans how the event loop evaluates a gathered statement itself, without PostgreSQL (docs/architecture/8-sql.md).
 
+The result is a *bound plan*: SQLite's SQL over the gathered rows or the parameters. searches.py and writes.py run it.
 It uses the translation of pushdown, so it knows no further operator or function. Each `plan_…` raises Untranslatable
 unless the statement has its shape.
 """
@@ -34,26 +35,32 @@ from nodes.sql.values import types
 MAX_TABLES = 12
 MAX_CHARACTERS = 10_000  # SQLite cannot be interrupted while it prepares a text
 
-# PostgreSQL's RTEKind
+# These are RTE_SUBQUERY, RTE_JOIN and RTE_FUNCTION of PostgreSQL's RTEKind, the kinds of entries in a range table.
 _SUBQUERY = "1"
 _JOIN = "2"
 _FUNCTION = "3"
-_JOIN_TYPES = {"0": "JOIN", "1": "LEFT JOIN"}
+_JOIN_TYPES = {"0": "JOIN", "1": "LEFT JOIN"}  # JOIN_INNER and JOIN_LEFT of PostgreSQL's JoinType
 _ROW_CHANGING_CLAUSES = ("groupClause", "havingQual", "distinctClause", "sortClause", "limitCount", "limitOffset")
-_DO_NOTHING = "1"  # PostgreSQL's OnConflictAction
+_DO_NOTHING = "1"  # ONCONFLICT_NOTHING of PostgreSQL's OnConflictAction
 _ELEMENT_TYPES = types.NATIVE_ARRAYS | types.NORMALIZED_ARRAYS
 
 
 class IndexedColumns(NamedTuple):
-    """Holds positions of columns. An index may refuse the `sized` ones only for their length. Only PostgreSQL can
-    validate the `opaque` ones, or compute their index entries."""
+    """Holds the positions of the columns that a table's indexes depend on.
+
+    An index may refuse the `sized` ones only for their length. Only PostgreSQL can validate the `opaque` ones, or
+    compute their index entries.
+    """
 
     sized: set[int]
     opaque: set[int]
 
 
 class BoundPlanner:
-    """`entry_of` is as in `GatherPlanner`."""
+    """Makes the bound plan of one statement, from its typed tree `query` and its gathered `plan`.
+
+    `entry_of` is as in `GatherPlanner`.
+    """
 
     def __init__(
         self, query: Node, plan: GatherPlan, entry_of: Callable[[str], TableDef | None], names: OidResolver
@@ -63,11 +70,14 @@ class BoundPlanner:
         self._entry_of = entry_of
         self._names = names
         self._draws: list[int] = []  # see `BoundInsert`
-        self._arrays: list[int] = []  # the same
+        self._arrays: list[int] = []  # see `BoundInsert`
 
     def _position(self, id: str, entries: list[TableDef]) -> int:
+        """Returns the position among `entries` of the object with this id in the embedded database. Raises
+        Untranslatable.
+        """
         entry = self._entry_of(id)
-        ids = [each.id for each in entries]
+        ids = [candidate.id for candidate in entries]
         if entry is None or entry.id not in ids:
             raise Untranslatable
         return ids.index(entry.id)
@@ -75,7 +85,7 @@ class BoundPlanner:
     # -- SELECT
 
     def plan_select(self) -> BoundSelect:
-        """Takes inner and left joins of tables."""
+        """Plans a SELECT over inner and left joins of tables."""
         query = self._query
         plan = self._plan
         if not pushdown.is_plain(query) or plan.skip_locked_scans or plan.sequences:
@@ -84,7 +94,7 @@ class BoundPlanner:
             raise Untranslatable
         scope = Scope(self._names, None, len(plan.parameters), source="")
         tables = self._add_tables(scope)
-        sources = ", ".join([_from_item(scope, each, tables) for each in query["jointree"]["fromlist"]])
+        sources = ", ".join([_from_item(scope, item, tables) for item in query["jointree"]["fromlist"]])
         condition = pushdown.where(scope, query["jointree"]["quals"])[0]
         select = pushdown.Select(scope, query)
         if not select.is_grouped:  # ties come in the order of the keys, in which PostgreSQL would get the rows
@@ -99,24 +109,27 @@ class BoundPlanner:
         return BoundSelect(shard_sql(_short(sql)), shard_sql(_short(self._folded(scope))))
 
     def _add_tables(self, scope: Scope) -> dict[str, str]:
-        """Returns the scratch table of each range table entry, by its number."""
-        found = {}
-        tables = [each.table for each in self._plan.tables]
+        """Makes the columns of the query's tables known to the scope, as `r1.c0` and so on.
+
+        Returns the scratch table (evaluation.py) of each range table entry, by its number.
+        """
+        scratch_tables = {}
+        tables = [stored.table for stored in self._plan.tables]
         for number, source in enumerate(self._query["rtable"] or (), 1):
             if source["rtekind"] in (_JOIN, pushdown.GROUP):
                 continue
             if source["rtekind"] != pushdown.RELATION or source["tablesample"]:
                 raise Untranslatable
-            at = self._position(source["relid"], tables)
-            found[str(number)] = scratch_table(at, tables[at])
+            table_position = self._position(source["relid"], tables)
+            scratch_tables[str(number)] = scratch_table(table_position, tables[table_position])
             scope.joined[str(number)] = [
-                TypedExpr(tables[at].columns[each].type, f"r{number}.c{each}", uses_row=True)
-                for each in tables[at].visible
+                TypedExpr(tables[table_position].columns[column].type, f"r{number}.c{column}", uses_row=True)
+                for column in tables[table_position].visible
             ]
-            scope.joined_keys[str(number)] = [f"r{number}.c{each}" for each in tables[at].primary_key]
-        if not 0 < len(found) <= MAX_TABLES:
+            scope.joined_keys[str(number)] = [f"r{number}.c{column}" for column in tables[table_position].primary_key]
+        if not 0 < len(scratch_tables) <= MAX_TABLES:
             raise Untranslatable
-        return found
+        return scratch_tables
 
     # -- writes
 
@@ -127,46 +140,59 @@ class BoundPlanner:
         stored = plan.tables[plan.written[0]]
         table = stored.table
         scope = Scope(self._names, stored.table, len(plan.parameters))
-        if not pushdown.is_plain({**query, "onConflict": None}) or any(each.job_id for each in stored.indexes):
+        if not pushdown.is_plain({**query, "onConflict": None}) or any(index.job_id for index in stored.indexes):
             raise Untranslatable
         scope.takes_any_parameter = True
-        opaque = indexed.opaque | {at for at in indexed.sized if table.columns[at].type not in types.NATIVE.values()}
-        opaque |= {at for each in stored.indexes if not _is_plain(each) for at in indexes.detail_of(each).columns}
+        opaque = indexed.opaque | {
+            column for column in indexed.sized if table.columns[column].type not in types.NATIVE.values()
+        }
+        opaque |= {
+            column for index in stored.indexes if not _is_plain(index) for column in indexes.detail_of(index).columns
+        }
         return stored, scope, opaque
 
     def plan_insert(self, table: TableDef, indexed: IndexedColumns) -> BoundInsert:
-        """Takes VALUES or `SELECT * FROM unnest(…)` of parameters, also with an ON CONFLICT DO NOTHING that has no
-        target. `table` includes its checks."""
+        """Plans an INSERT of VALUES or of `SELECT * FROM unnest(…)` of parameters.
+
+        It may have an ON CONFLICT DO NOTHING without a target. `table` includes its checks.
+        """
         query = self._query
         (stored, scope, opaque) = self._write_scope(indexed)
         conflict = query["onConflict"]
-        others = query["rtable"][1:]
+        sources = query["rtable"][1:]
         if conflict and (
-            conflict["action"] != _DO_NOTHING or conflict["arbiterElems"] or conflict["constraint"] != "0"
+            conflict["action"] != _DO_NOTHING or conflict["arbiterElems"] or conflict["constraint"] != tree.INVALID_OID
         ):
             raise Untranslatable
-        if opaque or not all(map(_is_plain, stored.indexes)) or len(others) > 1:
+        if opaque or not all(map(_is_plain, stored.indexes)) or len(sources) > 1:
             raise Untranslatable
-        is_values = not others or others[0]["rtekind"] == pushdown.VALUES
-        lists = [self._unnested(others[0])] if not is_values else others[0]["values_lists"] if others else [[]]
-        if len(lists) > MAX_INSERTED_ROWS:
+        is_values = not sources or sources[0]["rtekind"] == pushdown.VALUES
+        if not is_values:
+            value_lists = [self._unnested(sources[0])]
+        else:
+            value_lists = sources[0]["values_lists"] if sources else [[]]  # a single row has its values in the targets
+        if len(value_lists) > MAX_INSERTED_ROWS:
             raise Untranslatable
-        outputs = ["*", *(scope.translate(each["expr"]).sql for each in query["returningList"] or ())]
+        outputs = ["*", *(scope.translate(target["expr"]).sql for target in query["returningList"] or ())]
         translate = scope.translate if is_values else partial(scope.element_of, source=self._element)
-        rows = ", ".join([self._row(scope, table, values, translate) for values in lists])
+        rows = ", ".join([self._row(scope, table, values, translate) for values in value_lists])
         counts = [count for _, count in self._plan.sequences]
         if not is_values:  # the plan does not know the number of rows, and the query has one
-            ids = certain_draws([each["expr"] for each in query["targetList"]], self._names)
-            drawn = [self._position(id, [each for each, _ in self._plan.sequences]) for id in ids]
-            counts = [drawn.count(at) for at in range(len(counts))]
+            ids = certain_draws([target["expr"] for target in query["targetList"]], self._names)
+            drawn = [self._position(id, [sequence for sequence, _ in self._plan.sequences]) for id in ids]
+            counts = [drawn.count(number) for number in range(len(counts))]
         if Counter(self._draws) != dict(enumerate(counts)):
             raise Untranslatable  # a call of nextval may depend on a condition
-        required = [at for at in table.visible if table.columns[at].not_null or at in table.primary_key]
-        rules = [f"{table.columns[at].sql} IS NOT NULL" for at in required]
-        rules += [f"({each.expression}) IS NOT 0" for each in table.checks]
-        sql = f"WITH added ({', '.join([each.sql for each in table.columns])}) AS MATERIALIZED (VALUES {rows})"
+        # The query leaves out each row that violates NOT NULL or a CHECK. The run notices that, and turns to
+        # PostgreSQL.
+        required = [
+            position for position in table.visible if table.columns[position].not_null or position in table.primary_key
+        ]
+        rules = [f"{table.columns[position].sql} IS NOT NULL" for position in required]
+        rules += [f"({check.expression}) IS NOT 0" for check in table.checks]
+        sql = f"WITH added ({', '.join([column.sql for column in table.columns])}) AS MATERIALIZED (VALUES {rows})"
         sql += f" SELECT {', '.join(outputs)} FROM added WHERE {joined('AND', rules or ['1'])}"
-        insert = BoundInsert(shard_sql(_short(sql)), len(lists), self._draws, sorted(indexed.sized), self._arrays)
+        insert = BoundInsert(shard_sql(_short(sql)), len(value_lists), self._draws, sorted(indexed.sized), self._arrays)
         if not is_values:
             self._plan.draws_per_row = counts
         return insert
@@ -176,25 +202,29 @@ class BoundPlanner:
         query = source["subquery"] if source["rtekind"] == _SUBQUERY else None
         if query is None or not pushdown.is_plain(query) or any(query[name] for name in _ROW_CHANGING_CLAUSES):
             raise Untranslatable
-        if [each["rtekind"] for each in query["rtable"] or ()] != [_FUNCTION] or query["jointree"]["quals"]:
+        if [entry["rtekind"] for entry in query["rtable"] or ()] != [_FUNCTION] or query["jointree"]["quals"]:
             raise Untranslatable
-        calls = [each["funcexpr"] for each in query["rtable"][0]["functions"]]
-        columns = [(each["expr"][""], each["expr"].get("varattno")) for each in query["targetList"] or ()]
-        if columns != [("VAR", str(at + 1)) for at in range(len(calls))]:
+        calls = [function["funcexpr"] for function in query["rtable"][0]["functions"]]
+        columns = [(target["expr"][""], target["expr"].get("varattno")) for target in query["targetList"] or ()]
+        if columns != [("VAR", str(position + 1)) for position in range(len(calls))]:
             raise Untranslatable
-        if any(each[""] != "FUNCEXPR" or self._names.function(each["funcid"]) != "unnest" for each in calls):
+        if any(call[""] != "FUNCEXPR" or self._names.function(call["funcid"]) != "unnest" for call in calls):
             raise Untranslatable
-        return [each["args"][0] for each in calls]
+        return [call["args"][0] for call in calls]
 
     def _element(self, array: Node) -> TypedExpr:
-        """An element takes the place of its parameter, so the statement must not use that elsewhere."""
+        """Translates one element of an unnested array, which must be a parameter.
+
+        The element takes the place of its parameter, so the statement must not use that elsewhere.
+        """
         type = _ELEMENT_TYPES.get(int(array["paramtype"])) if array[""] == "PARAM" else None
-        if type is None or sum(each.get("paramid") == array["paramid"] for each in tree.walk(self._query)) > 1:
+        if type is None or sum(node.get("paramid") == array["paramid"] for node in tree.walk(self._query)) > 1:
             raise Untranslatable
         self._arrays.append(int(array["paramid"]) - 1)
         return TypedExpr(type, f"?{array['paramid']}")
 
     def _row(self, scope: Scope, table: TableDef, values: list[Node], translate: Callable[[Node], TypedExpr]) -> str:
+        """Returns the SQL of one complete new row. `translate` is for the `values` of its source."""
         before = len(self._draws)
         scope.override = lambda node: (
             translate(values[int(node["varattno"]) - 1]) if node[""] == "VAR" else self._draw(node)
@@ -203,20 +233,22 @@ class BoundPlanner:
         if len(set(self._draws[before:])) < len(self._draws[before:]):
             raise Untranslatable  # only PostgreSQL knows which column draws first
         # The plus sign keeps the engine from converting a column to the type of a cast.
-        return (
-            f"({', '.join([f'+{targets[at].sql}' if at in targets else 'NULL' for at in range(len(table.columns))])})"
-        )
+        columns = [
+            f"+{targets[position].sql}" if position in targets else "NULL" for position in range(len(table.columns))
+        ]
+        return f"({', '.join(columns)})"
 
     def _draw(self, node: Node) -> TypedExpr | None:
+        """Translates the next value of a sequence as one more parameter. Returns None for other nodes."""
         if not (id := sequence_in(node, self._names)):
             return None
-        self._draws.append(self._position(id, [each for each, _ in self._plan.sequences]))
+        self._draws.append(self._position(id, [sequence for sequence, _ in self._plan.sequences]))
         type = types.NATIVE[int(node["typeId"])] if "typeId" in node else BIGINT
         number = len(self._plan.parameters) + CLOCKS + len(self._draws)
         return TypedExpr(type, f"pg_int{types.BITS[type] // 8}(?{number})", may_fail=True)
 
     def plan_update(self, indexed: IndexedColumns) -> BoundUpdate:
-        """Takes an UPDATE of one row by its key, which returns nothing."""
+        """Plans an UPDATE of one row by its key, which returns nothing."""
         query = self._query
         plan = self._plan
         (stored, scope, opaque) = self._write_scope(indexed)
@@ -227,15 +259,23 @@ class BoundPlanner:
         condition, equalities = pushdown.where(scope, query["jointree"]["quals"])
         changes = pushdown.targets_of(scope, query, table)
         opaque |= self._referenced_columns()
-        if any(len(equalities.get(at, ())) != 1 or at in changes for at in table.primary_key):
+        if any(len(equalities.get(position, ())) != 1 or position in changes for position in table.primary_key):
             raise Untranslatable
-        if any(table.columns[at].type in types.FLOATS for at in opaque & changes.keys()):
+        if any(table.columns[position].type in types.FLOATS for position in opaque & changes.keys()):
             raise Untranslatable  # the engine does not notice that 0 becomes -0
-        tracked = {at for each in plan.references if each.child == plan.written[0] for at in each.detail.columns}
+        tracked = {
+            position
+            for reference in plan.references
+            if reference.child == plan.written[0]
+            for position in reference.detail.columns
+        }
         tracked |= indexed.sized
-        columns = ", ".join([each.sql if at in tracked else "NULL" for at, each in enumerate(table.columns)])
-        assignments = ", ".join([f"{table.columns[at].sql} = {item.sql}" for at, item in changes.items()])
-        is_save = len(changes) + len(table.primary_key) == len(table.visible)
+        columns = ", ".join(
+            [column.sql if position in tracked else "NULL" for position, column in enumerate(table.columns)]
+        )
+        assignments = ", ".join([f"{table.columns[position].sql} = {item.sql}" for position, item in changes.items()])
+        # Django's `save()` sets every column, and most of them to the values that they have.
+        sets_all_columns = len(changes) + len(table.primary_key) == len(table.visible)
         return BoundUpdate(
             route=pushdown.route(table, equalities, pool, writes=True, changed=list(changes)),
             constants=pool.constants,
@@ -245,28 +285,32 @@ class BoundPlanner:
             tracked=columns,
             opaque_changes=shard_sql(_any_change(table, changes, opaque)),
             indexed_changes=shard_sql(_any_change(table, changes, opaque | tracked)),
-            indexes=[at for at, each in enumerate(stored.indexes) if _is_plain(each)],
+            indexes=[position for position, index in enumerate(stored.indexes) if _is_plain(index)],
             sized=sorted(indexed.sized),
-            tries_one_round=is_save or changes.keys().isdisjoint(opaque | tracked),
+            tries_one_round=sets_all_columns or changes.keys().isdisjoint(opaque | tracked),
         )
 
     def plan_change(self, indexed: IndexedColumns, is_delete: bool) -> BoundChange:
-        """Takes an UPDATE or a DELETE of one table, if it changes no key, and no action of a foreign key follows."""
+        """Plans an UPDATE or a DELETE of one table, if it changes no key, and no action of a foreign key follows."""
         query = self._query
         plan = self._plan
         stored, scope, opaque = self._write_scope(indexed)
         table = stored.table
         changes = pushdown.targets_of(scope, query, table)
-        plain = [at for at, index in enumerate(stored.indexes) if _is_plain(index)]
+        plain = [position for position, index in enumerate(stored.indexes) if _is_plain(index)]
         if len(query["rtable"]) > 1 or changes.keys() & (opaque | self._referenced_columns() | set(table.primary_key)):
             raise Untranslatable
         has_actions = any(key.detail.has_action and key.parent == plan.written[0] for key in plan.references)
         if is_delete and (has_actions or len(plain) < len(stored.indexes)):
             raise Untranslatable
         names = [column.sql for column in table.columns]
-        renamed = ", ".join([f"c{at} AS {name}" for at, name in enumerate(names)])
+        renamed = ", ".join([f"c{position} AS {name}" for position, name in enumerate(names)])
         source = f"(SELECT {renamed} FROM {scratch_table(plan.written[0], table)})"
-        new_row = [] if is_delete else [changes[at].sql if at in changes else name for at, name in enumerate(names)]
+        new_row = (
+            []
+            if is_delete
+            else [changes[position].sql if position in changes else name for position, name in enumerate(names)]
+        )
         condition = pushdown.where(scope, query["jointree"]["quals"])[0]
         search = shard_sql(_short(f"SELECT {', '.join(names + new_row)} FROM {source}{condition}"))
         returning = None
@@ -276,25 +320,35 @@ class BoundPlanner:
         return BoundChange(BoundSelect(search, folded), is_delete, returning, plain, sorted(indexed.sized))
 
     def _referenced_columns(self) -> set[int]:
+        """Returns the positions of the written table's columns to which foreign keys refer."""
         plan = self._plan
-        return {at for key in plan.references if key.parent == plan.written[0] for at in key.detail.parent_columns}
+        return {
+            position
+            for key in plan.references
+            if key.parent == plan.written[0]
+            for position in key.detail.parent_columns
+        }
 
     def _folded(self, scope: Scope) -> str:
-        """Lists the calls that PostgreSQL evaluates even if it finds no row."""
+        """Returns the SQL of the calls that may fail, and that PostgreSQL evaluates even if it finds no row."""
         parts = ("targetList", "jointree", "havingQual", "rtable", "returningList")
         nodes = tree.walk([self._query[part] for part in parts])
-        calls = [each for each in nodes if each[""] in ("FUNCEXPR", "OPEXPR")]
-        items = [scope.translate(each) for each in calls if _is_folded(each, self._names)]
+        calls = [node for node in nodes if node[""] in ("FUNCEXPR", "OPEXPR")]
+        items = [scope.translate(call) for call in calls if _is_folded(call, self._names)]
         return ", ".join([item.sql for item in items if item.may_fail])
 
 
 def _is_folded(call: Node, names: OidResolver) -> bool:
-    """An ESCAPE clause is translated only together with its LIKE."""
+    """Returns whether a call depends on no row, so that PostgreSQL's planner evaluates it.
+
+    An ESCAPE clause does not count, because it is translated only together with its LIKE.
+    """
     is_escape = call[""] == "FUNCEXPR" and names.function(call["funcid"]) == "like_escape"
     return not is_escape and all(part[""] not in ("VAR", "AGGREF", "CASETESTEXPR") for part in tree.walk(call))
 
 
 def _from_item(scope: Scope, node: Node, tables: dict[str, str]) -> str:
+    """Translates one item of FROM: a table, or a join whose right side is a table."""
     if node[""] == "RANGETBLREF":
         return f"{tables[node['rtindex']]} AS r{node['rtindex']}"
     if node["jointype"] not in _JOIN_TYPES or node["rarg"][""] != "RANGETBLREF":
@@ -313,11 +367,14 @@ def _is_plain(index: TableDef) -> bool:
 
 def _any_change(table: TableDef, changes: dict[int, TypedExpr], columns: set[int]) -> str:
     """Returns the condition that one of these columns gets another value, or "" if none is set."""
-    tests = [f"{table.columns[at].sql} IS NOT {item.sql}" for at, item in changes.items() if at in columns]
+    tests = [
+        f"{table.columns[position].sql} IS NOT {item.sql}" for position, item in changes.items() if position in columns
+    ]
     return joined("OR", tests) if tests else ""
 
 
 def _short(sql: str) -> str:
+    """Returns the SQL, or raises Untranslatable if it is too long for the event loop."""
     if len(sql) > MAX_CHARACTERS:
         raise Untranslatable
     return sql

@@ -1,4 +1,6 @@
-"""Binds the plan of a SELECT in advance, so that a run only fills in keys (docs/architecture/8-sql.md).
+"""Runs the bound plan of a SELECT on the event loop (docs/architecture/8-sql.md).
+
+Its operators are built once for each plan, so that a run only fills in keys:
 
     SELECT … FROM line JOIN product ON … WHERE line.order_id = $1 ORDER BY … LIMIT 10
 
@@ -34,9 +36,8 @@ from nodes.sql.schema import WAIT, Fragment, RowLocks, TableDef
 from nodes.sql.time_budget import check_copies
 from txstore.protocol.requests import Value
 
-# that a statement reads, and that one fragment returns
-MAX_ROWS = 500
-MAX_VALUES = 10_000
+MAX_ROWS = 500  # a statement reads at most this many rows
+MAX_VALUES = 10_000  # one fragment returns at most this many values
 MAX_TEXTS = 8  # a lookup keeps its SQL for this many numbers of keys
 
 
@@ -48,10 +49,12 @@ class Lookup:
         self.table = table
         self.order = list(row_filter.order)
         self.max_rows = min(MAX_ROWS, MAX_VALUES // len(table.columns))
-        self.value_count = last_parameter(" ".join([*row_filter.conjuncts, *[one[0][0] for one in row_filter.equal]]))
+        self.value_count = last_parameter(
+            " ".join([*row_filter.conjuncts, *[equal[0][0] for equal in row_filter.equal]])
+        )
         self._conjuncts = list(row_filter.conjuncts)
         self._lists = [compared for compared, _ in row_filter.equal]
-        self._keyed = [table.columns[at].sql for at in table.primary_key[:depth]]
+        self._keyed = [table.columns[position].sql for position in table.primary_key[:depth]]
         self._locator = KeyLocator(table, table.primary_key[:depth], depth)
         self._is_routed = set(table.shard_by) <= set(table.primary_key[:depth])
         self._stops_early = reads.reads_first_keys(table, row_filter)
@@ -60,7 +63,11 @@ class Lookup:
     def fragments(
         self, context: ReadContext, keys: Tuples, values: list[Value], lists: list[list[Value]], limit: int
     ) -> dict[str, Fragment]:
-        """`values` are the parameters of the conditions, and `lists` has the values of each further equality."""
+        """Returns one fragment for each shard that may have rows with these key prefixes.
+
+        `values` are the parameters of the conditions, and `lists` has the values of each further equality. A `limit` of
+        0 asks for all rows.
+        """
         by_shard: dict[int, Tuples] = {}
         if self._is_routed:
             for key in keys:
@@ -69,7 +76,10 @@ class Lookup:
             by_shard = dict.fromkeys(context.shards.live, keys)
         values = values[: self.value_count] + [value for listed in lists for value in listed]
         lengths = [len(listed) for listed in lists]
-        return {f"s{shard}": self._fragment(context, own, values, lengths, limit) for shard, own in by_shard.items()}
+        return {
+            f"s{shard}": self._fragment(context, shard_keys, values, lengths, limit)
+            for shard, shard_keys in by_shard.items()
+        }
 
     def _fragment(
         self, context: ReadContext, keys: Tuples, values: list[Value], lengths: list[int], limit: int
@@ -81,6 +91,7 @@ class Lookup:
                 self._texts.clear()
             self._texts[shape] = self._text(len(keys), lengths)
         sql, snapshot_sql, condition = self._texts[shape]
+        # One more row than `max_rows` shows that the shard has too many.
         params = values + [value for key in keys for value in key] + [limit or self.max_rows + 1]
         locks = reads.locks_of(context, table, self._locator, keys)
         fragment = Fragment(context.statement, sql, params, [(table.id, table.version)], locks, False, snapshot_sql)
@@ -127,7 +138,7 @@ class ScanOperator:
         shape.limit = int(order is not None)
         self.index = reads.best_index(stored, shape)
         if self.index is None:
-            key_parts = [table.columns[at].sql for at in table.primary_key]
+            key_parts = [table.columns[position].sql for position in table.primary_key]
             depth = len(shape.keys(key_parts)[0])
             shape.equal = [equal for equal in shape.equal if equal[0][0] not in key_parts[:depth]]
         else:
@@ -141,18 +152,25 @@ class ScanOperator:
         self.by_key = Lookup(table, len(table.primary_key), RowFilter())
 
     def context(self, base: ReadContext) -> ReadContext:
+        """Returns `base` with the locks that this scan needs. A read at a snapshot takes none."""
         if base.at_snapshot:
             return base
         return ReadContext(base.statement, base.shards, self.scan.writes, self.scan.wait, row_mode=self.scan.row_mode)
 
     def fragments(
-        self, base: ReadContext, values: list[Value], found: dict[int, list[Row]], limit: int
+        self, base: ReadContext, values: list[Value], rows_by_scan: dict[int, list[Row]], limit: int
     ) -> dict[str, Fragment]:
-        """Returns the first read, which is that of the index if it has one."""
+        """Returns the first read, which is that of the index if it has one. It is empty if no row can match.
+
+        `values` are the statement's parameters, and `rows_by_scan` has the rows of the earlier scans. Raises
+        NeedsPostgres.
+        """
+        # Each part of the key takes the shortest list of values that an equality gives it. Other equalities become
+        # conditions.
         choices: dict[str, list[Value]] = {}
         lists = []
         for equal in self._equal:
-            wanted = self._values_of(equal, values, found)
+            wanted = self._values_of(equal, values, rows_by_scan)
             if not wanted:
                 return {}
             if equal.compared not in self._keyed:
@@ -163,8 +181,12 @@ class ScanOperator:
         if prod(map(len, parts)) + sum(map(len, lists)) > MAX_ROWS:
             raise NeedsPostgres("it names too many keys")
         if self.index is not None:
+            # An index has encoded keys. Its only conditions are the ranges on the next key.
             index_keys = indexes.detail_of(self.index).keys
-            parts = [[indexes.encode(index_keys[at].type, value) for value in part] for at, part in enumerate(parts)]
+            parts = [
+                [indexes.encode(index_keys[position].type, value) for value in part]
+                for position, part in enumerate(parts)
+            ]
             bounds = [ComputeValues(bound.computed, values).run()[0] for bound in self._ranges]
             values = [indexes.encode(index_keys[len(parts)].type, bound) for bound in bounds]
             lists = []
@@ -173,13 +195,14 @@ class ScanOperator:
             check_copies(chain.from_iterable(keys))
         return self.search.fragments(self.context(base), keys, values, lists, limit)
 
-    def _values_of(self, equal: EqualityFilter, values: list[Value], found: dict[int, list[Row]]) -> list[Value]:
+    def _values_of(self, equal: EqualityFilter, values: list[Value], rows_by_scan: dict[int, list[Row]]) -> list[Value]:
+        """Returns the distinct values that an equality allows, in comparable form."""
         wanted: Sequence[Value] | None
         if equal.source is None:
             wanted = fixed_values(equal, values, self._parameters)
         else:
             scan, column = equal.source
-            wanted = equal.constants + [row[column] for row in found[scan]]
+            wanted = equal.constants + [row[column] for row in rows_by_scan[scan]]
         if wanted is None:
             raise NeedsPostgres("only PostgreSQL can read its keys")
         return comparable_values(equal, wanted)
@@ -191,19 +214,21 @@ class SearchOperators:
     def __init__(self, plan: GatherPlan) -> None:
         self.fallbacks = 0
         self.rounds: list[list[ScanOperator]] = []
-        done: set[int] = set()
+        earlier: set[int] = set()
         for scans in plan.rounds:
-            self.rounds.append([ScanOperator(plan, at, done, _order_of(plan, at)) for at in scans])
-            done.update(scans)
+            self.rounds.append([ScanOperator(plan, number, earlier, _order_of(plan, number)) for number in scans])
+            earlier.update(scans)
 
 
 def _order_of(plan: GatherPlan, scan: int) -> list[SortKey] | None:
+    """Returns the order in which the scan's first rows are enough, or None if all are needed."""
     if plan.top_n is not None and plan.top_n.scan == scan:
         return plan.top_n.order
     return plan.scans[scan].first_by
 
 
 def search_operators(plan: GatherPlan, bound_plan: BoundSelect) -> SearchOperators:
+    """Returns the plan's operators, which its first run builds."""
     return operators_of(bound_plan, partial(SearchOperators, plan))
 
 
@@ -219,24 +244,34 @@ class SelectRun(PlanRun):
         self._is_truncated = False  # that scan has more rows
 
     def rounds(self) -> Rounds:
+        """Yields up to two reads for each round of scans: their searches, and then the rows to which index entries
+        point.
+
+        If a LIMIT has read too few rows for a full result, it begins again with more.
+        """
         plan = self.gathered.plan
         values = evaluation.stored_values(self.gathered)
         self.values = values
         wanted = self._choose_limit(values)
         while True:
             self._is_truncated = False
-            found: dict[int, list[Row]] = {}
+            rows_by_scan: dict[int, list[Row]] = {}
             for operators in search_operators(plan, self._bound_plan).rounds:
-                searches = [one.fragments(self.context, values, found, self._limit(one)) for one in operators]
+                searches = [
+                    scan_operator.fragments(self.context, values, rows_by_scan, self._limit(scan_operator))
+                    for scan_operator in operators
+                ]
                 answers = (yield _together(searches)) if any(searches) else {}
-                lookups = [self._on_searched(*pair, answers, found) for pair in zip(operators, searches, strict=True)]
+                lookups = [
+                    self._on_searched(*pair, answers, rows_by_scan) for pair in zip(operators, searches, strict=True)
+                ]
                 answers = (yield _together(lookups)) if any(lookups) else {}
                 for operator, lookup in zip(operators, lookups, strict=True):
-                    found[operator.number] += self._take(operator.by_key, lookup, answers)
-                if sum(map(len, found.values())) > min(MAX_ROWS, self.context.max_rows):
+                    rows_by_scan[operator.number] += self._take(operator.by_key, lookup, answers)
+                if sum(map(len, rows_by_scan.values())) > min(MAX_ROWS, self.context.max_rows):
                     raise NeedsPostgres("it finds too many rows")
             by_table: dict[int, list[Row]] = {}
-            for scan, scanned in found.items():
+            for scan, scanned in rows_by_scan.items():
                 by_table.setdefault(plan.scans[scan].table, []).extend(scanned)
             self.result = evaluation.select(plan, self._bound_plan, values, by_table)
             self.row_count = len(self.result)
@@ -246,7 +281,9 @@ class SelectRun(PlanRun):
         yield {}
 
     def _choose_limit(self, values: list[Value]) -> int:
-        """Returns the LIMIT. One more row shows whether the last one has ties."""
+        """Returns the LIMIT or 0, and sets how many rows its scan reads first. One more row shows whether the last one
+        has ties.
+        """
         if (top_n := self.gathered.plan.top_n) is None:
             return 0
         wanted, offset = [int(value or 0) for value in ComputeValues(top_n.limit, values).run()]
@@ -258,15 +295,18 @@ class SelectRun(PlanRun):
         return top_n is not None and top_n.scan == operator.number
 
     def _limit(self, operator: ScanOperator) -> int:
+        """Returns how many first rows the operator's scan needs, or 0 for all."""
         if not operator.is_limited:
             return 0
         limit = self._top_limit if self._is_top_n(operator) else operator.scan.first_count
         return limit if limit <= operator.search.max_rows else 0
 
     def _on_searched(
-        self, operator: ScanOperator, search: dict[str, Fragment], answers: Answers, found: dict[int, list[Row]]
+        self, operator: ScanOperator, search: dict[str, Fragment], answers: Answers, rows_by_scan: dict[int, list[Row]]
     ) -> dict[str, Fragment]:
-        """Adds the rows to `found`, or returns the read of those to which the entries of an index point."""
+        """Takes the answers to a search. Stores the rows, or returns the read of those to which the entries of an index
+        point.
+        """
         rows = self._take(operator.search, search, answers)
         if 0 < (limit := self._limit(operator)) <= len(rows):
             top_n = self.gathered.plan.top_n if self._is_top_n(operator) else None
@@ -276,14 +316,14 @@ class SelectRun(PlanRun):
                 rows = top_rows(operator.search.table, rows, operator.search.order, is_full_order, limit)
         if len(rows) > MAX_ROWS:
             raise NeedsPostgres("it finds too many rows")
-        found[operator.number] = rows if operator.index is None else []
+        rows_by_scan[operator.number] = rows if operator.index is None else []
         if operator.index is None:
             return {}
         keys = [indexes.row_key(operator.index, entry) for entry in rows]
         return operator.by_key.fragments(operator.context(self.context), keys, [], [], 0)
 
     def _take(self, lookup: Lookup, fragments: dict[str, Fragment], answers: Answers) -> list[Row]:
-        """Removes the answers to these fragments, which come next on their shards."""
+        """Returns the rows of these fragments, and removes their answers, which come next on their shards."""
         rows: list[Row] = []
         for shard in fragments:
             answer = answers[shard][0]

@@ -1,8 +1,11 @@
-"""Binds the plan of an INSERT, an UPDATE or a DELETE in advance (docs/architecture/8-sql.md).
+"""Runs the bound plan of an INSERT, an UPDATE or a DELETE on the event loop (docs/architecture/8-sql.md).
 
     InsertRun    compute the rows ──────────────────────────┐
     UpdateRun    the shard updates the row with this key ───┼── WriteOperators: rows, index entries and checks
     ChangeRun    search the rows, and compute the new ones ─┘
+
+The operators are built once for each plan. A run serves one execution, and only returns fragments, which
+nodes/gateway/execution/bound_plans.py sends.
 
 *Invariant*: a run writes the rows that PostgreSQL would, or raises one of the FALLBACKS, or a shard refuses its step.
 """
@@ -27,8 +30,8 @@ from nodes.sql.schema import Fragment, Lock, TableDef
 from nodes.sql.time_budget import BudgetExceeded, length_of
 from txstore.protocol.requests import Value
 
-MAX_ENTRIES = 500  # that a statement writes together with its rows
-HIDDEN_KEY_CHOICES = 32  # for each row
+MAX_ENTRIES = 500  # a statement writes at most this many rows and index entries together
+HIDDEN_KEY_CHOICES = 32  # this many keys are tried for each row, to find one on a preferred shard
 
 
 class WriteOperators:
@@ -39,18 +42,23 @@ class WriteOperators:
         self.table = stored.table
         self.indexes = stored.indexes
         if not isinstance(bound_plan, BoundInsert):
-            self.indexes = [stored.indexes[at] for at in bound_plan.indexes]
+            self.indexes = [stored.indexes[position] for position in bound_plan.indexes]
         self.router = KeyRouter(self.table, bound_plan.route) if isinstance(bound_plan, BoundUpdate) else None
         self.writers = {table.id: TableWriter(table) for table in [self.table, *self.indexes]}
         self._sized = bound_plan.sized
-        self._no_entries = {index.id: TableDelta(index) for at in plan.written for index in plan.tables[at].indexes}
+        self._no_entries = {
+            index.id: TableDelta(index) for position in plan.written for index in plan.tables[position].indexes
+        }
 
     def index_deltas(self, change: TableDelta) -> list[TableDelta]:
-        """Returns those that are not empty. An update has the versions of a row at the same position on both sides."""
+        """Returns the changes of the indexes that follow from a change of the table, without the empty ones.
+
+        For an update, `change` has the old and the new version of a row at the same position. Raises NeedsPostgres.
+        """
         if max(len(change.added), len(change.removed)) * len(self.writers) > MAX_ENTRIES:
             raise NeedsPostgres("it writes too many rows")
         for row in change.added:
-            keys = [row[at].encode() if isinstance(row[at], str) else row[at] for at in self._sized]
+            keys = [row[column].encode() if isinstance(row[column], str) else row[column] for column in self._sized]
             if length_of(keys) > MAX_KEY_BYTES:
                 raise NeedsPostgres("an index may refuse so long a key")
         deltas = []
@@ -58,11 +66,11 @@ class WriteOperators:
             old = self._entries(index, change.removed)
             new = self._entries(index, change.added)
             if old and new:
-                changed = [at for at in range(len(old)) if old[at] != new[at]]
+                changed = [number for number in range(len(old)) if old[number] != new[number]]
                 if len(changed) > 1 and indexes.detail_of(index).is_unique:
                     raise NeedsPostgres("the order of the rows decides whether they conflict")
-                old = [old[at] for at in changed]
-                new = [new[at] for at in changed]
+                old = [old[number] for number in changed]
+                new = [new[number] for number in changed]
             if old or new:
                 deltas.append(TableDelta(index, old, new, change.may_exist))
         return deltas
@@ -74,15 +82,21 @@ class WriteOperators:
         ]
 
     def checks(self, context: ReadContext, plan: GatherPlan, change: TableDelta) -> list[ConstraintCheck]:
+        """Returns the checks of foreign keys that the change needs."""
         return changes.checks(context, plan, {**self._no_entries, self.table.id: change}) if plan.references else []
 
 
 def write_operators(plan: GatherPlan, bound_plan: BoundInsert | BoundUpdate | BoundChange) -> WriteOperators:
+    """Returns the plan's operators, which its first run builds."""
     return operators_of(bound_plan, partial(WriteOperators, plan, bound_plan))
 
 
 class InsertRun(PlanRun):
-    """Runs an INSERT whose values of sequences have been `drawn`. Hidden keys begin with `seed`."""
+    """Runs an INSERT. The values of its sequences must have been taken (`GatherStatement.drawn`).
+
+    Hidden keys begin with `seed`. If it `may_buffer`, it leaves the entries of indexes that are not unique to the
+    caller.
+    """
 
     def __init__(self, bound_plan: BoundInsert, gathered: GatherStatement, context: ReadContext, seed: bytes) -> None:
         super().__init__(gathered, context)
@@ -126,25 +140,27 @@ class InsertRun(PlanRun):
         self.added = deltas[0].added
         self.row_count = len(self.added)
         self.checks = self._operators.checks(self.context, self.gathered.plan, deltas[0])
-        due = deltas[:1]
+        written_now = deltas[:1]
         for delta in deltas[1:]:
             if self.may_buffer and not indexes.detail_of(delta.table).is_unique:
                 self.buffered += [(writers[delta.table.id], entry) for entry in delta.added]
             else:
-                due.append(delta)
-        return changes.steps(self.context, due, writers)
+                written_now.append(delta)
+        return changes.steps(self.context, written_now, writers)
 
     def _valid_rows(self) -> list[Row]:
+        """Computes the new rows, each followed by its RETURNING. Raises NeedsPostgres if one violates a constraint."""
         insert = self._insert
         values = evaluation.stored_values(self.gathered, insert.arrays)
         parameters = list(values)
+        # With unnested arrays, the query runs once for each element.
         runs = len(values[insert.arrays[0]]) if insert.arrays else 1
         width = len(insert.draws)
         drawn = _drawn_values(self.gathered, insert.draws * runs)
         valid: list[Row] = []
         for run in range(runs):
-            for at in insert.arrays:
-                values[at] = parameters[at][run]
+            for position in insert.arrays:
+                values[position] = parameters[position][run]
             valid += evaluation.query(insert.query, values + drawn[run * width : (run + 1) * width])
         if len(valid) < runs * insert.count:
             raise NeedsPostgres("a row violates a constraint")
@@ -153,15 +169,20 @@ class InsertRun(PlanRun):
         return valid
 
     def _assign_hidden_keys(self, added: list[Row]) -> None:
-        """Any rising keys will do, so it takes those that add no shard to the commit."""
+        """Gives each new row its hidden key. Any rising keys will do, so it takes those that add no shard to the
+        commit.
+        """
         writer = self._operators.writers[self._operators.table.id]
-        for at, row in enumerate(added):
-            for number in range(at * HIDDEN_KEY_CHOICES, (at + 1) * HIDDEN_KEY_CHOICES):
+        for row_number, row in enumerate(added):
+            for number in range(row_number * HIDDEN_KEY_CHOICES, (row_number + 1) * HIDDEN_KEY_CHOICES):
                 row[writer.table.primary_key[0]] = self._seed + number.to_bytes(3, "big")
                 if not self.preferred_shards or writer.shard_of(row, self.context.shards) in self.preferred_shards:
                     break
 
     def _conflict_reads(self, delta: TableDelta) -> FragmentsByShard:
+        """Returns the fragments that look for the keys of new rows or index entries, if duplicates of these are
+        refused.
+        """
         table = delta.table
         may_conflict = indexes.detail_of(table).is_unique if table.is_stored_index else not table.has_hidden_key
         keys = [rows.key_of(table, row) for row in delta.added] if may_conflict else []
@@ -171,27 +192,32 @@ class InsertRun(PlanRun):
     def _drop_conflicts(self, deltas: list[TableDelta], lookups: list[FragmentsByShard], answers: Answers) -> None:
         """Leaves out each row of which a lookup has found a key. The new rows have no key in common."""
         remaining = {shard: iter(results) for shard, results in answers.items()}
-        kept = list(range(len(deltas[0].added)))
+        free = list(range(len(deltas[0].added)))
         for delta, lookup in zip(deltas, lookups, strict=True):
+            # A read answers with one row, whose second value has the packed rows (gather/reads.py).
             packed = [next(remaining[shard]).rows[0][1] for shard, fragments in lookup.items() for _ in fragments]
             taken = {rows.key_of(delta.table, row) for row in rows.unpack(delta.table, packed)}
-            kept = [at for at in kept if rows.key_of(delta.table, delta.added[at]) not in taken]
+            free = [number for number in free if rows.key_of(delta.table, delta.added[number]) not in taken]
         for delta in deltas:
-            delta.added = [delta.added[at] for at in kept]
+            delta.added = [delta.added[number] for number in free]
         if self.result:
-            self.result = [self.result[at] for at in kept]
+            self.result = [self.result[number] for number in free]
 
 
 def _drawn_values(gathered: GatherStatement, draws: list[int]) -> list[Value]:
+    """Returns the next value for each of the `draws`, which are positions in `GatherPlan.sequences`. Raises
+    NeedsPostgres.
+    """
     states = list(gathered.drawn)
     values = []
-    for at in draws:
-        sequence = gathered.plan.sequences[at][0]
-        before = states[at]
-        states[at], limits = sequences.after(sequence, before, 1), sequences.definition_of(sequence)
-        if states[at] == before or not limits.min_value <= before.last_value <= limits.max_value:
+    for position in draws:
+        sequence = gathered.plan.sequences[position][0]
+        before = states[position]
+        states[position] = sequences.after(sequence, before, 1)
+        limits = sequences.definition_of(sequence)
+        if states[position] == before or not limits.min_value <= before.last_value <= limits.max_value:
             raise NeedsPostgres("the sequence has reached its limit")
-        values.append(states[at].last_value)
+        values.append(states[position].last_value)
     return values
 
 
@@ -209,6 +235,7 @@ class ChangeRun(PlanRun):
         searching = search.rounds()
         self.is_searching = True
         parts = next(searching)
+        # This passes on the rounds of the search, except for the empty one that ends them.
         while parts:
             parts = searching.send((yield parts))
         self.is_searching = False
@@ -244,7 +271,11 @@ class UpdateRun(PlanRun):
         self.shard = f"s{shard}"
 
     def rounds(self) -> Rounds:
-        """The first step fails if an opaque column changes. Only changed entries of indexes cause a second one."""
+        """Yields a step that updates the row and returns its old and new values, and then any that change index
+        entries.
+
+        The first step fails if a column changes that only PostgreSQL can handle (`BoundUpdate.opaque_changes`).
+        """
         update = self._update
         operators = self._operators
         old = self._fragment(ShardSql(f"SELECT {update.tracked} FROM {operators.table.physical}"), ShardSql())
@@ -260,12 +291,16 @@ class UpdateRun(PlanRun):
         yield {}
 
     def if_only_row_changes(self, expect_rows: int) -> list[Fragment]:
-        """These fail if an index or a foreign key is affected. The last one is the UPDATE."""
+        """Returns the fragments that run the UPDATE in a single round. The last one is the UPDATE itself.
+
+        They fail if an index or a foreign key is affected.
+        """
         update = self._fragment(self._update.update, ShardSql(), writes=True)
         update.expect_rows = expect_rows
         return [*self._refuse_if(self._update.indexed_changes), update]
 
     def _refuse_if(self, test: ShardSql) -> list[Fragment]:
+        """Returns a fragment that fails if the row satisfies `test`, or none if the test is empty."""
         if not test.current:
             return []
         head = ShardSql(f"SELECT 1 FROM {self._operators.table.physical}")
@@ -274,6 +309,7 @@ class UpdateRun(PlanRun):
         return [guard]
 
     def _fragment(self, head: ShardSql, tail: ShardSql, writes: bool = False) -> Fragment:
+        """Returns the fragment with the statement's WHERE clause between `head` and `tail`."""
         table = self._operators.table
         where = self._update.condition
         start = len(head.current)

@@ -1,4 +1,7 @@
-"""Plans the statements about databases (decision 019).
+"""Plans the statements about databases (decision 019 in docs/decisions/).
+
+A database is an entry of the catalog, and a *namespace* with which the names of its objects begin. A *marker* is an
+entry that holds a namespace under a name which no client can use (txstore/protocol/namespaces.py).
 
     CREATE:  stage a marker ── copy the template's entries ── copy their rows ── the marker becomes the database
     DROP:    the database becomes a staged marker ── drop its entries in batches ── drop the marker
@@ -38,7 +41,7 @@ from txstore.protocol.roles import ADMIN, Privileges
 MAX_DATABASES = 1_000  # every embedded database lists them all
 _ALTERABLE = {"owner", "is_template", "allow_connections", "connection_limit", "tablespace"}
 _LOCALE = {"locale", "locale_provider", "lc_collate", "lc_ctype", "builtin_locale", "icu_locale", "icu_rules"}
-_FIXED = {  # the values that these options may have
+_FIXED = {  # patterns for the only values that these options may have
     "connection_limit": "-1", "tablespace": "pg_default", "encoding": "utf[-_]?8|unicode|6",
     "strategy": "wal_log|file_copy", "oid": "", "collation_version": "",
 }  # fmt: skip
@@ -46,7 +49,10 @@ _BOOLEANS = {"true": True, "on": True, "1": True, "false": False, "off": False, 
 
 
 class DatabasePlanner:
-    """`entries` has those of all databases. The methods raise the error for the client."""
+    """Plans one statement that creates, alters or drops a database.
+
+    `entries` has those of all databases. The methods raise the error for the client.
+    """
 
     def __init__(self, request: DdlRequest, command: DatabaseCommand, entries: Catalog) -> None:
         self._request = request
@@ -56,6 +62,9 @@ class DatabasePlanner:
         self._role = request.context.role_id
 
     def plan(self) -> DdlPlan:
+        """Returns the next change for the statement. A CREATE with a template is planned several times
+        (`needs_staging`).
+        """
         command = self._command
         if command.action in (CREATE, DROP) and self._request.last_version:
             message = f"{command.action.upper()} DATABASE cannot run inside a transaction block"
@@ -78,6 +87,7 @@ class DatabasePlanner:
         return self._change([database_entry(command.name, self._altered(database_def(old)), old)])
 
     def _require_member(self, role: int, message: str) -> None:
+        """Raises BadRequest with this message unless the statement's role has the privileges of `role`."""
         if not self._roles.is_member(self._role, role):
             raise BadRequest(message, sqlstate="42501")
 
@@ -86,6 +96,7 @@ class DatabasePlanner:
             self._require_member(ADMIN, f"permission denied to {action} database")
 
     def _new_owner(self) -> int:
+        """Returns the role that OWNER names, or else the statement's own. Raises BadRequest."""
         owner = self._roles.named(name := self._command.options.get("owner", "current_user"), self._request.context)
         self._require_member(owner, f'must be able to SET ROLE "{name}"')
         return owner
@@ -94,13 +105,15 @@ class DatabasePlanner:
         return find_database(self._entries.table, name)
 
     def _change(self, put: list[TableDef], needs_staging: bool = False) -> DdlPlan:
-        return DdlPlan(commit_of(self._request, self._entries, put, []), [each.name for each in put], needs_staging)
+        return DdlPlan(commit_of(self._request, self._entries, put, []), [entry.name for entry in put], needs_staging)
 
     def _altered(self, old: DatabaseDef) -> DatabaseDef:
+        """Returns the definition after COMMENT, SET, RESET, or an ALTER of options."""
         command = self._command
         if command.action == COMMENT:
             return replace(old, comment=command.value or "")
         if command.action == SET:
+            # RESET has the value None, and RESET ALL names no setting.
             values = {**dict(old.settings), command.setting: command.value} if command.setting else {}
             return replace(old, settings=tuple([(name, text) for name, text in values.items() if text is not None]))
         options = dict(command.options)
@@ -116,15 +129,18 @@ class DatabasePlanner:
         return new
 
     def _set_locale(self, old: TableDef, locale: Locale) -> DdlPlan:
-        """Only the store's own tables may exist, which mean the same under both locales (decision 022)."""
+        """Plans to change the locale of an existing database, which only a new cluster and a restore do.
+
+        Only the store's own tables may exist, which mean the same under both locales (decision 022).
+        """
         detail = database_def(old)
         if detail.locale == locale:
             return self._change([])
-        for each in self._entries.by_name.values():
-            is_own = each.kind in (*SHARED_KINDS, SCHEMA) or each.name.startswith(RESERVED_PREFIX)
-            if namespace_of(each.name) == detail.namespace and not is_own:
-                message = f"the database {old.short_name} has another locale, and already has the {each.kind}"
-                raise BadRequest(f"{message} {each.local_name}; it stays as it is", sqlstate="55000")
+        for entry in self._entries.by_name.values():
+            is_own = entry.kind in (*SHARED_KINDS, SCHEMA) or entry.name.startswith(RESERVED_PREFIX)
+            if namespace_of(entry.name) == detail.namespace and not is_own:
+                message = f"the database {old.short_name} has another locale, and already has the {entry.kind}"
+                raise BadRequest(f"{message} {entry.local_name}; it stays as it is", sqlstate="55000")
         # A new cluster gets both defaults here. A restore then sets the level that its backup has.
         detail = replace(detail, locale=locale, reads_committed=locale == DEFAULT_LOCALE)
         plan = self._change([database_entry(old.short_name, detail, old)])
@@ -148,6 +164,7 @@ class DatabasePlanner:
         if old.short_name in BUILT_IN:
             raise NotSupported(f"renaming the built-in database {old.short_name}: use it as a TEMPLATE")
         detail = replace(database_def(old), renames=database_def(old).renames + 1)
+        # The new marker makes the plans stale that were made under the old name (`Catalog.absent_names`).
         return self._change(
             [database_entry(name, detail, old), replace(_marker(old, ""), id=0, privileges=Privileges())]
         )
@@ -159,6 +176,10 @@ class DatabasePlanner:
             raise NotSupported(f'the database "{name}" beside the {older.kind} "{older.name}": choose another name')
 
     def _create(self) -> DdlPlan:
+        """Plans the next stage of CREATE DATABASE.
+
+        The request's marker, if it has one, shows that the copy has begun.
+        """
         name = self._command.name
         options = self._command.options
         entries = self._entries
@@ -176,8 +197,9 @@ class DatabasePlanner:
         if len(all_databases(entries.by_name.values())) >= MAX_DATABASES:
             raise TooLarge(f"a cluster has at most {MAX_DATABASES} databases: drop one, or use schemas")
         sources = _contents(entries, database_def(template).namespace)
-        digest = xxhash.xxh3_128_hexdigest(repr([(each.id, each.version) for each in sources]).encode())
-        marker = next((each for each in entries.by_name.values() if each.job_id == self._request.job_id), None)
+        # The marker keeps this digest as its script, so that later stages notice a change of the template.
+        digest = xxhash.xxh3_128_hexdigest(repr([(entry.id, entry.version) for entry in sources]).encode())
+        marker = next((entry for entry in entries.by_name.values() if entry.job_id == self._request.job_id), None)
         if marker is None and not sources:
             return self._change([new])
         if marker is None:
@@ -187,16 +209,20 @@ class DatabasePlanner:
         return self._fill(marker, sources)
 
     def _fill(self, marker: TableDef, sources: list[TableDef]) -> DdlPlan:
+        """Plans to copy the next batch of the template's entries. Once all exist, it plans to copy the rows and name
+        the database.
+        """
         entries = self._entries
         namespace = database_def(marker).namespace
-        names = {each.name: namespace + local_name(each.name) for each in sources}
-        if missing := [each for each in sources if entries.table(names[each.name]) is None][:BATCH_ENTRIES]:
-            clones = [_clone(each, names) for each in missing]
-            sizes = accumulate([len(msgspec.msgpack.encode(each)) for each in clones])
-            return self._change(clones[: sum([size <= MAX_CHANGE_BYTES // 2 for size in sizes]) or 1], True)
+        names = {source.name: namespace + local_name(source.name) for source in sources}
+        if missing := [source for source in sources if entries.table(names[source.name]) is None][:BATCH_ENTRIES]:
+            clones = [_clone(source, names) for source in missing]
+            sizes = accumulate([len(msgspec.msgpack.encode(clone)) for clone in clones])
+            fitting = sum([size <= MAX_CHANGE_BYTES // 2 for size in sizes])
+            return self._change(clones[: fitting or 1], True)
         plan = self._change([database_entry(self._command.name, database_def(marker), marker)])
-        stored = [each for each in sources if each.kind in (TABLE, SEQUENCE) or each.is_stored_index]
-        plan.copies = [(each.id, entries.by_name[names[each.name]].id) for each in stored]
+        stored = [source for source in sources if source.kind in (TABLE, SEQUENCE) or source.is_stored_index]
+        plan.copies = [(source.id, entries.by_name[names[source.name]].id) for source in stored]
         return plan
 
 
@@ -206,27 +232,38 @@ def template_changed() -> BadRequest:
 
 
 def _marker(database: TableDef, job_id: str) -> TableDef:
+    """Returns the marker for the database's current number of renames. With a `job_id`, it is staged."""
     name = marker_name(database_def(database).namespace, database_def(database).renames)
     return replace(database, name=name, short_name=name, script="", job_id=job_id)
 
 
 def _contents(entries: Catalog, namespace: str) -> list[TableDef]:
-    """Leaves out what belongs to the store, to a session, or to a running schema change."""
-    found = [each for each in entries.by_name.values() if namespace_of(each.name) == namespace]
-    others = [
-        each for each in found if each.job_id or each.name.startswith(RESERVED_PREFIX) or temporary.schema_of(each.name)
+    """Returns the entries that a copy of this database gets, ordered by id.
+
+    It leaves out what belongs to the store, to a session, or to a running schema change.
+    """
+    members = [entry for entry in entries.by_name.values() if namespace_of(entry.name) == namespace]
+    excluded = [
+        entry
+        for entry in members
+        if entry.job_id or entry.name.startswith(RESERVED_PREFIX) or temporary.schema_of(entry.name)
     ]
-    skipped = {each.id for each in closure(others, entries.dependents)}
-    kept = [each for each in found if each.id not in skipped and each.kind not in SHARED_KINDS]
-    return sorted(kept, key=lambda each: each.id)
+    skipped = {entry.id for entry in closure(excluded, entries.dependents)}
+    copied = [entry for entry in members if entry.id not in skipped and entry.kind not in SHARED_KINDS]
+    return sorted(copied, key=lambda entry: entry.id)
 
 
 def _clone(entry: TableDef, names: dict[str, str]) -> TableDef:
+    """Returns a new entry like this one. `names` maps the names in the template to those in the new database."""
     depends_on = tuple([names.get(name, name) for name in entry.depends_on])
     return replace(entry, id=0, name=names[entry.name], depends_on=depends_on, complete_at=0, origin=None, first_id=0)
 
 
 def _with_options(old: DatabaseDef, options: dict[str, str], known: set[str]) -> DatabaseDef:
+    """Applies the options of CREATE or ALTER DATABASE.
+
+    Raises BadRequest for one that is not `known`, or not supported.
+    """
     for option, value in options.items():
         if option not in known:
             raise BadRequest(f'option "{option}" not recognized', sqlstate="42601")
@@ -240,13 +277,16 @@ def _with_options(old: DatabaseDef, options: dict[str, str], known: set[str]) ->
 
 
 def _boolean(options: dict[str, str], option: str, default: bool) -> bool:
-    if (found := _BOOLEANS.get(options.get(option, str(default)).lower())) is None:
+    if (value := _BOOLEANS.get(options.get(option, str(default)).lower())) is None:
         raise BadRequest(f"{option} requires a Boolean value", sqlstate="42601")
-    return found
+    return value
 
 
 def _locale(template: TableDef, options: dict[str, str]) -> Locale:
-    """A locale without a provider means the C library's, as it does in most installations of PostgreSQL."""
+    """Returns the locale of a new database, from its options and its template. Raises BadRequest.
+
+    A locale without a provider means the C library's, as it does in most installations of PostgreSQL.
+    """
     old = database_def(template).locale
     common = options.get("locale", "")
     names_libc = old.locale_provider == "builtin" and options.keys() & {"locale", "lc_collate", "lc_ctype"}

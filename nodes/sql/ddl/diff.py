@@ -1,4 +1,12 @@
-"""Compares the embedded database's objects before and after DDL, and makes the catalog's new entries."""
+"""Compares the embedded database's objects before and after DDL, and makes the catalog's new entries.
+
+PostgreSQL runs the DDL in the embedded database, describes the objects before and after it, and rolls it back. That is
+the *dry run*. `SchemaDiff` decides from it which entries change, which of them keep their rows, and what the store
+cannot do. planner.py turns the result into a schema change.
+
+Two kinds of ids occur. An `id` that is a string is that of an object in the embedded database. `TableDef.id` is that of
+an entry, and of its rows on the shards. A column has a *number* in PostgreSQL, and a *position* in its entry.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +29,7 @@ from txstore.protocol.classifier import is_refresh, is_truncate
 
 Objects = dict[str, PgObject]  # by their ids in the embedded database
 
-# PostgreSQL does not record what such a value needs.
+# This matches a constant array of objects. PostgreSQL does not record what such a value needs.
 _NAMES_OBJECTS = re.compile(rf"'::({schema.OBJECT_ID_TYPES}|regrole)\[\]")
 _CHECKS_SEQUENCE = re.compile(r" CHECK \((?:[^';]|'[^']*+')*\b(nextval|setval|pg_sequence_last_value)\(")
 _CALLS_INTERNAL = re.compile(r"\btxstore_\w+\(")
@@ -31,14 +39,16 @@ _NEVER_COMPUTED_WITH = (schema.TABLE, schema.VIEW, schema.INDEX, schema.SEQUENCE
 _READS_LABELS = {"enum_first", "enum_last", "enum_range"}
 _READS_FIELD_NAMES = {"to_json", "to_jsonb", "row_to_json", "array_to_json", "hstore"}
 _READS_ROLE = {"current_user", "current_role", "getpgusername", "pg_has_role"}
-_WHOLE_ROW = " :varattno 0 "
+_WHOLE_ROW = " :varattno 0 "  # in a printed tree, the column with the number 0 is the whole row
 
 MAX_INCREMENT = 1 << 31  # the step for all values of a statement must fit in 64 bits
 MAX_CACHED = 1_000_000  # PostgreSQL counts through the cache in a loop that cannot be interrupted
 
 
 class NeedsForeignKeys(Exception):
-    """The dry run has left out a foreign key that the change may affect."""
+    """Reports that the dry run has left out a foreign key that the change may affect. It must be repeated with these
+    keys.
+    """
 
 
 class DryRun(NamedTuple):
@@ -52,9 +62,16 @@ class DryRun(NamedTuple):
 
 
 class SchemaDiff:
-    """`old` and `new` map the embedded database's ids to entries. A new entry has the id 0 unless it keeps the rows of
-    an old one. `copied` lists the tables whose rows have to move. `seq_states` and `empty_tables` are as in
-    `DdlRequest`. Raises NotSupported."""
+    """Works out what a dry run means for the catalog. The constructor raises NotSupported, BadRequest or
+    NeedsForeignKeys.
+
+    `before` and `after` map the embedded database's ids to PostgreSQL's descriptions, and `old` and `new` to entries. A
+    new entry has the id 0 unless it keeps the rows of an old one. `seq_states` and `empty_tables` are as in
+    `DdlRequest`.
+
+    `copied` lists the tables whose rows have to move. `relabelled` has those that use an enum with a renamed label, and
+    `constrained` those that use a domain with a new constraint.
+    """
 
     def __init__(
         self,
@@ -68,9 +85,9 @@ class SchemaDiff:
         self.names = names
         self._seq_states = seq_states
         self._empty_tables = empty_tables
-        self.old = {id: entry for id, each in self.before.items() if (entry := entries.table(each.name))}
-        self._described = {each.name for each in self.before.values()}
-        self._altered = {each.name for id, each in self.after.items() if each != self.before.get(id)}
+        self.old = {id: entry for id, obj in self.before.items() if (entry := entries.table(obj.name))}
+        self._described = {obj.name for obj in self.before.values()}
+        self._altered = {obj.name for id, obj in self.after.items() if obj != self.before.get(id)}
         self._parts: dict[str, list[str]] = {}  # by their `owner`
         for id in self.after:
             self._parts.setdefault(self.owner(id), []).append(id)
@@ -84,14 +101,17 @@ class SchemaDiff:
         _refuse_unsupported(self.after, self.after if self._is_restore else self.before)
         _refuse_changed_search(self.before, self.after)
         self._mapped = {id: self._table(id) for id in self.of_kind(schema.TABLE)}
-        self.new = {id: self._entry(id, each) for id, each in self.after.items()}
-        for id in [id for id, each in self.old.items() if each.kind == schema.TABLE]:
+        self.new = {id: self._entry(id, obj) for id, obj in self.after.items()}
+        for id in [id for id, old_entry in self.old.items() if old_entry.kind == schema.TABLE]:
             self._require_foreign_keys(id)
         self._refuse_changed_results(entries)
         self._refuse_changed_roles()
 
     def _refuse_changed_roles(self) -> None:
-        """The keys of an index are computed as the owner of its table."""
+        """Refuses a new owner for a table with an index whose function depends on the role.
+
+        The keys of an index are computed as the owner of its table.
+        """
         for id in [] if self._is_restore else self.of_kind(schema.TABLE):
             if id not in self.old or self.before[id].privileges.owner == self.after[id].privileges.owner:
                 continue
@@ -101,21 +121,35 @@ class SchemaDiff:
                     raise NotSupported(f"{message}, which depends on the role: drop that index first")
 
     def _refuse_changed_results(self, entries: Catalog) -> None:
-        """Loading a row computes its generated columns and index keys again, and must get the stored values."""
-        called = {each.name for each in self.after.values() if each.body}
-        if not entries.has_code and not called:
+        """Refuses a change after which the function of an index or a generated column may give other results.
+
+        Loading a row computes its generated columns and index keys again, and must get the stored values.
+        """
+        routine_names = {obj.name for obj in self.after.values() if obj.body}
+        if not entries.has_code and not routine_names:
             return
-        altered = [it for it in self.new.values() if it.name in self._altered and not self._is_restore]
-        callers = [it for it in altered if it.kind in (schema.INDEX, schema.TABLE) and called & set(it.depends_on)]
+        # Three things matter: tables and indexes that get a call, objects that a function may use, and new functions
+        # that may take over a call.
+        altered = [entry for entry in self.new.values() if entry.name in self._altered and not self._is_restore]
+        callers = [
+            entry
+            for entry in altered
+            if entry.kind in (schema.INDEX, schema.TABLE) and routine_names & set(entry.depends_on)
+        ]
         pairs = [(self.before.get(id), self.after.get(id)) for id in self.before | self.after]
         changed = [(old, new) for old, new in pairs if old and old != new and old.kind not in _NEVER_COMPUTED_WITH]
         added = [new for old, new in pairs if new and new.body and (old is None or old.name != new.name)]
-        taken = {each.short_name for each in self.before.values() if each.body}
-        overloads = [] if self._is_restore else [each for each in added if each.overloads or each.short_name in taken]
+        old_routine_names = {obj.short_name for obj in self.before.values() if obj.body}
+        overloads = (
+            [] if self._is_restore else [obj for obj in added if obj.overloads or obj.short_name in old_routine_names]
+        )
         if not changed and not overloads and not callers:
             return
-        replaced = {each.name for each in self.old.values()}
-        remaining = Catalog(0, [*[e for e in entries.by_name.values() if e.name not in replaced], *self.new.values()])
+        # `remaining` is the catalog as it will be after the change.
+        replaced = {entry.name for entry in self.old.values()}
+        remaining = Catalog(
+            0, [*[entry for entry in entries.by_name.values() if entry.name not in replaced], *self.new.values()]
+        )
         remaining.database = entries.database
         for routine in routines.with_stored_results(remaining, callers):
             for relation in routines.unrecorded_relations(remaining, routine):
@@ -123,43 +157,54 @@ class SchemaDiff:
                 raise NotSupported(f"{message} the {relation.kind} {relation.sql_name}")
         for routine in routines.with_stored_results(remaining, remaining.by_name.values()):
             names = routines.unrecorded_names(routine.script)
-            named = {each.name for catalog in (entries, remaining) for each in catalog.mentioned(names)}
-            found = [old for old, new in changed if _changes_results(routine, names, old.name in named, old, new)]
-            for each in found + [each for each in overloads if each.name in named]:
-                message = f"changing {each.sql_name} while an index or a generated column uses {routine.sql_name}"
+            named = {entry.name for catalog in (entries, remaining) for entry in catalog.mentioned(names)}
+            harmful = [old for old, new in changed if _changes_results(routine, names, old.name in named, old, new)]
+            for culprit in harmful + [obj for obj in overloads if obj.name in named]:
+                message = f"changing {culprit.sql_name} while an index or a generated column uses {routine.sql_name}"
                 raise NotSupported(f"{message}: drop that first")
 
     def of_kind(self, kind: str, table: str = "") -> list[str]:
+        """Returns the ids of the objects of this kind after the change. With `table`, only those whose `owner` has that
+        id.
+        """
         return [id for id in (self._parts.get(table, []) if table else self.after) if self.after[id].kind == kind]
 
     def _users(self, is_changed: Callable[[PgObject, PgObject], bool]) -> set[str]:
         """Returns the tables that depend in any way on a type or a domain with such a change."""
-        kept = [id for id, each in self.old.items() if each.kind in (schema.TYPE, schema.DOMAIN) and id in self.after]
-        changed = [self.old[id] for id in kept if is_changed(self.before[id], self.after[id])]
+        surviving_types = [
+            id for id, entry in self.old.items() if entry.kind in (schema.TYPE, schema.DOMAIN) and id in self.after
+        ]
+        changed = [self.old[id] for id in surviving_types if is_changed(self.before[id], self.after[id])]
         users = closure(changed, self._entries.dependents)
-        names = {each.depends_on[0] if each.kind == schema.INDEX else each.name for each in users}
-        return {id for id, each in self.old.items() if each.kind == schema.TABLE and each.name in names}
+        names = {entry.depends_on[0] if entry.kind == schema.INDEX else entry.name for entry in users}
+        return {id for id, entry in self.old.items() if entry.kind == schema.TABLE and entry.name in names}
 
     def may_have_rows(self, id: str) -> bool:
+        """Returns whether the table may have rows that the change must keep."""
         return id in self.old and not self.truncates and self.old[id].id not in self._empty_tables
 
     def owner(self, id: str) -> str:
-        """Returns the table of an index, the child table of a foreign key, or ""."""
+        """Returns the id of the table of an index or a trigger, or of the child table of a foreign key, or else ""."""
         return str(self.after[id].tables[0]) if self.after[id].tables else ""
 
     def old_id(self, id: str) -> str | None:
-        """Returns the id that an object had before. A change of a type makes indexes and foreign keys again. An index
-        that becomes deferrable counts as new, because its entries have another form."""
-        each = self.after[id]
-        if id in self.before and each.keys and self.before[id].timing == schema.IMMEDIATE != each.timing:
+        """Returns the id that an object had before, or None if it is new.
+
+        PostgreSQL makes indexes and foreign keys again when a type changes, so they may have had another id. An index
+        that becomes deferrable counts as new, because its entries have another form.
+        """
+        obj = self.after[id]
+        if id in self.before and obj.keys and self.before[id].timing == schema.IMMEDIATE != obj.timing:
             return None
-        if id in self.before or not each.tables:
+        if id in self.before or not obj.tables:
             return id if id in self.before else None
-        return next((at for at, old in self.before.items() if _fingerprint(old) == _fingerprint(each)), None)
+        return next(
+            (former_id for former_id, old in self.before.items() if _fingerprint(old) == _fingerprint(obj)), None
+        )
 
     def columns(self, id: str) -> tuple[dict[int, PgColumn], dict[int, PgColumn]]:
         """Returns the columns of a table before and after, by their numbers."""
-        old, new = ({each.number: each for each in objects[id].columns} for objects in (self.before, self.after))
+        old, new = ({column.number: column for column in objects[id].columns} for objects in (self.before, self.after))
         return old, new
 
     def changed(self) -> dict[str, schema.TableDef]:
@@ -167,32 +212,48 @@ class SchemaDiff:
         before = self.before
         after = self.after
         ids = {id for id in before.keys() | after.keys() if before.get(id) != after.get(id)}
-        parts = [each for objects in (before, after) for id, each in objects.items() if id in ids]
+        parts = [obj for objects in (before, after) for id, obj in objects.items() if id in ids]
         ids |= {str(table) for part in parts for table in part.tables}
         ids |= self.relabelled | self._users(_changes_plans)
         # If the rows of a table move, the columns of its foreign keys may get other positions.
         moved = {id for id, entry in self.new.items() if not entry.id}
-        ids |= {id for id, each in after.items() if moved.intersection(map(str, each.tables))}
+        ids |= {id for id, obj in after.items() if moved.intersection(map(str, obj.tables))}
         return {id: entry for id, entry in self.new.items() if id in ids or (not entry.id and self.owner(id) in ids)}
 
     def dropped(self) -> list[schema.TableDef]:
+        """Returns the old entries whose ids no new entry keeps. They include those that are replaced, as by a copy."""
         live_ids = {entry.id for entry in self.new.values()}
         return [entry for entry in self.old.values() if entry.id not in live_ids]
 
     # -- tables
 
     def _require_foreign_keys(self, id: str) -> None:
-        """A foreign key relies on the names and the storage of its tables, on its columns, and on a unique index."""
+        """Raises NeedsForeignKeys if the change of this table may affect a foreign key that the dry run has left out.
+
+        A foreign key relies on the names and the storage of its tables, on its columns, and on a unique index.
+        """
         table = self.old[id]
         new = self.new.get(id)
-        if not (omitted := [each for each in self._entries.foreign_keys(table) if each.name not in self._described]):
+        if not (
+            omitted := [
+                foreign_key
+                for foreign_key in self._entries.foreign_keys(table)
+                if foreign_key.name not in self._described
+            ]
+        ):
             return
         if new is None or (new.id, new.name) != (table.id, table.name):
             raise NeedsForeignKeys
-        if any(each.is_unique and each.tables == [int(id)] for at, each in self.before.items() if at not in self.after):
+        if any(
+            obj.is_unique and obj.tables == [int(id)] for obj_id, obj in self.before.items() if obj_id not in self.after
+        ):
             raise NeedsForeignKeys
         before, after = self.columns(id)
-        altered = {at for at, number in zip(table.visible, before, strict=True) if before[number] != after.get(number)}
+        altered = {
+            position
+            for position, number in zip(table.visible, before, strict=True)
+            if before[number] != after.get(number)
+        }
         for key in omitted:
             assert isinstance(key.detail, schema.ForeignKeyDef), "the entry is a foreign key"
             sides = zip(key.depends_on, (key.detail.columns, key.detail.parent_columns), strict=False)
@@ -200,9 +261,11 @@ class SchemaDiff:
                 raise NeedsForeignKeys
 
     def _table(self, id: str) -> MappedTable:
+        """Returns the new entry of a table, and adds the table to `copied` if its rows have to move."""
         old = self.old.get(id)
         primary = next(
-            (self.after[each] for each in self.of_kind(schema.INDEX, id) if self.after[each].is_primary), None
+            (self.after[index_id] for index_id in self.of_kind(schema.INDEX, id) if self.after[index_id].is_primary),
+            None,
         )
         key = introspection.storable_key(primary, self.names)
         previous = None if old is None else MappedTable(old, dict(zip(self.columns(id)[0], old.visible, strict=True)))
@@ -222,14 +285,17 @@ class SchemaDiff:
         return MappedTable(table, mapped.positions)
 
     def _origin(self, id: str, copy: MappedTable) -> schema.TableOrigin:
-        """Assumes that values of the same form stay as they are. The pass finds out whether they do."""
+        """Returns where the columns of a copy come from.
+
+        It assumes that values of the same form stay as they are. The pass finds out whether they do.
+        """
         old = self.old[id]
         columns = [-1] * len(copy.table.columns)
-        for number, position in zip(self.columns(id)[0], old.visible, strict=True):
-            if (at := copy.positions.get(number)) is not None:
-                if types.family(old.columns[position].type) != types.family(copy.table.columns[at].type):
+        for number, old_position in zip(self.columns(id)[0], old.visible, strict=True):
+            if (new_position := copy.positions.get(number)) is not None:
+                if types.family(old.columns[old_position].type) != types.family(copy.table.columns[new_position].type):
                     return schema.TableOrigin(old.id)
-                columns[at] = position
+                columns[new_position] = old_position
         return schema.TableOrigin(old.id, tuple(columns))
 
     def _moves_rows(self, id: str, previous: MappedTable, key: list[int]) -> bool:
@@ -244,35 +310,45 @@ class SchemaDiff:
             or [previous.positions.get(number) for number in key] != old_key
         ):
             return True
+        # A column's stored values no longer fit if they are generated in a new way, or compared or stored in another
+        # one.
         for number, column in new.items():
             if column.is_generated and (number not in old or old[number].tree != column.tree):
                 return True
             if number in old and old[number].folded_by != column.folded_by:
                 return True
-            if number in old and len({types.family(self.names.type(str(c.type))) for c in (old[number], column)}) > 1:
+            if (
+                number in old
+                and len({types.family(self.names.type(str(version.type))) for version in (old[number], column)}) > 1
+            ):
                 return True
         # Writers could not maintain a new index with columns or types that they do not know yet, or that only
         # PostgreSQL enforces.
         return any(
             old != new
-            or not self._altered.isdisjoint(each.dependency_names[1:])
-            or introspection.admits_duplicates(each, self.names)
-            for each in [self.after[at] for at in self.of_kind(schema.INDEX, id) if not self.old_id(at)]
-            if each.keys or each.using
+            or not self._altered.isdisjoint(index.dependency_names[1:])
+            or introspection.admits_duplicates(index, self.names)
+            for index in [
+                self.after[index_id] for index_id in self.of_kind(schema.INDEX, id) if not self.old_id(index_id)
+            ]
+            if index.keys or index.using
         )
 
     def _changes_indexed_row(self, id: str) -> bool:
         """Returns whether an index uses the whole row, and that gets other fields."""
-        indexes = [self.after[at] for at in self.of_kind(schema.INDEX, id)]
+        indexes = [self.after[index_id] for index_id in self.of_kind(schema.INDEX, id)]
         if not any(_WHOLE_ROW in f"{index.tree}{index.condition_tree}" for index in indexes):
             return False
-        old, new = ([(c.number, c.name, c.type) for c in columns.values()] for columns in self.columns(id))
+        old, new = (
+            [(column.number, column.name, column.type) for column in columns.values()] for columns in self.columns(id)
+        )
         return old != new
 
     def _declared_shard_key(self, id: str, mapped: MappedTable) -> tuple[int, ...]:
+        """Returns the positions of a new table's SHARD BY, or else of its key's first column. Raises BadRequest."""
         table = mapped.table
         declared = self._shard_by.get(id, ())
-        positions = {table.columns[at].name: at for at in table.visible}
+        positions = {table.columns[position].name: position for position in table.visible}
         for name in declared:
             if name not in positions:
                 raise BadRequest(f'column "{name}" named in SHARD BY does not exist', sqlstate="42703")
@@ -288,6 +364,7 @@ class SchemaDiff:
     # -- other entries
 
     def _entry(self, id: str, obj: PgObject) -> schema.TableDef:
+        """Returns the new entry for any object. It has the id of the old one if it keeps the rows of that."""
         old = self.old.get(self.old_id(id) or "")
         keeps_id = True
         if obj.kind == schema.TABLE:
@@ -312,7 +389,9 @@ class SchemaDiff:
         return replace(entry, id=old.id, complete_at=old.complete_at) if old is not None and keeps_id else entry
 
     def _sequence(self, obj: PgObject, old: schema.TableDef | None) -> schema.TableDef:
-        """It continues with the row of `old`."""
+        """Returns the new entry of a sequence, which continues with the row of `old` if there is one. Raises
+        NotSupported.
+        """
         start, increment, min_value, max_value, cache = obj.seq_options
         if abs(increment) > MAX_INCREMENT or cache > MAX_CACHED:
             raise NotSupported(f"a sequence with an INCREMENT over {MAX_INCREMENT} or a CACHE over {MAX_CACHED}")
@@ -327,7 +406,11 @@ class SchemaDiff:
 def _changes_results(
     routine: schema.TableDef, names: set[str], is_named: bool, old: PgObject, new: PgObject | None
 ) -> bool:
-    """`names` are those in the routine's body."""
+    """Returns whether a routine may give other results because an object changes from `old` to `new` (None: it is
+    dropped).
+
+    `names` are those in the routine's body, and the object `is_named` if they may mean it.
+    """
     if new is not None and new.name == routine.name and new.body != old.body:
         return True
     if new is None or new.name != old.name:
@@ -341,102 +424,128 @@ def _changes_results(
 
 
 def _renames_label(old: PgObject, new: PgObject) -> bool:
+    """Returns whether an enum has lost one of its labels, which only a rename can cause."""
     return not old.labels.items() <= new.labels.items()
 
 
 def _changes_plans(old: PgObject, new: PgObject) -> bool:
-    """Plans have the names of types and of their fields, and the defaults of domains. A new label does not matter."""
+    """Returns whether the change of a type or a domain makes the plans over its tables stale.
+
+    Plans have the names of types and of their fields, and the defaults of domains. A new label does not matter.
+    """
     return old.name != new.name or (not new.labels and (old.script, old.constraints) != (new.script, new.constraints))
 
 
 def _fingerprint(part: PgObject) -> tuple[object, ...]:
-    """The trees and numbers show whether the same text has got another meaning, as with another column of that name."""
+    """Returns what identifies an index or a foreign key that PostgreSQL has made again under another id.
+
+    The trees and numbers show whether the same text has got another meaning, as with another column of that name.
+    """
     numbers = [key.number for key in part.keys], part.numbers, part.parent_numbers
     return part.name, part.script, part.tables, part.tree, part.condition_tree, numbers
 
 
 def _inherited_shard_key(mapped: MappedTable, previous: MappedTable) -> tuple[int, ...]:
+    """Returns the new positions of the old shard key, or the key's first column if the primary key no longer has them
+    all.
+    """
     numbers = {position: number for number, position in previous.positions.items()}
-    shard_by = [mapped.positions.get(numbers.get(at, 0), -1) for at in previous.table.shard_by]
+    shard_by = [mapped.positions.get(numbers.get(position, 0), -1) for position in previous.table.shard_by]
     return tuple(shard_by) if set(shard_by) <= set(mapped.table.primary_key) else mapped.table.primary_key[:1]
 
 
 def _refuse_changed_search(before: Objects, after: Objects) -> None:
-    """Generated columns and the keys of indexes are computed again whenever a row is loaded."""
+    """Refuses new mappings for a text search configuration that an index or a generated column uses.
+
+    Generated columns and the keys of indexes are computed again whenever a row is loaded.
+    """
     for id, old in before.items():
         if old.kind == schema.SEARCH_CONFIGURATION and id in after:
-            mappings = {each.script.partition("; COMMENT ON")[0] for each in (old, after[id])}
-            for each in [each for at, each in after.items() if at in before and old.name in each.dependency_names]:
-                if len(mappings) > 1 and (each.keys or any(column.is_generated for column in each.columns)):
-                    raise NotSupported(f'changing a {old.kind} that "{each.short_name}" uses: create a new one')
+            mappings = {version.script.partition("; COMMENT ON")[0] for version in (old, after[id])}
+            for user in [obj for obj_id, obj in after.items() if obj_id in before and old.name in obj.dependency_names]:
+                if len(mappings) > 1 and (user.keys or any(column.is_generated for column in user.columns)):
+                    raise NotSupported(f'changing a {old.kind} that "{user.short_name}" uses: create a new one')
 
 
 def _refuse_same_names(entries: Catalog, described: set[str], after: Objects) -> None:
-    """PostgreSQL tells the table "a.b" from the table b of the schema a, but their entries would have one name."""
-    names = {each.name for each in after.values()}
+    """Refuses two objects whose entries would have the same name.
+
+    PostgreSQL tells the table "a.b" from the table b of the schema a, but their entries would have one name.
+    """
+    names = {obj.name for obj in after.values()}
     if len(names) < len(after) or any(map(entries.table, names - described)):
         raise NotSupported('two objects whose full names read alike, such as "a.b" and a.b: choose another name')
 
 
 def _refuse_mixed_lifetimes(before: Objects, after: Objects) -> None:
-    """Nothing that lasts may need a temporary object, which backups leave out."""
-    for id, each in after.items():
-        own = temporary.schema_of(each.name)
-        needed = {temporary.schema_of(name) for name in each.dependency_names}
-        emptied = [str(table) in after and after[str(table)].on_commit == schema.DELETE_ROWS for table in each.tables]
-        if id in before and temporary.schema_of(before[id].name) != own:
+    """Refuses dependencies between temporary and permanent objects, and some uses of ON COMMIT DELETE ROWS.
+
+    Nothing that lasts may need a temporary object, which backups leave out.
+    """
+    for id, obj in after.items():
+        # The schema is "" for a permanent object.
+        own_schema = temporary.schema_of(obj.name)
+        needed_schemas = {temporary.schema_of(name) for name in obj.dependency_names}
+        emptied = [str(table) in after and after[str(table)].on_commit == schema.DELETE_ROWS for table in obj.tables]
+        if id in before and temporary.schema_of(before[id].name) != own_schema:
             raise NotSupported("cannot move objects into or out of temporary schemas")
-        if each.kind == schema.FOREIGN_KEY and needed != {own}:
-            kind = "temporary" if own else "permanent"
+        if obj.kind == schema.FOREIGN_KEY and needed_schemas != {own_schema}:
+            kind = "temporary" if own_schema else "permanent"
             raise BadRequest(f"constraints on {kind} tables may reference only {kind} tables", sqlstate="42P16")
-        if needed - {"", own}:
-            raise NotSupported(f'"{each.short_name}" needs a temporary object, but is not temporary: write CREATE TEMP')
-        if each.kind == schema.FOREIGN_KEY and emptied == [False, True]:
+        if needed_schemas - {"", own_schema}:
+            raise NotSupported(f'"{obj.short_name}" needs a temporary object, but is not temporary: write CREATE TEMP')
+        # The commit would delete the parents, and keep their children.
+        if obj.kind == schema.FOREIGN_KEY and emptied == [False, True]:
             raise NotSupported("unsupported ON COMMIT and foreign key combination")
-        if each.kind == schema.TRIGGER and any(emptied):
+        if obj.kind == schema.TRIGGER and any(emptied):
             raise NotSupported("a trigger on a table with ON COMMIT DELETE ROWS")
 
 
 def _truncates(statements: Sequence[str]) -> bool:
+    """Returns whether the statements are all TRUNCATE. Raises NotSupported if only some are."""
     kinds = set(map(is_truncate, statements))
     if len(kinds) > 1:
         raise NotSupported("TRUNCATE together with other schema changes: send it in a request of its own")
     return kinds == {True}
 
 
-def _unsupported(each: PgObject | None) -> list[str]:
+def _unsupported(obj: PgObject | None) -> list[str]:
     """Returns the features of an object that the store does not have, although an older version may have taken them."""
-    if each is None or each.kind in schema.ROUTINES:
+    if obj is None or obj.kind in schema.ROUTINES:
         return []
-    scripts = [each.script, *(check.sql for check in each.checks)]
-    features = [each.unsupported] if each.unsupported else []
+    scripts = [obj.script, *(check.sql for check in obj.checks)]
+    features = [obj.unsupported] if obj.unsupported else []
     if any(map(_CHECKS_SEQUENCE.search, scripts)):
         features.append("a sequence function in a CHECK")
-    if each.kind in (schema.TABLE, schema.DOMAIN, schema.INDEX) and any(map(_CALLS_INTERNAL.search, scripts)):
+    if obj.kind in (schema.TABLE, schema.DOMAIN, schema.INDEX) and any(map(_CALLS_INTERNAL.search, scripts)):
         features.append("a call of an internal function in a definition")
-    if _READS_SEARCH_PATH.search(each.query):  # PostgreSQL fills it with another search path than the store
+    if _READS_SEARCH_PATH.search(obj.query):  # PostgreSQL fills it with another search path than the store
         features.append("current_schema in a materialized view: write the name of the schema")
     return features
 
 
 def _refuse_unsupported(objects: Objects, accepted: Objects) -> None:
-    """An object may keep the features with which it was `accepted` before."""
-    relations = {each.name for each in objects.values() if each.kind in (schema.TABLE, schema.VIEW)}
-    for id, each in objects.items():
-        for feature in _unsupported(each):
+    """Raises NotSupported for an object with a feature that the store does not have.
+
+    An object may keep the features with which it was `accepted` before.
+    """
+    relations = {obj.name for obj in objects.values() if obj.kind in (schema.TABLE, schema.VIEW)}
+    for id, obj in objects.items():
+        for feature in _unsupported(obj):
             if feature not in _unsupported(accepted.get(id)):
                 raise NotSupported(feature)
         # A body in quotes looks its names up when it runs.
-        script = each.script.partition("\nAS $")[0] if each.kind in schema.ROUTINES else each.script
-        if any(_NAMES_OBJECTS.search(sql) for sql in (script, *(part.sql for part in each.columns + each.checks))):
+        script = obj.script.partition("\nAS $")[0] if obj.kind in schema.ROUTINES else obj.script
+        if any(_NAMES_OBJECTS.search(sql) for sql in (script, *(part.sql for part in obj.columns + obj.checks))):
             raise NotSupported("a constant array of objects, such as '{a}'::regclass[]: write ARRAY['a'::regclass]")
         if (
-            each.kind in (schema.TABLE, schema.TYPE, schema.DOMAIN)
-            and not each.query
-            and relations.intersection(each.dependency_names)
-        ):  # stored values could not follow
+            obj.kind in (schema.TABLE, schema.TYPE, schema.DOMAIN)
+            and not obj.query
+            and relations.intersection(obj.dependency_names)
+        ):
+            # The stored values could not follow a change of that table or view.
             raise NotSupported("the row type of a table or a view as the type of a column: use CREATE TYPE")
     try:  # the embedded database could not create such objects again
-        TopologicalSorter({each.name: each.dependency_names for each in objects.values()}).prepare()
+        TopologicalSorter({obj.name: obj.dependency_names for obj in objects.values()}).prepare()
     except CycleError as error:
         raise NotSupported(f"objects that depend on each other ({', '.join(error.args[1][1:])})") from None

@@ -1,6 +1,9 @@
 """Turns the embedded database's description of an object (nodes/postgres/setup/) into an entry of the catalog.
 
-The entries that are made here have no id and no version yet.
+The entries that are made here have no id and no version yet. diff.py calls `table`, `index`, `foreign_key` and `entry`.
+
+PostgreSQL knows a column by its *number*, which counts from 1. An entry knows it by its *position*, which counts from 0
+and includes hidden columns. A `tree` is a printed expression (nodes/sql/tree.py).
 """
 
 from __future__ import annotations
@@ -33,19 +36,26 @@ PLACEHOLDER_COLUMNS = (schema.ColumnDef("one", schema.BIGINT, True), schema.Colu
 """Entries without rows have these columns, and never use them."""
 
 _HASHED = ("JSONB", "INTERVAL", "CHARACTER", "NUMRANGE", "NUMMULTIRANGE")  # equal values can have different texts
+# This factor is NULL if the value is, and otherwise 1. Unlike IS NULL, it takes a row of NULLs for a value.
 _UNLESS_NULL = "CASE WHEN num_nulls({}) = 0 THEN 1 END"
 
 _RESERVED = ("_ts", "_end", "true", "false")  # the engine has the first two, and renames the others in a subquery
 
 
 class TypeNames(OidResolver, Protocol):
+    """Also looks up types: the store's name of the type with an id, and the types of a composite type's fields."""
+
     def type(self, id: str) -> str: ...
     def is_enum(self, id: str) -> bool: ...
     def field_types(self, type: str) -> list[str]: ...
 
 
 class PgColumn(msgspec.Struct):
-    """`tree` is that of the default. `before` is the text of the value in rows which are older."""
+    """Holds PostgreSQL's description of a column.
+
+    `type` is an id, and `sql` is the column's part of CREATE TABLE. `tree` is that of the default. `before` is the text
+    of the value in rows which are older than the column.
+    """
 
     number: int
     name: str
@@ -82,11 +92,14 @@ class PgComparison(msgspec.Struct):
     has_folded_part: bool = False  # only for foreign keys
 
     def folding(self, names: OidResolver) -> str:
+        """Returns the folding under which the key's values are equal, or "" (values/collations.py)."""
         return folding(names, self.type, self.collation)
 
 
 class PgIndexKey(msgspec.Struct):
-    """`number` is that of the table's column, or 0 for an expression."""
+    """Holds PostgreSQL's description of one key of an index. `number` is that of the table's column, or 0 for an
+    expression.
+    """
 
     number: int
     sql: str
@@ -95,7 +108,12 @@ class PgIndexKey(msgspec.Struct):
 
 
 class PgObject(msgspec.Struct):
-    """Describes an object of any kind. `dependency_names` has the names of `tables`, and then of `depends_on`."""
+    """Holds PostgreSQL's description of an object of any kind. The later fields serve only some kinds.
+
+    The ids in `tables` begin with the table of an index or a trigger, or are the child and the parent of a foreign key.
+    `dependency_names` has the names of `tables`, and then of `depends_on`. `unsupported` names a feature that the store
+    does not have.
+    """
 
     kind: str = ""
     name: str = ""
@@ -108,14 +126,14 @@ class PgObject(msgspec.Struct):
     dependency_names: list[str] = []
     timing: int = schema.IMMEDIATE
     privileges: Privileges = NO_GRANTS
-    # tables; a rewrite gives a table another `filenode`
+    # For tables. A rewrite gives a table another `filenode`.
     filenode: int = msgspec.field(default=0, name="file")
     columns: list[PgColumn] = []
     checks: list[PgCheck] = []
     query: str = ""  # of a materialized view
     is_populated: bool = True
     on_commit: str = ""  # PostgreSQL does not know this one
-    # indexes; one that may refuse a value has its definition from the word `using` on
+    # For indexes. If an index may refuse a value, `using` has its definition from the word USING on.
     using: str = ""
     keys: list[PgIndexKey] = []
     tree: str | None = None
@@ -125,22 +143,22 @@ class PgObject(msgspec.Struct):
     is_primary: bool = False
     is_exclusion: bool = False
     nulls_are_equal: bool = False
-    # foreign keys
+    # For foreign keys.
     comparisons: list[PgComparison] = []
     numbers: list[int] = []
     parent_numbers: list[int] = []
     is_match_full: bool = False
     is_validated: bool = True
     has_action: bool = msgspec.field(default=False, name="acts")
-    # functions; see `txstore_describe_routine`
+    # For functions; see `txstore_describe_routine`.
     body: str = ""
     overloads: bool = False  # a built-in function or one of an extension has its name
-    # extensions: the names of their functions that are not built in
+    # For extensions: the names of their functions that are not built in.
     members: list[str] = []
-    # sequences
+    # For sequences. The options are the start, the increment, the minimum, the maximum and the cache.
     seq_options: list[int] = msgspec.field(default_factory=list, name="counter")
     restart: int | None = None
-    # enums and domains, with the embedded database's ids
+    # For enums and domains. Labels and constraints go by the embedded database's ids.
     labels: dict[str, str] = {}
     constraints: list[int] = []
 
@@ -152,12 +170,16 @@ class MappedTable(msgspec.Struct):
     positions: dict[int, int]
 
     def scope(self, names: OidResolver, parameters: int = -1) -> Scope:
+        """Returns the scope that translates stored expressions over the table, whose numbers also count dropped
+        columns.
+        """
         scope = Scope(names, self.table, parameters)
         scope.visible = [self.positions.get(number, -1) for number in range(1, max(self.positions, default=0) + 1)]
         return scope
 
 
 def entry(obj: PgObject, detail: Any = None) -> schema.TableDef:
+    """Returns an entry with the object's names, script, dependencies and privileges, and with PLACEHOLDER_COLUMNS."""
     return schema.TableDef(
         0, obj.name, 0, 1, PLACEHOLDER_COLUMNS, (0,), (0,), (), obj.kind, obj.short_name,
         obj.sql_name, obj.script, tuple(obj.dependency_names), detail, privileges=obj.privileges,
@@ -178,33 +200,38 @@ def storable_key(primary: PgObject | None, names: TypeNames) -> list[int]:
 
 
 def table(obj: PgObject, key: list[int], previous: MappedTable | None, names: TypeNames) -> MappedTable:
-    """Returns the shape of a table. It keeps the stored columns of `previous`, if the rows stay where they are."""
-    columns = [] if previous is None else [_dropped(each) for each in previous.table.columns]
+    """Returns the entry of a table or a materialized view. Raises BadRequest if it has too many columns.
+
+    `key` is the result of `storable_key`. If the rows stay where they are, `previous` is the old entry, whose stored
+    columns keep their positions.
+    """
+    # Every old column counts as dropped, until the loop below finds it again.
+    columns = [] if previous is None else [_dropped(stored) for stored in previous.table.columns]
     positions = {}
     if previous is None and not key:
         columns.append(schema.ColumnDef("_row", schema.BYTEA, not_null=True, is_hidden=True))
-    for each in obj.columns:
-        old = (
-            None
-            if previous is None or each.number not in previous.positions
-            else previous.table.columns[previous.positions[each.number]]
-        )
-        positions[each.number] = len(columns) if previous is None or old is None else previous.positions[each.number]
-        columns[positions[each.number] : positions[each.number] + 1] = [_column(each, old, columns, names)]
+    for column in obj.columns:
+        if previous is None or column.number not in previous.positions:
+            positions[column.number] = len(columns)
+            columns.append(_column(column, None, columns, names))
+        else:
+            position = positions[column.number] = previous.positions[column.number]
+            columns[position] = _column(column, previous.table.columns[position], columns, names)
     if len(columns) > MAX_COLUMNS:
         raise BadRequest(f"tables can have at most {MAX_COLUMNS} columns", sqlstate="54011")
     primary_key = tuple([positions[number] for number in key]) or (0,)
-    validated = [each.sql for each in obj.checks if each.is_validated]
-    parts = ", ".join([*(each.sql for each in obj.columns), *validated])
-    rest = obj.script + "".join([each.comment for each in obj.columns])
-    found = entry(obj, schema.OnCommitDef(obj.on_commit) if obj.on_commit else None)
+    validated = [check.sql for check in obj.checks if check.is_validated]
+    parts = ", ".join([*(column.sql for column in obj.columns), *validated])
+    rest = obj.script + "".join([column.comment for column in obj.columns])
+    bare_entry = entry(obj, schema.OnCommitDef(obj.on_commit) if obj.on_commit else None)
     script = f"CREATE TABLE {obj.sql_name} ({parts}){rest}"
     if obj.query:
-        found = entry(obj, schema.MaterializedViewDef(obj.is_populated))
-        script = f"CREATE MATERIALIZED VIEW {obj.sql_name} AS {obj.query} WITH NO DATA{rest}{refresh_sql(found)}"
-    mapped = MappedTable(replace(found, columns=tuple(columns), primary_key=primary_key, script=script), positions)
+        bare_entry = entry(obj, schema.MaterializedViewDef(obj.is_populated))
+        script = f"CREATE MATERIALIZED VIEW {obj.sql_name} AS {obj.query} WITH NO DATA{rest}{refresh_sql(bare_entry)}"
+    mapped = MappedTable(replace(bare_entry, columns=tuple(columns), primary_key=primary_key, script=script), positions)
     checks = [
-        schema.CheckDef(each.name, _check(mapped, each.tree, names) if each.is_validated else "") for each in obj.checks
+        schema.CheckDef(check.name, _check(mapped, check.tree, names) if check.is_validated else "")
+        for check in obj.checks
     ]
     return MappedTable(replace(mapped.table, checks=tuple(checks)), positions)
 
@@ -215,7 +242,9 @@ def refresh_sql(view: schema.TableDef) -> str:
 
 
 def _dropped(column: schema.ColumnDef) -> schema.ColumnDef:
-    """Old versions of rows keep their values, so a dropped column stays in the engine."""
+    """Returns the column as a hidden one. Old versions of rows keep their values, so a dropped column stays in the
+    engine.
+    """
     if column.is_hidden:
         return column
     return schema.ColumnDef(
@@ -226,13 +255,17 @@ def _dropped(column: schema.ColumnDef) -> schema.ColumnDef:
 def _column(
     column: PgColumn, old: schema.ColumnDef | None, others: list[schema.ColumnDef], names: TypeNames
 ) -> schema.ColumnDef:
+    """Returns the definition of a column.
+
+    It keeps the engine's name of `old`, or else gets one that the `others` lack.
+    """
     type = names.type(str(column.type))
     if old is not None:
         physical = old.physical
         before = old.missing_value
     else:
         physical = column.name
-        taken = {*_RESERVED, *(each.physical.lower() for each in others)}
+        taken = {*_RESERVED, *(other_column.physical.lower() for other_column in others)}
         while physical.lower() in taken:  # the engine ignores case
             physical += "_"
         before = None if column.before is None else types.parser(type)(column.before)
@@ -255,7 +288,11 @@ def _column(
 
 
 def _check(mapped: MappedTable, printed: str, names: OidResolver) -> str:
-    """The engine knows no session, so it gets no CHECK whose meaning depends on the time zone or the DateStyle."""
+    """Returns the engine's SQL for the printed tree of a CHECK, or "" if only PostgreSQL can evaluate it.
+
+    The engine knows no session, so it gets no CHECK whose meaning depends on the time zone or the DateStyle. Such a one
+    translates differently under other settings.
+    """
     default_scope = mapped.scope(names)
     other_scope = mapped.scope(names)
     other_scope.times = TimeSettings("Asia/Tokyo", "German, DMY")
@@ -264,6 +301,7 @@ def _check(mapped: MappedTable, printed: str, names: OidResolver) -> str:
 
 
 def _translated(scope: Scope, node: Any) -> TypedExpr | None:
+    """Translates a node or a printed tree. Returns None if there is none, or if the engine cannot evaluate it."""
     with suppress(Untranslatable):
         return None if node is None else scope.translate(_parsed(node) if isinstance(node, str) else node)
     return None
@@ -284,8 +322,11 @@ def index(
     existing: schema.TableDef | None,
     is_restore: bool,
 ) -> schema.TableDef:
-    """An index has no rows if the table's own key serves as well, or if PostgreSQL's kind of index is not a tree. The
-    rows of an `existing` index keep their form."""
+    """Returns the entry of an index of the table `mapped`. Raises NotSupported for some deferrable constraints.
+
+    An index has no rows if the table's own key serves as well (`is_stored` is False), or if PostgreSQL's kind of index
+    is not a tree. The rows of an `existing` index keep their form.
+    """
     if not is_stored or not obj.keys:
         return entry(obj, schema.IndexDef(timing=obj.timing, is_primary=obj.is_primary))
     if existing and not existing.is_stored_index:  # no pass would fill it
@@ -293,23 +334,24 @@ def index(
     scope = mapped.scope(names)
     expressions = _parsed(obj.tree) or []
     condition = _parsed(obj.condition_tree)
-    numbers = [int(each["varattno"]) for each in tree.walk([expressions, condition]) if each[""] == "VAR"]
+    numbers = [int(node["varattno"]) for node in tree.walk([expressions, condition]) if node[""] == "VAR"]
     numbers += [key.number for key in obj.keys if key.number]
+    # The number 0 is the whole row.
     columns = sorted(mapped.positions.values() if 0 in numbers else {mapped.positions[number] for number in numbers})
     remaining = iter(expressions)
     items = [
         scope.column_at(mapped.positions[key.number]) if key.number else _translated(scope, next(remaining))
         for key in obj.keys
     ]
-    found = _keys(obj, items, names, existing, is_restore)
-    is_lossless = _are_exact(found) and not obj.is_exclusion
-    parts = [_translated(scope, each) for each in conjuncts(condition)]
+    index_keys = _keys(obj, items, names, existing, is_restore)
+    is_lossless = _are_exact(index_keys) and not obj.is_exclusion
+    parts = [_translated(scope, conjunct) for conjunct in conjuncts(condition)]
     detail = schema.IndexDef(
-        tuple(found), tuple(columns), obj.is_unique, obj.nulls_are_equal, is_lossless, obj.timing,
-        obj.condition, tuple([each.sql for each in parts if each]) if all(parts) else (), obj.is_primary,
+        tuple(index_keys), tuple(columns), obj.is_unique, obj.nulls_are_equal, is_lossless, obj.timing,
+        obj.condition, tuple([part.sql for part in parts if part]) if all(parts) else (), obj.is_primary,
         obj.is_exclusion,
     )  # fmt: skip
-    key = tuple(range(len(found) + 1))
+    key = tuple(range(len(index_keys) + 1))
     stored = indexes.columns_of(detail, mapped.table)
     return replace(entry(obj, detail), columns=stored, primary_key=key, key_name=obj.short_name)
 
@@ -317,16 +359,23 @@ def index(
 def _keys(
     obj: PgObject, items: list[TypedExpr | None], names: TypeNames, existing: schema.TableDef | None, is_restore: bool
 ) -> list[schema.IndexKey]:
-    """An exclusion constraint without an equality has the same key for all rows."""
+    """Returns the keys that the index stores. `items` has the engine's expression for each of PostgreSQL's keys, or
+    None.
+
+    An exclusion constraint stores only the keys that it compares by equality. Without any, it has the same key for all
+    rows.
+    """
     pairs = [(key, item) for key, item in zip(obj.keys, items, strict=True) if key.comparison.is_equality]
-    found = [_key(key, item, names) for key, item in pairs]
-    for at, old in enumerate(indexes.detail_of(existing).keys if existing and pairs else ()):
-        key, item = pairs[at]
-        found[at] = _folded(key, item, old.folding) if old.folding else _compatible_key(key, old, found[at])
-    if obj.is_exclusion or obj.timing == schema.IMMEDIATE or _are_exact(found):
-        return found or [schema.IndexKey("0", schema.BIGINT)]
+    index_keys = [_key(key, item, names) for key, item in pairs]
+    for position, old in enumerate(indexes.detail_of(existing).keys if existing and pairs else ()):
+        key, item = pairs[position]
+        index_keys[position] = (
+            _folded(key, item, old.folding) if old.folding else _compatible_key(key, old, index_keys[position])
+        )
+    if obj.is_exclusion or obj.timing == schema.IMMEDIATE or _are_exact(index_keys):
+        return index_keys or [schema.IndexKey("0", schema.BIGINT)]
     if is_restore:  # the version that accepted such keys has compared their texts
-        return [new if _are_exact([new]) else _as_text(key) for key, new in zip(obj.keys, found, strict=True)]
+        return [new if _are_exact([new]) else _as_text(key) for key, new in zip(obj.keys, index_keys, strict=True)]
     raise NotSupported("a deferrable constraint over JSONB, INTERVAL, TSQUERY, arrays or composite types")
 
 
@@ -336,12 +385,20 @@ def admits_duplicates(obj: PgObject, names: TypeNames) -> bool:
     return obj.is_unique and (obj.timing != schema.IMMEDIATE or not is_lossless)
 
 
-def _are_exact(found: list[schema.IndexKey]) -> bool:
-    return not any(key.expression.startswith(("hash_record", "0 ")) for key in found)
+def _are_exact(index_keys: list[schema.IndexKey]) -> bool:
+    """Returns whether different values get different keys.
+
+    That is not so for the keys from `_hashed` and `_constant`.
+    """
+    return not any(key.expression.startswith(("hash_record", "0 ")) for key in index_keys)
 
 
 def _key(key: PgIndexKey, item: TypedExpr | None, names: TypeNames) -> schema.IndexKey:
-    """Equal values must get equal keys. That is their text if possible, and otherwise PostgreSQL's hash."""
+    """Chooses how the index stores one key.
+
+    Equal values must get equal keys. The key is the value itself for a type of the engine. For others it is their text
+    if possible, and otherwise PostgreSQL's hash, or a constant.
+    """
     type = names.type(str(key.type))
     if folding := key.comparison.folding(names):
         if type.endswith("[]"):
@@ -349,7 +406,8 @@ def _key(key: PgIndexKey, item: TypedExpr | None, names: TypeNames) -> schema.In
         return _folded(key, None if type == foreign_keys.CHARACTER else item, folding)
     if type in types.NATIVE.values():
         is_usable = item is not None and not item.may_fail and item.collation.is_deterministic
-        type = schema.BIGINT if type == schema.INT and not key.number else type  # see runtime/upgrade.py
+        # An expression with the type INT marks an index of an older version (nodes/runtime/upgrade.py).
+        type = schema.BIGINT if type == schema.INT and not key.number else type
         return schema.IndexKey(
             key.sql, type, item.compared if item and is_usable else "", item.column if item and key.number else -1
         )
@@ -366,6 +424,7 @@ def _key(key: PgIndexKey, item: TypedExpr | None, names: TypeNames) -> schema.In
 
 
 def _constant(key: PgIndexKey) -> schema.IndexKey:
+    """Returns a key that is the same for all values but NULL, so that PostgreSQL must compare all rows."""
     return schema.IndexKey(f"0 * {_UNLESS_NULL.format(key.sql)}", schema.BIGINT)
 
 
@@ -379,7 +438,10 @@ def _as_text(key: PgIndexKey) -> schema.IndexKey:
 
 
 def _compatible_key(key: PgIndexKey, old: schema.IndexKey, new: schema.IndexKey) -> schema.IndexKey:
-    """Older versions have hashed a CHAR, and have kept the text of a TSQUERY."""
+    """Returns `new`, unless the existing entries store the key in another form. Then it returns a key of that form.
+
+    Older versions have hashed a CHAR, and have kept the text of a TSQUERY.
+    """
     if types.family(old.type) == types.family(new.type):
         return new
     return _hashed(key) if old.type == schema.BIGINT else _as_text(key)
@@ -390,17 +452,23 @@ def _hashed(key: PgIndexKey) -> schema.IndexKey:
 
 
 def foreign_key(obj: PgObject, child: MappedTable, parent: MappedTable, names: TypeNames) -> schema.TableDef:
+    """Returns the entry of a foreign key. Raises NotSupported if the shards cannot compare its columns."""
     columns = tuple([child.positions[number] for number in obj.numbers])
     parents = tuple([parent.positions[number] for number in obj.parent_numbers])
     compared_as = tuple(
-        _compared_as(child.table.columns[one].type, parent.table.columns[other].type, comparison, names)
-        for one, other, comparison in zip(columns, parents, obj.comparisons, strict=True)
+        _compared_as(
+            child.table.columns[child_column].type, parent.table.columns[parent_column].type, comparison, names
+        )
+        for child_column, parent_column, comparison in zip(columns, parents, obj.comparisons, strict=True)
     )
     detail = schema.ForeignKeyDef(columns, parents, obj.is_match_full, obj.has_action, obj.timing, compared_as)
     return entry(obj, detail)
 
 
 def _compared_as(child: str, parent: str, comparison: PgComparison, names: TypeNames) -> str:
+    """Returns an item of `ForeignKeyDef.compared_as` for columns with the types `child` and `parent`. Raises
+    NotSupported.
+    """
     feature = f"a foreign key from {types.display_name(child)} to {types.display_name(parent)}"
     if not foreign_keys.can_compare(child, parent):
         raise NotSupported(f"{feature}: give both the same type")

@@ -1,5 +1,7 @@
 """Plans a schema change: the new entries of the catalog, and the passes over existing rows (passes.py).
 
+Start reading at `plan_change`. The result is a `DdlPlan`, which nodes/gateway/execution/schema_changes.py carries out.
+
 A pass writes to *staged* entries, which an earlier change has created under hidden names. The final change gives them
 their real names. So a request that needs them is planned twice.
 
@@ -64,13 +66,16 @@ MAX_DEFINITION_BYTES = 256 << 10
 """Every node keeps all entries in memory, and SQLite rereads a shard's whole schema after each change."""
 MAX_CHANGE_BYTES = 1 << 20  # every shard applies a change in one turn of its event loop
 BATCH_ENTRIES = 300  # of a change that copies or drops a part of a database
-MAX_QUICK_BYTES = 16 << 10
+MAX_QUICK_BYTES = 16 << 10  # see `_is_quick`
 THIS_VERSION = -1  # as `complete_at`, this stands for the version of the change
 _CATALOG_LOCK = [Lock(CATALOG_TABLE, b"", "X")]
 
 
 class CatalogCommit(msgspec.Struct, array_like=True):
-    """Each of the user `shards` runs the fragment `broadcast`, and `s0` runs those in `catalog`."""
+    """Holds the fragments of the transaction that commits a schema change.
+
+    Each of the user `shards` runs the fragment `broadcast`, and `s0` runs those in `catalog`.
+    """
 
     catalog: list[Fragment]
     broadcast: Fragment | None = None
@@ -78,6 +83,7 @@ class CatalogCommit(msgspec.Struct, array_like=True):
 
     @property
     def parts(self) -> dict[str, list[Fragment]]:
+        """Returns the fragments by the name of their shard."""
         users = {shard: [self.broadcast] for shard in self.shards if self.broadcast}
         return {"s0": self.catalog, **users}
 
@@ -85,22 +91,28 @@ class CatalogCommit(msgspec.Struct, array_like=True):
 def commit_of(
     request: DdlRequest, catalog: Catalog, put: Sequence[TableDef], dropped: Sequence[TableDef]
 ) -> CatalogCommit:
-    """An entry with the id 0 gets a new one."""
+    """Returns the commit that creates or replaces the entries in `put`, and removes those in `dropped`.
+
+    An entry with the id 0 gets a new one. Raises NotSupported or TooLarge if the definitions are too large.
+    """
     if not put and not dropped:
         return CatalogCommit([Fragment(0, "", [], [], _CATALOG_LOCK, writes=True, catalog=catalog.version)])
+    # Ids and versions come from one counter. The change takes one number for each new entry, and the last is its
+    # version.
     last_used = request.last_version or catalog.version
     version = last_used + max(1, sum(entry.id == 0 for entry in put))
     ids = iter(range(last_used + 1, version + 1))
     stamped = [
         replace(
-            each,
-            id=each.id or next(ids),
+            entry,
+            id=entry.id or next(ids),
             version=version,
-            complete_at=version if each.complete_at == THIS_VERSION else each.complete_at,
+            complete_at=version if entry.complete_at == THIS_VERSION else entry.complete_at,
         )
-        for each in put
+        for entry in put
     ]
-    sizes = [len(msgspec.msgpack.encode(each)) for each in stamped]
+    sizes = [len(msgspec.msgpack.encode(entry)) for entry in stamped]
+    # One entry has all roles, so it may be larger.
     if max(sizes, default=0) > MAX_DEFINITION_BYTES and stamped[0].kind != ROLE:
         raise NotSupported(f"a definition of over {MAX_DEFINITION_BYTES} bytes (names, defaults, CHECKs)")
     if sum(sizes) > MAX_CHANGE_BYTES:
@@ -108,13 +120,14 @@ def commit_of(
     existing = [*dropped, *(catalog.by_id[entry.id] for entry in put if entry.id)]
     change = Change(version, tuple(stamped), tuple([entry.id for entry in dropped]))
     locks = _locks(catalog, change)
-    broadcast = Fragment(0, "", [], [(each.id, each.version) for each in existing], locks, writes=True, ddl=change)
+    broadcast = Fragment(0, "", [], [(entry.id, entry.version) for entry in existing], locks, writes=True, ddl=change)
     broadcast.point = _is_quick(change, existing)
     broadcast.revocation = _revocation(catalog, put)
     return CatalogCommit(catalog_fragments(catalog.version, change, existing), broadcast, request.shards.names)
 
 
 def _revocation(catalog: Catalog, put: Sequence[TableDef]) -> Revocation | None:
+    """Returns who loses privileges on which entries by this change, or None if nobody does."""
     ids: list[int] = []
     users: set[int] = set()
     for entry in [entry for entry in put if _changes_only_privileges(catalog, entry)]:
@@ -133,19 +146,27 @@ def _changes_only_privileges(catalog: Catalog, entry: TableDef) -> bool:
 
 
 def _is_quick(change: Change, existing: Sequence[TableDef]) -> bool:
-    """Returns whether a shard can validate it on the event loop. A new column may need a scan for rows that grow."""
-    widths = {each.id: len(each.columns) for each in existing}
-    is_wider = any(len(each.columns) > widths[each.id] for each in change.put if each.id in widths)
+    """Returns whether a shard can validate the change on its event loop. A new column may need a scan for rows that
+    grow.
+    """
+    widths = {entry.id: len(entry.columns) for entry in existing}
+    is_wider = any(len(entry.columns) > widths[entry.id] for entry in change.put if entry.id in widths)
     return not is_wider and len(msgspec.msgpack.encode(change)) <= MAX_QUICK_BYTES
 
 
 def _locks(catalog: Catalog, change: Change) -> list[Lock]:
+    """Returns the locks of a change on a user shard: X on its entries and its new names, and IS on what these depend
+    on.
+    """
     defined = [entry for entry in change.put if not _changes_only_privileges(catalog, entry)]
-    needed = {each.id for entry in defined for each in catalog.dependencies(entry)} - {CATALOG_TABLE, *change.ids}
-    named = [each for each in change.put if not each.job_id or each.kind == DATABASE]
-    names = [each.name for each in named if catalog.table(each.name) is None]
+    needed = {dependency.id for entry in defined for dependency in catalog.dependencies(entry)} - {
+        CATALOG_TABLE,
+        *change.ids,
+    }
+    named = [entry for entry in change.put if not entry.job_id or entry.kind == DATABASE]
+    names = [entry.name for entry in named if catalog.table(entry.name) is None]
     # The members of an extension take names without locking them.
-    adds_members = any(each.kind == EXTENSION and namespace_of(each.name) == catalog.namespace for each in named)
+    adds_members = any(entry.kind == EXTENSION and namespace_of(entry.name) == catalog.namespace for entry in named)
     return [
         *[Lock(id, b"", "X") for id in sorted(set(change.ids))],
         *[Lock(id, b"", "IS") for id in sorted(needed)],
@@ -156,11 +177,15 @@ def _locks(catalog: Catalog, change: Change) -> list[Lock]:
 
 
 def _namespace_lock(namespace: str, mode: str) -> Lock:
-    """A change that adds a name has S. One that must have seen all entries of the database has X."""
+    """Returns the lock on the set of all names in a database.
+
+    A change that adds a name has S. One that must have seen all entries of the database has X.
+    """
     return Lock(CATALOG_TABLE, keys.encode([TEXT], [namespace]), mode)
 
 
 def lock_namespace(commit: CatalogCommit, namespace: str) -> None:
+    """Makes the commit exclude all changes that add a name to this database."""
     if commit.broadcast is not None:
         commit.broadcast.locks += [Lock(CATALOG_TABLE, b"", "IX"), _namespace_lock(namespace, "X")]
 
@@ -173,6 +198,7 @@ def catalog_fragments(version: int, change: Change, existing: Sequence[TableDef]
 
 
 def _tables(entries: Sequence[TableDef]) -> list[TableDef]:
+    """Returns the entries that have a row in the system table: the finished tables of the default database."""
     return [entry for entry in entries if entry.kind == TABLE and not entry.job_id and not namespace_of(entry.name)]
 
 
@@ -189,13 +215,16 @@ def _insert_catalog_row(table: TableDef) -> Fragment:
 
 
 class DdlRequest(msgspec.Struct, array_like=True):
-    """Holds the DDL statements of a request. `job_id` marks its staged entries, and begins with the time in
-    microseconds after which they are abandoned. `seq_states` maps new sequences to the states that a pass has left.
-    `last_values` are those of existing sequences, by id.
-    `converted` has the ids of the tables in whose copy a pass has changed values.
+    """Holds the DDL statements of a request, and what earlier rounds of planning it have found out.
 
-    Within a transaction, it is planned in that one's `layer`, and gets the ids and the version after `last_version`.
-    The tables with the ids in `empty_tables` need no pass."""
+    - `job_id` marks its staged entries, and begins with the time in microseconds after which they are abandoned.
+    - `seq_states` maps the names of new sequences to the states that a pass has left.
+    - `last_values` are those of existing sequences, by id.
+    - `converted` has the ids of the tables in whose copy a pass has changed values.
+
+    Within a transaction, it is planned in the uncommitted changes of that (`layer`), and gets the ids and the version
+    after `last_version`. The tables with the ids in `empty_tables` need no pass.
+    """
 
     statements: list[str]
     shards: ShardMap
@@ -215,7 +244,10 @@ class DdlRequest(msgspec.Struct, array_like=True):
 
 
 class Fill(msgspec.Struct, array_like=True):
-    """After a change, this `insert` runs in its `context`, between the DDL `before` and `after` if there is any."""
+    """Describes the INSERT that fills a table or a materialized view after a schema change.
+
+    The `insert` runs in its `context`, between the DDL `before` and `after` if there is any.
+    """
 
     insert: str
     context: StatementContext
@@ -225,10 +257,15 @@ class Fill(msgspec.Struct, array_like=True):
 
 
 class DdlPlan(msgspec.Struct, array_like=True):
-    """If it `needs_staging`, `commit` only creates the staged entries, and the request is planned again afterwards.
+    """Says what the gateway must do next for a `DdlRequest`.
+
+    If it `needs_staging`, `commit` only creates the staged entries, and the request is planned again afterwards.
     Otherwise the `passes` come first, and `commit` completes the change. `changed` has the names of all entries
-    concerned. If there are `unread_sequences`, the request can only be planned with their last values. Those of the
-    `narrowed_sequences`, which get new limits, must stay as they are until the commit."""
+    concerned.
+
+    If there are `unread_sequences`, the request can only be planned with their last values. Those of the
+    `narrowed_sequences`, which get new limits, must stay as they are until the commit.
+    """
 
     commit: CatalogCommit
     changed: list[str]
@@ -252,37 +289,47 @@ def plan_change(
     built_in: Sequence[TableDef] = (),
     unloaded: Sequence[TableDef] = (),
 ) -> DdlPlan:
-    """`built_in` has further changed entries, for which the embedded database lists no objects, and `unloaded` has
-    further dropped ones. Raises NotSupported for features that the store does not have."""
+    """Plans the schema change that a dry run in the embedded database has shown (diff.py).
+
+    `built_in` has further changed entries, for which the embedded database lists no objects, and `unloaded` has further
+    dropped ones. Raises NotSupported for features that the store does not have.
+    """
     diff = SchemaDiff(dry_run, entries, names, request.seq_states, request.empty_tables)
     put = diff.changed()
     dropped = [*diff.dropped(), *unloaded]
-    changed = sorted({each.name for each in [*dropped, *put.values(), *filter(None, map(diff.old.get, put))]})
-    changed += [name for each in put.values() for name in each.depends_on if name.startswith(SYSTEM_PREFIX)]
+    changed = sorted(
+        {changed_entry.name for changed_entry in [*dropped, *put.values(), *filter(None, map(diff.old.get, put))]}
+    )
+    changed += [name for new_entry in put.values() for name in new_entry.depends_on if name.startswith(SYSTEM_PREFIX)]
     if SYSTEM_TABLE.name in changed:
         raise BadRequest(f"permission denied for table {SYSTEM_TABLE.name}", sqlstate="42501")
+    # Entries that a pass fills are staged first. If some are missing, this plan only creates them.
     filled = [id for id in put if _needs_staging(diff, id)]
     staged = {id: entry for id in filled if (entry := entries.table(_hidden_name(request, put[id])))}
     abandoned = _abandoned(request, entries, diff)
     targets = {
-        id: replace(without_ddl(put[id]), id=it.id, version=it.version, job_id=it.job_id) for id, it in staged.items()
+        id: replace(without_ddl(put[id]), id=staged_entry.id, version=staged_entry.version, job_id=staged_entry.job_id)
+        for id, staged_entry in staged.items()
     }
     passes = PassPlanner(diff, entries, targets, request.shards).plan()
-    if new := [_staged(request, diff, id) for id in filled if id not in staged]:
-        commit = commit_of(request, entries, [*new, *_tables_of(entries, new + abandoned)], abandoned)
+    if unstaged := [_staged(request, diff, id) for id in filled if id not in staged]:
+        commit = commit_of(request, entries, [*unstaged, *_tables_of(entries, unstaged + abandoned)], abandoned)
         return DdlPlan(commit, changed, needs_staging=True)
-    abandoned += [each for each in _staged_by(request, entries) if each not in staged.values()]  # of an earlier plan
+    # An earlier plan of this request may have staged entries that this one does not need.
+    abandoned += [leftover for leftover in _staged_by(request, entries) if leftover not in staged.values()]
+    # The final change gives the staged entries their real names. They keep their ids, and so their rows.
     put |= {id: replace(put[id], id=entry.id, complete_at=THIS_VERSION) for id, entry in staged.items()}
     for id in diff.copied:
         if diff.old[id].id in request.converted:
             put[id] = replace(put[id], origin=TableOrigin(diff.old[id].id))
     concerned = dict.fromkeys([*_tables_of(entries, abandoned), *surviving_tables(entries, unloaded)])
-    others = [table for table in concerned if table.name not in changed]
+    also_put = [table for table in concerned if table.name not in changed]
+    # A new overload may change the meaning of any call, so its marker makes the plans with calls stale.
     if any(diff.after[id].overloads and (id not in diff.old or diff.old[id].script != put[id].script) for id in put):
         name = entries.next_overload_marker
-        others.append(replace(entries.database, id=0, name=name, short_name=name, script="", privileges=NO_GRANTS))
-    commit = commit_of(request, entries, [*put.values(), *others, *built_in], dropped + abandoned)
-    if any(each.script == PUBLIC_DROPPED for each in built_in):
+        also_put.append(replace(entries.database, id=0, name=name, short_name=name, script="", privileges=NO_GRANTS))
+    commit = commit_of(request, entries, [*put.values(), *also_put, *built_in], dropped + abandoned)
+    if any(built_in_entry.script == PUBLIC_DROPPED for built_in_entry in built_in):
         lock_namespace(commit, entries.namespace)
     narrowed_sequences = [
         without_ddl(old) for id, old in diff.old.items() if id in put and _has_new_limits(old, put[id])
@@ -291,8 +338,9 @@ def plan_change(
 
 
 def plan_truncation(request: DdlRequest, entries: Catalog, tables: list[TableDef]) -> DdlPlan:
-    stored = [IndexedTable(without_ddl(each), list(map(without_ddl, entries.indexes(each)))) for each in tables]
-    return DdlPlan(commit_of(request, entries, (), ()), [each.name for each in tables], truncated=stored)
+    """Plans a TRUNCATE that deletes the rows of these tables, and leaves the catalog as it is (truncation.py)."""
+    stored = [IndexedTable(without_ddl(table), list(map(without_ddl, entries.indexes(table)))) for table in tables]
+    return DdlPlan(commit_of(request, entries, (), ()), [table.name for table in tables], truncated=stored)
 
 
 def plan_clean_up(request: DdlRequest, entries: Catalog) -> DdlPlan:
@@ -304,25 +352,31 @@ def plan_clean_up(request: DdlRequest, entries: Catalog) -> DdlPlan:
 
 
 def _plan_purge(request: DdlRequest, entries: Catalog, marker: TableDef) -> DdlPlan:
-    """Plans to drop a batch of the entries in a marker's namespace. The marker goes with the last one."""
+    """Plans to drop a batch of the entries in the namespace of a dropped or unfinished database (databases.py).
+
+    The `marker` that stands for this database goes with the last batch.
+    """
     namespace = database_def(marker).namespace
-    contents = [each for each in entries.by_name.values() if namespace_of(each.name) == namespace]
-    contents.sort(key=lambda each: not each.job_id)  # the clean-up of a staged entry would need its table
+    contents = [entry for entry in entries.by_name.values() if namespace_of(entry.name) == namespace]
+    contents.sort(key=lambda entry: not entry.job_id)  # the clean-up of a staged entry would need its table
     if has_more := len(contents) > BATCH_ENTRIES:
         commit = commit_of(request, entries, [replace(marker, script="-- purging")], contents[:BATCH_ENTRIES])
     else:
-        markers = [entries.by_name[marker_name(namespace, at)] for at in range(database_def(marker).renames + 1)]
+        markers = [
+            entries.by_name[marker_name(namespace, renames)] for renames in range(database_def(marker).renames + 1)
+        ]
         commit = commit_of(request, entries, [], contents + markers + entries.overload_markers(namespace))
     lock_namespace(commit, namespace)
     return DdlPlan(commit, [], needs_clean_up=has_more)
 
 
 def has_expired(job_id: str, now_us: int) -> bool:
+    """Returns whether the time is up for the request with this `job_id`, so that others may drop its staged entries."""
     return int(job_id.partition("-")[0]) < now_us
 
 
 def _staged_by(request: DdlRequest, entries: Catalog) -> list[TableDef]:
-    return [each for each in entries.of_jobs.values() if each.job_id == request.job_id]
+    return [entry for entry in entries.of_jobs.values() if entry.job_id == request.job_id]
 
 
 def _has_new_limits(old: TableDef, new: TableDef) -> bool:
@@ -344,13 +398,20 @@ def _needs_staging(diff: SchemaDiff, id: str) -> bool:
 
 
 def _hidden_name(request: DdlRequest, entry: TableDef) -> str:
-    """A name that PostgreSQL chooses may belong to another index in the next plan, so this includes the definition."""
+    """Returns the name of an entry while it is staged.
+
+    A name that PostgreSQL chooses may belong to another index in the next plan, so this includes a hash of the
+    definition.
+    """
     return f"#{request.job_id}/{xxhash.xxh3_64_hexdigest(entry.script.encode())}/{entry.name}"
 
 
 def _staged(request: DdlRequest, diff: SchemaDiff, id: str) -> TableDef:
-    """Writers maintain a staged index only if it has its `detail`. Its script makes an index that refuses the same
-    values. That one is not unique, because the engine finds the duplicates."""
+    """Returns the staged form of a new entry.
+
+    Writers maintain a staged index only if it has its `detail`. Its script makes an index that refuses the same values.
+    That one is not unique, because the engine finds the duplicates.
+    """
     table = diff.owner(id) or id
     entry = diff.new[id]
     name = _hidden_name(request, entry)
@@ -366,7 +427,7 @@ def _staged(request: DdlRequest, diff: SchemaDiff, id: str) -> TableDef:
 
 def _tables_of(entries: Catalog, staged: Iterable[TableDef]) -> list[TableDef]:
     """Returns the tables that need a new version, so that their writers notice these entries."""
-    return [entries.by_name[name] for name in dict.fromkeys(each.depends_on[0] for each in staged)]
+    return [entries.by_name[name] for name in dict.fromkeys(entry.depends_on[0] for entry in staged)]
 
 
 def surviving_tables(entries: Catalog, dropped: Sequence[TableDef]) -> list[TableDef]:
@@ -378,11 +439,11 @@ def surviving_tables(entries: Catalog, dropped: Sequence[TableDef]) -> list[Tabl
 
 def _abandoned(request: DdlRequest, entries: Catalog, diff: SchemaDiff) -> list[TableDef]:
     """Returns the staged entries of other requests that have run out of time, or that no longer fit their table."""
-    found: list[TableDef] = []
+    abandoned: list[TableDef] = []
     for id, table in diff.old.items():
         is_altered = id in diff.copied or diff.before[id] != diff.after.get(id)
-        for each in entries.dependents(table):
-            is_foreign = each.job_id not in ("", request.job_id)
-            if is_foreign and each not in found and (is_altered or has_expired(each.job_id, request.now_us)):
-                found.append(each)
-    return found
+        for entry in entries.dependents(table):
+            is_of_other_job = entry.job_id not in ("", request.job_id)
+            if is_of_other_job and entry not in abandoned and (is_altered or has_expired(entry.job_id, request.now_us)):
+                abandoned.append(entry)
+    return abandoned

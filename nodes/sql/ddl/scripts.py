@@ -1,4 +1,7 @@
-"""Gives a script that PostgreSQL accepts to the two kinds of entries that are stored without one."""
+"""Gives a script that PostgreSQL accepts to the two kinds of entries that are stored without one.
+
+These are the system table that lists all tables, and a view with a CYCLE clause, whose printed form PostgreSQL refuses.
+"""
 
 from __future__ import annotations
 
@@ -9,6 +12,7 @@ from msgspec.structs import replace
 from nodes.sql.schema import SYSTEM_TABLE, VIEW, TableDef, quote
 
 _STRING = "(?:'[^']*')+"
+# The first two alternatives skip quoted names and strings.
 _CYCLE_MARKS = re.compile(rf'"[^"]*"|{_STRING}| TO ({_STRING})::([\w ]+?) DEFAULT ({_STRING})::\2 USING ')
 
 
@@ -25,5 +29,8 @@ def with_loadable_script(entry: TableDef) -> TableDef:
 
 
 def _without_casts(match: re.Match[str]) -> str:
-    """PostgreSQL prints the marks of CYCLE with casts, which it does not accept there."""
+    """Rewrites `TO 'y'::text DEFAULT 'n'::text` as `TO text 'y' DEFAULT text 'n'`.
+
+    PostgreSQL prints the marks of CYCLE with casts, which it does not accept there.
+    """
     return match.expand(r" TO \2 \1 DEFAULT \2 \3 USING ") if match[1] else match[0]

@@ -1,4 +1,7 @@
-"""Plans the statements with which the cluster's own programs replace the roles, and restore owners and privileges."""
+"""Plans the statements with which the cluster's own programs replace the roles, and restore owners and privileges.
+
+Such a statement is SET_ROLES or SET_PRIVILEGES, followed by JSON in single quotes. PostgreSQL never sees it.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +22,10 @@ def is_system_change(request: DdlRequest) -> bool:
 
 
 def plan_system_change(request: DdlRequest, entries: Catalog) -> DdlPlan:
-    """The plan names a system entry as changed, so the gateway refuses it to every user."""
+    """Plans a request for which `is_system_change` holds. Raises BadRequest for an invalid argument.
+
+    The plan names a system entry as changed, so the gateway refuses it to every user.
+    """
     command, _, argument = request.statements[0][:-1].partition(" '")
     try:
         put = _roles(argument, entries) if command == SET_ROLES else _privileges(argument, entries)
@@ -31,7 +37,7 @@ def plan_system_change(request: DdlRequest, entries: Catalog) -> DdlPlan:
 
 
 def _roles(argument: str, entries: Catalog) -> list[TableDef]:
-    """Changes nothing unless the entry has the expected version."""
+    """Returns the entry with the new roles, or [] unless the current one has the version that the argument expects."""
     version, roles = msgspec.json.decode(argument, type=tuple[int, tuple[Role, ...]])
     blank = introspection.entry(introspection.PgObject(ROLE, ROLES_ENTRY, ROLES_ENTRY, ROLES_ENTRY))
     old = entries.table(ROLES_ENTRY) or blank
@@ -39,5 +45,6 @@ def _roles(argument: str, entries: Catalog) -> list[TableDef]:
 
 
 def _privileges(argument: str, entries: Catalog) -> list[TableDef]:
+    """Returns the entries that the argument names, with their new privileges."""
     by_name = msgspec.json.decode(argument, type=dict[str, Privileges])
     return [replace(entries.by_name[name], privileges=privileges) for name, privileges in by_name.items()]

@@ -10,13 +10,16 @@ from nodes.sql.plan import IndexedTable
 from nodes.sql.schema import Fragment, Lock, TableDef
 from nodes.sql.sizes import bytes_sql
 
-# On all shards together. An index counts like a copy of its table.
+# These limits hold for all shards together. An index counts like a copy of its table.
 MAX_DELETED_ROWS = 5_000
 MAX_DELETED_BYTES = 2 << 20
 
 
 def measurement(stored: IndexedTable) -> Fragment:
-    """Returns a fragment that locks a table, and counts its rows and their bytes up to the limit."""
+    """Returns a fragment that locks a table, and counts its rows and their bytes up to the limit.
+
+    Its result has one row with these two numbers, or no row if the table is empty on that shard.
+    """
     table = stored.table
     copies = 1 + len(stored.indexes)
     rows = f"SELECT {bytes_sql(table.columns)} AS size FROM {table.physical} LIMIT {MAX_DELETED_ROWS + 1}"
@@ -24,7 +27,8 @@ def measurement(stored: IndexedTable) -> Fragment:
 
 
 def deletions(stored: IndexedTable) -> list[Fragment]:
-    return [_fragment(each, f"DELETE FROM {each.physical}", True) for each in (stored.table, *stored.indexes)]
+    """Returns the fragments that delete all rows of a table and of its indexes."""
+    return [_fragment(entry, f"DELETE FROM {entry.physical}", True) for entry in (stored.table, *stored.indexes)]
 
 
 def _fragment(entry: TableDef, sql: str, writes: bool) -> Fragment:

@@ -1,5 +1,8 @@
 """Turns the rows that PostgreSQL removed and added into writes, and finds out what else they concern.
 
+`steps` returns the writes. A *step* is one round of fragments within a transaction. `dependent_reads` returns the reads
+of rows that PostgreSQL has not seen but may need, and `checks` the constraints to check after the writes.
+
 An updated row is removed and added. The shard merges both into one image if its key stays the same.
 
 *Invariant*: on each shard, all deletions come before the first insertion, so rows can exchange their keys.
@@ -20,9 +23,10 @@ from nodes.sql.schema import IMMEDIATE, ForeignKeyDef, Fragment, Lock, TableDef
 from nodes.sql.shard_map import ShardMap
 from nodes.sql.time_budget import length_of
 
+# These limit one fragment.
 FRAGMENT_ROWS = 250
 FRAGMENT_BYTES = 128 << 10
-# on one shard, whose event loop locks and tries each row
+# These limit a step on one shard, whose event loop locks and tries each row.
 STEP_ROWS = 1_000
 STEP_BYTES = 1 << 20
 
@@ -41,13 +45,13 @@ Deltas = dict[int, TableDelta]  # by the id of the table or index
 
 
 class Piece:
-    """One fragment of a step, while it is being filled. `size` counts the bytes of its rows."""
+    """Holds one fragment of a step, while it is being filled. `size` counts the bytes of its rows."""
 
     def __init__(self, shard: int, fragment: Fragment) -> None:
         self.shard = f"s{shard}"
         self.fragment = fragment
         self.size = 0
-        self.prefixes: set[bytes] = set()  # that it locks already
+        self.prefixes: set[bytes] = set()  # the key prefixes that it locks already
 
 
 class TableWriter:
@@ -59,10 +63,13 @@ class TableWriter:
         self._tables = [(table.id, table.version)]
         self._insert = insert_head(table) + placeholders(len(table.columns), 1, 0)
         # The entry with some keys may belong to another row while a unique index is built, or if its function lies.
+        # So a deletion then compares all columns, and not only the key.
         may_be_foreign = table.job_id or (table.is_stored_index and table.calls_routine)
         self._identity = list(range(len(table.columns)) if may_be_foreign else table.primary_key)
         head = f"DELETE FROM {table.physical}"
-        self._delete = f"{head} WHERE {reads.one_of([table.columns[at].sql for at in self._identity], 1, 0)}"
+        self._delete = (
+            f"{head} WHERE {reads.one_of([table.columns[position].sql for position in self._identity], 1, 0)}"
+        )
         self._condition = len(head), len(self._delete)
 
     def shard_of(self, row: Row, shards: ShardMap) -> str:
@@ -76,7 +83,7 @@ class TableWriter:
         pieces: list[Piece] = []
         filling: dict[int, Piece] = {}
         for row in rows:
-            path, shard = self._locator.locate([row[at] for at in key_columns], shards)
+            path, shard = self._locator.locate([row[position] for position in key_columns], shards)
             size = length_of(row)
             piece = filling.get(shard)
             if piece is None or len(piece.fragment.batch) >= FRAGMENT_ROWS or piece.size + size > FRAGMENT_BYTES:
@@ -89,7 +96,7 @@ class TableWriter:
                     piece.prefixes.add(prefix)
                     fragment.locks.append(Lock(table_id, prefix, "IX"))
             fragment.locks.append(Lock(table_id, key, mode))
-            fragment.batch.append(row if is_added else [row[at] for at in self._identity])
+            fragment.batch.append(row if is_added else [row[position] for position in self._identity])
             piece.size += size
         return pieces
 
@@ -119,6 +126,7 @@ def steps(
         if delta.removed:
             deletions += writer.pieces(context, delta.removed, False, mode)
         insertions += writer.pieces(context, delta.added, True, mode)
+    # Each shard's pieces fill its steps in order. The n-th steps of all shards make one round.
     rounds: list[FragmentsByShard] = []
     loads: dict[str, tuple[int, int, int]] = {}  # the number, the rows and the bytes of each shard's last step
     for piece in deletions + insertions:
@@ -139,17 +147,25 @@ def dependent_reads(context: ReadContext, plan: GatherPlan, changes: Deltas) -> 
     """Returns the reads of all rows that might have changed the outcome, had PostgreSQL seen them: rows with which
     a new one conflicts, and the children of parents that are gone."""
     context = ReadContext(context.statement, context.shards, writes=True, max_rows=context.max_rows)
-    found = [each for at in plan.written for each in conflict_reads(context, plan, plan.tables[at], changes)]
+    read_plans = [
+        read_plan
+        for position in plan.written
+        for read_plan in conflict_reads(context, plan, plan.tables[position], changes)
+    ]
     for reference in plan.references:
         key, child, parent = _parts_of(plan, reference)
         children, parents = sides_of(key, child, parent)
         if key.has_action and (keys := _replaced_keys(plan, changes.get(parent.table.id), parents)):
-            found.append(children.find(context, keys))
-    return [read_plan for read_plan in found if read_plan.parts]
+            read_plans.append(children.find(context, keys))
+    return [read_plan for read_plan in read_plans if read_plan.parts]
 
 
 def conflict_reads(context: ReadContext, plan: GatherPlan, stored: IndexedTable, changes: Deltas) -> Iterator[ReadPlan]:
-    """The engine refuses a duplicate by itself, unless the statement resolves conflicts or the keys are hashes."""
+    """Yields the reads of the rows with which the new rows of one table may conflict.
+
+    The engine refuses a duplicate by itself. So these are needed only if the statement resolves conflicts, or if the
+    keys of an index are hashes.
+    """
     table = stored.table
     context = ReadContext(context.statement, context.shards, writes=True, max_rows=context.max_rows, row_mode="NX")
     if plan.resolves_conflicts and not table.has_hidden_key:
@@ -171,21 +187,24 @@ def with_same_keys(context: ReadContext, table: TableDef, entries: TableDelta) -
 
 
 def _unique_keys(changed: TableDelta) -> Tuples:
+    """Returns the distinct keys of an index's new entries that no second row may have."""
     detail = indexes.detail_of(changed.table)
     keys = dict.fromkeys(tuple(entry[: len(detail.keys)]) for entry in changed.added)
     return [key for key in keys if indexes.is_unique(detail, key)]
 
 
 def _replaced_keys(plan: GatherPlan, changed: TableDelta | None, parent: ForeignKeySide) -> Tuples:
-    """Returns the values that rows no longer have, even if other rows have taken them. An action also runs when 1.0
-    becomes 1.00."""
+    """Returns the referenced values that rows of the parent no longer have, even if other rows have taken them.
+
+    It compares the texts, because an action also runs when 1.0 becomes 1.00.
+    """
     if changed is None:
         return []
     table = changed.table
-    columns = [at for at, _ in parent.columns]
+    columns = [position for position, _ in parent.columns]
 
     def identity(row: Row) -> str:
-        return repr([row[at] for at in (*table.primary_key, *columns)])
+        return repr([row[position] for position in (*table.primary_key, *columns)])
 
     overlaps_pk = bool(set(columns) & set(table.primary_key))  # then rows that exchange their keys look unchanged
     can_match = (not overlaps_pk or len(changed.removed) == 1) and not plan.may_replace_rows
@@ -196,24 +215,24 @@ def _replaced_keys(plan: GatherPlan, changed: TableDelta | None, parent: Foreign
 
 def checks(context: ReadContext, plan: GatherPlan, changes: Deltas) -> list[ConstraintCheck]:
     """Returns the checks that the changes need once they are written. Raises ConstraintViolation for MATCH FULL."""
-    found = []
+    needed = []
     context = ReadContext(context.statement, context.shards)
-    for stored in (plan.tables[at] for at in plan.written):
+    for stored in (plan.tables[position] for position in plan.written):
         for index in stored.indexes:
             if indexes.detail_of(index).timing != IMMEDIATE and not index.job_id:
                 check = ConstraintCheck(context, index, stored, stored, b"", database=plan.context.database)
-                found += check.with_keys(_unique_keys(changes[index.id]))
+                needed += check.with_keys(_unique_keys(changes[index.id]))
     for reference in plan.references:
         key, child, parent = _parts_of(plan, reference)
         if (children := changes.get(child.table.id)) is not None:
             check = ConstraintCheck(context, reference.key, child, parent, b"", shows_key=reference.shows_child_key)
-            found += new_children(check, children, reference.may_have_orphans)
+            needed += new_children(check, children, reference.may_have_orphans)
         if (parents := changes.get(parent.table.id)) is not None:
             lost = _only_in(sides_of(key, child, parent)[1], parents.removed, parents.added)
             check = ConstraintCheck(context, reference.key, child, parent, b"", REMOVED_PARENTS)
             check.shows_key = reference.shows_parent_key
-            found += check.with_keys(lost)
-    return found
+            needed += check.with_keys(lost)
+    return needed
 
 
 def new_children(check: ConstraintCheck, children: TableDelta, may_have_orphans: bool = False) -> list[ConstraintCheck]:
@@ -224,8 +243,8 @@ def new_children(check: ConstraintCheck, children: TableDelta, may_have_orphans:
     key = check.constraint.detail
     assert isinstance(key, ForeignKeyDef), "only a foreign key has children"
     for row in children.added if key.is_match_full else ():
-        if len({row[at] is None for at in key.columns}) > 1:
-            raise check.violation([row[at] for at in key.columns])
+        if len({row[position] is None for position in key.columns}) > 1:
+            raise check.violation([row[position] for position in key.columns])
     side = sides_of(key, check.child, check.parent)[0]
     table = children.table
     if not may_have_orphans:

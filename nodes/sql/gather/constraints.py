@@ -24,10 +24,11 @@ from txstore.errors import ConstraintViolation
 from txstore.protocol.requests import Value
 
 KEYS_PER_CHECK = 1_000
-# these keep `merge_check` short enough for the event loop
+# These two keep `merge_check` short enough for the event loop.
 MERGED_BYTES = 1_000
 MERGE_WINDOW = 200
-NEW_CHILDREN, REMOVED_PARENTS, NEW_KEY = range(3)  # why a foreign key is checked
+# A foreign key is checked because a statement has added children or removed parents, or because the key itself is new.
+NEW_CHILDREN, REMOVED_PARENTS, NEW_KEY = range(3)
 
 _decode_keys = msgspec.msgpack.Decoder(list[tuple[Any, ...]]).decode
 
@@ -48,19 +49,22 @@ class ConstraintCheck(msgspec.Struct, array_like=True, tag="check"):
     keys: bytes
     reason: int = NEW_CHILDREN
     step: int = 0
-    found: PackedRows = []
+    read_rows: PackedRows = []
     is_recheck: bool = False
     database: str = ""
     shows_key: bool = True  # see `ForeignKeyRef`
 
     @property
     def is_exclusion(self) -> bool:
-        """Only PostgreSQL can compare the rows that such a check has found (nodes/postgres/execution/exclusion.py)."""
+        """Returns whether it checks an exclusion constraint.
+
+        Only PostgreSQL can compare the rows that such a check has found (nodes/postgres/execution/exclusion.py).
+        """
         return isinstance(self.constraint.detail, IndexDef) and self.constraint.detail.is_exclusion
 
     @property
     def size(self) -> int:
-        return 4 * len(self.keys) + sum(map(len, self.found))
+        return 4 * len(self.keys) + sum(map(len, self.read_rows))
 
     @property
     def timing(self) -> int:
@@ -68,6 +72,11 @@ class ConstraintCheck(msgspec.Struct, array_like=True, tag="check"):
         return self.constraint.detail.timing
 
     def run(self, _: object = None) -> tuple[ConstraintCheck, ReadPlan] | None:
+        """Runs one step. Returns the next one with the read that it needs, or None if the constraint holds.
+
+        For a foreign key, step 0 asks for the parents with the keys. Step 1 asks for the children of those that are
+        missing. Step 2 raises ConstraintViolation if there is such a child.
+        """
         keys: Tuples = _decode_keys(self.keys)
         detail = self.constraint.detail
         if not isinstance(detail, ForeignKeyDef):
@@ -76,7 +85,7 @@ class ConstraintCheck(msgspec.Struct, array_like=True, tag="check"):
         if self.step == 0:
             return self._next(keys, self._find_parents(parent, keys, detail.parent_columns))
         if self.step == 1:
-            present = {parent.key_in(row) for row in rows.unpack(self.parent.table, self.found)}
+            present = {parent.key_in(row) for row in rows.unpack(self.parent.table, self.read_rows)}
             missing = [key for key in keys if key not in present]
             if missing and not self.is_recheck and set(detail.parent_columns) != set(self.parent.table.primary_key):
                 # A change of the key may have reached the index and not yet the row, for which KS does not wait.
@@ -85,32 +94,36 @@ class ConstraintCheck(msgspec.Struct, array_like=True, tag="check"):
                 raise self.violation(missing[0])
             limit = int(len(detail.columns) == 1)  # one child is enough
             return self._next(missing, child.find(self.context, missing, limit, detail.columns)) if missing else None
-        for row in rows.unpack(self.child.table, self.found):
+        for row in rows.unpack(self.child.table, self.read_rows):
             if child.key_in(row) in keys:
-                raise self.violation([row[at] for at in detail.columns])
+                raise self.violation([row[position] for position in detail.columns])
         return None
 
-    def holds_with(self, found: PackedRows) -> bool:
+    def holds_with(self, packed: PackedRows) -> bool:
         """Returns whether these rows end the check. Raises ConstraintViolation."""
-        return msgspec.structs.replace(self, found=found).run() is None
+        return msgspec.structs.replace(self, read_rows=packed).run() is None
 
     def _find_parents(self, parent: ForeignKeySide, keys: Tuples, columns: tuple[int, ...]) -> ReadPlan:
-        """KS keeps only the primary key. Any other key needs the locks on its own unique index, or else S."""
-        found = parent.find(msgspec.structs.replace(self.context, row_mode="KS"), keys, projection=columns)
-        kept = set(self.parent.table.primary_key)
-        if found.index is not None:
-            index = indexes.detail_of(found.index)
+        """Returns the read of the parents with these keys, under the weakest lock that keeps these keys as they are.
+
+        KS keeps only the primary key. Any other key needs the locks on its own unique index, or else S.
+        """
+        read_plan = parent.find(msgspec.structs.replace(self.context, row_mode="KS"), keys, projection=columns)
+        protected_columns = set(self.parent.table.primary_key)
+        if read_plan.index is not None:
+            index = indexes.detail_of(read_plan.index)
             is_exact = index.is_unique and index.is_lossless and index.timing == IMMEDIATE
-            is_exact = is_exact and all(each.compared in parent.compared for each in index.keys)
-            kept = {each.column for each in index.keys if is_exact}
-        if kept == set(columns) and not self.is_recheck:
-            return found
+            is_exact = is_exact and all(key.compared in parent.compared for key in index.keys)
+            protected_columns = {key.column for key in index.keys if is_exact}
+        if protected_columns == set(columns) and not self.is_recheck:
+            return read_plan
         return parent.find(self.context, keys, projection=columns)
 
     def _next(self, keys: Tuples, read_plan: ReadPlan) -> tuple[ConstraintCheck, ReadPlan]:
-        return msgspec.structs.replace(self, keys=msgspec.msgpack.encode(keys), step=self.step + 1, found=[]), read_plan
+        return msgspec.structs.replace(self, keys=msgspec.msgpack.encode(keys), step=self.step + 1, read_rows=[]), read_plan
 
     def _check_unique(self, keys: Tuples) -> tuple[ConstraintCheck, ReadPlan] | None:
+        """Does `run` for a deferrable index: it asks for the entries with the keys, and then looks for duplicates."""
         index = self.constraint
         if self.is_exclusion:
             parts = reads.by_keys(self.context, index, keys)
@@ -119,7 +132,7 @@ class ConstraintCheck(msgspec.Struct, array_like=True, tag="check"):
         if self.step == 0:
             return self._next(keys, ReadPlan(self.context, index, reads.by_keys(self.context, index, keys), "by key"))
         width = len(indexes.detail_of(index).keys)
-        if max(Counter(tuple(entry[:width]) for entry in rows.unpack(index, self.found)).values(), default=0) > 1:
+        if max(Counter(tuple(entry[:width]) for entry in rows.unpack(index, self.read_rows)).values(), default=0) > 1:
             message = f'duplicate key value violates unique constraint "{index.short_name}"'
             raise ConstraintViolation(message, sqlstate="23505", detail=self._detail(self.child.table))
         return None
@@ -131,9 +144,9 @@ class ConstraintCheck(msgspec.Struct, array_like=True, tag="check"):
         parent = self.parent.table
         assert isinstance(key, ForeignKeyDef), "only a foreign key has children"
         table, columns = (parent, key.parent_columns) if self.reason == REMOVED_PARENTS else (child, key.columns)
-        printers = [types.printer(child.columns[at].type) for at in key.columns]
+        printers = [types.printer(child.columns[position].type) for position in key.columns]
         shown = ["null" if value is None else show(value) for show, value in zip(printers, values, strict=True)]
-        named = f"Key ({', '.join([table.columns[at].name for at in columns])})=({', '.join(shown)})"
+        named = f"Key ({', '.join([table.columns[position].name for position in columns])})=({', '.join(shown)})"
         named = named if self.shows_key else "Key"
         message = f'on table "{table.short_name or table.name}"'
         message += f' violates foreign key constraint "{self.constraint.short_name}"'
@@ -156,7 +169,7 @@ class ConstraintCheck(msgspec.Struct, array_like=True, tag="check"):
         table = self.parent.table
         if not parents or not isinstance(key, ForeignKeyDef) or len(self.keys) > MERGED_BYTES:
             return [self]
-        columns = [table.columns[at] for at in table.primary_key]
+        columns = [table.columns[position] for position in table.primary_key]
         if sides_of(key, self.child, self.parent)[1].compared != [column.sql for column in columns]:
             return [self]
         encode = encoder(tuple([column.type for column in columns]))
@@ -164,7 +177,7 @@ class ConstraintCheck(msgspec.Struct, array_like=True, tag="check"):
 
     def with_keys(self, keys: Tuples) -> list[ConstraintCheck]:
         """Returns checks like this one that cover the keys together."""
-        chunks = [keys[at : at + KEYS_PER_CHECK] for at in range(0, len(keys), KEYS_PER_CHECK)]
+        chunks = [keys[start : start + KEYS_PER_CHECK] for start in range(0, len(keys), KEYS_PER_CHECK)]
         return [msgspec.structs.replace(self, keys=msgspec.msgpack.encode(chunk)) for chunk in chunks]
 
 
@@ -172,25 +185,31 @@ ConstraintCheck.result_type = tuple[ConstraintCheck, ReadPlan] | None
 
 
 def is_deferred(modes: dict[str, bool], name: str, timing: int) -> bool:
-    """`modes` says whether SET CONSTRAINTS has deferred the constraint with a name; "" stands for all."""
+    """Returns whether the constraint with this name and `timing` is checked at the commit.
+
+    `modes` says whether SET CONSTRAINTS has deferred the constraint with a name; "" stands for all.
+    """
     return timing != IMMEDIATE and modes.get(name, modes.get("", timing == DEFERRED))
 
 
 def merge_check(checks: list[ConstraintCheck], new: ConstraintCheck) -> list[ConstraintCheck]:
     """Returns the checks with one more. A recent one of the same constraint takes its keys if both have few, so that
     many small statements need only few reads."""
-    for at in reversed(range(len(checks))[-MERGE_WINDOW:]):
-        old = checks[at]
+    for position in reversed(range(len(checks))[-MERGE_WINDOW:]):
+        old = checks[position]
         if (old.constraint.id, old.reason, old.shows_key) == (new.constraint.id, new.reason, new.shows_key):
             if len(old.keys) + len(new.keys) > MERGED_BYTES:
                 break
             keys = dict.fromkeys([*_decode_keys(old.keys), *_decode_keys(new.keys)])
-            return [*checks[:at], *new.with_keys(list(keys)), *checks[at + 1 :]]
+            return [*checks[:position], *new.with_keys(list(keys)), *checks[position + 1 :]]
     return [*checks, new]
 
 
 class ForeignKeySide(NamedTuple):
-    """Describes the child or the parent of a foreign key. Each of its `columns` is a position and the parent's type."""
+    """Describes the child or the parent of a foreign key.
+
+    Each of its `columns` is a position, and the type or the folding by which it is compared, which is the parent's.
+    """
 
     stored: IndexedTable
     columns: list[tuple[int, str]]
@@ -198,20 +217,28 @@ class ForeignKeySide(NamedTuple):
     def key_in(self, row: Row) -> tuple[Value, ...]:
         """Returns the values of a row in the form in which both sides are compared."""
         columns = self.stored.table.columns
-        return tuple([foreign_keys.key(columns[at].type, parent, row[at]) for at, parent in self.columns])
+        return tuple(
+            [foreign_keys.key(columns[position].type, parent, row[position]) for position, parent in self.columns]
+        )
 
     @property
     def compared(self) -> list[str]:
+        """Returns the engine's SQL for each value of `key_in`."""
         columns = self.stored.table.columns
-        return [foreign_keys.compared(columns[at].sql, columns[at].type, parent) for at, parent in self.columns]
+        return [
+            foreign_keys.compared(columns[position].sql, columns[position].type, parent)
+            for position, parent in self.columns
+        ]
 
     def find(self, context: ReadContext, keys: Tuples, limit: int = 0, projection: tuple[int, ...] = ()) -> ReadPlan:
+        """Returns the read of the rows on this side that have one of the keys."""
         return reads.find(context, self.stored, RowFilter([(self.compared, keys)], limit=limit, projection=projection))
 
 
 def sides_of(key: ForeignKeyDef, child: IndexedTable, parent: IndexedTable) -> tuple[ForeignKeySide, ForeignKeySide]:
-    compared_as = key.compared_as or tuple([parent.table.columns[at].type for at in key.parent_columns])
+    """Returns the child's side and the parent's side of a foreign key."""
+    compared_as = key.compared_as or tuple([parent.table.columns[position].type for position in key.parent_columns])
     child_columns, parent_columns = (
-        list(zip(each, compared_as, strict=True)) for each in (key.columns, key.parent_columns)
+        list(zip(columns, compared_as, strict=True)) for columns in (key.columns, key.parent_columns)
     )
     return ForeignKeySide(child, child_columns), ForeignKeySide(parent, parent_columns)

@@ -19,14 +19,17 @@ from nodes.sql.schema import BYTEA, IMMEDIATE, TEXT, ColumnDef, IndexDef, TableD
 from nodes.sql.values import collations, types
 from txstore.protocol.requests import Value
 
-# the first byte of a key
+# Each key begins with one of these bytes, so that NULL sorts after all values.
 VALUE = b"\1"
 NULL = b"\2"
 
 
 def columns_of(index: IndexDef, table: TableDef) -> tuple[ColumnDef, ...]:
-    names = [*(f"k{at}" for at in range(len(index.keys))), "tie"]
-    pointer = [ColumnDef(f"p{at}", table.columns[column].type, True) for at, column in enumerate(table.primary_key)]
+    """Returns the columns in which an index of this table is stored, as the module's docstring lists them."""
+    names = [*(f"k{number}" for number in range(len(index.keys))), "tie"]
+    pointer = [
+        ColumnDef(f"p{number}", table.columns[column].type, True) for number, column in enumerate(table.primary_key)
+    ]
     return (*(ColumnDef(name, BYTEA, True) for name in names), *pointer)
 
 
@@ -64,8 +67,10 @@ def entry(index: TableDef, values: Sequence[Value], row_key: Sequence[Value]) ->
 
 
 def entry_with_parts(index: TableDef, parts: Sequence[bytes], row_key: Sequence[Value]) -> Row:
-    """Does the same for keys that are already encoded."""
+    """Returns the entry for the row with this key, whose index keys are already encoded as `parts`."""
     detail = detail_of(index)
+    # Without a tie, the engine refuses a second entry with these keys. That would be wrong if different values can have
+    # the same keys, or if the check is deferrable.
     is_enforced = is_unique(detail, parts) and detail.is_lossless and detail.timing == IMMEDIATE
     key_suffix = (
         b"" if is_enforced else keys.encode([column.type for column in index.columns[len(parts) + 1 :]], row_key)
@@ -78,5 +83,6 @@ def is_unique(index: IndexDef, parts: Sequence[bytes]) -> bool:
     return index.is_unique and (index.nulls_are_equal or NULL not in parts)
 
 
-def row_key(index: TableDef, found: Row) -> tuple[Value, ...]:
-    return tuple(found[len(index.primary_key) :])
+def row_key(index: TableDef, index_entry: Row) -> tuple[Value, ...]:
+    """Returns the primary key of the row to which an entry of the index points."""
+    return tuple(index_entry[len(index.primary_key) :])

@@ -1,9 +1,13 @@
-"""Finds the rows that one run of users' code depends on, from the plans of all its statements (decision 021).
+"""Finds the rows that one run of users' code depends on, from the plans of all its statements.
+
+No plan tells which rows a function or a trigger will read. So the code first runs on the rows that are known, and
+PostgreSQL reports the plan of each *nested* statement in it. The gateway reads what these plans scan, and repeats the
+run until they need nothing new (decision 021 in docs/decisions/, and nodes/postgres/routines/code.py).
 
 scans.py has the rules for one statement. But a statement also sees what earlier ones have written, so two more apply:
 
-6. A join also needs the partners of the rows that the run has written.
-7. The first rows of a table are enough only if the run neither updates nor deletes any of its rows.
+- A join also needs the partners of the rows that the run has written.
+- The first rows of a table are enough only if the run neither updates nor deletes any of its rows.
 """
 
 from __future__ import annotations
@@ -30,23 +34,29 @@ from txstore.errors import NotSupported
 
 MAX_SEPARATE = 8  # more lookups of one kind are merged into one
 MAX_SCANS = 400  # the tables of further ones are read whole
-MAX_FIRST_ROWS = 1_000
-_TIMES = {"1082", "1114", "1184"}  # the ids of the types whose functions may depend on settings
-_UPSERT = "2"  # PostgreSQL's OnConflictAction
+MAX_FIRST_ROWS = 1_000  # a larger LIMIT does not restrict its scan
+_TIMES = {"1082", "1114", "1184"}  # the ids of DATE, TIMESTAMP and TIMESTAMPTZ, whose functions may depend on settings
+_UPSERT = "2"  # ONCONFLICT_UPDATE of PostgreSQL's OnConflictAction; the CmdType UPDATE has the same number
 
-Executions = Mapping[tuple[str, ...], int] | None  # maps the printed constants of each to its `Scan.planning`, if known
+# Maps the printed constants of each execution of a plan to its `Scan.planning`. It is None if they are not known.
+Executions = Mapping[tuple[str, ...], int] | None
 
 
 class NestedPlanner(GatherPlanner):
-    """Extends a copy of `plan` by the tables that the statements use, which keep their positions. Its scans are those
-    of the statements whose hashes are not `known`. `operations` says how each table is written, and `sampled` has the
-    sequences whose states are read."""
+    """Plans the reads that the statements of one run need. Call `add_writes`, then `add_scans` for each, and then
+    `finish`.
+
+    It extends a copy of `plan` by the tables that the statements use; the earlier tables keep their positions. Its
+    scans are those of the statements whose hashes are not `known`. `operations` says how each table is written, and
+    `sampled` has the sequences whose states are read. With `peeks_all`, a LIMIT does not restrict the rows that SKIP
+    LOCKED may choose from.
+    """
 
     def __init__(
         self, plan: GatherPlan, entries: Catalog, entry_of: Callable[[str], TableDef | None], names: OidResolver
     ) -> None:
         super().__init__(replace(plan, tables=list(plan.tables), scans=[], rounds=[]), entries, entry_of, names)
-        self._positions = {each.table.name: at for at, each in enumerate(plan.tables)}
+        self._positions = {stored.table.name: position for position, stored in enumerate(plan.tables)}
         self.known: set[bytes] = set()
         self.versions: dict[int, list[Row]] | None = None  # all rows that the run has written, if they are known
         self.peeks_all = self.has_upserts = self.joins_written_rows = False
@@ -56,7 +66,10 @@ class NestedPlanner(GatherPlanner):
         self._lookups: dict[tuple[object, ...], list[Scan]] = {}
 
     def add_writes(self, statements: list[Node]) -> None:
-        """Call it before `add_scans`. Raises BadRequest."""
+        """Records which tables the plans in `statements` write, and how.
+
+        Call it before `add_scans`. Raises BadRequest.
+        """
         for statement in statements:
             for node in [statement["planTree"], *(statement["subplans"] or ())]:
                 if node and node[""] == "MODIFYTABLE":
@@ -67,29 +80,39 @@ class NestedPlanner(GatherPlanner):
                             node["operation"],
                             _UPSERT if node["onConflictAction"] == _UPSERT else node["operation"],
                         }
-                        self.has_upserts = self.has_upserts or node["onConflictAction"] != "0"
+                        self.has_upserts = self.has_upserts or node["onConflictAction"] != tree.ONCONFLICT_NONE
                         self._add_assigned(table, node)
-        self.write_to([self.plan.tables[at].table for at in [*self.plan.written, *self.operations]])
+        self.write_to([self.plan.tables[position].table for position in [*self.plan.written, *self.operations]])
 
     def _add_assigned(self, table: TableDef, node: Node) -> None:
-        """Code that changes the schema may have columns which the entry lacks."""
-        numbers = [number for each in node["updateColnosLists"] or () for number in tree.numbers(each)]
-        for number, at in enumerate(table.visible, 1):
+        """Records the columns that a MODIFYTABLE node may update.
+
+        It goes through the entry's columns, because code that changes the schema may have columns which the entry
+        lacks.
+        """
+        numbers = [
+            number for column_numbers in node["updateColnosLists"] or () for number in tree.numbers(column_numbers)
+        ]
+        for number, column in enumerate(table.visible, 1):
             if number in numbers or node["operation"] == MERGE:
-                self._assigned.add((self._table_index(table), at))
+                self._assigned.add((self._table_index(table), column))
 
     def may_mend(self, key: ForeignKeyRef) -> bool:
         """Returns whether one write of the run may have violated the foreign key, and a later one mended that."""
-        written = [(at, each) for at in {key.child, key.parent} for each in self.operations.get(at, ())]
+        written = [
+            (table, operation) for table in {key.child, key.parent} for operation in self.operations.get(table, ())
+        ]
         if len(written) != 1:
             return bool(written)
         table, operation = written[0]
+        # A single written row cannot both violate the key and mend it.
         if operation in (INSERT, UPDATE) and self.versions is not None and len(self.versions.get(table, ())) < 2:
             return False
+        # Inserts alone or deletes alone can only do both if the table refers to itself.
         if operation in (INSERT, DELETE):
             return key.child == key.parent
-        columns = [(key.child, at) for at in key.detail.columns]
-        return not self._assigned.isdisjoint(columns + [(key.parent, at) for at in key.detail.parent_columns])
+        columns = [(key.child, column) for column in key.detail.columns]
+        return not self._assigned.isdisjoint(columns + [(key.parent, column) for column in key.detail.parent_columns])
 
     def _scanned(self, id: str) -> tuple[int, TableDef] | None:
         entry = self._entry_of(id)
@@ -98,59 +121,72 @@ class NestedPlanner(GatherPlanner):
         return (self._table_index(entry), entry) if entry is not None and entry.kind == TABLE else None
 
     def add_scans(self, statement: Node, executions: Executions) -> None:
+        """Adds the scans of each execution of the plan `statement`. If these are unknown or too many, it reads whole
+        tables.
+        """
         nodes = list(tree.walk([statement["planTree"], statement["subplans"]]))
         constants = tree.constants(statement)
+        # The list makes sure that every node is normalized, even after one has returned False.
         is_plain = executions is not None and False not in [self._normalize(node) for node in nodes]
         for values, planning in (executions or {}).items():
             if len(self.plan.scans) <= MAX_SCANS:
                 tree.bind(constants, values)
                 self._add_execution(statement, nodes, is_plain, planning)
         if executions is None or len(self.plan.scans) > MAX_SCANS:
-            for node in [each for each in nodes if each.get("scanrelid", "0") != "0"]:
-                if found := self._scanned(statement["rtable"][int(node["scanrelid"]) - 1].get("relid", "0")):
-                    self.add_table(found[0], bool(statement["rowMarks"]))
+            for node in [candidate for candidate in nodes if candidate.get("scanrelid", "0") != "0"]:
+                if scanned := self._scanned(statement["rtable"][int(node["scanrelid"]) - 1].get("relid", "0")):
+                    self.add_table(scanned[0], bool(statement["rowMarks"]))
 
     def _add_execution(self, statement: Node, nodes: list[Node], is_plain: bool, planning: int) -> None:
+        """Adds the scans of a plan whose constants are those of one execution. It `is_plain` if `_normalize` lost
+        nothing.
+        """
         collector = ScanCollector(statement, self._names, len(self.plan.parameters), self._scanned)
         collector.collect()
         scans = collector.scans
         if is_plain and len(scans) == 1:
             self._limit(collector, statement["planTree"])
-        for scan in [each for each in scans if self.operations.get(each.table, {INSERT}) != {INSERT}]:
+        # The first rows are not enough if the run updates or deletes rows of the table.
+        for scan in [candidate for candidate in scans if self.operations.get(candidate.table, {INSERT}) != {INSERT}]:
             scan.first_by = None
         self._skip_locked(collector, nodes if is_plain else [])
         for scan in scans:
-            scan.equal = [widened for each in scan.equal if (widened := self._with_written(scans, each))]
+            scan.equal = [widened for equal in scan.equal if (widened := self._with_written(scans, equal))]
             scan.planning = planning
+        # A loop may repeat one lookup with many values. `finish` merges those of one kind.
         if len(scans) == 1 and _is_lookup(scans[0]) and not planning:
             (scan,) = scans
-            locking = scan.writes, scan.row_mode, scan.has_row_mark, scan.is_key_share
-            kind = scan.table, *locking, *[each.compared for each in scan.equal]
+            locking = (scan.writes, scan.row_mode, scan.has_row_mark, scan.is_key_share)
+            kind = scan.table, *locking, *[equal.compared for equal in scan.equal]
             self._lookups.setdefault(kind, []).extend(scans if self._is_new(scans) else ())
         elif self._is_new(scans):
             self._append(scans, collector.covered)
 
     def add_table(self, table: int, locks: bool = False) -> None:
+        """Adds a scan of the whole table at this position in the plan. With `locks`, it locks the rows for update."""
         if self._is_new(scans := [Scan(table, writes=locks or table in self.operations, has_row_mark=locks)]):
             self._append(scans, set())
 
     def finish(self) -> None:
+        """Adds the lookups that were held back, merged if there are many of one kind."""
         for scans in self._lookups.values():
-            for each in scans if len(scans) <= MAX_SEPARATE else [_merged(scans)]:
-                self._append([each], set())
+            for scan in scans if len(scans) <= MAX_SEPARATE else [_merged(scans)]:
+                self._append([scan], set())
 
     def _is_new(self, scans: list[Scan]) -> bool:
+        """Returns whether the hash of these scans was not `known`, and adds it."""
         count = len(self.known)
         self.known.add(hashlib.blake2b(msgspec.msgpack.encode(scans), digest_size=16).digest())
         return len(self.known) > count
 
     def _append(self, scans: list[Scan], covered: set[int]) -> None:
+        """Adds one statement's scans to the plan and its rounds, and renumbers their references to each other."""
         plan = self.plan
         offset = len(self.plan.scans)
         for number, members in enumerate(rounds_of(replace(plan, scans=scans), covered)):
             plan.rounds += [[]] if number == len(plan.rounds) else []
-            plan.rounds[number] += [offset + at for at in members]
-        for equal in [each for scan in scans for each in scan.equal]:
+            plan.rounds[number] += [offset + member for member in members]
+        for equal in [equality for scan in scans for equality in scan.equal]:
             equal.source = equal.source and (offset + equal.source[0], equal.source[1])
         plan.scans += scans
 
@@ -158,33 +194,42 @@ class NestedPlanner(GatherPlanner):
         """Gives a node the form that scans.py knows. Returns False if that loses an order or a condition."""
         kind = str(node[""])
         conditions = [*(node.get("qual") or ()), *(node.get("indexqualorig") or ())]
-        if kind == "PARAM" and node["paramkind"] == "0":
-            # it is no parameter of the client
+        if kind == "PARAM" and node["paramkind"] == tree.PARAM_EXTERN:
+            # This is a variable of the code, and no parameter of the client.
             node[""] = "VARIABLE"
             node["paramkind"] = ""
         if kind not in ("SEQSCAN", "INDEXSCAN"):
             return kind != "INDEXONLYSCAN"
         if kind == "INDEXSCAN":
             conditions.append({"": "OPAQUE"})  # the plan leaves out the condition of a partial index
-        node[""], node["qual"] = "SEQSCAN", [self._without_settings(each) for each in conditions]
+        filters = [self._without_settings(condition) for condition in conditions]
+        node[""] = "SEQSCAN"
+        node["qual"] = filters
         node["indexqual"] = node["indexqualorig"] = None
         return kind == "SEQSCAN"
 
     def _without_settings(self, condition: Node) -> Node:
-        """Code may have changed the time zone or the DateStyle, so the shards must not compute with times."""
+        """Wraps a condition that computes with times in an OPAQUE node, which cannot be translated.
+
+        Code may have changed the time zone or the DateStyle, so the shards must not evaluate it.
+        """
         nodes = list(tree.walk(condition))
         has_times = any(
-            each.get(name) in _TIMES for each in nodes for name in ("vartype", "consttype", "funcresulttype")
+            node.get(name) in _TIMES for node in nodes for name in ("vartype", "consttype", "funcresulttype")
         )
         computes = has_times and any(
-            self._names.operator(each["opno"]) not in operators.COMPARISONS
-            if each[""] == "OPEXPR"
-            else each[""] == "COERCEVIAIO" or (each[""] == "FUNCEXPR" and each["args"])
-            for each in nodes
+            self._names.operator(node["opno"]) not in operators.COMPARISONS
+            if node[""] == "OPEXPR"
+            else node[""] == "COERCEVIAIO" or (node[""] == "FUNCEXPR" and node["args"])
+            for node in nodes
         )
         return {"": "OPAQUE", "arg": condition} if computes else condition
 
     def _with_written(self, scans: list[Scan], equal: EqualityFilter) -> EqualityFilter | None:
+        """Widens an equality from a join by the values of the rows that the run has written to its source table.
+
+        Returns None if these rows are not known, so that the equality restricts nothing.
+        """
         if equal.source is None or (table := scans[equal.source[0]].table) not in self.operations:
             return equal
         self.joins_written_rows = True
@@ -195,57 +240,69 @@ class NestedPlanner(GatherPlanner):
         )
 
     def _limit(self, collector: ScanCollector, top: Node) -> None:
-        """A LIMIT needs only the first rows, if the shards apply the whole condition before they count."""
+        """Restricts a plan's only scan to the first rows that its LIMIT needs.
+
+        These are enough only if the shards apply the whole condition before they count.
+        """
         (scan,) = collector.scans
         node = top["lefttree"] if top[""] == "LIMIT" else None
         while node and node[""] in ("SORT", "LOCKROWS"):
             node = node["lefttree"]
         if not node or node[""] != "SEQSCAN" or scan.wait == SKIP_LOCKED or not (top_n := collector.top_n(top)):
             return
-        fixed = {each.compared for each in scan.equal}
+        fixed = {equal.compared for equal in scan.equal}
         row_filter = reads.RowFilter(
-            [([each], [(None,)]) for each in fixed], scan.conjuncts, order=top_n.order, limit=1
+            [([compared], [(None,)]) for compared in fixed], scan.conjuncts, order=top_n.order, limit=1
         )
         index = reads.best_index(self.plan.tables[scan.table], row_filter)
         is_prefix = index is None or fixed == {key.compared for key in indexes.detail_of(index).keys[: len(fixed)]}
-        are_single = all(len(each.constants) == 1 and each.computed is None for each in scan.equal)
+        are_single = all(len(equal.constants) == 1 and equal.computed is None for equal in scan.equal)
         if is_prefix and are_single and len(conjuncts(node["qual"])) == len(fixed):
             _take_first(scan, top_n)
 
     def _skip_locked(self, collector: ScanCollector, nodes: list[Node]) -> None:
-        """A statement that also reads other rows of the table has to wait for them anyway, and so skips none."""
-        for at, scan in [(at, each) for at, each in enumerate(collector.scans) if each.wait == SKIP_LOCKED]:
+        """Decides for each scan with SKIP LOCKED whether it may skip rows, and how many rows it needs.
+
+        A statement that also reads other rows of the table has to wait for them anyway, and so skips none.
+        """
+        for number, scan in [
+            (number, candidate) for number, candidate in enumerate(collector.scans) if candidate.wait == SKIP_LOCKED
+        ]:
             stored = self.plan.tables[scan.table]
             covered = set(collector.covered)
             try:
                 if stored.table.has_hidden_key:
                     raise NotSupported("equal rows cannot be told apart")
-                collector.cover(at, unique_keys(stored))
+                collector.cover(number, unique_keys(stored))
             except NotSupported:
                 collector.covered = covered
                 scan.wait = WAIT
-                for other in [each for each in collector.scans if each.table == scan.table]:
-                    other.writes = other.writes or scan.writes  # an upgrade would deadlock with the next worker
+                for other_scan in [candidate for candidate in collector.scans if candidate.table == scan.table]:
+                    # Upgrading a shared lock would deadlock with the next client that takes work from this table.
+                    other_scan.writes = other_scan.writes or scan.writes
         if not self.peeks_all and (top_n := collector.top_n_skip_locked(nodes)):
             _take_first(collector.scans[top_n.scan], top_n)
 
 
 def _take_first(scan: Scan, top_n: TopN) -> None:
+    """Restricts the scan to its first rows, if LIMIT and OFFSET are small constants and the order has all sort keys."""
     if top_n.is_full_order and not top_n.limit.values:
-        wanted, offset = (each or 0 for each in ComputeValues(top_n.limit, []).run())
+        wanted, offset = (bound or 0 for bound in ComputeValues(top_n.limit, []).run())
         if 0 < wanted <= wanted + offset <= MAX_FIRST_ROWS:
             scan.first_by = top_n.order
             scan.first_count = wanted + offset
 
 
 def _is_lookup(scan: Scan) -> bool:
-    are_constant = all(each.computed is None and each.source is None for each in scan.equal)
+    """Returns whether the scan has equalities with constants only, and no LIMIT, NOWAIT or SKIP LOCKED."""
+    are_constant = all(equal.computed is None and equal.source is None for equal in scan.equal)
     return bool(scan.equal) and are_constant and scan.first_by is None and scan.wait == WAIT
 
 
 def _merged(scans: list[Scan]) -> Scan:
+    """Returns one scan that finds the rows of all these lookups, which compare the same expressions."""
     equal = [
-        replace(same[0], constants=[value for each in same for value in each.constants])
-        for same in zip(*[scan.equal for scan in scans], strict=True)
+        replace(equalities[0], constants=[value for equality in equalities for value in equality.constants])
+        for equalities in zip(*[scan.equal for scan in scans], strict=True)
     ]
     return replace(scans[0], equal=equal, conjuncts=[], ranges=[])

@@ -1,7 +1,7 @@
 """Splits the result of a SELECT into pages, without keeping anything between them (docs/how-to/loading.md).
 
 The plan names a scan whose rows give their results independently, and an order of them that ends with the primary key
-(`Stream`). A page is the statement's result for the next rows in that order, and its cursor names the last of them.
+(`PagedScan`). A page is the statement's result for the next rows in that order, and its cursor names the last of them.
 
 *Invariant*: at one snapshot, the pages add up to the whole result, in the order of its ORDER BY. So do the results
 of all shards, in no order, if the scan is restricted to one shard at a time.
@@ -25,8 +25,11 @@ from txstore.protocol.requests import SPOOLED, Value
 
 
 class PageCursor(msgspec.Struct, array_like=True):
-    """A page begins after the row of `table` that has the comparable values `last` in this `order`. The page before it
-    could hold `rows` rows, and all pages see the time `now_us`."""
+    """Says where the next page of a result begins.
+
+    That is after the row of `table` (an id) that has the comparable values `last` in this `order`. The page before it
+    could hold `rows` rows, and all pages see the time `now_us`.
+    """
 
     table: int
     order: list[SortKey]
@@ -36,7 +39,7 @@ class PageCursor(msgspec.Struct, array_like=True):
 
 
 class SpoolCursor(msgspec.Struct, array_like=True):
-    """Names a page of a result that cannot be split in this way, and that `node` therefore keeps in files."""
+    """Names a page of a *spooled* result: one that no order of a scan can split, so that `node` keeps it in files."""
 
     node: Annotated[int, msgspec.Meta(ge=1, le=0xFFFF)]
     directory: str
@@ -48,7 +51,7 @@ class SpoolCursor(msgspec.Struct, array_like=True):
 
 
 def read_spool_cursor(encoded: bytes) -> SpoolCursor:
-    """Raises BadRequest."""
+    """Decodes the cursor of a spooled result. Raises BadRequest."""
     try:
         return msgspec.msgpack.decode(encoded.removeprefix(SPOOLED), type=SpoolCursor)
     except (ValueError, RecursionError):
@@ -67,7 +70,10 @@ def check_divisible(plan: GatherPlan | None) -> None:
 
 
 def read_cursor(encoded: bytes, table: TableDef, order: list[SortKey]) -> PageCursor:
-    """Takes an unsealed cursor (nodes/gateway/base/cursors.py). Raises BadRequest if it has another order."""
+    """Decodes a cursor that the gateway has already unsealed (nodes/gateway/base/cursors.py).
+
+    Raises BadRequest if it belongs to another table or order.
+    """
     cursor = msgspec.msgpack.decode(encoded, type=PageCursor)
     if (cursor.table, cursor.order) != (table.id, order):
         raise invalid_cursor()
@@ -79,12 +85,16 @@ def invalid_cursor() -> BadRequest:
 
 
 def _sort_keys(table: TableDef, order: list[SortKey], values: list[Value]) -> list[bytes]:
-    return [sort_key(table, each, value) for each, value in zip(order, values, strict=True)]
+    return [sort_key(table, key, value) for key, value in zip(order, values, strict=True)]
 
 
 class NextRows(msgspec.Struct, array_like=True, tag="next rows"):
-    """Returns the packed rows that certainly come next after `last`, and the values of the final one ([] if no rows
-    follow it). A piece with `limit` rows may lack later ones, so the page ends with the first such piece to run out."""
+    """Merges the shards' answers into one page. This is a computation like those in steps.py.
+
+    It returns the packed rows that certainly come next after `last`, and the values of the final one ([] if no rows
+    follow it). Each of the `pieces` is one answer. A piece with `limit` rows may lack later ones, so the page ends with
+    the first such piece to run out.
+    """
 
     result_type: ClassVar[Any] = tuple[bytes, list[Any]]
 
@@ -101,18 +111,22 @@ class NextRows(msgspec.Struct, array_like=True, tag="next rows"):
     def run(self, evaluator: object = None) -> tuple[bytes, list[Value]]:
         table = self.table
         order = self.order
-        found = [
+        # Each candidate has the sort keys of a row, the number of its piece, and the row.
+        candidates = [
             (_sort_keys(table, order, self._values(row)), piece, row)
             for piece, packed in enumerate(self.pieces)
             for row in rows.unpack(table, [packed])
         ]
-        found += [(_sort_keys(table, order, self.last), -1, [])] if self.last else []
-        for at in reversed(range(len(order))):
-            found.sort(key=lambda each, at=at: each[0][at], reverse=order[at].is_descending)  # type: ignore[misc]
-        first = [piece for _, piece, _ in found].index(-1) + 1 if self.last else 0  # an index finds earlier rows too
+        # The cursor is sorted along with the rows, as the piece -1, to show where the page begins.
+        candidates += [(_sort_keys(table, order, self.last), -1, [])] if self.last else []
+        # Each sort is stable, so the first key decides if it is sorted last.
+        for i in reversed(range(len(order))):
+            candidates.sort(key=lambda item, i=i: item[0][i], reverse=order[i].is_descending)  # type: ignore[misc]
+        # The page begins after the cursor, because an index finds earlier rows too.
+        first = [piece for _, piece, _ in candidates].index(-1) + 1 if self.last else 0
         page = []
         taken = Counter[int]()
-        for _, piece, row in found[first:]:
+        for _, piece, row in candidates[first:]:
             page.append(row)
             taken[piece] += 1
             if taken[piece] == self.limit:
@@ -120,4 +134,4 @@ class NextRows(msgspec.Struct, array_like=True, tag="next rows"):
         return rows.pack(page), []
 
     def _values(self, row: rows.Row) -> list[Value]:
-        return [types.comparable(self.table.columns[each.column].type, row[each.column]) for each in self.order]
+        return [types.comparable(self.table.columns[key.column].type, row[key.column]) for key in self.order]

@@ -1,4 +1,11 @@
-"""Makes the plan of a gathered statement from PostgreSQL's plan (docs/architecture/8-sql.md)."""
+"""Makes the plan of a gathered statement from PostgreSQL's plan (docs/architecture/8-sql.md).
+
+A statement is gathered if the shards cannot run it: the gateway reads the rows that it needs, and PostgreSQL runs it
+over them. scans.py finds out which rows these are. This module adds the order of the reads, the written tables with
+their foreign keys, the sequences, and whether the statement can run page by page. Start at `GatherPlanner.read`.
+
+To *draw* is to take the next value of a sequence.
+"""
 
 from __future__ import annotations
 
@@ -19,20 +26,22 @@ from nodes.sql.values import types
 from txstore.errors import BadRequest, NotSupported
 from txstore.protocol.roles import ADMIN, NO_GRANTS
 
-# PostgreSQL's CmdType
+# These are CMD_UPDATE, CMD_INSERT, CMD_DELETE and CMD_MERGE of PostgreSQL's CmdType.
 UPDATE = "2"
 INSERT = "3"
 DELETE = "4"
 MERGE = "5"
-_FIRST_ATTRIBUTE = -7  # PostgreSQL's sets of columns begin at this number
+_FIRST_ATTRIBUTE = -7  # PostgreSQL's sets of columns begin at this number (FirstLowInvalidHeapAttributeNumber)
 SEQUENCE_STATES = ("pg_get_sequence_data", "pg_sequence_last_value")  # these may look at any sequence
 _VOLATILE = ("random", "random_normal", "gen_random_uuid", "uuidv4", "uuidv7", "nextval", "clock_timestamp",
              "timeofday", "array_sample", "array_shuffle", "currval", "lastval")  # fmt: skip
 
 
 class GatherPlanner:
-    """Fills `plan`. `entry_of` returns the catalog's entry for an id of the embedded database, or None for PostgreSQL's
-    own."""
+    """Fills a `GatherPlan` from PostgreSQL's plan of the statement.
+
+    `entry_of` returns the catalog's entry for an id of the embedded database, or None for PostgreSQL's own objects.
+    """
 
     def __init__(
         self, plan: GatherPlan, entries: Catalog, entry_of: Callable[[str], TableDef | None], names: OidResolver
@@ -43,56 +52,71 @@ class GatherPlanner:
         self._entries = entries
         self._entry_of = entry_of
         self._names = names
-        self._positions: dict[str, int] = {}
+        self._positions: dict[str, int] = {}  # in `plan.tables`, by the name of the table
 
     def read(self, statement: Node, loaded: list[TableDef], in_pages: bool) -> None:
-        """`statement` is PostgreSQL's plan, and `loaded` are the entries that its text may refer to."""
+        """Fills the plan. Raises BadRequest for a write to a system table, and NotSupported for some uses of sequences
+        and SKIP LOCKED.
+
+        `statement` is PostgreSQL's plan, and `loaded` are the entries that its text may refer to. With `in_pages`, the
+        result of a SELECT is wanted in pages.
+        """
         plan = self.plan
         nodes = list(tree.walk([statement["planTree"], statement["subplans"]]))
-        scans = ScanCollector(statement, self._names, len(plan.parameters), self._scanned, plan.scans)
-        scans.collect()
+        collector = ScanCollector(statement, self._names, len(plan.parameters), self._scanned, plan.scans)
+        collector.collect()
         writes = [node for node in nodes if node[""] == "MODIFYTABLE"]
         self.write_to(
             [self._written(statement["rtable"][int(node["nominalRelation"]) - 1]["relid"]) for node in writes]
         )
-        plan.resolves_conflicts = any(node["onConflictAction"] != "0" for node in writes)
+        plan.resolves_conflicts = any(node["onConflictAction"] != tree.ONCONFLICT_NONE for node in writes)
         plan.may_replace_rows = len(writes) > 1 or any(node["operation"] == MERGE for node in writes)
         self._add_sequences(statement["planTree"], nodes, loaded)
         if writes == [statement["planTree"]] and writes[0]["operation"] == INSERT:
             self._count_draws(writes[0]["lefttree"])
-        row_marks = [mark for mark in statement["rowMarks"] or () if mark["strength"] != "0"]
+        row_marks = [mark for mark in statement["rowMarks"] or () if mark["strength"] != tree.LCS_NONE]
         self.locked = [self._written(statement["rtable"][int(mark["rti"]) - 1]["relid"]).name for mark in row_marks]
+        # Find out whether the first rows are enough, and whether the statement can run page by page.
         if plan.skip_locked_scans:
-            for at, scan in enumerate(plan.scans):
+            for number, scan in enumerate(plan.scans):
                 if scan.wait == SKIP_LOCKED:
-                    scans.cover(at, unique_keys(plan.tables[scan.table]))
-            plan.top_n = scans.top_n_skip_locked(nodes)
+                    collector.cover(number, unique_keys(plan.tables[scan.table]))
+            plan.top_n = collector.top_n_skip_locked(nodes)
         elif not writes:
             is_split = in_pages and self._is_repeatable(statement["planTree"], statement["subplans"])
-            plan.top_n, plan.stream = scans.top_n(statement["planTree"]), scans.stream() if is_split else None
+            plan.top_n = collector.top_n(statement["planTree"])
+            plan.stream = collector.stream() if is_split else None
         elif writes == [statement["planTree"]] and self._is_repeatable(writes[0]["lefttree"], statement["subplans"]):
-            plan.paged_scan = self._paged(writes[0], scans.drivers(writes[0]["lefttree"]))
+            plan.paged_scan = self._paged(writes[0], collector.drivers(writes[0]["lefttree"]))
             if plan.scans and not plan.scans[0].conjuncts:  # or else it would fetch the whole table
-                scans.add_whole_filter(writes[0]["lefttree"])
-        plan.rounds = rounds_of(plan, scans.covered)
+                collector.add_whole_filter(writes[0]["lefttree"])
+        plan.rounds = rounds_of(plan, collector.covered)
         self._add_projections(statement["permInfos"] or [])
 
     def _add_projections(self, permissions: list[Node]) -> None:
-        """PostgreSQL lists the columns that a statement reads, to check privileges. The number 0 is the whole row."""
+        """Records the columns that the statement uses, for the tables that it only reads.
+
+        PostgreSQL lists these columns, to check privileges. The number 0 is the whole row.
+        """
         selected: dict[int, set[int]] = {}
-        for each in permissions:
-            if (entry := self._entry_of(each["relid"])) is not None and entry.name in self._positions:
-                numbers = [bit + _FIRST_ATTRIBUTE for bit in tree.numbers(each["selectedCols"])]
+        for permission in permissions:
+            if (entry := self._entry_of(permission["relid"])) is not None and entry.name in self._positions:
+                numbers = [bit + _FIRST_ATTRIBUTE for bit in tree.numbers(permission["selectedCols"])]
                 selected.setdefault(self._positions[entry.name], set()).update(numbers)
         for scan in self.plan.skip_locked_scans:  # its rows are compared when they are locked
             selected.pop(scan.table, None)
-        for at, used in selected.items():
-            table = self.plan.tables[at].table
-            if at not in self.plan.written and 0 not in used and not any(each.is_generated for each in table.columns):
+        for position, used in selected.items():
+            table = self.plan.tables[position].table
+            if (
+                position not in self.plan.written
+                and 0 not in used
+                and not any(column.is_generated for column in table.columns)
+            ):
                 columns = [column for number, column in enumerate(table.visible, 1) if number in used]
-                self.plan.projections[at] = (*table.primary_key, *columns)
+                self.plan.projections[position] = (*table.primary_key, *columns)
 
     def _table_index(self, table: TableDef) -> int:
+        """Returns the table's position in `plan.tables`, and adds it if it is new."""
         if table.name not in self._positions:
             self._positions[table.name] = len(self.plan.tables)
             indexes = [without_ddl(index) for index in self._entries.indexes(table)]
@@ -100,6 +124,7 @@ class GatherPlanner:
         return self._positions[table.name]
 
     def _scanned(self, id: str) -> tuple[int, TableDef] | None:
+        """Serves as `ScanCollector.table_of`, and notes the scans of sequences and of PostgreSQL's catalogs."""
         entry = self._entry_of(id)
         if entry is not None and entry.kind == SEQUENCE:
             self.plan.sequences.append((without_ddl(entry), 0))
@@ -107,6 +132,7 @@ class GatherPlanner:
         return (self._table_index(entry), entry) if entry is not None and entry.kind == TABLE else None
 
     def _written(self, id: str) -> TableDef:
+        """Returns the entry of a table that the statement writes or locks. Raises BadRequest for a system table."""
         table = self._entry_of(id)
         if table is None or table.id == CATALOG_TABLE:
             message = f"permission denied for table {table.name if table else 'of the system'}"
@@ -114,9 +140,12 @@ class GatherPlanner:
         return table
 
     def write_to(self, targets: list[TableDef]) -> None:
+        """Sets the plan's written tables and their foreign keys. They include the tables that actions such as CASCADE
+        reach.
+        """
         entries = self._entries
         plan = self.plan
-        tables = [each for each in closure(targets, entries.cascades) if each.kind == TABLE]
+        tables = [entry for entry in closure(targets, entries.cascades) if entry.kind == TABLE]
         plan.written = [self._table_index(table) for table in tables]
         plan.references = []
         for key in {key.name: key for table in tables for key in entries.foreign_keys(table)}.values():
@@ -126,38 +155,60 @@ class GatherPlanner:
             self._hide_unreadable_keys()
 
     def _hide_unreadable_keys(self) -> None:
+        """Keeps the error of a foreign key from showing values that the role may not read."""
         entries = self._entries
         role = self.plan.context.role_id
         roles = Roles(entries.table(ROLES_ENTRY))
-        for each in self.plan.references:
-            child, parent = [entries.by_name[self.plan.tables[at].table.name] for at in (each.child, each.parent)]
-            each.shows_child_key = roles.may_select(role, child, each.detail.columns, entries.database)
-            each.shows_parent_key = roles.may_select(role, parent, each.detail.parent_columns, entries.database)
+        for reference in self.plan.references:
+            child, parent = [
+                entries.by_name[self.plan.tables[position].table.name]
+                for position in (reference.child, reference.parent)
+            ]
+            reference.shows_child_key = roles.may_select(role, child, reference.detail.columns, entries.database)
+            reference.shows_parent_key = roles.may_select(
+                role, parent, reference.detail.parent_columns, entries.database
+            )
 
     def _add_sequences(self, top: Node, nodes: list[Node], loaded: list[TableDef]) -> None:
-        """A sequence that is named by `pg_get_serial_sequence` may be any one, and all are `loaded` then."""
-        calls = [(self._names.function(n["funcid"]), n["args"][0]) for n in nodes if n[""] == "FUNCEXPR" and n["args"]]
-        named = [argument for name, argument in calls if name in ("nextval", "setval")]
-        for argument in [each for each in named if not _id_in(each)]:
-            called = [self._names.function(n["funcid"]) for n in tree.walk([argument]) if n[""] == "FUNCEXPR"]
+        """Adds the sequences that the statement may use, with their numbers of draws. Raises NotSupported.
+
+        A sequence that is named by `pg_get_serial_sequence` may be any one, and all are `loaded` then.
+        """
+        calls = [
+            (self._names.function(node["funcid"]), node["args"][0])
+            for node in nodes
+            if node[""] == "FUNCEXPR" and node["args"]
+        ]
+        name_arguments = [argument for name, argument in calls if name in ("nextval", "setval")]
+        for argument in [name_argument for name_argument in name_arguments if not _id_in(name_argument)]:
+            called = [self._names.function(node["funcid"]) for node in tree.walk([argument]) if node[""] == "FUNCEXPR"]
             if "pg_get_serial_sequence" not in called:
                 raise NotSupported("a computed name of a sequence: write it as a constant")
-        ids = [node["seqid"] for node in nodes if node[""] == "NEXTVALUEEXPR"] + [_id_in(each) for each in named]
+        ids = [node["seqid"] for node in nodes if node[""] == "NEXTVALUEEXPR"] + [
+            _id_in(name_argument) for name_argument in name_arguments
+        ]
         self.plan.sets_sequences = any(name == "setval" for name, _ in calls)
         if self.plan.sets_sequences and len(ids) > sum(name == "setval" for name, _ in calls):
             raise NotSupported("setval and nextval in one statement")
         nextvals = _nextval_calls(top, self._names)
-        found = loaded if "" in ids else [self._entry_of(id) for id in dict.fromkeys(ids)]
-        found = list({each.name: each for each in [*found, *self._sequences_of_actions()] if each}.values())
+        candidates = loaded if "" in ids else [self._entry_of(id) for id in dict.fromkeys(ids)]
+        candidates = list(
+            {entry.name: entry for entry in [*candidates, *self._sequences_of_actions()] if entry}.values()
+        )
         counts = {entry.name: nextvals.count(id) for id in set(nextvals) if (entry := self._entry_of(id))}
         self.plan.sequences += [
-            (without_ddl(each), counts.get(each.name, -1)) for each in found if each and each.kind == SEQUENCE
+            (without_ddl(sequence), counts.get(sequence.name, -1))
+            for sequence in candidates
+            if sequence and sequence.kind == SEQUENCE
         ]
         if any(name in SEQUENCE_STATES for name, _ in calls):
-            self.plan.sequences[:0] = [(without_ddl(each), 0) for each in loaded if each.kind == SEQUENCE]
+            self.plan.sequences[:0] = [(without_ddl(sequence), 0) for sequence in loaded if sequence.kind == SEQUENCE]
 
     def _count_draws(self, source: Node) -> None:
-        """Takes the input of an INSERT. COPY and Django's `bulk_create` insert all rows of a function."""
+        """Counts the draws for each row, if `source`, the input of an INSERT, is all rows of a function.
+
+        COPY and Django's `bulk_create` insert in that way.
+        """
         plan = self.plan
         if source[""] != "FUNCTIONSCAN" or source["qual"]:
             return
@@ -174,19 +225,25 @@ class GatherPlanner:
             return 0
         array = call["args"][0]
         is_array = int(array.get("consttype", 0)) in types.NATIVE_ARRAYS | types.NORMALIZED_ARRAYS
+        # The length of the first dimension follows the array's header of 16 bytes.
         return int.from_bytes(array.get("datum", b"")[16:20], "little") if is_array else 0
 
     def _sequences_of_actions(self) -> list[TableDef]:
         """Returns the sequences from which a foreign key's SET DEFAULT may take values."""
         entries = self._entries
         plan = self.plan
-        keys = [entries.by_name[each.key.name] for each in plan.references if each.parent in plan.written]
+        keys = [
+            entries.by_name[reference.key.name] for reference in plan.references if reference.parent in plan.written
+        ]
         children = [entries.by_name[key.depends_on[0]] for key in keys if "SET DEFAULT" in key.script]
-        related = [each for child in children for each in (*entries.dependencies(child), *entries.parts(child))]
-        return [each for each in related if each.kind == SEQUENCE]
+        related = [entry for child in children for entry in (*entries.dependencies(child), *entries.parts(child))]
+        return [entry for entry in related if entry.kind == SEQUENCE]
 
     def _is_repeatable(self, source: Node, subplans: list[Node] | None) -> bool:
-        """Every page evaluates the inputs of joins and the subqueries again, and they must give the same rows."""
+        """Returns whether the inputs of `source` and the subqueries give the same rows each time, and have no effects.
+
+        Every page evaluates the inputs of joins and the subqueries again.
+        """
         nodes = list(tree.walk([source["lefttree"], source["righttree"], source.get("subplan"), subplans]))
         names = {self._names.function(node["funcid"]) for node in nodes if node[""] == "FUNCEXPR"}
         if self.plan.has_effects or any(name.startswith(("pgcrypto.", "uuid-ossp.")) for name in names):
@@ -194,30 +251,41 @@ class GatherPlanner:
         return names.isdisjoint(_VOLATILE) and all(node[""] != "SAMPLESCAN" for node in nodes)
 
     def _paged(self, write: Node, drivers: list[int]) -> int:
-        """A later page must not see what an earlier one wrote, and a sequence must not be set twice."""
+        """Returns the number of the scan over whose rows a write can run page by page, or -1. It is one of the
+        `drivers`.
+
+        A later page must not see what an earlier one wrote, and a sequence must not be set twice.
+        """
         plan = self.plan
         if not plan.written:  # a MERGE that does nothing may name any view
             return -1
         target = plan.tables[plan.written[0]].table
-        target_scans = [at for at, scan in enumerate(plan.scans) if scan.table in plan.written]
+        target_scans = [number for number, scan in enumerate(plan.scans) if scan.table in plan.written]
         if (
             plan.sets_sequences
             or plan.resolves_conflicts
-            or (plan.references and any(_is_circular(plan, each) for each in plan.references))
+            or (plan.references and any(_is_circular(plan, reference) for reference in plan.references))
         ):
             return -1
         if write["operation"] == INSERT:
             return drivers[0] if drivers and not target_scans else -1
-        changed = {target.visible[at - 1] for each in write["updateColnosLists"] or () for at in tree.numbers(each)}
-        is_moved = any(at in changed or target.columns[at].is_generated for at in target.primary_key)
-        hashed = [each for each in map(indexes.detail_of, plan.tables[plan.written[0]].indexes) if not each.is_lossless]
-        may_conflict = any(each.is_unique and changed.intersection(each.columns) for each in hashed)  # of other pages
+        changed = {
+            target.visible[number - 1]
+            for column_numbers in write["updateColnosLists"] or ()
+            for number in tree.numbers(column_numbers)
+        }
+        is_moved = any(column in changed or target.columns[column].is_generated for column in target.primary_key)
+        hashed = [
+            index for index in map(indexes.detail_of, plan.tables[plan.written[0]].indexes) if not index.is_lossless
+        ]
+        # Under a unique index with hashed keys, a row may conflict with those of other pages.
+        may_conflict = any(index.is_unique and changed.intersection(index.columns) for index in hashed)
         is_usable = write["operation"] in (UPDATE, DELETE) and len(target_scans) == 1 and target_scans[0] in drivers
         return target_scans[0] if is_usable and not is_moved and not may_conflict else -1
 
 
 def without_ddl(entry: TableDef) -> TableDef:
-    """Leaves out what only the embedded database needs."""
+    """Returns the entry without what only the embedded database needs: its script, its checks and its privileges."""
     return msgspec.structs.replace(entry, script="", checks=(), privileges=NO_GRANTS)
 
 
@@ -227,6 +295,7 @@ def _is_circular(plan: GatherPlan, reference: ForeignKeyRef) -> bool:
 
 
 def _id_in(argument: Node) -> str:
+    """Returns the id in a constant of the type `regclass`, or "" if the argument is no such constant."""
     return str(int.from_bytes(argument["datum"][:4], "little")) if "datum" in argument else ""
 
 
@@ -241,18 +310,18 @@ def _nextval_calls(top: Node, names: OidResolver) -> list[str]:
     ):
         return []
     rows = source.get("values_lists") or [[]]
-    targets = [each["expr"] for each in source["targetlist"] or ()]
-    return certain_draws(targets * len(rows) + [each for row in rows for each in row], names)
+    targets = [target["expr"] for target in source["targetlist"] or ()]
+    return certain_draws(targets * len(rows) + [value for row in rows for value in row], names)
 
 
 def certain_draws(expressions: list[Node], names: OidResolver) -> list[str]:
     """Returns the id of a sequence for each expression that is its next value, perhaps with a cast."""
-    found = []
+    ids = []
     for node in expressions:
-        while node[""] == "FUNCEXPR" and node["funcformat"] != "0" and node["args"]:  # a cast
+        while node[""] == "FUNCEXPR" and node["funcformat"] != tree.COERCE_EXPLICIT_CALL and node["args"]:  # a cast
             node = node["args"][0]
-        found.append(sequence_in(node, names))
-    return [id for id in found if id]
+        ids.append(sequence_in(node, names))
+    return [id for id in ids if id]
 
 
 def sequence_in(node: Node, names: OidResolver) -> str:
@@ -263,55 +332,85 @@ def sequence_in(node: Node, names: OidResolver) -> str:
 
 
 def unique_keys(stored: IndexedTable) -> list[set[int]]:
-    details = [indexes.detail_of(each) for each in stored.indexes if not each.job_id]
-    unique = [each for each in details if each.is_unique and not each.condition and each.timing == IMMEDIATE]
-    return [set(stored.table.primary_key), *({key.column for key in each.keys} for each in unique if each.is_lossless)]
+    """Returns the sets of columns that identify a row at any time: the primary key, and the keys of some unique
+    indexes.
+    """
+    details = [indexes.detail_of(index) for index in stored.indexes if not index.job_id]
+    unique = [detail for detail in details if detail.is_unique and not detail.condition and detail.timing == IMMEDIATE]
+    return [
+        set(stored.table.primary_key),
+        *({key.column for key in detail.keys} for detail in unique if detail.is_lossless),
+    ]
 
 
 def rounds_of(plan: GatherPlan, covered: set[int]) -> list[list[int]]:
-    """Begins with the scans that find few rows, and continues with those that their rows restrict."""
-    pending = [at for at in range(len(plan.scans)) if at not in covered]
-    done = set[int]()
+    """Orders the scans into rounds, and returns the numbers of the scans in each. The `covered` ones are not read.
+
+    It begins with the scans that find few rows, and continues with those that their rows restrict.
+    """
+    pending = [number for number in range(len(plan.scans)) if number not in covered]
+    scheduled = set[int]()
     rounds = []
-    ranks = {at: _rank(plan, at) for at in pending}
+    ranks = {number: _rank(plan, number) for number in pending}
     while pending:
-        linked = [at for at in pending if any(each.source and each.source[0] in done for each in plan.scans[at].equal)]
-        ready = [at for at in pending if ranks[at] == 0] or linked or [min(pending, key=ranks.__getitem__)]
+        linked = [
+            number
+            for number in pending
+            if any(equal.source and equal.source[0] in scheduled for equal in plan.scans[number].equal)
+        ]
+        ready = [number for number in pending if ranks[number] == 0] or linked or [min(pending, key=ranks.__getitem__)]
+        # If no key narrows the first read, the scan of an ORDER BY … LIMIT goes first, since it needs only few rows.
         if (
             ready is not linked
             and plan.top_n is not None
             and plan.top_n.scan not in ready
-            and not done
+            and not scheduled
             and ranks[ready[0]] > 2
         ):
             ready = [plan.top_n.scan]
         rounds.append(ready)
-        done.update(ready)
-        pending = [at for at in pending if at not in done]
+        scheduled.update(ready)
+        pending = [number for number in pending if number not in scheduled]
     return rounds
 
 
-def _rank(plan: GatherPlan, at: int) -> int:
-    """Returns 0 for a scan of one row, 1 for one by another key, and more for the others."""
-    scan = plan.scans[at]
+def _rank(plan: GatherPlan, number: int) -> int:
+    """Estimates how many rows a scan finds by itself. A lower rank means fewer.
+
+    - 0: it needs one row, or only its first rows.
+    - 1: it has values for the first column of the primary key or of an index.
+    - 2: it is read page by page.
+    - 3: it has another equality.
+    - 4: it has another condition.
+    - 5: it reads the whole table.
+    """
+    scan = plan.scans[number]
     stored = plan.tables[scan.table]
     fixed = _fixed_exprs(scan)
     table = stored.table
-    keys = [([table.columns[each].sql for each in table.primary_key], True)]
-    keys += [([key.compared for key in each.keys], each.is_unique) for each in map(indexes.detail_of, stored.indexes)]
+    keys = [([table.columns[column].sql for column in table.primary_key], True)]
+    keys += [
+        ([key.compared for key in index.keys], index.is_unique) for index in map(indexes.detail_of, stored.indexes)
+    ]
     if scan.first_by is not None or any(is_unique and fixed.issuperset(compared) for compared, is_unique in keys):
         return 0
     if any(compared[0] in fixed for compared, _ in keys):
         return 1
-    is_paged = at == (plan.paged_scan if plan.stream is None else plan.stream.scan)
-    return 2 if is_paged else 3 if fixed else 4 if scan.conjuncts else 5
+    is_paged = number == (plan.paged_scan if plan.stream is None else plan.stream.scan)
+    if is_paged:
+        return 2
+    if fixed:
+        return 3
+    return 4 if scan.conjuncts else 5
 
 
 def _fixed_exprs(scan: Scan) -> set[str]:
-    return {each.compared for each in scan.equal if each.source is None}
+    """Returns the expressions for which the scan has values without any other scan."""
+    return {equal.compared for equal in scan.equal if equal.source is None}
 
 
 def _has_ordered_key(stored: IndexedTable, order: list[SortKey]) -> bool:
+    """Returns whether an index or the primary key gives the rows in this order."""
     index = reads.best_index(stored, reads.RowFilter(order=order, limit=1))
     return index is not None or order[0].column == stored.table.primary_key[0]
 
@@ -319,13 +418,13 @@ def _has_ordered_key(stored: IndexedTable, order: list[SortKey]) -> bool:
 def uses_index(plan: GatherPlan) -> bool:
     """Returns whether an index may find the rows of the plan's only scan better than the primary key, or
     whether keys lead to the rows of all its min and max."""
-    if plan.scans and all(each.first_by for each in plan.scans):
-        return all(_has_ordered_key(plan.tables[each.table], each.first_by or []) for each in plan.scans)
+    if plan.scans and all(scan.first_by for scan in plan.scans):
+        return all(_has_ordered_key(plan.tables[scan.table], scan.first_by or []) for scan in plan.scans)
     if len(plan.scans) != 1:
         return False
     (scan,) = plan.scans
     top_n = plan.top_n
     row_filter = reads.RowFilter([([compared], [(None,)]) for compared in _fixed_exprs(scan)], scan.conjuncts)
-    row_filter.ranges = [(each.compared, each.operator, None) for each in scan.ranges]
+    row_filter.ranges = [(bound.compared, bound.operator, None) for bound in scan.ranges]
     row_filter.order, row_filter.limit = (top_n.order, 1) if top_n is not None else ((), 0)
     return reads.best_index(plan.tables[scan.table], row_filter) is not None

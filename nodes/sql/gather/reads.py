@@ -1,8 +1,11 @@
 """Chooses how to find rows, by primary key, by an index or by a scan, and builds the fragments that read them.
 
+Start reading at `find`, which takes a `RowFilter` and returns a `ReadPlan`. The gateway runs that plan, for a scan of a
+gathered statement or for the check of a constraint.
+
 A fragment returns one row: the number of rows that it found, these rows packed (rows.py), and the last one's key. It
-locks what it searches, like any other statement (binding.py). It may return more rows than were asked for.
-With SKIP LOCKED it returns such a row for each free one, and locks no range.
+locks what it searches, like any other statement (binding.py). It may return more rows than were asked for. With SKIP
+LOCKED it returns such a row for each free one, and locks no range.
 """
 
 from __future__ import annotations
@@ -33,7 +36,7 @@ MAX_KEYS_ON_LOOP = 100  # the event loop of a shard tries to read this many itse
 
 _PARAMETER = re.compile(r"\?([0-9]+)")
 
-FragmentsByShard = dict[str, list[Fragment]]
+FragmentsByShard = dict[str, list[Fragment]]  # by the name of the shard, such as "s1"
 Tuples = list[tuple[Value, ...]]
 
 
@@ -56,9 +59,11 @@ class ReadContext(msgspec.Struct, array_like=True, frozen=True):
 
 
 class ReadPlan(msgspec.Struct, array_like=True):
-    """Reads rows of `table`. With an `index`, `parts` read its entries, and `fallback` scans the table if they are too
-    many. If `limit` is not 0, each shard returns only its first ones in `order`. `access_path` names the way for
-    EXPLAIN."""
+    """Says how to read some rows of `table`.
+
+    With an `index`, `parts` read its entries, and `fallback` scans the table if they are too many. If `limit` is not 0,
+    each shard returns only its first ones in `order`. `access_path` names the way for EXPLAIN.
+    """
 
     context: ReadContext
     table: TableDef
@@ -76,11 +81,13 @@ class ReadPlan(msgspec.Struct, array_like=True):
 class RowFilter:
     """Describes the wanted rows.
 
-    For each item of `equal`, the engine's expressions have one of these tuples of comparable values. The `conjuncts`
-    hold, and take `params`; `ranges` repeats some of them as (expression, operator, value). If `limit` is not 0, that
-    many rows are enough, the first ones in `order`. `after` maps shards to the key after which their rows begin.
-    For a page of a result, `last` has the values in `order` after which the rows begin, or is [] for the first page.
-    If `projection` has positions, the rows need just these columns and their keys.
+    - Each item of `equal` has some of the engine's expressions, and the tuples of comparable values that they may have.
+      `a IN (1, 2)` is `(['"a"'], [(1,), (2,)])`.
+    - The `conjuncts` hold, and take `params`; `ranges` repeats some of them as (expression, operator, value).
+    - If `limit` is not 0, that many rows are enough, the first ones in `order`.
+    - `after` maps shards to the key after which their rows begin.
+    - For a page of a result, `last` has the values in `order` after which the rows begin, or is [] for the first page.
+    - If `projection` has positions, the rows need just these columns and their keys.
     """
 
     equal: list[tuple[list[str], Tuples]] = field(default_factory=list)
@@ -95,36 +102,52 @@ class RowFilter:
     projection: tuple[int, ...] = ()
 
     def max_bytes(self, shards: ShardMap) -> int:
-        """The shards share the room of a page, unless it cannot become smaller."""
+        """Returns how many bytes of rows one shard may return.
+
+        The shards share the room of a page, unless it cannot become smaller.
+        """
         can_shrink = self.limit > 1 if self.after is not None else self.last is not None and not self.projection
         return MAX_ROW_BYTES // max(len(shards.live), 2) if can_shrink else MAX_MESSAGE_BYTES
 
     def keys(self, compared: Sequence[str]) -> Tuples:
-        """Returns the possible values of as many leading expressions as have few of them."""
+        """Returns the key prefixes to look up, for a key that consists of the expressions `compared`.
+
+        It takes as many leading expressions as have equalities with few enough values. For the key (a, b, c), the
+        condition `a = 1 AND b IN (2, 3)` gives [(1, 2), (1, 3)]. If not even the first one qualifies, the result is
+        [()].
+        """
         depth = next(
-            (at for at, each in enumerate(compared) if all(each not in exprs for exprs, _ in self.equal)), None
+            (
+                position
+                for position, expression in enumerate(compared)
+                if all(expression not in exprs for exprs, _ in self.equal)
+            ),
+            None,
         )
         for prefix in (compared[:count] for count in range(len(compared) if depth is None else depth, 0, -1)):
             choices = self._choices(prefix)
-            lists = [len(tuples) for _, tuples in choices if len(tuples) > 1]
-            if prod(lists) <= (MAX_LOOKUP_KEYS if len(lists) < 2 else MAX_LOCKED_KEYS):
+            list_lengths = [len(tuples) for _, tuples in choices if len(tuples) > 1]
+            if prod(list_lengths) <= (MAX_LOOKUP_KEYS if len(list_lengths) < 2 else MAX_LOCKED_KEYS):
                 names = [name for exprs, _ in choices for name in exprs]
                 positions = [names.index(name) for name in prefix]
                 combined = (sum(parts, ()) for parts in product(*[tuples for _, tuples in choices]))
-                found = [tuple([values[at] for at in positions]) for values in combined]
-                check_copies(chain.from_iterable(found))
-                return found
+                keys = [tuple([values[position] for position in positions]) for values in combined]
+                check_copies(chain.from_iterable(keys))
+                return keys
         return [()]
 
     def _choices(self, compared: Sequence[str]) -> list[tuple[list[str], Tuples]]:
+        """Chooses for each of the expressions the equality with the fewest values, and returns these in the form of
+        `equal`.
+        """
         pending = set(compared)
-        found = []
+        choices = []
         for exprs, tuples in sorted(self.equal, key=lambda equal: len(equal[1])):
-            if positions := [at for at, name in enumerate(exprs) if name in pending]:
-                distinct = list(dict.fromkeys(tuple([t[at] for at in positions]) for t in tuples))
-                found.append(([exprs[at] for at in positions], distinct))
+            if positions := [position for position, name in enumerate(exprs) if name in pending]:
+                distinct = list(dict.fromkeys(tuple([values[position] for position in positions]) for values in tuples))
+                choices.append(([exprs[position] for position in positions], distinct))
                 pending -= set(exprs)
-        return found
+        return choices
 
 
 def find(context: ReadContext, stored: IndexedTable, row_filter: RowFilter) -> ReadPlan:
@@ -132,7 +155,8 @@ def find(context: ReadContext, stored: IndexedTable, row_filter: RowFilter) -> R
     table = stored.table
     if not all(tuples for _, tuples in row_filter.equal):
         return ReadPlan(context, table, {}, "nothing can match")
-    keys = row_filter.keys([table.columns[at].sql for at in table.primary_key])
+    keys = row_filter.keys([table.columns[position].sql for position in table.primary_key])
+    # Too many keys would need several fragments, so the shards scan instead.
     if row_filter.after is not None and len(keys) * len(keys[0]) > MAX_VALUES:
         keys = [()]  # a page is one fragment on each shard
     parts = read(context, table, keys, row_filter)
@@ -162,18 +186,20 @@ def find(context: ReadContext, stored: IndexedTable, row_filter: RowFilter) -> R
 def best_index(stored: IndexedTable, row_filter: RowFilter) -> TableDef | None:
     """Returns the index that narrows the search most, or None if the primary key is at least as good."""
     table = stored.table
-    found = None
-    depth = len(row_filter.keys([table.columns[at].sql for at in table.primary_key])[0])
-    best = (False, depth, depth > 0 or _follows_key(table, row_filter))
+    best_so_far = None
+    depth = len(row_filter.keys([table.columns[position].sql for position in table.primary_key])[0])
+    # A rank says whether the search finds a single row, how many leading keys it fixes, and whether it also serves an
+    # order or a range. The primary key sets the rank to beat.
+    best_rank = (False, depth, depth > 0 or _follows_key(table, row_filter))
     for index in stored.indexes if depth < len(table.primary_key) else ():
         (entries, index_filter) = index_search(index, table, row_filter)
         detail = indexes.detail_of(index)
         is_single = len(entries[0]) == len(detail.keys) and detail.is_unique
         rank = (is_single, len(entries[0]), bool(index_filter.order or index_filter.conjuncts))
-        if rank > best and not index.job_id and _is_covering(index, row_filter.conjuncts):
-            best = rank
-            found = index
-    return found
+        if rank > best_rank and not index.job_id and _is_covering(index, row_filter.conjuncts):
+            best_rank = rank
+            best_so_far = index
+    return best_so_far
 
 
 def _is_covering(index: TableDef, conjuncts: Sequence[str]) -> bool:
@@ -183,35 +209,45 @@ def _is_covering(index: TableDef, conjuncts: Sequence[str]) -> bool:
 
 
 def _follows_key(table: TableDef, row_filter: RowFilter) -> bool:
+    """Returns whether the filter has an order or a range on the first column of the primary key."""
     first = table.primary_key[0]
     is_ordered = bool(row_filter.order) and row_filter.order[0].column == first
     return is_ordered or any(compared == table.columns[first].sql for compared, _, _ in row_filter.ranges)
 
 
 def index_search(index: TableDef, table: TableDef, row_filter: RowFilter) -> tuple[Tuples, RowFilter]:
-    """Translates a search of the table to one of the index."""
+    """Translates a search of the table to one of the index. Returns the encoded key prefixes, and the filter for the
+    entries.
+
+    The filter has the ranges on the key that follows the prefixes, and the order if the index can give it.
+    """
     keys = indexes.detail_of(index).keys
-    found = row_filter.keys([key.compared for key in keys])
+    prefixes = row_filter.keys([key.compared for key in keys])
     entries = [
-        tuple([indexes.encode(key.type, value) for key, value in zip(keys, each, strict=False)]) for each in found
+        tuple([indexes.encode(key.type, value) for key, value in zip(keys, prefix, strict=False)])
+        for prefix in prefixes
     ]
-    depth = len(found[0])
+    depth = len(prefixes[0])
     conjuncts = []
     params = []
     for compared, operator, value in row_filter.ranges:
         if depth < len(keys) and compared == keys[depth].compared:
             params.append(indexes.encode(keys[depth].type, value))
             conjuncts += [f"k{depth} {operator} ?{len(params)}", f"k{depth} < x'{indexes.NULL.hex()}'"]
-    rest = [key.column if key.compared else -1 for key in keys[depth:]]
-    is_ordered = rest[: len(row_filter.order)] == [each.column for each in row_filter.order] and all(
-        each.is_descending == each.nulls_first or table.columns[each.column].not_null for each in row_filter.order
+    later_columns = [key.column if key.compared else -1 for key in keys[depth:]]
+    # An index has NULL after all values. So it gives only ASC NULLS LAST and DESC NULLS FIRST, unless there is no NULL.
+    is_ordered = later_columns[: len(row_filter.order)] == [sort_key.column for sort_key in row_filter.order] and all(
+        sort_key.is_descending == sort_key.nulls_first or table.columns[sort_key.column].not_null
+        for sort_key in row_filter.order
     )
     is_unbounded = row_filter.after is None and row_filter.last is None
     if row_filter.limit and is_ordered and is_unbounded and row_filter.limit <= MAX_ENTRIES:
         order = [
-            SortKey(depth + at, each.is_descending, each.is_descending) for at, each in enumerate(row_filter.order)
+            SortKey(depth + position, sort_key.is_descending, sort_key.is_descending)
+            for position, sort_key in enumerate(row_filter.order)
         ]
         return entries, RowFilter([], conjuncts, params, order=order, limit=row_filter.limit)
+    # One more entry shows that there are too many, and that the fallback must run.
     return entries, RowFilter([], conjuncts, params, limit=MAX_ENTRIES + 1)
 
 
@@ -232,15 +268,19 @@ def read(context: ReadContext, table: TableDef, keys: Tuples, row_filter: RowFil
     for shard, shard_keys in by_shard.items():
         name = f"s{shard}"
         locks = locks_of(context, table, locator, shard_keys)
-        step = MAX_VALUES // max(depth, 1)
+        chunk_size = MAX_VALUES // max(depth, 1)
         if row_filter.after is None or name in row_filter.after:
             after = row_filter.after[name] if row_filter.after else []
-            chunks = [shard_keys[at : at + step] for at in range(0, len(shard_keys), step)]
-            parts[name] = [search.fragment(each, after, locks) for each in chunks]
+            chunks = [shard_keys[start : start + chunk_size] for start in range(0, len(shard_keys), chunk_size)]
+            parts[name] = [search.fragment(chunk, after, locks) for chunk in chunks]
     return parts
 
 
 def locks_of(context: ReadContext, table: TableDef, locator: KeyLocator, keys: Tuples) -> list[Lock]:
+    """Returns the locks for reading these keys or key prefixes.
+
+    Without a prefix, or for too many, it locks the table.
+    """
     intention, range_mode = ("IX", "SIX") if context.writes else ("IS", "S")
     if context.wait == SKIP_LOCKED:
         return [Lock(table.id, b"", intention)]
@@ -262,12 +302,12 @@ class _Search:
     def __init__(self, context: ReadContext, table: TableDef, keys: Tuples, row_filter: RowFilter) -> None:
         self._statement = context.statement
         self._table = table
-        self._names = names = [table.columns[at].sql for at in table.primary_key]
+        self._names = names = [table.columns[position].sql for position in table.primary_key]
         self._keyed = names[: len(keys[0])]
         key_values = min(len(keys) * len(self._keyed), MAX_VALUES)
         self._conjuncts, self._params = _condition(table, self._keyed, row_filter, 3 * MAX_VALUES - key_values)
         order = ", ".join(
-            [sort_key_sql(table, each) for each in row_filter.order] if row_filter.after is None else names
+            [sort_key_sql(table, sort_key) for sort_key in row_filter.order] if row_filter.after is None else names
         )
         self._tail = f" ORDER BY {order}" if order else ""
         self._limits: list[Value] = []  # LIMIT and OFFSET, if the shard sets them
@@ -286,10 +326,12 @@ class _Search:
             self._head = f"SELECT found, CAST(packed AS BLOB), {last} FROM ({packed}"
             limit = row_filter.limit or (context.max_rows and context.max_rows + 1)
             self._tail += f" LIMIT {limit}))" if limit else "))"
+        # A search that stops early is cheap enough for the shard's event loop.
         self._stops_early = self._row_locks is None and reads_first_keys(table, row_filter)
         self._texts: dict[tuple[int, bool], tuple[str, str, tuple[int, int]]] = {}
 
     def fragment(self, keys: Tuples, after: list[Value], locks: list[Lock]) -> Fragment:
+        """Returns the fragment for these keys. It begins after the row with the key `after`, unless that is []."""
         params = self._params + [value for key in keys for value in key] + after + self._limits
         shape = (len(keys), bool(after))
         if shape not in self._texts:
@@ -342,10 +384,12 @@ def _condition(
 ) -> tuple[list[str], list[Value]]:
     """Returns the conditions besides those on the `keyed` columns, and their parameters. It leaves out conditions that
     would need too many."""
-    conjuncts = [each for each in row_filter.conjuncts if last_parameter(each) <= MAX_VALUES]
+    conjuncts = [conjunct for conjunct in row_filter.conjuncts if last_parameter(conjunct) <= MAX_VALUES]
     others = [(exprs, tuples) for exprs, tuples in row_filter.equal if not set(exprs) <= set(keyed)]
     others = [(exprs, tuples) for exprs, tuples in others if last_parameter(",".join(exprs)) <= MAX_VALUES]
-    params = _used_values(" ".join([*conjuncts, *[each for exprs, _ in others for each in exprs]]), row_filter.params)
+    params = _used_values(
+        " ".join([*conjuncts, *[expression for exprs, _ in others for expression in exprs]]), row_filter.params
+    )
     for compared, tuples in others:
         if len(params) + len(compared) * len(tuples) <= max_values:
             conjuncts.append(one_of(compared, len(tuples), len(params)))
@@ -357,7 +401,9 @@ def _condition(
 
 
 def _used_values(sql: str, params: Sequence[Value]) -> list[Value]:
-    """Leaves out the values that `sql` does not name, such as a long one that the statement writes."""
+    """Returns the parameters for `sql`. Those that it does not name become None, such as a long one that the statement
+    writes.
+    """
     if "?" not in sql:
         return []
     named = set(_PARAMETER.findall(sql))
@@ -367,13 +413,19 @@ def _used_values(sql: str, params: Sequence[Value]) -> list[Value]:
 
 def _keyset_condition(table: TableDef, order: Sequence[SortKey], last: list[Value], before: int) -> str:
     """Returns the condition that a row comes after the values `last`, which follow `before` parameters."""
-    compared = [compared_of(table, each.column) for each in order]
-    if all(table.columns[each.column].not_null and each.is_descending == order[0].is_descending for each in order):
+    compared = [compared_of(table, sort_key.column) for sort_key in order]
+    if all(
+        table.columns[sort_key.column].not_null and sort_key.is_descending == order[0].is_descending
+        for sort_key in order
+    ):
         return f"({', '.join(compared)}) {'<' if order[0].is_descending else '>'} {placeholders(len(order), 1, before)}"
+    # A comparison of rows knows neither NULL nor mixed directions. So the first key that differs decides.
     cases = []
-    for number, (each, name, value) in enumerate(zip(order, compared, last, strict=True), before + 1):
-        is_after = f"coalesce({name} {'<' if each.is_descending else '>'} ?{number}, {int(not each.nulls_first)})"
-        cases.append(f"WHEN {name} IS NOT ?{number} THEN {int(each.nulls_first) if value is None else is_after}")
+    for number, (sort_key, name, value) in enumerate(zip(order, compared, last, strict=True), before + 1):
+        is_after = (
+            f"coalesce({name} {'<' if sort_key.is_descending else '>'} ?{number}, {int(not sort_key.nulls_first)})"
+        )
+        cases.append(f"WHEN {name} IS NOT ?{number} THEN {int(sort_key.nulls_first) if value is None else is_after}")
     return f"CASE {' '.join(cases)} ELSE 0 END"
 
 
@@ -388,12 +440,16 @@ def one_of(compared: Sequence[str], count: int, before: int) -> str:
 
 
 def compared_of(table: TableDef, position: int) -> str:
+    """Returns the engine's expression by which a column is compared and sorted."""
     column = table.columns[position]
     return f"pg_numeric_key({column.sql})" if column.type == NUMERIC else column.sql
 
 
 def sort_key_sql(table: TableDef, order: SortKey) -> str:
-    nulls = "" if table.columns[order.column].not_null else " NULLS FIRST" if order.nulls_first else " NULLS LAST"
+    """Returns one item of an ORDER BY in the engine's SQL."""
+    nulls = ""
+    if not table.columns[order.column].not_null:
+        nulls = " NULLS FIRST" if order.nulls_first else " NULLS LAST"
     return compared_of(table, order.column) + (" DESC" if order.is_descending else "") + nulls
 
 

@@ -1,6 +1,7 @@
 """Packs rows for their way from the shards to PostgreSQL.
 
-A shard packs all rows of a fragment into one JSON text, so that no event loop has to touch a single row.
+A shard packs all rows of a fragment into one JSON text, so that no event loop has to touch a single row. That text is
+an array of rows, such as `[[1,"a"],[2,null]]`. A BYTEA is written in hex, and a float as a string where JSON lacks it.
 """
 
 from __future__ import annotations
@@ -31,21 +32,27 @@ def pack_sql(table: TableDef, projection: tuple[int, ...], max_bytes: int) -> st
     """Returns the engine's aggregate that packs rows, and fails beyond about `max_bytes`. If `projection` has
     positions, the other columns are NULL, except for the key."""
     columns = {
-        at: each
-        for at, each in enumerate(table.columns)
-        if not projection or at in projection or at in table.primary_key
+        position: column
+        for position, column in enumerate(table.columns)
+        if not projection or position in projection or position in table.primary_key
     }
-    values = ", ".join([_packed(columns[at]) if at in columns else "NULL" for at in range(len(table.columns))])
+    values = ", ".join(
+        [_packed(columns[position]) if position in columns else "NULL" for position in range(len(table.columns))]
+    )
     return f"json_group_array(json_array({values})) FILTER (WHERE {sizes.byte_limit_sql(columns.values(), max_bytes)})"
 
 
 def last_key(table: TableDef, packed: str) -> str:
     """Returns the engine's expression that packs the last of the `packed` rows again, with nothing but its key."""
-    values = [f"{packed} -> '$[#-1][{at}]'" if at in table.primary_key else "NULL" for at in range(len(table.columns))]
+    values = [
+        f"{packed} -> '$[#-1][{position}]'" if position in table.primary_key else "NULL"
+        for position in range(len(table.columns))
+    ]
     return f"CAST(json_array(json_array({', '.join(values)})) AS BLOB)"
 
 
 def pack_row_sql(table: TableDef) -> str:
+    """Returns the engine's expression that packs one row with all its columns."""
     return f"json_array({', '.join([_packed(column) for column in table.columns])})"
 
 
@@ -60,12 +67,12 @@ def _packed(column: ColumnDef) -> str:
 
 def unpack(table: TableDef, packed: Iterable[bytes]) -> list[Row]:
     """Returns each row once, in the engine's form and in the order of the keys."""
-    rows = [row for each in packed for row in _decode(each)]
-    for at, column in enumerate(table.columns):
+    rows = [row for piece in packed for row in _decode(piece)]
+    for position, column in enumerate(table.columns):
         if column.type == BYTEA or column.type in types.FLOATS:
             for row in rows:
-                if (value := row[at]) is not None:
-                    row[at] = bytes.fromhex(value) if column.type == BYTEA else doubles.stored(float(value))
+                if (value := row[position]) is not None:
+                    row[position] = bytes.fromhex(value) if column.type == BYTEA else doubles.stored(float(value))
     return in_key_order(table, rows)
 
 
@@ -75,29 +82,34 @@ def in_key_order(table: TableDef, rows: list[Row]) -> list[Row]:
         return rows
     key_of = itemgetter(*table.primary_key)
     by_key = {key_of(row): row for row in rows}
-    has_floats = any(table.columns[at].type in types.FLOATS for at in table.primary_key)  # NaN is a text
+    has_floats = any(table.columns[position].type in types.FLOATS for position in table.primary_key)  # NaN is a text
     return [by_key[key] for key in sorted(by_key, key=repr if has_floats else None)]
 
 
 def max_count(packed: Iterable[bytes]) -> int:
     """Returns the number of rows without decoding them, or more if their texts contain the separator."""
-    return sum([each.count(b"],[") + 1 for each in packed])
+    return sum([piece.count(b"],[") + 1 for piece in packed])
 
 
 def cost(packed: Sequence[bytes]) -> int:
-    """Returns the bytes of narrow rows that take as long to handle as these. Python works for each row, while the
-    bytes of wide rows are decoded in C."""
+    """Estimates the work of handling these rows, as the bytes of narrow rows that take as long.
+
+    Python works for each row, while the bytes of wide rows are decoded in C.
+    """
     size = sum(map(len, packed))
     return size if size > _MAX_COUNTED_BYTES else min(size, _NARROW_ROW_BYTES * max_count(packed) + size // 8)
 
 
 def pack(rows: Sequence[Row]) -> bytes:
+    """Packs rows in the engine's form as a shard would."""
     return msgspec.json.encode([[_as_json(value) for value in row] for row in rows])
 
 
 def _as_json(value: Value) -> Value:
-    return value.hex() if isinstance(value, bytes) else repr(value) if isinstance(value, float) else value
+    if isinstance(value, bytes):
+        return value.hex()
+    return repr(value) if isinstance(value, float) else value
 
 
 def key_of(table: TableDef, row: Row) -> tuple[Value, ...]:
-    return tuple([row[at] for at in table.primary_key])
+    return tuple([row[position] for position in table.primary_key])

@@ -10,6 +10,14 @@ in a join, cannot change the answer, whichever plan PostgreSQL uses in the end.
 4. EXISTS, min and max over a whole table each need one row.
 5. Whatever is not understood restricts nothing. More rows are never wrong, only slower.
 6. A subquery whose columns have effects computes them for all its rows, so no join, min, max or sort restricts it.
+
+For example, `orders JOIN lines ON lines.order_id = orders.id WHERE orders.id = $1` has two scans. Rule 1 restricts that
+of `orders` to the id $1, and rule 2 that of `lines` to the ids of the gathered orders. planner.py decides which scan is
+read first.
+
+The plan is a tree of dicts (nodes/sql/tree.py). Its `rtable`, the *range table*, lists the statement's relations, to
+which other nodes refer by numbers from 1. The `lefttree` of a node is its outer input, and the `righttree` its inner
+one.
 """
 
 from __future__ import annotations
@@ -22,32 +30,38 @@ from dataclasses import dataclass, field
 from nodes.sql import tree
 from nodes.sql.plan import EqualityFilter, PagedScan, RangeFilter, Scan, SortKey, TopN
 from nodes.sql.pushdown import expressions
-from nodes.sql.pushdown.planner import FOR_KEY_SHARE, FOR_NO_KEY_UPDATE, KINDS, WAITS, in_order
+from nodes.sql.pushdown.planner import FOR_KEY_SHARE, FOR_NO_KEY_UPDATE, KINDS, RELATION, WAITS, in_order
 from nodes.sql.schema import SKIP_LOCKED, TEXT, TableDef
 from nodes.sql.tree import Node
 from nodes.sql.values import collations, types
 from txstore.errors import NotSupported
 
-# a plan's variables refer to its two inputs by these numbers
+# A plan's variables refer to its two inputs by these numbers, which are PostgreSQL's OUTER_VAR and INNER_VAR.
 OUTER = "-2"
 INNER = "-1"
 SIDES = {OUTER: "lefttree", INNER: "righttree"}
 JOINS = ("NESTLOOP", "HASHJOIN", "MERGEJOIN")
 # These tables are keyed by PostgreSQL's JoinType: inner, left, full, right, semi, anti, right semi and right anti.
+# A join discards the rows of these sides that match nothing.
 _DISCARDED = [(OUTER, INNER), (INNER,), (), (OUTER,), (OUTER, INNER), (INNER,), (OUTER, INNER), (OUTER,)]
 _DRIVING = [(OUTER, INNER), (OUTER,), (), (INNER,), (OUTER,), (OUTER,), (INNER,), (INNER,)]
 """The rows of a driving side give their results one by one, independent of each other."""
+# These nodes treat each row of their inputs by itself, so a row that is left out changes no other one.
 _ROW_BY_ROW = ("HASH", "MATERIAL", "MEMOIZE", "SORT", "INCREMENTALSORT", "RESULT", "LOCKROWS", "SUBQUERYSCAN", *JOINS)
 _PASS_THROUGH = (*_ROW_BY_ROW, "AGG", "GROUP", "UNIQUE", "LIMIT", "WINDOWAGG", "CTESCAN")  # they show their inputs
 _KEEPING_ORDER = ("RESULT", "LOCKROWS", "SUBQUERYSCAN", "MATERIAL", "NESTLOOP")
 _COMMUTED = {"<": ">", "<=": ">=", ">": "<", ">=": "<="}
 # The name of a user's function begins with a dot.
 _MAY_HAVE_EFFECTS = re.compile(r"\.|(nextval|setval|set_config|pg_notify)$|pg_(try_)?advisory_")
-_EXISTS = "0"
-# the ids of that type and of its operator
+# These are the ids of the type TEXT and of its operator `=`.
 _TEXT = "25"
 _TEXT_EQUALS = "98"
-_VALUE_SUBLINKS = ("3", "4", "6")  # these subqueries give a row, a scalar or an array (PostgreSQL's SubLinkType)
+# These belong to PostgreSQL's SubLinkType, which tells the kinds of subqueries apart.
+_EXISTS = "0"  # EXISTS_SUBLINK
+_ROWCOMPARE_SUBLINK = "3"
+_EXPR_SUBLINK = "4"
+_ARRAY_SUBLINK = "6"
+_VALUE_SUBLINKS = (_ROWCOMPARE_SUBLINK, _EXPR_SUBLINK, _ARRAY_SUBLINK)  # these give a row, a scalar or an array
 
 
 @dataclass(frozen=True)
@@ -61,9 +75,12 @@ class ColumnSource:
 
 @dataclass
 class ScanCollector:
-    """Collects the `scans` of a plan. `table_of` returns the number and the definition of the table with an id, or None
-    for a relation that only the embedded database has. The `covered` scans need not be read, because others find their
-    rows."""
+    """Collects the `scans` of PostgreSQL's plan `statement`, each with the restrictions that the module's rules allow.
+
+    `parameters` is the number of the statement's parameters. `table_of` returns the number and the definition of the
+    table with an id, or None for a relation that only the embedded database has. The `covered` scans need not be read,
+    because others find their rows. A scan's number is its position in `scans`.
+    """
 
     statement: Node
     names: expressions.OidResolver
@@ -71,58 +88,64 @@ class ScanCollector:
     table_of: Callable[[str], tuple[int, TableDef] | None]
     scans: list[Scan] = field(default_factory=list)
     covered: set[int] = field(default_factory=set)
-    _tables: list[TableDef] = field(default_factory=list)
+    _tables: list[TableDef] = field(default_factory=list)  # of each scan
     _positions: dict[int, int] = field(default_factory=dict)  # the scan of each plan node, by the node's identity
     _rt_indexes: list[int] = field(default_factory=list)  # of each scan's table in the statement's text
-    _visited: set[int] = field(default_factory=set)
+    _visited: set[int] = field(default_factory=set)  # the numbers of subplans
     _extremes: dict[int, ColumnSource] = field(default_factory=dict)  # by the identity of a min or max
     _effects_below: dict[int, bool] = field(default_factory=dict)  # by the identity of a plan node
 
     def collect(self) -> None:
+        """Fills `scans` from the whole plan, including the subplans to which no visited node refers."""
         self._visit(self.statement["planTree"], {})
         for number, plan in enumerate(self.statement["subplans"] or (), 1):
             if plan is not None and number not in self._visited:
                 self._visit(plan, {})
 
     def _visit(self, node: Node, params: dict[str, ColumnSource]) -> None:
-        """`params` holds the origins of the parameters that the node can see."""
+        """Adds the scans of a plan node and of all below it.
+
+        `params` holds the origins of the parameters that the node can see, by their ids.
+        """
+        # An initial plan is a subquery that does not depend on the node's rows. It passes its result on in parameters.
         for initial in node["initPlan"] or ():
             plan = self._visit_subplan(initial, params)
             if initial["subLinkType"] == _EXISTS and self._is_unfiltered(plan):
                 self.scans[self._positions[id(plan)]].first_by = []
             if initial["subLinkType"] in _VALUE_SUBLINKS:
-                origins = [self._origin(plan, each["expr"]) for each in plan["targetlist"]]
+                origins = [self._origin(plan, target["expr"]) for target in plan["targetlist"]]
                 params = _bind_params(params, initial["setParam"], origins)
         self._add_scan(node, params)
         for name in ("lefttree", "righttree", "subplan", "appendplans", "mergeplans"):
+            # A nested loop passes values of its outer row to its inner side.
             if name == "righttree" and (nest_params := node.get("nestParams")):
-                origins = [self._origin(node, each["paramval"]) for each in nest_params]
-                params = _bind_params(params, [each["paramno"] for each in nest_params], origins)
+                origins = [self._origin(node, param["paramval"]) for param in nest_params]
+                params = _bind_params(params, [param["paramno"] for param in nest_params], origins)
             for child in [node[name]] if isinstance(node.get(name), dict) else node.get(name) or ():
                 self._visit(child, params)
         if node[""] in JOINS and not self._has_effects_below(node):
             self._add_join(node)
-        if (
-            node[""] == "AGG"
-            and node["numCols"] == "0"
-            and not node["groupingSets"]
-            and not self._has_effects_below(node)
-        ):
+        is_ungrouped_aggregate = node[""] == "AGG" and node["numCols"] == "0" and not node["groupingSets"]
+        if is_ungrouped_aggregate and not self._has_effects_below(node):
             self._add_extremes(node)
+        # A subquery within the node's expressions gets values of the current row as parameters.
         exprs = [value for name, value in node.items() if name not in _CHILDREN and type(value) is not str]
-        for sub in [each for each in tree.walk(exprs) if each[""] == "SUBPLAN"] if self.statement["subplans"] else ():
-            origins = [self._origin(node, each) for each in sub["args"] or ()]
-            self._visit_subplan(sub, _bind_params(params, sub["parParam"], origins))
+        subplans = [expr for expr in tree.walk(exprs) if expr[""] == "SUBPLAN"] if self.statement["subplans"] else []
+        for subplan in subplans:
+            origins = [self._origin(node, argument) for argument in subplan["args"] or ()]
+            self._visit_subplan(subplan, _bind_params(params, subplan["parParam"], origins))
 
     def _visit_subplan(self, sub: Node, params: dict[str, ColumnSource]) -> Node:
+        """Visits the plan to which a SUBPLAN node refers, and returns it."""
         plan: Node = self.statement["subplans"][int(sub["plan_id"]) - 1]
         self._visited.add(int(sub["plan_id"]))
         self._visit(plan, params)
         return plan
 
     def _origin(self, node: Node, expression: Node) -> ColumnSource | None:
-        """Follows a variable of `node` down to its scan."""
+        """Follows a variable of `node` down to its scan. Returns None unless the expression is a scan's column."""
         variable = _strip_relabel(expression)
+        # Numbers below 1 mean the whole row or a system column. A min or a max may have a scan of its own (rule 4).
         if variable[""] != "VAR" or int(variable["varattno"]) < 1:
             return self._extremes.get(id(variable))
         position = int(variable["varattno"]) - 1
@@ -134,18 +157,20 @@ class ScanCollector:
             below = self.statement["subplans"][int(node["ctePlanId"]) - 1]
         if not below or node[""] not in _PASS_THROUGH or node.get("groupingSets"):
             return None
-        found = self._origin(below, below["targetlist"][position]["expr"])
-        if found is None or node[""] in _ROW_BY_ROW:
-            return found
+        origin = self._origin(below, below["targetlist"][position]["expr"])
+        if origin is None or node[""] in _ROW_BY_ROW:
+            return origin
+        # The texts of one group may differ if they are compared by a folding.
         if node[""] in ("AGG", "GROUP") and not any(
             map(self._folding, node["grpOperators"] or (), node["grpCollations"] or ())
         ):
-            return found  # a grouped column takes whole groups with it
-        return ColumnSource(found.scan, found.column, may_restrict=False)
+            return origin  # a grouped column takes whole groups with it
+        return ColumnSource(origin.scan, origin.column, may_restrict=False)
 
     # -- rule 6
 
     def _has_effects_below(self, node: Node) -> bool:
+        """Returns whether any node below this one computes a column by a function that may have effects."""
         if id(node) not in self._effects_below:
             inputs = [node.get(name) for name in ("lefttree", "righttree", "subplan")]
             inputs += node.get("appendplans") or node.get("mergeplans") or []
@@ -169,27 +194,27 @@ class ScanCollector:
     # -- rules 1 and 3
 
     def _add_scan(self, node: Node, params: dict[str, ColumnSource]) -> None:
-        at = node.get("scanrelid", "0")
-        source = self.statement["rtable"][int(at) - 1] if at != "0" else {}
-        found = self.table_of(source["relid"]) if source.get("rtekind") == "0" else None
-        if found is None:
+        """Adds a scan with its locks and its filters, if the node reads a table of the store."""
+        rt_index = node.get("scanrelid", "0")  # "0" means that the node scans no relation
+        source = self.statement["rtable"][int(rt_index) - 1] if rt_index != "0" else {}
+        scanned = self.table_of(source["relid"]) if source.get("rtekind") == RELATION else None
+        if scanned is None:
             return
-        scan = Scan(found[0], writes=int(at) in tree.numbers(self.statement["resultRelations"]))
+        table_number, table = scanned
+        scan = Scan(table_number, writes=int(rt_index) in tree.numbers(self.statement["resultRelations"]))
         scan.row_mode = "NX" if scan.writes and KINDS[self.statement["commandType"]] != "delete" else ""
         for mark in self.statement["rowMarks"] or ():
-            if mark["rti"] == at and mark["strength"] != "0":
+            if mark["rti"] == rt_index and mark["strength"] != tree.LCS_NONE:
                 scan.has_row_mark = True
                 scan.is_key_share = int(mark["strength"]) == FOR_KEY_SHARE and not scan.writes
                 scan.row_mode = "NX" if int(mark["strength"]) == FOR_NO_KEY_UPDATE else ""
-                scan.writes, scan.wait = (
-                    scan.writes or int(mark["strength"]) >= FOR_NO_KEY_UPDATE,
-                    WAITS[mark["waitPolicy"]],
-                )
+                scan.writes = scan.writes or int(mark["strength"]) >= FOR_NO_KEY_UPDATE
+                scan.wait = WAITS[mark["waitPolicy"]]
         self._positions[id(node)] = len(self.scans)
         self.scans.append(scan)
-        self._tables.append(found[1])
-        self._rt_indexes.append(int(at))
-        scope = expressions.Scope(self.names, found[1], self.parameters, at)
+        self._tables.append(table)
+        self._rt_indexes.append(int(rt_index))
+        scope = expressions.Scope(self.names, table, self.parameters, rt_index)
         for part in expressions.conjuncts(node["qual"]) if node[""] == "SEQSCAN" else ():
             with suppress(expressions.Untranslatable):
                 self._add_parameter(scan, scope, part, params)
@@ -202,22 +227,25 @@ class ScanCollector:
         """Handles `x = $1` for a parameter that another scan sets, and `x = ANY($1)` also for one of the client."""
         if not self._is_equality(part):
             return
-        for one, other in (part["args"], part["args"][::-1]):
+        for row_side, value_side in (part["args"], part["args"][::-1]):
             operand = _strip_relabel(
-                other["arg"] if other[""] == "ARRAYCOERCEEXPR" and _is_relabelled(other) else other
+                value_side["arg"] if value_side[""] == "ARRAYCOERCEEXPR" and _is_relabelled(value_side) else value_side
             )
-            if operand[""] == "PARAM" and part[""] == "SCALARARRAYOPEXPR" and other is part["args"][1]:
-                item = scope.translate(one)
-                if operand["paramkind"] == "0" and item.uses_row and not item.may_fail:
+            if operand[""] == "PARAM" and part[""] == "SCALARARRAYOPEXPR" and value_side is part["args"][1]:
+                item = scope.translate(row_side)
+                if operand["paramkind"] == tree.PARAM_EXTERN and item.uses_row and not item.may_fail:
                     parameter = int(operand["paramid"]) - 1
                     scan.equal.append(EqualityFilter(item.compared, item.type, item.column, array=parameter))
-                elif operand["paramkind"] == "1":
+                elif operand["paramkind"] == tree.PARAM_EXEC:
                     self._link(scan, item, params.get(operand["paramid"]))
-            elif operand[""] == "PARAM" and operand["paramkind"] == "1" and part[""] == "OPEXPR":
-                self._link(scan, scope.translate(one), params.get(operand["paramid"]))
+            elif operand[""] == "PARAM" and operand["paramkind"] == tree.PARAM_EXEC and part[""] == "OPEXPR":
+                self._link(scan, scope.translate(row_side), params.get(operand["paramid"]))
 
     def _add_filter(self, scan: Scan, scope: expressions.Scope, part: Node) -> None:
-        """A condition that can fail stays with PostgreSQL, which may never evaluate it."""
+        """Adds one conjunct of a scan's filter, and also records it as an equality or a range if it is one.
+
+        A condition that can fail stays with PostgreSQL, which may never evaluate it.
+        """
         item = scope.translate(part)
         equality = scope.equality(part)  # `_add_parameter` takes a list in a parameter
         if equality and not equality[0].may_fail and not any(value.is_list for value in equality[1]):
@@ -225,14 +253,19 @@ class ScanCollector:
         if part[""] == "OPEXPR" and (operator := self.names.operator(part["opno"])) in _COMMUTED:
             left, right = map(scope.translate, part["args"])
             if left.uses_row != right.uses_row:
-                one, bound, operator = (left, right, operator) if left.uses_row else (right, left, _COMMUTED[operator])
-                scan.ranges.append(RangeFilter(one.compared, operator, expressions.shard_sql(bound.compared)))
+                operand, bound, operator = (
+                    (left, right, operator) if left.uses_row else (right, left, _COMMUTED[operator])
+                )
+                scan.ranges.append(RangeFilter(operand.compared, operator, expressions.shard_sql(bound.compared)))
         if not item.may_fail or _fails_for_all_rows(scope, part):
             scan.conjuncts.append(item.sql)
 
     def add_whole_filter(self, node: Node) -> None:
-        """Takes the input of a write. If that is a plain scan, PostgreSQL tests each row. So the shards may do that
-        instead, even with conditions that can fail."""
+        """Gives the shards the whole filter of `node`, which is the input of a write.
+
+        If that is a plain scan, PostgreSQL tests each row. So the shards may do that instead, even with conditions that
+        can fail.
+        """
         if node[""] != "SEQSCAN" or id(node) not in self._positions:
             return
         number = self._positions[id(node)]
@@ -246,22 +279,26 @@ class ScanCollector:
     # -- rule 2
 
     def _add_join(self, node: Node) -> None:
+        """For each equality of a join, restricts the scan of a discarded side to the values of the other side."""
         clauses = [*(node.get("hashclauses") or ()), *(node.get("mergeclauses") or ()), *(node["joinqual"] or ())]
-        for part in [each for each in expressions.conjuncts(clauses) if each[""] == "OPEXPR"]:
+        for part in [clause for clause in expressions.conjuncts(clauses) if clause[""] == "OPEXPR"]:
             folding = self._equality_folding(part)
-            for one, other in (part["args"], part["args"][::-1]) if folding or self._is_equality(part) else ():
-                side = _strip_relabel(one).get("varno")
-                target = self._origin(node, one)
-                is_discarded = side in _DISCARDED[int(node["jointype"])] and side != _strip_relabel(other).get("varno")
+            for operand, partner in (part["args"], part["args"][::-1]) if folding or self._is_equality(part) else ():
+                side = _strip_relabel(operand).get("varno")
+                target = self._origin(node, operand)
+                is_discarded = side in _DISCARDED[int(node["jointype"])] and side != _strip_relabel(partner).get(
+                    "varno"
+                )
                 if not is_discarded or target is None or not target.may_restrict:
                     continue
                 if folding:
-                    self._link_folded(target, folding, self._origin(node, other))
+                    self._link_folded(target, folding, self._origin(node, partner))
                 else:
                     item = expressions.Scope(self.names, self._tables[target.scan], 0).column_at(target.column)
-                    self._link(self.scans[target.scan], item, self._origin(node, other))
+                    self._link(self.scans[target.scan], item, self._origin(node, partner))
 
     def _is_equality(self, part: Node) -> bool:
+        """Returns whether the condition is `=` or `= ANY` under a deterministic collation."""
         is_comparison = part[""] == "OPEXPR" or (part[""] == "SCALARARRAYOPEXPR" and part["useOr"] == "true")
         return (
             is_comparison
@@ -270,6 +307,7 @@ class ScanCollector:
         )
 
     def _link(self, scan: Scan, item: expressions.TypedExpr, source: ColumnSource | None) -> None:
+        """Restricts `item` in `scan` to the values of the `source` column, if the engine can compare the two."""
         if source is None or not item.uses_row or item.may_fail or item.type not in types.NATIVE.values():
             return
         if types.family(self._tables[source.scan].columns[source.column].type) == types.family(item.type):
@@ -280,39 +318,44 @@ class ScanCollector:
     # -- rules 1 to 3 for CITEXT and nondeterministic collations (values/collations.py)
 
     def _folding(self, operator: str, collation: str) -> str:
+        """Returns the folding by which the operator compares under the collation, or "". Both arguments are ids."""
         return expressions.folding(self.names, self.names.operand_type(operator), collation)
 
     def _equality_folding(self, part: Node) -> str:
-        """Returns "" unless the condition is an equality of such texts."""
+        """Returns the folding if the condition is an equality of texts that need one, or else ""."""
         if part[""] != "OPEXPR" and part.get("useOr") != "true":
             return ""
         is_text = part["opno"] == _TEXT_EQUALS or self.names.operator(part["opno"]) == f"{collations.CITEXT}.="
         return self._folding(part["opno"], part["inputcollid"]) if is_text else ""
 
     def _add_folded(self, node: Node, scope: expressions.Scope, part: Node, params: dict[str, ColumnSource]) -> None:
+        """Adds the filter for a conjunct that compares a column with values under a folding."""
         if not (folding := self._equality_folding(part)):
             return
         is_list = part[""] != "OPEXPR"
-        (one, other) = map(_as_text, part["args"])
-        one, other = (one, other) if is_list or one[""] == "VAR" else (other, one)
-        if (target := self._origin(node, one)) is None:
+        (column, value) = map(_as_text, part["args"])
+        column, value = (column, value) if is_list or column[""] == "VAR" else (value, column)
+        if (target := self._origin(node, column)) is None:
             return
-        if other.get("paramkind") == "1":
-            self._link_folded(target, folding, params.get(other["paramid"]))
+        if value.get("paramkind") == tree.PARAM_EXEC:
+            self._link_folded(target, folding, params.get(value["paramid"]))
             return
         equal = self._folded_filter(target, folding)
-        if is_list and other.get("paramkind") == "0":
-            equal.array = int(other["paramid"]) - 1
-        elif is_list and "datum" in other:
-            equal.constants = tree.elements(TEXT, other["datum"])
+        if is_list and value.get("paramkind") == tree.PARAM_EXTERN:
+            equal.array = int(value["paramid"]) - 1
+        elif is_list and "datum" in value:
+            equal.constants = tree.elements(TEXT, value["datum"])
         else:
-            items = [scope.translate(_as_text(each)) for each in (other.get("elements") or () if is_list else [other])]
-            if not items or other.get("multidims") == "true" or any(each.uses_row for each in items):
+            items = [
+                scope.translate(_as_text(element)) for element in (value.get("elements") or () if is_list else [value])
+            ]
+            if not items or value.get("multidims") == "true" or any(item.uses_row for item in items):
                 return
-            equal.computed = expressions.shard_sql(", ".join([each.sql for each in items]))
+            equal.computed = expressions.shard_sql(", ".join([item.sql for item in items]))
         self.scans[target.scan].equal.append(equal)
 
     def _link_folded(self, target: ColumnSource, folding: str, source: ColumnSource | None) -> None:
+        """Does what `_link` does, for columns that are compared under a folding."""
         if source is not None:
             equal = self._folded_filter(target, folding)
             equal.source = source.scan, source.column
@@ -330,21 +373,25 @@ class ScanCollector:
 
     def _add_extremes(self, node: Node) -> None:
         """Gives each aggregate a scan of one row, if all of them are a min or a max of an integer or a time."""
-        calls = [each for each in tree.walk([node["targetlist"], node["qual"]]) if each[""] == "AGGREF"]
-        keys = [key for each in calls if (key := self._extreme_key(node, each))]
+        calls = [
+            expression for expression in tree.walk([node["targetlist"], node["qual"]]) if expression[""] == "AGGREF"
+        ]
+        keys = [key for call in calls if (key := self._extreme_key(node, call))]
         if not self._is_unfiltered(node["lefttree"]) or len(keys) < len(calls):
             return
-        at = self._positions[id(node["lefttree"])]
+        number = self._positions[id(node["lefttree"])]
         for call, key in zip(calls, keys, strict=True):
-            if self.scans[at].first_by not in (None, [key]):
-                self.scans.append(Scan(self.scans[at].table))
-                self._tables.append(self._tables[at])
-                self._rt_indexes.append(self._rt_indexes[at])
-                at = len(self.scans) - 1
-            self.scans[at].first_by = [key]
-            self._extremes[id(call)] = ColumnSource(at, key.column, may_restrict=False)
+            # A scan has only one order, so another order needs another scan of the table.
+            if self.scans[number].first_by not in (None, [key]):
+                self.scans.append(Scan(self.scans[number].table))
+                self._tables.append(self._tables[number])
+                self._rt_indexes.append(self._rt_indexes[number])
+                number = len(self.scans) - 1
+            self.scans[number].first_by = [key]
+            self._extremes[id(call)] = ColumnSource(number, key.column, may_restrict=False)
 
     def _extreme_key(self, node: Node, call: Node) -> SortKey | None:
+        """Returns the order whose first row answers the aggregate `call`, or None if there is none."""
         name = self.names.function(call["aggfnoid"])
         if name not in ("min", "max") or call["aggfilter"] or len(call["args"]) != 1:
             return None
@@ -356,38 +403,53 @@ class ScanCollector:
     # -- scans that need not be read whole
 
     def cover(self, skipping: int, unique_keys: list[set[int]]) -> None:
-        """All scans of a table see the same rows in the embedded database. So beside one that skips locked rows, the
-        others may only look those rows up again, by one of these sets of columns. Raises NotSupported."""
-        read = [node["ctePlanId"] for node in tree.walk(self.statement) if node[""] == "CTESCAN"]
-        if len(set(read)) < len(read):  # the columns of a key could come from different rows
+        """Marks the other scans of a table as `covered` by the scan `skipping`, which has SKIP LOCKED.
+
+        All scans of a table see the same rows in the embedded database. So beside one that skips locked rows, the
+        others may only look those rows up again, by one of the sets of columns in `unique_keys`. Raises NotSupported
+        otherwise.
+        """
+        cte_ids = [node["ctePlanId"] for node in tree.walk(self.statement) if node[""] == "CTESCAN"]
+        if len(set(cte_ids)) < len(cte_ids):  # the columns of a key could come from different rows
             unique_keys = [key for key in unique_keys if len(key) == 1]
-        for at, scan in enumerate(self.scans):
-            if at == skipping or scan.table != self.scans[skipping].table:
+        for number, scan in enumerate(self.scans):
+            if number == skipping or scan.table != self.scans[skipping].table:
                 continue
-            same = {each.column for each in scan.equal if each.source == (skipping, each.column)}
-            fixed = {each.column for each in scan.equal if _has_one_value(each) and each in self.scans[skipping].equal}
-            if scan.wait == SKIP_LOCKED or not any(key <= same | fixed and key & same for key in unique_keys):
-                feature = f"SKIP LOCKED in a statement that also reads other rows of {self._tables[at].name}"
+            joined_columns = {
+                equality.column for equality in scan.equal if equality.source == (skipping, equality.column)
+            }
+            fixed_columns = {
+                equality.column
+                for equality in scan.equal
+                if _has_one_value(equality) and equality in self.scans[skipping].equal
+            }
+            if scan.wait == SKIP_LOCKED or not any(
+                key <= joined_columns | fixed_columns and key & joined_columns for key in unique_keys
+            ):
+                feature = f"SKIP LOCKED in a statement that also reads other rows of {self._tables[number].name}"
                 raise NotSupported(f"{feature}: find the locked rows again by a unique key, or use two statements")
-            self.covered.add(at)
-        for equal in [each for scan in self.scans for each in scan.equal]:
+            self.covered.add(number)
+        # A scan that takes its values from a covered one takes them from `skipping` instead.
+        for equal in [equality for scan in self.scans for equality in scan.equal]:
             if equal.source is not None and equal.source[0] in self.covered:
                 equal.source = (skipping, equal.source[1])
 
     def top_n_skip_locked(self, nodes: list[Node]) -> TopN | None:
         """Works like `top_n` for `LIMIT … SKIP LOCKED` anywhere in the plan, unless it depends on an outer row,
         or a subquery locks more rows than the LIMIT gets."""
-        for node in [each for each in nodes if each[""] == "LIMIT" and each["lefttree"][""] == "LOCKROWS"]:
-            below = [each for each in tree.walk(node) if each is not node["lefttree"]]
-            if not any(each[""] == "LOCKROWS" or each.get("paramkind") == "1" for each in below):
+        for node in [
+            candidate for candidate in nodes if candidate[""] == "LIMIT" and candidate["lefttree"][""] == "LOCKROWS"
+        ]:
+            below = [inner for inner in tree.walk(node) if inner is not node["lefttree"]]
+            if not any(inner[""] == "LOCKROWS" or inner.get("paramkind") == tree.PARAM_EXEC for inner in below):
                 top_n = self.top_n(node)
                 if top_n is not None and self.scans[top_n.scan].wait == SKIP_LOCKED:
                     return top_n
         return None
 
     def top_n(self, top: Node) -> TopN | None:
-        """Returns how the first rows of one scan can answer the `ORDER BY … LIMIT` of `top`."""
-        if top[""] != "LIMIT" or not top["limitCount"] or top["limitOption"] == "1":
+        """Returns how the first rows of one scan can answer the `ORDER BY … LIMIT` of `top`, or None if they cannot."""
+        if top[""] != "LIMIT" or not top["limitCount"] or top["limitOption"] == tree.LIMIT_OPTION_WITH_TIES:
             return None
         try:
             scope = expressions.Scope(self.names, None, self.parameters)
@@ -398,15 +460,20 @@ class ScanCollector:
         return TopN(scans[0], order, is_full_order, expressions.shard_sql(", ".join(bounds))) if scans else None
 
     def stream(self) -> PagedScan | None:
-        """Returns how the result can be split into pages. The choice must be the same for each page, so it depends on
-        the text rather than on the plan: it is the table that gives the order, or else the first one that can serve."""
+        """Returns how the result can be split into pages, or None if it cannot.
+
+        The choice must be the same for each page, so it depends on the text rather than on the plan: it is the table
+        that gives the order, or else the first one that can serve.
+        """
         scans, order, is_full_order = self._ordered_scans(self.statement["planTree"], self.statement["planTree"])
         if not scans:
             return None
         scan = min(scans, key=self._rt_indexes.__getitem__)
-        named = [each.column for each in order]
-        rest = [SortKey(at, False, False) for at in self._tables[scan].primary_key if at not in named]
-        return PagedScan(scan, order + rest) if is_full_order or not rest else None
+        sorted_columns = [key.column for key in order]
+        tie_breakers = [
+            SortKey(column, False, False) for column in self._tables[scan].primary_key if column not in sorted_columns
+        ]
+        return PagedScan(scan, order + tie_breakers) if is_full_order or not tie_breakers else None
 
     def _ordered_scans(self, top: Node, query: Node) -> tuple[list[int], list[SortKey], bool]:
         """Returns the scans whose first rows in an order give the first results of `top`, that order, and whether it
@@ -418,18 +485,27 @@ class ScanCollector:
             return [], [], False
         if node[""] == "SORT":
             scan, order = self._order(node)
-            return [scan] if scan in self.drivers(node["lefttree"]) else [], order, len(order) == int(node["numCols"])
-        is_sorted = any(each["ressortgroupref"] != "0" for each in query["targetlist"] or ())
-        return [] if is_sorted and node[""] not in ("SEQSCAN", "HASHJOIN") else self.drivers(top), [], True
+            scans = [scan] if scan in self.drivers(node["lefttree"]) else []
+            return scans, order, len(order) == int(node["numCols"])
+        # Without a SORT node, the order may still come from another node. `ressortgroupref` is not 0 for a column that
+        # ORDER BY or GROUP BY names.
+        is_sorted = any(target["ressortgroupref"] != "0" for target in query["targetlist"] or ())
+        scans = [] if is_sorted and node[""] not in ("SEQSCAN", "HASHJOIN") else self.drivers(top)
+        return scans, [], True
 
     def _as_column_of(self, scan: int, origin: ColumnSource) -> ColumnSource:
-        """PostgreSQL may sort by either of two columns that an inner join makes equal."""
-        theirs = [each.source for each in self.scans[origin.scan].equal if each.column == origin.column]
-        ours = [each.column for each in self.scans[scan].equal if each.source == (origin.scan, origin.column)]
+        """Returns the column of `scan` that an inner join makes equal to `origin`, or else `origin` itself.
+
+        PostgreSQL may sort by either of two such columns.
+        """
+        theirs = [equal.source for equal in self.scans[origin.scan].equal if equal.column == origin.column]
+        ours = [equal.column for equal in self.scans[scan].equal if equal.source == (origin.scan, origin.column)]
         return next((ColumnSource(scan, column) for column in ours if (scan, column) in theirs), origin)
 
     def _order(self, sort: Node) -> tuple[int, list[SortKey]]:
-        """Returns the leading sort keys that are columns of one scan."""
+        """Returns the number of a scan, and the leading keys of a SORT node that are its columns. Without any, that is
+        -1 and [].
+        """
         scan = -1
         order = []
         fields = (sort[name] for name in ("sortColIdx", "sortOperators", "collations", "nullsFirst"))
@@ -451,14 +527,17 @@ class ScanCollector:
         """Returns the scans whose rows can be split: the results of `node` for the parts add up to its whole result."""
         if node[""] == "SEQSCAN" and id(node) in self._positions:
             number = self._positions[id(node)]
-            same = {at for at, scan in enumerate(self.scans) if scan.table == self.scans[number].table}
-            return [number] if same - self.covered == {number} else []
+            scans_of_table = {
+                other_number for other_number, scan in enumerate(self.scans) if scan.table == self.scans[number].table
+            }
+            return [number] if scans_of_table - self.covered == {number} else []
         if node[""] in JOINS:
-            return [each for side in _DRIVING[int(node["jointype"])] for each in self.drivers(node[SIDES[side]])]
+            return [driver for side in _DRIVING[int(node["jointype"])] for driver in self.drivers(node[SIDES[side]])]
         below = node.get("subplan") or node["lefttree"]
         return self.drivers(below) if below and node[""] in _ROW_BY_ROW and "SORT" not in node[""] else []
 
 
+# These fields of a plan node hold other plans, and not expressions.
 _CHILDREN = frozenset(("lefttree", "righttree", "subplan", "appendplans", "mergeplans", "initPlan"))
 
 
@@ -477,30 +556,38 @@ def _as_text(node: Node) -> Node:
 
 
 def _has_one_value(equal: EqualityFilter) -> bool:
+    """Returns whether the equality compares a column with exactly one value."""
     computed = 0 if equal.computed is None else 1 + equal.computed.current.count(",")
     return equal.column >= 0 and len(equal.constants) + computed == 1
 
 
 def _is_relabelled(coercion: Node) -> bool:
+    """Returns whether the cast of an array leaves its elements as they are."""
     return bool(_strip_relabel(coercion["elemexpr"])[""] == "CASETESTEXPR")
 
 
 def _fails_for_all_rows(scope: expressions.Scope, part: Node) -> bool:
     """Returns whether only the operands that do not depend on the row can fail, or a pattern of LIKE."""
-    items = [scope.translate(each) for each in part["args"]] if part[""] == "OPEXPR" else []
+    items = [scope.translate(argument) for argument in part["args"]] if part[""] == "OPEXPR" else []
     return bool(items) and not any(item.may_fail and item.uses_row for item in items)
 
 
 def _bind_params(
     params: dict[str, ColumnSource], ids: list[str] | None, origins: list[ColumnSource | None]
 ) -> dict[str, ColumnSource]:
+    """Returns `params` together with the parameters in `ids`, whose values come from `origins`. Unknown ones are left
+    out.
+    """
     added = dict(zip(map(str, tree.numbers(ids)), origins, strict=False))
     return {id: origin for id, origin in {**params, **added}.items() if origin is not None}
 
 
 def scan_by_keys(query: Node, table: TableDef, position: int, scope: expressions.Scope) -> Scan | None:
-    """Returns the scan of an UPDATE or a DELETE from its typed tree, if its whole WHERE only names primary keys. Unlike
-    PostgreSQL's planner, this calls no function."""
+    """Returns the scan of an UPDATE or a DELETE from its typed tree, if its whole WHERE only names primary keys. Else
+    None.
+
+    `position` is that of the table in `GatherPlan.tables`. Unlike PostgreSQL's planner, this calls no function.
+    """
     kind = KINDS.get(query["commandType"])
     if kind not in ("update", "delete") or len(query["rtable"]) > 1 or query["cteList"]:
         return None
@@ -519,6 +606,7 @@ def scan_by_keys(query: Node, table: TableDef, position: int, scope: expressions
 
 
 def _equality_filter(operand: expressions.TypedExpr, values: list[expressions.TypedExpr]) -> EqualityFilter:
+    """Converts the result of `Scope.equality` to a filter."""
     equal = EqualityFilter(operand.compared, operand.type, operand.column)
     if values and values[0].is_list:
         equal.array = values[0].parameter

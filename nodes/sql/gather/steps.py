@@ -1,7 +1,8 @@
 """Defines the computations between two reads of a gathered statement.
 
-Each is plain data with a `run` method. The gateway runs it on its event loop if its `size` is small, and in a worker
-process otherwise (nodes/gateway/execution/gathering.py).
+Each is plain data with a `run` method, whose result has the type `result_type`. Its `size` estimates the work, in
+bytes. The gateway runs it on its event loop if that is small, and in a worker process otherwise
+(nodes/gateway/execution/gathering.py). Rows come and go in packed form (rows.py).
 """
 
 from __future__ import annotations
@@ -26,9 +27,13 @@ VALUE_BYTES = 20  # the size that a value counts as
 
 
 class PlanRead(msgspec.Struct, array_like=True, tag="locate"):
-    """Returns the ReadPlan for a scan. `sources` has the table and the rows of each scan that restricts this one.
-    The next six fields are as in `RowFilter`. With `shards`, it reads only there, and uses no index, because the
-    entries of an index are on other shards than their rows."""
+    """Computes the `ReadPlan` for a scan, from the `values` of the statement's parameters, whose types are
+    `parameters`.
+
+    `sources` has the table and the rows of each scan that restricts this one. The next six fields are as in
+    `RowFilter`. With `shards`, it reads only there, and uses no index, because the entries of an index are on other
+    shards than their rows.
+    """
 
     result_type: ClassVar[Any] = ReadPlan
 
@@ -48,18 +53,22 @@ class PlanRead(msgspec.Struct, array_like=True, tag="locate"):
 
     @property
     def size(self) -> int:
-        lists = [self.values, *(e.constants for e in self.scan.equal), *(v for v in self.values if isinstance(v, list))]
-        packed = [each for _, packed in self.sources.values() for each in packed]
+        lists = [
+            self.values,
+            *(equal.constants for equal in self.scan.equal),
+            *(value for value in self.values if isinstance(value, list)),
+        ]
+        packed = [piece for _, packed in self.sources.values() for piece in packed]
         return VALUE_BYTES * sum(map(len, lists)) + rows.cost(packed) + sum(map(len, self.scan.conjuncts))
 
     def run(self, _: object = None) -> ReadPlan:
         scan = self.scan
         equal = []
-        for each in scan.equal:
-            if (values := self._values(each)) is not None:
-                found = comparable_values(each, values)
-                equal.append(([each.compared], [(value,) for value in found]))
-        ranges = [(each.compared, each.operator, self._compute(each.computed)[0]) for each in scan.ranges]
+        for equality in scan.equal:
+            if (values := self._values(equality)) is not None:
+                comparable = comparable_values(equality, values)
+                equal.append(([equality.compared], [(value,) for value in comparable]))
+        ranges = [(bound.compared, bound.operator, self._compute(bound.computed)[0]) for bound in scan.ranges]
         row_filter = RowFilter(
             equal, scan.conjuncts, self.values, ranges, self.order, self.limit, self.is_full_order, self.after
         )
@@ -72,7 +81,7 @@ class PlanRead(msgspec.Struct, array_like=True, tag="locate"):
         return read_plan
 
     def _values(self, equal: EqualityFilter) -> Sequence[Value] | None:
-        """Returns None if the values are not known."""
+        """Returns the values that an equality allows, or None if they are not known."""
         if equal.source is not None:
             source = self.sources.get(equal.source[0])
             return None if source is None else equal.constants + [row[equal.source[1]] for row in rows.unpack(*source)]
@@ -83,10 +92,13 @@ class PlanRead(msgspec.Struct, array_like=True, tag="locate"):
 
 
 def fixed_values(equal: EqualityFilter, values: list[Any], parameters: list[str]) -> Sequence[Value] | None:
-    """Returns the values of an equality without a source, or None if they are not known."""
+    """Returns the values of an equality that depends on no other scan, or None if they are not known.
+
+    `values` are those of the statement's parameters, and `parameters` their types.
+    """
     if equal.array >= 0:
         elements = values[equal.array]
-        is_flat = isinstance(elements, list) and not any(isinstance(each, list) for each in elements)
+        is_flat = isinstance(elements, list) and not any(isinstance(element, list) for element in elements)
         is_usable = is_flat and types.family(parameters[equal.array][:-2]) == types.family(equal.type)
         return elements if is_usable else None
     if equal.computed is None:
@@ -116,12 +128,12 @@ class ComputeValues(msgspec.Struct, array_like=True, tag="compute"):
         return len(self.texts.current)
 
     def run(self, _: object = None) -> list[Value]:
-        scalars = [None if isinstance(each, list) else each for each in self.values[: self.texts.values]]
+        scalars = [None if isinstance(value, list) else value for value in self.values[: self.texts.values]]
         return evaluate(self.texts.current, scalars)
 
 
 class IndexLookup(msgspec.Struct, array_like=True, tag="follow"):
-    """Returns the fragments that read the rows to which some entries of an index point."""
+    """Computes the fragments that read the rows to which some entries of an index point."""
 
     result_type: ClassVar[Any] = FragmentsByShard
 
@@ -141,7 +153,7 @@ class IndexLookup(msgspec.Struct, array_like=True, tag="follow"):
 
 
 class RereadRows(msgspec.Struct, array_like=True, tag="again"):
-    """Returns the fragments that read these rows again by their keys."""
+    """Computes the fragments that read these rows again by their keys."""
 
     result_type: ClassVar[Any] = FragmentsByShard
 
@@ -160,7 +172,7 @@ class RereadRows(msgspec.Struct, array_like=True, tag="again"):
 
 
 class SameRows(msgspec.Struct, array_like=True, tag="same"):
-    """Returns whether two reads have found the same rows with the same values."""
+    """Computes whether two reads have found the same rows with the same values."""
 
     result_type: ClassVar[Any] = bool
 
@@ -173,20 +185,20 @@ class SameRows(msgspec.Struct, array_like=True, tag="same"):
 
 
 class NewRows(msgspec.Struct, array_like=True, tag="new"):
-    """Returns whether a read has `found` rows that are not `known`."""
+    """Computes whether a read has `found` rows that are not `known`."""
 
     result_type: ClassVar[Any] = bool
 
     table: TableDef
     known: PackedRows
-    found: PackedRows
+    read_rows: PackedRows
 
     @property
     def size(self) -> int:
-        return rows.cost(2 * self.known + self.found)
+        return rows.cost(2 * self.known + self.read_rows)
 
     def run(self, _: object = None) -> bool:
-        return not SameRows(self.table, self.known, self.known + self.found).run()
+        return not SameRows(self.table, self.known, self.known + self.read_rows).run()
 
 
 class TakeTopN(msgspec.Struct, array_like=True, tag="cut"):
@@ -206,24 +218,28 @@ class TakeTopN(msgspec.Struct, array_like=True, tag="cut"):
         return rows.cost(self.packed)
 
     def run(self, _: object = None) -> bytes:
-        found = rows.unpack(self.table, self.packed)
-        return rows.pack(top_rows(self.table, found, self.order, self.is_full_order, self.limit))
+        unpacked = rows.unpack(self.table, self.packed)
+        return rows.pack(top_rows(self.table, unpacked, self.order, self.is_full_order, self.limit))
 
 
-def top_rows(table: TableDef, found: list[Row], order: list[SortKey], is_full_order: bool, limit: int) -> list[Row]:
-    """See `TakeTopN`. Ties come in the order of their keys."""
+def top_rows(
+    table: TableDef, candidates: list[Row], order: list[SortKey], is_full_order: bool, limit: int
+) -> list[Row]:
+    """Does the work of `TakeTopN` on unpacked rows. Ties come in the order of their keys."""
     sort_keys = [(key, _row_sort_key(table, key)) for key in order]
-    found = rows.in_key_order(table, found)
+    candidates = rows.in_key_order(table, candidates)
+    # Each sort is stable, so the first key decides if it is sorted last.
     for key, key_of in reversed(sort_keys):
-        found.sort(key=key_of, reverse=key.is_descending)
-    found = found[:limit]
-    if not is_full_order and found:
-        last = [key_of(found[-1]) for _, key_of in sort_keys]
-        found = [row for row in found if [key_of(row) for _, key_of in sort_keys] != last]
-    return found
+        candidates.sort(key=key_of, reverse=key.is_descending)
+    candidates = candidates[:limit]
+    if not is_full_order and candidates:
+        last = [key_of(candidates[-1]) for _, key_of in sort_keys]
+        candidates = [row for row in candidates if [key_of(row) for _, key_of in sort_keys] != last]
+    return candidates
 
 
 def _row_sort_key(table: TableDef, order: SortKey) -> Callable[[Row], Any]:
+    """Returns the function that gives a row's `sort_key` for one key of an order."""
     column = table.columns[order.column]
     if table.is_stored_index:  # its keys are such bytes already
         return itemgetter(order.column)
@@ -237,7 +253,7 @@ def sort_key(table: TableDef, order: SortKey, compared: Value) -> bytes:
 
 
 class InsertRows(msgspec.Struct, array_like=True, tag="insert rows"):
-    """Returns the encoded steps that add stored rows to a table or an index with the same columns."""
+    """Computes the encoded steps that add stored rows to a table or an index with the same columns."""
 
     result_type: ClassVar[Any] = list[msgspec.Raw]
 

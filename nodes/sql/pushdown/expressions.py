@@ -2,6 +2,8 @@
 
 PostgreSQL has already resolved every name, type and cast. So this module only looks up each node, and `operators.py`
 each operator and function. Whatever they do not list raises `Untranslatable`, and PostgreSQL evaluates it instead.
+Start reading at `Scope.translate`. For example, `total + $1` over integers becomes `pg_int4("total" + ?1)`, where
+`pg_int4` raises PostgreSQL's error for an overflow.
 
 *Invariant*: the SQL gives PostgreSQL's value or PostgreSQL's error for every row.
 """
@@ -26,31 +28,36 @@ from nodes.sql.values.functions import evaluate
 from txstore.errors import StoreError
 from txstore.protocol.requests import TimeSettings, Value
 
-# the engine limits the depth, and repeated operands could double the text
-MAX_DEPTH = 100
-MAX_SQL_LENGTH = 100_000
+MAX_DEPTH = 100  # the engine limits the depth of an expression
+MAX_SQL_LENGTH = 100_000  # an expression that repeats its operands could double the text at each level
 NOT_CONSTANT: Any = object()  # means "not a constant", because None is the constant NULL
 CLOCK_POSITIONS = {"statement_timestamp": 0, "now": 1, "current_timestamp": 1}  # after the parameters
 LISTED_TYPES = (*types.INTEGERS, *types.TEXTS, UUID)  # an IN list of these may be one parameter
 
 _QUOTED = re.compile(r"""'[^']*'|"[^"]*["]""")
 _NUMBERED = re.compile(r"\?(\d+)")
-_INTERVAL = "1186"
+_INTERVAL = "1186"  # the id of that type
 _FIRST_DERIVED_TYPE = 10_000  # no domain has a lower id
+# Each kind of node has the collation of its result in one of these fields.
 _RESULT_COLLATIONS = (
     "varcollid", "constcollid", "paramcollid", "resultcollid", "funccollid", "opcollid", "casecollid",
     "coalescecollid", "aggcollid", "collOid", "collation",
 )  # fmt: skip
+# These are in the order of PostgreSQL's BoolTestType: IS TRUE, IS FALSE and IS UNKNOWN, each followed by its negation.
 _BOOLEAN_TESTS = ("IS 1", "IS NOT 1", "IS 0", "IS NOT 0", "IS NULL", "IS NOT NULL")
 
 
 class Untranslatable(Exception):
-    """The engine cannot evaluate this as PostgreSQL does."""
+    """Reports that the engine cannot evaluate an expression or a statement as PostgreSQL does."""
 
 
 class OidResolver(Protocol):
-    """Looks up the names behind the ids in a tree. `times` are the settings of its statement. If that is a template,
-    the parameters with the numbers `literals` stand for its literals."""
+    """Looks up the names behind the ids in a tree.
+
+    `times` are the settings of its statement. If that is a template, the parameters with the numbers `literals` stand
+    for its literals. `operand_type` returns the id of an operator's left type. `extension_type` returns the name of a
+    type if an extension defines it, or else "".
+    """
 
     times: TimeSettings
     literals: list[int]
@@ -71,9 +78,12 @@ def folding(names: OidResolver, type: str, collation: str) -> str:
 
 @dataclass(frozen=True, slots=True)
 class TypedExpr:
-    """Holds an expression's SQL, which needs no parentheses, and its type. `parameter` and `column` are positions, or
-    -1. Unless it `uses_row`, its value is known before any row is read. It `may_fold` if PostgreSQL's planner may
-    replace it by a constant, as it does with `x * NULL`."""
+    """Holds an expression's SQL, which needs no parentheses, and its type.
+
+    `parameter` and `column` are positions if it is just a parameter or a column, or else -1. Unless it `uses_row`, its
+    value is known before any row is read. It `may_fail` if evaluating it can raise an error. It `may_fold` if
+    PostgreSQL's planner may replace it by a constant, as it does with `x * NULL`.
+    """
 
     type: str
     sql: str
@@ -93,7 +103,9 @@ class TypedExpr:
 
     @property
     def compared(self) -> str:
-        """Returns the SQL by which it is compared, sorted and grouped."""
+        """Returns the SQL by which it is compared, sorted and grouped. Raises Untranslatable if the engine cannot do
+        that.
+        """
         if self.type not in types.NATIVE.values() or not self.collation.is_deterministic:
             raise Untranslatable
         if self.type != NUMERIC:
@@ -130,7 +142,9 @@ def _may_fold(items: Sequence[TypedExpr], deciding: Value = None) -> bool:
 
 
 def joined(keyword: str, items: Sequence[str]) -> str:
-    """Joins conditions in a balanced way, so that a long list does not exceed the engine's depth."""
+    """Joins the items with an operator such as AND, in a balanced way, so that a long list does not exceed the engine's
+    depth.
+    """
     if len(items) > 20:
         items = [joined(keyword, items[: len(items) // 2]), joined(keyword, items[len(items) // 2 :])]
     return items[0] if len(items) == 1 else f"({f' {keyword} '.join(items)})"
@@ -142,6 +156,7 @@ def last_parameter(sql: str) -> int:
 
 
 def shard_sql(sql: str) -> ShardSql:
+    """Returns the SQL together with the number of values that it takes."""
     return ShardSql(sql, values=last_parameter(sql))
 
 
@@ -149,12 +164,18 @@ def conjuncts(node: Node | list[Node] | None) -> list[Node]:
     """Splits a condition at its top-level ANDs."""
     if isinstance(node, dict):
         return conjuncts(node["args"]) if node[""] == "BOOLEXPR" and node["boolop"] == "and" else [node]
-    return [part for each in node or () for part in conjuncts(each)]
+    return [part for condition in node or () for part in conjuncts(condition)]
 
 
 class Scope:
-    """Translates expressions over the range table entry `source`, which is `table`. The clocks follow the
-    `parameters`; they are not available if that is -1. `override` may translate a node before the usual rules do."""
+    """Translates the expressions of one statement.
+
+    Its columns are those of `table`, which has the number `source` in the range table, PostgreSQL's list of the
+    statement's relations. `parameters` is the number of its parameters, which the clocks follow; these are not
+    available if it is -1. `override` may translate a node before the usual rules do.
+
+    _RULES names the method for each kind of node. Such a method returns None or raises if it cannot translate its node.
+    """
 
     def __init__(self, names: OidResolver, table: TableDef | None, parameters: int, source: str = "1") -> None:
         self.names = names
@@ -171,27 +192,32 @@ class Scope:
         self._depth = 0
 
     def translate(self, node: Node) -> TypedExpr:
+        """Returns the engine's expression for a node. Raises Untranslatable."""
         rule = _RULES.get(node[""])
-        is_cast = node.get("funcformat", "0") in ("1", "2")
+        is_cast = node.get("funcformat", tree.COERCE_EXPLICIT_CALL) in (
+            tree.COERCE_EXPLICIT_CAST,
+            tree.COERCE_IMPLICIT_CAST,
+        )
         if self._depth > MAX_DEPTH or not (is_cast or self.input_collation(node).is_deterministic):
             raise Untranslatable
         if node.get("inputcollid") == collations.NONE and _has_collation(node["args"]):
             raise Untranslatable  # PostgreSQL knows whether the conflict of its operands' collations is an error
         self._depth += 1
         try:
-            found = self.override(node) or (rule and rule(self, node))
+            translated = self.override(node) or (rule and rule(self, node))
         finally:
             self._depth -= 1
-        if not found:
+        if not translated:
             raise Untranslatable
-        if found.type not in types.TEXTS:
-            return found
-        id = next((node[field] for field in _RESULT_COLLATIONS if field in node), collations.NONE)
-        if id == collations.NONE and found.uses_row:
+        if translated.type not in types.TEXTS:
+            return translated
+        collation_id = next((node[field] for field in _RESULT_COLLATIONS if field in node), collations.NONE)
+        if collation_id == collations.NONE and translated.uses_row:
             raise Untranslatable  # its operands have different collations
-        return replace(found, collation=self.names.collation(id))
+        return replace(translated, collation=self.names.collation(collation_id))
 
     def input_collation(self, node: Node) -> Collation:
+        """Returns the collation under which an operator or a function works."""
         return self.names.collation(node.get("inputcollid", collations.NONE))
 
     def equality(self, node: Node) -> tuple[TypedExpr, list[TypedExpr]] | None:
@@ -202,11 +228,12 @@ class Scope:
         left, right = node["args"]
         if is_list and (listed := self._list_parameter(right)) is not None:
             return self.translate(left), [listed] * MAX_ELEMENTS  # the plan must suit the longest list
-        one = self.translate(left)
-        others = self._list(right) if is_list else [self.translate(right)]
-        if not is_list and not one.uses_row:
-            one, others = others[0], [one]
-        return (one, others) if one.uses_row and not any(other.uses_row for other in others) else None
+        operand = self.translate(left)
+        values = self._list(right) if is_list else [self.translate(right)]
+        if not is_list and not operand.uses_row:
+            # The condition is written as `a = x`.
+            operand, values = values[0], [operand]
+        return (operand, values) if operand.uses_row and not any(value.uses_row for value in values) else None
 
     def element_of(self, array: Node, source: Callable[[Node], TypedExpr]) -> TypedExpr:
         """Translates one element of an array. `source` does that for the array without its casts."""
@@ -219,30 +246,36 @@ class Scope:
             self._subjects.pop()
 
     def column_at(self, position: int) -> TypedExpr:
+        """Returns the expression for the column at this position in the table's entry."""
         assert self.table is not None, "only a table has columns"
         column = self.table.columns[position]
         return TypedExpr(column.type, column.sql, column=position, uses_row=True)
 
     def _column(self, node: Node) -> TypedExpr | None:
+        # This excludes the columns of an outer query, OLD and NEW in RETURNING (0 is VAR_RETURNING_DEFAULT), the whole
+        # row, and system columns.
         is_plain = node["varlevelsup"] == node["varreturningtype"] == "0" and int(node["varattno"]) > 0
         if not is_plain:
             return None
-        at = int(node["varattno"]) - 1
+        position = int(node["varattno"]) - 1
         if node["varno"] in self.joined:
-            return self.joined[node["varno"]][at]
-        return self.column_at(self.visible[at]) if node["varno"] == self._source else None
+            return self.joined[node["varno"]][position]
+        return self.column_at(self.visible[position]) if node["varno"] == self._source else None
 
     def _constant(self, node: Node) -> TypedExpr | None:
         type = types.NATIVE.get(int(node["consttype"]), "")
         datum = node.get("datum")
         try:
-            return (
-                constant(type, None) if datum is None else constant(type, tree.constant(type, datum)) if type else None
-            )
+            if datum is None:
+                return constant(type, None)  # NULL works for every type
+            return constant(type, tree.constant(type, datum)) if type else None
         except StoreError:
             return None
 
     def _parameter(self, node: Node) -> TypedExpr | None:
+        """Translates a parameter of the client. One that the engine can only store gets the type "opaque", if that is
+        allowed.
+        """
         type = types.NATIVE.get(int(node["paramtype"]))
         number = int(node["paramid"])
         is_stored_as_text = (
@@ -250,29 +283,37 @@ class Scope:
         )
         if type is None and self.takes_any_parameter and is_stored_as_text:
             type = "opaque"
-        return TypedExpr(type, f"?{number}", parameter=number - 1) if type and node["paramkind"] == "0" else None
+        return (
+            TypedExpr(type, f"?{number}", parameter=number - 1)
+            if type and node["paramkind"] == tree.PARAM_EXTERN
+            else None
+        )
 
     def _relabel(self, node: Node) -> TypedExpr | None:
+        """Translates a cast that does not change the stored value, such as from VARCHAR to TEXT."""
         item = self.translate(node["arg"])
         is_same = types.family(item.type) == types.family(types.NATIVE.get(int(node["resulttype"]), "?"))
         return item if is_same else None
 
     def _to_text(self, node: Node) -> TypedExpr | None:
+        """Translates a cast that goes through a value's text, if its result is a text."""
         is_text = types.NATIVE.get(int(node["resulttype"])) in types.TEXTS
         return self._call("text", node["resulttype"], [node["arg"]]) if is_text else None
 
     def _operator(self, node: Node) -> TypedExpr | None:
         name = self.names.operator(node["opno"])
         if name in ("~~*", "!~~*"):  # ILIKE
-            items = [self._with_case("lower", node, each) for each in node["args"]]
+            items = [self._with_case("lower", node, argument) for argument in node["args"]]
             return self._apply(name[:-1], node["opresulttype"], items)
         if name not in operators.COMPARISONS:
-            *others, last = node["args"]
+            *leading, last = node["args"]
+            # PostgreSQL writes `LIKE p ESCAPE e` as `~~ like_escape(p, e)`. The engine's function takes p and e itself.
             is_escaped = (
                 "~~" in name and last[""] == "FUNCEXPR" and self.names.function(last["funcid"]) == "like_escape"
             )
-            return self._call(name, node["opresulttype"], others + (last["args"] if is_escaped else [last]))
+            return self._call(name, node["opresulttype"], leading + (last["args"] if is_escaped else [last]))
         left, right = map(self.translate, node["args"])
+        # The engine orders texts only by their bytes.
         if name not in ("=", "<>") and not self.input_collation(node).is_bytewise:
             return None
         return self._compare(left, "IS NOT" if node[""] == "DISTINCTEXPR" else name, right)
@@ -290,11 +331,12 @@ class Scope:
             return TypedExpr(TIMESTAMPTZ, f"?{position + 1}", parameter=position)
         if name in ("lower", "upper"):
             return self._with_case(name, node, node["args"][0])
-        if name in ("numeric", "varchar") and node["funcformat"] == "0":
+        if name in ("numeric", "varchar") and node["funcformat"] == tree.COERCE_EXPLICIT_CALL:
             return None  # only a cast certainly passes a valid length
         return self._call(name, node["funcresulttype"], node["args"] or [])
 
     def _with_case(self, name: str, call: Node, argument: Node) -> TypedExpr:
+        """Translates `lower` or `upper` (`name`) of the argument, under the collation of the node `call`."""
         item = self.translate(argument)
         template = operators.case_template(name, self.input_collation(call).casing)
         if template is None or item.type not in types.TEXTS:
@@ -302,14 +344,20 @@ class Scope:
         return derived(TEXT, template.format(item.sql), item, may_fold=_may_fold([item]))
 
     def _call(self, name: str, result: str, arguments: list[Node]) -> TypedExpr | None:
-        items = [_fixed_interval(each) or self._literal_interval(each) or self.translate(each) for each in arguments]
+        """Translates the operator or function `name`. `result` is the id of its result's type."""
+        items = [
+            _fixed_interval(argument) or self._literal_interval(argument) or self.translate(argument)
+            for argument in arguments
+        ]
         return self._apply(name, result, items)
 
     def _apply(self, name: str, result: str, items: list[TypedExpr]) -> TypedExpr | None:
+        """Does what `_call` does, for arguments that are already translated."""
         type = types.NATIVE.get(int(result), "")
         constants = [item.constant for item in items]
         template = operators.template(name, [item.type for item in items], constants, type, self.times)
         may_fold = _may_fold(items)
+        # This cast changes only the type, so a column or a parameter stays one.
         if template == "{0}":
             return replace(items[0], type=type)
         if template is None or not type:
@@ -319,8 +367,11 @@ class Scope:
         )
 
     def _literal_interval(self, node: Node) -> TypedExpr | None:
-        """A client's own parameter may have a form that only PostgreSQL reads."""
-        is_interval = node.get("paramtype") == _INTERVAL and node["paramkind"] == "0"
+        """Translates a template's parameter that stands for an interval literal. Returns None for other nodes.
+
+        A client's own parameter may have a form that only PostgreSQL reads.
+        """
+        is_interval = node.get("paramtype") == _INTERVAL and node["paramkind"] == tree.PARAM_EXTERN
         if not is_interval or int(node["paramid"]) not in self.names.literals:
             return None
         return TypedExpr(operators.LITERAL_INTERVAL, f"?{node['paramid']}")
@@ -331,6 +382,8 @@ class Scope:
             return self._list(node["arg"])
         if node[""] == "ARRAYEXPR" and node["multidims"] == "false":
             return [self.translate(element) for element in node["elements"] or ()]
+        # In an array's header, the bytes 12 to 15 are the id of its element type, and 8 to 11 are not 0 if it has a
+        # NULL. Anything but a constant gets the id 0, which no type has.
         datum = node.get("datum") or bytes(16)
         type = types.NATIVE.get(int.from_bytes(datum[12:16], "little"))
         if type is None:
@@ -342,8 +395,11 @@ class Scope:
         return [constant(type, value) for value in values]
 
     def _list_parameter(self, node: Node) -> TypedExpr | None:
-        """A client's own array may be too long, or have several dimensions."""
-        if node.get("paramkind") != "0" or int(node["paramid"]) not in self.names.literals:
+        """Translates a template's parameter that stands for a whole IN list. Returns None for other nodes.
+
+        A client's own array may be too long, or have several dimensions.
+        """
+        if node.get("paramkind") != tree.PARAM_EXTERN or int(node["paramid"]) not in self.names.literals:
             return None
         type = types.NATIVE_ARRAYS.get(int(node["paramtype"]))
         if type not in LISTED_TYPES:
@@ -352,6 +408,7 @@ class Scope:
         return TypedExpr(type, f"SELECT value FROM json_each(?{number})", parameter=number - 1, is_list=True)
 
     def _in(self, node: Node) -> TypedExpr | None:
+        """Translates `= ANY` as IN, and `<> ALL` as NOT IN."""
         operator = self.names.operator(node["opno"])
         keyword = {("=", "true"): "IN", ("<>", "false"): "NOT IN"}.get((operator, node["useOr"]))
         left = self.translate(node["args"][0])
@@ -364,9 +421,11 @@ class Scope:
         )
 
     def _boolean(self, node: Node) -> TypedExpr:
+        """Translates AND, OR and NOT."""
         items = [self.translate(argument) for argument in node["args"]]
         if node["boolop"] == "not":
             return derived(BOOLEAN, f"(NOT {items[0].sql})", *items)
+        # True decides an OR, and false decides an AND.
         decides = int(node["boolop"] == "or")
         may_fold = _may_fold(items, decides)
         if any(item.may_fail for item in items[1:]):  # PostgreSQL stops at the first operand that decides
@@ -376,10 +435,11 @@ class Scope:
         return derived(BOOLEAN, joined(node["boolop"].upper(), [item.sql for item in items]), *items, may_fold=may_fold)
 
     def _test(self, node: Node) -> TypedExpr | None:
+        """Translates IS NULL, IS TRUE and the like."""
         item = self.translate(node["arg"])
         if node[""] == "BOOLEANTEST":
             return derived(BOOLEAN, f"({item.sql} {_BOOLEAN_TESTS[int(node['booltesttype'])]})", item)
-        test = "IS NULL" if node["nulltesttype"] == "0" else "IS NOT NULL"
+        test = "IS NULL" if node["nulltesttype"] == tree.IS_NULL else "IS NOT NULL"
         return derived(BOOLEAN, f"({item.sql} {test})", item) if node["argisrow"] == "false" else None
 
     def _case(self, node: Node) -> TypedExpr | None:
@@ -393,11 +453,11 @@ class Scope:
         return derived(type, f"(CASE{whens} ELSE {otherwise.sql} END)", *items, otherwise) if type else None
 
     def _coalesce(self, node: Node) -> TypedExpr | None:
-        items = [self.translate(each) for each in node["args"]]
+        items = [self.translate(argument) for argument in node["args"]]
         type = types.NATIVE.get(int(node["coalescetype"]))
         is_usable = len(items) < MAX_DEPTH
         if type and is_usable:
-            return derived(type, f"coalesce({', '.join([i.sql for i in items])}, NULL)", *items)
+            return derived(type, f"coalesce({', '.join([item.sql for item in items])}, NULL)", *items)
         return None
 
     def _nullif(self, node: Node) -> TypedExpr | None:
@@ -409,11 +469,14 @@ class Scope:
 
 
 def _has_collation(nodes: list[Node] | None) -> bool:
-    return any(each.get(field, "0") != "0" for each in nodes or () for field in _RESULT_COLLATIONS)
+    """Returns whether the result of one of these nodes has a collation."""
+    return any(
+        node.get(field, collations.NONE) != collations.NONE for node in nodes or () for field in _RESULT_COLLATIONS
+    )
 
 
 def _fixed_interval(node: Node) -> TypedExpr | None:
-    """Returns a constant interval without months, which can be added to a time."""
+    """Translates a constant interval without months, which can be added to a time. Returns None for other nodes."""
     if node.get("consttype") != _INTERVAL or "datum" not in node:
         return None
     micros, days, months = struct.unpack("<qii", node["datum"])

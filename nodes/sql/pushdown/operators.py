@@ -1,7 +1,8 @@
 """Lists the operators, functions, casts and aggregates that the shards evaluate themselves.
 
-Each is found by its name in PostgreSQL and the families of its argument types. `{0}` and `{1}` stand for the arguments.
-A function that begins with `pg_` is one of ours (nodes/sql/values/), and may raise PostgreSQL's error.
+Each is found by its name in PostgreSQL and the families of its argument types (`types.family`). The result is a
+template of the engine's SQL, in which `{0}` and `{1}` stand for the arguments. A function that begins with `pg_` is one
+of ours (nodes/sql/values/), and may raise PostgreSQL's error. `~~` is PostgreSQL's name for LIKE.
 """
 
 from __future__ import annotations
@@ -44,6 +45,7 @@ _AS_TEXT = "CAST({0} AS TEXT)"
 
 
 def _floor(unit: int) -> str:
+    """Returns the template that rounds a time down to a multiple of `unit` microseconds. Infinity stays as it is."""
     rounded = f"{{0}} - ({{0}} % {unit} + {unit}) % {unit}"
     return f"(CASE WHEN abs({{0}}) = {INFINITE['infinity']} THEN {{0}} ELSE {rounded} END)"
 
@@ -91,6 +93,8 @@ _TEMPLATES: dict[tuple[str, ...], str] = {
     **{("text", type): "({0} || '')" for type in (NUMERIC, UUID)},
     ("text", DOUBLE): "pg_double_to_text({0})",
     ("text", TIMESTAMPTZ): "pg_moment_to_text({0})",
+    # The second argument is PostgreSQL's type modifier. Less 4, it is the length of a VARCHAR. For a NUMERIC, it has
+    # the precision from bit 16 on, and the signed scale in its lowest 11 bits.
     ("varchar", TEXT, BIGINT, BOOLEAN): "pg_varchar({0}, {1} - 4, {2})",
     ("numeric", NUMERIC, BIGINT): "pg_numeric_fit({0}, ({1} - 4) >> 16, (({1} + 1020) & 2047) - 1024)",
     **{("date", type): _floor(DAY) for type in (TIMESTAMP, TIMESTAMPTZ)},
@@ -99,12 +103,17 @@ _TEMPLATES: dict[tuple[str, ...], str] = {
 
 
 def template(name: str, types: Sequence[str], constants: Sequence[Any], result: str, times: TimeSettings) -> str | None:
-    """Returns the SQL of a call, or None if the shards cannot evaluate it."""
+    """Returns the template for a call, or None if the shards cannot evaluate it.
+
+    `types` are those of the arguments, `constants` their values if they are constant, and `result` is the type of the
+    call.
+    """
     key = (name, *map(family, types))
     if REAL in types or result == REAL or (key == ("text", TIMESTAMPTZ) and not times.shows_iso_dates):
         return None
     if times.zone and TIMESTAMPTZ in (*types, result):
         return _in_zone(key, constants, literal(times.zone))
+    # A cast of a smaller integer needs no check of the range.
     if key == ("int4", BIGINT) and types[0] != BIGINT:
         return _SAME
     if key in _INTEGER_RESULTS and result in INTEGERS:
@@ -122,12 +131,16 @@ def case_template(name: str, casing: str) -> str | None:
 
 
 def _in_zone(key: tuple[str, ...], constants: Sequence[Any], zone: str) -> str | None:
+    """Returns the template for a call with a TIMESTAMPTZ in another zone than UTC, or None.
+
+    `zone` is an SQL literal.
+    """
     local = f"pg_to_local({{0}}, {zone})"
     day = _floor(DAY).replace("{0}", local)
     if key in (("+", TIMESTAMPTZ, FIXED_INTERVAL), ("-", TIMESTAMPTZ, FIXED_INTERVAL)):  # a day may have 23 or 25 hours
-        days, rest = (each if key[0] == "+" else -each for each in constants[1])
+        days, micros = (amount if key[0] == "+" else -amount for amount in constants[1])
         timestamp = f"pg_from_local(pg_moment_shifted({local}, {days * DAY}), {zone})" if days else "{0}"
-        return f"pg_moment_shifted({timestamp}, {rest})"
+        return f"pg_moment_shifted({timestamp}, {micros})"
     if key in (("+", TIMESTAMPTZ, LITERAL_INTERVAL), ("-", TIMESTAMPTZ, LITERAL_INTERVAL)):
         timestamp = f"pg_from_local(pg_moment_shifted({local}, {key[0]}{_DAYS}), {zone})"
         return f"pg_moment_shifted(CASE WHEN {_DAYS} THEN {timestamp} ELSE {{0}} END, {key[0]}{_TIME})"
@@ -143,7 +156,11 @@ def _in_zone(key: tuple[str, ...], constants: Sequence[Any], zone: str) -> str |
 
 
 def aggregate(name: str, type: str) -> tuple[str, list[str], str] | None:
-    """Returns an aggregate's SQL over all rows, the partial aggregates of a shard, and the SQL that merges these."""
+    """Returns the templates for an aggregate over values of `type`, or None if the shards cannot evaluate it.
+
+    These are its SQL over all rows, the partial aggregates of a shard, and the SQL that merges these. In the last one,
+    `{0}` and `{1}` stand for the partial aggregates.
+    """
     if name == "count":
         return "count({0})", ["count({0})"], "coalesce(sum({0}), 0)"
     if name in ("min", "max"):
@@ -160,6 +177,7 @@ def aggregate(name: str, type: str) -> tuple[str, list[str], str] | None:
 
 
 def _sum(type: str, is_averaged: bool) -> tuple[str, list[str], str]:
+    """Returns the templates for a sum, as `aggregate` does."""
     if type == BIGINT:  # the exact sum adds the upper and the lower 32 bits separately
         halves = ["sum({0} >> 32)", "sum({0} & 4294967295)"]
         return f"pg_exact_sum({', '.join(halves)})", halves, "pg_exact_sum(sum({0}), sum({1}))"

@@ -16,7 +16,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from math import prod
 
-from nodes.sql import schema
+from nodes.sql import schema, tree
 from nodes.sql.binding import MAX_KEY_BYTES, MAX_KEY_COMBINATIONS, MAX_LOCKED_KEYS, snapshot_of
 from nodes.sql.catalog import Catalog
 from nodes.sql.plan import CLOCKS, InsertPlan, KeyRoute, SearchPlan, ShardSql
@@ -35,7 +35,7 @@ from nodes.sql.pushdown.expressions import (
 )
 from nodes.sql.tree import Node
 from nodes.sql.values import types
-from nodes.sql.values.types import INTEGERS, NATIVE
+from nodes.sql.values.types import NATIVE
 from txstore.protocol.requests import Value
 
 # -- WHERE, shards and locks
@@ -45,13 +45,16 @@ Equalities = dict[int, list[TypedExpr]]
 
 
 class ConstantPool:
-    """Collects the constants of a plan, which follow its parameters and the clocks."""
+    """Collects the constants of a plan, which follow its parameters and the clocks in the pool (plan.py)."""
 
     def __init__(self, parameters: int) -> None:
         self.first = parameters + CLOCKS
         self.constants: list[Value] = []
 
     def position(self, source: TypedExpr) -> int:
+        """Returns the pool position of a parameter, or of a constant that it adds. Raises Untranslatable for anything
+        else.
+        """
         if not source.is_source:
             raise Untranslatable
         if source.parameter >= 0:
@@ -61,8 +64,8 @@ class ConstantPool:
 
 
 def in_order(conditions: list[str]) -> str:
-    """Returns their conjunction, which stops at the first that is not true."""
-    guards = "".join(f" WHEN {each} IS NOT 1 THEN 0" for each in conditions)
+    """Returns the conjunction of the conditions, as SQL that stops at the first one that is not true."""
+    guards = "".join(f" WHEN {condition} IS NOT 1 THEN 0" for condition in conditions)
     return f"CASE{guards} ELSE 1 END" if len(conditions) > 1 else conditions[0]
 
 
@@ -99,14 +102,16 @@ def route(
     changed: Sequence[int] = (),
     skip_locked: bool = False,
 ) -> KeyRoute:
-    """The statement locks the deepest nodes that it names, or their ancestors if there are too many.
+    """Chooses the nodes of the lock tree that a statement locks, and their mode.
+
+    The statement locks the deepest nodes that it names, or their ancestors if there are too many.
 
     If a `changed` column belongs to the key, the row moves, so the lock covers both its old and its new key. A
     statement with `skip_locked` does not lock the range that it searches, only each row that it finds.
     """
     key = table.primary_key
-    reach = min((key.index(column) for column in changed if column in key), default=len(key))
-    depth = next((at for at, column in enumerate(key[:reach]) if column not in equalities), reach)
+    max_depth = min((key.index(column) for column in changed if column in key), default=len(key))
+    depth = next((position for position, column in enumerate(key[:max_depth]) if column not in equalities), max_depth)
     while not _within_key_limit(key[:depth], equalities):
         depth -= 1
     key_columns = list(key[:depth])
@@ -115,29 +120,44 @@ def route(
         key_columns = with_shard if _within_key_limit(with_shard, equalities) else key_columns
     parts = [[pool.position(source) for source in equalities[column]] for column in key_columns]
     intention, range_mode = ("IX", "SIX") if writes else ("IS", "S")
-    if depth == len(key):
-        mode = "NX" if changed else "X" if writes else "S"
-    else:
+    if depth != len(key):
         mode = intention if skip_locked else range_mode
+    elif changed:
+        mode = "NX"  # this UPDATE keeps the key, or else `depth` would be smaller
+    else:
+        mode = "X" if writes else "S"
     return KeyRoute(key_columns, depth, parts, intention, mode)
 
 
 def _within_key_limit(key_columns: Sequence[int], equalities: Equalities) -> bool:
-    """Limits the combinations of values, because every bind enumerates them on the node's event loop."""
-    lists = [len(equalities[column]) for column in key_columns if len(equalities[column]) > 1]
-    return prod(lists) <= (MAX_LOCKED_KEYS if len(lists) < 2 else min(MAX_LOCKED_KEYS, MAX_KEY_COMBINATIONS))
+    """Returns whether these columns have few enough combinations of values. Every bind enumerates them on the event
+    loop.
+    """
+    list_lengths = [len(equalities[column]) for column in key_columns if len(equalities[column]) > 1]
+    return prod(list_lengths) <= (
+        MAX_LOCKED_KEYS if len(list_lengths) < 2 else min(MAX_LOCKED_KEYS, MAX_KEY_COMBINATIONS)
+    )
 
 
 # -- SELECT
 
-GATHERED = "gathered"
-WAITS = {"0": schema.WAIT, "1": schema.SKIP_LOCKED, "2": schema.NOWAIT}  # PostgreSQL's LockWaitPolicy
+GATHERED = "gathered"  # the table in which the gateway merges the shards' rows
+# The keys are LockWaitBlock, LockWaitSkip and LockWaitError of PostgreSQL's LockWaitPolicy.
+WAITS = {"0": schema.WAIT, "1": schema.SKIP_LOCKED, "2": schema.NOWAIT}
+# These are LCS_FORKEYSHARE and LCS_FORNOKEYUPDATE of PostgreSQL's LockClauseStrength. FOR SHARE is 2, FOR UPDATE 4.
 FOR_KEY_SHARE = 1
-FOR_NO_KEY_UPDATE = 3  # PostgreSQL's LockClauseStrength, from which on a lock is exclusive
+FOR_NO_KEY_UPDATE = 3  # from this strength on, a lock is exclusive
 
 
 class Select:
-    """Translates the clauses over the table's rows or, if it `is_merged`, over the partial groups of the shards."""
+    """Translates the clauses of a SELECT, except for FROM, WHERE and LIMIT. Raises Untranslatable.
+
+    They run over the table's rows or, if it `is_merged`, over the partial groups of the shards. For example, the shards
+    compute `avg(x)` as the `partials` `sum(x)` and `count(x)`, and the merged form divides `sum(c0)` by `sum(c1)`.
+
+    `outputs` are the result columns. `keys` are those of GROUP BY, which become the columns k0, k1, … of the partial
+    groups. `order` has the SQL and the direction of each sort key.
+    """
 
     def __init__(self, scope: Scope, query: Node, is_merged: bool = False) -> None:
         self.scope = scope
@@ -145,28 +165,37 @@ class Select:
         self.partials: list[str] = []  # these become the columns c0, c1, …
         self.distinct: list[str] = []  # the arguments of DISTINCT aggregates become d0, d1, …
         self._aggregates = 0
+        # `_rows` translates what is evaluated for each row: the keys of groups, and the arguments of aggregates.
         self._rows = Scope(scope.names, scope.table, scope.parameters)
         self._rows.joined = scope.joined
+        # PostgreSQL puts the keys of GROUP BY into a last entry of the range table, to which the other clauses refer.
         self._group_source = str(len(query["rtable"] or ())) if query["hasGroupRTE"] == "true" else ""
         self.keys = (
             [self._rows.translate(key) for key in query["rtable"][-1]["groupexprs"]] if self._group_source else []
         )
         scope.override = self._grouped
         targets = query["targetList"] or []
-        self.outputs = [scope.translate(each["expr"]) for each in targets if each["resjunk"] == "false"]
+        # A junk column is no part of the result. It only serves another clause, such as ORDER BY.
+        self.outputs = [scope.translate(target["expr"]) for target in targets if target["resjunk"] == "false"]
         self.is_grouped = bool(self.keys or query["hasAggs"] == "true" or query["havingQual"])
         if not self.outputs or (self.is_grouped and not self.keys and not self._aggregates):
             raise Untranslatable  # the engine makes one group only for an aggregate in the result list
         self.having = f" HAVING {scope.translate(query['havingQual']).sql}" if query["havingQual"] else ""
-        by_reference = {each["ressortgroupref"]: each["expr"] for each in targets}
-        self.order = [self._sort(each, by_reference[each["tleSortGroupRef"]]) for each in query["sortClause"] or ()]
+        by_reference = {target["ressortgroupref"]: target["expr"] for target in targets}
+        self.order = [
+            self._sort(clause, by_reference[clause["tleSortGroupRef"]]) for clause in query["sortClause"] or ()
+        ]
         self.head = "SELECT DISTINCT " if query["distinctClause"] else "SELECT "
+        # The engine's DISTINCT compares stored values, so it would tell the NUMERIC 1.0 from 1.00.
         if query["distinctClause"] and any(item.compared != item.sql for item in self._distinguishing()):
             raise Untranslatable
 
     def _distinguishing(self) -> list[TypedExpr]:
-        """Leaves out the columns of a joined table whose key is in the result. With the same key they have the same
-        text, so the engine need not understand their types."""
+        """Returns the result columns that DISTINCT has to compare.
+
+        It leaves out the columns of a joined table whose key is in the result. With the same key they have the same
+        text, so the engine need not understand their types.
+        """
         shown = {item.sql for item in self.outputs}
         determined = set[str]()
         for number, key in self.scope.joined_keys.items():
@@ -175,6 +204,7 @@ class Select:
         return [item for item in self.outputs if item.sql not in determined]
 
     def _sort(self, clause: Node, node: Node) -> tuple[str, str]:
+        """Returns the SQL of one sort key, and that of its direction."""
         if self.scope.names.operator(clause["sortop"]) not in ("<", ">"):
             raise Untranslatable
         item = self.scope.translate(node)
@@ -187,20 +217,25 @@ class Select:
         return _as_key(item), direction
 
     def _grouped(self, node: Node) -> TypedExpr | None:
+        """Translates aggregates and the keys of groups, as `Scope.override`. Returns None for other nodes."""
         if node[""] == "AGGREF":
             return self._aggregate(node)
         if node[""] == "VAR" and node["varno"] == self._group_source:
-            at = int(node["varattno"]) - 1
-            return TypedExpr(self.keys[at].type, f"k{at}", uses_row=True) if self.is_merged else self.keys[at]
+            number = int(node["varattno"]) - 1
+            return (
+                TypedExpr(self.keys[number].type, f"k{number}", uses_row=True) if self.is_merged else self.keys[number]
+            )
         if node[""] == "VAR" and self.is_merged:
             raise Untranslatable
         return None
 
     def _aggregate(self, node: Node) -> TypedExpr:
+        """Translates the call of an aggregate. In the merged form, it also records what the shards must send for it."""
         name = self.scope.names.function(node["aggfnoid"])
         type = NATIVE.get(int(node["aggtype"]))
-        items = [self._rows.translate(each["expr"]) for each in node["args"] or ()] or [TypedExpr("", "*")]
+        items = [self._rows.translate(argument["expr"]) for argument in node["args"] or ()] or [TypedExpr("", "*")]
         forms = operators.aggregate(name, items[0].type)
+        # `agglevelsup` is not 0 for an aggregate that belongs to an outer query.
         if forms is None or type is None or node["aggorder"] or node["aggfilter"] or node["agglevelsup"] != "0":
             raise Untranslatable
         if name in ("min", "max") and not self.scope.input_collation(node).is_bytewise:
@@ -209,31 +244,37 @@ class Select:
         whole, partials, merged = forms
         value = items[0].sql
         if node["aggdistinct"] and name not in ("min", "max"):
-            if name != "count" and items[0].type not in INTEGERS[:2]:
+            if name != "count" and items[0].type not in (schema.SMALLINT, schema.INT):
                 raise Untranslatable
             self.distinct.append(items[0].compared)
             value = f"DISTINCT {f'd{len(self.distinct) - 1}' if self.is_merged else items[0].compared}"
         elif self.is_merged:
-            columns = [f"c{len(self.partials) + at}" for at in range(len(partials))]
+            columns = [f"c{len(self.partials) + number}" for number in range(len(partials))]
             self.partials += [partial.format(value) for partial in partials]
             return TypedExpr(type, merged.format(*columns), uses_row=True, may_fail=True)
         return TypedExpr(type, whole.format(value), uses_row=True, may_fail=True)
 
     def select_list(self, *more: str) -> str:
+        """Returns SELECT with the result columns, followed by the expressions in `more`."""
         return self.head + ", ".join([*(item.sql for item in self.outputs), *more])
 
     def groups(self) -> str:
+        """Returns the clauses GROUP BY and HAVING, or ""."""
         keys = self.keys
         if self.is_merged:
-            keys = [TypedExpr(key.type, f"k{at}", uses_row=True) for at, key in enumerate(keys)]
+            keys = [TypedExpr(key.type, f"k{number}", uses_row=True) for number, key in enumerate(keys)]
         return _clause(" GROUP BY ", [_as_key(key) for key in keys]) + self.having
 
     def sorts(self) -> str:
+        """Returns the clause ORDER BY, or ""."""
         return _clause(" ORDER BY ", [key + direction for key, direction in self.order])
 
 
 def _as_key(item: TypedExpr) -> str:
-    """The engine would take a constant integer for the number of a result column, and it folds `x AND 0` to one."""
+    """Returns the SQL for an expression in GROUP BY or ORDER BY, wrapped in `coalesce` unless it is a plain column.
+
+    The engine would take a constant integer for the number of a result column, and it folds `x AND 0` to one.
+    """
     return item.compared if item.uses_row and "(" not in item.sql else f"coalesce({item.compared}, NULL)"
 
 
@@ -242,7 +283,7 @@ def _clause(keyword: str, items: list[str]) -> str:
 
 
 def plan_select(scope: Scope, query: Node) -> SearchPlan:
-    """Raises Untranslatable unless the shards can run the query."""
+    """Plans a SELECT in its three forms. Raises Untranslatable unless the shards can run it."""
     table = scope.table
     pool = ConstantPool(scope.parameters)
     condition, equalities = where(scope, query["jointree"]["quals"])
@@ -257,7 +298,7 @@ def plan_select(scope: Scope, query: Node) -> SearchPlan:
     locking = _locking(query)
     is_exclusive = bool(locking and locking.mode != "S")
     skip_locked = bool(locking and locking.wait == schema.SKIP_LOCKED)
-    is_on_one_shard = all(len(equalities.get(at, ())) == 1 for at in table.shard_by)
+    is_on_one_shard = all(len(equalities.get(position, ())) == 1 for position in table.shard_by)
     if skip_locked and bounds and (query["limitOffset"] or not is_on_one_shard):
         raise Untranslatable  # each shard would lock rows that the statement does not return
     key_route = route(table, equalities, pool, is_exclusive, skip_locked=skip_locked)
@@ -265,10 +306,11 @@ def plan_select(scope: Scope, query: Node) -> SearchPlan:
         key_route.mode = locking.mode
     keys = []  # the plan locks a full key in advance, and the shard locks other rows as it finds them
     if locking and (skip_locked or (is_exclusive and key_route.depth < len(table.primary_key))):
-        keys = [table.columns[at].sql for at in table.primary_key]
+        keys = [table.columns[position].sql for position in table.primary_key]
         locking = schema.RowLocks(locking.mode, locking.wait, len(keys))
     whole = _table_query(table, select.select_list(*keys), tail, condition)
     plan = SearchPlan(table, key_route, pool.constants, whole, whole, bounds=bounds, locking=locking)
+    # A group can span shards unless its keys include the shard key.
     if select.is_grouped and not set(table.shard_by) <= {key.column for key in select.keys}:
         _merge_groups(plan, table, Select(scope, query, is_merged=True), condition, limits)
     elif select.order or bounds or query["distinctClause"]:
@@ -279,17 +321,28 @@ def plan_select(scope: Scope, query: Node) -> SearchPlan:
 def _merge_rows(
     plan: SearchPlan, table: schema.TableDef, select: Select, condition: str, limits: str, keys: list[str]
 ) -> None:
+    """Sets the partial and merged forms of a query whose rows the gateway only sorts, limits or makes distinct.
+
+    The shards append the sort keys to each row, and then the `keys` by which they lock it.
+    """
     head = select.select_list(*[key for key, _ in select.order], *keys)
     tail = condition + select.groups() + (select.sorts() + limits if limits else "")
     width = len(select.outputs)
-    plan.partial, plan.names = _table_query(table, head, tail, condition), _names("c", width + len(select.order))
-    by = _clause(" ORDER BY ", [f"c{width + at}{direction}" for at, (_, direction) in enumerate(select.order)])
-    plan.merged = shard_sql(f"{select.head}{', '.join(plan.names[:width])} FROM {GATHERED}{by}{limits}")
+    plan.partial = _table_query(table, head, tail, condition)
+    plan.names = _names("c", width + len(select.order))
+    order_by = _clause(
+        " ORDER BY ", [f"c{width + number}{direction}" for number, (_, direction) in enumerate(select.order)]
+    )
+    plan.merged = shard_sql(f"{select.head}{', '.join(plan.names[:width])} FROM {GATHERED}{order_by}{limits}")
 
 
 def _merge_groups(plan: SearchPlan, table: schema.TableDef, merged: Select, condition: str, limits: str) -> None:
+    """Sets the partial and merged forms of a query whose groups can span shards.
+
+    The shards also group by the arguments of DISTINCT aggregates, so that the gateway gets each of their values.
+    """
     partials = merged.partials or ["count(*)"]
-    distinct = [f"coalesce({each}, NULL)" for each in merged.distinct]
+    distinct = [f"coalesce({argument}, NULL)" for argument in merged.distinct]
     head = "SELECT " + ", ".join([*(key.sql for key in merged.keys), *distinct, *partials])
     tail = condition + _clause(" GROUP BY ", [*map(_as_key, merged.keys), *distinct])
     plan.partial = _table_query(table, head, tail, condition)
@@ -298,10 +351,13 @@ def _merge_groups(plan: SearchPlan, table: schema.TableDef, merged: Select, cond
 
 
 def _names(letter: str, count: int) -> tuple[str, ...]:
-    return tuple([f"{letter}{at}" for at in range(count)])
+    return tuple([f"{letter}{number}" for number in range(count)])
 
 
 def _table_query(table: schema.TableDef, head: str, tail: str, condition: str) -> ShardSql:
+    """Returns `head FROM table tail`, for current rows and for a snapshot. `tail` begins with the WHERE clause
+    `condition`.
+    """
     start = f"{head} FROM {table.physical}"
     values = last_parameter(head + tail)
     place = (len(start), len(start) + len(condition)) if condition else (0, 0)
@@ -309,15 +365,20 @@ def _table_query(table: schema.TableDef, head: str, tail: str, condition: str) -
 
 
 def _bounds(scope: Scope, query: Node, pool: ConstantPool) -> tuple[int, int] | None:
+    """Returns the pool positions of LIMIT and OFFSET (-1: absent), or None if the query has neither."""
     clauses = query["limitCount"], query["limitOffset"]
     limit, offset = (pool.position(scope.translate(node)) if node else -1 for node in clauses)
     return (limit, offset) if any(clauses) else None
 
 
 def _locking(query: Node) -> schema.RowLocks | None:
+    """Returns the row locks for FOR UPDATE and the like, or None if the query has no such clause."""
     for mark in query["rowMarks"] or ():
         strength = int(mark["strength"])  # FOR KEY SHARE returns other columns too, so it needs S
-        mode = "S" if strength < FOR_NO_KEY_UPDATE else "NX" if strength == FOR_NO_KEY_UPDATE else "X"
+        if strength < FOR_NO_KEY_UPDATE:
+            mode = "S"
+        else:
+            mode = "NX" if strength == FOR_NO_KEY_UPDATE else "X"
         return schema.RowLocks(mode, WAITS[mark["waitPolicy"]], 0, is_key_share=strength == FOR_KEY_SHARE)
     return None
 
@@ -325,13 +386,14 @@ def _locking(query: Node) -> schema.RowLocks | None:
 # -- whole statements, and writes
 
 KINDS = {"1": "select", "2": "update", "3": "insert", "4": "delete", "5": "merge"}  # PostgreSQL's CmdType
-# PostgreSQL's RTEKind
+# These are RTE_RELATION, RTE_VALUES and RTE_GROUP of PostgreSQL's RTEKind, the kinds of entries in a range table.
 RELATION = "0"
 VALUES = "5"
 GROUP = "9"
-EXPRESSIONS_PER_QUERY = 500
+EXPRESSIONS_PER_QUERY = 500  # of an INSERT, which the gateway evaluates together
 PAGE_BYTES = 8_000  # a page of PostgreSQL has this much room for the values of one row
 
+# A query with one of these fields cannot be translated.
 _FLAGS = ("hasWindowFuncs", "hasTargetSRFs", "hasSubLinks", "hasDistinctOn")
 _CLAUSES = ("cteList", "onConflict", "groupingSets", "setOperations", "withCheckOptions", "mergeActionList")
 
@@ -339,11 +401,15 @@ _CLAUSES = ("cteList", "onConflict", "groupingSets", "setOperations", "withCheck
 def plan_pushdown(
     query: Node, table: schema.TableDef | None, entries: Catalog, names: OidResolver, parameters: int
 ) -> SearchPlan | InsertPlan:
-    """`table` is the first entry of the query's range table. Raises Untranslatable if the shards cannot run it."""
+    """Plans a statement for the shards, from its typed tree `query`. Raises Untranslatable if they cannot run it.
+
+    `table` is the first entry of the query's range table, which lists its relations. `parameters` is the number of its
+    parameters.
+    """
     kind = KINDS[query["commandType"]]
     sources = query["rtable"] or []
-    others = {source["rtekind"] for source in sources[1:]} - {VALUES if kind == "insert" else GROUP}
-    if not is_plain(query) or others:
+    other_kinds = {source["rtekind"] for source in sources[1:]} - {VALUES if kind == "insert" else GROUP}
+    if not is_plain(query) or other_kinds:
         raise Untranslatable
     if sources and (table is None or table.kind != schema.TABLE or sources[0]["tablesample"]):
         raise Untranslatable
@@ -357,7 +423,7 @@ def plan_pushdown(
         raise Untranslatable
     if kind == "insert":
         # A domain also validates the NULL of an omitted column, which the tree does not show.
-        if table.has_hidden_key or any(each.kind == schema.DOMAIN for each in entries.dependencies(table)):
+        if table.has_hidden_key or any(needed.kind == schema.DOMAIN for needed in entries.dependencies(table)):
             raise Untranslatable
         _refuse_dependents(entries, table, table.visible, as_parent=False)
         return _insert(scope, query, table, shard_sql(returning))
@@ -367,11 +433,14 @@ def plan_pushdown(
 def is_plain(query: Node) -> bool:
     """Returns whether the query has only clauses that can be translated."""
     has_others = any(query[flag] == "true" for flag in _FLAGS) or any(query[name] for name in _CLAUSES)
-    return not has_others and query["limitOption"] != "1"
+    return not has_others and query["limitOption"] != tree.LIMIT_OPTION_WITH_TIES
 
 
 def is_checked_by_postgres(table: schema.TableDef, zone: str) -> bool:
-    """The engine evaluates checks in UTC, and an older entry may have one that depends on the zone."""
+    """Returns whether writes to the table need PostgreSQL, for a generated column or a CHECK. `zone` is "" for UTC.
+
+    The engine evaluates checks in UTC, and an older entry may have one that depends on the zone.
+    """
     zoned = [column.sql for column in table.columns if zone and column.type == schema.TIMESTAMPTZ]
     if any(name in check.expression for name in zoned for check in table.checks):
         return True
@@ -379,17 +448,24 @@ def is_checked_by_postgres(table: schema.TableDef, zone: str) -> bool:
 
 
 def may_exceed_page(table: schema.TableDef) -> bool:
-    """PostgreSQL moves long values out of a row, but what remains of very many columns may not fit on its page."""
-    kinds = [table.columns[at].type for at in table.visible]
+    """Returns whether a row of the table may be too large for PostgreSQL.
+
+    PostgreSQL moves long values out of a row, but what remains of very many columns may not fit on its page.
+    """
+    kinds = [table.columns[position].type for position in table.visible]
     narrow = (*types.STORED_AS_INTEGERS, *types.FLOATS, schema.BOOLEAN)
     native = types.NATIVE.values()
-    return sum([8 if each in narrow else 24 if each in native else 64 for each in kinds]) > PAGE_BYTES
+    # These are estimates of the bytes that stay in the row for a column.
+    return sum([8 if kind in narrow else 24 if kind in native else 64 for kind in kinds]) > PAGE_BYTES
 
 
 def _refuse_dependents(
     entries: Catalog, table: schema.TableDef, changed: list[int], as_child: bool = True, as_parent: bool = True
 ) -> None:
-    """Raises Untranslatable if an index or a foreign key depends on one of the changed columns."""
+    """Raises Untranslatable if an index or a foreign key depends on one of the changed columns.
+
+    `as_child` and `as_parent` say on which side of a foreign key the table counts.
+    """
     for entry in [*entries.indexes(table), *entries.foreign_keys(table)]:
         detail = entry.detail
         if isinstance(detail, schema.IndexDef) and (
@@ -404,12 +480,15 @@ def _refuse_dependents(
 
 
 def _may_make_long_key(table: schema.TableDef, changes: dict[int, TypedExpr]) -> bool:
-    values = [changes[at].constant if at in changes else None for at in table.unbounded_key]
-    size = sum([4 * len(each) if isinstance(each, str | bytes) else MAX_KEY_BYTES for each in values])
+    """Returns whether an UPDATE may give a row a key that is too long for an index of PostgreSQL."""
+    values = [changes[position].constant if position in changes else None for position in table.unbounded_key]
+    # A character takes up to four bytes. A value that is no constant may have any length.
+    size = sum([4 * len(value) if isinstance(value, str | bytes) else MAX_KEY_BYTES for value in values])
     return size >= MAX_KEY_BYTES and not changes.keys().isdisjoint(table.unbounded_key)
 
 
 def _change(scope: Scope, query: Node, table: schema.TableDef, entries: Catalog, returning: str) -> SearchPlan:
+    """Plans an UPDATE or a DELETE. Raises Untranslatable."""
     condition, equalities = where(scope, query["jointree"]["quals"])
     changes = targets_of(scope, query, table)
     if KINDS[query["commandType"]] == "delete":
@@ -420,7 +499,7 @@ def _change(scope: Scope, query: Node, table: schema.TableDef, entries: Catalog,
         if set(changes) & set(table.shard_by) or _may_make_long_key(table, changes):
             raise Untranslatable  # the row may move to another shard, or PostgreSQL must validate its key
         head = f"UPDATE {table.physical} SET "
-        head += ", ".join(f"{table.columns[at].sql} = {item.sql}" for at, item in changes.items())
+        head += ", ".join(f"{table.columns[position].sql} = {item.sql}" for position, item in changes.items())
     pool = ConstantPool(scope.parameters)
     key_route = route(table, equalities, pool, writes=True, changed=list(changes))
     whole = shard_sql(head + condition + returning)
@@ -429,18 +508,25 @@ def _change(scope: Scope, query: Node, table: schema.TableDef, entries: Catalog,
 
 
 def targets_of(scope: Scope, query: Node, table: schema.TableDef) -> dict[int, TypedExpr]:
-    """Returns the new value of each column. PostgreSQL has added the defaults and the casts."""
+    """Returns the new value of each assigned column, by its position.
+
+    PostgreSQL has added the defaults and the casts.
+    """
     visible = table.visible
-    return {visible[int(each["resno"]) - 1]: scope.translate(each["expr"]) for each in query["targetList"] or ()}
+    return {visible[int(target["resno"]) - 1]: scope.translate(target["expr"]) for target in query["targetList"] or ()}
 
 
 def _insert(scope: Scope, query: Node, table: schema.TableDef, returning: ShardSql) -> InsertPlan:
-    """The gateway computes complete rows, because it needs their keys to choose the shards."""
+    """Plans an INSERT … VALUES.
+
+    The gateway computes complete rows, because it needs their keys to choose the shards.
+    """
     pool = ConstantPool(scope.parameters)
     computed = list[str]()
     places: dict[tuple[str, str], int] = {}
 
     def place(item: TypedExpr) -> int:
+        """Returns the pool position of a value, or -n for the n-th computed one."""
         if not item.is_source:
             computed.append(item.sql)
             return -len(computed)
@@ -450,13 +536,19 @@ def _insert(scope: Scope, query: Node, table: schema.TableDef, returning: ShardS
 
     rows = []
     null = constant("", None)
+    # Several rows come as a VALUES entry of the range table, to whose columns the targets refer. A single row has none.
     for values in query["rtable"][1]["values_lists"] if len(query["rtable"]) > 1 else [[]]:
         scope.override = lambda node, row=values: (
             scope.translate(row[int(node["varattno"]) - 1]) if node[""] == "VAR" else None
         )  # type: ignore[misc]
         targets = targets_of(scope, query, table)
-        rows.append([place(targets.get(at, null)) for at in range(len(table.columns))])
+        rows.append([place(targets.get(position, null)) for position in range(len(table.columns))])
+    # The computed values follow the constants, whose number is only known here.
     first = pool.first + len(pool.constants)
-    rows = [[first - at - 1 if at < 0 else at for at in row] for row in rows] if computed else rows
-    groups = [computed[at : at + EXPRESSIONS_PER_QUERY] for at in range(0, len(computed), EXPRESSIONS_PER_QUERY)]
+    rows = (
+        [[first - position - 1 if position < 0 else position for position in row] for row in rows] if computed else rows
+    )
+    groups = [
+        computed[start : start + EXPRESSIONS_PER_QUERY] for start in range(0, len(computed), EXPRESSIONS_PER_QUERY)
+    ]
     return InsertPlan(table, rows, pool.constants, [shard_sql(", ".join(group)) for group in groups], returning)

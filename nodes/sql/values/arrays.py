@@ -18,23 +18,26 @@ def is_plain(text: str) -> bool:
 
 
 def parse(text: str, element: Callable[[str], Any]) -> list[Any]:
-    """Parses an array as PostgreSQL prints it. Lower bounds other than 1 are lost."""
-    lists: list[list[Any]] = [[]]
+    """Parses an array as PostgreSQL prints it. `element` converts each text but NULL. Lower bounds other than 1 are
+    lost.
+    """
+    open_lists: list[list[Any]] = [[]]
     for token in _TOKEN.findall(text, text.index("{")):
         if token == "{":
-            lists.append([])
+            open_lists.append([])
         elif token == "}":
-            lists[-2].append(lists[-1])
-            lists.pop()
+            open_lists[-2].append(open_lists[-1])
+            open_lists.pop()
         elif token[0] == '"':
-            lists[-1].append(element(_ESCAPED.sub(r"\1", token[1:-1])))
+            open_lists[-1].append(element(_ESCAPED.sub(r"\1", token[1:-1])))
         else:
-            lists[-1].append(None if token == "NULL" else element(token))
-    found: list[Any] = lists[0][0]
-    return found
+            open_lists[-1].append(None if token == "NULL" else element(token))
+    outermost: list[Any] = open_lists[0][0]
+    return outermost
 
 
 def to_text(values: Any, element: Callable[[Any], str]) -> str:
+    """Writes nested lists as PostgreSQL reads an array. `element` returns the text of each value but None."""
     if isinstance(values, list):
         return "{" + ",".join([to_text(value, element) for value in values]) + "}"
     return "NULL" if values is None else '"' + element(values).replace("\\", "\\\\").replace('"', '\\"') + '"'

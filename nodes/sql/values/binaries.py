@@ -27,17 +27,17 @@ def text_to_bytes(text: str | None) -> bytes | None:
         return _ESCAPES.sub(_unescaped, text.encode())
     digits = text[2:]
     if _HEX_PAIRS.fullmatch(digits) is None:
-        odd = re.search(r"[^0-9a-fA-F \t\n\r]", digits)
-        if odd is not None:
-            raise SqlError("22023", f'invalid hexadecimal digit: "{odd[0]}"')
+        invalid = re.search(r"[^0-9a-fA-F \t\n\r]", digits)
+        if invalid is not None:
+            raise SqlError("22023", f'invalid hexadecimal digit: "{invalid[0]}"')
         raise SqlError("22023", "invalid hexadecimal data: odd number of digits")
     return bytes.fromhex(digits)
 
 
-def _unescaped(found: re.Match[bytes]) -> bytes:
-    if found[1] is None:
+def _unescaped(escape: re.Match[bytes]) -> bytes:
+    if escape[1] is None:
         raise SqlError("22P02", "invalid input syntax for type bytea")
-    return b"\\" if found[1] == b"\\" else bytes([int(found[1], 8)])
+    return b"\\" if escape[1] == b"\\" else bytes([int(escape[1], 8)])
 
 
 def bytes_to_text(value: bytes | None) -> str | None:

@@ -55,11 +55,12 @@ FF41>FF21+26 10428>10400+40 104D8>104B0+36 10597>10570+11 105A3>1057C+15 105B3>1
 
 @cache
 def _mapping(runs: str) -> dict[int, int]:
-    found: dict[int, int] = {}
+    """Expands _LOWER or _UPPER to a table for `str.translate`."""
+    table: dict[int, int] = {}
     for source, target, sign, count in re.findall(r"(\w+)>(\w+)([+*]?)(\d*)", runs):
         step = 2 if sign == "*" else 1
-        found |= {int(source, 16) + step * at: int(target, 16) + step * at for at in range(int(count or 1))}
-    return found
+        table |= {int(source, 16) + step * offset: int(target, 16) + step * offset for offset in range(int(count or 1))}
+    return table
 
 
 def lower(text: str | None) -> str | None:

@@ -17,13 +17,12 @@ from nodes.sql.schema import literal
 from nodes.sql.time_budget import LOOP_BUDGET, BudgetExceeded
 from nodes.sql.values import cases
 
-# the ids of the database's collation, and of none or an indeterminate one
-DEFAULT = "100"
-NONE = "0"
+DEFAULT = "100"  # the id of the database's collation (DEFAULT_COLLATION_OID)
+NONE = "0"  # stands for no collation or an indeterminate one (InvalidOid)
 CITEXT = "citext"
-# the case mappings that the engine has
+# These are the case mappings that the engine has.
 ASCII = "ascii"
-SIMPLE = "simple"
+SIMPLE = "simple"  # of Unicode (cases.py)
 
 
 class Collation(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -52,13 +51,17 @@ class Collation(msgspec.Struct, frozen=True, omit_defaults=True):
 C = Collation()
 
 fold_in_postgres: Callable[[Collation, str], str]
-"""nodes/postgres/catalog/database.py sets it, because this package does no I/O."""
+"""Has PostgreSQL fold a text. nodes/postgres/catalog/database.py sets it, because this package does no I/O."""
 
 
 def folding_of(collation: Collation) -> str:
-    """A deterministic collation folds to lower case. The keys of another one change with its version."""
-    kept = msgspec.structs.replace(collation, version="") if collation.is_deterministic else collation
-    return msgspec.json.encode(kept).decode()
+    """Returns the folding for a collation, which is its description in JSON.
+
+    A deterministic collation folds to lower case, for CITEXT. The keys of another one change with its version, so only
+    its folding includes the version.
+    """
+    described = msgspec.structs.replace(collation, version="") if collation.is_deterministic else collation
+    return msgspec.json.encode(described).decode()
 
 
 def is_folding(text: str) -> bool:
@@ -72,7 +75,7 @@ def _collation_in(folding: str) -> Collation:
 
 
 def fold(folding: str, text: str | None) -> str | None:
-    """Raises BudgetExceeded on the event loop if it needs PostgreSQL."""
+    """Returns the key of a text, or None for NULL. Raises BudgetExceeded on the event loop if it needs PostgreSQL."""
     collation = _collation_in(folding)
     if text is None or collation.casing == SIMPLE:
         return cases.lower(text)

@@ -19,6 +19,8 @@ from txstore.protocol import zones
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _NAIVE_EPOCH = _EPOCH.replace(tzinfo=None)
 _MICROSECOND = timedelta(microseconds=1)
+# The groups are the year, month, day, hour, minute, second and fraction (1 to 7), and the sign, hours and minutes of
+# the offset (8 to 10).
 _ISO = re.compile(
     r"(\d{4})-(\d\d)-(\d\d)[Tt ](\d\d):(\d\d)(?::(\d\d)(?:\.(\d++))?)?(?: ?(?:[Zz]|([+-])(\d\d)(?::?(\d\d))?))?",
     re.ASCII,
@@ -31,27 +33,31 @@ _SPECIAL_VALUES = {"now", "today", "tomorrow", "yesterday", "epoch", "allballs"}
 
 
 def text_to_timestamptz(text: str | None) -> int | None:
-    """Parses ISO 8601. Raises 22007 for invalid text, 22008 for a field out of range, and 0A000 for other formats."""
+    """Parses ISO 8601 with an offset, and returns microseconds since 1970.
+
+    Raises 22007 for invalid text, 22008 for a field out of range, and 0A000 for other formats.
+    """
     if text is None:
         return None
     literal = text.strip(SPACES)
     if literal in INFINITE:
         return INFINITE[literal]
-    found = _ISO.fullmatch(literal)
-    if found is None:
+    match = _ISO.fullmatch(literal)
+    if match is None:
         if any(character.isdigit() for character in literal) or literal.lower() in _SPECIAL_VALUES:
             raise NotSupported(f"the time {text!r:.60}: write ISO 8601 with an offset")
         raise SqlError("22007", f'invalid input syntax for type timestamp with time zone: "{text}"')
-    if not found[8] and literal[-1] not in "Zz":
+    if not match[8] and literal[-1] not in "Zz":
         raise NotSupported(f"the time {text!r:.60} without an offset from UTC")
-    return _from_fields(text, found)
+    return _from_fields(text, match)
 
 
-def _from_fields(text: str, found: re.Match[str]) -> int:
-    year, month, day, hour, minute, second = (int(found[i] or 0) for i in range(1, 7))
-    micros = round(float(f"0.{found[7] or 0}") * 1_000_000)
-    offset_hours = int(found[9] or 0)
-    offset_minutes = int(found[10] or 0)
+def _from_fields(text: str, match: re.Match[str]) -> int:
+    """Returns the microseconds for a match of _ISO. `text` is for the errors."""
+    year, month, day, hour, minute, second = (int(match[group] or 0) for group in range(1, 7))
+    micros = round(float(f"0.{match[7] or 0}") * 1_000_000)
+    offset_hours = int(match[9] or 0)
+    offset_minutes = int(match[10] or 0)
     if offset_hours > _MAX_OFFSET_HOURS or offset_minutes > 59:
         raise SqlError("22009", f'time zone displacement out of range: "{text}"')
     # PostgreSQL accepts the second 60 and the time 24:00.
@@ -64,7 +70,7 @@ def _from_fields(text: str, found: re.Match[str]) -> int:
     if not year:
         raise NotSupported("a time outside the years 1 to 9999")
     seconds = hour * 3600 + minute * 60 + second
-    offset = (offset_hours * 3600 + offset_minutes * 60) * (-1 if found[8] == "-" else 1)
+    offset = (offset_hours * 3600 + offset_minutes * 60) * (-1 if match[8] == "-" else 1)
     return check(from_datetime(day_begins) + (seconds - offset) * 1_000_000 + micros)
 
 
@@ -73,7 +79,7 @@ def _out_of_range(text: str) -> SqlError:
 
 
 def check(micros: int) -> int:
-    """Refuses a time that a `datetime` cannot represent."""
+    """Returns the time. Raises 0A000 if it is finite, and a `datetime` cannot represent it."""
     if not _FIRST <= micros <= _LAST and micros not in INFINITY_NAMES:
         raise NotSupported("a time outside the years 1 to 9999")
     return micros
@@ -128,6 +134,7 @@ def parse_time(text: str) -> int:
 
 
 def shifted(micros: int | None, by: int) -> int | None:
+    """Adds `by` microseconds to a time. Infinity stays as it is. Raises 0A000 outside the years 1 to 9999."""
     return micros if micros is None or micros in INFINITY_NAMES else check(micros + by)
 
 
@@ -137,6 +144,7 @@ def to_local(micros: int | None, zone: str) -> int | None:
 
 
 def from_local(micros: int | None, zone: str) -> int | None:
+    """Converts the TIMESTAMP that the zone's clocks show to a TIMESTAMPTZ."""
     return None if micros is None else shifted(micros, -zones.offset_of_local(micros, zone))
 
 
@@ -149,7 +157,8 @@ def local_text(micros: int | None, zone: str) -> str | None:
     suffix = zones.offset_text(offset // 1_000_000)
     if _FIRST <= local <= _LAST:
         return str(timestamptz_to_text(local)).removesuffix("+00") + suffix
-    time = str(timestamptz_to_text(local % DAY))[11:].removesuffix("+00")  # an offset is less than a day
+    # The local time lies beyond what a `datetime` can hold, but by less than a day, as every offset is.
+    time = str(timestamptz_to_text(local % DAY))[11:].removesuffix("+00")
     return f"10000-01-01 {time}{suffix}" if local > _LAST else f"0001-12-31 {time}{suffix} BC"
 
 

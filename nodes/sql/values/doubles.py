@@ -31,14 +31,15 @@ _NUMBER = re.compile(r"[+-]?(?:[0-9]++(?:\.[0-9]*+)?|\.[0-9]++)(?:[eE][+-]?[0-9]
 _SPECIAL = re.compile(r"([+-]?)(nan|inf|infinity)", re.IGNORECASE)
 _UNSUPPORTED = re.compile(r"[+-]?(?:0x|nan\()", re.IGNORECASE)
 _FIXED_DIGITS = 15  # PostgreSQL writes 1e+15 and above with an exponent
-_MIN_REAL_EXPONENT = -125
+_MIN_REAL_EXPONENT = -125  # of the smallest normal REAL, as `math.frexp` counts
+# `shortest_decimal` tries these in order, from one digit up to the 17 that every double needs at most.
 _ROUNDINGS = [Context(digits, rounding) for digits in range(1, 18) for rounding in (ROUND_HALF_EVEN, ROUND_UP)]
-_MAX_AVERAGED = 1e145
+_MAX_AVERAGED = 1e145  # see `ExactSum.is_wide`
 _UNIT_BITS = 1074  # every double is an integer multiple of 2**-1074
 
 
 def stored(value: float) -> Double:
-    """Converts a float to the engine's form."""
+    """Converts a float to the engine's form, in which NaN is a text."""
     return NAN if value != value else value
 
 
@@ -70,9 +71,11 @@ def double_to_text(value: Double | None) -> str | None:
 
 
 def formatted(number: float | Decimal, fixed_digits: int) -> str:
-    """Writes a number in PostgreSQL's notation."""
+    """Writes a number in PostgreSQL's notation. It has an exponent below 0.0001, and from 10**fixed_digits on."""
     if not math.isfinite(number):
-        return NAN if math.isnan(number) else "Infinity" if number > 0 else "-Infinity"
+        if math.isnan(number):
+            return NAN
+        return "Infinity" if number > 0 else "-Infinity"
     sign, digits, exponent = Decimal(str(number)).as_tuple()
     assert isinstance(exponent, int), "a finite number has an exponent"
     figures = "".join(map(str, digits)).rstrip("0")
@@ -91,9 +94,13 @@ def formatted(number: float | Decimal, fixed_digits: int) -> str:
 
 
 def shortest_decimal(number: float, bits: int) -> Decimal | None:
-    """Returns the shortest decimal that is closer to `number` than to any other float of so many `bits`, or None where
-    plain rounding finds it. Rounding also takes one that lies halfway between two large floats, such as 2e23, and it
-    overlooks that a power of two has more room above than below."""
+    """Returns the shortest decimal that is closer to `number` than to any other float whose mantissa has so many
+    `bits`.
+
+    It returns None where plain rounding finds that decimal. Rounding fails in two cases. It also takes a decimal that
+    lies halfway between two large floats, such as 2e23, and it overlooks that a power of two has more room above than
+    below.
+    """
     fraction, exponent = math.frexp(abs(number))
     if exponent <= bits and not (fraction == 0.5 and _MIN_REAL_EXPONENT < exponent < -bits):
         return None
@@ -101,17 +108,21 @@ def shortest_decimal(number: float, bits: int) -> Decimal | None:
     room = Fraction(2) ** (exponent - bits - 1)
     low = exact - (room / 2 if fraction == 0.5 else room)
     high = exact + room
-    return next(each for rounding in _ROUNDINGS if low < (each := rounding.create_decimal(number)).copy_abs() < high)
+    return next(
+        candidate for rounding in _ROUNDINGS if low < (candidate := rounding.create_decimal(number)).copy_abs() < high
+    )
 
 
 def _arithmetic(operation: Callable[[float, float], float]) -> Callable[[Any, Any], Double | None]:
+    """Returns the function for the engine that applies `operation`, and raises 22003 for an overflow."""
+
     def function(left: Any, right: Any) -> Double | None:
         if left is None or right is None:
             return None
-        one = float(left)
-        other = float(right)
-        result = operation(one, other)
-        if math.isinf(result) and not math.isinf(one) and not math.isinf(other):
+        left_number = float(left)
+        right_number = float(right)
+        result = operation(left_number, right_number)
+        if math.isinf(result) and not math.isinf(left_number) and not math.isinf(right_number):
             raise SqlError("22003", "value out of range: overflow")
         return stored(result)
 
@@ -151,7 +162,7 @@ def absolute(value: Double | None) -> Double | None:
 
 
 def _to_integer(value: Double | None, low: int, high: int, name: str) -> int | None:
-    """Rounds half to even, as the C library does."""
+    """Rounds half to even, as the C library does, to the type `name` with the limits `low` and `high`. Raises 22003."""
     if value is None:
         return None
     number = float(value)
@@ -169,9 +180,10 @@ def double_to_int8(value: Double | None) -> int | None:
 
 
 class ExactSum:
-    """Sums finite values in `units` of 2**-1074, and collects the texts of the other values in `non_finite`.
+    """Holds the state of the aggregates `sum` and `avg`, without any rounding.
 
-    `is_wide` means that the variance, which PostgreSQL computes with every average, might overflow.
+    It sums finite values in `units` of 2**-1074, and collects the texts of the other values in `non_finite`. `is_wide`
+    means that the variance, which PostgreSQL computes with every average, might overflow.
     """
 
     __slots__ = ("is_wide", "non_finite", "seen", "units")
@@ -188,6 +200,7 @@ class ExactSum:
         number = float(value)
         if math.isfinite(number):
             numerator, denominator = number.as_integer_ratio()
+            # The denominator is a power of two, so a shift converts the value to units.
             self.units += numerator << (_UNIT_BITS + 1 - denominator.bit_length())
             self.is_wide = self.is_wide or abs(number) > _MAX_AVERAGED
         else:
@@ -203,12 +216,15 @@ class ExactSum:
             self.seen = True
 
     def parts(self) -> str | None:
+        """Returns the state as a text that a shard sends to the gateway, or None if there were no values."""
         width = "wide" if self.is_wide else "narrow"
         return " ".join([f"{self.units:x}", width, *sorted(self.non_finite)]) if self.seen else None
 
     def total(self) -> Double | None:
+        """Returns the rounded sum, or None if there were no values. Raises 22003 for an overflow."""
         if not self.seen:
             return None
+        # Two infinities with different signs also give NaN.
         if NAN in self.non_finite or len(self.non_finite) == 2:
             return NAN
         if self.non_finite:
@@ -219,6 +235,7 @@ class ExactSum:
             raise SqlError("22003", "value out of range: overflow") from error
 
     def total_to_average(self) -> Double | None:
+        """Returns the `total` for an average. Raises NotSupported if PostgreSQL's variance might overflow."""
         if self.is_wide:
             raise NotSupported(f"avg of a double precision beyond {_MAX_AVERAGED}")
         return self.total()

@@ -1,5 +1,8 @@
 """Compares the values of a foreign key, which PostgreSQL does as values of the parent's type.
 
+The engine stores most types as PostgreSQL's text, and equal values may have different texts, such as the intervals `1
+day` and `24:00:00`. `key` gives them one form, and `compared` is the engine's SQL for that form.
+
 *Invariant*: a child's value and a parent's value have the same `key` if and only if PostgreSQL finds them equal.
 """
 
@@ -21,16 +24,16 @@ _STRING_OR_DECIMAL = re.compile(r'("(?:[^"\\]|\\.)*+")|\.\d++', re.S)
 _INTERVAL_PART = re.compile(r"([+-]?\d+) (year|mon|day)|([+-]?)(\d+):(\d+):(\d+)\.?(\d*)")
 _FIELD = re.compile(r'[(,](?:"((?:[^"]|"")*+)"|([^,)]*+))')
 _LEXEME_OR_WEIGHTS = re.compile(r"('[^']*+')|:[*A-D]++")
-_DAYS = {"year": 360, "mon": 30, "day": 1}
+_DAYS = {"year": 360, "mon": 30, "day": 1}  # PostgreSQL compares intervals with these lengths
 
 
 def _without_zeros(text: str) -> str:
     """Drops the zeros at the end of all fractions in JSON or in a range."""
-    return _STRING_OR_DECIMAL.sub(lambda found: found[1] or found[0].rstrip("0").rstrip("."), text)
+    return _STRING_OR_DECIMAL.sub(lambda match: match[1] or match[0].rstrip("0").rstrip("."), text)
 
 
 def _length(interval: str) -> str:
-    """Returns microseconds as a text, because they may need over 64 bits."""
+    """Returns the length of an interval in microseconds. That is a text, because it may need over 64 bits."""
     total = 0
     for count, unit, sign, hours, minutes, seconds, fraction in _INTERVAL_PART.findall(interval):
         if unit:
@@ -41,20 +44,23 @@ def _length(interval: str) -> str:
 
 
 def _element(type: str, text: str) -> Value:
+    """Returns the key of an array's element or a record's field, from its text."""
     return "0" if type in types.FLOATS and text == "-0" else key(type, type, text)
 
 
 def _array(element: str, text: str) -> str:
-    """The bounds count too."""
+    """Returns the key of an array whose elements have the type `element`. Its bounds, such as `[0:1]=`, count too."""
     return text[: text.index("{")] + arrays.to_text(arrays.parse(text, partial(_element, element)), str)
 
 
 def _record(field_types: list[str], text: str) -> str:
+    """Returns the key of a composite value, as a JSON list of the keys of its fields."""
+    # The first group of a match is a quoted field, and the second a plain one, which is NULL if it is empty.
     fields = [
-        found[2] or None if found[1] is None else found[1].replace('""', '"').replace("\\\\", "\\")
-        for found in _FIELD.finditer(text)
+        match[2] or None if match[1] is None else match[1].replace('""', '"').replace("\\\\", "\\")
+        for match in _FIELD.finditer(text)
     ]
-    return json.dumps([each and _element(type, each) for type, each in zip(field_types, fields, strict=True)])
+    return json.dumps([field and _element(type, field) for type, field in zip(field_types, fields, strict=True)])
 
 
 _KEYS: dict[str, Callable[[Any], Value]] = {
@@ -64,7 +70,7 @@ _KEYS: dict[str, Callable[[Any], Value]] = {
     "TSQUERY": lambda text: _LEXEME_OR_WEIGHTS.sub(r"\1", text),
     **dict.fromkeys(("JSONB", "NUMRANGE", "NUMMULTIRANGE"), _without_zeros),
 }
-_ARRAYS = tuple([f"{each}[]" for each in (*_KEYS, *types.FLOATS)])  # an array of a domain over these adds []
+_ARRAYS = tuple([f"{name}[]" for name in (*_KEYS, *types.FLOATS)])  # an array of a domain over these adds []
 # These pairs of a child's and a parent's family can be compared, besides equal ones.
 _MIXED = (
     (TEXT, CHARACTER), (CHARACTER, TEXT), (BIGINT, NUMERIC), (BIGINT, DOUBLE), (DATE, TIMESTAMP), (TIMESTAMP, DATE),
@@ -73,6 +79,7 @@ _MIXED = (
 
 
 def can_compare(child: str, parent: str) -> bool:
+    """Returns whether the shards can compare a child's column and a parent's column with these types."""
     return types.family(child) == types.family(parent) or (types.family(child), types.family(parent)) in _MIXED
 
 
@@ -81,11 +88,15 @@ def expand_type(type: str, field_types: Callable[[str], list[str]]) -> str:
     if type.endswith("[]"):
         return f"{expand_type(type[:-2], field_types)}[]"
     fields = [] if types.is_built_in(type) or type == '"CHAR"' else field_types(type)
-    return json.dumps([expand_type(each, field_types) for each in fields]) if fields else type
+    return json.dumps([expand_type(field, field_types) for field in fields]) if fields else type
 
 
 @lru_cache(maxsize=1024)
 def _converter(type: str, parent: str) -> Callable[[Any], Value] | None:
+    """Returns the function that computes `key`, or None if the stored value is its own key.
+
+    `parent` is a folding (collations.py), or a type as `expand_type` writes it.
+    """
     if collations.is_folding(parent):
         return partial(collations.fold, parent)
     if parent.startswith(_ARRAYS) or parent.startswith("["):

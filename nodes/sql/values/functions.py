@@ -26,6 +26,7 @@ from nodes.sql.values import (
     semantics,
 )
 
+# This maps each name in the engine's SQL to its number of arguments and its function.
 SCALARS: dict[str, tuple[int, Callable[..., Any]]] = {
     **semantics.SCALARS,
     **doubles.SCALARS,
@@ -40,9 +41,10 @@ SCALARS: dict[str, tuple[int, Callable[..., Any]]] = {
 
 # These take the same time for all arguments, and most transfers call them.
 CONSTANT_TIME = frozenset(("pg_int2", "pg_int4", "pg_int8", "pg_divide", "pg_modulo", "pg_absolute"))
+# These replace MAX_ARGUMENT_BYTES for some functions. With -1, a function never runs within a limited budget.
 _MAX_BYTES = {"pg_varchar": 64 << 10}  # it only copies its argument, and every write of a VARCHAR(n) calls it
 _MAX_BYTES |= {"pg_fold": -1}  # it may wait for PostgreSQL
-TRUSTED = "pg_trusted()"
+TRUSTED = "pg_trusted()"  # see `register`
 
 _local = threading.local()
 
@@ -84,6 +86,7 @@ def _with_budget(function: Callable[..., Any], budget: TimeBudget, max_bytes: in
 
 
 def _factory(state: Callable[[], Any], step: Callable[..., None], end: Callable[..., Any]) -> Callable[[], Any]:
+    """Returns what apsw calls to begin an aggregate: it gives a new state, the step function and the final function."""
     return lambda: (state(), step, end)
 
 

@@ -11,7 +11,9 @@ _MAX_CHARACTERS = 50
 
 
 def normalized(text: str) -> str | None:
-    """Returns None if PostgreSQL must read the text, which includes every invalid one."""
+    """Returns PostgreSQL's text for the address, or None if PostgreSQL must read the text, which includes every invalid
+    one.
+    """
     if len(text) > _MAX_CHARACTERS or "%" in text:
         return None
     try:
@@ -21,6 +23,7 @@ def normalized(text: str) -> str | None:
     if text not in (str(address), f"{address}/{address.max_prefixlen}"):
         return None
     high, low = divmod(int(address), 1 << 32)
+    # This is an IPv4 address that is mapped to IPv6.
     if address.version == 6 and high == 0xFFFF:
         return f"::ffff:{IPv4Address(low)}"
     if address.version == 6 and high == 0 and low > 1:  # PostgreSQL prints some of these with dots too

@@ -23,10 +23,12 @@ _UNITS = {"hours": 3_600_000_000, "minutes": 60_000_000, "seconds": 1_000_000, "
 
 
 def normalized(text: str) -> str | None:
-    """Returns None if PostgreSQL must read the text, which includes every invalid one."""
+    """Returns PostgreSQL's text for the interval, or None if PostgreSQL must read the text, which includes every
+    invalid one.
+    """
     for form in _FORMS:
-        if found := form.fullmatch(text):
-            fields = found.groupdict("0")
+        if match := form.fullmatch(text):
+            fields = match.groupdict("0")
             micros = sum([int(fields.get(name, "0")) * unit for name, unit in _UNITS.items()])
             micros += int(fields.get("fraction", "0").ljust(6, "0"))
             return _printed(int(fields["days"]), micros) if micros < datetimes.DAY else None
@@ -34,6 +36,7 @@ def normalized(text: str) -> str | None:
 
 
 def _printed(days: int, micros: int) -> str:
+    """Writes an interval as PostgreSQL does, such as `-1 days +02:00:00`."""
     time = datetimes.time_to_iso(micros)
     time = time.rstrip("0") if "." in time else time
     if not days:

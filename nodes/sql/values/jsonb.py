@@ -8,29 +8,35 @@ from __future__ import annotations
 import json
 from typing import Any
 
-MAX_CONTAINERS = 200
+MAX_CONTAINERS = 200  # a document with more arrays and objects may be deep
 
 
 def normalized(text: str) -> str | None:
-    """Returns None if PostgreSQL must read the text, which includes every invalid one."""
+    """Returns PostgreSQL's text for the document, or None if PostgreSQL must read the text, which includes every
+    invalid one.
+    """
     if "\\u0000" in text or text.count("[") + text.count("{") > MAX_CONTAINERS:
         return None
     try:
-        found = _encode(_decode(text))
-        found.encode()  # this refuses half of a surrogate pair
+        printed = _encode(_decode(text))
+        printed.encode()  # this refuses half of a surrogate pair
     except ValueError:
         return None
-    return found
+    return printed
 
 
 def _object(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
-    found = dict(sorted(pairs, key=lambda pair: (len(pair[0].encode()), pair[0])))
-    if len(found) < len(pairs):
+    """Orders the keys of an object as JSONB does: by their length in bytes, and then by their text."""
+    members = dict(sorted(pairs, key=lambda pair: (len(pair[0].encode()), pair[0])))
+    if len(members) < len(pairs):
         raise ValueError("a key is repeated")
-    return found
+    return members
 
 
 def _fraction(text: str) -> float:
+    """Reads a number with a fraction, if Python and PostgreSQL both print it as it is written. Raises ValueError
+    otherwise.
+    """
     if repr(float(text)) != text or "e" in text or text == "-0.0":
         raise ValueError("PostgreSQL prints other digits")
     return float(text)

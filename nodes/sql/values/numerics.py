@@ -1,7 +1,8 @@
 """Implements PostgreSQL's NUMERIC.
 
 The engine holds a NUMERIC as text, with every digit that PostgreSQL shows, and compares it by its sort `key`. Legacy
-CHECK constraints use the same key through the collation `pg_numeric`. A NULL argument gives NULL.
+CHECK constraints use the same key through the collation `pg_numeric`. A NULL argument gives NULL. functions.py
+registers SCALARS and AGGREGATES with SQLite.
 
 *Invariants*: every operation yields the same number of decimal places as in PostgreSQL (`dscale`). No number exceeds
 MAX_DIGITS, which keeps operations cheap and stays below Python's limit of 4,300 digits.
@@ -25,18 +26,18 @@ MAX_DIGITS = 4_000  # counts the digits on both sides of the point
 
 _MIN_SIGNIFICANT_DIGITS = 16
 _MAX_QUOTIENT_SCALE = 1_000
-_DIGITS_IN_GROUP = 4
+_DIGITS_IN_GROUP = 4  # PostgreSQL computes in base 10,000
 _CONSTANT = re.compile(r"([0-9]*+)(?:\.([0-9]*+))?(?:[eE]([+-]?[0-9]++))?")
 _TOO_LONG = 10**MAX_DIGITS
 _EXPONENT_BIAS = 500_000  # a bias that makes every exponent in a sort key six digits long
 NAN = "NaN"
 SPECIAL = {"-Infinity": ",", "Infinity": "3", NAN: "4"}  # with their sort keys
-_EXACT = Context(MAX_PREC, ROUND_HALF_UP, traps=[])
+_EXACT = Context(MAX_PREC, ROUND_HALF_UP, traps=[])  # an invalid operation gives NaN instead of raising
 _COMPLEMENT = str.maketrans("0123456789", "9876543210")
 
 
 class Number(NamedTuple):
-    """Represents `units * 10**-scale`."""
+    """Represents a finite NUMERIC, whose value is `units * 10**-scale`. 1.50 has 150 units and the scale 2."""
 
     units: int
     scale: int
@@ -54,6 +55,7 @@ class Number(NamedTuple):
 
 
 def number(value: str | int) -> Number:
+    """Converts an integer, or the engine's text of a finite NUMERIC. Raises 0A000 for more than MAX_DIGITS digits."""
     if isinstance(value, int):
         return Number(value, 0)
     if len(value) > MAX_DIGITS:
@@ -77,8 +79,8 @@ def constant_text(text: str) -> str:
     """Normalizes a constant as PostgreSQL does: `1.50e1` becomes 15.0."""
     if len(text) > MAX_LENGTH:
         raise too_long(text)
-    found = _CONSTANT.fullmatch(text)
-    whole, rest, exponent = found.groups("") if found is not None else ("", "", "")
+    match = _CONSTANT.fullmatch(text)
+    whole, rest, exponent = match.groups("") if match is not None else ("", "", "")
     if not whole + rest:
         raise NotSupported(f"the NUMERIC constant {text:.40}")
     units = int(whole + rest)
@@ -89,7 +91,10 @@ def constant_text(text: str) -> str:
 
 
 def _operation(function: Callable[[Number, Number], Number], on_special: Any) -> Callable[[Any, Any], str | None]:
-    """`on_special` is the same operation on Decimals, which serves if an operand is NaN or infinite."""
+    """Returns the function for the engine that applies `function` to two NUMERICs.
+
+    `on_special` is the same operation on Decimals, which serves if an operand is NaN or infinite.
+    """
 
     def applied(left: Any, right: Any) -> str | None:
         if left is None or right is None:
@@ -98,8 +103,8 @@ def _operation(function: Callable[[Number, Number], Number], on_special: Any) ->
             return stored(function(number(left), number(right)))
         if function in (_quotient, _remainder) and left != NAN and key(str(right)) == "0":
             raise SqlError("22012", "division by zero")
-        found = on_special(Decimal(left), Decimal(right))
-        return "0" if function is _quotient and found.is_zero() else f"{found:f}"
+        result = on_special(Decimal(left), Decimal(right))
+        return "0" if function is _quotient and result.is_zero() else f"{result:f}"
 
     return applied
 
@@ -172,19 +177,22 @@ def exact_sum(high: int | None, low: int | None) -> str | None:
 
 
 def average(total: str | int | None, count: int) -> str | None:
+    """Returns `total / count` as a NUMERIC, or None if there were no values."""
     return None if total is None else divide(total, count)
 
 
 def _to_integer(value: str | None, low: int, high: int, name: str) -> int | None:
-    """Rounds half away from zero."""
+    """Rounds half away from zero, to the type `name` with the limits `low` and `high`. Raises 22003, or 0A000 if not
+    finite.
+    """
     if value is None:
         return None
     if value in SPECIAL:
         raise SqlError("0A000", f"cannot convert {NAN if value == NAN else 'infinity'} to {name}")
-    found = number(value)
-    half = 10**found.scale
-    units = (2 * abs(found.units) + half) // (2 * half)
-    units = -units if found.units < 0 else units
+    exact = number(value)
+    divisor = 10**exact.scale
+    units = (2 * abs(exact.units) + divisor) // (2 * divisor)
+    units = -units if exact.units < 0 else units
     if not low <= units <= high:
         raise SqlError("22003", f"{name} out of range")
     return int(units)
@@ -204,7 +212,9 @@ def text_to_numeric(text: str | None) -> str | None:
         return None
     trimmed = text.strip(SPACES)
     digits = trimmed[1:] if trimmed[:1] in ("+", "-") else trimmed
-    if _CONSTANT.fullmatch(digits) is None or not any(c.isdigit() for c in digits.partition("e")[0].partition("E")[0]):
+    if _CONSTANT.fullmatch(digits) is None or not any(
+        character.isdigit() for character in digits.partition("e")[0].partition("E")[0]
+    ):
         if digits.lower() in ("nan", "inf", "infinity"):
             return NAN if digits.lower() == "nan" else str(Decimal(trimmed))
         raise SqlError("22P02", f'invalid input syntax for type numeric: "{text}"')
@@ -230,15 +240,16 @@ def key(value: str | None) -> str | None:
     digits = (whole + rest).lstrip("0")
     if not digits:
         return "0"
-    size = f"{_EXPONENT_BIAS + len(digits) - len(rest)}{digits.rstrip('0')}"
-    return f"-{size.translate(_COMPLEMENT)}~" if value[0] == "-" else f"1{size}"
+    magnitude = f"{_EXPONENT_BIAS + len(digits) - len(rest)}{digits.rstrip('0')}"
+    # The final ~ sorts after all digits, so that -1.2 comes after -1.25.
+    return f"-{magnitude.translate(_COMPLEMENT)}~" if value[0] == "-" else f"1{magnitude}"
 
 
 def compare(left: str, right: str) -> int:
     """Implements the collation: returns -1, 0 or 1."""
-    one = key(left) or ""
-    other = key(right) or ""
-    return (one > other) - (one < other)
+    left_key = key(left) or ""
+    right_key = key(right) or ""
+    return (left_key > right_key) - (left_key < right_key)
 
 
 def nullif(left: str | None, right: str | None) -> str | None:
@@ -251,6 +262,7 @@ def fit(value: str | None, precision: int, scale: int) -> str | None:
     if value is None or value == NAN:
         return value
     rounded = _EXACT.plus(_EXACT.quantize(Decimal(value), Decimal(1).scaleb(-scale)))
+    # Rounding an infinity has given NaN.
     if rounded.is_nan() or (rounded and rounded.adjusted() >= precision - scale):
         raise SqlError("22003", "numeric field overflow")
     return f"{rounded:f}"

@@ -1,7 +1,8 @@
 """Implements PostgreSQL's LIKE in time linear in the length of the text.
 
 A pattern consists of *runs* separated by `%`. The first run must match the start of the text, and the last run its end.
-Each run in between takes its earliest match after the previous run, which is never worse than a later match.
+Each run in between takes its earliest match after the previous run, which is never worse than a later match. For
+example, `a%b_c%d` has the runs `a`, `b_c` and `d`, and the second one has the *pieces* `b` and `c`.
 
 *Invariant*: only a run that contains `_` between other characters backtracks. That work and the pattern's length are
 limited (54000), because the process does nothing else meanwhile.
@@ -23,7 +24,11 @@ _MAX_CACHED_LENGTH = 1_000  # longer patterns are not cached, because 512 of the
 
 
 class PatternRun(NamedTuple):
-    """`pieces` is the run split at `_`. A search starts with the longest piece, `anchor`, at the offset `before`."""
+    """Holds a part of a pattern without `%`, which matches exactly `length` characters.
+
+    `pieces` is the run split at `_`. A search starts with the longest piece, `anchor`, which has the offset `before` in
+    the run.
+    """
 
     pieces: list[str]
     length: int
@@ -31,6 +36,9 @@ class PatternRun(NamedTuple):
     before: int
 
     def matches_at(self, text: str, at: int) -> bool:
+        """Returns whether the run matches from the position `at` on. The caller makes sure that the text is long
+        enough.
+        """
         for piece in self.pieces:
             if not text.startswith(piece, at):
                 return False
@@ -53,30 +61,33 @@ class PatternRun(NamedTuple):
 
 
 class Pattern(NamedTuple):
-    """`last` is None if the pattern has no `%`. In `middle`, a run without `_` is a plain string."""
+    """Holds a parsed LIKE pattern as its runs.
+
+    `last` is None if the pattern has no `%`. In `middle`, a run without `_` is a plain string.
+    """
 
     first: PatternRun
     middle: list[str | PatternRun]
     last: PatternRun | None
 
     def matches(self, text: str) -> bool:
-        at = self.first.length
+        start = self.first.length
         if self.last is None:
-            return len(text) == at and self.first.matches_at(text, 0)
+            return len(text) == start and self.first.matches_at(text, 0)
         end = len(text) - self.last.length
-        if at > end or not self.first.matches_at(text, 0) or not self.last.matches_at(text, end):
+        if start > end or not self.first.matches_at(text, 0) or not self.last.matches_at(text, end):
             return False
         steps = 0
         for run in self.middle:
             if isinstance(run, str):
-                at = text.find(run, at, end)
+                start = text.find(run, start, end)
                 length = len(run)
             else:
-                (at, steps) = run.find(text, at, end, steps)
+                (start, steps) = run.find(text, start, end, steps)
                 length = run.length
-            if at < 0:
+            if start < 0:
                 return False
-            at += length
+            start += length
         return True
 
 
@@ -110,6 +121,7 @@ def _pieces(pattern: str, escape: str) -> list[list[str]]:
 
 
 def split(pattern: str, escape: str) -> Pattern:
+    """Parses a pattern. Raises 0A000 if it ends with the escape character."""
     first, *rest = _pieces(pattern, escape)
     middle = [pieces[0] if len(pieces) == 1 else _run(pieces) for pieces in rest[:-1] if pieces != [""]]
     return Pattern(_run(first), middle, _run(rest[-1]) if rest else None)
@@ -119,15 +131,15 @@ _split_cached = lru_cache(maxsize=512)(split)
 
 
 def like(text: str | None, pattern: str | None, escape: str | None) -> int | None:
-    """Matches case-sensitively. An empty `escape` disables escaping."""
+    """Returns 1 if the text matches the pattern, and otherwise 0. Case counts. An empty `escape` disables escaping."""
     if text is None or pattern is None or escape is None:
         return None
     if len(escape) > 1:
         raise SqlError("22025", "invalid escape string")
     if len(pattern) > MAX_PATTERN:
         raise TooLarge(f"a LIKE pattern of more than {MAX_PATTERN} characters")
-    found = _split_cached(pattern, escape) if len(pattern) <= _MAX_CACHED_LENGTH else split(pattern, escape)
-    return int(found.matches(text))
+    parsed = _split_cached(pattern, escape) if len(pattern) <= _MAX_CACHED_LENGTH else split(pattern, escape)
+    return int(parsed.matches(text))
 
 
 SCALARS: dict[str, tuple[int, Callable[..., Any]]] = {"pg_like": (3, like)}

@@ -24,13 +24,14 @@ _INTEGER = re.compile(r"[+-]?[0-9]+")
 
 
 class SqlError(BadRequest):
-    """A statement failed while it ran, for example with a division by zero or a value out of range."""
+    """Reports that a statement failed while it ran, for example with a division by zero or a value out of range."""
 
     def __init__(self, sqlstate: str, message: str) -> None:
         super().__init__(message, sqlstate=sqlstate)
 
 
 def int2(value: Any) -> Any:
+    """Checks that a 64-bit result fits SMALLINT."""
     if value is None or -32768 <= value <= 32767:
         return value
     raise SqlError("22003", "smallint out of range")
@@ -51,7 +52,10 @@ def int8(value: Any) -> Any:
 
 
 def divide(left: int | None, right: int | None) -> int | None:
-    """Truncates toward zero. Only BIGINT_MIN / -1 can overflow here; `int4` checks INT results."""
+    """Divides integers, and truncates toward zero.
+
+    Only BIGINT_MIN / -1 can overflow here; `int4` checks INT results.
+    """
     if left is None or right is None:
         return None
     if right == 0:
@@ -64,7 +68,7 @@ def divide(left: int | None, right: int | None) -> int | None:
 
 
 def modulo(left: int | None, right: int | None) -> int | None:
-    """The remainder has the sign of the dividend."""
+    """Returns the remainder of a division, which has the sign of the dividend."""
     if left is None or right is None:
         return None
     if right == 0:
@@ -80,14 +84,17 @@ def absolute(value: int | None) -> int | None:
 
 
 def text_to_integer(text: str | None, low: int, high: int, name: str) -> int | None:
-    """Parses an integer as PostgreSQL does. Raises 22P02 or 22003."""
+    """Parses an integer of the type `name`, with the limits `low` and `high`, as PostgreSQL does. Raises 22P02 or
+    22003.
+    """
     if text is None:
         return None
     digits = text.strip(SPACES)
     if _INTEGER.fullmatch(digits) is None:
         raise SqlError("22P02", f'invalid input syntax for type {name}: "{text}"')
-    size = digits.lstrip("+-0")
-    value = int(size or 0) if len(size) < _MANY_DIGITS else 1 << 64
+    significant = digits.lstrip("+-0")
+    # A longer number is out of range for every type, so it need not be converted.
+    value = int(significant or 0) if len(significant) < _MANY_DIGITS else 1 << 64
     value = -value if digits[0] == "-" else value
     if not low <= value <= high:
         raise SqlError("22003", f'value "{text}" is out of range for type {name}')
@@ -103,7 +110,9 @@ def text_to_int8(text: str | None) -> int | None:
 
 
 def text_to_boolean(text: str | None) -> int | None:
-    """Accepts 1, 0, and unique prefixes of true, false, yes, no, on and off."""
+    """Parses a BOOLEAN as 1 or 0. It accepts 1, 0, and unique prefixes of true, false, yes, no, on and off. Raises
+    22P02.
+    """
     if text is None:
         return None
     trimmed = text.strip(SPACES).lower()
@@ -115,7 +124,10 @@ def text_to_boolean(text: str | None) -> int | None:
 
 
 def substring(text: str | None, start: int | None, length: int | None) -> str | None:
-    """Counts from 1. Positions before the start of the text count towards the length."""
+    """Returns `length` characters from the position `start` on, which counts from 1.
+
+    Positions before the start of the text count towards the length.
+    """
     if text is None or start is None or length is None:
         return None
     if length < 0:
@@ -128,12 +140,15 @@ def substring_from(text: str | None, start: int | None) -> str | None:
 
 
 def varchar(text: str | None, length: int, is_explicit: int) -> str | None:
-    """Fits a text to VARCHAR(length). An assignment may only cut off spaces."""
+    """Fits a text to VARCHAR(length). An explicit cast cuts it off, while an assignment may only cut off spaces, or
+    raises 22001.
+    """
     if text is not None and not is_explicit and text[length:].strip(" "):
         raise SqlError("22001", f"value too long for type character varying({length})")
     return None if text is None else text[:length]
 
 
+# This maps each name in the engine's SQL to its number of arguments and its function.
 SCALARS: dict[str, tuple[int, Callable[..., Any]]] = {
     "pg_int2": (1, int2),
     "pg_int4": (1, int4),

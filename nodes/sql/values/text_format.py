@@ -23,32 +23,41 @@ _TIME = re.compile(_CLOCK + _ZONE, re.ASCII)
 
 
 def _read_datetime(type: str, zone: str, text: str) -> Value:
-    """As in PostgreSQL, a type ignores the parts that it lacks."""
-    found = _DATETIME.fullmatch(text.strip(semantics.SPACES))
-    if found is None:
+    """Reads a DATE, a TIMESTAMP or a TIMESTAMPTZ as microseconds. `zone` serves a text without an offset, and is "" for
+    UTC.
+
+    As in PostgreSQL, a type ignores the parts that it lacks.
+    """
+    match = _DATETIME.fullmatch(text.strip(semantics.SPACES))
+    if match is None:
         return datetimes.text_to_timestamptz(text)  # this knows infinity, and raises the error for everything else
-    _read_time(found["time"] or "00:00")  # even a part that is ignored must be valid
-    time = found["time"] if type != schema.DATE else None
-    offset, seconds = (found["zone"] or "", found["seconds"] or "") if type == schema.TIMESTAMPTZ else ("", "")
-    date = f"{found['year']}-{found['month']:0>2}-{found['day']:0>2}"
-    micros = datetimes.text_to_timestamptz(f"{date} {time or '00:00'}{offset.removesuffix(seconds) or 'Z'}")
-    if seconds:
-        return datetimes.shifted(micros, -int(offset[0] + seconds[1:]) * 1_000_000)
+    _read_time(match["time"] or "00:00")  # even a part that is ignored must be valid
+    time = match["time"] if type != schema.DATE else None
+    offset, offset_seconds = (match["zone"] or "", match["seconds"] or "") if type == schema.TIMESTAMPTZ else ("", "")
+    date = f"{match['year']}-{match['month']:0>2}-{match['day']:0>2}"
+    micros = datetimes.text_to_timestamptz(f"{date} {time or '00:00'}{offset.removesuffix(offset_seconds) or 'Z'}")
+    # `text_to_timestamptz` takes no seconds in an offset, so they are applied here.
+    if offset_seconds:
+        return datetimes.shifted(micros, -int(offset[0] + offset_seconds[1:]) * 1_000_000)
     return datetimes.from_local(micros, zone) if zone and not offset else micros
 
 
 def _read_time(text: str) -> Value:
-    found = _TIME.fullmatch(text.strip(semantics.SPACES))
-    if found is None:
+    """Reads a TIME as microseconds since midnight. It ignores an offset."""
+    match = _TIME.fullmatch(text.strip(semantics.SPACES))
+    if match is None:
         raise NotSupported(f"the time {text!r:.60}: write HH:MM:SS")
-    micros = datetimes.text_to_timestamptz(f"1970-01-01 {found['time']}Z") or 0
+    micros = datetimes.text_to_timestamptz(f"1970-01-01 {match['time']}Z") or 0
     if micros > datetimes.DAY:
         raise BadRequest(f'date/time field value out of range: "{text:.60}"', sqlstate="22008")
     return micros
 
 
 def _read_array(element: str, zone: str, text: str) -> Value:
-    """Returns a list if that is simple, so that a search can use its elements. PostgreSQL reads all others."""
+    """Returns an array as a list if it is simple, so that a search can use its elements.
+
+    Any other stays a text, which PostgreSQL reads.
+    """
     is_known = element in types.NATIVE.values() or element in types.NORMALIZED_ARRAYS.values()
     if is_known and arrays.is_plain(text):
         with suppress(BadRequest):
@@ -68,7 +77,9 @@ _READERS: dict[str, Converter] = {
 
 
 def is_small_number(text: str) -> bool:
-    """Most keys have at most nine digits, and then need no further check."""
+    """Returns whether the text has only digits, and at most nine. Most keys do, and then fit an INT without a further
+    check.
+    """
     return len(text) < 10 and text.isascii() and text.isdigit()
 
 
@@ -96,6 +107,7 @@ def _write_timestamp(micros: int) -> str:
 
 
 def _write_real(value: Any) -> Value:
+    """Writes a REAL. Its mantissa has 24 bits, and PostgreSQL gives it an exponent from 1e+06 on."""
     return doubles.formatted(doubles.shortest_decimal(float(value), 24) or types.to_client(schema.REAL, value), 6)
 
 
@@ -117,9 +129,11 @@ def format_rows(rows: list[list[Value]], column_types: list[str], zone: str) -> 
 
 
 def writers_for(column_types: list[str], zone: str) -> list[Converter]:
+    """Returns for each column the function that writes its values other than NULL. `zone` is "" for UTC."""
     by_type = _WRITERS | {schema.TIMESTAMPTZ: partial(datetimes.local_text, zone=zone)} if zone else _WRITERS
     return [by_type.get(type, str) for type in column_types]
 
 
 def written_rows(rows: list[list[Value]], writers: list[Converter]) -> list[list[Value]]:
-    return [[None if value is None else writers[at](value) for at, value in enumerate(row)] for row in rows]
+    """Does what `format_rows` does, with the result of `writers_for`."""
+    return [[None if value is None else writers[position](value) for position, value in enumerate(row)] for row in rows]

@@ -51,7 +51,7 @@ NORMALIZED_ARRAYS = {1041: "INET", 1187: "INTERVAL", 3807: "JSONB"}
 BITS = {SMALLINT: 16, INT: 32, BIGINT: 64}
 
 _DISPLAY_NAMES = {INT: "integer", schema.VARCHAR: "character varying", schema.TIMESTAMPTZ: "timestamp with time zone"}
-_SHOWN_BITS = 1_000
+_SHOWN_BITS = 1_000  # an error does not show a larger integer
 _DATE = re.compile(r"\d{4}-\d\d-\d\d", re.ASCII)
 
 
@@ -61,13 +61,20 @@ def display_name(type: str) -> str:
 
 
 def is_built_in(type: str) -> bool:
-    """The name of a user's type is not in upper case, unless it has quotes."""
+    """Returns whether this is the name of one of PostgreSQL's own types.
+
+    The name of a user's type is not in upper case, unless it has quotes.
+    """
     return type.isupper() and '"' not in type
 
 
 def family(type: str) -> str:
     """Returns the same name for all types whose values compare with each other in the engine's form."""
-    return BIGINT if type in INTEGERS else TEXT if type in TEXTS else DOUBLE if type in FLOATS else type
+    if type in INTEGERS:
+        return BIGINT
+    if type in TEXTS:
+        return TEXT
+    return DOUBLE if type in FLOATS else type
 
 
 def comparable(type: str, value: Value) -> Value:
@@ -76,6 +83,7 @@ def comparable(type: str, value: Value) -> Value:
 
 
 def _element_of(type: str) -> str:
+    """Returns the type of an array's elements, or "" unless this is an array that arrays.py can read."""
     return type[:-2] if type.endswith("[]") and type != "BOX[]" else ""  # boxes are separated by semicolons
 
 
@@ -89,7 +97,7 @@ def _type_error(value: Value, to: str) -> BadRequest:
 
 
 def check_text(text: str) -> str:
-    """Raises 22021 if the text contains NUL or cannot be encoded as UTF-8."""
+    """Returns the text. Raises 22021 if it contains NUL or cannot be encoded as UTF-8."""
     if "\0" in text:
         raise BadRequest("text holds a NUL character", sqlstate="22021")
     if not text.isascii():
@@ -101,6 +109,7 @@ def check_text(text: str) -> str:
 
 
 def _integers(to: str) -> Converter:
+    """Returns the encoder for the integer type `to`."""
     low = -(1 << BITS[to] - 1)
     high = (1 << BITS[to] - 1) - 1
 
@@ -109,11 +118,9 @@ def _integers(to: str) -> Converter:
             return value
         if type(value) is str:
             return semantics.text_to_integer(check_text(value), low, high, display_name(to))
-        raise (
-            BadRequest(f"{display_name(to)} out of range", sqlstate="22003")
-            if type(value) is int
-            else _type_error(value, to)
-        )
+        if type(value) is int:
+            raise BadRequest(f"{display_name(to)} out of range", sqlstate="22003")
+        raise _type_error(value, to)
 
     return encode
 
@@ -133,17 +140,21 @@ def _encoder_for(to: str, converters: dict[type, Converter]) -> Converter:
 
 
 def _to_float(to: str, value: int | float | str) -> Value:
+    """Rounds a number to REAL or DOUBLE PRECISION. The only texts that it takes are NaN and the infinities. Raises
+    BadRequest.
+    """
     if isinstance(value, str) and value not in doubles.NAMES:
         raise _type_error(value, to)
     try:
         exact = float(value)
-        found = struct.unpack("<f", struct.pack("<f", exact))[0] if to == REAL else exact
+        rounded = struct.unpack("<f", struct.pack("<f", exact))[0] if to == REAL else exact
     except OverflowError:
+        # These values make the test below report an overflow just like an underflow.
         exact = 1.0
-        found = 0.0
-    if exact and not found:
+        rounded = 0.0
+    if exact and not rounded:
         raise BadRequest(f"{display_name(to)} out of range", sqlstate="22003")
-    return doubles.stored(found)
+    return doubles.stored(rounded)
 
 
 def _from_datetime(value: datetime) -> int:
@@ -153,7 +164,7 @@ def _from_datetime(value: datetime) -> int:
 
 
 def _from_iso(to: str, text: str) -> int:
-    """Accepts ISO 8601 without a zone."""
+    """Converts a DATE, a TIME or a TIMESTAMP in ISO 8601 without a zone to microseconds. Raises BadRequest."""
     if to == DATE and not _DATE.fullmatch(text) and text not in datetimes.INFINITE:
         raise _type_error(text, to)
     try:
@@ -170,9 +181,10 @@ def _to_json(value: Value) -> Value:
 
 
 def _to_array(element: str, value: Value) -> Value:
-    """Keeps a list as a list, so that a search can use its elements."""
+    """Encodes the elements of an array. The result stays a list, so that a search can use them."""
+    # In an array of JSON, an inner list is a document, and not another dimension.
     is_nested = element not in JSONS
-    return [_to_array(element, each) if is_nested and type(each) is list else encoder(element)(each) for each in value]
+    return [_to_array(element, item) if is_nested and type(item) is list else encoder(element)(item) for item in value]
 
 
 _ENCODERS: dict[str, dict[type, Converter]] = {
@@ -211,7 +223,9 @@ def from_text(text: str, to: str) -> Value:
 
 
 def _from_json(text: str) -> Value:
-    """Returns the text itself if no message can carry the value, which is then too deep or has a huge number."""
+    """Decodes a JSON result. Returns the text itself if no message can carry the value, which is too deep or has a huge
+    number.
+    """
     try:
         value = json.loads(text)
         return value if are_values([value]) and msgspec.msgpack.encode(value) else text
@@ -235,7 +249,15 @@ _DECODERS: dict[str, Converter] = {
 def _shortest(value: float) -> float:
     """Returns the number with the fewest digits that is the same REAL, as PostgreSQL prints it."""
     candidates = (float(f"{value:.{digits}g}") for digits in range(1, 10) if math.isfinite(value))
-    return next((each for each in candidates if abs(each) < 3.4028236e38 and _to_float(REAL, each) == value), value)
+    # A candidate that is rounded up beyond the largest REAL would raise an error.
+    return next(
+        (
+            candidate
+            for candidate in candidates
+            if abs(candidate) < 3.4028236e38 and _to_float(REAL, candidate) == value
+        ),
+        value,
+    )
 
 
 @lru_cache(maxsize=1024)
@@ -247,6 +269,7 @@ def decoder(type: str) -> Converter | None:
 
 
 def to_client(type: str, value: Value) -> Value:
+    """Converts a value or NULL from the engine's form to the client's."""
     decode = decoder(type)
     return value if decode is None or value is None else decode(value)
 

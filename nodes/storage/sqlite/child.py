@@ -1,4 +1,9 @@
-"""Lets the store of a new shard follow its parent until the split (docs/architecture/21-splits.md)."""
+"""Lets the store of a new shard follow its parent until the split (docs/architecture/21-splits.md).
+
+A split divides the hash slots of a shard, the *parent*, between two *children*. split.py copies a child's rows. The
+parent goes on committing meanwhile, so its later changes are applied to the copy too, as far as they concern these
+slots.
+"""
 
 from __future__ import annotations
 
@@ -14,14 +19,17 @@ from nodes.storage.sqlite.engine import SqliteEngine
 
 
 def key_filter(table: TableDef, slots: range) -> Callable[[Sequence[Any]], bool]:
-    """Returns a function that says whether a primary key belongs to one of the slots."""
-    encode = keys.encoder(tuple([table.columns[at].type for at in table.shard_by]))
-    positions = [table.primary_key.index(at) for at in table.shard_by]
-    return lambda key: keys.slot_of(encode([key[at] for at in positions])) in slots
+    """Returns a function that says whether a primary key belongs to one of the hash slots."""
+    encode = keys.encoder(tuple([table.columns[position].type for position in table.shard_by]))
+    places_in_key = [table.primary_key.index(position) for position in table.shard_by]
+    return lambda key: keys.slot_of(encode([key[position] for position in places_in_key])) in slots
 
 
 class ChildEngine(SqliteEngine):
-    """Opens the result of `CopySlots`. Its applied slot is one of the parent's log, until `rebase`."""
+    """An engine that takes a parent's changes, and keeps only the rows of its own hash slots.
+
+    It opens the result of `CopySlots` (split.py). Until `rebase`, its applied slot is a position in the parent's log.
+    """
 
     def __init__(self, path: Path | None, slots: range) -> None:
         super().__init__(path)
@@ -31,7 +39,9 @@ class ChildEngine(SqliteEngine):
         super().install(self._own(images), commit_ts)
 
     def spill(self, txn: bytes, number: int, images: Sequence[Image], ts: int) -> None:
-        """Records even a spill that has no row for these slots, because it may be undone."""
+        """Installs this child's part of a spill. It records the spill even if that part is empty, because the spill may
+        be undone.
+        """
         self._step(lambda: self._tables.before_install(images))
         own = self._own(images)
         layout = self._tables.layouts[images[0].table]
@@ -39,19 +49,21 @@ class ChildEngine(SqliteEngine):
         self._step(lambda: spills.hide(self._main, layout, txn, number, own, ts))
 
     def _own(self, images: Sequence[Image]) -> list[Image]:
-        """A row whose new key belongs to the other child is deleted in one, and inserted in the other."""
+        """Returns the images as this child must install them. A row whose new key belongs to the other child is deleted
+        in one, and inserted in the other.
+        """
         layouts = self._tables.layouts
-        found = list[Image]()
-        filters = {id: key_filter(layouts[id].table, self._slots) for id in {each.table for each in images}}
+        own = list[Image]()
+        filters = {id: key_filter(layouts[id].table, self._slots) for id in {image.table for image in images}}
         for image in images:
             is_own = filters[image.table]
             key_of = layouts[image.table].key_of
             row = image.row if image.row is not None and is_own(key_of(image.row)) else None
             if image.old_key is not None and is_own(image.old_key):
-                found.append(Image(image.table, image.old_key, image.old_ts, row))
+                own.append(Image(image.table, image.old_key, image.old_ts, row))
             elif row is not None:
-                found.append(Image(image.table, None, 0, row))
-        return found
+                own.append(Image(image.table, None, 0, row))
+        return own
 
     def rebase(self) -> None:
         """Makes this the state with which the child's own log begins. Only `close` or `copy` may follow."""

@@ -7,12 +7,13 @@ and a commit takes 5 % more CPU time. SQLite verifies pages in the write-ahead l
 *Invariants*: a user's statement runs only in the sandbox, and its result stays within the limits of
 docs/reference/limits.md. A process has many small files, so caches are small and grow only with use.
 
-The sandbox limits what a user's statement may access on a SQLite connection, and how long it may run.
+The *sandbox* limits what a user's statement may access on a SQLite connection, and how long it may run. It is *closed*
+while such a statement runs, and *open* for the engine's own statements.
 
 A closed sandbox allows reading `t{id}_{shape}` tables and their histories, and writing the current tables that the
 fragment names. It denies everything else, such as ATTACH, PRAGMA, DDL and transaction control. SQLite authorizes a
 statement only when it prepares it. That suffices as long as the engine, users' reads and users' writes never share a
-prepared statement, so each has its own flags.
+prepared statement. So each prepares with its own flags, which are part of the key in apsw's statement cache.
 
 *Left out*: allowed functions, which the planner checks, and memory limits.
 """
@@ -37,11 +38,12 @@ from txstore.protocol.limits import MAX_MESSAGE_BYTES, NUMBER_BYTES
 
 USER_WRITE = apsw.SQLITE_PREPARE_PERSISTENT
 USER_READ = USER_WRITE | apsw.SQLITE_PREPARE_NORMALIZE  # this flag has no effect, except on the key of the cache
-PROGRESS_STEPS = 500  # SQLite's virtual machine runs several million steps per second
+# The budget is checked after this many steps of SQLite's virtual machine, which runs several million per second.
+PROGRESS_STEPS = 500
 
 STEPS_PER_ROW = 10  # in a typical scan
 
-NO_TABLES: Sequence[tuple[int, int]] = ()
+NO_TABLES: Sequence[tuple[int, int]] = ()  # the writable tables of a statement that only reads
 
 _CURRENT = re.compile(r"t(\d+)_\d+")
 _READABLE = re.compile(r"json_each|t\d+_\d+(__history|__seen)?")  # the last one exists only in a worker's memory
@@ -64,6 +66,7 @@ class Sandbox:
         connection.authorizer = self._authorize
 
     def _on_progress(self) -> bool:
+        """Counts the steps, and returns True if SQLite should interrupt the statement."""
         self.steps += PROGRESS_STEPS
         return self.budget.is_exhausted()
 
@@ -80,6 +83,9 @@ class Sandbox:
     def _authorize(
         self, action: int, first: str | None, second: str | None, database: str | None, inner: str | None
     ) -> int:
+        """Answers SQLite's question whether a statement may do `action`. For a read or a write, `first` is the table
+        and `second` the column.
+        """
         if not self.closed or action in _ALWAYS_ALLOWED:
             return apsw.SQLITE_OK
         if action == apsw.SQLITE_READ and _readable(first or "", second or ""):
@@ -94,7 +100,9 @@ class Sandbox:
 
 
 def _readable(table: str, column: str) -> bool:
-    """SQLite reports the column "" for a source whose columns are not read, and for common table expressions."""
+    """Returns whether a user's statement may read the column. SQLite reports the column "" for a source whose columns
+    are not read, and for common table expressions.
+    """
     return _READABLE.fullmatch(table) is not None or (column == "" and _RESERVED.match(table) is None)
 
 
@@ -106,7 +114,7 @@ RESULT_BYTES = MAX_MESSAGE_BYTES
 PAGE_BYTES = 8 << 10
 _STATEMENT_CACHE_SIZE = 512
 _CACHE_KIB = 5_120
-_CHECKPOINT_BYTES = 16 << 20  # of WAL: a checkpoint syncs, so it should be rare
+_CHECKPOINT_BYTES = 16 << 20  # the WAL grows to this size before a checkpoint, which syncs and should be rare
 _WAL_KEPT_BYTES = 32 << 20
 _BUSY_MS = 5_000
 _VALUE_BYTES = MAX_MESSAGE_BYTES  # a user's statement must not build values that no result could carry
@@ -118,8 +126,12 @@ apsw.sqlite_extra.load(apsw.Connection(":memory:"), "cksumvfs")  # applies to ev
 
 
 class SqliteConnection:
-    """Wraps the apsw connection `db`. `execute` runs the engine's own statements on a reused cursor. While
-    `skips_checks` is set, potentially slow CHECK constraints are skipped, because the rows have already passed them."""
+    """A connection to SQLite with our SQL functions, a sandbox and a time budget.
+
+    `db` is the apsw connection. `execute` runs the engine's own statements on a reused cursor, and `run` those of
+    users. While `skips_checks` is set, potentially slow CHECK constraints are skipped, because the rows have already
+    passed them.
+    """
 
     __slots__ = ("counted_bytes", "cursor", "db", "execute", "skips_checks", "limit", "budget", "sandbox")
 
@@ -138,7 +150,7 @@ class SqliteConnection:
         self.skips_checks = False
         self.budget = TimeBudget(clock)
         functions.register(db, self.budget, lambda: self.skips_checks)
-        self.counted_bytes = 0  # by the current statement
+        self.counted_bytes = 0  # what `_count_bytes` has added up for the current statement
         db.create_scalar_function(COUNT_BYTES, self._count_bytes, 2)
         self.sandbox = Sandbox(db, self.budget)
         self.cursor = db.cursor()
@@ -146,7 +158,9 @@ class SqliteConnection:
         self.limit = db.limit
 
     def _count_bytes(self, *arguments: Any) -> bool:
-        """Stops a statement before it fills the memory with wide rows (nodes/sql/sizes.py)."""
+        """Implements the SQL function that adds up the sizes of rows (nodes/sql/sizes.py). It takes a size and a limit,
+        and stops a statement with TooLarge before it fills the memory with wide rows.
+        """
         size, max_bytes = arguments
         self.counted_bytes += size
         if self.counted_bytes > max_bytes:
@@ -180,10 +194,15 @@ class SqliteConnection:
         reprepare: bool = False,
         is_batch: bool = False,
     ) -> list[list[Any]]:
-        """Runs a user's statement. Raises STATEMENT_ERRORS if it fails, TooLarge for an oversized result, and
-        BudgetExceeded if it exceeds `budget`. `reprepare` bypasses the statement cache, because a cached statement
-        keeps reading the tables that its names referred to when it was prepared. If it `is_batch`, it runs once for
-        each item of `params`."""
+        """Runs a user's statement in the sandbox, and returns its rows.
+
+        It may write only the `writable` tables, given as (id, version). `reprepare` bypasses the statement cache,
+        because a cached statement keeps reading the tables that its names referred to when it was prepared. With
+        `is_batch`, the statement runs once for each item of `params`.
+
+        Raises STATEMENT_ERRORS if it fails, TooLarge for an oversized result, and BudgetExceeded if it exceeds
+        `budget`.
+        """
         self.sandbox.close(writable)
         self.counted_bytes = 0
         self.limit(apsw.SQLITE_LIMIT_LENGTH, _SHORT_VALUE_BYTES if self.budget.is_limited else _VALUE_BYTES)
@@ -222,7 +241,7 @@ def open_file(path: Path | None, clock: Callable[[], float]) -> SqliteConnection
         db.pragma("synchronous", "NORMAL")
         db.pragma("journal_size_limit", _WAL_KEPT_BYTES)
         db.wal_autocheckpoint(_CHECKPOINT_BYTES // db.pragma("page_size"))
-        db.pragma("cache_size", -_CACHE_KIB)
+        db.pragma("cache_size", -_CACHE_KIB)  # a negative size means KiB instead of pages
     except (*STORAGE_ERRORS, ReplicaStopped) as error:
         db.close(True)
         raise storage_error(error, path) from error
@@ -252,19 +271,26 @@ def open_attached(path: Path) -> SqliteConnection:
 
 
 def too_many_bytes() -> TooLarge:
-    """Its detail makes the gateway run an UPDATE or a DELETE page by page."""
+    """Returns the error for a statement whose rows do not fit into memory. Its detail makes the gateway run an UPDATE
+    or a DELETE page by page.
+    """
     return TooLarge("the statement needs too many bytes of rows on one shard at once: split it", detail={"changes": 0})
 
 
-def collect_rows(found: Iterable[Sequence[Any]]) -> list[list[Any]]:
+def collect_rows(source: Iterable[Sequence[Any]]) -> list[list[Any]]:
     """Collects the rows of a result. Raises TooLarge if there are too many rows or bytes."""
     rows: list[list[Any]] = []
     size = 0
-    for row in found:
+    for row in source:
         rows.append(list(row))
         for value in row:
             kind = value.__class__
-            size += _size(value) if kind is str else len(value) if kind is bytes else NUMBER_BYTES
+            if kind is str:
+                size += _size(value)
+            elif kind is bytes:
+                size += len(value)
+            else:
+                size += NUMBER_BYTES
         if len(rows) > RESULT_ROWS or size > RESULT_BYTES:
             message = f"a result has at most {RESULT_ROWS} rows and {RESULT_BYTES} bytes, on each shard and altogether"
             raise TooLarge(f"{message} (groups, distinct values and the rows before an OFFSET count): ask for less")
@@ -272,4 +298,5 @@ def collect_rows(found: Iterable[Sequence[Any]]) -> list[list[Any]]:
 
 
 def _size(text: str) -> int:
+    """Returns the length of a text in UTF-8, without encoding it if it is ASCII."""
     return len(text) if text.isascii() else len(text.encode())

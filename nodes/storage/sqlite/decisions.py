@@ -1,5 +1,6 @@
 """Stores a coordinator group's decisions, unacknowledged commits, idempotency keys and watermarks.
 
+A *decision* says whether a two-phase commit has committed or aborted (docs/architecture/6-two-phase-commit.md).
 nodes/core/txn/coordinator/state.py writes in batches to keep decisions cheap. Newer entries are only in the log and in
 memory.
 
@@ -16,6 +17,8 @@ from nodes.core.engine import CoordinatorWatermarks
 from nodes.storage.sqlite.store import SqliteStore
 from txstore.protocol import ids
 
+# `undone` lists the commits that some shard has yet to acknowledge. `client_key` has the idempotency keys, each with a
+# timestamp as its `date`. In `marks`, `forgotten` is the `outcome_horizon` of the `CoordinatorWatermarks`.
 _TABLES = """
 CREATE TABLE decision (txn BLOB PRIMARY KEY, record BLOB NOT NULL) STRICT, WITHOUT ROWID;
 CREATE TABLE undone (txn BLOB PRIMARY KEY) STRICT, WITHOUT ROWID;
@@ -43,6 +46,7 @@ class SqliteDecisions(SqliteStore):
         return iter(self._main.read(sql))
 
     def decision(self, txn: bytes) -> bytes | None:
+        """Returns the encoded decision about a transaction, or None if the file has none."""
         for (record,) in self._main.read("SELECT record FROM decision WHERE txn = ?", (txn,)):
             return bytes(record)
         return None
@@ -62,13 +66,16 @@ class SqliteDecisions(SqliteStore):
         done: Iterable[bytes],
         watermarks: CoordinatorWatermarks,
     ) -> None:
-        """Writes new decisions. `unacked` lists the unacknowledged ones, and `done` older ones now acknowledged."""
+        """Writes new decisions as (id, record), and the watermarks. `unacked` lists the new ones that are
+        unacknowledged, and `done` the older ones that have been acknowledged since.
+        """
         self._apply_many("INSERT INTO decision VALUES (?, ?)", decided)
         self._apply_many("INSERT INTO undone VALUES (?)", ((txn,) for txn in unacked))
         self._apply_many("DELETE FROM undone WHERE txn = ?", ((txn,) for txn in done))
         self._apply("UPDATE marks SET reserved = ?, forgotten = ?", (watermarks.reserved, watermarks.outcome_horizon))
 
     def key(self, key: bytes) -> bytes | None:
+        """Returns the record of an idempotency key, or None if the file has none."""
         for (record,) in self._main.read("SELECT record FROM client_key WHERE key = ?", (key,)):
             return bytes(record)
         return None
@@ -78,7 +85,7 @@ class SqliteDecisions(SqliteStore):
 
     def collect_garbage(self, limit: int) -> bool:
         outcome_horizon = self.watermarks().outcome_horizon
-        bound = (outcome_horizon + 1).to_bytes(8, "big")  # ids begin with their time
+        bound = (outcome_horizon + 1).to_bytes(8, "big")  # an id begins with its timestamp
         decisions = "SELECT txn FROM decision WHERE txn < ? ORDER BY txn LIMIT ?"
         keys = "SELECT key FROM client_key WHERE date <= ? ORDER BY date LIMIT ?"
         try:

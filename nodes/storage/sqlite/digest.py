@@ -1,4 +1,4 @@
-"""Computes a digest of rows as of a timestamp, so that replicas can be compared.
+"""Computes a digest of rows as of a timestamp, so that nodes/replicas/consistency_check.py can compare replicas.
 
 Current and historical versions are hashed in key order, each with its `_ts`. A table that is not materialized counts as
 empty, because replicas materialize tables at different times.
@@ -17,7 +17,7 @@ from nodes.storage.sqlite.connection import SqliteConnection
 from nodes.storage.sqlite.spills import read_timestamp
 from txstore.errors import SnapshotTooOld
 
-# measured: 5 ms of a worker's CPU time
+# These limit what one digest covers. That much was measured at 5 ms of a worker's CPU time.
 PART_ROWS = 2_000
 PART_BYTES = 1 << 20
 
@@ -25,7 +25,9 @@ _encode = msgspec.msgpack.Encoder().encode
 
 
 def digest_at(connection: SqliteConnection, tables: Sequence[TableRange], ts: int) -> Digest:
-    """Returns the digest of up to PART_ROWS rows. Raises SnapshotTooOld below the horizon, or apsw.Error."""
+    """Returns the digest of the first rows of these ranges as of `ts`, up to PART_ROWS or PART_BYTES, and where it
+    ends. Raises SnapshotTooOld below the horizon, or apsw.Error.
+    """
     connection.execute("BEGIN")
     try:
         ((horizon,),) = connection.execute("SELECT horizon FROM engine_marks")
@@ -38,20 +40,20 @@ def digest_at(connection: SqliteConnection, tables: Sequence[TableRange], ts: in
 
 def _digest(connection: SqliteConnection, tables: Sequence[TableRange], ts: int) -> Digest:
     hasher = hashlib.blake2b(digest_size=16)
-    rows = 0
+    row_count = 0
     size = 0
     for index, table in enumerate(tables):
         if not list(connection.execute("SELECT 1 FROM engine_tables WHERE id = ? AND laid_out", (table.table,))):
             continue
-        width = len(table.keys)
-        at = read_timestamp(connection, table.table, ts)
-        for row in connection.execute(_rows_of(table), (at, PART_ROWS - rows, *table.after)):
+        key_width = len(table.keys)
+        read_ts = read_timestamp(connection, table.table, ts)
+        for row in connection.execute(_rows_of(table), (read_ts, PART_ROWS - row_count, *table.after)):
             encoded = _encode((table.table, row))
             hasher.update(encoded)
-            rows = rows + 1
+            row_count = row_count + 1
             size = size + len(encoded)
-            if rows >= PART_ROWS or size >= PART_BYTES:
-                return Digest(hasher.digest(), index, tuple(row[:width]))
+            if row_count >= PART_ROWS or size >= PART_BYTES:
+                return Digest(hasher.digest(), index, tuple(row[:key_width]))
     return Digest(hasher.digest(), len(tables))
 
 

@@ -1,5 +1,9 @@
 """Implements `Engine` with one SQLite database per shard replica, through apsw (docs/architecture/4-engine.md).
 
+nodes/core/engine.py documents the methods. The engine *applies* log entries, which changes the file. It *evaluates* a
+user's statement by running it, noting the changed rows as *images* (images.py), and rolling back. And it *reads*
+snapshots. A *local transaction* is one of SQLite, as opposed to one of a user.
+
 One connection applies, evaluates and reads, because SQLite empties the page cache of all others at each commit.
 Statements that exceed their budget run in a worker process, on a view of the same file (view.py).
 
@@ -56,11 +60,13 @@ from nodes.storage.sqlite.tables import (
 from nodes.storage.sqlite.versions import read_versions
 from txstore.errors import ExpectationFailed, ReplicaStopped, SnapshotTooOld, StoreError, TooLarge
 
-MAX_IMAGES = 10_000
-SMALL_TABLE_ROWS = 200
+MAX_IMAGES = 10_000  # the row changes of one evaluation
+SMALL_TABLE_ROWS = 200  # scanning this many rows costs less than asking a worker
 MAX_COMPARED_VERSIONS = 1_000  # of one key prefix, on the event loop
 MAX_DIRTY_ROWS = 128  # rows; each may touch a few of the 600 pages that the cache holds
 
+# `engine_home_outcome` has the outcomes of the transactions whose commit group this shard is, and `engine_outcome` all
+# others. In `engine_marks`, `late` is the `txn_horizon` of the `Watermarks`, and `home` is their `outcome_horizon`.
 _ENGINE_TABLES = """
 CREATE TABLE engine_prepared (txn BLOB PRIMARY KEY, record BLOB NOT NULL) STRICT, WITHOUT ROWID;
 CREATE TABLE engine_outcome (txn BLOB PRIMARY KEY, record BLOB NOT NULL) STRICT, WITHOUT ROWID;
@@ -69,6 +75,7 @@ CREATE TABLE engine_marks (one INTEGER PRIMARY KEY CHECK (one = 1), late INTEGER
     horizon INTEGER NOT NULL) STRICT, WITHOUT ROWID;
 INSERT INTO engine_marks VALUES (1, 0, 0, 0);
 """
+# These three are keyed by whether this shard is the transaction's commit group.
 _OUTCOMES = {False: "engine_outcome", True: "engine_home_outcome"}
 _PUT_OUTCOME = {kind: f"INSERT OR REPLACE INTO {table} VALUES (?, ?)" for kind, table in _OUTCOMES.items()}
 _OUTCOME = {kind: f"SELECT record FROM {table} WHERE txn = ?" for kind, table in _OUTCOMES.items()}
@@ -86,17 +93,17 @@ class SqliteEngine(SqliteStore):
     """
 
     def __init__(self, path: Path | None, clock: Callable[[], float] = time.thread_time) -> None:
-        self._hidden: dict[int, list[tuple[int, int]]] = {}  # caches the intervals of tables (spills.py)
-        self._changes: list[PreUpdate] = []
+        self._hidden: dict[int, list[tuple[int, int]]] = {}  # caches each table's hidden intervals (spills.py)
+        self._changes: list[PreUpdate] = []  # the row changes of the running evaluation
         self._dirty_rows = 0  # rows changed in the evaluations' current local transaction
         super().__init__(path, CATALOG_DDL + _ENGINE_TABLES, clock)
 
     def _load(self) -> None:
         super()._load()
         self._tables = SqliteTables(self._main)
-        (stored,) = self._main.read("SELECT late, home, horizon FROM engine_marks")
-        self._watermarks = Watermarks(stored[0], stored[1], stored[2], self._largest_ts)
-        self._committed = self._watermarks
+        ((txn_horizon, outcome_horizon, horizon),) = self._main.read("SELECT late, home, horizon FROM engine_marks")
+        self._watermarks = Watermarks(txn_horizon, outcome_horizon, horizon, self._largest_ts)
+        self._committed = self._watermarks  # a rollback returns to these
 
     # -- catalog
     @property
@@ -120,7 +127,7 @@ class SqliteEngine(SqliteStore):
         return self._tables.named.get(name)
 
     def tables_at(self, ts: int) -> list[TableDef]:
-        return catalog_at(self._main, ts, {(each.id, each.version): each for each in self.tables()})
+        return catalog_at(self._main, ts, {(table.id, table.version): table for table in self.tables()})
 
     def lifetimes(self) -> list[TableLifetime]:
         return self._tables.lifetimes()
@@ -153,20 +160,22 @@ class SqliteEngine(SqliteStore):
         definition = self.table(table)
         if definition is None or not self._tables.is_materialized(table):
             return 0
-        found = self._main.read(f"SELECT max(_end) FROM {definition.physical}__history")
+        maxima = self._main.read(f"SELECT max(_end) FROM {definition.physical}__history")
         if definition.kind == TABLE:  # the others have no index of `_ts`
-            found += self._main.read(f"SELECT max(_ts) FROM {definition.physical} WHERE {COMMITTED}")
-        return max([int(ts or 0) for (ts,) in found])
+            maxima += self._main.read(f"SELECT max(_ts) FROM {definition.physical} WHERE {COMMITTED}")
+        return max([int(ts or 0) for (ts,) in maxima])
 
     def may_have_changed(self, table: int, prefix: Sequence[Any], ts: int) -> bool:
         if not self._tables.is_materialized(table):
             return False
         definition = self._tables.layouts[table].table
-        columns = [definition.columns[at].sql for at in definition.primary_key[: len(prefix)]]
+        columns = [definition.columns[position].sql for position in definition.primary_key[: len(prefix)]]
         condition = " AND ".join([f"{column} = ?{number}" for number, column in enumerate(columns, 2)]) or "1"
+        # The rows differ if a current version began after `ts`, or if a version that `ts` saw has ended since.
         begun = f"SELECT _ts > ?1 AS differs FROM {definition.physical} WHERE {condition}"
         ended = f"SELECT _ts <= ?1 AND _end > ?1 FROM {definition.physical}__history WHERE {condition}"
-        if len(prefix) == len(definition.primary_key):  # a hot row has a long history
+        if len(prefix) == len(definition.primary_key):
+            # A hot row has a long history, and only its last version up to `ts` matters.
             ended = f"SELECT * FROM ({ended} AND _ts <= ?1 ORDER BY _ts DESC LIMIT 1)"
         sql = f"SELECT max(differs), count(*) FROM ({begun} UNION ALL {ended} LIMIT {MAX_COMPARED_VERSIONS})"
         ((differs, count),) = self._main.read(sql, (ts, *prefix))
@@ -196,7 +205,7 @@ class SqliteEngine(SqliteStore):
             raise self._fail(error) from error
 
     def define(self, ddl: Ddl, commit_ts: int) -> None:
-        """Raises ReplicaStopped if the DDL does not match the existing tables or SQLite refuses it."""
+        """Applies a schema change. Raises ReplicaStopped if it does not match the tables or SQLite refuses it."""
         assert self._applying, "tables are defined between begin and commit"
         self._hidden.clear()  # forgets dropped tables
         try:
@@ -211,11 +220,13 @@ class SqliteEngine(SqliteStore):
         self._apply_many("DELETE FROM engine_prepared WHERE txn = ?", ((txn,) for txn in txns))
 
     def prepared(self) -> Iterator[tuple[bytes, bytes]]:
-        """Yields all prepared transactions, ordered by id."""
+        """Yields the id and record of each prepared transaction, ordered by id."""
         return iter(self._main.read("SELECT txn, record FROM engine_prepared ORDER BY txn"))
 
     def put_outcomes(self, records: Iterable[tuple[bytes, bytes]], is_commit_group: bool) -> None:
-        """Replaces existing records. The state machine ensures that only the first outcome counts."""
+        """Stores (id, outcome) records, and replaces existing ones. The state machine ensures that only the first
+        outcome counts.
+        """
         self._apply_many(_PUT_OUTCOME[is_commit_group], records)
 
     def outcome(self, txn: bytes, is_commit_group: bool) -> bytes | None:
@@ -267,6 +278,7 @@ class SqliteEngine(SqliteStore):
         return spills.spilled(self._main)
 
     def _step(self, step: Callable[[], None]) -> None:
+        """Runs an operation on spills within the open local transaction, and drops the cached hidden intervals."""
         assert self._applying, "spills are written between begin and commit"
         self._hidden.clear()
         try:
@@ -276,23 +288,27 @@ class SqliteEngine(SqliteStore):
 
     # -- garbage collection
     def collect_garbage(self, limit: int) -> bool:
-        """Deletes only data below the watermarks, so no reader can observe when that happens."""
+        """Deletes up to `limit` expired outcomes and row versions. Returns True if more may remain.
+
+        It deletes only data below the watermarks, so no reader can observe when that happens.
+        """
         assert not self._applying, "no garbage is collected between begin and commit"
-        left = limit
+        remaining = limit
         try:
             self.begin()
             for sql, bound in self._expired_outcomes():
-                if left > 0:
-                    self._apply(sql, (bound, left))
-                    left -= self._main.db.changes()
-            is_more = left <= 0 or self._prune_rows(left)
+                if remaining > 0:
+                    self._apply(sql, (bound, remaining))
+                    remaining -= self._main.db.changes()
+            may_have_more = remaining <= 0 or self._prune_rows(remaining)
             self.commit()
         except BaseException:
             self.rollback()
             raise
-        return is_more
+        return may_have_more
 
     def _prune_rows(self, limit: int) -> bool:
+        """Deletes expired history, and after that the expired records of spills. Returns True if more may remain."""
         self._hidden.clear()
         try:
             horizon = self._watermarks.horizon
@@ -301,25 +317,37 @@ class SqliteEngine(SqliteStore):
             raise self._fail(error) from error
 
     def _expired_outcomes(self) -> Iterator[tuple[str, bytes]]:
-        """Yields each DELETE for expired outcomes with its id bound. Its second parameter is a row limit."""
+        """Yields a DELETE for each table of outcomes, and the id below which they have expired. The statement's
+        parameters are that id and a row limit.
+        """
         watermarks = self._watermarks
         for is_commit_group, table in _OUTCOMES.items():
-            # Ids begin with their time.
+            # An id begins with its timestamp, in eight big-endian bytes.
             oldest_kept = (watermarks.outcome_horizon if is_commit_group else watermarks.txn_horizon) + 1
             chosen = f"SELECT txn FROM {table} WHERE txn < ? ORDER BY txn LIMIT ?"
             yield f"DELETE FROM {table} WHERE txn IN ({chosen})", oldest_kept.to_bytes(8, "big")
 
     # -- evaluate
     def evaluate(self, fragments: Sequence[Fragment], staged: Sequence[Image] = (), budget_ms: float = 0) -> Evaluation:
-        """Raises ReplicaStopped or StoreBlocked if the file or the machine fails, whatever the client sent."""
+        """Runs the fragments on top of the transaction's `staged` images, rolls back, and returns the rows and the net
+        images.
+
+        A statement's own error is returned in the Evaluation. Raises BudgetExceeded after a nonzero `budget_ms`. Raises
+        ReplicaStopped or StoreBlocked if the file or the machine fails, whatever the client sent.
+        """
         assert not self._applying, "nothing is evaluated between begin and commit"
         main = self._main
         changes = self._changes
-        statement = -1
+        statement = -1  # the number of the running statement, for its error
         rows = []
-        # Ready rows are their own images. SQLite still tries them, because one that it refuses would stop all replicas.
+        # Ready rows are new rows whose values the gateway has computed, so they are their own images. SQLite still
+        # tries them, because one that it refuses would stop all replicas.
         is_ready = not staged and has_only_ready_rows(fragments)
-        ready = [Image(each.tables[0][0], None, 0, row) for each in fragments for row in each.batch] if is_ready else []
+        ready = (
+            [Image(fragment.tables[0][0], None, 0, row) for fragment in fragments for row in fragment.batch]
+            if is_ready
+            else []
+        )
         try:
             self._materialize(fragments, staged)
             if not main.db.in_transaction:
@@ -390,6 +418,8 @@ class SqliteEngine(SqliteStore):
         return ShardRows(rows, count)
 
     def _select(self, fragment: Fragment, budget_ms: float) -> list[list[Any]]:
+        """Runs a fragment that only reads, on an empty table in memory if its own is not materialized."""
+        # `_materialize` has already created the tables that are read by a key or a key prefix.
         source = self._main if fragment.point or fragment.is_narrow else connection_for(fragment, self._main)
         if source is self._main:
             return source.run(fragment.sql, fragment.params, NO_TABLES)
@@ -413,13 +443,17 @@ class SqliteEngine(SqliteStore):
             raise StoreError.of(describe(error, self._tables.by_name, fragment.statement)) from error
 
     def _has_plain_rows(self, fragment: Fragment, ts: int) -> bool:
-        """Returns whether a read needs nothing of what `read_at` looks up in the file."""
+        """Returns whether a read can skip `read_at` and its look-ups in the file. That needs an ordinary query over
+        materialized tables, at a timestamp whose history is still kept.
+        """
         if fragment.since is not None or fragment.versions is not None or ts < self._watermarks.horizon:
             return False
         return all(self._tables.is_materialized(table) for table, _ in fragment.tables)
 
     def digest(self, tables: Sequence[TableRange], ts: int) -> Digest:
-        """Only the simulator calls this, because it has no worker processes."""
+        """Hashes the next rows as of `ts` (digest.py). Only the simulator calls this, because it has no worker
+        processes.
+        """
         assert not self._applying, "nothing is read between begin and commit"
         self._roll_back()
         try:
@@ -435,8 +469,12 @@ def read_at(
     exists: Callable[[int], bool] = lambda table: False,
     budget_ms: float = 0,
 ) -> ShardRows:
-    """Reads a snapshot in its own local transaction, and does not translate SQLite's errors. `exists` says whether a
-    table is certainly materialized in the file. The budget covers only the user's statement."""
+    """Reads a snapshot at `ts` in a local transaction of its own. The fragment asks for a query's rows, for a page of a
+    change feed, or for a page of a backup.
+
+    `exists` says whether a table is certainly materialized in the file. The budget covers only the user's statement.
+    Raises SnapshotTooOld below the horizon, and does not translate SQLite's errors.
+    """
     try:
         connection.execute("BEGIN")
         # The horizon is read in the same local transaction as the rows, so pruning cannot come between them.
@@ -462,6 +500,7 @@ def read_at(
 
 
 def _read_rows(connection: SqliteConnection, fragment: Fragment, params: list[Any], budget_ms: float) -> ShardRows:
+    """Runs a fragment's snapshot query, and estimates from SQLite's steps how many rows it has scanned."""
     with connection.budget.limited_to(budget_ms):
         rows = connection.run(fragment.snapshot_sql, params, NO_TABLES)
     return ShardRows(rows, len(rows), max(0, connection.sandbox.steps) // STEPS_PER_ROW)
@@ -470,11 +509,12 @@ def _read_rows(connection: SqliteConnection, fragment: Fragment, params: list[An
 def _changes_at(
     connection: SqliteConnection, fragment: Fragment, since: FeedScan, ts: int, horizon: int, budget_ms: float
 ) -> ShardRows:
-    """Returns one row, which has the result of `ChangeScanner.read`."""
+    """Reads a page of a change feed. Returns one row, which has the result of `ChangeScanner.read`."""
     if since.ts < horizon:
         message = f"the position {since.ts} is too old, because history is kept from {horizon} on"
         raise SnapshotTooOld(f"{message}: read the whole table again, and follow it from that snapshot")
     if connection_for(fragment, connection) is not connection:
+        # The table is not materialized, so it has never had a row on this shard.
         return ShardRows([[[], 0]], 1)
     with connection.budget.limited_to(budget_ms):
         return ShardRows([list(ChangeScanner(connection, fragment.tables[0][0], since).read(ts))], 1)
@@ -485,5 +525,6 @@ def check_counts(fragment: Fragment, count: int, changes: Sequence[PreUpdate]) -
     if len(changes) > MAX_IMAGES:
         message = f"the statements change over {MAX_IMAGES} rows on one shard: split them"
         raise TooLarge(message, detail={"changes": len(changes)})
+    # An `expect_rows` of -1 accepts any number.
     if 0 <= fragment.expect_rows != count:
         raise ExpectationFailed.of_rows(fragment.expect_rows, count)

@@ -54,7 +54,7 @@ _DAMAGE = {
     apsw.SQLITE_IOERR_CORRUPTFS: "the file system is damaged",
 }
 
-_IDENTIFIER_BYTES = 63
+_IDENTIFIER_BYTES = 63  # the longest name in PostgreSQL
 
 
 def is_blocked(error: Exception) -> bool:
@@ -63,7 +63,9 @@ def is_blocked(error: Exception) -> bool:
 
 
 def storage_error(error: Exception, path: Path | None = None) -> StoreBlocked | ReplicaStopped:
-    """Classifies a SQLite error that a user's statement did not cause."""
+    """Returns the error to raise for a SQLite error that a user's statement did not cause: StoreBlocked if it is
+    temporary, StoreDamaged if the file is damaged, and otherwise ReplicaStopped.
+    """
     if isinstance(error, ReplicaStopped):
         return error
     if is_blocked(error):
@@ -77,7 +79,7 @@ def storage_error(error: Exception, path: Path | None = None) -> StoreBlocked | 
 
 
 def describe(error: Exception, layouts: Mapping[str, Layout], statement: int) -> ErrorInfo:
-    """Returns the client's view of `error`. `layouts` is keyed by physical name."""
+    """Returns the client's view of an `error` in this `statement`. `layouts` is keyed by physical name."""
     info = _translate(error, layouts).info
     info.statement = statement
     return info
@@ -110,15 +112,22 @@ def _translate(error: Exception, layouts: Mapping[str, Layout]) -> StoreError:
 
 
 def _constraint(error: apsw.ConstraintError, layouts: Mapping[str, Layout]) -> StoreError:
-    """Parses messages such as `UNIQUE constraint failed: t7_1.id`, `NOT NULL constraint failed: t7_1.x`, `CHECK
-    constraint failed: t7_1/2` and `cannot store REAL value in INTEGER column t7_1.x`."""
+    """Returns PostgreSQL's error for a violated constraint, which only SQLite's message identifies.
+
+    The messages have these forms:
+
+        UNIQUE constraint failed: t7_1.id
+        NOT NULL constraint failed: t7_1.x
+        CHECK constraint failed: t7_1/2
+        cannot store REAL value in INTEGER column t7_1.x
+    """
     message = str(error)
     target = message.partition(" column " if message.startswith("cannot store") else ": ")[2]
     layout = layouts.get(target.partition("/")[0].partition(".")[0])
     if layout is None:
         return StoreError(f"an unknown constraint failed: {message}", sqlstate="XX000")
     table = layout.table
-    column = next((each.name for each in table.columns if each.physical == target.partition(".")[2]), "")
+    column = next((defined.name for defined in table.columns if defined.physical == target.partition(".")[2]), "")
     if message.startswith("UNIQUE"):
         name = table.key_name or _primary_key_name(table.name)
         return _violation(table, "23505", f'duplicate key value violates unique constraint "{name}"', constraint=name)
@@ -127,10 +136,12 @@ def _constraint(error: apsw.ConstraintError, layouts: Mapping[str, Layout]) -> S
         return _violation(table, "23502", message, column=column)
     if message.startswith("CHECK"):
         return _check(layout, target)
-    return _wrong_type(table, column, message.split()[2])
+    value_type = message.split()[2]  # the word after "cannot store"
+    return _wrong_type(table, column, value_type)
 
 
 def _check(layout: Layout, physical: str) -> StoreError:
+    """Returns the error for the CHECK constraint with this physical name, which is a user's or enforces a type."""
     kind, name = layout.constraints[physical]
     table = layout.table
     if kind == CHECK:
@@ -142,8 +153,9 @@ def _check(layout: Layout, physical: str) -> StoreError:
 
 
 def _wrong_type(table: TableDef, column: str, stored: str) -> BadRequest:
-    """A REAL in an integer column always means an overflow, because SQLite turns integers over 64 bits into REAL."""
-    expected = next((display_name(each.type) for each in table.columns if each.name == column), "")
+    """Returns the error for a value that does not fit its column. `stored` is SQLite's type of the value."""
+    expected = next((display_name(defined.type) for defined in table.columns if defined.name == column), "")
+    # A REAL in an integer column always means an overflow, because SQLite turns integers over 64 bits into REAL.
     if stored == "REAL" and expected in (display_name(INT), display_name(BIGINT)):
         return BadRequest(f"{expected} out of range", sqlstate="22003")
     actual = {"INTEGER": "integer", "TEXT": "text", "REAL": "double precision", "BLOB": "bytea"}.get(stored, stored)
@@ -152,6 +164,7 @@ def _wrong_type(table: TableDef, column: str, stored: str) -> BadRequest:
 
 
 def _violation(table: TableDef, sqlstate: str, message: str, **detail: str) -> ConstraintViolation:
+    """Returns a violation whose detail names the table. For an index, that is the indexed table."""
     return ConstraintViolation(
         message,
         sqlstate=sqlstate,

@@ -1,14 +1,18 @@
-"""Turns the changes that statements made into row images for the log (docs/architecture/4-engine.md).
+"""Makes row images from the changes of statements, and installs them (docs/architecture/4-engine.md).
 
-SQLite's pre-update hook reports each change, in order, as (physical table, old row or None, new row or None). Rows
-begin with `_ts`. All changes to one row become one image, which holds the committed version and the final row.
+An *image* (`Image`) is what the log says about one changed row: the key and `_ts` of the committed version that it
+replaces, and the new row. An insert has no old version, and a delete has no new row.
+
+**Making images.** SQLite's pre-update hook reports each change, in order, as (physical table, old row or None, new row
+or None). Rows begin with `_ts`. All changes to one row become one image, which holds the committed version and the
+final row.
 
 *Invariants*: exactly one image names each changed version. A row that this evaluation wrote (`_ts` 0) is never named as
 a version. A row that was inserted and deleted again has no image. Images are ordered by their first change.
 
-Installing row images is the only way in which committed rows change.
-The replica stops unless an image finds exactly the version that it names. That version moves to the history as `[_ts,
-commit_ts)`. All deleted and rekeyed rows are removed before any row is inserted, so rows can swap their keys.
+**Installing images** is the only way in which committed rows change. The replica stops unless an image finds exactly
+the version that it names. That version moves to the history as `[_ts, commit_ts)`. All deleted and rekeyed rows are
+removed before any row is inserted, so rows can swap their keys.
 
 *Invariants*: a row's `_ts` only rises. History intervals touch and never overlap, and a deleted row can return only at
 or after the end of its last version.
@@ -28,34 +32,38 @@ from nodes.storage.sqlite.errors import STORAGE_ERRORS
 from nodes.storage.sqlite.layout import Layout
 from txstore.errors import ReplicaStopped, StoreError
 
-WIDE_BYTES = 64 << 10
-MANY_IMAGES = 20
+WIDE_BYTES = 64 << 10  # an image records the size of an old version that is larger than this
+MANY_IMAGES = 20  # from this many images on, new rows are inserted in batches
 
 Row = tuple[Any, ...]
-PreUpdate = tuple[str, Row | None, Row | None]
+PreUpdate = tuple[str, Row | None, Row | None]  # physical table, old row, new row
 
 
 def net_images(
     changes: Sequence[PreUpdate], layouts: Mapping[str, Layout], tables: Mapping[int, Layout], staged: Sequence[Image]
 ) -> list[Image]:
-    """Returns the net images of `staged` followed by `changes`. `layouts` is keyed by name, and `tables` by id."""
+    """Returns one image for each row that is changed by the `staged` images of earlier evaluations, followed by the
+    `changes` of this one. `layouts` is keyed by physical name, and `tables` by id.
+    """
     if not changes:
         return list(staged)
     if len(changes) == 1 and not staged:
         name, old, new = changes[0]
         return [_image(layouts[name], old, new)]
+    # The staged images are copied, because later changes overwrite their rows.
     images: list[Image] = [
         Image(image.table, image.old_key, image.old_ts, image.row, image.old_bytes) for image in staged
     ]
     live: dict[tuple[str, Row], Image] = {}  # rows that this evaluation wrote, by their current key
     deleted: dict[tuple[str, Row], Image] = {}  # committed versions that it deleted, by their old key
-    for before in images:
-        name = tables[before.table].table.physical
-        if before.row is not None:
-            live[name, layouts[name].stored_key_of((0, *before.row))] = before
-        elif before.old_key is not None:
-            deleted[name, tuple(before.old_key)] = before
+    for earlier in images:
+        name = tables[earlier.table].table.physical
+        if earlier.row is not None:
+            live[name, layouts[name].stored_key_of((0, *earlier.row))] = earlier
+        elif earlier.old_key is not None:
+            deleted[name, tuple(earlier.old_key)] = earlier
     for name, old, new in changes:
+        # A change continues the image of its row, if there is one. So does an insert of a deleted key.
         layout = layouts[name]
         image: Image | None
         if old is None:
@@ -76,13 +84,15 @@ def net_images(
 
 
 def set_old_bytes(images: Sequence[Image], changes: Sequence[PreUpdate], layouts: Mapping[str, Layout]) -> None:
-    """Sets `old_bytes`. Only workers need it, because the event loop evaluates no such rows."""
-    wide: dict[tuple[int, Row], int] = {}
+    """Sets `old_bytes` in the images that replace a wide version. Only workers need it, because the event loop
+    evaluates no such rows.
+    """
+    wide_sizes: dict[tuple[int, Row], int] = {}
     for name, old, _ in changes:
         if old is not None and (size := length_of(old)) > WIDE_BYTES:
-            wide.setdefault((layouts[name].table.id, layouts[name].stored_key_of(old)), size)
-    for image in images if wide else ():
-        image.old_bytes = image.old_bytes or wide.get((image.table, tuple(image.old_key or ())), 0)
+            wide_sizes.setdefault((layouts[name].table.id, layouts[name].stored_key_of(old)), size)
+    for image in images if wide_sizes else ():
+        image.old_bytes = image.old_bytes or wide_sizes.get((image.table, tuple(image.old_key or ())), 0)
 
 
 def _image(layout: Layout, old: Row | None, new: Row | None) -> Image:
@@ -109,6 +119,7 @@ def install(connection: SqliteConnection, layouts: Mapping[int, Layout], images:
 
 
 def _install(connection: SqliteConnection, layouts: Mapping[int, Layout], images: Sequence[Image], at: int) -> None:
+    """Retires the old versions of all images in a first pass, and writes the new versions in a second one."""
     for image in images:
         if image.table not in layouts:
             raise ReplicaStopped(f"an image names table {image.table}, which this replica does not have")
@@ -119,7 +130,8 @@ def _install(connection: SqliteConnection, layouts: Mapping[int, Layout], images
             raise  # the image is not at fault
         except _IMAGE_ERRORS as error:
             raise _mismatch_error(connection, layouts[image.table], image, str(error)) from error
-    for image in _insert_batches(connection, layouts, images, at) if len(images) >= MANY_IMAGES else images:
+    remaining = _insert_batches(connection, layouts, images, at) if len(images) >= MANY_IMAGES else images
+    for image in remaining:
         try:
             if image.row is not None:
                 _write(connection, layouts[image.table], image, image.row, at)
@@ -136,13 +148,16 @@ def _insert_batches(
     others: list[Image] = []
     inserts: dict[int, list[Image]] = {}
     for image in images:
-        (inserts.setdefault(image.table, []) if image.old_key is None else others).append(image)
+        if image.old_key is None:
+            inserts.setdefault(image.table, []).append(image)
+        else:
+            others.append(image)
     for table, added in inserts.items():
         layout = layouts[table]
-        count = layouts[table].batch_rows
-        end = len(added) - len(added) % count
-        for start in range(0, end, count):
-            _insert_batch(connection, layout, added[start : start + count], at)
+        batch_rows = layouts[table].batch_rows
+        end = len(added) - len(added) % batch_rows
+        for start in range(0, end, batch_rows):
+            _insert_batch(connection, layout, added[start : start + batch_rows], at)
         others += added[end:]
     return others
 
@@ -173,7 +188,7 @@ def stage(connection: SqliteConnection, layouts: Mapping[int, Layout], images: S
 
 
 def _supersede(connection: SqliteConnection, layout: Layout, image: Image, old_key: list[Any], at: int) -> None:
-    """The first pass copies the old version to the history, and deletes it unless it is updated in place."""
+    """Copies an image's old version to the history, and deletes it unless `_write` will update it in place."""
     if at <= image.old_ts:
         raise _mismatch_error(connection, layout, image, f"the new timestamp {at} is not above the old one")
     connection.execute(layout.archive, (at, *old_key, image.old_ts))
@@ -184,7 +199,7 @@ def _supersede(connection: SqliteConnection, layout: Layout, image: Image, old_k
 
 
 def _write(connection: SqliteConnection, layout: Layout, image: Image, row: list[Any], at: int) -> None:
-    """The second pass writes the new version."""
+    """Writes an image's new version with the timestamp `at`."""
     if image.old_key is not None and _keeps_key(layout, image):
         connection.execute(layout.replace, (*row, at, image.old_ts))
     else:
@@ -206,9 +221,9 @@ def _mismatch_error(connection: SqliteConnection, layout: Layout, image: Image, 
         key = layout.key_of(image.row or ())
         expected = "no version"
     try:
-        versions = [found for (found,) in connection.execute(layout.find, key)]
-        found = f"version {versions[0]}" if versions else "no version"
+        versions = [ts for (ts,) in connection.execute(layout.find, key)]
+        actual = f"version {versions[0]}" if versions else "no version"
     except (apsw.Error, ValueError, TypeError, OverflowError) as error:
-        found = f"no such key ({error})"
-    message = f"table {layout.table.name}, key {list(key)}: expected {expected}, found {found}"
+        actual = f"no such key ({error})"
+    message = f"table {layout.table.name}, key {list(key)}: expected {expected}, found {actual}"
     return ReplicaStopped(f"{message}; {reason}" if reason else message)

@@ -4,8 +4,10 @@ A table becomes two STRICT, WITHOUT ROWID tables. `t{id}_{shape}` holds the curr
 `t{id}_{shape}__history` the superseded ones (`_ts`, `_end`, columns). A user's INSERT gets `_ts` 0, which no committed
 version has, and an UPDATE keeps the old `_ts`. `_ts` comes first, so that an added column is always the last one.
 
-If ADD COLUMN is rolled back after rows were written, their records still have a value for it. It then stays as an
-unused column, a *gap*. `TableDef.gaps` has the position of the column that follows each.
+`_ts` is the commit timestamp at which a version began, and `_end` the one at which it was replaced or deleted.
+
+If ADD COLUMN is rolled back after rows were written, their records still have a value for the column. So it stays as an
+unused column, a *gap*. For each gap, `TableDef.gaps` has the position of the column that follows it.
 
 *Invariants*: each statement is built once per table, not per call. A constraint's physical name consists of the
 physical table and a number, so SQLite's message identifies exactly one constraint.
@@ -25,14 +27,19 @@ from nodes.sql.sizes import bytes_sql
 from nodes.sql.values.functions import TRUSTED
 from nodes.sql.values.types import FLOATS, STORED_AS_INTEGERS
 
+# These are the kinds of CHECK constraints. The first three enforce the types INT, BOOLEAN and DOUBLE PRECISION, which
+# SQLite lacks. The last one is a user's own constraint.
 RANGE = "range"
 BOOL = "bool"
 REAL = "real"
 CHECK = "check"
+
 COMMITTED = "_ts <> 0"  # only queries with this condition use the index of `_ts`, and no evaluation writes to it
 _GAP = "gap".ljust(64, "_")  # no user's column has so long a name that ends in a digit
-BATCH_VALUES = 100  # measured: one INSERT for these takes half as long as one for each row
-# A layout takes a few times the bytes of its definition.
+BATCH_VALUES = 100  # measured: one INSERT with this many values takes half as long as one INSERT for each row
+
+# A layout takes a few times the bytes of its definition. So definitions over SMALL_BYTES have a cache of their own,
+# with fewer entries.
 SMALL_BYTES = 4 << 10
 SMALL_CACHE_SIZE = 10_000
 LARGE_CACHE_SIZE = 50
@@ -42,8 +49,12 @@ _STORED_AS = {**dict.fromkeys((*STORED_AS_INTEGERS, BOOLEAN), "INTEGER"), **dict
 
 
 class Layout:
-    """Describes one table in SQLite. `constraints` maps a physical constraint name to (kind, the user's name). `key_of`
-    extracts the key from a row of the table's columns, and `stored_key_of` from one that begins with `_ts`."""
+    """Holds the SQL that creates one table in SQLite, and the statements that change its rows (see
+    `_build_statements`).
+
+    `constraints` maps a physical constraint name to (kind, the user's name for the constraint or its column). `key_of`
+    extracts the key from a row of the table's columns, and `stored_key_of` from one that begins with `_ts`.
+    """
 
     __slots__ = ("archive", "clear", "constraints", "create", "create_ts_index", "create_end_index",
                  "create_history", "find", "insert", "insert_many", "key_of", "prune", "remove", "replace", "restore",
@@ -52,36 +63,48 @@ class Layout:
     def __init__(self, table: TableDef) -> None:
         self.table = table
         self.key_of = _key_reader(table.primary_key)
-        self.stored_key_of = _key_reader(tuple(at + 1 for at in table.primary_key))
+        self.stored_key_of = _key_reader(tuple(position + 1 for position in table.primary_key))
         self.constraints: dict[str, tuple[str, str]] = {}
-        self.create, self.create_history = self._current_ddl(), self._history_ddl()
+        self.create = self._current_ddl()
+        self.create_history = self._history_ddl()
         history = quote(f"{table.physical}__history")
-        ends = quote(f"{table.physical}__ends")
-        self.create_end_index = f"CREATE INDEX {ends} ON {history} (_end)"
-        begins = quote(f"{table.physical}__begins")
-        self.create_ts_index = f"CREATE INDEX {begins} ON {quote(table.physical)} (_ts) WHERE {COMMITTED}"
+        end_index = quote(f"{table.physical}__ends")
+        self.create_end_index = f"CREATE INDEX {end_index} ON {history} (_end)"
+        ts_index = quote(f"{table.physical}__begins")
+        self.create_ts_index = f"CREATE INDEX {ts_index} ON {quote(table.physical)} (_ts) WHERE {COMMITTED}"
         self._build_statements()
 
     def values_of(self, stored: Sequence[Any]) -> list[Any]:
-        """Returns the table's columns of a row that begins with `_ts`."""
+        """Returns the values of the table's columns from a stored row, which also has `_ts` and the gaps."""
         values = list(stored[1:])
         for position in self.table.gaps:
             del values[position]
         return values
 
     def _with_gaps(self, columns: list[str]) -> list[str]:
+        """Inserts the definitions of the gaps into a list of column definitions, and returns that list."""
         for number, position in enumerate(self.table.gaps):
             columns.insert(position + number, f"{_GAP}{number} ANY")
         return columns
 
     def _build_statements(self) -> None:
-        """Builds the statements, which take these parameters:
-        - `archive` takes (commit_ts, *key, old_ts), `remove` takes (*key, old_ts), and `find` takes (*key).
-        - `replace` takes (*row, commit_ts, old_ts), and uses the row's own key.
-        - `insert` takes (*row, commit_ts), and inserts nothing if the row's history reaches past commit_ts.
-        - `insert_many` does the same for `batch_rows` rows, whose values follow commit_ts.
-        - `restore` and `unarchive` take the `_end` of the versions that they move back from the history.
-        - `prune`, and `clear` for a dropped table, take (horizon, row limit), as do the queries for the rows' sizes.
+        """Builds the statements that change the table's rows.
+
+        | statement | parameters | what it does |
+        |---|---|---|
+        | `find` | *key | returns the `_ts` of the current version |
+        | `archive` | commit_ts, *key, old_ts | copies the current version to the history |
+        | `remove` | *key, old_ts | deletes the current version |
+        | `replace` | *row, commit_ts, old_ts | overwrites the current version that has the row's own key |
+        | `insert` | *row, commit_ts | adds a row, unless its history reaches past commit_ts |
+        | `insert_many` | commit_ts, *values | does the same for `batch_rows` rows |
+        | `stage` | *row, ts | adds a row without looking at the history |
+        | `restore` | _end | copies the versions with this end back from the history |
+        | `unarchive` | _end | deletes these versions from the history |
+        | `prune` | horizon, row limit | deletes expired versions from the history |
+        | `clear` | horizon, row limit | deletes rows of a dropped table |
+
+        `pruned_sizes` and `cleared_sizes` take the same parameters as the last two, and return the sizes of these rows.
         OR FAIL saves SQLite a statement journal, which is safe because a failed install is rolled back completely.
         """
         table = self.table
@@ -89,16 +112,17 @@ class Layout:
         current = quote(table.physical)
         history = quote(f"{table.physical}__history")
         names = [column.sql for column in table.columns]
-        keys = [names[at] for at in table.primary_key]
+        keys = [names[position] for position in table.primary_key]
         by_key = " AND ".join(f"{key} = ?" for key in keys)
-        by_row_key = " AND ".join(f"{names[at]} = ?{at + 1}" for at in table.primary_key)
-        fixed = [at for at in table.primary_key if table.columns[at].type not in FLOATS]  # the key -0 may become 0
-        values = [f"{name} = ?{at + 1}" for at, name in enumerate(names) if at not in fixed]
-        version = ", ".join([*keys, "_ts"])
-        ended = f"SELECT {version} FROM {history} WHERE _end <= ? ORDER BY _end LIMIT ?"
-        self.prune = f"DELETE FROM {history} WHERE ({version}) IN ({ended})"
-        old = f"SELECT {', '.join(keys)} FROM {current} WHERE _ts <= ? LIMIT ?"
-        self.clear = f"DELETE FROM {current} WHERE ({', '.join(keys)}) IN ({old})"
+        by_row_key = " AND ".join(f"{names[position]} = ?{position + 1}" for position in table.primary_key)
+        # `replace` need not set the key's columns, except those with floats, in which -0 may become 0.
+        unchanging = [position for position in table.primary_key if table.columns[position].type not in FLOATS]
+        assignments = [f"{name} = ?{position + 1}" for position, name in enumerate(names) if position not in unchanging]
+        version_key = ", ".join([*keys, "_ts"])
+        ended_versions = f"SELECT {version_key} FROM {history} WHERE _end <= ? ORDER BY _end LIMIT ?"
+        self.prune = f"DELETE FROM {history} WHERE ({version_key}) IN ({ended_versions})"
+        old_keys = f"SELECT {', '.join(keys)} FROM {current} WHERE _ts <= ? LIMIT ?"
+        self.clear = f"DELETE FROM {current} WHERE ({', '.join(keys)}) IN ({old_keys})"
         size = bytes_sql(table.columns)
         self.pruned_sizes = f"SELECT {size} FROM {history} WHERE _end <= ? ORDER BY _end LIMIT ?"
         self.cleared_sizes = f"SELECT {size} FROM {current} WHERE _ts <= ? LIMIT ?"
@@ -106,19 +130,19 @@ class Layout:
         columns = ", ".join(names)
         into = f"INTO {current} (_ts, {columns})"
         into_history = f"INTO {history} (_ts, _end, {columns})"
-        found = f"FROM {current} WHERE {by_key} AND _ts = ?"
-        self.archive = f"INSERT OR FAIL {into_history} SELECT _ts, ?, {columns} {found}"
+        from_version = f"FROM {current} WHERE {by_key} AND _ts = ?"
+        self.archive = f"INSERT OR FAIL {into_history} SELECT _ts, ?, {columns} {from_version}"
         self.restore = f"INSERT {into} SELECT _ts, {columns} FROM {history} WHERE _end = ?"
         self.unarchive = f"DELETE FROM {history} WHERE _end = ?"
-        self.remove = f"DELETE {found}"
-        assigned = ", ".join([*values, f"_ts = ?{width + 1}"])
+        self.remove = f"DELETE {from_version}"
+        assigned = ", ".join([*assignments, f"_ts = ?{width + 1}"])
         self.replace = f"UPDATE {current} SET {assigned} WHERE {by_row_key} AND _ts = ?{width + 2}"
         last_end = f"(SELECT _end FROM {history} WHERE {by_row_key} ORDER BY _ts DESC LIMIT 1)"
-        row = ", ".join(f"?{at + 1}" for at in range(width))
+        row = ", ".join(f"?{position + 1}" for position in range(width))
         self.stage = f"INSERT {into} SELECT ?{width + 1}, {row}"
         is_new = f"coalesce({last_end}, 0) <= ?{width + 1}"
         self.insert = f"INSERT OR FAIL {into} SELECT ?{width + 1}, {row} WHERE {is_new}"
-        by_value = " AND ".join(f"{names[at]} = added.column{at + 1}" for at in table.primary_key)
+        by_value = " AND ".join(f"{names[position]} = added.column{position + 1}" for position in table.primary_key)
         rows = ", ".join([f"({','.join('?' * width)})"] * self.batch_rows)
         self.insert_many = (
             f"INSERT OR FAIL {into} SELECT ?1, * FROM (VALUES {rows}) AS added"
@@ -127,6 +151,7 @@ class Layout:
 
     @property
     def batch_rows(self) -> int:
+        """Returns how many rows `insert_many` takes."""
         return max(1, BATCH_VALUES // len(self.table.columns))
 
     def _current_ddl(self) -> str:
@@ -134,7 +159,7 @@ class Layout:
         parts = ["_ts INTEGER NOT NULL DEFAULT 0"]
         key = table.primary_key
         parts += self._with_gaps(
-            [_column_ddl(each, each.not_null or at in key) for at, each in enumerate(table.columns)]
+            [_column_ddl(column, column.not_null or position in key) for position, column in enumerate(table.columns)]
         )
         parts.append(f"PRIMARY KEY ({self._key_names()})")
         for column in table.columns:
@@ -146,29 +171,37 @@ class Layout:
             elif column.type == DOUBLE:
                 parts.append(self._constraint(REAL, column.name, f"typeof({name}) = 'real' OR {name} = 'NaN'"))
         # PostgreSQL checks CHECK constraints in the order of their names.
-        for check in sorted((each for each in table.checks if each.expression), key=lambda check: check.name.encode()):
+        for check in sorted(
+            (check for check in table.checks if check.expression), key=lambda check: check.name.encode()
+        ):
             parts.append(self._constraint(CHECK, check.name, _checked_once(check.expression)))
         return f"CREATE TABLE {quote(table.physical)} ({', '.join(parts)}) STRICT, WITHOUT ROWID"
 
     def _history_ddl(self) -> str:
-        """Only key columns are NOT NULL here, because versions older than a column have no value for it."""
+        """Returns the CREATE TABLE for the history. Only key columns are NOT NULL there, because versions older than a
+        column have no value for it.
+        """
         table = self.table
         parts = ["_ts INTEGER NOT NULL", "_end INTEGER NOT NULL"]
-        parts += self._with_gaps([_column_ddl(each, at in table.primary_key) for at, each in enumerate(table.columns)])
+        parts += self._with_gaps(
+            [_column_ddl(column, position in table.primary_key) for position, column in enumerate(table.columns)]
+        )
         parts.append(f"PRIMARY KEY ({self._key_names()}, _ts)")
         return f"CREATE TABLE {quote(table.physical + '__history')} ({', '.join(parts)}) STRICT, WITHOUT ROWID"
 
     def _constraint(self, kind: str, name: str, expression: str) -> str:
+        """Returns the SQL of a CHECK constraint, and records its physical name in `constraints`."""
         physical = f"{self.table.physical}/{len(self.constraints)}"
         self.constraints[physical] = (kind, name)
         return f"CONSTRAINT {quote(physical)} CHECK ({expression})"
 
     def _key_names(self) -> str:
-        return ", ".join(self.table.columns[at].sql for at in self.table.primary_key)
+        return ", ".join(self.table.columns[position].sql for position in self.table.primary_key)
 
 
 def _checked_once(expression: str) -> str:
     """Makes a CHECK that calls a function, which may be slow, run only during evaluation and not on each replica."""
+    # TRUSTED is true while the connection `skips_checks`. The names of our own functions begin with `pg_`.
     return f"{TRUSTED} OR ({expression})" if "pg_" in expression else expression
 
 
@@ -190,15 +223,17 @@ def _large_layout_of(definition: bytes) -> Layout:
 def _key_reader(positions: tuple[int, ...]) -> Callable[[Sequence[Any]], tuple[Any, ...]]:
     """Returns a function that extracts a row's key. One-column keys are common, and have a faster path."""
     if len(positions) == 1:
-        at = positions[0]
-        return lambda row: (row[at],)
-    return lambda row: tuple([row[at] for at in positions])
+        position = positions[0]
+        return lambda row: (row[position],)
+    return lambda row: tuple([row[position] for position in positions])
 
 
 def _column_ddl(column: ColumnDef, not_null: bool) -> str:
     parts = [column.sql, _STORED_AS.get(column.type, "TEXT")]
     if not_null:
         parts.append("NOT NULL")
-    if column.has_default if column.before is None else column.missing_value is not None:
+    # Rows that are older than the column lack a value for it, so SQLite gives them this default.
+    needs_default = column.has_default if column.before is None else column.missing_value is not None
+    if needs_default:
         parts.append(f"DEFAULT {literal(column.missing_value)}")
     return " ".join(parts)

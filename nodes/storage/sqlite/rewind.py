@@ -1,5 +1,7 @@
 """Takes a store back to a timestamp, for the recovery from a lost majority (decision 017).
 
+nodes/recovery/survivor.py calls it when it rebuilds a cluster from the files of one node.
+
 *Invariant*: afterwards a shard's current rows and definitions are those that a snapshot at the timestamp saw before.
 Older history stays, nothing is prepared or spilled, and each later commit is recorded as aborted.
 """
@@ -19,11 +21,16 @@ from nodes.storage.sqlite.connection import SqliteConnection
 from nodes.storage.sqlite.layout import Layout, layout_of
 from nodes.storage.sqlite.store import SqliteStore
 
+# This is the reason in the abort record of each undone commit.
 LOST = "lost when the cluster was rebuilt from one node"
 
 
 def rewind_shard(store: SqliteStore, ts: int, catalog_version: int) -> dict[bytes, int]:
-    """Returns the timestamps of the undone commits by id. The shard must still have its history from `ts` on."""
+    """Undoes all that a shard has committed after `ts`, and sets its catalog version. Returns the timestamps of the
+    undone commits by transaction id.
+
+    The shard must still have its history from `ts` on.
+    """
     with _rewriting(store) as connection:
         for definition, is_materialized in connection.read("SELECT definition, laid_out FROM engine_tables"):
             _rewind_entry(connection, layout_of(definition).table, bool(is_materialized), ts)
@@ -36,15 +43,16 @@ def rewind_shard(store: SqliteStore, ts: int, catalog_version: int) -> dict[byte
 
 
 def rewind_decisions(store: SqliteStore, ts: int, reserved: int) -> dict[bytes, int]:
-    """Works like `rewind_shard`, and frees the idempotency keys of the undone commits. The oracle will continue above
-    `reserved`."""
+    """Turns a coordinator group's commits after `ts` into aborts, and frees their idempotency keys. Returns the
+    timestamps of these commits by transaction id. The oracle will continue above `reserved`.
+    """
     with _rewriting(store) as connection:
         decisions = (decode_decision(record) for (record,) in connection.execute("SELECT record FROM decision"))
-        undone = {each.txn: each.commit_ts for each in decisions if each.commit_ts > ts}
+        undone = {decision.txn: decision.commit_ts for decision in decisions if decision.commit_ts > ts}
         aborts = [(encode(DecideTxn(txn, False, 0, [], LOST)), txn) for txn in undone]
         connection.cursor.executemany("UPDATE decision SET record = ? WHERE txn = ?", aborts)
         for key, record in connection.read("SELECT key, record FROM client_key WHERE date > ?", (ts,)):
-            if decode_key_record(record).txn:  # a fence stays
+            if decode_key_record(record).txn:  # a key without a transaction was fenced, and stays so
                 connection.execute("DELETE FROM client_key WHERE key = ?", (key,))
         connection.execute("DELETE FROM undone")
         connection.execute("UPDATE marks SET reserved = ?", (reserved,))
@@ -52,7 +60,9 @@ def rewind_decisions(store: SqliteStore, ts: int, reserved: int) -> dict[bytes, 
 
 
 def commits_after(store: SqliteStore, ts: int) -> dict[bytes, int]:
-    """Returns what `rewind_shard` would, and changes nothing."""
+    """Returns the timestamps of a shard's commits after `ts`, by transaction id. Unlike `rewind_shard`, it changes
+    nothing.
+    """
     return _commits_after(store._main, "engine_outcome", ts) | _commits_after(store._main, "engine_home_outcome", ts)
 
 
@@ -74,11 +84,12 @@ def _rewriting(store: SqliteStore) -> Iterator[SqliteConnection]:
 
 
 def _commits_after(connection: SqliteConnection, outcomes: str, ts: int) -> dict[bytes, int]:
-    found = ((txn, decode_outcome_head(record)) for txn, record in connection.execute(f"SELECT * FROM {outcomes}"))
-    return {txn: outcome.commit_ts for txn, outcome in found if outcome.commit_ts > ts}
+    decoded = ((txn, decode_outcome_head(record)) for txn, record in connection.execute(f"SELECT * FROM {outcomes}"))
+    return {txn: outcome.commit_ts for txn, outcome in decoded if outcome.commit_ts > ts}
 
 
 def _abort_after(connection: SqliteConnection, outcomes: str, ts: int) -> dict[bytes, int]:
+    """Turns the commits after `ts` in the table `outcomes` into aborts, and returns their timestamps by id."""
     undone = _commits_after(connection, outcomes, ts)
     aborted = encode(OutcomeRecord(False, 0, LOST))
     connection.cursor.executemany(f"UPDATE {outcomes} SET record = ? WHERE txn = ?", [(aborted, txn) for txn in undone])
@@ -86,6 +97,7 @@ def _abort_after(connection: SqliteConnection, outcomes: str, ts: int) -> dict[b
 
 
 def _rewind_entry(connection: SqliteConnection, table: TableDef, is_materialized: bool, ts: int) -> None:
+    """Restores the definition and the rows that an entry had at `ts`, or removes it if it is younger."""
     earlier = _rewind_definition(connection, table, ts)
     if not is_materialized:
         return
@@ -96,6 +108,7 @@ def _rewind_entry(connection: SqliteConnection, table: TableDef, is_materialized
         return
     read_ts = spills.read_timestamp(connection, table.id, ts)
     columns = ", ".join([column.sql for column in earlier.columns])
+    # The versions that began later are deleted, and those that ended later become current again.
     connection.execute(f"DELETE FROM {current} WHERE _ts > ?", (read_ts,))
     connection.execute(f"DELETE FROM {history} WHERE _ts > ?", (read_ts,))
     if Layout(earlier).create != Layout(table).create:
@@ -124,15 +137,20 @@ def _rewind_definition(connection: SqliteConnection, table: TableDef, ts: int) -
 
 
 def _copy_into(connection: SqliteConnection, layout: Layout, columns: str) -> None:
-    """Overwriting the definition is not enough: the values of a removed column would show up in the next new one."""
+    """Rebuilds a table and its history with an earlier layout, by copying these `columns`.
+
+    Overwriting the definition is not enough: the values of a removed column would show up in the next new one.
+    """
     physical = layout.table.physical
-    for name, create, stamps in (
+    for name, create, ts_columns in (
         (physical, layout.create, "_ts"),
         (f"{physical}__history", layout.create_history, "_ts, _end"),
     ):
         connection.execute(f"ALTER TABLE {name} RENAME TO engine_rewound")
         connection.execute(create)
-        connection.execute(f"INSERT INTO {name} ({stamps}, {columns}) SELECT {stamps}, {columns} FROM engine_rewound")
+        connection.execute(
+            f"INSERT INTO {name} ({ts_columns}, {columns}) SELECT {ts_columns}, {columns} FROM engine_rewound"
+        )
         connection.execute("DROP TABLE engine_rewound")
     connection.execute(layout.create_end_index)
     if layout.table.kind == TABLE:

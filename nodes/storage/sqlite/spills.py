@@ -1,9 +1,12 @@
 """Hides the rows that large transactions have spilled, and undoes their spills (docs/architecture/4-engine.md).
 
-A spill is installed like a commit at its own timestamp. `engine_hidden` has an interval `[begin, end)` for each table
-with spills. It reaches from the first spill to the commit timestamp, and is open until that is known. A snapshot within
-the interval reads the table as it was just before. `engine_spills` has the keys that each spill wrote, and the history
-has the versions that it replaced. The first spill creates both tables.
+A large transaction moves its uncommitted writes into the store in numbered batches, its *spills*. A spill is installed
+like a commit at its own timestamp. `engine_hidden` has a *hidden interval* `[begin, end)` for each table with spills.
+It reaches from the first spill to the commit timestamp, and is open until that is known. A snapshot within the interval
+reads the table as it was just before. `engine_spills` has the keys that each spill wrote, and the history has the
+versions that it replaced. The first spill creates both tables.
+
+For example, after spills at 21 and 22 and a commit at 50, the snapshots from 21 to 49 read the table at 20.
 
 A schema change within a transaction is spilled too. It opens intervals for its entries, and tables.py applies it.
 
@@ -27,7 +30,7 @@ from nodes.storage.sqlite.layout import Layout
 from txstore.errors import ReplicaStopped
 
 _DDL = 0  # as the `table_id` of a spill, it marks a schema change
-GC_BATCH_SPILLS = 20  # spills, each with hundreds of keys
+GC_BATCH_SPILLS = 20  # `collect_garbage` deletes this many spills at a time, each with hundreds of keys
 
 _TABLES = """
 CREATE TABLE engine_hidden (table_id INTEGER NOT NULL, txn BLOB NOT NULL, begin INTEGER NOT NULL, end INTEGER NOT NULL,
@@ -46,14 +49,18 @@ DELETE FROM engine_spills WHERE rowid IN (
 
 
 class SpilledDdl(msgspec.Struct, array_like=True):
-    """Takes the place of a spill's keys. The `written` entries had later spills of rows, which are undone by now."""
+    """Records a spilled schema change, in the place where a spill of rows has its keys.
+
+    `tables` are the ids of the changed entries. The `written` ones among them had later spills of rows, which are
+    undone by now.
+    """
 
     tables: list[int]
     written: list[int] = []
 
 
 def _has_tables(connection: SqliteConnection) -> bool:
-    """Looks at the schema that the connection's last statement has loaded."""
+    """Returns whether the tables for spills exist, in the schema that the connection's last statement has loaded."""
     return bool(connection.db.table_exists(None, "engine_hidden"))
 
 
@@ -72,22 +79,25 @@ def before_hidden(intervals: list[tuple[int, int]], ts: int) -> int:
 
 
 def hidden_between(connection: SqliteConnection, table: int, after: int, until: int) -> list[tuple[int, int]]:
-    """Returns the table's intervals that end after one timestamp and begin by another, in order. See
-    `read_timestamp`."""
+    """Returns the table's hidden intervals that end after `after` and begin at or before `until`, in order. Like
+    `read_timestamp`, it must follow another statement of the local transaction.
+    """
     sql = "SELECT begin, end FROM engine_hidden WHERE table_id = ? AND end > ? AND begin <= ? ORDER BY begin"
     return list(connection.execute(sql, (table, after, until))) if _has_tables(connection) else []
 
 
 def spilled(connection: SqliteConnection) -> dict[bytes, SpillInfo]:
-    found: dict[bytes, SpillInfo] = {}
+    """Returns the transactions whose spills are neither committed nor undone, by id."""
+    spills_by_txn: dict[bytes, SpillInfo] = {}
     for txn, table, count in connection.read(_OPEN_TABLES, (UNCOMMITTED,)) if _has_tables(connection) else ():
-        found.setdefault(txn, SpillInfo(count)).tables.add(table)
-    for txn, each in found.items():
-        each.ddl.update(_ddl_of(connection, txn))
-    return found
+        spills_by_txn.setdefault(txn, SpillInfo(count)).tables.add(table)
+    for txn, info in spills_by_txn.items():
+        info.ddl.update(_ddl_of(connection, txn))
+    return spills_by_txn
 
 
 def _ddl_of(connection: SqliteConnection, txn: bytes) -> dict[int, SpilledDdl]:
+    """Returns the transaction's spilled schema changes by their numbers."""
     rows = connection.read("SELECT number, keys FROM engine_spills WHERE txn = ? AND table_id = ?", (txn, _DDL))
     return {number: msgspec.msgpack.decode(record, type=SpilledDdl) for number, record in rows}
 
@@ -108,35 +118,42 @@ def hide_ddl(connection: SqliteConnection, txn: bytes, number: int, tables: list
 def _record(
     connection: SqliteConnection, txn: bytes, number: int, table: int, ts: int, keys: object, hidden: list[int]
 ) -> None:
+    """Stores what is needed to undo a spill, and opens an interval for each `hidden` table that has none yet."""
     if not _has_tables(connection):
         connection.execute(_TABLES)
-    for each in hidden:
-        connection.execute("INSERT OR IGNORE INTO engine_hidden VALUES (?, ?, ?, ?)", (each, txn, ts, UNCOMMITTED))
+    for hidden_table in hidden:
+        connection.execute(
+            "INSERT OR IGNORE INTO engine_hidden VALUES (?, ?, ?, ?)", (hidden_table, txn, ts, UNCOMMITTED)
+        )
     row = (txn, number, table, ts, msgspec.msgpack.encode(keys))
     connection.execute("INSERT INTO engine_spills VALUES (?, ?, ?, ?, ?)", row)
 
 
 def publish_spills(connection: SqliteConnection, txn: bytes, commit_ts: int) -> list[int]:
-    """Returns the ids of the transaction's entries."""
+    """Ends the transaction's hidden intervals at `commit_ts`, and returns the ids of their entries."""
     sql = "UPDATE engine_hidden SET end = ? WHERE txn = ? RETURNING table_id"
     return [table for (table,) in connection.execute(sql, (commit_ts, txn))]
 
 
 def undo(connection: SqliteConnection, layouts: Mapping[int, Layout], txn: bytes, number: int) -> SpilledDdl:
-    """Returns the schema change that the caller must undo, which is empty for a spill of rows. Raises ReplicaStopped
-    unless the store has exactly the rows that the spill wrote."""
+    """Undoes the transaction's newest spill, which has this `number`.
+
+    Returns the schema change that the caller must undo, which is empty for a spill of rows. Raises ReplicaStopped
+    unless the store has exactly the rows that the spill wrote.
+    """
     sql = "DELETE FROM engine_spills WHERE txn = ? AND number = ? RETURNING table_id, ts, keys"
-    found = list(connection.execute(sql, (txn, number)))
-    if not found:
+    records = list(connection.execute(sql, (txn, number)))
+    if not records:
         raise ReplicaStopped(f"{txn.hex()} has no spill {number}")
-    ((table, ts, keys),) = found
+    ((table, ts, keys),) = records
+    # The intervals that this spill has opened go with it.
     connection.execute("DELETE FROM engine_hidden WHERE txn = ? AND begin = ?", (txn, ts))
     if table == _DDL:
         return msgspec.msgpack.decode(keys, type=SpilledDdl)
     versions = [(*key, ts) for key in msgspec.msgpack.decode(keys)]
-    before = connection.db.total_changes()
+    changes_before = connection.db.total_changes()
     connection.cursor.executemany(layouts[table].remove, versions)
-    if connection.db.total_changes() - before != len(versions):
+    if connection.db.total_changes() - changes_before != len(versions):
         raise ReplicaStopped(f"table {layouts[table].table.name} lacks rows of spill {number} of {txn.hex()}")
     _restore(connection, layouts[table], ts)
     if connection.db.changes():
@@ -145,7 +162,9 @@ def undo(connection: SqliteConnection, layouts: Mapping[int, Layout], txn: bytes
 
 
 def _mark_written(connection: SqliteConnection, txn: bytes, table: int) -> None:
-    """Restored rows have all columns that the transaction has added."""
+    """Notes in the transaction's schema changes of this table that rows were restored. These rows have all columns that
+    the transaction has added, so undoing such a change must leave gaps (layout.py).
+    """
     for number, ddl in _ddl_of(connection, txn).items():
         if table in ddl.tables and table not in ddl.written:
             record = msgspec.msgpack.encode(SpilledDdl(ddl.tables, [*ddl.written, table]))
@@ -153,6 +172,7 @@ def _mark_written(connection: SqliteConnection, txn: bytes, table: int) -> None:
 
 
 def _restore(connection: SqliteConnection, layout: Layout, ts: int) -> None:
+    """Moves the versions that the spill at `ts` has replaced back from the history."""
     connection.skips_checks = True  # these rows were checked when they were written
     try:
         connection.execute(layout.restore, (ts,))
@@ -162,8 +182,11 @@ def _restore(connection: SqliteConnection, layout: Layout, ts: int) -> None:
 
 
 def adapt_to_copy(db: apsw.Connection, filters: Mapping[int, Callable[[Sequence[Any]], bool]]) -> None:
-    """Lets a copy undo the open spills, although it has only the keys that pass each table's filter. Its rows were all
-    written anew, so they have values for the columns that a rollback would remove."""
+    """Adapts the records of open spills in the copy that a split makes, so that the copy can undo them.
+
+    The copy has only the keys that pass each table's filter. Its rows were all written anew, so they have values for
+    the columns that a rollback would remove.
+    """
     has_spills = db.table_exists("main", "engine_spills")
     for rowid, table, record in list(db.execute(_OPEN_SPILLS, (UNCOMMITTED,))) if has_spills else []:
         if table == _DDL:

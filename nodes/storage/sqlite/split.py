@@ -1,7 +1,8 @@
 """Makes the store of a new shard from that of the shard which splits (docs/architecture/21-splits.md).
 
-A worker process copies the rows of the child's slots with their history, and all definitions. `ChildEngine` then takes
-the parent's later changes, and ignores those of other slots. Outcomes and members stay with the parent.
+The new shard, the *child*, takes over some hash slots of its *parent*. A worker process copies the rows of these slots
+with their history, and all definitions. `ChildEngine` (child.py) then takes the parent's later changes, and ignores
+those of other slots. Prepared transactions, outcomes and members stay with the parent.
 """
 
 from __future__ import annotations
@@ -28,8 +29,10 @@ _SCHEMA = "SELECT type, name, sql FROM parent.sqlite_schema WHERE sql NOT NULL A
 
 
 class CopySlots(msgspec.Struct, array_like=True, tag="copy slots"):
-    """Writes a new file at `path` with the slots from `start` to before `stop`. For a store in memory, it returns that
-    file's content instead."""
+    """A task for a worker, which copies the hash slots from `start` to before `stop` into a new store at `path`.
+
+    For a parent in memory, it writes no file and returns the content instead. Otherwise it returns b"".
+    """
 
     result_type: ClassVar[Any] = bytes
 
@@ -66,20 +69,26 @@ class CopySlots(msgspec.Struct, array_like=True, tag="copy slots"):
 
 
 def _copy(db: apsw.Connection, slots: range) -> None:
-    """Reads the parent in one local transaction. The tables get their constraints last, so no row is checked again."""
+    """Copies the rows of these slots from the attached database `parent` into the empty main one.
+
+    It reads the parent in one local transaction. The tables get their constraints last, so no row is checked again.
+    """
     db.execute("BEGIN")
     schema = list(db.execute(_SCHEMA))
     stored = list(db.execute("SELECT id, definition FROM parent.engine_tables WHERE laid_out"))
     tables = {id: layout_of(definition).table for id, definition in stored}
-    owners = {name: each for each in tables.values() for name in (each.physical, f"{each.physical}__history")}
+    # Create all tables and indexes, those with users' current rows without their constraints.
+    owners = {name: table for table in tables.values() for name in (table.physical, f"{table.physical}__history")}
     for _, name, sql in schema:
         db.execute(_unconstrained(owners[name]) if name in owners and name == owners[name].physical else sql)
+    # Copy the rows. `is_kept` takes a table's id and a primary key.
     filters = {id: key_filter(table, slots) for id, table in tables.items()}
     db.create_scalar_function("is_kept", lambda *values: filters[values[0]](values[1:]))
     for name in [name for kind, name, _ in schema if kind == "table" and name not in _LEFT_EMPTY]:
         condition = _condition(owners[name]) if name in owners else "true"
         db.execute(f"INSERT INTO main.{quote(name)} SELECT * FROM parent.{quote(name)} WHERE {condition}")
     spills.adapt_to_copy(db, filters)
+    # Overwrite the definitions with the parent's, which have the constraints.
     db.execute("PRAGMA writable_schema = ON")
     rowids = dict(list(db.execute("SELECT name, rowid FROM main.sqlite_schema")))
     for _, name, sql in schema:
@@ -88,9 +97,11 @@ def _copy(db: apsw.Connection, slots: range) -> None:
 
 
 def _unconstrained(table: TableDef) -> str:
-    columns = tuple([replace(each, not_null=False) for each in table.columns])
+    """Returns the table's CREATE TABLE without the user's NOT NULL and CHECK constraints."""
+    columns = tuple([replace(column, not_null=False) for column in table.columns])
     return Layout(replace(table, columns=columns, checks=())).create
 
 
 def _condition(table: TableDef) -> str:
-    return f"is_kept({table.id}, {', '.join([table.columns[at].sql for at in table.primary_key])})"
+    """Returns the SQL condition that a row of the table belongs to the child."""
+    return f"is_kept({table.id}, {', '.join([table.columns[position].sql for position in table.primary_key])})"

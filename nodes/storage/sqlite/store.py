@@ -1,5 +1,9 @@
 """Implements what all SQLite stores share: the applied slot, local transactions, syncing and copying.
 
+A *store* holds the state of one replica as of the *applied slot*, which is the position of the last log entry that it
+reflects. engine.py extends it for shards, and decisions.py for coordinator groups. A *local transaction* is one of
+SQLite, from `begin` to `commit` or `rollback`.
+
 The file uses WAL mode with `synchronous=NORMAL`. A machine crash may lose the most recent commits, but leaves no gaps,
 and the journal replays them. `sync` returns the slot up to which no commit can be lost.
 
@@ -25,7 +29,9 @@ from nodes.storage.sqlite.connection import open_file, require_checksums, set_pa
 from nodes.storage.sqlite.errors import STORAGE_ERRORS, storage_error
 from txstore.errors import Corrupt, ReplicaStopped, SyncFailed
 
-FORMAT = 7
+FORMAT = 7  # a file with another format number is refused
+
+# These limit a page of `_records_before`.
 PAGE_RECORDS = 500
 PAGE_BYTES = 256 << 10
 
@@ -51,10 +57,10 @@ class SqliteStore:
         self.path = path
         self._clock = clock
         self._main = open_file(path, clock)
-        self._copies = 0
+        self._copies = 0  # counts the copies, so that each has its own file name
         self._measured = (-1, 0)  # the count of changed rows when the size was last read, and that size
-        self._copying = threading.Lock()
-        self._applying = False
+        self._copying = threading.Lock()  # guards `_copies`
+        self._applying = False  # true between `begin` and the commit or rollback
         self._failed = ""  # why the local transaction must not commit
         self.write_error = ""
         try:
@@ -85,7 +91,9 @@ class SqliteStore:
         self._largest_ts: int  # a shard's largest applied commit_ts, which changes with nearly every commit
         state = self._main.execute("SELECT applied, epoch, largest_ts FROM engine_state")
         ((self._applied, self._epoch, self._largest_ts),) = state
-        self._pending_slot, self._pending_epoch = self._applied, self._epoch  # as of the last `advance`
+        # The pending values are those of the open local transaction, and take effect when it commits.
+        self._pending_slot = self._applied
+        self._pending_epoch = self._epoch
         self._pending_ts = self._largest_ts
         self._configuration = self._pending_config = self._read_members()
 
@@ -112,9 +120,9 @@ class SqliteStore:
         try:
             if (changes := self._main.db.total_changes()) != self._measured[0]:
                 ((pages,),) = self._main.execute("PRAGMA main.page_count")
-                ((free,),) = self._main.execute("PRAGMA main.freelist_count")
-                ((size,),) = self._main.execute("PRAGMA main.page_size")
-                self._measured = (changes, (pages - free) * size)
+                ((free_pages,),) = self._main.execute("PRAGMA main.freelist_count")
+                ((page_bytes,),) = self._main.execute("PRAGMA main.page_size")
+                self._measured = (changes, (pages - free_pages) * page_bytes)
         except STORAGE_ERRORS as error:
             raise storage_error(error, self.path) from error
         return self._measured[1]
@@ -128,14 +136,16 @@ class SqliteStore:
             raise self._fail(f"the file is not at the applied slot {self._applied}, but at {slot}")
 
     def _records_before(self, table: str, txn: bytes) -> list[tuple[bytes, bytes]]:
-        """Returns one page of the ids below `txn` and their records, newest first. It is short enough for the loop."""
+        """Returns one page of the ids below `txn` and their records, newest first. A page is short enough to be read on
+        the event loop.
+        """
         sql = f"SELECT txn, record FROM {table} WHERE txn < ? ORDER BY txn DESC LIMIT {PAGE_RECORDS}"
         page: list[tuple[bytes, bytes]] = []
         size = 0
         try:
             with closing(self._main.db.execute(sql, (txn,))) as rows:
-                for found, record in rows:
-                    page.append((found, record))
+                for older_txn, record in rows:
+                    page.append((older_txn, record))
                     size += len(record)
                     if size >= PAGE_BYTES:
                         break
@@ -151,26 +161,33 @@ class SqliteStore:
         self._applying = True
 
     def commit(self) -> None:
-        """Raises ReplicaStopped if an earlier step or the commit failed, or StoreBlocked if the failure is temporary.
-        The caller must then call `rollback`."""
+        """Commits the local transaction together with the new applied slot.
+
+        Raises ReplicaStopped if an earlier step or the commit failed, or StoreBlocked if the failure is temporary. The
+        caller must then call `rollback`.
+        """
         assert self._applying, "there is no local transaction to commit"
         if self._failed:
             raise ReplicaStopped(f"nothing can be committed after: {self._failed}")
         if self._pending_slot != self._applied or self._pending_ts != self._largest_ts:
-            moved = (self._pending_slot, self._pending_epoch, self._pending_ts, self._applied)
-            self._apply("UPDATE engine_state SET applied = ?, epoch = ?, largest_ts = ? WHERE applied = ?", moved)
+            params = (self._pending_slot, self._pending_epoch, self._pending_ts, self._applied)
+            self._apply("UPDATE engine_state SET applied = ?, epoch = ?, largest_ts = ? WHERE applied = ?", params)
             if self._main.db.changes() != 1:
                 raise self._fail(f"the file is not at the applied slot {self._applied}")
         self._apply("COMMIT")
         self.write_error = ""
-        self._applied, self._epoch, self._largest_ts = self._pending_slot, self._pending_epoch, self._pending_ts
+        self._applied = self._pending_slot
+        self._epoch = self._pending_epoch
+        self._largest_ts = self._pending_ts
         self._configuration = self._pending_config
         self._applying = False
 
     def rollback(self) -> None:
         """Restores the last commit, including cached values. This is harmless if SQLite has already rolled back."""
         self._roll_back()
-        self._pending_slot, self._pending_epoch, self._pending_ts = self._applied, self._epoch, self._largest_ts
+        self._pending_slot = self._applied
+        self._pending_epoch = self._epoch
+        self._pending_ts = self._largest_ts
         self._pending_config = self._configuration
         self._applying = False
         self._failed = ""
@@ -179,7 +196,8 @@ class SqliteStore:
         assert self._applying, "an entry is applied between begin and commit"
         if slot != self._pending_slot + 1:
             raise self._fail(f"slot {slot} cannot follow the applied slot {self._pending_slot}")
-        self._pending_slot, self._pending_epoch = slot, max(self._pending_epoch, epoch)
+        self._pending_slot = slot
+        self._pending_epoch = max(self._pending_epoch, epoch)
 
     def set_members(self, slot: int, members: Members) -> None:
         assert self._applying, "an entry is applied between begin and commit"
@@ -202,6 +220,7 @@ class SqliteStore:
             raise self._fail(error) from error
 
     def _fail(self, reason: str | Exception) -> ReplicaStopped | StoreBlocked:
+        """Marks the local transaction as failed, so that it cannot commit, and returns the error to raise."""
         error = ReplicaStopped(reason) if isinstance(reason, str) else storage_error(reason, self.path)
         self._failed = self._failed or str(error)
         if isinstance(error, StoreBlocked):
@@ -209,19 +228,25 @@ class SqliteStore:
         return error
 
     def _roll_back(self) -> None:
+        """Ends SQLite's open transaction, if any. Unlike `rollback`, it leaves the cached values alone."""
         if self._main.db.in_transaction:
             self._main.execute("ROLLBACK")
 
     # -- syncing and copying
     def sync(self) -> int:
-        """Checkpoints all earlier commits. The checkpoint is passive, so it blocks no other connection."""
+        """Makes all earlier commits durable by a checkpoint. Returns their applied slot, or 0 if the checkpoint was
+        incomplete. Raises SyncFailed if the disk refuses the sync.
+
+        The checkpoint is passive, so it blocks no other connection. It has a connection of its own, because it runs in
+        another thread.
+        """
         applied = self._applied
         if self.path is None:
             return applied
         checkpointer = apsw.Connection(str(self.path), flags=apsw.SQLITE_OPEN_READWRITE)
         try:
             checkpointer.pragma("schema_version")  # a connection finds the write-ahead log only by reading the file
-            frames, moved = checkpointer.wal_checkpoint(mode=apsw.SQLITE_CHECKPOINT_PASSIVE)
+            frames, checkpointed = checkpointer.wal_checkpoint(mode=apsw.SQLITE_CHECKPOINT_PASSIVE)
         except apsw.BusyError:  # the main connection is running its own checkpoint
             return 0
         except STORAGE_ERRORS as error:
@@ -230,9 +255,10 @@ class SqliteStore:
             raise storage_error(error, self.path) from error
         finally:
             checkpointer.close()
-        return applied if 0 <= frames == moved else 0  # a reader of an older state may hold back some frames
+        return applied if 0 <= frames == checkpointed else 0  # a reader of an older state may hold back some frames
 
     def copy(self) -> StoreCopy:
+        """Returns a consistent copy of the store, made by SQLite's backup API. Any thread may call it."""
         if self.path is None:
             return StoreCopy(self._main.db.serialize("main"))
         with self._copying:
@@ -240,12 +266,12 @@ class SqliteStore:
             target = self.path.with_name(f"{self.path.name}.copy-{self._copies}")
         target.unlink(missing_ok=True)
         source = apsw.Connection(str(self.path), flags=apsw.SQLITE_OPEN_READONLY)
-        copied = apsw.Connection(str(target))
+        destination = apsw.Connection(str(target))
         try:
-            copied.pragma("synchronous", "OFF")
-            set_page_format(copied, source.pragma("page_size"))  # another size would put checksums within rows
-            copied.pragma("user_version", 1)  # only pages written after the first one get checksums
-            with copied.backup("main", source, "main") as backup:
+            destination.pragma("synchronous", "OFF")
+            set_page_format(destination, source.pragma("page_size"))  # another size would put checksums within rows
+            destination.pragma("user_version", 1)  # only pages written after the first one get checksums
+            with destination.backup("main", source, "main") as backup:
                 backup.step()  # copies all pages in one read transaction
         except BaseException as error:
             target.unlink(missing_ok=True)  # a partial copy would waste space on a full disk
@@ -253,7 +279,7 @@ class SqliteStore:
                 raise storage_error(error, self.path) from error
             raise
         finally:
-            copied.close()
+            destination.close()
             source.close()
         return StoreCopy(target)
 

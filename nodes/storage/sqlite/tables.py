@@ -1,5 +1,8 @@
 """Tracks an engine's tables and their versions, and applies DDL (docs/architecture/4-engine.md).
 
+Every entry of the catalog counts as a table here, also one without rows, such as a view. The *horizon* is the oldest
+timestamp at which a snapshot may still read.
+
 A table is *materialized*, which means that it gets SQLite tables, only when its first row reaches this shard. The
 reason is that every connection parses the whole schema again after any change. (Measured with 5,000 tables: the first
 read after each CREATE TABLE takes 1.2 s.) A definition alone is one row of `engine_tables`, so its cost does not depend
@@ -47,8 +50,9 @@ from nodes.storage.sqlite.layout import Layout, layout_of
 from nodes.storage.sqlite.spills import read_timestamp
 from txstore.errors import ReplicaStopped, SnapshotTooOld
 
-# `dropped` is 0 for a live table. A version is valid from `since` until the table's next version. The index lets
-# workers list the live tables without reading their definitions.
+# `dropped` is the timestamp of the drop, or 0 for a live table. `laid_out` says whether the table is materialized. A
+# version is valid from `since` until the table's next version. The index lets workers list the live tables without
+# reading their definitions.
 CATALOG_DDL = """
 CREATE TABLE engine_catalog (one INTEGER PRIMARY KEY CHECK (one = 1), version INTEGER NOT NULL) STRICT, WITHOUT ROWID;
 INSERT INTO engine_catalog VALUES (1, 0);
@@ -66,7 +70,11 @@ DROP_BATCH_TABLES = 10  # the same for dropped tables, for each of which SQLite 
 
 
 class _Table(NamedTuple):
-    """`versions` holds (version, since) pairs, oldest first."""
+    """Caches what the file says about one table.
+
+    `layout` is that of the newest definition. `versions` holds (version, timestamp from which it is valid) pairs,
+    oldest first. `dropped` is the timestamp of the drop, or 0.
+    """
 
     layout: Layout
     versions: tuple[tuple[int, int], ...]
@@ -80,20 +88,25 @@ class _Table(NamedTuple):
 
 
 class SqliteTables:
-    """Works within the engine's local transactions. `layouts` holds the live tables by id, and `by_name` all tables by
-    physical name. `named` holds the live definitions by the names that users know."""
+    """Keeps a shard's table definitions in its file, and caches them.
+
+    It works within the engine's local transactions, which end with a call of `commit` or `restore`. `layouts` holds the
+    live tables by id, and `by_name` all tables by physical name. `named` holds the live definitions by the names that
+    users know. `version` is the catalog version of the newest change.
+    """
 
     def __init__(self, connection: SqliteConnection) -> None:
         self._connection = connection
-        self._paused_calls = 0
+        self._paused_calls = 0  # how many more calls of `collect_garbage` do nothing
         self._tables: dict[int, _Table] = {}
         self.layouts: dict[int, Layout] = {}
         self.by_name: dict[str, Layout] = {}
         self.named: dict[str, TableDef] = {}
         self.ids_by_name: dict[str, set[int]] = {}  # the ids of the entries that may have had each name
-        self._former_names: dict[int, set[str]] = {}  # the same by id
-        self._dropped: dict[int, None] = {}
-        self._pruned_at: dict[int, int] = {}  # maps each table that may have history to the horizon of its last pruning
+        self._former_names: dict[int, set[str]] = {}  # the names that each entry may have had
+        self._dropped: dict[int, None] = {}  # an ordered set of the dropped tables that are still kept
+        # Maps each table that may have history to the horizon of its last pruning, or to -1 if pruning is due anyway.
+        self._pruned_at: dict[int, int] = {}
         self._undo: dict[int, _Table | None] = {}  # the old state of the tables that this local transaction changed
         self._pruned_at_before: dict[int, int | None] = {}  # the same for the entries of `_pruned_at`
         self.version = 0
@@ -115,7 +128,9 @@ class SqliteTables:
         self._committed_version = self.version
 
     def _cache(self, table: int, cached: _Table | None) -> None:
-        """Updates the cache. Entries that remain are overwritten in place, because other threads may be reading."""
+        """Puts a table's state into all caches, or removes it if `cached` is None. Entries that remain are overwritten
+        in place, because other threads may be reading.
+        """
         before = self._tables.get(table)
         is_live = cached is not None and not cached.dropped
         if cached is not None:
@@ -125,9 +140,10 @@ class SqliteTables:
         elif before is not None:
             del self._tables[table], self.by_name[before.layout.table.physical]
         old = None if before is None else before.layout.table
-        is_gone = cached is None or not is_live or (old is not None and old.name != cached.layout.table.name)
-        if old is not None and is_gone and old.name in self.named and self.named[old.name].id == table:
-            del self.named[old.name]  # otherwise another table has taken the name
+        loses_name = cached is None or not is_live or (old is not None and old.name != cached.layout.table.name)
+        # Another table may have taken the old name already, and then keeps it.
+        if old is not None and loses_name and old.name in self.named and self.named[old.name].id == table:
+            del self.named[old.name]
         if cached is not None and is_live:
             self.layouts[table] = cached.layout
             self.named[cached.layout.table.name] = cached.layout.table
@@ -149,6 +165,7 @@ class SqliteTables:
                 del self.ids_by_name[name]
 
     def _change(self, table: int, cached: _Table | None) -> None:
+        """Works like `_cache`, and lets `restore` undo it."""
         self._undo.setdefault(table, self._tables.get(table))
         self._cache(table, cached)
 
@@ -184,22 +201,27 @@ class SqliteTables:
     # -- versions
 
     def check_version(self, table: int, version: int, ts: int) -> bool:
-        """Returns whether a plan for this version may read at `ts`. It may if the version is that of `ts` or later,
-        because columns are only added and old rows get their defaults. Raises SnapshotTooOld for a younger table."""
+        """Returns whether a plan for this version of the table may read at `ts`. Raises SnapshotTooOld for a table that
+        is younger than `ts`.
+
+        The plan may read if its version is that of `ts` or a later one, because columns are only added and old rows get
+        their defaults.
+        """
         cached = self._tables.get(table)
         if cached is None or version not in dict(cached.versions):
             return False
-        existing = [existing for existing, begins in cached.versions if begins <= ts]
-        if not existing or existing[-1] < cached.layout.table.complete_at:
+        versions_until_ts = [number for number, since in cached.versions if since <= ts]
+        if not versions_until_ts or versions_until_ts[-1] < cached.layout.table.complete_at:
             message = f"table {cached.layout.table.name} was created at {cached.completed}, after the snapshot's {ts}"
             raise SnapshotTooOld(message)
-        return version >= existing[-1] and not 0 < cached.dropped <= ts
+        return version >= versions_until_ts[-1] and not 0 < cached.dropped <= ts
 
     def had_name(self, name: str, ts: int) -> bool:
+        """Returns whether an entry had that name at `ts`."""
         return any(self._name_at(table, ts) == name for table in self.ids_by_name.get(name, set()))
 
     def _name_at(self, table: int, ts: int) -> str:
-        """Returns "" if the entry did not exist."""
+        """Returns the name that the entry had at `ts`, or "" if it did not exist."""
         cached = self._tables.get(table)
         if cached is None or cached.versions[0][1] > ts or 0 < cached.dropped <= ts:
             return ""
@@ -210,25 +232,33 @@ class SqliteTables:
         return "" if older is None else older.name
 
     def defined_at(self, table: int) -> int:
+        """Returns the timestamp of an entry's newest version, or 0 if the entry is unknown."""
         cached = self._tables.get(table)
         return 0 if cached is None else cached.versions[-1][1]
 
     def lifetimes(self) -> list[TableLifetime]:
-        return [TableLifetime(each.layout.table, each.completed, each.dropped) for each in self._tables.values()]
+        """Returns all entries, including the dropped ones whose rows are still kept."""
+        return [
+            TableLifetime(cached.layout.table, cached.completed, cached.dropped) for cached in self._tables.values()
+        ]
 
     # -- tables in the file
 
     def is_materialized(self, table: int) -> bool:
-        """Returns whether the table's layout is committed, and so visible to every connection."""
+        """Returns whether the table's SQLite tables exist and are committed, and so are visible to every connection."""
         cached = self._tables.get(table)
         return cached is not None and cached.is_materialized and table not in self._undo
 
     def unmaterialized(self, fragments: Sequence[Fragment], staged: Sequence[Image]) -> dict[int, None]:
-        """Returns the tables that are not materialized, although the fragments use them or a worker process has
-        evaluated `staged` images for them. DDL only uses the catalog table, and a scan reads an empty one in
-        memory."""
+        """Returns the ids of the tables that must be materialized before an evaluation, as an ordered set.
+
+        These are the tables that the fragments use, and those for which a worker process has evaluated `staged` images.
+        A scan needs none, because it can read an empty table in memory. DDL only uses the catalog table.
+        """
         written = dict.fromkeys([image.table for image in staged])
-        found = {table: None for table in written if table in self._tables and not self._tables[table].is_materialized}
+        missing = {
+            table: None for table in written if table in self._tables and not self._tables[table].is_materialized
+        }
         for fragment in fragments:
             for table, _ in fragment.tables if fragment.writes or fragment.point or fragment.is_narrow else []:
                 cached = self._tables.get(table)
@@ -237,8 +267,8 @@ class SqliteTables:
                     and not cached.is_materialized
                     and (fragment.ddl is None or table == CATALOG_TABLE)
                 ):
-                    found[table] = None
-        return found
+                    missing[table] = None
+        return missing
 
     def materialize(self, tables: Iterable[int]) -> None:
         """Creates the SQLite tables. Raises apsw.Error if SQLite refuses a definition."""
@@ -254,6 +284,7 @@ class SqliteTables:
     def before_install(self, images: Sequence[Image]) -> None:
         """Prepares to install images: materializes their tables, and marks those that get history for pruning."""
         for image in images:
+            # An image that replaces a version adds to the history. Any other may be the table's first row.
             if image.old_key is not None:
                 if self._pruned_at.get(image.table) != -1:
                     self._set_pruned_at(image.table, -1)
@@ -278,6 +309,7 @@ class SqliteTables:
         execute("UPDATE engine_catalog SET version = ?", (self.version,))
 
     def _live(self, ddl: Ddl, table: int) -> _Table:
+        """Returns a table that `ddl` changes. Raises ReplicaStopped if it is missing or dropped."""
         cached = self._tables.get(table)
         if cached is None or cached.dropped:
             message = f"{type(ddl).__name__}: table {table} is {'not there' if cached is None else 'dropped'}"
@@ -285,6 +317,9 @@ class SqliteTables:
         return cached
 
     def _put(self, table: TableDef, cached: _Table | None, at: int) -> None:
+        """Adds a version of a definition at the timestamp `at`. `cached` has the previous one, or is None for a new
+        table.
+        """
         if cached is not None:
             _archive_definition(self._connection, cached.layout.table, at)
             table = with_gaps_of(cached.layout.table, table)
@@ -293,6 +328,7 @@ class SqliteTables:
         self._store(table, cached, (*versions, (table.version, at)))
 
     def _store(self, table: TableDef, cached: _Table | None, versions: tuple[tuple[int, int], ...]) -> None:
+        """Makes `table` the current definition of a live table, in the file and in the cache."""
         definition = msgspec.msgpack.encode(table)
         layout = layout_of(definition)
         is_materialized = cached is not None and cached.is_materialized
@@ -312,11 +348,14 @@ class SqliteTables:
             execute("UPDATE engine_tables SET dropped = ? WHERE id = ? AND dropped = ?", row)
             if _has_replaced(self._connection):
                 execute("UPDATE engine_replaced SET end = ? WHERE table_id = ? AND end = ?", row)
+            # UNCOMMITTED is the largest timestamp, so `min` replaces it with `at` and keeps all earlier ones.
             versions = tuple([(version, min(since, at)) for version, since in cached.versions])
             self._change(table, _Table(cached.layout, versions, min(cached.dropped, at), cached.is_materialized))
 
     def undo(self, tables: Iterable[int], written: Container[int]) -> None:
-        """Undoes the newest spilled schema change of these entries. Some have had rows `written` since then."""
+        """Undoes the newest spilled schema change of these entries, which has dropped, created or altered each of them.
+        `written` has the entries whose rows were written since that change.
+        """
         for table in tables:
             cached = self._tables[table]
             if cached.dropped:
@@ -327,14 +366,19 @@ class SqliteTables:
                 self._revert(cached, table in written)
 
     def _revert(self, cached: _Table, is_written: bool) -> None:
+        """Returns a table to its previous definition. If rows were written meanwhile, the added columns become gaps
+        (layout.py).
+        """
         execute = self._connection.execute
         newer = cached.layout.table
         sql = "DELETE FROM engine_replaced WHERE table_id = ? AND version = ? RETURNING definition"
-        ((definition,),) = execute(sql, (newer.id, cached.versions[-2][0]))
+        previous_version, _ = cached.versions[-2]
+        ((definition,),) = execute(sql, (newer.id, previous_version))
         execute("DELETE FROM engine_versions WHERE table_id = ? AND version = ?", (newer.id, newer.version))
         older = layout_of(definition).table
         added = len(newer.columns) + len(newer.gaps) - len(older.columns) - len(older.gaps)
-        gaps = (*older.gaps, *[len(older.columns)] * (added if is_written else 0))
+        new_gaps = [len(older.columns)] * (added if is_written else 0)
+        gaps = (*older.gaps, *new_gaps)
         self._store(msgspec.structs.replace(older, gaps=gaps), cached, cached.versions[:-1])
 
     def _rewrite(self, layout: Layout) -> None:
@@ -345,6 +389,7 @@ class SqliteTables:
         execute("PRAGMA writable_schema = ON")
         for name, sql in ((physical, layout.create), (f"{physical}__history", layout.create_history)):
             execute("UPDATE sqlite_schema SET sql = ? WHERE type = 'table' AND name = ?", (sql, name))
+        # A new schema version makes all connections parse the schema again.
         execute(f"PRAGMA schema_version = {schema_version + 1}")
         execute("PRAGMA writable_schema = RESET")
 
@@ -357,17 +402,17 @@ class SqliteTables:
             self._paused_calls -= 1
             return True
         due = [table for table, pruned in self._pruned_at.items() if pruned < horizon]
-        left = limit
+        remaining = limit
         for table in due[:PRUNE_BATCH_TABLES]:
-            left -= self._prune(table, horizon, left)
-            if left <= 0:
+            remaining -= self._prune(table, horizon, remaining)
+            if remaining <= 0:
                 return True
         if len(due) > PRUNE_BATCH_TABLES:
             return True
         expired = [table for table in self._dropped if self._tables[table].dropped <= horizon]
         for table in expired[:DROP_BATCH_TABLES]:
-            left -= self._remove(table, horizon, left)
-            if left <= 0:
+            remaining -= self._remove(table, horizon, remaining)
+            if remaining <= 0:
                 return True
         return len(expired) > DROP_BATCH_TABLES or _prune_definitions(self._connection, horizon)
 
@@ -386,9 +431,12 @@ class SqliteTables:
         return removed
 
     def _delete(self, sql: str, sizes_sql: str, horizon: int, limit: int) -> int:
-        """Deletes up to `limit` rows and returns their number, or returns `limit` if it has stopped at PRUNED_BYTES."""
+        """Deletes up to `limit` rows and returns their number. If it has stopped at PRUNED_BYTES, it returns `limit`
+        instead, so that the caller stops too. `sizes_sql` returns the sizes of the rows that `sql` would delete.
+        """
         with closing(self._connection.db.execute(sizes_sql, (horizon, limit))) as sizes:
             totals = enumerate(accumulate(size for (size,) in sizes), 1)
+            # This is the number of rows with which the limit of bytes is reached, or 0 if all rows stay below it.
             cut = next((count for count, total in totals if total >= PRUNED_BYTES), 0)
         removed = self._run(sql, (horizon, cut or limit))
         self._paused_calls = PAUSED_CALLS if cut else 0
@@ -405,6 +453,7 @@ class SqliteTables:
         return removed
 
     def _forget(self, table: int) -> None:
+        """Removes a table and all its versions from the file and the cache."""
         cached = self._tables[table]
         if cached.is_materialized:
             self._run(f"DROP TABLE {cached.layout.table.physical}")
@@ -414,11 +463,15 @@ class SqliteTables:
         self._change(table, None)
 
     def _run(self, sql: str, params: tuple[int, ...] = ()) -> int:
+        """Runs a statement, and returns the number of rows that it has changed."""
         self._connection.execute(sql, params)
         return self._connection.db.changes()
 
 
 def with_gaps_of(older: TableDef | None, table: TableDef) -> TableDef:
+    """Returns the definition `table` with the gaps (layout.py) of this shard's `older` one, because only the shard
+    knows them.
+    """
     return msgspec.structs.replace(table, gaps=older.gaps) if older is not None and older.gaps else table
 
 
@@ -430,6 +483,7 @@ PRUNE_BATCH_DEFINITIONS = 100
 _CREATE_REPLACED = """
 CREATE TABLE IF NOT EXISTS engine_replaced (table_id INTEGER NOT NULL, version INTEGER NOT NULL, end INTEGER NOT NULL,
     definition BLOB NOT NULL, PRIMARY KEY (table_id, version)) STRICT"""
+# This returns the id and version of each entry that exists at a timestamp.
 VERSIONS_AT = """
 SELECT id, max(version) FROM engine_tables JOIN engine_versions ON table_id = id
 WHERE since <= ?1 AND (dropped = 0 OR dropped > ?1) GROUP BY id ORDER BY id"""
@@ -443,6 +497,7 @@ _PRUNE_REPLACED = (
 
 
 def _archive_definition(connection: SqliteConnection, table: TableDef, end: int) -> None:
+    """Keeps a definition that was replaced at the timestamp `end`, for older snapshots."""
     connection.execute(_CREATE_REPLACED)
     row = (table.id, table.version, end, msgspec.msgpack.encode(table))
     connection.execute("INSERT INTO engine_replaced VALUES (?, ?, ?, ?)", row)
@@ -457,16 +512,20 @@ def _prune_definitions(connection: SqliteConnection, horizon: int) -> bool:
 
 
 def catalog_at(connection: SqliteConnection, ts: int, decoded: Mapping[tuple[int, int], TableDef]) -> list[TableDef]:
-    """`decoded` has definitions that need not be read again, by id and version. Raises SnapshotTooOld."""
+    """Returns the entries that existed at `ts`, as they were defined then. Raises SnapshotTooOld.
+
+    `decoded` has definitions that need not be read again, by id and version.
+    """
     versions = list(connection.execute(VERSIONS_AT, (ts,)))
-    found = [table for key in versions if (table := decoded.get(key) or read_definition(connection, key))]
+    entries = [table for key in versions if (table := decoded.get(key) or read_definition(connection, key))]
     ((horizon,),) = connection.execute("SELECT horizon FROM engine_marks")  # last, because it moves before a deletion
-    if ts < horizon or len(found) < len(versions):
+    if ts < horizon or len(entries) < len(versions):
         raise SnapshotTooOld(f"the snapshot at {ts} is too old: its schema is no longer kept; read at a later time")
-    return found
+    return entries
 
 
 def read_definition(connection: SqliteConnection, key: tuple[int, int]) -> TableDef | None:
+    """Returns the definition whose (id, version) is `key`, or None if it is no longer kept."""
     rows = list(connection.execute(_NEWEST, key))
     if not rows and _has_replaced(connection):
         rows = list(connection.execute(_REPLACED, key))
@@ -474,7 +533,7 @@ def read_definition(connection: SqliteConnection, key: tuple[int, int]) -> Table
 
 
 def _has_replaced(connection: SqliteConnection) -> bool:
-    """Looks at the schema that the connection's last statement has loaded."""
+    """Returns whether `engine_replaced` exists, in the schema that the connection's last statement has loaded."""
     return bool(connection.db.table_exists(None, "engine_replaced"))
 
 
@@ -486,7 +545,11 @@ _local = threading.local()
 
 
 def connection_with_empty(layout: Layout) -> SqliteConnection:
-    """Returns this thread's connection with the table in it. Raises apsw.Error if SQLite refuses the definition."""
+    """Returns this thread's in-memory connection, with an empty table of this layout in it. Raises apsw.Error if SQLite
+    refuses the definition.
+    """
+    # This maps the physical name of each table in the database to its CREATE TABLE. The database is replaced if it is
+    # full, or if it has another definition of this table.
     existing: dict[str, str] | None = getattr(_local, "existing", None)
     if (
         existing is None
@@ -505,14 +568,19 @@ def connection_with_empty(layout: Layout) -> SqliteConnection:
 
 
 def try_definition(old: TableDef | None, entry: TableDef) -> None:
-    """Raises apsw.Error if SQLite refuses an entry. Only a table has columns and constraints that its user chooses."""
+    """Creates an entry in memory as a test, and raises apsw.Error if SQLite refuses it. `old` is its previous
+    definition.
+
+    Only tables are tried, because no other entry has columns and constraints that its user chooses.
+    """
     if entry.kind == TABLE:
         connection_with_empty(layout_of(msgspec.msgpack.encode(with_gaps_of(old, entry))))
 
 
 def connection_for(fragment: Fragment, reader: SqliteConnection) -> SqliteConnection:
-    """Returns `reader` if its local transaction sees the table materialized, or else a connection with an empty
-    table."""
+    """Returns the connection on which a fragment reads. That is `reader` if its local transaction sees the table
+    materialized, or else one with an empty table.
+    """
     for table, _ in fragment.tables:
         sql = "SELECT definition FROM engine_tables WHERE id = ? AND laid_out = 0"
         for (definition,) in list(reader.execute(sql, (table,))):
@@ -521,7 +589,7 @@ def connection_for(fragment: Fragment, reader: SqliteConnection) -> SqliteConnec
 
 
 def close_empty_tables() -> None:
-    """Closes this thread's connection, if it has one."""
+    """Closes this thread's connection with empty tables, if it has one."""
     if getattr(_local, "existing", None) is not None:
         _local.existing = None
         _local.connection.close()

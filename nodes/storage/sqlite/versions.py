@@ -20,11 +20,12 @@ from nodes.storage.sqlite.tables import VERSIONS_AT, read_definition
 from txstore.errors import SnapshotTooOld
 from txstore.protocol.versions import CATALOG_SHARD, VersionScan, VersionsPage
 
-# measured: 0.7 s for these rows
+# These limit a page. Reading that many rows was measured at 0.7 s.
 PAGE_ROWS = 20_000
 PAGE_BYTES = 2 << 20
 FIRST_PAGE_ROWS = 1_000  # the archiver gives a first page little time
 
+# `_SNAPSHOT` and `_CHANGED` take (until, after), and return (id, version, timestamp, is dropped) for each entry.
 _SNAPSHOT = f"SELECT *, ?1, false FROM ({VERSIONS_AT}) WHERE ?2 = 0"
 _LAST_VERSION = """
 SELECT max(version), laid_out FROM engine_tables JOIN engine_versions ON table_id = id WHERE id = ? AND since < ?"""
@@ -35,7 +36,7 @@ WHERE dropped > ?2 AND dropped <= ?1"""
 
 
 class _Cursor(msgspec.Struct, array_like=True):
-    """Names the last version of a page."""
+    """Names the last version of a page, after which the next page continues."""
 
     table: int = 0
     ts: int = 0
@@ -43,7 +44,11 @@ class _Cursor(msgspec.Struct, array_like=True):
 
 
 def read_versions(connection: SqliteConnection, scan: VersionScan, ts: int, horizon: int) -> VersionsPage:
-    """Works within the local transaction that has read the horizon. Raises SnapshotTooOld."""
+    """Returns the page of definitions or rows that `scan` asks for, up to the timestamp `ts`.
+
+    Call it within the local transaction that has read the `horizon`. Raises SnapshotTooOld if the history that the scan
+    needs is no longer kept.
+    """
     if (scan.after or ts) < horizon:
         raise SnapshotTooOld(f"the timestamp {scan.after or ts} is too old, because history is kept from {horizon} on")
     cursor = msgspec.msgpack.decode(scan.cursor, type=_Cursor) if scan.cursor else _Cursor()
@@ -53,6 +58,7 @@ def read_versions(connection: SqliteConnection, scan: VersionScan, ts: int, hori
 
 
 def _definitions(connection: SqliteConnection, after: int, until: int, cursor: _Cursor) -> VersionsPage:
+    """Returns a page of the definitions that changed in `(after, until]`, or of all at `until` if `after` is 0."""
     page = VersionsPage(until)
     size = 0
     for id, version, ts, is_dropped in sorted(connection.execute(_CHANGED if after else _SNAPSHOT, (until, after))):
@@ -69,6 +75,9 @@ def _definitions(connection: SqliteConnection, after: int, until: int, cursor: _
 
 
 def _rows(connection: SqliteConnection, scan: VersionScan, until: int, cursor: _Cursor) -> VersionsPage:
+    """Returns a page of the row versions that began or ended in `(scan.after, until]`, or of all rows at `until` if
+    `scan.after` is 0.
+    """
     page = VersionsPage(until)
     size = 0
     limit = PAGE_ROWS if scan.cursor else min(PAGE_ROWS, FIRST_PAGE_ROWS)
@@ -78,7 +87,8 @@ def _rows(connection: SqliteConnection, scan: VersionScan, until: int, cursor: _
         start = cursor if id == cursor.table else _Cursor(id, scan.after + 1)
         scanner = ChangeScanner(connection, id, _feed_scan(table, start, ALL_CHANGES if scan.after else FIRST_ROWS))
         converter = RowConverter(table)
-        for ts, key, row in scanner.versions(until if scan.after else read_timestamp(connection, id, until)):
+        read_ts = until if scan.after else read_timestamp(connection, id, until)
+        for ts, key, row in scanner.versions(read_ts):
             page.rows.append(converter.version(ts if scan.after else until, key, row))
             size += size_of(key) + size_of(row or ())
             if len(page.rows) == limit or size >= PAGE_BYTES:
@@ -97,6 +107,7 @@ def _materialized(connection: SqliteConnection, id: int) -> TableDef | None:
 
 
 def _feed_scan(table: TableDef, start: _Cursor, part: int) -> FeedScan:
-    columns = [each.sql for each in table.columns]
-    keys = [columns[at] for at in table.primary_key]
+    """Returns a scan of the table's changes that continues after `start`."""
+    columns = [column.sql for column in table.columns]
+    keys = [columns[position] for position in table.primary_key]
     return FeedScan(start.ts - 1, start.key, table.physical, keys, columns, PAGE_ROWS, PAGE_BYTES, part)

@@ -2,7 +2,8 @@
 
 The main database is in memory, and the store is attached read-only. Before a statement writes to a table, the rows that
 it can find are copied to an in-memory table of the same name, which hides the store's. So the same SQL runs here and on
-the replica, and produces the same images.
+the replica, and produces the same images. Copying a row is called *fetching*, and the in-memory table is the *overlay*.
+A second in-memory table lists the keys that were fetched, which are called *seen*.
 
     UPDATE t2_1 SET … WHERE c   1. The rows of store.t2_1 for which c holds are copied into main.t2_1.
                                 2. The UPDATE runs there; the pre-update hook reports what it changed.
@@ -41,19 +42,22 @@ from txstore.protocol.limits import MAX_MESSAGE_BYTES
 
 # A write that finds more bytes of wide rows runs page by page, or all shards of a node would install them at once.
 MAX_SEARCHED_BYTES = 4 << 20
-MAX_KEPT_PAGES = 64  # of the in-memory database, between evaluations
+MAX_KEPT_PAGES = 64  # the in-memory database may keep this many pages between evaluations
 
 
 class StoreView:
-    """Implements `Evaluator` without a budget, because the node kills this process when its time is up. Raises
-    ReplicaStopped if the file cannot be read."""
+    """Runs users' statements on a replica's file from a worker process, as an `Evaluator` (nodes/core/engine.py).
+
+    It ignores budgets, because the node kills this process when its time is up. Its methods raise ReplicaStopped if the
+    file cannot be read.
+    """
 
     def __init__(self, path: Path) -> None:
         self.path: Path | None = path
         self._connection = open_attached(path)
         self._fetched: dict[int, Layout] = {}  # the tables that this evaluation has in memory
         self._changes: list[PreUpdate] = []
-        self._entries: dict[tuple[int, int], TableDef] = {}  # by id and version
+        self._entries: dict[tuple[int, int], TableDef] = {}  # caches the live definitions by id and version
 
     def close(self) -> None:
         self._connection.close()
@@ -66,7 +70,7 @@ class StoreView:
         return int(version)
 
     def tables(self) -> list[TableDef]:
-        """Decodes only the definitions that are new since the last call."""
+        """Returns the live entries. It decodes only the definitions that are new since the last call."""
         execute = self._connection.execute
         cached = self._entries
         newest = "SELECT id, (SELECT max(version) FROM engine_versions WHERE table_id = id) FROM engine_tables"
@@ -100,7 +104,8 @@ class StoreView:
             raise storage_error(error) from error
 
     def size_of(self, table: TableDef) -> tuple[int, int, int]:
-        """Returns rows, bytes, and bytes of old versions. A table without row ids has one cell for each row."""
+        """Returns the table's number of rows, their bytes, and the bytes of its old versions."""
+        # A table without row ids has one B-tree cell for each row.
         sql = "SELECT total(ncell), total(pgsize) FROM dbstat('store', 1) WHERE name = ?"
         try:
             ((rows, size),) = self._connection.execute(sql, (table.physical,))
@@ -113,7 +118,7 @@ class StoreView:
 
     def evaluate(self, fragments: Sequence[Fragment], staged: Sequence[Image] = (), budget_ms: float = 0) -> Evaluation:
         rows: list[ShardRows] = []
-        fragment = fragments[0]
+        fragment = fragments[0]  # an error names the running fragment, or this one if staging fails
         self._connection.execute("BEGIN")
         try:
             self._stage(staged)
@@ -137,6 +142,7 @@ class StoreView:
             self._roll_back()  # after a large or failed evaluation, this also drops the in-memory tables
 
     def _run(self, fragment: Fragment) -> ShardRows:
+        """Runs one fragment of an evaluation. Raises STATEMENT_ERRORS if the statement fails."""
         if fragment.ddl is not None:
             self._validate_ddl(fragment.ddl)
         if not fragment.sql or (fragment.needs_rows and self._is_empty(fragment.tables[0][0])):
@@ -153,11 +159,13 @@ class StoreView:
         return ShardRows(rows, count)
 
     def _is_empty(self, table: int) -> bool:
+        """Returns whether the table certainly has no rows. One with an overlay counts as not empty."""
         if table in self._fetched or not self._is_materialized(table):
             return table not in self._fetched
         return not list(self._connection.execute(f"SELECT 1 FROM store.{self._layout(table).table.physical} LIMIT 1"))
 
     def _fetch_for(self, fragment: Fragment) -> None:
+        """Prepares the overlays that a fragment needs. A SELECT of an unchanged table reads the store itself."""
         for table, _ in fragment.tables:
             if not self._is_materialized(table):
                 self._create_overlay(self._layout(table))  # the table has no rows yet
@@ -174,8 +182,8 @@ class StoreView:
             return None
         name = layout.table.physical
         keys = ", ".join(_keys(layout.table))
-        both = f"SELECT * FROM main.{name} UNION ALL SELECT * FROM store.{name} WHERE {_is_unseen(layout.table)}"
-        self._connection.execute(f"CREATE TEMP VIEW {name} AS {both} ORDER BY {keys}")
+        merged = f"SELECT * FROM main.{name} UNION ALL SELECT * FROM store.{name} WHERE {_is_unseen(layout.table)}"
+        self._connection.execute(f"CREATE TEMP VIEW {name} AS {merged} ORDER BY {keys}")
         rows = None
         with suppress(StoreError):
             rows = self._select(fragment)
@@ -190,7 +198,7 @@ class StoreView:
         """Runs a write, and repeats it until no new key collides with an unfetched row. SQLite works row by row, so the
         first error is the same as in the replica's engine."""
         connection = self._connection
-        begun_at = len(self._changes)
+        first_change = len(self._changes)
         while True:
             connection.execute("SAVEPOINT change")
             connection.db.preupdate_hook(self._on_change)
@@ -201,17 +209,20 @@ class StoreView:
             except STATEMENT_ERRORS as raised:
                 error = raised
             connection.db.preupdate_hook(None)
-            taken = self._colliding_keys(self._changes[begun_at:])
-            if not taken and error is not None:
+            collisions = self._colliding_keys(self._changes[first_change:])
+            if not collisions and error is not None:
                 raise error
-            if not taken:
+            if not collisions:
                 connection.execute("RELEASE change")
                 return rows
+            # With the colliding rows in the overlay, the next run meets the same duplicates as it would on the replica.
             connection.execute("ROLLBACK TO change")
-            del self._changes[begun_at:]
-            for layout, key in taken:
-                same = " AND ".join(f"{column} = ?{at + 1}" for at, column in enumerate(_keys(layout.table)))
-                self._fetch_where(layout.table, f" WHERE {same}", key, MAX_MESSAGE_BYTES)
+            del self._changes[first_change:]
+            for layout, key in collisions:
+                has_key = " AND ".join(
+                    f"{column} = ?{position + 1}" for position, column in enumerate(_keys(layout.table))
+                )
+                self._fetch_where(layout.table, f" WHERE {has_key}", key, MAX_MESSAGE_BYTES)
 
     def _on_change(self, change: apsw.PreUpdate) -> None:
         self._changes.append((change.table_name, change.old, change.new))
@@ -230,12 +241,15 @@ class StoreView:
             self._fetched[table.id] = layout
 
     def _drop_overlays(self) -> None:
-        """After a rollback of CREATE TABLE, SQLite parses the store's whole schema again. But only a rollback frees the
-        memory, so it still ends a large evaluation."""
+        """Drops the overlays of a small evaluation and commits, which is cheaper than a rollback.
+
+        After a rollback of CREATE TABLE, SQLite parses the store's whole schema again. But only a rollback frees the
+        memory, so a large evaluation is left to the caller's rollback.
+        """
         execute = self._connection.execute
         ((pages,),) = execute("PRAGMA main.page_count")
         if pages <= MAX_KEPT_PAGES:
-            for table in [each.table for each in self._fetched.values()]:
+            for table in [layout.table for layout in self._fetched.values()]:
                 for name in f"main.{table.physical}", f"main.{table.physical}__history", _seen(table):
                     execute(f"DROP TABLE IF EXISTS {name}")
             execute("COMMIT")
@@ -274,40 +288,45 @@ class StoreView:
             self._fetch_where(layout.table, _only_unseen(layout.table, condition), fragment.params, max_bytes)
 
     def _fetch_where(self, table: TableDef, condition: str, params: Sequence[Any], max_bytes: int) -> None:
+        """Copies the store's unseen rows that match `condition` into the overlay, and marks them as seen. `condition`
+        is a whole WHERE clause, or "". Raises TooLarge if the wide ones among them exceed `max_bytes`.
+        """
         keys = ", ".join(_keys(table))
         seen = _seen(table)
         matching = f"(SELECT * FROM store.{table.physical}{condition}) AS {table.physical}"
-        unseen = f"SELECT * FROM {matching} WHERE {_is_unseen(table)} LIMIT -1"  # so only these rows are counted
-        found = f"SELECT * FROM ({unseen}) WHERE {sizes.byte_limit_sql(table.columns, max_bytes)}"
+        # The LIMIT keeps SQLite from merging the queries, so only the bytes of these rows are counted.
+        unseen = f"SELECT * FROM {matching} WHERE {_is_unseen(table)} LIMIT -1"
+        within_limit = f"SELECT * FROM ({unseen}) WHERE {sizes.byte_limit_sql(table.columns, max_bytes)}"
         self._connection.counted_bytes = 0
         values = tuple(params[: last_parameter(condition)])
         self._connection.skips_checks = True  # these rows were checked when they were written
         try:
-            into = f"INSERT INTO main.{table.physical} {found} RETURNING {keys}"
-            fetched = list(self._connection.execute(into, values))
+            insert = f"INSERT INTO main.{table.physical} {within_limit} RETURNING {keys}"
+            fetched = list(self._connection.execute(insert, values))
         finally:
             self._connection.skips_checks = False
         placeholders = ", ".join("?" * len(table.primary_key))
         self._connection.cursor.executemany(f"INSERT INTO {seen} VALUES ({placeholders})", fetched)
 
     def _has_seen(self, table: TableDef) -> bool:
+        """Returns whether this evaluation has fetched any row of the table."""
         return bool(list(self._connection.execute(f"SELECT 1 FROM {_seen(table)} LIMIT 1")))
 
     def _colliding_keys(self, changes: Sequence[PreUpdate]) -> list[tuple[Layout, tuple[Any, ...]]]:
         """Returns the new keys that collide with unfetched rows of the store."""
-        found = []
+        collisions = []
         for layout in self._fetched.values():
             table = layout.table
             name = layout.table.physical
             key_of = layout.stored_key_of
             written = [(old, key_of(new)) for changed, old, new in changes if changed == name and new is not None]
-            keys = [key for old, key in written if old is None or key_of(old) != key]
-            if keys and self._is_materialized(table.id):
-                same = " AND ".join(f"{column} = ?{at + 1}" for at, column in enumerate(_keys(table)))
-                unseen = f"NOT EXISTS (SELECT 1 FROM {_seen(table)} WHERE {same})"
-                taken = f"SELECT {', '.join(_keys(table))} FROM store.{name} WHERE {same} AND {unseen}"
-                found += [(layout, key) for key in self._connection.cursor.executemany(taken, keys)]
-        return found
+            new_keys = [key for old, key in written if old is None or key_of(old) != key]
+            if new_keys and self._is_materialized(table.id):
+                has_key = " AND ".join(f"{column} = ?{position + 1}" for position, column in enumerate(_keys(table)))
+                unseen = f"NOT EXISTS (SELECT 1 FROM {_seen(table)} WHERE {has_key})"
+                find_unseen = f"SELECT {', '.join(_keys(table))} FROM store.{name} WHERE {has_key} AND {unseen}"
+                collisions += [(layout, key) for key in self._connection.cursor.executemany(find_unseen, new_keys)]
+        return collisions
 
     # -- definitions
 
@@ -321,11 +340,14 @@ class StoreView:
 
     def _check_grown_rows(self, old: TableDef, table: TableDef) -> None:
         """Raises TooLarge if the defaults of new columns make a stored row too big."""
-        added = [each.missing_value for each in table.columns[len(old.columns) :] if each.missing_value is not None]
+        added = [
+            column.missing_value for column in table.columns[len(old.columns) :] if column.missing_value is not None
+        ]
         if added:
             wide = f"SELECT * FROM store.{old.physical} WHERE {sizes.bytes_sql(old.columns)} > {sizes.SAFE_BYTES}"
             with closing(self._connection.db.execute(wide)) as rows:
                 for row in rows:
+                    # The first value is `_ts`.
                     sizes.check_row([*row[1:], *added])
 
     def _layout(self, table: int) -> Layout:
@@ -333,6 +355,7 @@ class StoreView:
         return layout_of(definition)
 
     def _describe(self, error: Exception, fragment: Fragment) -> ErrorInfo:
+        """Returns the client's view of an error that the fragment has caused."""
         layouts = [self._layout(table) for table, _ in fragment.tables]
         return describe(error, {layout.table.physical: layout for layout in layouts}, fragment.statement)
 
@@ -342,7 +365,8 @@ class StoreView:
 
 
 def _keys(table: TableDef) -> list[str]:
-    return [table.columns[at].sql for at in table.primary_key]
+    """Returns the quoted names of the primary key's columns."""
+    return [table.columns[position].sql for position in table.primary_key]
 
 
 def _seen(table: TableDef) -> str:
@@ -351,11 +375,15 @@ def _seen(table: TableDef) -> str:
 
 
 def _is_unseen(table: TableDef) -> str:
-    """Returns a condition for a stored row. With composite keys, NOT IN would scan all fetched keys for each row.
-    So would this form without the `+`, because the fetched keys have no affinity."""
+    """Returns the condition that a row of the store has not been fetched.
+
+    With composite keys, NOT IN would scan all fetched keys for each row. So would this form without the `+`, because
+    the fetched keys have no affinity.
+    """
     same = " AND ".join(f"seen.{key} = +{table.physical}.{key}" for key in _keys(table))
     return f"NOT EXISTS (SELECT 1 FROM {_seen(table)} AS seen WHERE {same})"
 
 
 def _only_unseen(table: TableDef, condition: str) -> str:
+    """Returns a WHERE clause that evaluates `condition` only for the rows that have not been fetched."""
     return f" WHERE CASE WHEN {_is_unseen(table)} THEN ({condition.removeprefix(' WHERE ')}) END"

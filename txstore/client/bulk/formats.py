@@ -8,7 +8,7 @@ from collections.abc import Iterable, Iterator
 from itertools import accumulate
 from pathlib import PurePath
 from types import ModuleType
-from typing import IO, Protocol
+from typing import IO, Protocol, cast
 
 import msgspec
 
@@ -19,15 +19,22 @@ from txstore.protocol.requests import Value
 
 MAX_DEPTH = 900  # a reader of JSON stops at Python's recursion limit
 
+# This matches everything in a JSON text but the brackets of its arrays and objects.
 _NOT_BRACKETS = re.compile(r'(?:"(?:[^"\\]++|\\.)*+"|[^"\[\]{}]++)++')
-_NEEDS_QUOTES = re.compile(r'[",\r\n]|^(\\\.)?\Z|^\ufeff').search  # PostgreSQL's COPY ends at a line with \.
+# A CSV field needs quotes if it has a quote, a comma or a line break; if it is empty, which would read as NULL; if it
+# is \. (PostgreSQL's COPY ends at such a line); or if it begins with a byte order mark.
+_NEEDS_QUOTES = re.compile(r'[",\r\n]|^(\\\.)?\Z|^\ufeff').search
 
 
 class Writer(Protocol):
     """Writes the rows of `TableLayout.select_sql`."""
 
     def add(self, rows: list[list[Value]]) -> bool:
-        """Returns False if it has emptied the file and needs all rows again, which it never does for the first ones."""
+        """Writes the rows and returns True.
+
+        Returns False if the writer has emptied the file instead, and needs all rows again. That never happens in the
+        first call.
+        """
 
     def close(self) -> None: ...
 
@@ -35,21 +42,27 @@ class Writer(Protocol):
 def format_of(format: str, name: object) -> str:
     """Returns the given format, or else that of the file's name. Raises BadRequest."""
     suffix = PurePath(str(name)).suffix[1:].lower()
-    found = format or (JSON_LINES if suffix == "ndjson" else suffix)
-    if found not in FORMATS:
+    chosen = format or (JSON_LINES if suffix == "ndjson" else suffix)
+    if chosen not in FORMATS:
         raise BadRequest(f"name the file's format, which is one of {', '.join(FORMATS)}; nothing was asked")
-    return found
+    return chosen
 
 
 def reader(format: str, file: IO[bytes]) -> Iterator[Record]:
-    return (parquet().from_parquet if format == PARQUET else from_csv if format == CSV else from_json_lines)(file)
+    """Returns the records of a file in this format."""
+    if format == PARQUET:
+        return cast(Iterator[Record], parquet().from_parquet(file))
+    return from_csv(file) if format == CSV else from_json_lines(file)
 
 
 def writer(format: str, layout: TableLayout, file: IO[bytes]) -> Writer:
-    return (parquet().ParquetWriter if format == PARQUET else _Csv if format == CSV else _JsonLines)(layout, file)
+    if format == PARQUET:
+        return cast(Writer, parquet().ParquetWriter(layout, file))
+    return _Csv(layout, file) if format == CSV else _JsonLines(layout, file)
 
 
 def parquet() -> ModuleType:
+    """Imports the module for Parquet. Raises NotSupported if pyarrow is not installed."""
     try:
         return importlib.import_module("txstore.client.bulk.parquet")
     except ModuleNotFoundError as error:
@@ -57,6 +70,8 @@ def parquet() -> ModuleType:
 
 
 class _Csv:
+    """Writes CSV with a header. Each value is a text, or None for NULL, which becomes an empty field."""
+
     def __init__(self, layout: TableLayout, file: IO[bytes]) -> None:
         self._file = file
         self.add([[column.name for column in layout.columns]])
@@ -70,13 +85,17 @@ class _Csv:
 
 
 class _JsonLines:
+    """Writes one JSON object for each row. Each value is already a JSON text, or None for NULL."""
+
     def __init__(self, layout: TableLayout, file: IO[bytes]) -> None:
         self._file = file
         self._keys = [f"{msgspec.json.encode(column.name).decode()}:" for column in layout.columns]
 
     def add(self, rows: list[list[Value]]) -> bool:
-        pairs = ([key + _cap_depth(text or "null") for key, text in zip(self._keys, row, strict=True)] for row in rows)
-        self._file.write(_lines(f"{{{','.join(each)}}}" for each in pairs))
+        objects = (
+            [key + _cap_depth(text or "null") for key, text in zip(self._keys, row, strict=True)] for row in rows
+        )
+        self._file.write(_lines(f"{{{','.join(members)}}}" for members in objects))
         return True
 
     def close(self) -> None:
@@ -87,12 +106,15 @@ def _cap_depth(json: str) -> str:
     """Turns a value into a string if it is nested too deeply for the reader."""
     if json[0] not in "[{" or json.count("[") + json.count("{") <= MAX_DEPTH:
         return json
-    depth = max(accumulate(1 if each in "[{" else -1 for each in _NOT_BRACKETS.sub("", json)))
+    depth = max(accumulate(1 if bracket in "[{" else -1 for bracket in _NOT_BRACKETS.sub("", json)))
     return json if depth <= MAX_DEPTH else msgspec.json.encode(json).decode()
 
 
 def _field(text: str | None) -> str:
-    return "" if text is None else '"' + text.replace('"', '""') + '"' if _NEEDS_QUOTES(text) else text
+    """Returns a value as a CSV field."""
+    if text is None:
+        return ""
+    return '"' + text.replace('"', '""') + '"' if _NEEDS_QUOTES(text) else text
 
 
 def _lines(texts: Iterable[str]) -> bytes:

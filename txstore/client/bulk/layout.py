@@ -9,10 +9,13 @@ from txstore.errors import NotFound
 from txstore.protocol.requests import Value
 
 CSV, JSON_LINES, PARQUET = FORMATS = ("csv", "jsonl", "parquet")
+# A page of an unload has at most this many rows, and at most this many values.
 PAGE_ROWS = 20_000
 PAGE_VALUES = 200_000
-MAX_BOOLEANS = 1 << 20
+MAX_BOOLEANS = 1 << 20  # a longer array of booleans is unloaded to JSON lines as a text
 
+# This returns a row for each column of the table or view named $1: the table's name in SQL, and then the fields of
+# ColumnLayout. A table without columns gives one row, whose column name is NULL.
 DESCRIBE = r"""SELECT c.oid::regclass::text, attname::text, quote_ident(attname), format_type(atttypid, atttypmod),
     CASE WHEN pg_basetype(atttypid) = 'bpchar'::regtype AND (
         WITH RECURSIVE bases (id, length) AS (SELECT atttypid, atttypmod
@@ -39,7 +42,12 @@ _TIMES = ("timestamp without time zone", "timestamp with time zone")
 
 
 class ColumnLayout(NamedTuple):
-    """`base` is its type without domains and lengths. Its default may come from a `sequence`, which ends at `end`."""
+    """Describes one column of a table, as DESCRIBE returns it.
+
+    `sql` is its name with the quotes that SQL needs. `type` is its declared type, and `base` is that without domains
+    and lengths. If its default comes from a `sequence`, `is_ascending` and `end` are that sequence's direction and last
+    possible value. Otherwise all three are None.
+    """
 
     name: str
     sql: str
@@ -53,30 +61,37 @@ class ColumnLayout(NamedTuple):
 
 
 class TableLayout:
-    """`rows` is the result of DESCRIBE for the table's `name` in the catalog. Raises NotFound if it is empty."""
+    """Holds the columns of a table or view, and builds the SQL that loads and unloads it.
+
+    `rows` is the result of DESCRIBE for the table's `name` in the catalog. Raises NotFound if it is empty.
+    """
 
     def __init__(self, name: str, rows: Iterable[list[Value]]) -> None:
-        found = list(rows)
-        if not found:
+        described = list(rows)
+        if not described:
             raise NotFound(f"there is no table {name[:80]!r}")
         self.name = name
-        self._sql = found[0][0]
-        self.columns = [ColumnLayout(*row[1:]) for row in found if row[1] is not None]
-        self.page_rows = min(PAGE_ROWS, PAGE_VALUES // len(found))
+        self._sql = described[0][0]
+        self.columns = [ColumnLayout(*row[1:]) for row in described if row[1] is not None]
+        self.page_rows = min(PAGE_ROWS, PAGE_VALUES // len(described))
 
     def loaded(self, names: Collection[str]) -> list[ColumnLayout]:
-        """Returns the columns that a file with these names decides. The others get their defaults."""
-        return [each for each in self.columns if each.name in names or each.is_generated or not each.has_default]
+        """Returns the columns that a file with these column `names` decides. The others get their defaults."""
+        return [
+            column for column in self.columns if column.name in names or column.is_generated or not column.has_default
+        ]
 
     def insert_sql(self, names: Collection[str]) -> list[str]:
         """Returns the INSERT for a JSON array of records in `$1`, and then one that advances sequences, if needed."""
-        columns = [each for each in self.loaded(names) if not each.is_generated]
+        columns = [column for column in self.loaded(names) if not column.is_generated]
         if not columns:
             return [f"INSERT INTO {self._sql} SELECT FROM json_array_elements($1::text::json)"]
-        values = ", ".join(f"r.{each.sql}::{each.base}" if each.base in _JSONS else f"r.{each.sql}" for each in columns)
-        head = f"INSERT INTO {self._sql} ({', '.join(each.sql for each in columns)}) OVERRIDING SYSTEM VALUE"
+        values = ", ".join(
+            f"r.{column.sql}::{column.base}" if column.base in _JSONS else f"r.{column.sql}" for column in columns
+        )
+        head = f"INSERT INTO {self._sql} ({', '.join(column.sql for column in columns)}) OVERRIDING SYSTEM VALUE"
         insert = f"{head} SELECT {values} FROM {_records(columns)}"
-        serial_columns = [c for c in columns if c.sequence]
+        serial_columns = [column for column in columns if column.sequence]
         setvals = ", ".join(map(_advance_sequence, serial_columns))
         advance = f"WITH {_LOADED} AS (SELECT * FROM {_records(serial_columns)}) SELECT {setvals}"
         return [insert, advance] if serial_columns else [insert]
@@ -88,20 +103,32 @@ class TableLayout:
 
 
 def _records(columns: list[ColumnLayout]) -> str:
-    """A JSON column is read as text, so that a string in a record is always the value's text."""
-    column_list = ", ".join(f"{each.sql} {'text' if each.base in _JSONS else each.type}" for each in columns)
+    """Returns the FROM item `r`, which reads these columns from the JSON array of records in `$1`.
+
+    A JSON column is read as text, so that a string in a record is always the value's text.
+    """
+    column_list = ", ".join(f"{column.sql} {'text' if column.base in _JSONS else column.type}" for column in columns)
     return f"json_to_recordset($1::text::json) AS r ({column_list})"
 
 
 def _advance_sequence(column: ColumnLayout) -> str:
-    last, sign, clamp = ("max", ">=", "least") if column.is_ascending else ("min", "<=", "greatest")
+    """Returns a subquery that moves the column's sequence to the furthest loaded value.
+
+    It never moves the sequence back, or past its end.
+    """
+    aggregate, comparison, clamp = ("max", ">=", "least") if column.is_ascending else ("min", "<=", "greatest")
     name = (column.sequence or "").replace("'", "''")
-    loaded = f"(SELECT {last}({column.sql}) AS last FROM {_LOADED}) AS own"
+    loaded = f"(SELECT {aggregate}({column.sql}) AS last FROM {_LOADED}) AS own"
     setting = f"setval('{name}', {clamp}(last, '{column.end}'::bigint))"
-    return f"(SELECT {setting} FROM {loaded}, {column.sequence} AS sequence WHERE last {sign} last_value)"
+    return f"(SELECT {setting} FROM {loaded}, {column.sequence} AS sequence WHERE last {comparison} last_value)"
 
 
 def _output_expression(column: ColumnLayout, format: str) -> str:
+    """Returns the SQL that selects a column for a writer.
+
+    For JSON lines, it gives the value's JSON. For the other formats it gives the value's text, but Parquet gets BYTEA
+    as bytes.
+    """
     name = column.sql
     text = f"{column.sql}::text"
     if column.base == "bpchar":  # the cast drops trailing spaces, and this type has no length that would restore them
@@ -110,7 +137,9 @@ def _output_expression(column: ColumnLayout, format: str) -> str:
         return name if format == PARQUET and column.base == "bytea" else text
     if column.base in (*_PLAIN, *_TIMES):
         return f"to_json({name})::text"
-    if column.base in _JSONS:  # these would read as SQL's NULL, as text, as several lines, or as another text
+    # JSON values and plain arrays are written as JSON, unless a load could not restore them from that.
+    if column.base in _JSONS:
+        # The values that match would read as SQL's NULL, as text, as several lines, or as another text.
         needs_text = rf"""{text} ~ '^(null|"|\s)|\s$|[\n\r]|\\u'"""
     elif column.base.removesuffix("[]") in _PLAIN:  # only the text shows bounds that do not begin at 1
         needs_text = f"{text} LIKE '[%'"

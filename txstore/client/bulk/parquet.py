@@ -30,7 +30,7 @@ _TYPES = {
 
 
 def from_parquet(file: IO[bytes]) -> Iterator[Record]:
-    """A record's line is the number of its row."""
+    """Yields the file's records, whose `line` is the number of the row. Raises BadRequest if the file is malformed."""
     line = 1
     try:
         # A thread of Arrow that still holds a Python buffer at exit aborts the process (Arrow's issue 34314).
@@ -39,20 +39,28 @@ def from_parquet(file: IO[bytes]) -> Iterator[Record]:
             for row in zip(*map(_values, batch.columns), strict=True):
                 yield from_dict(line, dict(zip(names, row, strict=True)))
                 line += 1
-    except MemoryError:
+    except MemoryError:  # Arrow's own is also an ArrowException, but is no sign of a malformed file
         raise
     except (pa.ArrowException, OSError, ValueError, OverflowError) as error:
         raise parse_error(line, f"the file cannot be read as Parquet: {error}") from None
 
 
 def _values(column: Any) -> Any:
-    """Text keeps nanoseconds, and lets the float 1.0 into a column of integers, which pandas needs if it has NULL."""
+    """Returns an Arrow column's values as a list, with floats and timestamps as texts.
+
+    A text keeps nanoseconds. It also lets the float 1.0 into a column of integers, which matters because pandas stores
+    integers as floats if one is NULL.
+    """
     as_text = pa.types.is_floating(column.type) or pa.types.is_timestamp(column.type)
     return (column.cast(pa.string()) if as_text else column).to_pylist()
 
 
 class ParquetWriter:
-    """Writes a column as text if Parquet's type lacks one of its values, such as an infinite date."""
+    """Writes a table's rows as Parquet.
+
+    A column becomes text if Parquet's type lacks one of its values, such as an infinite date. If that shows only after
+    the first page, the writer empties the file and asks for all rows again.
+    """
 
     def __init__(self, layout: TableLayout, file: IO[bytes]) -> None:
         self._names = [column.name for column in layout.columns]
@@ -61,7 +69,9 @@ class ParquetWriter:
         self._writer: Any = None
 
     def add(self, rows: list[list[Value]]) -> bool:
-        table = pa.table([self._array(at, [row[at] for row in rows]) for at in range(len(self._names))], self._names)
+        table = pa.table(
+            [self._array(index, [row[index] for row in rows]) for index in range(len(self._names))], self._names
+        )
         self._writer = self._writer or pq.ParquetWriter(self._file, table.schema)
         if table.schema == self._writer.schema:
             self._writer.write_table(table)
@@ -71,12 +81,13 @@ class ParquetWriter:
         self._file.truncate()
         return False
 
-    def _array(self, at: int, values: list[Value]) -> Any:
-        array = pa.array(values, pa.binary() if self._types[at] == pa.binary() else pa.string())
+    def _array(self, index: int, values: list[Value]) -> Any:
+        """Converts the values of the column at `index` to its type. If that fails, the column is text from then on."""
+        array = pa.array(values, pa.binary() if self._types[index] == pa.binary() else pa.string())
         try:
-            return array.cast(self._types[at])
+            return array.cast(self._types[index])
         except pa.ArrowInvalid:
-            self._types[at] = pa.string()
+            self._types[index] = pa.string()
             return array
 
     def close(self) -> None:
@@ -86,7 +97,9 @@ class ParquetWriter:
 
 
 def _type_of(column: ColumnLayout) -> Any:
+    """Returns the Arrow type of a column, which is text unless Parquet has a matching one."""
     decimal = re.fullmatch(r"numeric\((\d+),(\d+)\)", column.type)
+    # The groups are the precision and the scale. Arrow's decimal128 has up to 38 digits.
     if decimal and int(decimal[2]) <= int(decimal[1]) <= 38:
         return pa.decimal128(int(decimal[1]), int(decimal[2]))
     return _TYPES.get(column.base, pa.string())

@@ -19,13 +19,14 @@ from txstore.protocol.limits import MAX_MESSAGE_BYTES
 MAX_LINE_BYTES = MAX_MESSAGE_BYTES
 MAX_COLUMNS = 1_000
 
+# This matches a CSV field and the comma or the end after it: groups 1 and 2 if it is quoted, and else groups 3 and 4.
 _FIELD = re.compile(r'"([^"]*+(?:""[^"]*+)*+)"(,|\Z)|([^",]*+)(,|\Z)')
 _encode = msgspec.json.Encoder().encode
 _decode_object = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
 
 
 class Record(NamedTuple):
-    """Holds a row that begins in `line` as a JSON object with the keys `names`."""
+    """One row to load. `text` is the row as a JSON object with the keys `names`, and `line` is where it begins."""
 
     line: int
     names: Collection[str]
@@ -37,7 +38,9 @@ def parse_error(line: int, message: str) -> BadRequest:
 
 
 def from_csv(file: IO[bytes]) -> Iterator[Record]:
-    """The first line names the columns. Raises BadRequest or TooLarge, like all readers."""
+    """Yields the records of a CSV file, whose first line names the columns. Raises BadRequest or TooLarge, like all
+    readers.
+    """
     rows = _csv_rows(file)
     _, header = next(rows, (1, []))
     names = [name or "" for name in header]
@@ -46,28 +49,30 @@ def from_csv(file: IO[bytes]) -> Iterator[Record]:
     for line, fields in rows:
         if len(fields) == len(names):
             yield Record(line, names, _encode(dict(zip(names, fields, strict=True))))
-        elif fields != [None]:
+        elif fields != [None]:  # an empty line is skipped
             raise parse_error(line, f"the row has {len(fields)} fields, and the header has {len(names)}")
 
 
 def _csv_rows(file: IO[bytes]) -> Iterator[tuple[int, list[str | None]]]:
+    """Yields the number of each row's first line, and its fields. A row spans several lines if a quoted field does."""
     row = bytearray()
-    first = 0
+    first_line = 0
     is_quoted = False
     for number, line in _lines(file):
-        first = first if is_quoted else number
+        first_line = first_line if is_quoted else number
         row += line
         is_quoted ^= line.count(b'"') % 2 == 1
         if not is_quoted:
-            yield first, _fields(first, row.removesuffix(b"\n").removesuffix(b"\r"))
+            yield first_line, _fields(first_line, row.removesuffix(b"\n").removesuffix(b"\r"))
             row.clear()
         elif len(row) > MAX_LINE_BYTES:
             break
     if is_quoted:
-        raise parse_error(first, "a quoted field does not end")
+        raise parse_error(first_line, "a quoted field does not end")
 
 
 def _fields(line: int, row: bytearray) -> list[str | None]:
+    """Splits a row into its fields. An empty field without quotes is None, which stands for NULL."""
     try:
         text = row.decode()
     except UnicodeDecodeError:
@@ -75,27 +80,35 @@ def _fields(line: int, row: bytearray) -> list[str | None]:
     if '"' not in text:
         return [field or None for field in text.split(",", MAX_COLUMNS)]
     fields = list[str | None]()
-    at = 0
-    while len(fields) <= MAX_COLUMNS and (match := _FIELD.match(text, at)):
-        fields.append(match[3] or None if match[1] is None else match[1].replace('""', '"'))
-        if not (match[2] or match[4]):
+    position = 0
+    while len(fields) <= MAX_COLUMNS and (match := _FIELD.match(text, position)):
+        if match[1] is None:
+            fields.append(match[3] or None)
+        else:
+            fields.append(match[1].replace('""', '"'))
+        if not (match[2] or match[4]):  # no comma follows
             return fields
-        at = match.end()
+        position = match.end()
     raise parse_error(line, "the row has too many fields, or a field with a quote is not quoted as a whole")
 
 
 def from_json_lines(file: IO[bytes]) -> Iterator[Record]:
-    """Passes the values on as they are, so that numbers keep all their digits."""
+    """Yields a record for each line that is not blank. It passes the values on as they are, so that numbers keep all
+    their digits.
+    """
     for number, line in _lines(file):
         if not line.isspace():
             try:
-                line.decode()
+                line.decode()  # only checks that the line is UTF-8
                 yield Record(number, tuple(_decode_object(line)), line)
             except (ValueError, RecursionError) as error:
                 raise parse_error(number, f"the line is not a JSON object in UTF-8: {error}") from None
 
 
 def _lines(file: IO[bytes]) -> Iterator[tuple[int, bytes]]:
+    """Yields each line with its number, from 1, and drops a byte order mark. Raises TooLarge for a line that is too
+    long.
+    """
     for number, line in enumerate(iter(partial(file.readline, MAX_LINE_BYTES + 1), b""), 1):
         if len(line) > MAX_LINE_BYTES:
             raise TooLarge(f"a line has at most {MAX_LINE_BYTES} bytes", detail={"line": number})
@@ -103,6 +116,7 @@ def _lines(file: IO[bytes]) -> Iterator[tuple[int, bytes]]:
 
 
 def from_dict(line: int, row: Mapping[str, Any]) -> Record:
+    """Returns the record of a dict. Raises BadRequest if a value has no form in JSON."""
     try:
         return Record(line, tuple(row), _encode(_to_json(row)))
     except (TypeError, ValueError, RecursionError) as error:
@@ -114,9 +128,9 @@ def _to_json(value: Any) -> Any:
     if value is None or isinstance(value, str | int):
         return value
     if isinstance(value, Mapping):
-        return {name: _to_json(each) for name, each in value.items()}
+        return {name: _to_json(item) for name, item in value.items()}
     if isinstance(value, list | tuple):
-        return [_to_json(each) for each in value]
+        return [_to_json(item) for item in value]
     if isinstance(value, bytes | bytearray | memoryview):
         return f"\\x{value.hex()}"
     return str(value) if isinstance(value, float) and not math.isfinite(value) else value

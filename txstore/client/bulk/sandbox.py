@@ -21,9 +21,10 @@ from txstore.client.bulk.records import Record
 from txstore.errors import ErrorInfo, StoreError, TooLarge, Unavailable
 from txstore.protocol.limits import MAX_MESSAGE_BYTES
 
-# the bytes are those of the rows as JSON objects
+# One request may load this many rows, which may have this many bytes as JSON objects.
 MAX_ROWS = 50_000
 MAX_BYTES = MAX_MESSAGE_BYTES
+# These limit the reading process.
 MEMORY_BYTES = 512 << 20
 CPU_S = 5
 TIMEOUT_S = 30
@@ -35,18 +36,22 @@ _decode = msgspec.msgpack.Decoder(tuple[list[tuple[int, list[str], bytes]], Erro
 
 
 def read_in_process(format: str, data: bytes) -> list[Record]:
-    """Returns the records, with names only where they change. Raises like the readers, and TooLarge."""
-    found: list[Record] = []
+    """Parses a file's `data` in this process. Raises the errors of the readers, and TooLarge above MAX_ROWS or
+    MAX_BYTES.
+
+    A record has `names` only if they differ from those of the previous one.
+    """
+    records: list[Record] = []
     names: Collection[str] = ()
     size = 0
     for record in formats.reader(format, io.BytesIO(data)):
-        found.append(Record(record.line, () if record.names == names else record.names, record.text))
+        records.append(Record(record.line, () if record.names == names else record.names, record.text))
         names = record.names
         size = size + len(record.text)
-        if len(found) > MAX_ROWS or size > MAX_BYTES:
+        if len(records) > MAX_ROWS or size > MAX_BYTES:
             message = f"one request loads at most {MAX_ROWS} rows, which may have {MAX_BYTES >> 20} MiB as JSON lines"
             raise TooLarge(f"{message}: split the file", detail={"line": record.line})
-    return found
+    return records
 
 
 def read_in_sandbox(format: str, data: bytes) -> list[Record]:
@@ -60,13 +65,14 @@ def read_in_sandbox(format: str, data: bytes) -> list[Record]:
     if process.returncode:
         _log.warning("a reader of %s ended with %s: %s", format, process.returncode, process.stderr.splitlines()[-1:])
         raise TooLarge("reading the file takes too much memory or time: split it; nothing happened")
-    found, failure = _decode(process.stdout)
+    records, failure = _decode(process.stdout)
     if failure is not None:
         raise StoreError.of(failure)
-    return [Record(*each) for each in found]
+    return [Record(*fields) for fields in records]
 
 
 def main() -> None:
+    """Runs in the sandbox: parses standard input in the format `argv[1]`, and writes (records, error) as msgpack."""
     os.nice(10)
     for limit, value in ((resource.RLIMIT_DATA, MEMORY_BYTES), (resource.RLIMIT_CPU, CPU_S), (resource.RLIMIT_CORE, 0)):
         resource.setrlimit(limit, (value, value))

@@ -17,7 +17,7 @@ def encrypt(password: str) -> str:
 
 
 def decrypt(text: str) -> str:
-    """Raises DecryptionError if the password was encrypted with another key."""
+    """Returns the password in a text from `encrypt`. Raises DecryptionError if it was encrypted with another key."""
     try:
         return _cipher().decrypt(text.encode()).decode()
     except InvalidToken as error:

@@ -1,6 +1,7 @@
-"""Limits the cores that check passwords, because each check takes one for half a second.
+"""Limits the CPU time that goes into checking passwords, because each check takes a core for half a second.
 
-Repeated attempts take turns on one thread with a low priority. All others share half of the cores.
+Repeated attempts, which follow a wrong or unfinished one (lockout.py), take turns on one thread with a low priority.
+All others share half of the cores.
 """
 
 import os
@@ -22,7 +23,9 @@ REPEATED_NICENESS = 12
 
 
 def _lower_priority(niceness: int) -> None:
-    """Outside Linux, this would slow down the whole process."""
+    """Lowers the priority of the calling thread. It does nothing outside Linux, where it would slow down the whole
+    process.
+    """
     if sys.platform == "linux" and not os.environ.get(KEEP_PRIORITY):
         with suppress(OSError):
             os.nice(niceness)
@@ -34,10 +37,12 @@ _foreground = ThreadPoolExecutor(
 )
 _is_deferred = ContextVar("txstore.hashing", default=False)
 keeps_old_hashes = ContextVar("txstore.old_hashes", default=False)
+"""While this is true, a log-in does not replace an outdated hash, which would need the store."""
 
 
 @contextmanager
 def in_background(is_deferred: bool) -> Iterator[None]:
+    """Makes the block's hashes use the one thread for repeated attempts, if `is_deferred`."""
     token = _is_deferred.set(is_deferred)
     try:
         yield
@@ -46,7 +51,11 @@ def in_background(is_deferred: bool) -> Iterator[None]:
 
 
 class Hasher(PBKDF2PasswordHasher):
-    """Computes Django's usual hashes. One that waits for a thread is dropped if its caller hangs up."""
+    """Computes Django's usual hashes on this module's threads. A hash that waits for a thread is dropped if its caller
+    hangs up.
+
+    It also hands each password to scram.py, which derives the verifier for SQL log-ins.
+    """
 
     def encode(self, password: str, salt: str, iterations: int | None = None) -> str:
         hashed = self._hash(password, salt, iterations)

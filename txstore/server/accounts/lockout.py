@@ -29,7 +29,11 @@ class AttemptLimit(NamedTuple):
 
 
 class LoginAttempt:
-    """An attempt counts against each `(subject, limit)`. A period begins with its first attempt."""
+    """One attempt at a password or a token. Call `begin` before checking it, and `succeeded` if it was correct.
+
+    It counts against each `(subject, limit)`, where a subject names a counter, such as "address 10.0.0.7". A period
+    begins with its first attempt.
+    """
 
     def __init__(self, *counts: tuple[str, AttemptLimit]) -> None:
         self.is_repeated = False  # a counter already had a wrong or unfinished attempt
@@ -53,7 +57,10 @@ class LoginAttempt:
                 cache.decr(key)
 
     def _increment(self, subject: str, period_s: int, now: float) -> tuple[int, float]:
-        """Increments the counter of `subject`. Returns its value and the end of its period."""
+        """Increments the counter of `subject`. Returns its value and the end of its period, or (0, now) if no cache
+        works.
+        """
+        # The memory of this process is the fallback for the shared cache.
         for name in ("default", "memory"):
             cache = caches[name]
             try:
@@ -96,9 +103,9 @@ def client_address(request: HttpRequest) -> str:
 def normalize_address(address: str) -> str:
     """Returns "" for an invalid address. For IPv6 it returns the /64 prefix, because one machine may own all of it."""
     try:
-        found = ipaddress.ip_address(address)
+        ip = ipaddress.ip_address(address)
     except ValueError:
         return ""
-    if isinstance(found, ipaddress.IPv6Address):
-        found = found.ipv4_mapped or ipaddress.ip_network((found, 64), strict=False).network_address
-    return str(found)
+    if isinstance(ip, ipaddress.IPv6Address):
+        ip = ip.ipv4_mapped or ipaddress.ip_network((ip, 64), strict=False).network_address
+    return str(ip)

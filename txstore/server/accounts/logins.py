@@ -12,6 +12,8 @@ from txstore.server.accounts.password_forms import COOKIE, COOKIE_S, OwnPassword
 
 
 class OwnPassword(PasswordChangeView):
+    """The page on which users change their own password. Its form needs the request to count wrong attempts."""
+
     form_class = OwnPasswordForm
 
     def get_form(self, form_class: Any = None) -> Any:
@@ -24,7 +26,7 @@ class OwnPassword(PasswordChangeView):
 def login(request: HttpRequest) -> HttpResponse:
     """Shows the theme's log-in page, and marks the browser with a cookie after a successful log-in."""
     response = _with_status(request, admin.site.login(request))
-    if request.method == "POST" and response.status_code == 302:
+    if request.method == "POST" and response.status_code == 302:  # Only a successful log-in redirects.
         cookie = browser_cookie(request.user.get_username())
         response.set_cookie(COOKIE, cookie, COOKIE_S, path=reverse("admin:index"), httponly=True, samesite="Lax")
     return response
@@ -32,13 +34,14 @@ def login(request: HttpRequest) -> HttpResponse:
 
 @admin.site.admin_view
 def change_password(request: HttpRequest) -> HttpResponse:
-    done = reverse("admin:password_change_done")
+    success_url = reverse("admin:password_change_done")
     context = admin.site.each_context(request)
-    return _with_status(request, OwnPassword.as_view(success_url=done, extra_context=context)(request))
+    return _with_status(request, OwnPassword.as_view(success_url=success_url, extra_context=context)(request))
 
 
 def _with_status(request: HttpRequest, response: HttpResponse) -> HttpResponse:
     """Sets status 429 if the form refused to check the password after too many wrong ones."""
     if wait_s := getattr(request, "retry_after_s", 0):
-        response.status_code, response.headers["Retry-After"] = 429, str(wait_s)
+        response.status_code = 429
+        response.headers["Retry-After"] = str(wait_s)
     return response

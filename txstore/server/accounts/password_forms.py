@@ -1,4 +1,4 @@
-"""These forms take a password and limit wrong attempts.
+"""Defines the admin's forms that take a password, and limits wrong attempts at them.
 
 Wrong passwords are counted per user name and address, per address, and per user name. So an attacker soon has to wait,
 while the real user at another address does not. After a log-in, the browser has a signed cookie (logins.py) and its own
@@ -63,7 +63,11 @@ class LoginForm(AuthenticationForm):
         return cleaned
 
     def _authenticate(self) -> dict[str, Any]:
-        """Django replaces a hash of one of its earlier versions, which must not prevent a log-in without the store."""
+        """Checks the password, even while the store is down.
+
+        Django replaces a hash from one of its earlier versions at the log-in, and saving that needs the store. If this
+        fails, the check runs again and keeps the old hash.
+        """
         try:
             return super().clean()
         except StoreError:

@@ -24,7 +24,7 @@ def default_expiry() -> datetime:
 
 
 class TokenForm(AuthTokenCreateForm):
-    """Requires an expiry date, as the REST API does."""
+    """Creates an API token. It requires an expiry date, as the REST API does."""
 
     expiry = forms.SplitDateTimeField(initial=default_expiry, widget=UnfoldAdminSplitDateTimeWidget())
 
@@ -57,10 +57,12 @@ class TokenAdmin(AuthTokenAdmin, GuardedAdmin):
         return str(row.token_key)
 
     def save_model(self, request: HttpRequest, obj: AuthToken, form: Any, change: bool) -> None:
+        """Saves the new token's row, and keeps its text on the object in memory for `response_add`."""
         obj.plain_token = form.token
         obj.save()
 
     def response_add(self, request: HttpRequest, obj: AuthToken, post_url_continue: str | None = None) -> HttpResponse:
+        """Shows the new token's text, which cannot be seen again later."""
         context = {**self.admin_site.each_context(request), "title": "The new token", "row": obj, "opts": self.opts}
         return TemplateResponse(request, "admin/knox/authtoken/made.html", context)
 

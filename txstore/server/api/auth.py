@@ -1,11 +1,12 @@
-"""Authenticates `Authorization: Bearer TOKEN`, where the token is the data directory's own or one that knox stores.
+"""Authenticates `Authorization: Bearer TOKEN`, with the data directory's token or one that django-rest-knox stores.
 
 The data directory's token (the file `api-token`) belongs to the user `admin` and does not expire. Each request checks
 the file, so a rotation takes effect at once. Lookups in the database are cached for a few seconds, and refreshed in the
 background while the token is in use. So a request waits for the database only if its token has been idle.
 
 *Invariants*: a cached entry is at most CACHE_TTL_S old, and its token has not expired. If this process changes a user,
-group or token, the change takes effect at once. That of another process does when this one has noticed it in the store.
+group or token, the change takes effect at once. A change by another process takes effect when this one has noticed it
+in the store.
 *Left out*: sessions and passwords. A user gets the first token from the admin.
 """
 
@@ -36,17 +37,20 @@ from txstore.server.config.http import USER_KEY
 from txstore.server.state import follower, replica
 
 ADMIN = "admin"
-FILE_KEY = b"file"
+FILE_KEY = b"file"  # the cache key of the data directory's token
 CACHE_TTL_S = 10.0
 REFRESH_AFTER_S = 4.0
 MAX_CACHED_TOKENS = 10_000
-WRONG_TOKENS = AttemptLimit(100, 60)
+WRONG_TOKENS = AttemptLimit(100, 60)  # one address may send 100 wrong tokens in 60 seconds
 TOKEN_PATTERN = re.compile(r"[!-~]{1,200}")
 
 
 class CachedToken(NamedTuple):
-    """Names a token's user. `row` is None for the data directory's token. The entry is refreshed after `refresh_at` and
-    expires at `expires_at`, both in seconds of the monotonic clock."""
+    """An entry of the cache, which names a token's user.
+
+    `row` is knox's row, or None for the data directory's token. The entry is refreshed after `refresh_at` and expires
+    at `expires_at`, both in seconds of the monotonic clock.
+    """
 
     user: AbstractUser
     row: AuthToken | None
@@ -55,7 +59,11 @@ class CachedToken(NamedTuple):
 
 
 class TokenCache:
-    """Caches holders by the digest of their token. It rejects a lookup that began before the latest change."""
+    """Caches the users of tokens, by the digests of the tokens.
+
+    `generation` rises with each invalidation. A lookup passes the generation at which it began to `put`, which ignores
+    the result if something has changed since.
+    """
 
     def __init__(self) -> None:
         self._entries: dict[bytes, CachedToken] = {}
@@ -72,13 +80,14 @@ class TokenCache:
             self._entries[digest] = entry
 
     def clear(self, user: int | None = None) -> None:
-        """Drops the entries of one user, or all."""
+        """Drops the entries of the user with this primary key, or all entries."""
         self.generation += 1
         for digest, entry in self._entries.copy().items():
             if user in (None, entry.user.pk):
                 self._entries.pop(digest, None)
 
     def drop_revoked(self) -> None:
+        """Drops the entries whose tokens are not in the database any more."""
         self.generation += 1
         valid = set(AuthToken.objects.values_list("pk", flat=True))
         for digest, entry in self._entries.copy().items():
@@ -94,8 +103,8 @@ class TokenFile:
 
     def digest(self, file: Path) -> bytes:
         try:
-            found = os.stat(file)
-            stamp = (file, found.st_ino, found.st_mtime_ns, found.st_size)
+            stat = os.stat(file)
+            stamp = (file, stat.st_ino, stat.st_mtime_ns, stat.st_size)
             if stamp != self._cached[0]:
                 token = file.read_text().strip()
                 self._cached = (stamp, digest_of(token) if token else b"")
@@ -105,7 +114,7 @@ class TokenFile:
 
 
 class KnoxTokens(TokenAuthentication):
-    """Refuses expired tokens without deleting them, because the clock may be ahead."""
+    """Looks tokens up as knox does, but does not delete expired ones, because the clock may be ahead."""
 
     def _cleanup_token(self, auth_token: AuthToken) -> bool:
         return auth_token.expiry is not None and auth_token.expiry < timezone.now()
@@ -115,6 +124,10 @@ class BearerToken(BaseAuthentication):
     """Authenticates a request for DRF. `request.auth` becomes knox's row, or None for the data directory's token."""
 
     def authenticate(self, request: Request) -> tuple[AbstractUser, AuthToken | None] | None:
+        """Returns the user and knox's row, or None without the header.
+
+        Raises AuthenticationFailed, Throttled or Unavailable.
+        """
         header = request.META.get("HTTP_AUTHORIZATION", "")
         if not header:
             return None
@@ -155,12 +168,15 @@ def digest_of(token: str) -> bytes:
 
 
 def _cache_key(digest: bytes) -> bytes:
-    """The data directory's token has its own key, in case a token of knox has the same text."""
+    """Returns the cache key for a token's digest.
+
+    The data directory's token has its own key, in case a token of knox has the same text.
+    """
     return FILE_KEY if hmac.compare_digest(digest, token_file.digest(settings.DATA_DIR.api_token_file)) else digest
 
 
 def _count_wrong_token(request: Request, error: AuthenticationFailed) -> None:
-    """Raises Throttled after too many wrong tokens from one address. Valid tokens from there still pass."""
+    """Counts a wrong token, and raises Throttled after too many from one address. Valid tokens still pass."""
     if wait_s := LoginAttempt((f"tokens from {client_address(request)}", WRONG_TOKENS)).begin():
         raise Throttled(wait_s) from error
 
@@ -196,6 +212,7 @@ def _refresh(key: bytes, token: str, is_from_file: bool) -> None:
 
 
 def _admin() -> AbstractUser:
+    """Returns the user of the data directory's token. Raises AuthenticationFailed if it is missing or inactive."""
     user: AbstractUser | None = User.objects.filter(username=ADMIN, is_active=True).first()
     if user is None:
         raise AuthenticationFailed
@@ -203,6 +220,7 @@ def _admin() -> AbstractUser:
 
 
 def _invalidate_on_changes() -> None:
+    """Connects the cache to the signals for changes of tokens, users, groups and permissions."""
     for model in (AuthToken, User, Group):
         for signal in (post_save, post_delete):
             signal.connect(_invalidate, sender=model, dispatch_uid=f"forget {model.__name__}")
@@ -212,6 +230,7 @@ def _invalidate_on_changes() -> None:
 
 
 def _on_shared_change(sender: Any, **_: Any) -> None:
+    """Invalidates the cache after rows of the model `sender` have arrived from the store."""
     if sender is AuthToken:
         token_cache.drop_revoked()
     elif sender._meta.app_label == "auth":
@@ -222,7 +241,8 @@ def _invalidate(instance: Any, update_fields: frozenset[str] | None = None, **_:
     """Clears the cache now and after the commit, because other threads read the old rows until then."""
     if update_fields == {"last_login"}:
         return  # or else repeated log-ins of one user would keep the cache empty for all
-    user = instance.user_id if isinstance(instance, AuthToken) else None  # every user may create and delete tokens
+    # Every user may create and delete tokens, so that must not clear the entries of others.
+    user = instance.user_id if isinstance(instance, AuthToken) else None
     token_cache.clear(user)
     transaction.on_commit(lambda: token_cache.clear(user))
 

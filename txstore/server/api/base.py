@@ -31,7 +31,7 @@ Method = Callable[..., Any]
 
 
 class StoreView(APIView):
-    """A view of the REST API. `required_permissions` names the permission that each HTTP method requires."""
+    """The base class of the REST API's views. `required_permissions` names the permission for each HTTP method."""
 
     http_method_names = ["get", "head", "post", "put", "patch", "delete", "trace"]
     required_permissions: ClassVar[RequiredPermissions] = DEFAULT_PERMISSIONS
@@ -39,7 +39,12 @@ class StoreView(APIView):
 
 
 class Endpoint(NamedTuple):
-    """Describes one method of a view. `path` maps the parts of the path to their types."""
+    """Describes one method of a view, for validation and for OpenAPI.
+
+    The first four fields are the arguments of `endpoint`, and the others come from the method's type hints. `path` maps
+    the parts of the path to their types. `query` is `Input` itself if the method takes no query parameters, and `body`
+    is None if it takes no body.
+    """
 
     name: str
     summary: str
@@ -54,22 +59,22 @@ class Endpoint(NamedTuple):
     def arguments(self, request: Request, path: dict[str, Any]) -> dict[str, Any]:
         """Returns the validated arguments of the method. Raises BadRequest, TooLarge or NotFound."""
         meta = request.META
-        found = {}
+        arguments = {}
         if "HTTP_TRANSFER_ENCODING" in meta:
             raise BadRequest("The server does not read a chunked body. Send it with a Content-Length.")
         if self.takes_key:
-            found["key"] = validation.read_key(meta.get("HTTP_IDEMPOTENCY_KEY"))
+            arguments["key"] = validation.read_key(meta.get("HTTP_IDEMPOTENCY_KEY"))
         elif "HTTP_IDEMPOTENCY_KEY" in meta:
             raise BadRequest("Only a request that runs a transaction takes the header Idempotency-Key.")
         if self.query is not Input:
-            found["query"] = validation.read_query(request.query_params, self.query)
-        elif meta.get("QUERY_STRING"):
+            arguments["query"] = validation.read_query(request.query_params, self.query)
+        elif meta.get("QUERY_STRING"):  # `Input` has no fields, so this refuses every parameter
             validation.read_query(request.query_params, Input)
         if self.body and issubclass(self.body, File):
-            found["body"] = validation.read_file(request, self.body)
+            arguments["body"] = validation.read_file(request, self.body)
         elif self.body:
-            found["body"] = validation.read_body(request.data, self.body)
-        return found | {name: validation.read_path(value, self.path[name], name) for name, value in path.items()}
+            arguments["body"] = validation.read_body(request.data, self.body)
+        return arguments | {name: validation.read_path(value, self.path[name], name) for name, value in path.items()}
 
 
 def endpoint(

@@ -61,6 +61,7 @@ def bad_request(request: HttpRequest, exception: Exception) -> HttpResponse:
 
 
 def forbidden(request: HttpRequest, exception: Exception) -> HttpResponse:
+    """Answers a request for which Django has raised PermissionDenied."""
     if _is_api(request):
         return problem_response(ErrorInfo("forbidden", "Not allowed."))
     return defaults.permission_denied(request, exception)
@@ -68,6 +69,7 @@ def forbidden(request: HttpRequest, exception: Exception) -> HttpResponse:
 
 @csrf_exempt
 def no_such_path(request: HttpRequest) -> HttpResponse:
+    """Answers a request for a path that the API does not have."""
     return problem_response(ErrorInfo("not_found", f"There is nothing at {request.path[:200]}."))
 
 
@@ -76,6 +78,7 @@ def not_found(request: HttpRequest, exception: Exception) -> HttpResponse:
 
 
 def server_error(request: HttpRequest) -> HttpResponse:
+    """Answers a request whose exception no other handler has caught."""
     if _is_api(request):
         return problem_response(internal_error_info(request.method))
     return defaults.server_error(request)

@@ -3,6 +3,7 @@ needs a registered database."""
 
 from txstore.errors import UNKNOWN, ConflictInfo, ErrorInfo
 
+# These are two well-formed transaction ids.
 TXN, WINNER = (f"tab{'a' * 32}{end}" for end in ("bcdef2", "bcdef3"))
 
 
@@ -12,6 +13,7 @@ _CREDIT = "UPDATE accounts SET balance = balance + $1 WHERE id = $2 RETURNING ba
 _FROM = {"sql": _DEBIT, "params": [10, 1], "expect_rows": 1}
 _TO = {"sql": _CREDIT, "params": [10, 2], "expect_rows": 1}
 _READ = {"sql": "SELECT id, balance FROM accounts WHERE id = :id", "params": {"id": 1}}
+# Each dictionary maps the titles of an endpoint's examples to their request bodies.
 TRANSACTIONS = {
     "create a table": {"statements": [{"sql": _CREATE}]},
     "insert": {"statements": [{"sql": "INSERT INTO accounts (id, balance) VALUES (1, 100), (2, 100)"}]},
@@ -31,6 +33,7 @@ QUERIES = {"the first page": {"sql": "SELECT id, balance FROM accounts ORDER BY 
 SAVEPOINTS = {"a name": {"name": "before_the_fees"}}
 TOKENS = {"for an hour": {"lifetime_s": 3_600}}
 
+# The examples of errors follow.
 RETRY_HINT = "try again with the age that is told: then it is older than all that begin later"
 PROBLEMS = [
     ErrorInfo("bad_request", 'relation "nowhere" does not exist', sqlstate="42P01", statement=0),
@@ -96,6 +99,7 @@ PROBLEMS = [
         transaction=TXN,
     ),
 ]
+
 LOCKS = {"a lock for 30 seconds": {"name": "nightly-report", "ttl_ms": 30_000, "holder": "worker 7"}}
 SERVICES = {
     "it reports by itself": {"address": "10.0.0.7:8080", "ttl_s": 30},

@@ -46,8 +46,10 @@ def matching(pattern: str, must_be: str = "") -> Meta:
     return Meta(pattern=rf"^{pattern}\Z", extra={"must_be": must_be})  # `$` would accept a trailing newline
 
 
-SHORT = Meta(max_length=1_000)  # an unbounded pattern needs it, because matching megabytes holds the GIL for long
+# A text with an unbounded pattern needs this limit, because matching megabytes holds the GIL for long.
+SHORT = Meta(max_length=1_000)
 Count = Annotated[int, Meta(ge=0)]
+# SQL can store neither NUL nor half a surrogate pair.
 Text = Annotated[str, Meta(pattern=r"^[^\u0000\ud800-\udfff]*\Z"), SHORT]
 Name = Annotated[Text, Meta(min_length=1)]
 Time = Annotated[str, Meta(extra_json_schema={"format": "date-time"})]
@@ -77,6 +79,8 @@ class Nothing(Input):
 
 
 class Timeout(Input):
+    """Limits how long the request may take."""
+
     timeout_ms: TimeoutMs = DEFAULT_TIMEOUT_MS
 
 
@@ -99,6 +103,8 @@ DatabaseName = Annotated[Name, doc("The database of the store that the request i
 
 
 class DatabaseQuery(Input):
+    """Names the database that a request is for."""
+
     dbname: DatabaseName = DEFAULT_DATABASE
 
 
@@ -117,14 +123,20 @@ class PageQuery(Input):
 
 
 class Page(Struct, Generic[Entry]):
+    """One page of a list."""
+
     results: list[Entry]
     next: Annotated[str | None, doc("The path of the next page; null on the last one.")]
 
     @classmethod
-    def of(cls, path: str, query: PageQuery, found: Sequence[Entry], key: Callable[[Entry], object]) -> Self:
-        """Builds a page. Fetch `query.limit + 1` entries: the extra one shows that another page follows."""
-        entries = list(found[: query.limit])
-        return cls(entries, query.next_path(path, key(entries[-1])) if len(found) > query.limit else None)
+    def of(cls, path: str, query: PageQuery, fetched: Sequence[Entry], key: Callable[[Entry], object]) -> Self:
+        """Returns the page with the first `query.limit` entries. `key` gives the value of `after` for an entry.
+
+        Fetch `query.limit + 1` entries: the extra one shows that another page follows.
+        """
+        entries = list(fetched[: query.limit])
+        next_path = query.next_path(path, key(entries[-1])) if len(fetched) > query.limit else None
+        return cls(entries, next_path)
 
 
 def timestamp(ts: int) -> str | None:
@@ -143,10 +155,11 @@ def copy_fields(source: object, kind: type[Entry], /, **values: Any) -> Entry:
     for name, is_nullable in _nullable(kind).items():
         if name not in values:
             value = getattr(source, name)
-            values[name] = value or None if is_nullable else value
+            values[name] = (value or None) if is_nullable else value
     return kind(**values)
 
 
 @functools.cache
 def _nullable(kind: type) -> dict[str, bool]:
+    """Returns for each field of the Struct whether it allows None."""
     return {name: type(None) in get_args(hint) for name, hint in get_type_hints(kind).items()}

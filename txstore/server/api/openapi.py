@@ -1,6 +1,10 @@
 """Builds the OpenAPI document from the types of the endpoints.
 
-A reply type may have `links`, which maps other operations to the JSON pointer of the value for their path.
+drf-spectacular finds the paths, `base.Endpoint` describes their operations, and msgspec gives the JSON Schema of each
+type. The docstring of a Struct becomes its description.
+
+A reply type may have `links`, which become OpenAPI links. It maps the id of an operation that may follow to the field
+of the reply that goes into that operation's path, as in `{"commit": "/id"}`.
 """
 
 from types import NoneType
@@ -39,7 +43,7 @@ KEY_HEADER = {
     "description": "A request happens at most once under one key. A repeat gets the first outcome.",
 }
 
-_components: dict[str, Schema] = {}
+_components: dict[str, Schema] = {}  # the schemas of all Structs that `_schema` has met, by name
 
 
 def _public(name: str, summary: str, *statuses: int, kind: str = "text/plain") -> Schema:
@@ -61,14 +65,14 @@ PUBLIC_PATHS = {
 @once
 def document() -> Schema:
     """Returns the OpenAPI document, which each process builds once."""
-    found: Schema = SchemaGenerator().get_schema(request=None, public=True)
-    found["paths"].update(PUBLIC_PATHS)
-    found["components"] = {
+    openapi: Schema = SchemaGenerator().get_schema(request=None, public=True)
+    openapi["paths"].update(PUBLIC_PATHS)
+    openapi["components"] = {
         "responses": {f"Error{status}": _error(status) for status in errors.STATUSES},
         "schemas": dict(sorted(_components.items())),
         "securitySchemes": {"bearer": {"type": "http", "scheme": "bearer"}},
     }
-    return found
+    return openapi
 
 
 class EndpointSchema(AutoSchema):
@@ -80,33 +84,37 @@ class EndpointSchema(AutoSchema):
 
 
 def _operation(spec: Endpoint) -> Schema:
+    """Returns the OpenAPI operation of an endpoint, with the errors that follow from its arguments."""
     replies = dict(_reply(kind, spec.summary) for kind in get_args(spec.reply) or [spec.reply])
     failures = {*COMMON_ERRORS, *spec.errors, *([404] if spec.path else [])}
-    found = {"operationId": spec.name, "summary": spec.summary, "parameters": _parameters(spec)}
+    operation = {"operationId": spec.name, "summary": spec.summary, "parameters": _parameters(spec)}
     failures |= {413, 415} if spec.body else set()
     if spec.body and issubclass(spec.body, File):
-        found["requestBody"] = {"content": _files(spec.body), "required": True}
+        operation["requestBody"] = {"content": _files(spec.body), "required": True}
     elif spec.body:
         examples = {title.replace(" ", "-"): {"summary": title, "value": body} for title, body in spec.examples.items()}
         content = {JSON: {"schema": _schema(spec.body), "examples": examples}}
         is_optional = _components[spec.body.__name__].get("required") == []
-        found["requestBody"] = {"content": content, "required": not is_optional}
+        operation["requestBody"] = {"content": content, "required": not is_optional}
     replies |= {str(status): {"$ref": f"#/components/responses/Error{status}"} for status in sorted(failures)}
-    return found | {"security": [{"bearer": []}], "responses": replies}
+    return operation | {"security": [{"bearer": []}], "responses": replies}
 
 
 def _parameters(spec: Endpoint) -> list[Schema]:
+    """Returns the endpoint's parameters in the path, the query string and the headers."""
     path = spec.path.items()
-    found = [{"name": name, "in": "path", "required": True, "schema": _schema(kind)} for name, kind in path]
+    parameters = [{"name": name, "in": "path", "required": True, "schema": _schema(kind)} for name, kind in path]
+    # Each field of the query's Struct becomes a parameter, so the Struct itself is taken out of the components.
     _schema(spec.query)
     query = _components.pop(spec.query.__name__)
     for name, schema in query["properties"].items():
-        found.append({"name": name, "in": "query", "required": name in query["required"], "schema": schema})
-    found = [each | {"description": each["schema"].pop("description", "")} for each in found]
-    return [*found, KEY_HEADER] if spec.takes_key else found
+        parameters.append({"name": name, "in": "query", "required": name in query["required"], "schema": schema})
+    parameters = [parameter | {"description": parameter["schema"].pop("description", "")} for parameter in parameters]
+    return [*parameters, KEY_HEADER] if spec.takes_key else parameters
 
 
 def _reply(kind: type, summary: str) -> tuple[str, Schema]:
+    """Returns the status and the OpenAPI response for one type that an endpoint returns."""
     if kind is NoneType:
         return "204", {"description": summary}
     if issubclass(kind, File):
@@ -114,18 +122,20 @@ def _reply(kind: type, summary: str) -> tuple[str, Schema]:
         return "200", {"description": summary, "content": _files(kind), "headers": headers}
     status = 201 if issubclass(kind, Created) else 200
     links = {
-        operation: {"operationId": operation, "parameters": {at.rpartition("/")[2]: f"$response.body#{at}"}}
-        for operation, at in getattr(kind, "links", {}).items()
+        operation: {"operationId": operation, "parameters": {pointer.rpartition("/")[2]: f"$response.body#{pointer}"}}
+        for operation, pointer in getattr(kind, "links", {}).items()
     }
     content = {JSON: {"schema": _schema(kind)}}
     return str(status), {"description": summary, "content": content, "headers": HEADERS.get(status, {}), "links": links}
 
 
 def _files(kind: type[File]) -> Schema:
+    """Returns the OpenAPI content of a body or a reply that is a file."""
     return {media_type: {"schema": {**TEXT, "format": "binary"}} for media_type in kind.media_types}
 
 
 def _error(status: int) -> Schema:
+    """Returns the response that all errors with this status share, with an example for each of its codes."""
     codes = [code for code, row in problems.PROBLEM_TYPES.items() if row.status == status]
     properties = {"status": {"const": status}, "code": {"enum": codes}}
     examples = {info.code: {"value": problems.problem(info)} for info in PROBLEMS if info.code in codes}
@@ -146,6 +156,7 @@ def _schema(kind: Any) -> Schema:
         components[kind.__name__] |= kind.rules
     for name, component in components.items():
         for field in component.get("properties", {}).values():
+            # Such a default only means that the field was left out (see `Input`). False equals 0, but is a real one.
             if field.get("default") in ("", 0, -1) and field["default"] is not False:
                 del field["default"]
         if _components.setdefault(name, component) != component:

@@ -3,6 +3,9 @@
 A view's `required_permissions` maps each HTTP method to a permission, or to a tuple of which any one is enough. A
 method that is not listed needs only a token. A transaction belongs to the user who began it, but an operator may end it
 too.
+
+READ_SOME and WRITE_SOME are weaker than READ and WRITE: a privilege on a single object is enough for them
+(txstore/server/roles/admission.py).
 """
 
 from typing import Any
@@ -19,7 +22,7 @@ from txstore.server.roles.admission import PERMISSIONS, READ_SOME, WRITE_SOME, i
 
 RequiredPermissions = dict[str, str | tuple[str, ...]]
 
-ABORT_PERMISSIONS = (WRITE, OPERATE, WRITE_SOME)
+ABORT_PERMISSIONS = (WRITE, OPERATE, WRITE_SOME)  # any of these lets a user roll back or fence
 TABLE_PERMISSIONS: RequiredPermissions = {"GET": READ_SOME, "POST": WRITE_SOME}  # the nodes check each table
 DEFAULT_PERMISSIONS: RequiredPermissions = {"GET": READ, "POST": WRITE}
 DENIED_ACTIONS = {
@@ -35,9 +38,8 @@ class HasPermission(BasePermission):
     def has_permission(self, request: Request, view: Any) -> bool:
         if request.user is None:
             return False
-        needed = getattr(view, "required_permissions", DEFAULT_PERMISSIONS).get(
-            "GET" if request.method == "HEAD" else request.method
-        )
+        by_method = getattr(view, "required_permissions", DEFAULT_PERMISSIONS)
+        needed = by_method.get("GET" if request.method == "HEAD" else request.method)
         any_of = (needed,) if isinstance(needed, str) else needed or ()
         if any_of and not has_any(request.user, any_of):
             raise PermissionDenied(denial_message(request, any_of[0]))
@@ -45,11 +47,18 @@ class HasPermission(BasePermission):
 
 
 def has_any(user: AbstractUser, needed: tuple[str, ...]) -> bool:
-    return any(is_admitted(user, each) if each in PERMISSIONS else user.has_perm(each) for each in needed)
+    """Returns whether the user has one of these permissions. It may ask the nodes for the user's privileges."""
+    return any(
+        is_admitted(user, permission) if permission in PERMISSIONS else user.has_perm(permission)
+        for permission in needed
+    )
 
 
 def ends_as_operator(user: AbstractUser, id: str) -> bool:
-    """Returns whether an operator is ending another user's transaction. A key always belongs to the caller."""
+    """Returns whether the user is an operator, and `id` names another user's transaction.
+
+    An idempotency key always belongs to the caller.
+    """
     if ids.is_key(id) or owner_of(id) == user.pk:
         return False
     return bool(user.has_perm(OPERATE))

@@ -14,6 +14,7 @@ from typing import Any
 from rest_framework.request import Request
 from rest_framework.throttling import ScopedRateThrottle
 
+# These are the scopes. txstore/server/config/api_settings.py has the rate of each.
 TRANSACTIONS = "transactions"
 READS = "questions"
 TOKENS = "tokens"
@@ -23,7 +24,7 @@ logger = logging.getLogger("txstore.api")
 
 
 class CallerThrottle(ScopedRateThrottle):
-    """Uses the scope READS for GET and HEAD, and the view's `throttle_scope` for other methods."""
+    """Limits a user's rate in the scope READS for GET and HEAD, and in the view's `throttle_scope` otherwise."""
 
     def allow_request(self, request: Request, view: Any) -> bool:
         self.scope = READS if request.method in SAFE_METHODS else getattr(view, "throttle_scope", TRANSACTIONS)
@@ -43,11 +44,15 @@ class CallerThrottle(ScopedRateThrottle):
         return self._wait
 
     def _take(self, key: str, interval_s: float, period: float) -> float:
-        """Takes one request from the bucket, which regains it in `interval_s` seconds. Returns 0, or the seconds to
-        wait."""
+        """Takes one request from the bucket, and returns 0. If the bucket is empty, returns the seconds to wait.
+
+        The bucket regains one request in `interval_s` seconds, and fills up from empty in `period` seconds.
+        """
         now = self.timer()
         cached = self.cache.get(key, now)
-        full_at = (cached if now < cached <= now + period + interval_s else now) + interval_s
+        # A time in the past means a full bucket. One that is too far ahead means that the clock was set back.
+        was_full_at = cached if now < cached <= now + period + interval_s else now
+        full_at = was_full_at + interval_s
         # Half an interval of tolerance keeps a rounding error from refusing the last request.
         if full_at - now < period + interval_s / 2:
             self.cache.set(key, full_at, period)

@@ -34,6 +34,7 @@ MAX_STRUCTURE_BYTES = 4 << 20  # of a body without the contents of its strings
 EXACT_DIGITS = 15  # a double keeps this many decimal digits
 INVALID = (msgspec.ValidationError, UnicodeError)
 SURROGATE = re.compile(r"[\ud800-\udfff]")
+# Error messages describe the types with these words.
 KINDS = {
     inspect.BoolType: "true or false",
     inspect.DictType: "an object",
@@ -46,11 +47,15 @@ KINDS = {
 
 # Parsing megabytes holds the GIL for tens of milliseconds, so only two threads at a time may parse a large body.
 _large_bodies = threading.BoundedSemaphore(2)
+# `_fields(kind)` returns the fields of a Struct by their names in JSON.
 _fields = once(lambda kind: {field.encode_name: field for field in msgspec.structs.fields(kind)})
 
 
 class StrictJSONParser(BaseParser):
-    """Refuses large bodies, invalid UTF-8, duplicate keys, NaN, infinities, inexact numbers and deep nesting."""
+    """Parses the JSON of a request's body for DRF.
+
+    It refuses large bodies, invalid UTF-8, duplicate keys, NaN, infinities, inexact numbers and deep nesting.
+    """
 
     media_type = "application/json"
 
@@ -71,12 +76,14 @@ class StrictJSONParser(BaseParser):
 def _check_structure(body: bytes) -> None:
     """Raises TooLarge for millions of small values, which would hold up this server and a node. Long ones are cheap."""
     if len(body) > MAX_STRUCTURE_BYTES:
+        # Without the escapes, each quote begins or ends a string, so every second part lies outside the strings.
         parts = body.replace(b"\\\\", b"").replace(b'\\"', b"").split(b'"', MAX_STRUCTURE_BYTES // 2)
         if len(parts) + sum(map(len, parts[::2])) > MAX_STRUCTURE_BYTES:
             raise TooLarge(f"The body has over {MAX_STRUCTURE_BYTES} bytes outside its strings. Send fewer values.")
 
 
 def _body_of(stream: Any) -> bytes:
+    """Reads the whole body of a request. Raises TooLarge or BadRequest."""
     length = int(stream.META.get("CONTENT_LENGTH") or 0)
     if length > settings.MAX_BODY_BYTES:
         raise TooLarge(f"The body has {length} bytes; the limit is {settings.MAX_BODY_BYTES}.")
@@ -138,6 +145,7 @@ def read_query(query: QueryDict, kind: Any) -> Any:
             raise BadRequest(f"The query parameter {name[:80]!r} is not known here.")
         if more:
             raise BadRequest(f"The query parameter {name!r} appears {len(more) + 1} times.")
+        # A query string has only texts. One becomes a number or a boolean only if its field accepts that.
         literal = int(text) if re.fullmatch("[0-9]{1,19}", text) else {"true": True, "false": False}.get(text)
         data[name] = literal if literal is not None and _is_valid(literal, fields[name].type) else text
     return read_body(data, kind)
@@ -162,7 +170,10 @@ def read_key(header: str | None) -> str:
 
 
 def check_text(text: str, what: str, statement: int) -> None:
-    """Raises BadRequest if the text has a character that SQL cannot store."""
+    """Raises BadRequest if the text has a character that SQL cannot store.
+
+    `what` names the text in the message, and `statement` is the index of its statement, or -1.
+    """
     if "\0" in text:
         raise BadRequest(f"{what} contains a NUL character.", sqlstate="22021", statement=statement)
     if not text.isascii() and SURROGATE.search(text):
@@ -178,14 +189,18 @@ def _is_valid(value: Any, kind: Any) -> bool:
 
 
 def _explain(data: Any, kind: Any, what: str, statement: int = -1) -> None:
-    """Raises an error that names the first field of `data` that does not fit the Struct `kind`."""
+    """Raises an error that names the first field of `data` that does not fit the Struct `kind`.
+
+    `what` names `data` in the message. If it finds no such field, it returns.
+    """
     fields = _fields(kind)
     if not isinstance(data, dict):
         raise BadRequest(f"{what} must be a JSON object.", statement=statement)
     if unknown := [name for name in data if name not in fields]:
         raise BadRequest(f"{what} has a field that is not known: {unknown[0][:80]!r}.", statement=statement)
     for name, field in fields.items():
-        if _is_valid(data[name], field.type) if name in data else not field.required:
+        fits = _is_valid(data[name], field.type) if name in data else not field.required
+        if fits:
             continue
         value = data.get(name)
         expected = inspect.type_info(field.type)
@@ -195,13 +210,14 @@ def _explain(data: Any, kind: Any, what: str, statement: int = -1) -> None:
         if name == "statements" and isinstance(value, list):
             if len(value) > expected.max_length:
                 raise TooLarge(f"The request has {len(value)} statements; the limit is {expected.max_length}.")
-            for number, each in enumerate(value):
-                if not _is_valid(each, expected.item_type.cls):
-                    _explain(each, expected.item_type.cls, "A statement", number)
+            for index, item in enumerate(value):
+                if not _is_valid(item, expected.item_type.cls):
+                    _explain(item, expected.item_type.cls, "A statement", index)
         raise BadRequest(f'"{name}" must be {must_be or _describe_type(expected)}.', statement=statement)
 
 
 def _describe_type(expected: inspect.Type) -> str:
+    """Returns the words that complete the message '"field" must be …'."""
     match expected:
         case inspect.Metadata():
             return _describe_type(expected.type)
@@ -219,14 +235,16 @@ def _describe_type(expected: inspect.Type) -> str:
 
 
 def _object(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
-    found = dict(pairs)
-    if len(found) != len(pairs):
+    """Builds a JSON object for the decoder, and refuses a duplicate key."""
+    members = dict(pairs)
+    if len(members) != len(pairs):
         ((duplicate, _),) = Counter(key for key, _ in pairs).most_common(1)
         raise BadRequest(f"The key {duplicate!r} appears twice in one object.")
-    return found
+    return members
 
 
 def _float(text: str) -> float:
+    """Parses a JSON number with a fraction or an exponent, and refuses one that a double would not keep."""
     number = float(text)
     if math.isinf(number):
         raise BadRequest(f"The number {text[:40]} is out of range.", sqlstate="22003")
@@ -241,12 +259,14 @@ def _decimal_forms(number: float) -> Iterator[Decimal]:
 
 
 def _integer(text: str) -> int:
+    """Parses a JSON integer, and refuses one of absurd length."""
     if len(text) > 1000:
         raise BadRequest("A number is out of range.", sqlstate="22003")
     return int(text)
 
 
 def _constant(text: str) -> NoReturn:
+    """Refuses NaN, Infinity and -Infinity, which Python's decoder would accept."""
     raise BadRequest(f"{text} is not JSON.")
 
 

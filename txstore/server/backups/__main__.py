@@ -16,7 +16,8 @@ from txstore.server.backups.archiver import Archiver
 
 def main() -> None:
     os.environ.setdefault("DJANGO_SETTINGS_MODULE", "txstore.settings")
-    signal.signal(signal.SIGTERM, lambda *_: os._exit(0))  # it may end at any moment, also within a full backup
+    # The archiver may safely end at any moment, also within a full backup.
+    signal.signal(signal.SIGTERM, lambda *_: os._exit(0))
     logging.basicConfig(level=logging.INFO, format="%(asctime)s %(levelname)s %(message)s")
     try:
         config = settings.BACKUPS
@@ -24,7 +25,7 @@ def main() -> None:
         if config.location:
             name = host.address if host else socket.gethostname()
             Archiver(store.cluster, Archive(config.location, config.key), config.kept_days, name).run()
-        signal.pause()
+        signal.pause()  # without an archive, the process idles until it is stopped
     except (ImproperlyConfigured, OSError) as error:
         sys.exit(f"The archiver cannot start: {error}")
 

@@ -1,8 +1,11 @@
-"""Defines the files of an archive, and which timestamps they can restore. Each cluster has a folder of its own.
+"""Defines the files of an archive, and which timestamps they can restore.
+
+An archive holds *versions*: rows and definitions, each with the timestamp at which it begins. Each cluster has a folder
+of its own there, its *timeline*. AFTER and UNTIL are timestamps.
 
     CLUSTER/full/UNTIL-0          a full backup: the versions that a snapshot at UNTIL sees
     CLUSTER/log/UNTIL-AFTER       a segment of the log: the versions that begin above AFTER and up to UNTIL
-    CLUSTER/rows/UNTIL-RANDOM     rows for which one of these has no room
+    CLUSTER/rows/UNTIL-RANDOM     further rows of a full backup or a segment that has too many to hold them itself
     CLUSTER/head                  how far the log reaches
     CLUSTER/id                    tells this archive from others; the first archiver creates it
 
@@ -29,7 +32,7 @@ LOG = "log/"
 ROWS = "rows/"
 HEAD = "head"
 ID = "id"
-SECOND = 1_000 << 16  # as a difference of timestamps
+SECOND = 1_000 << 16  # as a difference of timestamps, which have milliseconds above their lowest 16 bits
 DAY = 86_400 * SECOND
 READ_AHEAD = 8  # files
 
@@ -40,29 +43,31 @@ T = TypeVar("T")
 
 
 class BackupError(Exception):
-    """The message says what is wrong and what to do."""
+    """A backup or a restore cannot go on. The message says what is wrong and what to do."""
 
 
 class Span(NamedTuple):
-    """Has the timestamps above `after` and up to `until`. That of a full backup begins at 0."""
+    """The timestamps above `after` and up to `until`. The span of a full backup begins at 0."""
 
     after: int
     until: int
 
     @property
     def file(self) -> str:
+        """Returns the name of the full backup or the segment for this span, within its timeline."""
         return f"{LOG if self.after else FULL}{self.until:019}-{self.after}"
 
 
 class Range(NamedTuple):
-    """Every timestamp from `first` to `last` can be restored."""
+    """A period that can be restored: every timestamp from `first` to `last`."""
 
     first: int
     last: int
 
     @property
     def texts(self) -> tuple[str, str]:
-        """Returns the first and the last time within it."""
+        """Returns the first and the last time within the range, as `--time` takes them."""
+        # `time_text` rounds down, so the first time must be taken from the next millisecond.
         return time_text(min(self.last, self.first + SECOND // 1_000)), time_text(self.last)
 
     def __str__(self) -> str:
@@ -72,9 +77,13 @@ class Range(NamedTuple):
 
 
 class Segment(msgspec.Struct):
-    """Is a full backup or a part of the log. `row_files` has the ids of the tables in each file of further rows.
-    `counts` has the rows written and deleted, by commit timestamp and name of the table. `transactions` has ids by
-    commit timestamp, also of earlier segments."""
+    """The content of a full backup, or of one file of the log.
+
+    - `definitions` and `rows` are its versions.
+    - `row_files` names the files with further rows, and has the ids of the tables in each.
+    - `counts` has [rows written, rows deleted], by commit timestamp and then by the name of the table.
+    - `transactions` has transaction ids by commit timestamp, also for the commits of earlier segments.
+    """
 
     definitions: list[DefinitionVersion]
     rows: list[RowVersion] = []
@@ -84,8 +93,12 @@ class Segment(msgspec.Struct):
 
 
 class Head(msgspec.Struct, frozen=True):
-    """The log ends where `idle` begins, and nothing changed within that. The other fields only inform: they say who
-    archives, what that archiver has last found in the archive, and why its last full backup failed."""
+    """The content of the file `head`, which says how far the log reaches.
+
+    The last segment ends where the span `idle` begins, and nothing changed within that span. The other fields only
+    inform: `host` is the archiver, `ranges` and `full_backups` are what it has last found in the archive, and `error`
+    says why its last full backup failed.
+    """
 
     idle: Span
     host: str
@@ -95,15 +108,16 @@ class Head(msgspec.Struct, frozen=True):
 
 
 class Archive:
-    """Is a folder or a prefix in S3. An empty `key` means no encryption."""
+    """The place of the backups: a folder, or a prefix in S3. An empty `key` means no encryption."""
 
     def __init__(self, location: str, key: str = "") -> None:
         self.location = location
         self.key = key
         self.storage = open_storage(location)
-        self.writes = 0  # of this process
+        self.writes = 0  # counts the files that this process has written, by which the archiver notices a stall
 
     def timelines(self) -> list["Timeline"]:
+        """Returns the timeline of each cluster that has files here."""
         return [Timeline(self, name) for name in sorted(self.storage.names("")) if _CLUSTER.fullmatch(name)]
 
 
@@ -118,12 +132,13 @@ class Timeline:
         return f"{self.archive.location.rstrip('/')}/{self.cluster}"
 
     def write(self, file: str, content: object) -> None:
+        """Encodes and seals the content, and creates or replaces the file with it."""
         name = f"{self.cluster}/{file}"
         self.archive.storage.write(name, envelope.seal(name, msgspec.msgpack.encode(content), self.archive.key))
         self.archive.writes += 1
 
     def find(self, file: str, kind: type[T]) -> T | None:
-        """Returns None if the file is missing."""
+        """Returns the content of the file as a `kind`, or None if the file is missing."""
         name = f"{self.cluster}/{file}"
         try:
             content = envelope.unseal(name, self.archive.storage.read(name), self.archive.key)
@@ -137,9 +152,10 @@ class Timeline:
             raise BackupError(f"this version of txstore cannot read {self}/{file}: {error}") from error
 
     def read(self, file: str, kind: type[T]) -> T:
-        if (found := self.find(file, kind)) is None:
+        """Returns the content of a file that must exist."""
+        if (content := self.find(file, kind)) is None:
             raise BackupError(f"the archive is incomplete, because {self}/{file} is missing")
-        return found
+        return content
 
     def read_all(self, files: Iterable[str], kind: type[T]) -> Iterator[T]:
         """Yields the contents in order, and fetches a few ahead."""
@@ -149,22 +165,28 @@ class Timeline:
                 ahead.append(threads.submit(self.read, file, kind))
                 if len(ahead) == READ_AHEAD:
                     yield ahead.popleft().result()
-            yield from (each.result() for each in ahead)
+            yield from (future.result() for future in ahead)
 
     def full_backups(self) -> list[int]:
-        """Returns their timestamps, oldest first."""
-        return [each.until for each in self._spans(FULL)]
+        """Returns the timestamps of the full backups, oldest first."""
+        return [span.until for span in self._spans(FULL)]
 
     def segments(self) -> list[Span]:
+        """Returns the spans of the log's segments, sorted by their beginnings."""
         return self._spans(LOG)
 
     def inventory(self) -> "Inventory":
-        head = self.find(HEAD, Head)  # first, so that the listing has all segments before it
+        # The head is read first, so that the listing has all segments that were written before it.
+        head = self.find(HEAD, Head)
         return Inventory(self, self.full_backups(), self.segments(), head.idle if head else None)
 
     def delete_before(self, full_backup: int) -> None:
-        """Deletes what ends before that backup. In this order, an interruption leaves no backup without its rows."""
+        """Deletes the files that end before the full backup with this timestamp.
+
+        The row files go last, so that an interruption leaves no backup without its rows.
+        """
         for folder in (FULL, LOG, ROWS):
+            # Each name begins with the 19 digits of the timestamp UNTIL.
             old = [name for name in self._names(folder) if name[:19].isdecimal() and int(name[:19]) < full_backup]
             self.delete(folder + name for name in old)
 
@@ -175,11 +197,15 @@ class Timeline:
         return self.archive.storage.names(f"{self.cluster}/{folder}")
 
     def _spans(self, folder: str) -> list[Span]:
-        return sorted(Span(int(each[2]), int(each[1])) for each in map(_SPAN.fullmatch, self._names(folder)) if each)
+        matches = map(_SPAN.fullmatch, self._names(folder))
+        return sorted(Span(after=int(match[2]), until=int(match[1])) for match in matches if match)
 
 
 class Inventory(NamedTuple):
-    """Lists the files of a timeline. `idle` is that of the head, if there is one."""
+    """A listing of a timeline's files, which tells what can be restored.
+
+    `full_backups` has their timestamps, oldest first. `idle` is the idle span of the head, or None without a head.
+    """
 
     timeline: Timeline
     full_backups: list[int]
@@ -189,15 +215,17 @@ class Inventory(NamedTuple):
     @property
     def end(self) -> int:
         """Returns the newest timestamp that any file speaks of."""
-        return max([0, *self.full_backups, *(each.until for each in self._covered())])
+        return max([0, *self.full_backups, *(span.until for span in self._covered())])
 
     def ranges(self) -> list[Range]:
         return ranges_of(self.full_backups, self._covered())
 
     def has(self, ts: int) -> bool:
+        """Returns whether the state at this timestamp can be restored."""
         return any(first <= ts <= last for first, last in self.ranges())
 
     def describe(self) -> str:
+        """Returns the words that complete "It can restore …"."""
         return ", and ".join(map(str, self.ranges())) or "nothing, because it has no full backup"
 
     def files_for(self, ts: int) -> list[str]:
@@ -206,18 +234,24 @@ class Inventory(NamedTuple):
             is_within = bool(self.full_backups) and self.full_backups[0] < ts <= self.end
             problem = "is incomplete: it has a gap before" if is_within else "does not reach"
             raise BackupError(f"{self.timeline} {problem} {time_text(ts)}. It can restore {self.describe()}")
-        start = max(each for each in self.full_backups if each <= ts)
+        start = max(backup_ts for backup_ts in self.full_backups if backup_ts <= ts)
         return [Span(0, start).file, *(self.log_between(start, ts) if start < ts else ())]
 
     def log_between(self, after: int, until: int) -> list[str]:
-        return [each.file for each in self.log if each.until > after and each.after < until]
+        """Returns the files of the segments that overlap with this span."""
+        return [span.file for span in self.log if span.until > after and span.after < until]
 
     def _covered(self) -> list[Span]:
+        """Returns the spans whose changes are known: the segments, and the idle span, which has none."""
         return [*self.log, self.idle] if self.idle else self.log
 
 
 def ranges_of(full_backups: Iterable[int], covered: Iterable[Span]) -> list[Range]:
-    """Each range begins at a full backup, and lasts as long as the spans have no gap."""
+    """Returns the ranges that can be restored from these full backups and the `covered` spans of the log.
+
+    Each range begins at a full backup, and lasts as long as the spans have no gap. For example, full backups at 10 and
+    50 with the spans (5, 20], (20, 30] and (40, 60] give the ranges from 10 to 30 and from 50 to 60.
+    """
     ranges: list[Range] = []
     reached = 0
     events = [*((after, False, until) for after, until in covered), *((ts, True, ts) for ts in full_backups)]

@@ -1,7 +1,8 @@
 """Extends the log every two seconds, makes a full backup each day, and deletes what has expired.
 
-The archivers of one archive elect one of them. That only saves work, because a former one can do no harm (archive.py).
-Hosts that do not share their folder have different archives, so each of them writes a complete one.
+Each host runs an archiver, and those of one archive elect a leader, which does the work. The election only saves work,
+because a former leader can do no harm (archive.py, which also describes the files). Hosts that do not share their
+folder have different archives, so each of them writes a complete one.
 
 *Invariant*: a segment never claims a span that was not read. If the history has expired, the log gets a gap.
 """
@@ -35,10 +36,10 @@ from txstore.server.backups.archive import (
 from txstore.server.backups.jobs import ParallelJobs
 from txstore.server.backups.transactions import IdFinder
 
-INTERVAL_S = 2.0
-CAMPAIGN_S = 1.0
-TTL_S = 4.0
-STALL_S = 25.0
+INTERVAL_S = 2.0  # between two extensions of the log
+CAMPAIGN_S = 1.0  # between two attempts to become the leader
+TTL_S = 4.0  # the leader's lease
+STALL_S = 25.0  # a leader that writes no file for this long resigns
 MAINTENANCE_S = 3_600.0
 MAINTENANCE_RETRY_S = 30.0
 FULL_BACKUP_EVERY = DAY
@@ -49,7 +50,11 @@ logger = logging.getLogger(__name__)
 
 
 class LogWriter:
-    """Continues a timeline's log from its head. After an error, `extend` can be called again."""
+    """Continues a timeline's log from its head. After an error, `extend` can be called again.
+
+    `cluster` returns the current client. All commits up to `idle.until` are archived, and none lies within `idle`.
+    `error` is the failure of the last maintenance, which the next head reports.
+    """
 
     def __init__(self, cluster: Callable[[], Cluster], timeline: Timeline, host: str) -> None:
         self._cluster = cluster
@@ -64,7 +69,7 @@ class LogWriter:
         self.error = head.error
 
     def extend(self) -> None:
-        """Archives all commits up to now."""
+        """Archives all commits up to now. Raises BackupError, StoreError or OSError."""
         now = dump.now(self._cluster())
         step = MAX_SPAN
         if now < self.idle.until:
@@ -72,6 +77,7 @@ class LogWriter:
         try:
             while self.idle.until < now:
                 has_written = self._archive(min(now, self.idle.until + step))
+                # Growing steps cross a long idle time quickly.
                 step = MAX_SPAN if has_written else 2 * step
                 self._write_head()
         except SnapshotTooOld:
@@ -81,38 +87,44 @@ class LogWriter:
             self._catalog = None
             self._write_head()
 
-    def on_listed(self, found: Inventory) -> None:
-        """Takes what the next heads report."""
-        self._listed = Head(found.idle or self.idle, self._host, found.ranges(), found.full_backups)
+    def on_listed(self, inventory: Inventory) -> None:
+        """Takes the archive's listing after a successful maintenance. The next heads report its ranges and backups."""
+        self._listed = Head(inventory.idle or self.idle, self._host, inventory.ranges(), inventory.full_backups)
         self.error = ""
 
     def _archive(self, until: int) -> bool:
+        """Reads the changes from the end of the log up to `until`. Returns whether there were any to write."""
         cluster = self._cluster()
         after = self.idle.until
         if self._catalog is None:
             self._catalog = schema.catalog_after({}, dump.read_definitions(cluster, 0, after)[1])
         segment = Segment(dump.read_definitions(cluster, after, until)[1])
-        versions = [*segment.definitions[::-1], *self._catalog.values()]  # the last, and so the oldest, name counts
+        # The copier keeps the last version of each object. In this order, it counts rows under a table's oldest name.
+        versions = [*segment.definitions[::-1], *self._catalog.values()]
         copier = dump.RowCopier(cluster, self._timeline, Span(after, until), segment, versions)
         copier.run(ParallelJobs())
-        segment.transactions = self._ids.find(cluster, {*segment.counts, *(each.ts for each in segment.definitions)})
+        segment.transactions = self._ids.find(
+            cluster, {*segment.counts, *(definition.ts for definition in segment.definitions)}
+        )
         if has_changes := segment != Segment([]):
+            # The segment also covers the idle time before it, so it adjoins the previous one.
             self._timeline.write(Span(self.idle.after, until).file, segment)
         self.idle = Span(until if has_changes else self.idle.after, until)
         self._catalog = schema.catalog_after(self._catalog, segment.definitions)
         return has_changes
 
     def _read_head(self) -> Head:
-        """Without a head, the log goes on after its last segment, or begins now."""
+        """Returns the head. If it is missing or damaged, the log goes on after its last segment, or begins now."""
         try:
             if (head := self._timeline.find(HEAD, Head)) is not None:
                 return head
         except BackupError as error:
             logger.error("%s; it will be replaced", error)
-        end = max((each.until for each in self._timeline.segments()), default=0) or dump.now(self._cluster())
+        end = max((span.until for span in self._timeline.segments()), default=0) or dump.now(self._cluster())
         return Head(Span(end, end), self._host, [], [])
 
     def _write_head(self) -> None:
+        """Writes the head. Its ranges are those of the last listing, extended by what this writer has added since."""
         listed = self._listed
         written = Span(max(self.began_at, listed.idle.until), self.idle.until)
         ranges = ranges_of(listed.full_backups, [*map(Span._make, listed.ranges), written])
@@ -122,20 +134,24 @@ class LogWriter:
 def maintain(cluster: Cluster, timeline: Timeline, kept_days: float, jobs: ParallelJobs) -> None:
     """Deletes what the last `kept_days` do not need, which makes room. Then it makes a full backup if the newest is
     old, or if the log has a gap after it."""
-    found = timeline.inventory()
-    _delete_expired(timeline, found.full_backups, found.end, kept_days)
-    if not found.has(found.end) or found.end - found.full_backups[-1] >= FULL_BACKUP_EVERY:
+    inventory = timeline.inventory()
+    _delete_expired(timeline, inventory.full_backups, inventory.end, kept_days)
+    if not inventory.has(inventory.end) or inventory.end - inventory.full_backups[-1] >= FULL_BACKUP_EVERY:
         ts, rows = dump.back_up(cluster, timeline.archive, jobs)
         logger.info("made the full backup of %s, with %d rows", time_text(ts), rows)
 
 
 def _delete_expired(timeline: Timeline, full_backups: list[int], now: int, kept_days: float) -> None:
+    """Deletes the files before the newest full backup that is at least `kept_days` older than the timestamp `now`."""
     if expired := [ts for ts in full_backups if ts <= now - int(kept_days * DAY)]:
         timeline.delete_before(expired[-1])
 
 
 class Archiver:
-    """Campaigns, and archives while it leads. It outlasts every failure of the cluster and of the archive."""
+    """Runs for the leadership of an archive, and archives while it leads.
+
+    It outlasts every failure of the cluster and of the archive. `cluster` returns the current client.
+    """
 
     def __init__(self, cluster: Callable[[], Cluster], archive: Archive, kept_days: float, host: str) -> None:
         self._cluster = cluster
@@ -148,6 +164,7 @@ class Archiver:
         self._make_room_at = 0.0
 
     def run(self) -> None:
+        """Campaigns and archives for ever. An error that repeats is logged once."""
         while True:
             try:
                 self._campaign()
@@ -160,32 +177,42 @@ class Archiver:
                 time.sleep(CAMPAIGN_S)
 
     def _make_room(self) -> None:
-        """In a full archive, the log fails before any maintenance, and its end does not advance."""
+        """Deletes expired files after the archive has failed, in case it is full.
+
+        The usual maintenance cannot help then: the log fails before it, and the log's end, by which it measures age,
+        does not advance.
+        """
         with suppress(*ERRORS):
             timeline = Timeline(self._archive, dump.cluster_id(self._cluster()))
             _delete_expired(timeline, timeline.full_backups(), dump.now(self._cluster()), self._kept_days)
         self._make_room_at = time.monotonic() + MAINTENANCE_RETRY_S
 
     def _campaign(self) -> None:
-        """An archiver that fails resigns, because another host may still reach the archive."""
+        """Waits until the archive has no leader, tries to become it, and then archives while it leads.
+
+        An archiver that fails resigns, because another host may still reach the archive.
+        """
         timeline = Timeline(self._archive, dump.cluster_id(self._cluster()))
         if timeline.find(ID, str) is None:
             timeline.write(ID, uuid4().hex)
-        id = timeline.read(ID, str)
-        name = f"txstore.archiver.{id}"
-        while self._cluster().leader(name) is not None:
+        archive_id = timeline.read(ID, str)
+        lock_name = f"txstore.archiver.{archive_id}"
+        while self._cluster().leader(lock_name) is not None:
             time.sleep(CAMPAIGN_S)
-        leadership = self._cluster().campaign(name, TTL_S, holder=self._host)
+        leadership = self._cluster().campaign(lock_name, TTL_S, holder=self._host)
         if leadership.acquire(blocking=False):
             threading.Thread(target=self._resign_if_stalled, args=(leadership,), daemon=True).start()
             try:
-                self._lead(timeline, id, leadership)
+                self._lead(timeline, archive_id, leadership)
             finally:
                 with suppress(StoreError):
                     leadership.release()
 
     def _resign_if_stalled(self, leadership: Lock) -> None:
-        """A network folder can hang without an error, while the lease is still being renewed."""
+        """Releases the leadership if no file is written for STALL_S. It runs in a thread of its own.
+
+        A network folder can hang without an error, while the lease is still being renewed.
+        """
         while leadership.is_held:
             writes = self._archive.writes
             time.sleep(STALL_S)
@@ -195,7 +222,11 @@ class Archiver:
                     leadership.release()
 
     def _lead(self, timeline: Timeline, id: str, leadership: Lock) -> None:
-        """Ends when the lock is lost, or when the archive has been emptied or exchanged."""
+        """Extends the log, and starts the maintenance when it is due.
+
+        It returns when the lock is lost, or when the archive has been emptied or exchanged, so that it has another
+        `id`.
+        """
         writer = LogWriter(self._cluster, timeline, self._host)
         maintained_from = 0
         logger.info("this archiver writes to %s", timeline)
@@ -203,6 +234,7 @@ class Archiver:
             next_at = time.monotonic() + INTERVAL_S
             writer.extend()
             self._last_error = ""
+            # A new leader or a new gap may need a full backup, so the maintenance then runs at once.
             is_due = writer.began_at != maintained_from or time.monotonic() >= self._maintain_at
             if is_due and not self._maintenance.is_alive():
                 maintained_from = writer.began_at
@@ -211,7 +243,10 @@ class Archiver:
             time.sleep(max(0.0, next_at - time.monotonic()))
 
     def _maintain(self, timeline: Timeline, writer: LogWriter) -> None:
-        """Runs beside the log, because a full backup may take hours. So it also goes on if the lock is lost."""
+        """Runs `maintain` once, and sets the time of its next run.
+
+        This has its own thread, because a full backup may take hours. So it also goes on if the lock is lost.
+        """
         try:
             maintain(self._cluster(), timeline, self._kept_days, ParallelJobs(concurrency=1))
             writer.on_listed(timeline.inventory())

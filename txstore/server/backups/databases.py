@@ -1,4 +1,8 @@
-"""Splits the definitions of a backup by database. A backup itself copies the whole catalog, so it cannot omit one."""
+"""Splits the definitions of a backup by database. A backup itself copies the whole catalog, so it cannot omit one.
+
+All databases share one catalog. There, the name of an object begins with the *namespace* of its database, and the rest
+is its *local name*. A database also has an *entry* of its own in the catalog.
+"""
 
 import logging
 from typing import NamedTuple
@@ -16,7 +20,10 @@ logger = logging.getLogger(__name__)
 
 
 class Database(NamedTuple):
-    """The `objects` have their local names. A built-in database may have no `entry`."""
+    """One database of a backup or a cluster.
+
+    `entry` defines the database itself; a built-in one may have none. The `objects` have their local names.
+    """
 
     name: str
     entry: SchemaObject | None
@@ -24,36 +31,47 @@ class Database(NamedTuple):
 
     @property
     def requests(self) -> schema.Requests:
-        """The first one creates it. The others must wait until it is filled, because they may close it."""
+        """Returns the requests that define the database under its `name`.
+
+        The first one creates it. The others must wait until it is filled, because they may close it.
+        """
         if self.entry is None:  # as in version 0.3.0, which had only the locale C
             return [[set_locale_sql(False)]] * 2 if self.name == DEFAULT_DATABASE else []
         old = f"DATABASE {self.entry.sql_name}"
         new = f"DATABASE {Identifier(self.name).as_string()}"
-        return [[each.replace(old, new, 1)] for each in schema.statements(self.entry.script)]
+        return [[sql.replace(old, new, 1)] for sql in schema.statements(self.entry.script)]
 
 
 def by_database(definitions: list[SchemaObject]) -> dict[str, Database]:
-    """Leaves out the objects of a database that was still being copied, or was dropped already."""
-    found = {namespace: Database(name, None, []) for name, namespace in BUILT_IN.items()}
-    for each in definitions:
-        if each.name.startswith(DATABASE_PREFIX) and each.kind == "database":
-            found[each.namespace] = Database(each.local_name, each, [])
-    for each in definitions:
-        if (database := found.get(namespace_of(each.name))) is not None:
-            database.objects.append(replace(each, name=each.local_name, needs=list(map(local_name, each.needs))))
-    return {each.name: each for each in found.values()}
+    """Returns the databases by name, each with its objects.
+
+    It leaves out the objects of a database that was still being copied, or was dropped already.
+    """
+    by_namespace = {namespace: Database(name, None, []) for name, namespace in BUILT_IN.items()}
+    for obj in definitions:
+        if obj.name.startswith(DATABASE_PREFIX) and obj.kind == "database":
+            by_namespace[obj.namespace] = Database(obj.local_name, obj, [])
+    for obj in definitions:
+        if (database := by_namespace.get(namespace_of(obj.name))) is not None:
+            database.objects.append(replace(obj, name=obj.local_name, needs=list(map(local_name, obj.needs))))
+    return {database.name: database for database in by_namespace.values()}
 
 
 def selected_ids(definitions: list[SchemaObject], database: str, table: str) -> set[int]:
-    """Returns those of a table with what it needs, of a database, or else of all. Raises BackupError."""
-    found = by_database(definitions)
-    if database and database not in found:
+    """Returns the ids of the objects that a restore needs. Raises BackupError.
+
+    With a `table`, these are the table and what it needs. With only a `database`, they are its objects. With neither,
+    they are the objects of all databases.
+    """
+    databases = by_database(definitions)
+    if database and database not in databases:
         raise BackupError(f"there was no database {database} at that time: give the name that it had then")
     if database in BUILT_IN and not table:
         raise BackupError(f"the built-in database {database} is restored only with the whole store, or table by table")
-    for each in definitions if not database and not table else ():
-        if each.name.startswith(DATABASE_PREFIX) and each.kind != "database":
-            logger.warning('the %s "%s" is left out, because its name is reserved by now', each.kind, each.name)
-    chosen = [found[database or DEFAULT_DATABASE]] if database or table else list(found.values())
-    objects = schema.of_table(chosen[0].objects, table) if table else [it for each in chosen for it in each.objects]
-    return {each.id for each in objects} | {each.entry.id for each in chosen if each.entry}
+    if not database and not table:
+        for obj in definitions:
+            if obj.name.startswith(DATABASE_PREFIX) and obj.kind != "database":
+                logger.warning('the %s "%s" is left out, because its name is reserved by now', obj.kind, obj.name)
+    chosen = [databases[database or DEFAULT_DATABASE]] if database or table else list(databases.values())
+    objects = schema.of_table(chosen[0].objects, table) if table else [obj for db in chosen for obj in db.objects]
+    return {obj.id for obj in objects} | {db.entry.id for db in chosen if db.entry}

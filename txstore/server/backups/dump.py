@@ -1,5 +1,7 @@
 """Copies versions from the running store to an archive, as a full backup or as a segment of the log.
 
+A *version* is a row or a definition with the timestamp at which it begins (txstore/protocol/versions.py).
+
 *Invariant*: the schema, all rows and all sequences are read up to one timestamp. Only a few pages are in memory.
 """
 
@@ -19,14 +21,15 @@ from txstore.server.backups import schema
 from txstore.server.backups.archive import ID, ROWS, Archive, BackupError, Segment, Span, Timeline
 from txstore.server.backups.jobs import TIMEOUT_S, ParallelJobs
 
-FIRST_TIMEOUTS_S = (6.0, 20.0)
+FIRST_TIMEOUTS_S = (6.0, 20.0)  # see `_page`
 INLINE_BYTES = 512 << 10  # a segment holds this much of its rows itself
 
 
 def cluster_id(cluster: Cluster, timeout: float = TIMEOUT_S) -> str:
-    if not (found := cluster.status(wide=False, timeout=timeout)["cluster_id"]):
+    """Returns the id of the cluster, which names its timeline. Raises Unavailable before the bootstrap."""
+    if not (reported_id := cluster.status(wide=False, timeout=timeout)["cluster_id"]):
         raise Unavailable("the cluster is not bootstrapped yet")
-    return str(found)
+    return str(reported_id)
 
 
 def now(cluster: Cluster, timeout: float = TIMEOUT_S) -> int:
@@ -35,8 +38,11 @@ def now(cluster: Cluster, timeout: float = TIMEOUT_S) -> int:
 
 
 def back_up(cluster: Cluster, archive: Archive, jobs: ParallelJobs, keep: int = 0) -> tuple[int, int]:
-    """Adds a full backup, and returns its timestamp and its number of rows. Unless `keep` is 0, it then deletes what is
-    older than that many of this cluster's full backups. Raises BackupError, StoreError or OSError."""
+    """Adds a full backup, and returns its timestamp and its number of rows.
+
+    Unless `keep` is 0, it then keeps that many of this cluster's full backups, and deletes what is older. Raises
+    BackupError, StoreError or OSError.
+    """
     timeline = Timeline(archive, cluster_id(cluster))
     timeline.find(ID, str)  # this refuses another key than the archiver's
     try:
@@ -53,6 +59,7 @@ def back_up(cluster: Cluster, archive: Archive, jobs: ParallelJobs, keep: int = 
 
 
 def pages(cluster: Cluster, scan: VersionScan) -> Iterator[VersionsPage]:
+    """Yields all pages of a scan, up to one timestamp. If the shard has split, its successors continue the scan."""
     while True:
         yield (page := _page(cluster, scan))
         for shard in page.successors:
@@ -63,21 +70,30 @@ def pages(cluster: Cluster, scan: VersionScan) -> Iterator[VersionsPage]:
 
 
 def _page(cluster: Cluster, scan: VersionScan, timeout: float = TIMEOUT_S) -> VersionsPage:
-    """The first attempts at a first page are short, so that a node that is cut off does not hold up the log."""
-    for seconds in [each for each in FIRST_TIMEOUTS_S if each < timeout and scan.is_urgent and not scan.cursor]:
+    """Reads one page within `timeout` seconds, after up to two shorter attempts.
+
+    The short attempts are for the first page of an urgent scan, so that a node that is cut off does not hold up the
+    log.
+    """
+    short_timeouts = [limit for limit in FIRST_TIMEOUTS_S if limit < timeout and scan.is_urgent and not scan.cursor]
+    for seconds in short_timeouts:
         with suppress(Unavailable, TooLarge):  # a worker reports its timeout as TooLarge
             return cluster.versions(scan, seconds)
     return cluster.versions(scan, timeout)
 
 
 def read_definitions(cluster: Cluster, after: int, until: int) -> tuple[int, list[DefinitionVersion]]:
-    """Also returns the timestamp that `until` stands for. The arguments are those of VersionScan."""
-    found = list(pages(cluster, VersionScan(CATALOG_SHARD, after, until)))
-    return found[0].until, [each for page in found for each in page.definitions]
+    """Returns the timestamp that `until` stands for, and the definitions that begin within the span.
+
+    As in VersionScan, an `until` of 0 means now, and an `after` of 0 asks for all that a snapshot at `until` sees.
+    """
+    all_pages = list(pages(cluster, VersionScan(CATALOG_SHARD, after, until)))
+    return all_pages[0].until, [definition for page in all_pages for definition in page.definitions]
 
 
 def data_shards(cluster: Cluster) -> list[str]:
-    return [each.name for each in cluster.shards(TIMEOUT_S) if each.name != CATALOG_SHARD]
+    """Returns the names of the shards that hold rows, which are all but that of the catalog."""
+    return [shard.name for shard in cluster.shards(TIMEOUT_S) if shard.name != CATALOG_SHARD]
 
 
 class RowCopier:
@@ -90,12 +106,15 @@ class RowCopier:
         self._timeline = timeline
         self._span = span
         self._segment = segment
-        self._objects = {each.object.id: each.object for each in objects if schema.has_saved_rows(each)}
+        self._objects = {version.object.id: version.object for version in objects if schema.has_saved_rows(version)}
         self._inline_bytes = 0
         self._lock = threading.Lock()
 
     def run(self, jobs: ParallelJobs) -> None:
-        """Deletes its files after a failure, because repeated attempts would fill the archive."""
+        """Copies the rows of all shards.
+
+        After a failure it deletes its row files, because repeated attempts would fill the archive.
+        """
         try:
             jobs.run("saving", self._copy_shard, data_shards(self._cluster))
         except BaseException:
@@ -111,6 +130,7 @@ class RowCopier:
             progress(count := count + len(page.rows))
 
     def _add(self, rows: list[RowVersion]) -> None:
+        """Adds a page of rows to the segment itself while that has room, or else writes it as a row file."""
         encoded = msgspec.msgpack.encode(rows)
         file = f"{ROWS}{self._span.until:019}-{uuid4().hex}"
         with self._lock:
@@ -123,6 +143,8 @@ class RowCopier:
         self._timeline.write(file, msgspec.Raw(encoded))
 
     def _count(self, rows: list[RowVersion]) -> None:
+        """Counts the written and the deleted rows of tables, for `restore --list`."""
         for row in rows:
             if (table := self._objects[row.table]).kind == schema.TABLE:
-                self._segment.counts.setdefault(row.ts, {}).setdefault(table.name, [0, 0])[row.values is None] += 1
+                counts = self._segment.counts.setdefault(row.ts, {}).setdefault(table.name, [0, 0])
+                counts[row.values is None] += 1  # index 0 counts the written rows, and 1 the deleted ones

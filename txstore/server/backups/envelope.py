@@ -1,5 +1,6 @@
 """Compresses the files of an archive, and protects them with a checksum or with authenticated encryption.
 
+A file has one of these two layouts, in which the body is the compressed content:
     PLAIN      | SHA-256 of the name and the body | body
     ENCRYPTED  | random salt                      | body under AES-256-GCM, with the name as associated data
 
@@ -25,6 +26,7 @@ NOT_ENCRYPTED = "is not encrypted, although TXSTORE_BACKUP_KEY is set: if you tr
 
 
 def seal(name: str, content: bytes, key: str) -> bytes:
+    """Returns the bytes to store for the file with this name. An empty `key` means a checksum instead of encryption."""
     body = zlib.compress(content, 1)
     if not key:
         return PLAIN + _checksum(name, body) + body
@@ -34,11 +36,14 @@ def seal(name: str, content: bytes, key: str) -> bytes:
 
 
 def unseal(name: str, data: bytes, key: str) -> bytes:
-    """Raises ValueError, whose message continues a sentence that begins with the file."""
-    start = len(PLAIN) + SALT_BYTES
+    """Verifies the stored bytes of the file with this name, and returns its content.
+
+    Raises ValueError, whose message continues a sentence that begins with the file's name.
+    """
+    body_start = len(PLAIN) + SALT_BYTES
     kind = data[: len(PLAIN)]
-    header = data[len(PLAIN) : start]
-    body = data[start:]
+    header = data[len(PLAIN) : body_start]
+    body = data[body_start:]
     if kind == ENCRYPTED:
         return zlib.decompress(_decrypt(name, header, body, key))
     if kind != PLAIN:
@@ -61,6 +66,7 @@ def _decrypt(name: str, salt: bytes, body: bytes, key: str) -> bytes:
 
 
 def _cipher(key: str, salt: bytes) -> tuple[AESGCM, bytes]:
+    """Returns the cipher and the nonce for the file with this salt."""
     derived = HKDF(SHA256(), KEY_BYTES + NONCE_BYTES, salt, ENCRYPTED).derive(os.fsencode(key))
     return AESGCM(derived[:KEY_BYTES]), derived[KEY_BYTES:]
 

@@ -1,6 +1,11 @@
 """Gives a table's definition another name, together with its indexes and the sequences that it owns.
 
-PostgreSQL has printed the scripts, so these names stand only in a few known places. Comments are left out.
+`manage.py restore --table NAME --as NEW_NAME` needs this. The *script* of an object is the SQL that creates it.
+PostgreSQL has printed the scripts, so the names stand only in a few known places. Comments are left out. A *short name*
+is the name of an object without its schema.
+
+If a type or a function of the table has changed since the backup, the table gets a copy of the old one under another
+name (`changed_since`, `creation_beside`).
 """
 
 from collections.abc import Iterator
@@ -17,62 +22,76 @@ from txstore.server.backups import schema
 from txstore.server.backups.archive import BackupError
 
 MAX_NAME_BYTES = 63
-_MAX_STEM_BYTES = 40  # an id follows
+_MAX_STEM_BYTES = 40  # a generated name is cut to this length, to leave room for an object's id
 _COPIED_KINDS = ("type", "domain", schema.FUNCTION)
+# In a script, a name that may have to change follows one of these keywords.
 _BEFORE_NAME = ("table", "view", "index", "sequence", "constraint", "on")
 
 
 def rename(definitions: list[SchemaObject], name: str, new_name: str) -> tuple[list[SchemaObject], list[SchemaObject]]:
-    """Takes the result of `schema.of_table`. Returns the renamed objects, and those that they share with other tables,
-    such as types. The table stays in its schema."""
-    table = next(each for each in definitions if each.name == name)
+    """Renames the table `name` among the `definitions`, which come from `schema.of_table`. It stays in its schema.
+
+    Returns two lists: the table and its parts under their new names, and the unchanged objects that it may share with
+    other tables, such as types. Raises BackupError if the table cannot get that name.
+    """
+    table = next(obj for obj in definitions if obj.name == name)
     old = short_name(table)
+    # The new name may repeat the table's schema.
     new = new_name.removeprefix(name.removesuffix(old))
     if "." in new or not 0 < len(new.encode()) <= MAX_NAME_BYTES or new.startswith(schema.RESERVED_PREFIX):
         rule = f"has up to {MAX_NAME_BYTES} bytes, no other schema, and does not begin with {schema.RESERVED_PREFIX}"
         raise BackupError(f"the table cannot be called {new_name}: the new name {rule}")
-    own = [each for each in definitions if each is table or _is_owned(each, table)]
-    for part in [each for each in own if new != old and _needs_row_type(each, table, definitions)]:
+    own = [obj for obj in definitions if obj is table or _is_owned(obj, table)]
+    for part in [obj for obj in own if new != old and _needs_row_type(obj, table, definitions)]:
         message = f"the {part.kind} {part.name} needs the row type of {name}, so the table cannot get another name"
         raise BackupError(f"{message}: restore it as {name} into another cluster")
-    short = {short_name(each): _part_name(each, old, new) for each in own}
-    full = {each.name: each.name.removesuffix(short_name(each)) + short[short_name(each)] for each in own}
+    # Both dictionaries map old names to new ones.
+    short_names = {short_name(obj): _part_name(obj, old, new) for obj in own}
+    full_names = {obj.name: obj.name.removesuffix(short_name(obj)) + short_names[short_name(obj)] for obj in own}
     renamed = [
         replace(
-            each,
-            name=full[each.name],
-            sql_name=_rename_last(each.sql_name, short),
-            script=_rename_script(each.script, short),
-            needs=[full.get(needed, needed) for needed in each.needs],
+            obj,
+            name=full_names[obj.name],
+            sql_name=_rename_last(obj.sql_name, short_names),
+            script=_rename_script(obj.script, short_names),
+            needs=[full_names.get(needed, needed) for needed in obj.needs],
         )
-        for each in own
+        for obj in own
     ]
-    return renamed, [each for each in definitions if each not in own]
+    return renamed, [obj for obj in definitions if obj not in own]
 
 
 def changed_since(
     own: list[SchemaObject], shared: list[SchemaObject], existing: dict[str, SchemaObject]
 ) -> list[SchemaObject]:
-    """Returns the types and functions of a table whose `existing` namesakes do not fit its rows, and those that need
-    them. They come in the order of their creation."""
+    """Returns the shared types and functions of which the table needs a copy, in the order of their creation.
+
+    These are the ones whose namesake among the cluster's `existing` objects does not fit the saved rows, and those that
+    need such a one. `own` and `shared` are the results of `rename`.
+    """
     ordered = schema.in_dependency_order(shared)
-    needed = {name for each in own for name in each.needs}
-    for each in reversed(ordered):
-        if each.name in needed:
-            needed.update(each.needs)
+    needed = {name for obj in own for name in obj.needs}
+    # Going from the users of an object to the object also collects what is needed indirectly.
+    for obj in reversed(ordered):
+        if obj.name in needed:
+            needed.update(obj.needs)
     changed: dict[str, SchemaObject] = {}
-    for each in ordered:
-        is_replaced = each.name in existing and not _still_fits(each, existing[each.name])
-        if each.name in needed and each.kind in _COPIED_KINDS and (is_replaced or changed.keys() & each.needs):
-            changed[each.name] = each
+    for obj in ordered:
+        is_replaced = obj.name in existing and not _still_fits(obj, existing[obj.name])
+        if obj.name in needed and obj.kind in _COPIED_KINDS and (is_replaced or changed.keys() & obj.needs):
+            changed[obj.name] = obj
     return list(changed.values())
 
 
 def _still_fits(saved: SchemaObject, present: SchemaObject) -> bool:
-    """An enum may have got more labels. Another owner could later put any code into a function or a domain."""
+    """Returns whether the restored table can use the cluster's `present` object in place of the `saved` one.
+
+    An enum fits if it has only got more labels. Any other object must be unchanged, and belong to its old owner or the
+    admin, because another owner could later put any code into a function or a domain.
+    """
     old, new = (
-        [sql for sql in schema.statements(each.script) if sql.startswith(("CREATE ", "ALTER "))]
-        for each in (saved, present)
+        [sql for sql in schema.statements(obj.script) if sql.startswith(("CREATE ", "ALTER "))]
+        for obj in (saved, present)
     )
     if all(" AS ENUM (" in statements[0] for statements in (old, new)):
         return _strings_in(old) <= _strings_in(new)
@@ -80,71 +99,92 @@ def _still_fits(saved: SchemaObject, present: SchemaObject) -> bool:
 
 
 def _strings_in(statements: list[str]) -> set[str]:
+    """Returns the string constants of the statements, which are the labels of an enum."""
     return {token.text for sql in statements for token in lexer.tokenize(sql) if token.text.endswith("'")}
 
 
-def copy_name(each: SchemaObject, table: str) -> str:
-    name = f"{table}_{short_name(each)}".encode()[:_MAX_STEM_BYTES].decode(errors="ignore")
-    return f"{name}_{each.id}"
+def copy_name(obj: SchemaObject, table: str) -> str:
+    """Returns the short name for the table's own copy of a type or a function."""
+    name = f"{table}_{short_name(obj)}".encode()[:_MAX_STEM_BYTES].decode(errors="ignore")
+    return f"{name}_{obj.id}"
 
 
 def creation_beside(
     objects: list[SchemaObject], changed: list[SchemaObject], existing: dict[str, SchemaObject], table: str
 ) -> list[str]:
-    """Returns one request that creates the objects, and gives the `changed` ones their `copy_name`. Their namesakes
-    make way and come back, so they count as unchanged. That leaves it to PostgreSQL to find all uses of a name."""
-    namesakes = [existing[each.name] for each in changed if each.name in existing]
-    request = [_rename_sql(each, short_name(each), f"in the way {each.id}") for each in reversed(namesakes)]
+    """Returns the statements of one request that creates the objects, and gives the `changed` ones their `copy_name`.
+
+    The request renames the `existing` namesakes out of the way, creates the objects under their old names, renames the
+    copies, and gives the namesakes their names back. So the namesakes end up unchanged, and it is left to PostgreSQL to
+    find all uses of a name.
+    """
+    namesakes = [existing[obj.name] for obj in changed if obj.name in existing]
+    request = [_rename_sql(obj, short_name(obj), f"in the way {obj.id}") for obj in reversed(namesakes)]
     request += [sql for creation in schema.pre_data(objects) for sql in creation.statements]
-    request += [_rename_sql(each, short_name(each), copy_name(each, table)) for each in reversed(changed)]
-    return request + [_rename_sql(each, f"in the way {each.id}", short_name(each)) for each in namesakes]
+    request += [_rename_sql(obj, short_name(obj), copy_name(obj, table)) for obj in reversed(changed)]
+    return request + [_rename_sql(obj, f"in the way {obj.id}", short_name(obj)) for obj in namesakes]
 
 
-def _rename_sql(each: SchemaObject, old: str, new: str) -> str:
-    token = _name_token(each)
-    name = each.sql_name[: token.start] + Identifier(old).as_string() + each.sql_name[token.end :]
-    return f"ALTER {each.kind.upper()} {name} RENAME TO {Identifier(new).as_string()}"
+def _rename_sql(obj: SchemaObject, old: str, new: str) -> str:
+    """Returns the statement that renames the object, which has the short name `old` at that moment."""
+    token = _name_token(obj)
+    name = obj.sql_name[: token.start] + Identifier(old).as_string() + obj.sql_name[token.end :]
+    return f"ALTER {obj.kind.upper()} {name} RENAME TO {Identifier(new).as_string()}"
 
 
 def _needs_row_type(part: SchemaObject, table: SchemaObject, definitions: list[SchemaObject]) -> bool:
-    """PostgreSQL prints a whole row as `name.*`."""
-    has_row = (".", "*") in pairwise(each.text for each in lexer.tokenize(part.script))
-    called = [each for each in definitions if each.kind == schema.FUNCTION and each.name in part.needs]
-    return part is not table and (has_row or any(table.name in each.needs for each in called))
+    """Returns whether a part of the table, such as an index, uses the table's whole row or a function that needs it."""
+    # PostgreSQL prints a whole row as `name.*`.
+    has_row = (".", "*") in pairwise(token.text for token in lexer.tokenize(part.script))
+    called = [obj for obj in definitions if obj.kind == schema.FUNCTION and obj.name in part.needs]
+    return part is not table and (has_row or any(table.name in function.needs for function in called))
 
 
 def _is_owned(part: SchemaObject, table: SchemaObject) -> bool:
+    """Returns whether the object is an index of the table, or a sequence that belongs to one of its columns."""
     return schema.is_part(part, table.name) or f"; ALTER SEQUENCE {part.sql_name} OWNED BY " in table.script
 
 
-def short_name(each: SchemaObject) -> str:
-    return lexer.name(_name_token(each).text)
+def short_name(obj: SchemaObject) -> str:
+    """Returns the object's name without its schema, quotes or arguments."""
+    return lexer.name(_name_token(obj).text)
 
 
-def _name_token(each: SchemaObject) -> Token:
-    """A function has its arguments after it."""
-    return list(takewhile(lambda token: token.text != "(", lexer.tokenize(each.sql_name)))[-1]
+def _name_token(obj: SchemaObject) -> Token:
+    """Returns the token with the short name in `sql_name`. It is the last one, apart from a function's arguments."""
+    return list(takewhile(lambda token: token.text != "(", lexer.tokenize(obj.sql_name)))[-1]
 
 
 def _part_name(part: SchemaObject, old: str, new: str) -> str:
+    """Returns the short name that a table or one of its parts gets when the table is renamed from `old` to `new`.
+
+    For example, `orders_pkey` becomes `before_pkey`, and `by_date` becomes `before_by_date`.
+    """
     name = short_name(part)
     if new != old:
         name = new + name.removeprefix(old) if name.startswith(old) else f"{new}_{name}"
-    return name if len(name.encode()) <= MAX_NAME_BYTES else f"{new.encode()[:40].decode(errors='ignore')}_{part.id}"
+    if len(name.encode()) <= MAX_NAME_BYTES:
+        return name
+    stem = new.encode()[:_MAX_STEM_BYTES].decode(errors="ignore")
+    return f"{stem}_{part.id}"
 
 
 def _rename_script(script: str, names: dict[str, str]) -> str:
-    statements = [each for each in schema.statements(script) if not each.startswith("COMMENT ")]
-    return "; ".join(_replace(each, list(_name_tokens(lexer.tokenize(each))), names) for each in statements)
+    """Returns the script with the new short names that `names` has for old ones, and without its comments."""
+    statements = [sql for sql in schema.statements(script) if not sql.startswith("COMMENT ")]
+    return "; ".join(_replace(sql, list(_name_tokens(lexer.tokenize(sql))), names) for sql in statements)
 
 
 def _rename_last(sql_name: str, names: dict[str, str]) -> str:
+    """Renames the last part of a name that may have a schema."""
     return _replace(sql_name, lexer.tokenize(sql_name)[-1:], names)
 
 
 def _replace(sql: str, tokens: list[Token], names: dict[str, str]) -> str:
-    for text, start, end in sorted(set(tokens), key=lambda each: -each.start):
-        if text.startswith("'"):
+    """Returns the SQL in which those of the `tokens` that are keys of `names` are renamed."""
+    # The replacements go from right to left, so the positions of the remaining tokens stay valid.
+    for text, start, end in sorted(set(tokens), key=lambda token: -token.start):
+        if text.startswith("'"):  # a name within a string, as in 'public.orders_id_seq'::regclass
             inner = _rename_last(text[1:-1].replace("''", "'"), names).replace("'", "''")
             sql = f"{sql[:start]}'{inner}'{sql[end:]}"
         elif text == sql[start:end] and lexer.name(text) in names:  # keywords are printed in upper case
@@ -154,13 +194,19 @@ def _replace(sql: str, tokens: list[Token], names: dict[str, str]) -> str:
 
 def _name_tokens(tokens: list[Token]) -> Iterator[Token]:
     """Yields the tokens of a statement that may name a table, an index or a sequence."""
-    texts = [each.text for each in tokens]
+    texts = [token.text for token in tokens]
     depth = 0
-    for at, text in enumerate(texts[:-1]):
+    for index, text in enumerate(texts[:-1]):
         depth += (text == "(") - (text == ")")
-        if text.startswith("'") and texts[at + 1 : at + 3] == ["::", "regclass"]:
-            yield tokens[at]
+        if text.startswith("'") and texts[index + 1 : index + 3] == ["::", "regclass"]:
+            yield tokens[index]
         elif text == "by" and not depth:  # OWNED BY table.column ends its statement
             yield tokens[-3]
-        elif (text in _BEFORE_NAME and not depth) or texts[at - 3 : at + 1] == ["identity", "(", "sequence", "name"]:
-            yield tokens[at + 3 if texts[at + 2 : at + 3] == ["."] else at + 1]
+        elif (text in _BEFORE_NAME and not depth) or texts[index - 3 : index + 1] == [
+            "identity",
+            "(",
+            "sequence",
+            "name",
+        ]:
+            has_schema = texts[index + 2 : index + 3] == ["."]
+            yield tokens[index + 3 if has_schema else index + 1]

@@ -1,4 +1,8 @@
-"""Restores a snapshot into a cluster, and reads the rows back to compare them.
+"""Restores a snapshot (snapshot.py) into a cluster, and reads the rows back to compare them.
+
+It restores the whole store, one database or one table. For each database, the steps are: create the schema, load the
+rows, add the foreign keys and triggers, set the sequences, and compare. A whole store also gets the owners and grants,
+and at last the rows of the *system tables*, which hold the servers' own state, such as the users.
 
 Every write can be repeated if a node dies.
 
@@ -33,26 +37,35 @@ from txstore.server.backups.snapshot import Snapshot
 
 DUPLICATE_TABLE = "42P07"
 SCHEMA_CHANGE_MS = MAX_TIMEOUT_MS  # a foreign key checks all rows, so only `txn_timeout_ms` limits it
-# A syntax error, a missing or ambiguous name, wrong types, an invalid constant, or a refused feature:
+# These sqlstates mean a syntax error, a missing or ambiguous name, wrong types, an invalid constant or a refused
+# feature.
 _INVALID_DEFINITION = re.compile("42(601|702|703|725|8..|P01|P10|P17|P18|P22)|22...|0A000")
 
 logger = logging.getLogger(__name__)
 
 
 class IncompleteRestore(BackupError):
-    """The cluster has a part of the backup. After any other error, it is unchanged."""
+    """A restore has failed after it began to write, so the cluster has a part of the backup.
+
+    After any other error, the cluster is unchanged.
+    """
 
 
 class Restored(NamedTuple):
+    """Counts the tables and the rows that a restore has written."""
+
     tables: int
     rows: int
 
 
 def restore(cluster: Cluster, snapshot: Snapshot, jobs: ParallelJobs, table: str = "", new_name: str = "") -> Restored:
-    """Restores all, or else under a `new_name` the `table` or the database that the snapshot was made for. Raises
-    BackupError or StoreError."""
+    """Restores the snapshot into the cluster. Raises BackupError or StoreError.
+
+    With a `table`, it restores that table as `new_name`. With only a `new_name`, it restores under that name the one
+    database that the snapshot was made for. With neither, it restores the whole store.
+    """
     present = by_database(cluster.definitions(TIMEOUT_S))
-    saved = [each for each in by_database(snapshot.definitions).values() if each.entry or each.objects]
+    saved = [database for database in by_database(snapshot.definitions).values() if database.entry or database.objects]
     if table:
         return _restore_table(cluster, snapshot, jobs, saved[0], table, new_name)
     if new_name:
@@ -60,44 +73,53 @@ def restore(cluster: Cluster, snapshot: Snapshot, jobs: ParallelJobs, table: str
     system = list(filter(schema.is_system, snapshot.definitions))
     _refuse_conflicts(saved, present, has_users=bool(system))
     with _incomplete("begin again with an empty cluster"):
-        existing = {each.name for each in present[DEFAULT_DATABASE].objects}
-        missing = [each for each in system if each.name not in existing]
+        # The cluster's servers may have created system tables already.
+        existing = {obj.name for obj in present[DEFAULT_DATABASE].objects}
+        missing = [obj for obj in system if obj.name not in existing]
         for creation in schema.pre_data(missing) + schema.post_data(missing):
             _change_schema(cluster, creation.requests)
-        ids = {each.id for each in system}
-        saved = [each._replace(objects=[it for it in each.objects if it.id not in ids]) for each in saved]
-        parts = [_create_and_fill(cluster, snapshot, jobs, each) for each in saved]
-        for each in saved:
-            _finish(cluster, each)
-            _grant(cluster, each)
-        _replace_system_rows(cluster, snapshot, system)  # no user may log in while `postgres` owns the code of others
-    return Restored(sum(each.tables for each in parts), sum(each.rows for each in parts))
+        system_ids = {obj.id for obj in system}
+        saved = [
+            database._replace(objects=[obj for obj in database.objects if obj.id not in system_ids])
+            for database in saved
+        ]
+        parts = [_create_and_fill(cluster, snapshot, jobs, database) for database in saved]
+        for database in saved:
+            _finish(cluster, database)
+            _grant(cluster, database)
+        # The users come last, because none may log in while `postgres` still owns the code of others.
+        _replace_system_rows(cluster, snapshot, system)
+    return Restored(sum(part.tables for part in parts), sum(part.rows for part in parts))
 
 
 def _refuse_conflicts(saved: list[Database], present: dict[str, Database], has_users: bool) -> None:
-    """A cluster that is in use must not lose its users."""
-    names = {each.name: {it.name for it in each.objects if not schema.is_system(it)} for each in saved}
+    """Raises BackupError if the cluster has a database or an object with a name that the backup has.
+
+    If the backup `has_users`, the cluster must have no objects of users at all, because a cluster that is in use must
+    not lose its users.
+    """
+    names = {database.name: {obj.name for obj in database.objects if not schema.is_system(obj)} for database in saved}
     advice = "restore into an empty one, or one table with --table and --as"
     for name, _, objects in present.values():
         if name not in BUILT_IN and (has_users or name in names):
             raise BackupError(f"the cluster already has the database {name}: {advice}")
-        for each in objects:
-            is_used = has_users and not each.name.startswith(schema.RESERVED_PREFIX)
-            if (is_used or each.name in names.get(name, ())) and each.name != PUBLIC_SCHEMA:
-                raise BackupError(f"the cluster already has the {each.kind} {each.name}: {advice}")
+        for obj in objects:
+            is_used = has_users and not obj.name.startswith(schema.RESERVED_PREFIX)
+            if (is_used or obj.name in names.get(name, ())) and obj.name != PUBLIC_SCHEMA:
+                raise BackupError(f"the cluster already has the {obj.kind} {obj.name}: {advice}")
 
 
 def _restore_table(
     cluster: Cluster, snapshot: Snapshot, jobs: ParallelJobs, saved: Database, table: str, new_name: str
 ) -> Restored:
-    """It also creates what the table needs, unless the cluster has that unchanged."""
+    """Restores one table as `new_name`. It also creates what the table needs, unless the cluster has that unchanged."""
     present = by_database(cluster.definitions(TIMEOUT_S)).get(saved.name)
-    existing = {each.name: each for each in present.objects} if present else {}
+    existing = {obj.name: obj for obj in present.objects} if present else {}
     own, shared = renaming.rename(_without_grants(cluster, snapshot, saved.objects), table, new_name)
-    for each in [existing[each.name] for each in own if each.name in existing]:
-        raise BackupError(f"the cluster already has the {each.kind} {each.name}: choose another name")
+    for obj in [existing[obj.name] for obj in own if obj.name in existing]:
+        raise BackupError(f"the cluster already has the {obj.kind} {obj.name}: choose another name")
     changed = renaming.changed_since(own, shared, existing)
-    objects = own + [each for each in shared if each.name not in existing or each in changed]
+    objects = own + [obj for obj in shared if obj.name not in existing or obj in changed]
     database = cluster.in_database(saved.name)
     with _incomplete(f"drop the table {new_name}, and begin again"):
         if present is None:
@@ -117,25 +139,29 @@ def _create_beside(
     existing: dict[str, SchemaObject],
     table: str,
 ) -> list[SchemaObject]:
-    """The `changed` ones get other names. Returns all objects under the names that they have then."""
+    """Creates the objects, and the `changed` ones as copies under other names.
+
+    Returns all objects under the names that they have then.
+    """
     _change_schema(database, [renaming.creation_beside(objects, changed, existing, table)])
     created = by_database(database.definitions(TIMEOUT_S))[database.database].objects
-    new_names = {renaming.short_name(each): each.name for each in created if each.name not in existing}
-    copies = [replace(each, name=new_names[renaming.copy_name(each, table)]) for each in changed]
+    new_names = {renaming.short_name(obj): obj.name for obj in created if obj.name not in existing}
+    copies = [replace(obj, name=new_names[renaming.copy_name(obj, table)]) for obj in changed]
     for old, copy in zip(changed, copies, strict=True):
         logger.warning("the %s %s has changed since, so the table uses its copy %s", old.kind, old.name, copy.name)
-    return [each for each in objects if each not in changed] + copies
+    return [obj for obj in objects if obj not in changed] + copies
 
 
 def _without_grants(cluster: Cluster, snapshot: Snapshot, objects: list[SchemaObject]) -> list[SchemaObject]:
+    """Returns the objects without their grants. They keep their owners only in the cluster that made the backup."""
     is_same_cluster = dump.cluster_id(cluster) == snapshot.cluster_id
-    return [schema.without_grants(each, keeps_owner=is_same_cluster) for each in objects]
+    return [schema.without_grants(obj, keeps_owner=is_same_cluster) for obj in objects]
 
 
 def _restore_database(
     cluster: Cluster, snapshot: Snapshot, jobs: ParallelJobs, saved: Database, present: dict[str, Database]
 ) -> Restored:
-    """It gets no grants, and is closed."""
+    """Restores one database under the name of `saved`. It gets no grants, and is closed to PUBLIC."""
     if saved.name in present:
         raise BackupError(f"the cluster already has the database {saved.name}: choose another name")
     saved = saved._replace(objects=_without_grants(cluster, snapshot, saved.objects))
@@ -143,12 +169,13 @@ def _restore_database(
         revoke = f"REVOKE ALL ON DATABASE {Identifier(saved.name).as_string()} FROM PUBLIC"
         restored = _create_and_fill(cluster, snapshot, jobs, saved, [revoke])
         _finish(cluster, saved)
-        _grant(cluster, Database(saved.name, None, [each for each in saved.objects if each.name != PUBLIC_SCHEMA]))
+        _grant(cluster, Database(saved.name, None, [obj for obj in saved.objects if obj.name != PUBLIC_SCHEMA]))
     return restored
 
 
 @contextmanager
 def _incomplete(advice: str) -> Iterator[None]:
+    """Turns a failure within the block into an IncompleteRestore, whose message ends with the `advice`."""
     try:
         yield
     except (BackupError, StoreError, OSError) as error:
@@ -158,15 +185,19 @@ def _incomplete(advice: str) -> Iterator[None]:
 def _create_and_fill(
     cluster: Cluster, snapshot: Snapshot, jobs: ParallelJobs, saved: Database, *between: list[str]
 ) -> Restored:
+    """Creates a database, runs the requests `between`, and then creates and fills the database's objects."""
     _change_schema(cluster, [*saved.requests[:1], *between])
-    objects = [each for each in saved.objects if each.name != PUBLIC_SCHEMA]
+    objects = [obj for obj in saved.objects if obj.name != PUBLIC_SCHEMA]
     database = cluster.in_database(saved.name)
     jobs.show("creating the schema", 0)
     return _fill(database, snapshot, _create(database, snapshot, objects), jobs)
 
 
 def _create(cluster: Cluster, snapshot: Snapshot, objects: list[SchemaObject]) -> list[SchemaObject]:
-    """Creates what must exist before the rows. Returns the objects without those that it has to leave out."""
+    """Creates what must exist before the rows. Returns the objects without those that it has to leave out.
+
+    A table whose definition is refused is still created, with columns of the type text, so that its rows are not lost.
+    """
     broken: set[str] = set()
     for creation in schema.pre_data(objects):
         obj = creation.object
@@ -177,11 +208,14 @@ def _create(cluster: Cluster, snapshot: Snapshot, objects: list[SchemaObject]) -
             columns = ", ".join(f"{Identifier(name).as_string()} text" for name in snapshot.column_names(obj.id))
             _change_schema(cluster, [[f"CREATE TABLE {obj.sql_name} ({columns})"]])
             logger.warning("the table %s keeps its rows, in columns of the type text", obj.name)
-    return [each for each in objects if each.kind == schema.TABLE or broken.isdisjoint([each.name, *each.needs])]
+    return [obj for obj in objects if obj.kind == schema.TABLE or broken.isdisjoint([obj.name, *obj.needs])]
 
 
 def _try_to_create(cluster: Cluster, creation: schema.Creation, broken: Collection[str] = ()) -> bool:
-    """Version 0.4.0 could store a definition that PostgreSQL does not accept. It must not stop the restore."""
+    """Creates one object. Returns False with a warning if its definition is invalid, or needs a `broken` object.
+
+    Version 0.4.0 could store a definition that PostgreSQL does not accept, and that must not stop the restore.
+    """
     obj = creation.object
     if needed := [name for name in obj.needs if name in broken]:
         logger.warning("the definition of the %s %s is left out, because it needs %s", obj.kind, obj.name, needed[0])
@@ -191,7 +225,8 @@ def _try_to_create(cluster: Cluster, creation: schema.Creation, broken: Collecti
     except BackupError as error:
         cause = error.__cause__
         is_refused = isinstance(cause, StoreError) and _INVALID_DEFINITION.fullmatch(cause.info.sqlstate)
-        if not is_refused or obj.kind in ("extension", "collation"):  # this cluster's PostgreSQL lacks them
+        # A refused extension or collation is not invalid: this cluster's PostgreSQL lacks it.
+        if not is_refused or obj.kind in ("extension", "collation"):
             raise
         logger.warning("the definition of the %s %s is left out: %s", obj.kind, obj.name, error)
         return False
@@ -199,26 +234,34 @@ def _try_to_create(cluster: Cluster, creation: schema.Creation, broken: Collecti
 
 
 def _finish(cluster: Cluster, saved: Database) -> None:
-    """These statements may drop the schema public, or close the database."""
-    _change_schema(cluster.in_database(saved.name), [[it.script] for it in saved.objects if it.name == PUBLIC_SCHEMA])
+    """Runs the statements for the schema public, and the remaining ones for the database itself.
+
+    They come after the rows, because they may drop that schema, or close the database.
+    """
+    _change_schema(
+        cluster.in_database(saved.name), [[obj.script] for obj in saved.objects if obj.name == PUBLIC_SCHEMA]
+    )
     _change_schema(cluster, saved.requests[1:])
 
 
 def _grant(cluster: Cluster, saved: Database) -> None:
+    """Gives the database, and those of its objects that were created, their saved owners and grants."""
     namespace = _namespace(cluster.in_database(saved.name))
-    created = {each.name for each in cluster.definitions(TIMEOUT_S)}
-    objects = [replace(each, name=namespace + each.name) for each in saved.objects if namespace + each.name in created]
+    created = {obj.name for obj in cluster.definitions(TIMEOUT_S)}
+    objects = [replace(obj, name=namespace + obj.name) for obj in saved.objects if namespace + obj.name in created]
     _change_schema(cluster, schema.privileges([*objects, *filter(None, [saved.entry])]))
 
 
 def _namespace(cluster: Cluster) -> str:
-    if not (found := cluster.databases(cluster.database, TIMEOUT_S)):
+    """Returns the prefix that the catalog gives to the names in the client's database."""
+    if not (databases := cluster.databases(cluster.database, TIMEOUT_S)):
         raise BackupError(f"the database {cluster.database} was dropped meanwhile")
-    return found[0].namespace
+    return databases[0].namespace
 
 
 def _fill(cluster: Cluster, snapshot: Snapshot, objects: list[SchemaObject], jobs: ParallelJobs) -> Restored:
-    tables = [each for each in objects if each.kind == schema.TABLE]
+    """Loads the rows, adds the foreign keys and triggers, sets the sequences, and compares the tables."""
+    tables = [obj for obj in objects if obj.kind == schema.TABLE]
     rows = sum(jobs.run("loading", partial(_load, cluster, snapshot, objects), tables))
     jobs.show("checking foreign keys", rows)
     for creation in schema.post_data(objects):
@@ -229,6 +272,7 @@ def _fill(cluster: Cluster, snapshot: Snapshot, objects: list[SchemaObject], job
 
 
 def _change_schema(cluster: Cluster, requests: schema.Requests) -> None:
+    """Runs each list of statements as one transaction. Raises BackupError, which quotes the failed statement."""
     for statements in requests:
         try:
             ddl = [Statement(sql, is_restore=True) for sql in statements]
@@ -242,7 +286,8 @@ def _change_schema(cluster: Cluster, requests: schema.Requests) -> None:
 def _load(
     cluster: Cluster, snapshot: Snapshot, objects: list[SchemaObject], table: SchemaObject, progress: Progress
 ) -> int:
-    indexes = [each for each in objects if each.kind == schema.INDEX and schema.is_part(each, table.name)]
+    """Writes all rows of one table, and returns their number."""
+    indexes = [obj for obj in objects if obj.kind == schema.INDEX and schema.is_part(obj, table.name)]
     count = 0
     for batch in snapshot.batches(table.id, indexes):
         write_rows(cluster, table.name, batch)
@@ -252,7 +297,10 @@ def _load(
 
 
 def write_rows(cluster: Cluster, table: str, batch: SavedRows) -> None:
-    """A batch can be too large with its index entries, although its rows were accepted. Raises BackupError."""
+    """Writes a batch of rows to the table, or else its two halves if it is too large. Raises BackupError.
+
+    A batch can be too large with its index entries, although its rows were once accepted.
+    """
     statement = Statement(RESTORE_ROWS + table, [msgspec.msgpack.encode(batch)], is_restore=True)
     try:
         cluster.submit(Request([statement], round(TIMEOUT_S * 1000), key=str(uuid4())))
@@ -266,18 +314,21 @@ def write_rows(cluster: Cluster, table: str, batch: SavedRows) -> None:
 
 
 def _set_sequences(cluster: Cluster, snapshot: Snapshot, objects: list[SchemaObject]) -> None:
-    for each in objects:
-        if each.kind == schema.SEQUENCE:
-            name = each.sql_name.replace("'", "''")
-            (last_value, is_called) = snapshot.sequence(each.id)
-            steps = [(f"SELECT setval('{name}', {last_value}, {is_called})", ())]
-            cluster.execute_many(steps, timeout=TIMEOUT_S, idempotency_key=uuid4())
+    for obj in objects:
+        if obj.kind == schema.SEQUENCE:
+            name = obj.sql_name.replace("'", "''")
+            (last_value, is_called) = snapshot.sequence(obj.id)
+            statements = [(f"SELECT setval('{name}', {last_value}, {is_called})", ())]
+            cluster.execute_many(statements, timeout=TIMEOUT_S, idempotency_key=uuid4())
 
 
 def _compare(cluster: Cluster, snapshot: Snapshot, tables: list[SchemaObject], jobs: ParallelJobs) -> None:
+    """Reads the restored tables back. Raises BackupError if one differs from the snapshot."""
     namespace = _namespace(cluster)
     definitions = dump.read_definitions(cluster, 0, 0)[1]
-    restored = {each.object.local_name: each for each in definitions if namespace_of(each.object.name) == namespace}
+    restored = {
+        version.object.local_name: version for version in definitions if namespace_of(version.object.name) == namespace
+    }
 
     def compare(table: SchemaObject, progress: Progress) -> None:
         if table.name not in restored or not snapshot.matches(table.id, cluster, restored[table.name], progress):
@@ -287,9 +338,12 @@ def _compare(cluster: Cluster, snapshot: Snapshot, tables: list[SchemaObject], j
 
 
 def _replace_system_rows(cluster: Cluster, snapshot: Snapshot, objects: list[SchemaObject]) -> None:
-    """The servers are using these tables, so one transaction replaces all their rows."""
-    tables = [each for each in objects if each.kind == schema.TABLE]
-    layouts = [TableLayout(each.name, cluster.query(DESCRIBE, [each.name], TIMEOUT_S)) for each in tables]
+    """Replaces the rows of the system tables, and sets their sequences.
+
+    The servers are using these tables, so one transaction replaces all their rows.
+    """
+    tables = [obj for obj in objects if obj.kind == schema.TABLE]
+    layouts = [TableLayout(table.name, cluster.query(DESCRIBE, [table.name], TIMEOUT_S)) for table in tables]
 
     def replace_rows(txn: Transaction) -> None:
         for table, layout in zip(tables, layouts, strict=True):

@@ -26,6 +26,8 @@ from txstore.server.backups.archive import BackupError, Inventory, Segment
 from txstore.server.backups.databases import selected_ids
 from txstore.server.backups.jobs import ParallelJobs
 
+# `versions` has the newest version of each row, by the id of its table, sequence or index. `row` is NULL if it was
+# deleted. `index_keys` has the saved entries of indexes again, by the key of the row that they point to.
 _CREATE = """
 PRAGMA journal_mode = OFF; PRAGMA synchronous = OFF; PRAGMA cache_size = -32768;
 CREATE TABLE versions (id INTEGER, key BLOB, ts INTEGER, row BLOB, PRIMARY KEY (id, key));
@@ -41,7 +43,10 @@ _ROWS = "SELECT key, row FROM versions WHERE id = ? AND row IS NOT NULL ORDER BY
 def replay(
     inventory: Inventory, ts: int, jobs: ParallelJobs, table: str = "", database: str = ""
 ) -> Iterator[Snapshot]:
-    """With a `table` or a `database`, the snapshot has only that, and what it needs. Raises BackupError or OSError."""
+    """Yields the state at the timestamp `ts`, and then deletes its file. Raises BackupError or OSError.
+
+    With a `table` or a `database`, the snapshot has only that, and what it needs.
+    """
     with tempfile.TemporaryDirectory(prefix="txstore-restore-") as folder:
         path = Path(folder, "rows.db")
         try:
@@ -56,6 +61,8 @@ def replay(
 def _replay(
     db: sqlite3.Connection, inventory: Inventory, ts: int, jobs: ParallelJobs, table: str, database: str
 ) -> dict[int, DefinitionVersion]:
+    """Fills `db` with the rows at `ts`, and returns the definitions to restore, by their ids."""
+
     def put(rows: list[RowVersion]) -> None:
         db.executemany(_PUT, ((row.table, row.key, row.ts, _encoded(row)) for row in rows if row.ts <= ts))
         jobs.show("reading the archive", db.total_changes)
@@ -63,16 +70,19 @@ def _replay(
     versions = list[DefinitionVersion]()
     row_files = dict[str, list[int]]()
     for segment in inventory.timeline.read_all(inventory.files_for(ts), Segment):
-        versions += [each for each in segment.definitions if each.ts <= ts]
+        versions += [version for version in segment.definitions if version.ts <= ts]
         row_files |= segment.row_files
         put(segment.rows)
     catalog = schema.catalog_after({}, versions)
-    objects = schema.user_definitions([each.object for each in catalog.values() if not each.is_staged])
+    objects = schema.user_definitions([version.object for version in catalog.values() if not version.is_staged])
     ids = selected_ids(objects, database, table)
+    # Once the catalog is known, the row files without any selected table need not be read.
     needed = [file for file, tables in row_files.items() if not (table or database) or ids.intersection(tables)]
     for rows in inventory.timeline.read_all(needed, list[RowVersion]):
         put([row for row in rows if row.table in ids])
-    unsaved = {each.object.id for each in versions if not each.columns}  # a log may continue a backup of 0.4.0
+    # A log may continue a backup of 0.4.0, which has no index entries. Saved entries are complete only if every version
+    # of the index had them; otherwise the restore builds the index again.
+    unsaved = {version.object.id for version in versions if not version.columns}
     for id in [id for id in ids if catalog[id].object.kind == schema.INDEX]:
         if id in unsaved:
             catalog[id] = msgspec.structs.replace(catalog[id], columns=[])
@@ -82,6 +92,7 @@ def _replay(
 
 
 def _keys_by_row(db: sqlite3.Connection, index: int) -> Iterator[tuple[int, bytes, bytes]]:
+    """Yields a row of `index_keys` for each saved entry of the index with this id."""
     for _, entry in db.execute(_ROWS, (index,)):
         row_key, *parts = map(bytes.fromhex, msgspec.msgpack.decode(entry))
         yield index, row_key, msgspec.msgpack.encode(parts)
@@ -97,14 +108,14 @@ class Snapshot:
     def __init__(self, ts: int, cluster_id: str, catalog: dict[int, DefinitionVersion], path: Path) -> None:
         self.ts = ts
         self.cluster_id = cluster_id
-        self.definitions = [each.object for each in catalog.values()]
+        self.definitions = [version.object for version in catalog.values()]
         self._catalog = catalog
         self._path = path
 
     def records(self, table: int) -> Iterator[Record]:
         """Yields the rows, always in the same order."""
         columns = self._catalog[table].columns
-        names = tuple(each.name for each in columns)
+        names = tuple(column.name for column in columns)
         for number, values in enumerate(self._rows(table), 1):
             yield Record(number, names, _as_json(columns, values))
 
@@ -112,7 +123,7 @@ class Snapshot:
         return [column.name for column in self._catalog[table].columns]
 
     def batches(self, table: int, indexes: list[SchemaObject]) -> Iterator[SavedRows]:
-        """Yields the rows with their keys in those of the table's `indexes` that the backup has."""
+        """Yields the table's rows in batches, with their keys in those `indexes` whose entries were saved."""
         columns = self._catalog[table].columns
         saved = [index for index in indexes if self._catalog[index.id].columns]
         with closing(sqlite3.connect(self._path, check_same_thread=False)) as db:
@@ -122,15 +133,18 @@ class Snapshot:
                 yield SavedRows(self.column_names(table), rows, keys)
 
     def sequence(self, id: int) -> tuple[int, bool]:
-        """Returns the arguments of `setval`."""
-        last_value, is_called = next(self._rows(id), [each.missing_value for each in self._catalog[id].columns])
+        """Returns the arguments of `setval` for a sequence: its last value, and whether that has been used."""
+        # A sequence that has no row yet has the missing values of its columns.
+        last_value, is_called = next(self._rows(id), [column.missing_value for column in self._catalog[id].columns])
         return int(str(last_value)), is_called == "1"
 
     def matches(self, table: int, cluster: Cluster, restored: DefinitionVersion, progress: Progress) -> bool:
         """Reads the restored table, and returns whether it has the same rows."""
         names = self.column_names(table)  # a backup of 0.4.0 does not list the generated ones
-        restored = msgspec.structs.replace(restored, columns=[each for each in restored.columns if each.name in names])
-        return digest(_read_back(cluster, restored, progress)) == digest(each.text for each in self.records(table))
+        restored = msgspec.structs.replace(
+            restored, columns=[column for column in restored.columns if column.name in names]
+        )
+        return digest(_read_back(cluster, restored, progress)) == digest(record.text for record in self.records(table))
 
     def _rows(self, id: int) -> Iterator[list[str | None]]:
         with closing(sqlite3.connect(self._path, check_same_thread=False)) as db:
@@ -139,6 +153,7 @@ class Snapshot:
 
 
 def _read_back(cluster: Cluster, table: DefinitionVersion, progress: Progress) -> Iterator[bytes]:
+    """Yields the rows that the restored table has in the cluster, in the same JSON form as `Snapshot.records`."""
     count = 0
     for shard in dump.data_shards(cluster):
         for page in dump.pages(cluster, VersionScan(shard, 0, table.ts, [table.object.id])):
@@ -147,6 +162,7 @@ def _read_back(cluster: Cluster, table: DefinitionVersion, progress: Progress) -
 
 
 def _in_batches(rows: Iterable[tuple[bytes, bytes]]) -> Iterator[list[tuple[bytes, bytes]]]:
+    """Groups (key, row) pairs into batches within BATCH_ROWS and BATCH_BYTES. A larger row stands alone."""
     batch: list[tuple[bytes, bytes]] = []
     size = 0
     for key, row in rows:
@@ -161,11 +177,13 @@ def _in_batches(rows: Iterable[tuple[bytes, bytes]]) -> Iterator[list[tuple[byte
 
 
 def _index_keys(db: sqlite3.Connection, index: int, row_key: bytes) -> list[bytes]:
-    found = db.execute(_INDEX_KEYS, (index, row_key)).fetchone()
-    return msgspec.msgpack.decode(found[0], type=list[bytes]) if found else []
+    """Returns a row's encoded keys in an index, or [] if the index leaves the row out."""
+    entry = db.execute(_INDEX_KEYS, (index, row_key)).fetchone()
+    return msgspec.msgpack.decode(entry[0], type=list[bytes]) if entry else []
 
 
 def _values_of(columns: list[StoredColumn], values: list[str | None]) -> list[str | None]:
+    """Picks the columns' values from a stored row. A row that is older than a column gets its missing value."""
     width = len(values)
     return [values[column.position] if column.position < width else column.missing_value for column in columns]
 
@@ -176,5 +194,5 @@ def _as_json(columns: list[StoredColumn], values: list[str | None]) -> bytes:
 
 
 def digest(rows: Iterable[bytes]) -> int:
-    """Returns the sum of their hashes, which does not depend on their order."""
+    """Returns the sum of the rows' hashes, which does not depend on their order."""
     return sum(int.from_bytes(hashlib.sha256(row).digest()) for row in rows)

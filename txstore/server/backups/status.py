@@ -1,4 +1,7 @@
-"""Tells the health check and the admin what the archive has. It reads only the head, and needs no majority."""
+"""Tells the health check and the admin what the archive has.
+
+It reads only the archive's file `head` (archive.py), so it works while the cluster has no majority.
+"""
 
 import threading
 from functools import cache
@@ -21,17 +24,19 @@ def own_head() -> Head | None:
     """Returns the head of this cluster, or the newest one if no node has answered. Raises BackupError or OSError."""
     archive = _open_archive(settings.BACKUPS.location, settings.BACKUPS.key)
     status = collect.status().last
-    id = status["cluster_id"] if status else ""
+    cluster_id = status["cluster_id"] if status else ""
     if not _reading.acquire(timeout=WAIT_S):
         raise TimeoutError(f"{archive.location} has not answered an earlier request yet")
     try:
-        heads = [each.find(HEAD, Head) for each in ([Timeline(archive, id)] if id else archive.timelines())]
+        timelines = [Timeline(archive, cluster_id)] if cluster_id else archive.timelines()
+        heads = [timeline.find(HEAD, Head) for timeline in timelines]
     finally:
         _reading.release()
-    return max(filter(None, heads), key=lambda each: each.idle.until, default=None)
+    return max(filter(None, heads), key=lambda head: head.idle.until, default=None)
 
 
 def read_status() -> tuple[BackupStatus, Head | None]:
+    """Returns the facts for the health check, and the head if there is one. A failure to read is part of the facts."""
     if not settings.BACKUPS.location:
         return BackupStatus(is_enabled=False, hosts=len(settings.DATA_DIR.hosts())), None
     try:
@@ -45,6 +50,7 @@ def read_status() -> tuple[BackupStatus, Head | None]:
 
 
 def backup_status() -> BackupStatus:
+    """Returns the facts for the health check, which finds this function through the setting BACKUP_CONDITION."""
     return read_status()[0]
 
 

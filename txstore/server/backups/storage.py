@@ -19,10 +19,10 @@ READ_TIMEOUT_S = 10
 
 
 class Storage(Protocol):
-    """Names have `/` between their parts. All methods raise OSError."""
+    """The interface of a place that keeps files. Names have `/` between their parts. All methods raise OSError."""
 
     def read(self, name: str) -> bytes:
-        """Raises FileNotFoundError for a missing file."""
+        """Returns the content of a file. Raises FileNotFoundError if it is missing."""
 
     def write(self, name: str, data: bytes) -> None:
         """Creates or replaces a file."""
@@ -31,15 +31,16 @@ class Storage(Protocol):
         """Returns the last parts of the names of the files and folders in a folder, which is "" or ends with `/`."""
 
     def delete(self, names: Sequence[str]) -> None:
-        """Ignores files that are missing."""
+        """Deletes these files, and ignores those that are missing."""
 
 
 def open_storage(location: str) -> Storage:
+    """Returns the storage at `s3://BUCKET/PREFIX`, or at the path of a folder."""
     return S3Storage(location) if location.startswith(S3_SCHEME) else FolderStorage(Path(location))
 
 
 class FolderStorage:
-    """Only the owner can read what it creates."""
+    """Keeps the files in a local or network folder. Only their owner can read them."""
 
     def __init__(self, root: Path) -> None:
         self._root = root.absolute()
@@ -49,7 +50,8 @@ class FolderStorage:
 
     def write(self, name: str, data: bytes) -> None:
         path = self._root / name
-        for folder in reversed([each for each in path.parents if not each.exists()]):
+        # Missing folders are created from the top down, and each is made durable in its parent.
+        for folder in reversed([parent for parent in path.parents if not parent.exists()]):
             folder.mkdir(mode=0o700, exist_ok=True)
             sync(folder.parent)
         descriptor, temporary = tempfile.mkstemp(".tmp", f"{path.name}.", path.parent)
@@ -73,7 +75,10 @@ class FolderStorage:
 
 
 class S3Storage:
-    """boto3 finds the server and the credentials. It is imported late, because that takes a third of a second."""
+    """Keeps the files below a prefix in an S3 bucket.
+
+    boto3 finds the server and the credentials. It is imported late, because that takes a third of a second.
+    """
 
     def __init__(self, url: str) -> None:
         import boto3
@@ -107,8 +112,8 @@ class S3Storage:
             return [key.removeprefix(prefix).rstrip("/") for key in keys]
 
     def delete(self, names: Sequence[str]) -> None:
-        for at in range(0, len(names), S3_DELETE_BATCH):
-            keys = [{"Key": self._prefix + name} for name in names[at : at + S3_DELETE_BATCH]]
+        for start in range(0, len(names), S3_DELETE_BATCH):
+            keys = [{"Key": self._prefix + name} for name in names[start : start + S3_DELETE_BATCH]]
             with self._as_os_errors():
                 errors = self._client.delete_objects(Bucket=self._bucket, Delete={"Objects": keys}).get("Errors")
             if errors:

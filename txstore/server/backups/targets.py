@@ -1,4 +1,8 @@
-"""Decides which cluster's backups, and which timestamp, the options of a restore mean. It refuses to guess."""
+"""Decides which cluster's backups, and which timestamp, the options of a restore mean. It refuses to guess.
+
+An archive may hold the backups of several clusters. A *point* is the inventory of one of them (archive.py), together
+with the timestamp to restore from it.
+"""
 
 import time
 from collections.abc import Callable
@@ -14,8 +18,8 @@ from txstore.server.backups.archive import HEAD, ID, SECOND, Archive, BackupErro
 from txstore.server.backups.jobs import ParallelJobs
 from txstore.server.backups.snapshot import Snapshot, replay
 
-ASK_S = 5.0  # the cluster may be gone
-# for the archiver to reach a point that has just passed
+ASK_S = 5.0  # questions to the running cluster have a short timeout, because it may be gone
+# A restore, and a listing, wait this long for the archiver to reach a timestamp that has just passed.
 WAIT_S = 60.0
 LIST_WAIT_S = 10.0
 POLL_S = 0.5
@@ -23,7 +27,11 @@ POLL_S = 0.5
 
 @dataclass(frozen=True)
 class Target:
-    """Names the timestamp `ts`, the moment `before` the transaction with that id, or else the end of the archive."""
+    """Says what the user wants to restore. 0 or "" means that an option was not given.
+
+    The moment is the timestamp `ts`, the one just `before` the transaction with that id, or else the end of the
+    archive. `cluster` is the id of one cluster in the archive. `table` and `database` narrow what is restored.
+    """
 
     ts: int = 0
     before: str = ""
@@ -33,13 +41,17 @@ class Target:
 
 
 class TargetFinder:
-    """`running` returns the client of this data directory's cluster, which need not answer. The methods raise
-    BackupError or OSError."""
+    """Finds the backups and the timestamp for a target.
+
+    `running` returns the client of this data directory's cluster, which need not answer. The methods raise BackupError
+    or OSError.
+    """
 
     def __init__(self, archive: Archive, target: Target, running: Callable[[], Cluster]) -> None:
         self._archive = archive
         self._target = target
         self._running = running
+        # These two stay empty if the running cluster does not answer.
         self._running_id = ""
         self._now = 0
         with suppress(StoreError):
@@ -47,68 +59,95 @@ class TargetFinder:
             self._now = dump.now(running(), ASK_S)
 
     def current_inventories(self) -> list[Inventory]:
-        """Gives the archiver a moment, because the transaction that a user looks for may have just committed."""
-        return [self._wait_for(each, self._target.ts or self._now, LIST_WAIT_S) for each in self._inventories()]
+        """Returns the inventory of each cluster that the target allows, for `restore --list`.
+
+        It gives the archiver a moment, because the transaction that a user looks for may have just committed.
+        """
+        return [
+            self._wait_for(inventory, self._target.ts or self._now, LIST_WAIT_S) for inventory in self._inventories()
+        ]
 
     def _inventories(self) -> list[Inventory]:
-        return [each.inventory() for each in self._archive.timelines() if self._target.cluster in ("", each.cluster)]
+        return [
+            timeline.inventory()
+            for timeline in self._archive.timelines()
+            if self._target.cluster in ("", timeline.cluster)
+        ]
 
     def open(self, jobs: ParallelJobs, prefers_running: bool) -> tuple[str, AbstractContextManager[Snapshot]]:
-        """Returns where the snapshot comes from, and the snapshot. Among several clusters that fit, it takes the
-        running one only if it `prefers_running`."""
+        """Returns the location of the chosen backups, and a context manager that computes their snapshot.
+
+        Among several clusters that fit, it takes the running one only if it `prefers_running`.
+        """
         target = self._target
-        found = self._inventories()
+        inventories = self._inventories()
         is_newest = not (target.ts or target.before)
-        if not found:
+        if not inventories:
             raise BackupError(f"{self._archive.location} has no backup{'' if target == Target() else ' that fits'}")
-        points = [(each, ts) for each in found if (ts := self._timestamp(each)) or not target.before]
+        points = [
+            (inventory, ts) for inventory in inventories if (ts := self._timestamp(inventory)) or not target.before
+        ]
         if len(points) > 1 or (target == Target() and not prefers_running):
             points = self._narrow(points, prefers_running)
         if len(points) != 1:
-            raise BackupError(self._explain([each for each, _ in points], found))
+            raise BackupError(self._explain([inventory for inventory, _ in points], inventories))
         inventory, ts = points[0]
         if is_newest:
             _check_end(inventory)
         return str(inventory.timeline), replay(self._wait_for(inventory, ts), ts, jobs, target.table, target.database)
 
     def _timestamp(self, inventory: Inventory) -> int:
-        """Returns 0 if the transaction is not one of that cluster."""
-        if not (id := self._target.before):
+        """Returns the timestamp that the target means in one cluster, or 0 if its transaction is not there."""
+        if not (txn_id := self._target.before):
             return self._target.ts or inventory.end
-        if not ids.belongs_to(ids.from_text(id), bytes.fromhex(inventory.timeline.cluster)):
+        if not ids.belongs_to(ids.from_text(txn_id), bytes.fromhex(inventory.timeline.cluster)):
             return 0
-        commit_ts = self._ask_for_commit_ts(id) if self._is_running(inventory) else 0
-        return max(0, (commit_ts or transactions.archived_commit_ts(inventory, id)) - 1)
+        commit_ts = self._ask_for_commit_ts(txn_id) if self._is_running(inventory) else 0
+        return max(0, (commit_ts or transactions.archived_commit_ts(inventory, txn_id)) - 1)
 
     def _ask_for_commit_ts(self, id: str) -> int:
+        """Returns the commit timestamp that the running cluster knows for the transaction, or 0."""
         with suppress(StoreError):
             return self._running().txn_status(id, ASK_S).commit_ts
         return 0
 
     def _narrow(self, points: list[tuple[Inventory, int]], prefers_running: bool) -> list[tuple[Inventory, int]]:
-        """A new cluster that awaits a restore has already begun to archive itself, so that one does not count."""
-        if has_point := bool(self._target.ts or self._target.before):
-            points = [(each, ts) for each, ts in points if each.has(ts) or self._is_coming(each, ts)]
-        if not (has_point and prefers_running):
-            points = [(each, ts) for each, ts in points if not _is_unused(each)]
-        return [(each, ts) for each, ts in points if prefers_running and self._is_running(each)] or points
+        """Drops the points that the user cannot mean.
+
+        These are clusters that cannot restore the given moment, and those that were never used: a new cluster that
+        awaits a restore has already begun to archive itself.
+        """
+        if has_moment := bool(self._target.ts or self._target.before):
+            points = [
+                (inventory, ts) for inventory, ts in points if inventory.has(ts) or self._is_coming(inventory, ts)
+            ]
+        if not (has_moment and prefers_running):
+            points = [(inventory, ts) for inventory, ts in points if not _is_unused(inventory)]
+        return [
+            (inventory, ts) for inventory, ts in points if prefers_running and self._is_running(inventory)
+        ] or points
 
     def _is_running(self, inventory: Inventory) -> bool:
         return inventory.timeline.cluster == self._running_id
 
     def _is_coming(self, inventory: Inventory, ts: int) -> bool:
+        """Returns whether the timestamp has passed in the running cluster, but its archiver has yet to reach it."""
         is_archiving = self._is_running(inventory) and inventory.idle is not None
         return is_archiving and inventory.end < ts <= self._now + SECOND  # the oracle is behind the clocks
 
     def _wait_for(self, inventory: Inventory, ts: int, seconds: float = WAIT_S) -> Inventory:
+        """Returns a fresh inventory once the archiver has reached a timestamp that is coming, or after `seconds`."""
         deadline = time.monotonic() + seconds
         while self._is_coming(inventory, ts) and time.monotonic() < deadline:
             time.sleep(POLL_S)
             inventory = inventory.timeline.inventory()
         return inventory
 
-    def _explain(self, fitting: list[Inventory], found: list[Inventory]) -> str:
-        ranges = "; ".join(f"{each.timeline.cluster} can restore {each.describe()}" for each in fitting or found)
+    def _explain(self, fitting: list[Inventory], inventories: list[Inventory]) -> str:
+        """Returns the message for a target that fits several clusters, or none."""
+        ranges = "; ".join(
+            f"{inventory.timeline.cluster} can restore {inventory.describe()}" for inventory in fitting or inventories
+        )
         if fitting:
             return f"the archive has backups of several clusters, so name one with --cluster: {ranges}"
         if self._target.before:
@@ -117,19 +156,23 @@ class TargetFinder:
 
 
 def _check_end(inventory: Inventory) -> None:
-    """Only the head shows whether the last segments are missing."""
+    """Raises BackupError if the head is missing, because only the head shows whether the last segments are there."""
     if inventory.idle is None and (inventory.log or inventory.timeline.find(ID, str)):
         problem = f"the archive is incomplete, because {inventory.timeline}/{HEAD} is missing"
         raise BackupError(f"{problem}. With --time, it can restore {inventory.describe()}")
 
 
 def _is_unused(inventory: Inventory) -> bool:
-    """Returns whether the cluster has never had an object of a user. The counts show that without a full backup too."""
-    files = [*(Span(0, ts).file for ts in inventory.full_backups[::-1]), *(each.file for each in inventory.log)]
-    names = (name for part in inventory.timeline.read_all(files, Segment) for name in _names_in(part))
-    own = {DATABASE_PREFIX + name for name in BUILT_IN}
-    return all(name in own or name.startswith((schema.RESERVED_PREFIX, schema.STAGED_PREFIX)) for name in names)
+    """Returns whether the cluster has never had an object of a user.
+
+    The segments' row counts name their tables, so this works without a full backup too.
+    """
+    files = [*(Span(0, ts).file for ts in inventory.full_backups[::-1]), *(span.file for span in inventory.log)]
+    names = (name for segment in inventory.timeline.read_all(files, Segment) for name in _names_in(segment))
+    built_in = {DATABASE_PREFIX + name for name in BUILT_IN}
+    return all(name in built_in or name.startswith((schema.RESERVED_PREFIX, schema.STAGED_PREFIX)) for name in names)
 
 
 def _names_in(segment: Segment) -> set[str]:
-    return {each.object.name for each in segment.definitions}.union(*segment.counts.values())
+    """Returns the names of the objects that the segment defines, and of the tables whose rows it changes."""
+    return {version.object.name for version in segment.definitions}.union(*segment.counts.values())

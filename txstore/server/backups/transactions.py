@@ -1,6 +1,7 @@
-"""Connects the ids of transactions with their commit timestamps, which is all that versions have.
+"""Connects the ids of transactions with their commit timestamps, and lists the largest commits of a log.
 
-The cluster forgets an id after an hour, so the archiver records them in the log.
+`restore --before` and `restore --list` work with ids, but the versions in an archive have only timestamps. The commit
+groups, which keep the outcomes of transactions, forget an id after an hour. So the archiver records the ids in the log.
 """
 
 import heapq
@@ -24,7 +25,10 @@ MAX_SEARCHES = 100
 
 
 class _Search:
-    """Commit groups list their transactions backwards by their beginning, so a long one is many pages away."""
+    """A search for the ids of some commit timestamps, which reads the commit groups page by page and in turn.
+
+    A group lists its transactions backwards by their beginning, so one that ran for long is many pages away.
+    """
 
     def __init__(self, groups: Iterable[str], timestamps: set[int]) -> None:
         self._wanted = timestamps
@@ -36,18 +40,20 @@ class _Search:
         return not (self._wanted and self._cursors)
 
     def step(self, cluster: Cluster) -> dict[int, str]:
+        """Reads one page of the next group, and returns the wanted ids in it by their commit timestamps."""
         group, cursor = self._cursors[0]
+        # The group goes to the back before it is asked, so that one that fails does not hold up the others.
         self._cursors.rotate(-1)
         try:
             page = cluster.commits(group, *self._bounds, cursor, 2 * SEARCH_S)
-        except NotFound:  # it has split, and was deleted when its outcomes had expired
+        except NotFound:  # the shard has split, and was deleted when its outcomes had expired
             page = CommitsPage({}, "", 0)
         self._cursors.pop()
         if page.next:
             self._cursors.append((group, page.next))
-        found = {ts: id for ts, id in page.ids.items() if ts in self._wanted}
-        self._wanted -= found.keys()
-        return found
+        ids_by_ts = {ts: txn_id for ts, txn_id in page.ids.items() if ts in self._wanted}
+        self._wanted -= ids_by_ts.keys()
+        return ids_by_ts
 
 
 class IdFinder:
@@ -59,35 +65,47 @@ class IdFinder:
         self._searches = deque[_Search](maxlen=MAX_SEARCHES)
 
     def find(self, cluster: Cluster, timestamps: set[int]) -> dict[int, str]:
+        """Starts a search for these commit timestamps, and works on all searches for about SEARCH_S, newest first.
+
+        Returns the ids that it has found, by commit timestamp. Some may belong to the timestamps of earlier calls.
+        """
         if timestamps and (groups := self._commit_groups(cluster)):
             self._searches.append(_Search(groups, timestamps))
-        found = dict[int, str]()
+        ids_by_ts = dict[int, str]()
         deadline = time.monotonic() + SEARCH_S
         with suppress(StoreError):
             while self._searches and time.monotonic() < deadline:
-                found |= self._searches[-1].step(cluster)
+                ids_by_ts |= self._searches[-1].step(cluster)
                 if self._searches[-1].is_done:
                     self._searches.pop()
-        return found
+        return ids_by_ts
 
     def _commit_groups(self, cluster: Cluster) -> list[str]:
-        """Includes the retired shards. Only a split adds groups, so the costly status is read only after one."""
+        """Returns the names of all groups that may keep outcomes, including the shards that have split.
+
+        Only a split adds groups, so the costly status is read only after one.
+        """
         with suppress(StoreError):  # the segment must not wait for its ids
-            if (shards := [each.name for each in cluster.shards(LISTING_S)]) != self._shards:
-                listed = [each["group"] for each in cluster.status(timeout=LISTING_S)["groups"]]
-                self._shards, self._groups = shards, sorted({*listed, *shards})
+            if (shards := [shard.name for shard in cluster.shards(LISTING_S)]) != self._shards:
+                listed = [group["group"] for group in cluster.status(timeout=LISTING_S)["groups"]]
+                self._shards = shards
+                self._groups = sorted({*listed, *shards})
         return self._groups
 
 
 def archived_commit_ts(inventory: Inventory, id: str) -> int:
-    """Returns 0 if the log does not have the transaction."""
+    """Returns the commit timestamp that the log has for the transaction, or 0 if it has none."""
     files = inventory.log_between(ids.time_of(ids.from_text(id)), inventory.end)
     segments = inventory.timeline.read_all(files, Segment)
-    return next((ts for each in segments for ts, found in each.transactions.items() if found == id), 0)
+    return next((ts for segment in segments for ts, txn_id in segment.transactions.items() if txn_id == id), 0)
 
 
 class Commit(NamedTuple):
-    """Describes a transaction. Those that have destroyed the most are the greatest."""
+    """Describes a transaction for `restore --list`. Those that have destroyed the most compare as the greatest.
+
+    `drops` counts the tables and databases that it dropped, truncated or rewrote. `rows` counts the rows that it wrote
+    or deleted, and is at least 1. `changes` says that in words, and `id` is "" if the log does not have it.
+    """
 
     drops: int
     rows: int
@@ -97,38 +115,53 @@ class Commit(NamedTuple):
 
 
 def largest_commits(inventory: Inventory, span: Span, table: str, limit: int) -> list[Commit]:
-    """Returns the greatest commits to users' tables, or to one `table`, in the order of time."""
-    found: list[Commit] = []
+    """Returns the `limit` greatest commits within the span, in the order of time.
+
+    They are those to users' tables, or to one `table`.
+    """
+    commits: list[Commit] = []
     for segment in inventory.timeline.read_all(inventory.log_between(*span), Segment):
-        new = [each for each in _commits(segment, table) if span.after < each.ts <= span.until]
-        largest = heapq.nlargest(limit, {each.ts: each for each in [*new, *found]}.values())
-        found = [each._replace(id=segment.transactions.get(each.ts, each.id)) for each in largest]
-    return sorted(found, key=lambda each: each.ts)
+        new = [commit for commit in _commits(segment, table) if span.after < commit.ts <= span.until]
+        largest = heapq.nlargest(limit, {commit.ts: commit for commit in [*new, *commits]}.values())
+        # A commit's id may be recorded only in a later segment.
+        commits = [commit._replace(id=segment.transactions.get(commit.ts, commit.id)) for commit in largest]
+    return sorted(commits, key=lambda commit: commit.ts)
 
 
 def _commits(segment: Segment, table: str) -> Iterator[Commit]:
+    """Yields the segment's commits to users' tables, or to one `table`, without their ids."""
+
     def is_shown(name: str) -> bool:
         is_own = name.startswith((schema.RESERVED_PREFIX, schema.STAGED_PREFIX))
         return local_name(name) == table if table else not is_own
 
+    # For each commit timestamp and name, this has the values of `is_dropped` among the definitions.
     defined: dict[int, dict[str, set[bool]]] = {}
-    for each in segment.definitions:
-        is_marker = each.object.kind == "database" and each.is_staged and not each.is_dropped
-        if is_marker and not table and not each.object.script:
-            defined.setdefault(each.ts, {})[f"the database {each.object.namespace}"] = {True}
-        if each.object.kind == schema.TABLE and is_shown(each.object.name):
-            defined.setdefault(each.ts, {}).setdefault(each.object.name, set()).add(each.is_dropped)
+    for version in segment.definitions:
+        # A database that was dropped shows as a staged entry without a script.
+        is_marker = version.object.kind == "database" and version.is_staged and not version.is_dropped
+        if is_marker and not table and not version.object.script:
+            defined.setdefault(version.ts, {})[f"the database {version.object.namespace}"] = {True}
+        if version.object.kind == schema.TABLE and is_shown(version.object.name):
+            defined.setdefault(version.ts, {}).setdefault(version.object.name, set()).add(version.is_dropped)
     for ts in defined.keys() | segment.counts.keys():
         tables = defined.get(ts, {})
-        counts = {name: each for name, each in segment.counts.get(ts, {}).items() if is_shown(name)}
+        counts = {name: row_counts for name, row_counts in segment.counts.get(ts, {}).items() if is_shown(name)}
         changes = [f"{name}: {_schema_change(dropped)}" for name, dropped in tables.items()]
-        changes += [f"{name}: {_row_change(*each)}" for name, each in counts.items()]
+        changes += [f"{name}: {_row_change(*row_counts)}" for name, row_counts in counts.items()]
         if changes:
-            yield Commit(sum(map(any, tables.values())), sum(map(sum, counts.values())) or 1, ts, "; ".join(changes))
+            drops = sum(map(any, tables.values()))
+            rows = sum(map(sum, counts.values())) or 1
+            yield Commit(drops, rows, ts, "; ".join(changes))
 
 
 def _schema_change(dropped: set[bool]) -> str:
-    return "dropped" if all(dropped) else "truncated or rewritten" if any(dropped) else "created or altered"
+    """Describes what a commit did to a table, from the values of `is_dropped` among its definitions of that name."""
+    if all(dropped):
+        return "dropped"
+    if any(dropped):  # a table with a new id has replaced the old one
+        return "truncated or rewritten"
+    return "created or altered"
 
 
 def _row_change(written: int, deleted: int) -> str:

@@ -1,4 +1,5 @@
-"""Configures DRF, drf-spectacular, knox, and the cache that holds the throttles' counters.
+"""Configures the REST API: Django REST framework (DRF), its OpenAPI document (drf-spectacular), its tokens (knox), and
+the cache that holds the throttles' counters.
 
 By default the cache is in the web server's memory. To share it among web servers, name a Redis in TXSTORE_CACHE_URL.
 """
@@ -11,7 +12,8 @@ from django.core.exceptions import ImproperlyConfigured
 
 from txstore.server.config.environment import with_secret_files
 
-# A caller may send this many requests in a burst. The allowance refills evenly over the period.
+# A caller may send this many requests in a burst. The allowance refills evenly over the period. The scope "questions"
+# counts GET and HEAD (txstore/server/api/throttles.py).
 RATES = {"transactions": "120000/min", "questions": "60000/min", "tokens": "600/min"}
 
 
@@ -81,5 +83,6 @@ SPECTACULAR_SETTINGS = {
     },
 }
 
+# These are the default and the longest lifetime of an API token.
 DEFAULT_LIFETIME_S = int(REST_KNOX["TOKEN_TTL"].total_seconds())
 MAX_LIFETIME_S = 366 * 86_400

@@ -1,7 +1,8 @@
-"""Is the cluster's certificate authority (docs/how-to/certificates.md). It works on PEM texts, and touches no file.
+"""Implements the cluster's certificate authority (docs/how-to/certificates.md). It uses PEM texts, and no files.
 
 An authority's text has its key and its certificate. The certificates above it may follow, and those of other
-authorities that are trusted during a replacement.
+authorities that are trusted during a replacement. A *bundle* is the text that a holder gets: its key, its certificate,
+and then certificates of authorities.
 
 *Invariant*: credentials trust no authority above the cluster's own, because that one also signs for others.
 """
@@ -31,7 +32,7 @@ BACKDATING = timedelta(days=2)  # for hosts whose clocks are behind
 
 _SERVES = ExtendedKeyUsageOID.SERVER_AUTH
 _DIALS = ExtendedKeyUsageOID.CLIENT_AUTH
-_USAGES = {NODE: [_SERVES, _DIALS], SERVER: [_SERVES]}
+_USAGES = {NODE: [_SERVES, _DIALS], SERVER: [_SERVES]}  # the other roles only dial
 
 
 @dataclass(frozen=True)
@@ -44,7 +45,9 @@ class Subject:
     rights: Sequence[str] = ()  # of an application
 
     def distinguished_name(self) -> x509.Name:
-        units = [x509.NameAttribute(NameOID.ORGANIZATIONAL_UNIT_NAME, each) for each in (self.role, *self.rights)]
+        """Returns the certificate's subject. The role and the rights are its organizational units."""
+        units = [x509.NameAttribute(NameOID.ORGANIZATIONAL_UNIT_NAME, unit) for unit in (self.role, *self.rights)]
+        # X.509 limits a common name to 64 characters.
         return x509.Name([*units, x509.NameAttribute(NameOID.COMMON_NAME, self.name[:64])])
 
     def alternative_names(self) -> list[x509.GeneralName]:
@@ -52,12 +55,16 @@ class Subject:
 
 
 class Authority:
-    """Issues certificates. `certificates` has all those of its text. The constructor raises ValueError."""
+    """A certificate authority, which issues and renews bundles.
+
+    `certificate` is its own, and `certificates` has all those of its text. The constructor raises ValueError if the
+    text lacks a usable key, or a certificate for that key that may sign others.
+    """
 
     def __init__(self, text: str) -> None:
         self._key = _key_of(text)
         self.certificates = list(dict.fromkeys(certificates_of(text)))
-        own = [each for each in self.certificates if each.public_key() == self._key.public_key()]
+        own = [certificate for certificate in self.certificates if certificate.public_key() == self._key.public_key()]
         if not own:
             raise ValueError("no certificate in it belongs to its key")
         self.certificate = own[0]
@@ -66,6 +73,7 @@ class Authority:
 
     @classmethod
     def generate(cls, lifetime: timedelta = AUTHORITY_LIFETIME) -> Authority:
+        """Returns a new authority with a self-signed certificate."""
         key = ec.generate_private_key(ec.SECP256R1())
         name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, f"txstore authority {secrets.token_hex(6)}")])
         certificate = _builder(name, key, lifetime, is_authority=True).issuer_name(name).sign(key, hashes.SHA256())
@@ -82,17 +90,19 @@ class Authority:
     def chain(self) -> list[x509.Certificate]:
         """Returns the authority's certificate and those above it."""
         chain = [self.certificate]
-        while above := [each for each in self.certificates if each not in chain and is_issued_by(chain[-1], each)]:
+        while above := [
+            issuer for issuer in self.certificates if issuer not in chain and is_issued_by(chain[-1], issuer)
+        ]:
             chain.append(above[0])
         return chain
 
     def trusted(self) -> list[x509.Certificate]:
-        """Returns the authorities that credentials trust: this one, and all that are above no other."""
+        """Returns the authorities that credentials trust: this one, and each that has signed no other in the text."""
         return [
-            each
-            for each in self.certificates
-            if each == self.certificate
-            or not any(other != each and is_issued_by(other, each) for other in self.certificates)
+            candidate
+            for candidate in self.certificates
+            if candidate == self.certificate
+            or not any(other != candidate and is_issued_by(other, candidate) for other in self.certificates)
         ]
 
     def trusting(self, others: Iterable[x509.Certificate]) -> Authority:
@@ -100,7 +110,7 @@ class Authority:
         return Authority(_key_text(self._key) + to_text([*self.chain(), *others]))
 
     def issue(self, subject: Subject, lifetime: timedelta = LIFETIME) -> str:
-        """Returns a bundle with a new key."""
+        """Returns a bundle with a new key and a new certificate for the subject."""
         key = ec.generate_private_key(ec.SECP256R1())
         builder = _builder(subject.distinguished_name(), key, lifetime, is_authority=False)
         builder = builder.add_extension(x509.ExtendedKeyUsage(_USAGES.get(subject.role, [_DIALS])), critical=False)
@@ -128,16 +138,20 @@ class Authority:
         return self._bundle(subject, key, certificate) if is_current else self.issue(subject)
 
     def _bundle(self, subject: Subject, key: Any, certificate: x509.Certificate) -> str:
+        """Returns the text of a bundle.
+
+        A server's has the chain that its clients verify. Any other has the authorities that its holder trusts.
+        """
         return _key_text(key) + to_text([certificate, *(self.chain() if subject.role == SERVER else self.trusted())])
 
 
 def certificates_of(text: str) -> list[x509.Certificate]:
-    """Raises ValueError if the text has none."""
+    """Returns the certificates in a PEM text. Raises ValueError if it has none."""
     return x509.load_pem_x509_certificates(text.encode())
 
 
 def to_text(certificates: Iterable[x509.Certificate]) -> str:
-    return "".join(each.public_bytes(serialization.Encoding.PEM).decode() for each in certificates)
+    return "".join(certificate.public_bytes(serialization.Encoding.PEM).decode() for certificate in certificates)
 
 
 def is_issued_by(certificate: x509.Certificate, issuer: x509.Certificate) -> bool:
@@ -149,6 +163,7 @@ def is_issued_by(certificate: x509.Certificate, issuer: x509.Certificate) -> boo
 
 
 def _builder(name: x509.Name, key: Any, lifetime: timedelta, is_authority: bool) -> x509.CertificateBuilder:
+    """Returns an unsigned certificate for the key, with the fields that authorities and other holders share."""
     now = datetime.now(UTC)
     unused = ("content_commitment", "key_encipherment", "data_encipherment", "key_agreement")
     usage = dict.fromkeys((*unused, "encipher_only", "decipher_only"), False)
@@ -166,7 +181,8 @@ def _builder(name: x509.Name, key: Any, lifetime: timedelta, is_authority: bool)
 
 
 def _extension(certificate: x509.Certificate, kind: type) -> Any:
-    return next((each.value for each in certificate.extensions if isinstance(each.value, kind)), None)
+    """Returns the value of the certificate's extension of this class, or None."""
+    return next((extension.value for extension in certificate.extensions if isinstance(extension.value, kind)), None)
 
 
 def _general_name(host: str) -> x509.GeneralName:

@@ -10,6 +10,8 @@ PAUSE_S = 5.0
 
 
 def _guarded(method: Any) -> Any:
+    """Wraps a method of the cache, so that a timeout starts a pause, and calls fail at once during that pause."""
+
     def call(*args: Any, **kwargs: Any) -> Any:
         if time.monotonic() < RedisCache.paused_until:
             raise exceptions.TimeoutError("Redis has just failed to answer")
@@ -23,9 +25,9 @@ def _guarded(method: Any) -> Any:
 
 
 class RedisCache(redis.RedisCache):
-    """After a timeout, the calls of all threads fail at once for PAUSE_S."""
+    """Django's cache in Redis, except that after a timeout the calls of all threads fail at once for PAUSE_S."""
 
-    paused_until = 0.0
+    paused_until = 0.0  # on the monotonic clock
 
     add = _guarded(redis.RedisCache.add)
     get = _guarded(redis.RedisCache.get)

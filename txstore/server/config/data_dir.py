@@ -1,5 +1,7 @@
-"""Defines the data directory, in which `up` keeps all files of a cluster.
+"""Defines the data directory, in which the command `up` keeps a cluster's files (docs/reference/data-directory.md).
 
+A data directory has either all nodes of a cluster on one machine, or those of one *host* of a cluster on several
+(docs/architecture/19-hosts.md). The *initial* nodes are those that the cluster was created with; others join later.
 This module does not import Django, so the settings, `up`, the worker and tests can all use it. If programs start
 separately (containers, services), the environment says where the secrets and the nodes are.
 
@@ -27,7 +29,7 @@ from typing import TYPE_CHECKING, Any
 if TYPE_CHECKING:
     from txstore.server.config.authority import Authority
 
-FORMAT = 1
+FORMAT = 1  # of home.toml
 MAX_NODE = 255
 MAX_NODES_PER_HOST = 32
 PROJECT = Path(__file__).resolve().parents[3]
@@ -37,7 +39,7 @@ DOCS, TEMPLATES = ((PROJECT / "txstore" if IS_INSTALLED else PROJECT) / name for
 # Messages tell the user to type these commands.
 UP, MANAGE = ("txstore up", "txstore") if IS_INSTALLED else ("make up", ".venv/bin/python manage.py")
 BROKER_FOLDERS = ("queue", "control")
-NO_ADDRESS = "127.0.0.1:0"
+NO_ADDRESS = "127.0.0.1:0"  # stands in a host's configuration for n1, if no host has that node
 REMOVED = "removed"  # the mark that a removed node leaves in its data
 
 
@@ -61,11 +63,13 @@ class Topology:
 
 @dataclass(frozen=True)
 class Host:
-    """Describes one host of a cluster on several. `address` is the name or IP address at which the other hosts reach
-    it. Its certificates are also valid for `names`, such as that of a load balancer. Its node takes the place of the
-    node `replaces`, unless that is 0. The constructor raises DataDirError for an unusable value.
+    """Describes one host of a cluster that runs on several machines.
 
-    It runs `nodes` nodes, with consecutive numbers from `node` and consecutive ports from `node_port`.
+    `address` is the name or IP address at which the other hosts reach it. Its certificates are also valid for `names`,
+    such as that of a load balancer. It runs `nodes` nodes, with consecutive numbers from `node` and consecutive ports
+    from `node_port`. Its node takes the place of the node `replaces`, unless that is 0.
+
+    The constructor raises DataDirError for an unusable value.
     """
 
     node: int
@@ -95,6 +99,7 @@ class Host:
 
     @property
     def node_addresses(self) -> dict[int, str]:
+        """Maps the numbers of its nodes to their `host:port`."""
         return {node: self.at(port) for node, port in self.node_ports.items()}
 
     @property
@@ -106,7 +111,7 @@ class Host:
 
     @property
     def listen(self) -> str:
-        """Its programs listen on all interfaces, because `address` may be that of a router."""
+        """Returns the address to listen on. That is all interfaces, because `address` may be that of a router."""
         return "::" if ":" in self.address else "0.0.0.0"
 
     @property
@@ -136,7 +141,7 @@ class DataDir:
     def __init__(self, path: Path | str, secrets_dir: Path | str = "", nodes_at: Sequence[str] = ()) -> None:
         self.path = Path(path).absolute()
         self.nodes_at = list(nodes_at)
-        folder = Path(secrets_dir or path).absolute()
+        secrets_folder = Path(secrets_dir or path).absolute()
         self.topology_file = self.path / "home.toml"
         self.constants_file = self.path / "constants.toml"
         self.host_file = self.path / "host.json"
@@ -145,16 +150,16 @@ class DataDir:
         self.programs_file = self.path / "programs.json"
         self.pid_file = self.path / "up.pid"
         self.removed_file = self.path / "removed-nodes"
-        self.api_token_file = folder / "api-token"
-        self.admin_password_file = folder / "admin-password"
-        self.secrets = folder
-        self.node_secret_file = folder / "node-secret"
-        self.cluster_secret_file = folder / "cluster-secret"
-        self.operator_secret_file = folder / "operator-secret"
-        self.authority_file = folder / "authority.pem"
-        self.ca_file = folder / "ca.crt"
-        self.server_certificate_file = folder / "server.pem"
-        self.django_secret_file = folder / "django-secret-key"
+        self.api_token_file = secrets_folder / "api-token"
+        self.admin_password_file = secrets_folder / "admin-password"
+        self.secrets = secrets_folder
+        self.node_secret_file = secrets_folder / "node-secret"
+        self.cluster_secret_file = secrets_folder / "cluster-secret"
+        self.operator_secret_file = secrets_folder / "operator-secret"
+        self.authority_file = secrets_folder / "authority.pem"
+        self.ca_file = secrets_folder / "ca.crt"
+        self.server_certificate_file = secrets_folder / "server.pem"
+        self.django_secret_file = secrets_folder / "django-secret-key"
         self.database_file = self.path / "django.sqlite3"
         self.broker = self.path / "broker"
 
@@ -183,6 +188,7 @@ class DataDir:
         return self.path / "logs" / program
 
     def exists(self) -> bool:
+        """Returns whether the directory has been set up as a data directory."""
         return self.topology_file.exists()
 
     def has_cluster(self) -> bool:
@@ -193,9 +199,9 @@ class DataDir:
         """Returns the data directory's topology. Raises DataDirError if the file is damaged or has another format."""
         try:
             stored = tomllib.loads(self.topology_file.read_text())
-            if (found := stored.pop("format")) != FORMAT:
+            if (stored_format := stored.pop("format")) != FORMAT:
                 advice = "start the version of txstore that wrote it"
-                message = f"{self.topology_file} has format {found}, but this version reads {FORMAT}: {advice}."
+                message = f"{self.topology_file} has format {stored_format}, but this version reads {FORMAT}: {advice}."
                 raise DataDirError(message)
             return Topology(**stored)
         except (tomllib.TOMLDecodeError, KeyError, TypeError) as error:
@@ -212,7 +218,10 @@ class DataDir:
         return host
 
     def host_nodes(self) -> list[int]:
-        """Returns this host's nodes that were not removed, or else its first one, which says so when it is started."""
+        """Returns this host's nodes that were not removed.
+
+        If all were, it returns the first one, which reports its removal when it is started.
+        """
         host = self.require_host()
         return [node for node in host.node_ports if not self.was_removed(node)] or [host.node]
 
@@ -222,25 +231,31 @@ class DataDir:
 
     def hosts(self) -> list[Host]:
         """Returns all hosts, as this one last read them from the store, or [] if `host` returns None."""
-        return [Host(**each) for each in json.loads(self.hosts_file.read_text())] if self.hosts_file.exists() else []
+        return (
+            [Host(**fields) for fields in json.loads(self.hosts_file.read_text())] if self.hosts_file.exists() else []
+        )
 
     def node_addresses(self) -> list[str]:
         """Returns the `host:port` of each current node in the order of their numbers, or [] before the first `up`."""
         if self.nodes_at:
             return self.nodes_at
         if own := self.host():  # the list lacks this host until it has joined
-            return list(dict.fromkeys(at for host in (*self.hosts(), own) for at in host.node_addresses.values()))
+            return list(
+                dict.fromkeys(address for host in (*self.hosts(), own) for address in host.node_addresses.values())
+            )
         if not self.has_cluster():
             return []
-        known = self._initial_addresses() | self.joined_addresses()
-        return [address for node, address in known.items() if not self.was_removed(node)]
+        by_node = self._initial_addresses() | self.joined_addresses()
+        return [address for node, address in by_node.items() if not self.was_removed(node)]
 
     def client_options(self) -> dict[str, Any]:
         """Returns the arguments of `Cluster.connect` for the servers, or {} before the first `up`. A host prefers its
         own nodes once it is a member."""
         host = self.host()
         addresses = ",".join(self.node_addresses())
-        local = ",".join(host.node_addresses[n] for n in self.host_nodes()) if host and host in self.hosts() else ""
+        local = ""
+        if host and host in self.hosts():
+            local = ",".join(host.node_addresses[node] for node in self.host_nodes())
         return {"addresses": addresses, "secret": self.cluster_secret_file, "local_node": local} if addresses else {}
 
     def credential_file(self, role: str) -> Path:
@@ -278,7 +293,7 @@ class DataDir:
         or raises DataDirError. Returns the files that have changed."""
         if not force and not self.authority_file.exists():
             return []
-        self.authority()
+        self.authority()  # raises DataDirError if the authority is missing or unusable
         with _locked(self.secrets):
             changed = {file: text for file, text in self._certificate_texts(force).items() if text != _text_of(file)}
             if changed:
@@ -293,6 +308,7 @@ class DataDir:
             raise DataDirError(f"{self.secrets} belongs to the user who runs the cluster: run this as that user.")
 
     def _certificate_texts(self, force: bool) -> dict[Path, str]:
+        """Returns the text that each certificate file should have. With `force`, all get new certificates."""
         from txstore.server.config.authority import SERVER, Subject, to_text
 
         authority = self.authority()
@@ -300,7 +316,9 @@ class DataDir:
         names = [*((host.address, *host.names) if host else ()), "localhost", "127.0.0.1", "::1"]
         subjects = {self.credential_file(role): Subject(role, names[0]) for role in ("node", "client", "operator")}
         subjects[self.server_certificate_file] = Subject(SERVER, names[0], names)
-        bundles = {file: authority.refresh(each, "" if force else _text_of(file)) for file, each in subjects.items()}
+        bundles = {
+            file: authority.refresh(subject, "" if force else _text_of(file)) for file, subject in subjects.items()
+        }
         return {self.ca_file: to_text(authority.certificates), **bundles}
 
     def api_token(self) -> str:
@@ -319,15 +337,18 @@ class DataDir:
         return secrets.token_urlsafe(48)
 
     def hosts_key(self) -> str | None:
-        """Returns the key from which the passwords of the hosts' own programs follow, or None if Django's secret key
-        serves for that. It is the authority's, so replacing that shuts out a lost host everywhere."""
+        """Returns the key from which the passwords of the hosts' own programs are derived, or None for Django's secret
+        key.
+
+        It is the key of the authority, so replacing the authority shuts out a lost host everywhere.
+        """
         return self.authority().key_text if self.host() and self.authority_file.exists() else None
 
     def require_own_or_empty(self) -> None:
         """Raises DataDirError if the directory is neither empty nor a data directory."""
         if not self.path.exists() or self.exists() or self.host_file.exists():
             return
-        # A first `up` that was killed in its first moments may have left these. A new volume has the last one.
+        # A first `up` that was killed in its first moments may have left these files, and a new volume has lost+found.
         leftovers = {self.pid_file, *(self.path / name for name in ("home.toml.new", "host.json.new", "lost+found"))}
         leftovers.add(self.path / ".cache")  # it may have PostgreSQL, if this is also the user's home
         if not self.path.is_dir() or any(file not in leftovers for file in self.path.iterdir()):
@@ -335,8 +356,11 @@ class DataDir:
             raise DataDirError(message)
 
     def create(self, topology: Topology, addresses: dict[int, str], metrics_port: int = 0) -> None:
-        """Creates missing files, and rewrites each current node's configuration, because the ports may have changed. n1
-        serves its metrics on `metrics_port`, n2 on the next port, and so on. With 0, no node serves metrics."""
+        """Creates missing files, and rewrites each current node's configuration, because the ports may have changed.
+
+        `addresses` has the `host:port` of each initial node. n1 serves its metrics on `metrics_port`, n2 on the next
+        port, and so on. With 0, no node serves metrics.
+        """
         self.path.mkdir(mode=0o700, parents=True, exist_ok=True)
         self.path.chmod(0o700)
         if not self.exists():
@@ -360,13 +384,13 @@ class DataDir:
 
     def _configure_host(self, host: Host, topology: Topology, metrics_port: int) -> None:
         """Writes the configurations of a host's nodes. They must name n1, even after that was removed."""
-        peers = {node: at for each in self.hosts() for node, at in each.node_addresses.items()}
+        peers = {node: address for peer in self.hosts() for node, address in peer.node_addresses.items()}
         initial = {1: peers.pop(1, NO_ADDRESS)}
         # Nodes at a loopback address would otherwise count as separate hosts.
         locality = {"host": host.address if host.nodes > 1 else "", "zone": host.zone}
         for node in self.host_nodes():
             own = {"listen": with_port(host.listen, host.node_ports[node]), "advertise": host.node_addresses[node]}
-            others = {other: at for other, at in peers.items() if other != node}
+            others = {other: address for other, address in peers.items() if other != node}
             (self.node_folder(node) / "data").mkdir(parents=True, exist_ok=True)
             port = metrics_port and metrics_port + node - host.node
             text = self._config_text(node, topology, own | locality, port, initial, others)
@@ -391,8 +415,13 @@ class DataDir:
         """Creates the folder and the configuration of a joining node. Raises DataDirError if it cannot join."""
         self.check_can_join(node)
         (self.node_folder(node) / "data").mkdir(parents=True, exist_ok=True)
-        other = self._newest_config()
-        metrics_port = int(other["metrics"].rpartition(":")[2]) - other["node"] + 1 if "metrics" in other else 0
+        member_config = self._newest_config()
+        # The metrics port of n1 follows from that of any member, because the ports are consecutive.
+        metrics_port = (
+            int(member_config["metrics"].rpartition(":")[2]) - member_config["node"] + 1
+            if "metrics" in member_config
+            else 0
+        )
         text = self._node_config_text(node, self.topology(), self._initial_addresses(), metrics_port, address)
         write_atomically(self.node_config(node), text)
 
@@ -417,14 +446,14 @@ class DataDir:
     def record_removals(self) -> None:
         """Records the removed nodes in the data directory, because their folders may be deleted."""
         marked = set(self._nodes_with(f"data/{REMOVED}"))
-        known = self._recorded_removals()
-        if not marked <= known:
-            write_atomically(self.removed_file, "".join(f"n{node}\n" for node in sorted(marked | known)))
+        recorded = self._recorded_removals()
+        if not marked <= recorded:
+            write_atomically(self.removed_file, "".join(f"n{node}\n" for node in sorted(marked | recorded)))
 
     def nodes_with_data(self) -> list[int]:
         """Returns the members that have stores here, including those of an unfinished recovery."""
-        found = {*self._nodes_with("data/engines"), *self._nodes_with("data/*/engines")}
-        return [node for node in self._configured() if node in found and not self.was_removed(node)]
+        with_stores = {*self._nodes_with("data/engines"), *self._nodes_with("data/*/engines")}
+        return [node for node in self._configured() if node in with_stores and not self.was_removed(node)]
 
     def keep_only(self, survivor: int) -> None:
         """Forgets all other nodes and hosts, after the cluster was rebuilt from this node."""
@@ -444,7 +473,8 @@ class DataDir:
         return self._nodes_with("config.toml")
 
     def _nodes_with(self, file: str) -> list[int]:
-        folders = [found.relative_to(self.path / "nodes").parts[0] for found in self.path.glob(f"nodes/n*/{file}")]
+        """Returns the numbers of the nodes whose folder has this file, which may be a glob pattern."""
+        folders = [path.relative_to(self.path / "nodes").parts[0] for path in self.path.glob(f"nodes/n*/{file}")]
         return sorted(int(name[1:]) for name in folders if name[1:].isdecimal())
 
     def _newest_config(self) -> dict[str, Any]:
@@ -453,13 +483,21 @@ class DataDir:
         return tomllib.loads(self.node_config(newest).read_text())
 
     def _initial_addresses(self) -> dict[int, str]:
+        """Returns the `host:port` of each initial node, including removed ones."""
         nodes: dict[str, str] = self._newest_config()["nodes"]
         return {int(number): nodes[number] for number in sorted(nodes, key=int)}
 
     def _node_config_text(
         self, node: int, topology: Topology, addresses: dict[int, str], metrics_port: int, listen: str = ""
     ) -> str:
-        others = {other: at for other, at in self.joined_addresses().items() if other != node} if listen else {}
+        """Returns the configuration of a node on a single machine.
+
+        `addresses` are those of the initial nodes, and `metrics_port` is that of n1. Only a node that joined later has
+        a `listen` address of its own, and gets the list of the others that joined.
+        """
+        others = (
+            {other: address for other, address in self.joined_addresses().items() if other != node} if listen else {}
+        )
         own = {"listen": listen or addresses[node]}
         return self._config_text(node, topology, own, metrics_port and metrics_port + node - 1, addresses, others)
 
@@ -472,6 +510,11 @@ class DataDir:
         addresses: dict[int, str],
         others: dict[int, str],
     ) -> str:
+        """Returns the text of a node's config.toml.
+
+        `own` has its further settings, such as `listen`. `metrics_port` is its own, or 0. `addresses` has the initial
+        nodes, and `others` those that joined later.
+        """
         metrics = f'metrics = "127.0.0.1:{metrics_port}"\n' if metrics_port else ""
         joined = f"\n[joined]\n{_table(others)}" if others else ""
         return (
@@ -547,6 +590,7 @@ def sync(path: Path) -> None:
 
 @contextlib.contextmanager
 def _locked(folder: Path) -> Iterator[None]:
+    """Locks the folder against other processes during the block."""
     descriptor = os.open(folder, os.O_RDONLY)
     try:
         fcntl.flock(descriptor, fcntl.LOCK_EX)
@@ -560,6 +604,7 @@ def _text_of(file: Path) -> str:
 
 
 def _is_host_name(name: str) -> bool:
+    """Returns whether the text is a DNS name or a specific IP address, in lower case and without a port."""
     try:
         return not ipaddress.ip_address(name).is_unspecified and "%" not in name and name == name.lower()
     except ValueError:
@@ -567,11 +612,13 @@ def _is_host_name(name: str) -> bool:
 
 
 def with_port(address: str, port: int) -> str:
+    """Returns `host:port`, with brackets around an IPv6 address."""
     return f"[{address}]:{port}" if ":" in address else f"{address}:{port}"
 
 
 def _table(addresses: Mapping[Any, str]) -> str:
-    return "".join(f'{number} = "{address}"\n' for number, address in addresses.items())
+    """Returns the lines of a TOML table whose values are strings."""
+    return "".join(f'{key} = "{value}"\n' for key, value in addresses.items())
 
 
 def _quoted(path: Path) -> str:

@@ -27,10 +27,10 @@ REDIS_SCHEMES = ("redis", "rediss")
 SMTP_PORTS = {"smtp": 25, "smtp+tls": 587, "smtp+ssl": 465}
 MIN_PASSWORD_LENGTH = 20
 MIN_BACKUP_KEY_LENGTH = 32
-CONNECT_S = 5
+CONNECT_S = 5  # the timeout for Redis and the mail server
 SQLITE_BUSY_TIMEOUT_S = 20
 SQL_PORT = 5433
-MAX_SUBJECT_LENGTH = 80  # of a health check
+MAX_SUBJECT_LENGTH = 80  # a server's address becomes the subject of a health check, which has this limit
 
 
 def database(data_dir: DataDir) -> dict[str, Any]:
@@ -89,7 +89,10 @@ def sql_port(environment: Mapping[str, str]) -> int:
 
 @dataclass(frozen=True)
 class BackupConfig:
-    """An empty `location` turns continuous backups off, and an empty `key` their encryption."""
+    """Holds the settings of continuous backups.
+
+    An empty `location` turns them off, and an empty `key` their encryption. The last `kept_days` can be restored.
+    """
 
     location: str = ""
     key: str = dataclasses.field(default="", repr=False)
@@ -97,6 +100,7 @@ class BackupConfig:
 
 
 def backups(environment: Mapping[str, str]) -> BackupConfig:
+    """Returns the settings that TXSTORE_BACKUPS, TXSTORE_BACKUP_KEY and TXSTORE_BACKUP_DAYS give."""
     location = environment.get("TXSTORE_BACKUPS", "")
     key = environment.get("TXSTORE_BACKUP_KEY", "")
     days = environment.get("TXSTORE_BACKUP_DAYS") or str(BackupConfig.kept_days)
@@ -112,6 +116,7 @@ def backups(environment: Mapping[str, str]) -> BackupConfig:
 
 
 def archive_location(text: str) -> str:
+    """Returns the absolute path of an archive's folder, or its validated S3 address."""
     if "://" not in text:
         return str(Path(text).absolute())
     if not re.fullmatch(r"s3://[\w.-]+(/.*)?", text):
@@ -156,8 +161,11 @@ def origins(environment: Mapping[str, str], host: Host | None = None) -> dict[st
     """Returns Django's settings for the hosts and origins that it accepts. `up` and its checks ask at 127.0.0.1."""
     public = urlsplit(public_url(environment).lower())
     hosts = environment.get("TXSTORE_ALLOWED_HOSTS", "localhost,127.0.0.1,[::1]").split(",")
-    hosts += [f"[{name}]" if ":" in name else name for name in (host.address, *host.names)] if host else []
-    origin = f"{public.scheme}://{public.netloc.removesuffix(':443' if public.scheme == 'https' else ':80')}"
+    if host:
+        hosts += [f"[{name}]" if ":" in name else name for name in (host.address, *host.names)]
+    # Browsers leave the default port out of the header Origin.
+    default_port = ":443" if public.scheme == "https" else ":80"
+    origin = f"{public.scheme}://{public.netloc.removesuffix(default_port)}"
     return {
         "ALLOWED_HOSTS": list(dict.fromkeys([*hosts, "127.0.0.1", split_domain_port(public.netloc)[0]])),
         "CSRF_TRUSTED_ORIGINS": [origin] if environment.get("TXSTORE_PUBLIC_URL") else [],
@@ -166,7 +174,7 @@ def origins(environment: Mapping[str, str], host: Host | None = None) -> dict[st
 
 def servers(environment: Mapping[str, str]) -> list[str]:
     """Returns the addresses of the web servers and SQL servers that the worker checks."""
-    urls = [each.rstrip("/") for each in (environment.get("TXSTORE_SERVERS") or "").replace(",", " ").split()]
+    urls = [part.rstrip("/") for part in (environment.get("TXSTORE_SERVERS") or "").replace(",", " ").split()]
     for url in urls:
         if not re.fullmatch(r"(https?|postgres(ql)?)://([\w.-]+|\[[0-9a-f:]+\])(:\d{1,5})?", url, re.ASCII):
             raise ImproperlyConfigured("TXSTORE_SERVERS must have the form http://HOST:PORT,postgresql://HOST:PORT.")
@@ -181,7 +189,7 @@ def mail(environment: Mapping[str, str]) -> dict[str, Any]:
     _require_scheme("TXSTORE_MAIL_URL", url, tuple(SMTP_PORTS), "smtp+tls://USER:PASSWORD@HOST:PORT")
     recipients = (environment.get("TXSTORE_MAIL_TO") or "").replace(",", " ").split()
     sender = environment.get("TXSTORE_MAIL_FROM") or "txstore@localhost"
-    for name, address in [("TXSTORE_MAIL_FROM", sender), *(("TXSTORE_MAIL_TO", each) for each in recipients)]:
+    for name, address in [("TXSTORE_MAIL_FROM", sender), *(("TXSTORE_MAIL_TO", recipient) for recipient in recipients)]:
         try:
             validate_email(address)
         except ValidationError as error:
@@ -192,6 +200,7 @@ def mail(environment: Mapping[str, str]) -> dict[str, Any]:
 
 
 def _http_url(name: str, url: str) -> str:
+    """Returns the value of the variable `name`, after checking that it is empty or a usable HTTP address."""
     if url:
         _require_scheme(name, url, ("http", "https"), "https://HOST/PATH")
         if not (url.isascii() and url.isprintable()) or " " in url:
@@ -202,10 +211,11 @@ def _http_url(name: str, url: str) -> str:
 
 
 def _require_scheme(name: str, url: str, schemes: tuple[str, ...], form: str) -> None:
+    """Raises ImproperlyConfigured unless the URL has a host and one of the `schemes`. The message shows its `form`."""
     try:
         parts = urlsplit(url)
         has_host = bool(parts.hostname or parts.path.strip("/"))
-        _ = parts.port
+        _ = parts.port  # reading the port validates it
     except ValueError:  # its message may quote a password
         raise ImproperlyConfigured(f"{name} cannot be read: check its port, and percent-encode its password.") from None
     if parts.scheme not in schemes or not has_host:
@@ -217,30 +227,33 @@ MAX_WEB_LIMIT = 1_000_000
 
 @dataclass(frozen=True)
 class WebLimits:
-    """Holds the limits of the web server. Each has a variable, such as `TXSTORE_WEB_THREADS` for `threads`."""
+    """Holds the limits of the web server. Each has a variable, such as `TXSTORE_WEB_THREADS` for `threads`.
 
-    threads: int = 64
+    docs/reference/configuration.md describes them in full.
+    """
+
+    threads: int = 64  # for the API requests of all users
     threads_per_user: int = 16
-    queue_per_user: int = 128
-    queue_s: int = 5
-    request_s: int = 75
-    read_s: int = 5
-    idle_s: int = 60
+    queue_per_user: int = 128  # requests that may wait for a thread
+    queue_s: int = 5  # how long a request may wait for a thread
+    request_s: int = 75  # from a request's last byte to its response
+    read_s: int = 5  # for a caller to send a request, or to read a response
+    idle_s: int = 60  # how long a user's idle connection stays open
     connections: int = 4096
-    buffer_mb: int = 256
+    buffer_mb: int = 256  # for incoming bodies and unread responses
 
 
 def web_limits(environment: Mapping[str, str]) -> WebLimits:
     """Reads the limits from the environment. Raises ImproperlyConfigured unless each is a positive integer."""
-    found = {}
+    overrides = {}
     for field in fields(WebLimits):
         name = f"TXSTORE_WEB_{field.name.upper()}"
         text = environment.get(name, "")
         if text and not (text.isascii() and text.isdecimal() and 0 < int(text) <= MAX_WEB_LIMIT):
             raise ImproperlyConfigured(f"{name} is a whole number from 1 to {MAX_WEB_LIMIT}, not {text!r}.")
         if text:
-            found[field.name] = int(text)
-    return WebLimits(**found)
+            overrides[field.name] = int(text)
+    return WebLimits(**overrides)
 
 
 SECRET_VARIABLES = (
@@ -254,14 +267,17 @@ SECRET_VARIABLES = (
 
 
 def with_secret_files(environment: Mapping[str, str]) -> dict[str, str]:
-    """Returns the environment plus the files' values. Raises ImproperlyConfigured for a bad or duplicate setting."""
-    found = dict(environment)
+    """Returns the environment, with the contents of each secret's `NAME_FILE` as the value of `NAME`.
+
+    Raises ImproperlyConfigured if a file cannot be read, or if both variables are set.
+    """
+    completed = dict(environment)
     for name in SECRET_VARIABLES:
         if file := environment.get(f"{name}_FILE"):
             if environment.get(name):
                 raise ImproperlyConfigured(f"{name} and {name}_FILE are both set: unset one of them.")
             try:
-                found[name] = Path(file).read_text().strip()
+                completed[name] = Path(file).read_text().strip()
             except (OSError, UnicodeDecodeError) as error:
                 raise ImproperlyConfigured(f"{name}_FILE cannot be read: {error}") from error
-    return found
+    return completed

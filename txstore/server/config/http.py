@@ -26,7 +26,8 @@ POLICY: dict[str, Any] = {
 }
 PERMISSIONS_POLICY = "camera=(), display-capture=(), geolocation=(), microphone=(), payment=(), usb=()"
 
-SHARED_FEED = "txstore-shared-feed"  # this header lets a stream use the pages that were read for other users
+# With this response header, a view lets a stream of changes use the pages that were read for other users.
+SHARED_FEED = "txstore-shared-feed"
 USER_KEY = "txstore.user"  # in the WSGI environment: the id of the authenticated user
 ARRIVED_KEY = "txstore.arrived"  # in the WSGI environment: the monotonic time at which the request entered its queue
 API_PREFIX = "/api/v1/"

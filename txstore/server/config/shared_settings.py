@@ -26,12 +26,15 @@ SHARED = (
 
 
 def of(environment: Mapping[str, str]) -> dict[str, str]:
-    """Returns the shared settings in an environment. Without S3, an account at AWS is just the operator's own."""
+    """Returns the shared settings that are set in an environment.
+
+    Those for AWS count only if the backups go to S3. Otherwise they are the operator's own, and must not be shared.
+    """
     uses_s3 = environment.get("TXSTORE_BACKUPS", "").startswith("s3://")
     return {name: environment[name] for name in SHARED if environment.get(name) and (uses_s3 or "AWS_" not in name)}
 
 
 def defaults(data_dir: DataDir, environment: Mapping[str, str]) -> dict[str, str]:
-    """Returns the shared settings that this host's own environment does not override."""
+    """Returns the shared settings from the data directory that this host's own environment does not override."""
     stored = data_dir.shared_settings()
     return {name: stored[name] for name in SHARED if name in stored and not {name, f"{name}_FILE"} & environment.keys()}

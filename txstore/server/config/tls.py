@@ -14,27 +14,31 @@ from txstore.protocol.credentials import Reloading
 from txstore.protocol.tls import CURVE
 from txstore.server.config.data_dir import DataDir
 
+# The argument `server` is one of these two.
 WEB = "WEB"
 SQL = "SQL"
 VARIABLES = {server: (f"TXSTORE_{server}_CERTIFICATE", f"TXSTORE_{server}_KEY") for server in (WEB, SQL)}
 
 
 class TlsConfig(NamedTuple):
-    """`binding` is the certificate's hash for SCRAM's channel binding (RFC 5929), or b"" if its signature has none."""
+    """What a server needs to speak TLS with one certificate.
+
+    `binding` is the certificate's hash for SCRAM's channel binding (RFC 5929), or b"" if its signature uses no hash.
+    """
 
     context: ssl.SSLContext
     binding: bytes
 
 
 class ServerCertificate(Reloading[TlsConfig]):
-    """Follows a certificate chain and its key, which may be in one PEM file."""
+    """A certificate chain and its key, which are loaded again when their files change. Both may be in one PEM file."""
 
     def __init__(self, certificate: Path | str, key: Path | str) -> None:
         super().__init__(lambda: _load(certificate, key), certificate, key)
 
 
 def own_files(server: str, environment: Mapping[str, str]) -> tuple[str, str] | None:
-    """Returns the files of the certificate and the key that the operator has set for WEB or SQL."""
+    """Returns the files of the certificate and the key that the operator has set for WEB or SQL, or None."""
     certificate, key = (environment.get(name) or "" for name in VARIABLES[server])
     if bool(certificate) != bool(key):
         raise ImproperlyConfigured(f"{' and '.join(VARIABLES[server])} must be set together.")
@@ -46,15 +50,21 @@ def server_certificate(server: str, data_dir: DataDir, environment: Mapping[str,
     own = own_files(server, environment)
     default = data_dir.server_certificate_file
     try:
-        return ServerCertificate(*own or (default, default)) if own or data_dir.host() else None
+        if own:
+            return ServerCertificate(*own)
+        # Only a host of a cluster on several machines uses TLS without being asked to.
+        return ServerCertificate(default, default) if data_dir.host() else None
     except (OSError, ValueError) as error:
         source = " or ".join(VARIABLES[server]) if own else default
         raise ImproperlyConfigured(f"{source} cannot be used: {error}") from error
 
 
 def client_context(data_dir: DataDir, environment: Mapping[str, str], is_local: bool = False) -> ssl.SSLContext | None:
-    """Returns the context that verifies the cluster's web servers, or None if they speak plain HTTP. It also trusts
-    the chain of the operator's own certificate, which need not name 127.0.0.1 if the server `is_local`."""
+    """Returns the context that verifies the cluster's web servers, or None if they speak plain HTTP.
+
+    It trusts the cluster's authority, and the chain of the operator's own certificate. If the server `is_local`, its
+    name is not checked, because that certificate need not name 127.0.0.1.
+    """
     own = own_files(WEB, environment)
     if not own and not data_dir.host():
         return None
@@ -90,5 +100,6 @@ def _load(certificate: Path | str, key: Path | str) -> TlsConfig:
     loaded = x509.load_pem_x509_certificate(Path(certificate).read_bytes())
     if (algorithm := loaded.signature_hash_algorithm) is None:
         return TlsConfig(context, b"")
+    # RFC 5929 replaces these two weak hashes with SHA-256.
     name = "sha256" if algorithm.name in ("md5", "sha1") else algorithm.name
     return TlsConfig(context, hashlib.new(name, loaded.public_bytes(Encoding.DER)).digest())

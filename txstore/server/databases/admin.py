@@ -16,6 +16,8 @@ PASSWORD_HELP = "Leave it empty to keep the password that is registered."
 
 
 class DatabaseForm(forms.ModelForm):
+    """Edits a registered database. Its password can be replaced, but is never shown."""
+
     password = forms.CharField(
         required=False, strip=False, widget=UnfoldAdminPasswordWidget(attrs={"autocomplete": "new-password"})
     )
@@ -30,11 +32,18 @@ class DatabaseForm(forms.ModelForm):
             self.fields["password"].help_text = PASSWORD_HELP
 
     def clean(self) -> dict[str, Any]:
-        """Keeps an editor from learning the password by sending it to another server."""
-        found: dict[str, Any] = super().clean() or self.cleaned_data
-        if self.instance.password_encrypted and {"host", "port"} & set(self.changed_data) and not found.get("password"):
+        """Asks for the password again if the address has changed.
+
+        Otherwise an editor could learn the password by having it sent to another server.
+        """
+        cleaned: dict[str, Any] = super().clean() or self.cleaned_data
+        if (
+            self.instance.password_encrypted
+            and {"host", "port"} & set(self.changed_data)
+            and not cleaned.get("password")
+        ):
             self.add_error("password", "Another server gets the password, so enter it again.")
-        return found
+        return cleaned
 
     def save(self, commit: bool = True) -> Any:
         if password := self.cleaned_data["password"]:
@@ -44,6 +53,8 @@ class DatabaseForm(forms.ModelForm):
 
 @admin.register(Database)
 class Databases(GuardedAdmin):
+    """The admin page that lists and edits the registered databases."""
+
     form = DatabaseForm
     fields = DatabaseForm.Meta.fields
     list_display = ("name", "host", "port", "database", "user", "sslmode")
@@ -52,4 +63,5 @@ class Databases(GuardedAdmin):
 
     @method_decorator(sensitive_post_parameters("password"))
     def changeform_view(self, request: HttpRequest, *args: Any, **kwargs: Any) -> HttpResponse:
+        """Shows and saves the form, and keeps the password out of Django's error reports."""
         return super().changeform_view(request, *args, **kwargs)

@@ -1,4 +1,4 @@
-"""Runs a user's statement in PostgreSQL, and converts its parameters from JSON and its result to JSON.
+"""Runs a user's statement in a registered database, and converts its parameters from JSON and its result to JSON.
 
 The extended query protocol allows only one command, so a text cannot hide a COMMIT after another statement, and its
 first word shows what it does. Parameters are sent as text, and PostgreSQL infers their types. Types that
@@ -31,36 +31,42 @@ from txstore.client.cancellation import interruptible
 from txstore.protocol.classifier import is_dml
 from txstore.protocol.json_values import time_to_json, value_to_json
 
-# per result, as for txstore's own tables
+# These limits apply to each result, as for txstore's own tables.
 MAX_ROWS = 10_000
 MAX_RESULT_BYTES = 8 << 20
-MAX_PREFIX_LENGTH = 10_000  # characters
+MAX_PREFIX_LENGTH = 10_000  # a statement's kind must show within this many characters
 SET_TIMEOUTS = "SELECT set_config('statement_timeout', %s, true), set_config('lock_timeout', %s, true)"
 LOCK_SHARE = 0.9  # the lock timeout expires first, so that a lock wait is reported as such
-BYTEA = 17
+BYTEA = 17  # the OID of that type
 
 Value = None | bool | int | float | str
 
 
 def require_dml(sql: str, index: int) -> None:
-    """Raises BadRequest unless the statement reads or writes rows."""
+    """Raises BadRequest unless the statement reads or writes rows. `index` is its position in the request."""
     if not is_dml(sql[:MAX_PREFIX_LENGTH]):
         message = "a database takes SELECT, INSERT, UPDATE, DELETE, MERGE, WITH, VALUES, TABLE and CALL over REST"
         raise errors.BadRequest(f"{message}; nothing happened", sqlstate="0A000", statement=index)
 
 
 def run(alias: str, sql: str, params: Sequence[Value], seconds: float) -> dict[str, Any]:
-    """Returns the result in the form of docs/reference/rest.md. Raises Django's database errors or TooLarge."""
+    """Runs a statement for at most `seconds`, and returns its `columns`, `rows` and `row_count` for JSON.
+
+    Raises Django's database errors, TooLarge, or BadRequest for a parameter that is not valid base64.
+    """
     connection = connections[alias]
     milliseconds = max(1, int(seconds * 1000))
     with connection.cursor() as cursor:
         cursor.execute(SET_TIMEOUTS, [str(milliseconds), str(max(1, int(milliseconds * LOCK_SHARE)))])
-    found: dict[str, Any] = CursorWrapper(_StreamingCursor(connection.connection), connection).execute(sql, params)
-    return found
+    result: dict[str, Any] = CursorWrapper(_StreamingCursor(connection.connection), connection).execute(sql, params)
+    return result
 
 
 class _StreamingCursor:
-    """Acts as the cursor of Django's CursorWrapper, so that the execute wrappers of txstore.atomic apply."""
+    """Runs a statement through libpq, and fetches its rows one by one, so that it can stop at the size limits.
+
+    It acts as the cursor of Django's CursorWrapper, so that the execute wrappers of txstore.atomic apply.
+    """
 
     def __init__(self, connection: psycopg.Connection[Any]) -> None:
         self._connection = connection
@@ -69,26 +75,29 @@ class _StreamingCursor:
         self._size = 0
 
     def execute(self, sql: str, params: Sequence[Value]) -> dict[str, Any]:
+        # A cancellation interrupts the wait by shutting down this duplicate of the connection's socket.
         with socket.socket(fileno=os.dup(self._pgconn.socket)) as sock:
             self._shut_down = partial(_shut_down, sock)
             self._send(sql.encode(), params)
             self._pgconn.set_single_row_mode()
             last = self._last_result()
-        columns = [(last.fname(at) or b"").decode() for at in range(last.nfields)]
+        columns = [(last.fname(column) or b"").decode() for column in range(last.nfields)]
         return {"columns": columns, "rows": self._rows, "row_count": last.command_tuples or 0}
 
     def _send(self, sql: bytes, params: Sequence[Value]) -> None:
+        """Sends the statement with its parameters as text."""
         values = [_to_text(value) for value in params]
         if not any(isinstance(value, str) for value in params):
             self._pgconn.send_query_params(sql, values)
             return
-        self._pgconn.send_prepare(b"", sql)  # only a parameter's type shows whether a string is base64
+        # Only a parameter's type shows whether a string is base64, so PostgreSQL must describe the statement first.
+        self._pgconn.send_prepare(b"", sql)
         self._last_result()
         self._pgconn.send_describe_prepared(b"")
         described = self._last_result()
-        for at, value in enumerate(values[: described.nparams]):
-            if value is not None and described.param_type(at) == BYTEA:
-                values[at] = _from_base64(value)
+        for index, value in enumerate(values[: described.nparams]):
+            if value is not None and described.param_type(index) == BYTEA:
+                values[index] = _from_base64(value)
         self._pgconn.send_query_prepared(b"", values)
 
     def _last_result(self) -> Any:
@@ -105,13 +114,13 @@ class _StreamingCursor:
         return last
 
     def _add_row(self, row: Any) -> None:
-        texts = [row.get_value(0, at) for at in range(row.nfields)]
+        texts = [row.get_value(0, column) for column in range(row.nfields)]
         self._size += sum(len(text or b"") for text in texts)
         if len(self._rows) == MAX_ROWS or self._size > MAX_RESULT_BYTES:
             self._connection.close()  # this is the only way to skip the remaining rows
             message = f"a result has at most {MAX_ROWS:,} rows and {MAX_RESULT_BYTES >> 20} MiB; nothing happened"
             raise errors.TooLarge(message)
-        self._rows.append([_to_json(text, row.ftype(at)) for at, text in enumerate(texts)])
+        self._rows.append([_to_json(text, row.ftype(column)) for column, text in enumerate(texts)])
 
     def _wait(self, step: Any) -> Any:
         """Waits for PostgreSQL, unless the web server cancels the request."""
@@ -138,6 +147,7 @@ def _from_base64(text: bytes) -> bytes:
 
 
 def _to_json(text: bytes | None, type: int) -> Any:
+    """Converts a value from PostgreSQL's text format. `type` is the OID of its type."""
     return None if text is None else _JSON_BY_OID.get(type, str)(text.decode())
 
 
@@ -174,16 +184,21 @@ ERROR_CLASSES: dict[str, type[errors.StoreError]] = {
     "53": errors.Unavailable,
     "57": errors.Unavailable,
 }
-CONNECTION_LOST = ("", "08", "57P")  # the session has ended, so a running COMMIT may have succeeded
+# Without an SQLSTATE, or with one that begins like this, the session has ended. So a running COMMIT may have succeeded.
+CONNECTION_LOST = ("", "08", "57P")
 
 
 def translate_error(error: Error, database: str, may_have_happened: bool) -> errors.StoreError:
-    """`database` is "" if it is unknown. `may_have_happened` means that a single database was committing."""
+    """Returns the store's error for one of Django's database errors.
+
+    `database` is the name of the database at fault, or "" if it is unknown. `may_have_happened` means that a single
+    database was committing, so the loss of its session leaves the outcome unknown.
+    """
     cause = error.__cause__
     code = sqlstate(error)
     fields: dict[str, Any] = {"sqlstate": code or "08006", "detail": {"database": database} if database else {}}
     where = f"the database {database}" if database else "a database"
-    if may_have_happened and any(code == start or (start and code.startswith(start)) for start in CONNECTION_LOST):
+    if may_have_happened and any(code == prefix or (prefix and code.startswith(prefix)) for prefix in CONNECTION_LOST):
         message = (
             f"the session at {where} ended while it committed. Only an Idempotency-Key lets you look up the outcome"
         )

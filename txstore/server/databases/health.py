@@ -14,7 +14,10 @@ CONCURRENCY = 8
 
 
 def conditions() -> list[DatabaseHealth]:
-    """Queries the databases in parallel, because an unreachable one takes several seconds."""
+    """Returns the health of each registered database.
+
+    It queries them in parallel, because an unreachable one takes several seconds.
+    """
     with ThreadPoolExecutor(CONCURRENCY) as threads:
         return list(threads.map(_probe, refresh()))
 
@@ -30,5 +33,5 @@ def _probe(name: str) -> DatabaseHealth:
 
 
 def _reason(error: Error) -> str:
-    """Strips the address from the error, because all staff and all alert receivers see a check's message."""
+    """Returns the error without the server's address, because all staff and alert receivers see the message."""
     return str(error).strip().partition("\n")[0].rpartition(": ")[2]

@@ -12,7 +12,7 @@ SSL_MODES = ("disable", "allow", "prefer", "require", "verify-ca", "verify-full"
 
 
 class Database(models.Model):
-    """Describes one PostgreSQL database. Superusers may use all of them."""
+    """A registered PostgreSQL database, with the users and groups who may use it. Superusers may use all of them."""
 
     name = models.CharField(
         max_length=63,

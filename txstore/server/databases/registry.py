@@ -41,10 +41,10 @@ def usable(user: AbstractUser, names: Collection[str]) -> set[str]:
     rows = Database.objects.filter(name__in=names)
     if not user.is_superuser:
         rows = rows.filter(Q(users=user.pk) | Q(groups__user=user.pk)).distinct()
-    found = list(rows)
+    permitted = list(rows)
     with _lock:
-        _put(found)
-    return {row.name for row in found}
+        _put(permitted)
+    return {row.name for row in permitted}
 
 
 def refresh() -> list[str]:
@@ -76,16 +76,18 @@ def _run() -> None:
 
 
 def _put(rows: Iterable[Database], prune: bool = False) -> None:
+    """Loads the registrations into Django's `connections`. With `prune`, it unloads all others. Hold `_lock`."""
     requested: dict[str, dict[str, object]] = {}
     for row in rows:
         new = _settings(row)
-        requested[alias_of(row.name)] = entry = _settings_of.setdefault(alias_of(row.name), new)
+        entry = _settings_of.setdefault(alias_of(row.name), new)
+        requested[alias_of(row.name)] = entry
         if entry != new:
             entry.update(new)
     current = connections.settings
-    deleted = {alias for alias in current if alias.startswith(REGISTERED)} - requested.keys() if prune else set()
+    deleted = ({alias for alias in current if alias.startswith(REGISTERED)} - requested.keys()) if prune else set()
     if deleted or requested.keys() - current.keys():
-        connections.settings = requested | {alias: each for alias, each in current.items() if alias not in deleted}
+        connections.settings = requested | {alias: config for alias, config in current.items() if alias not in deleted}
 
 
 def _settings(row: Database) -> dict[str, object]:
@@ -98,4 +100,5 @@ def _settings(row: Database) -> dict[str, object]:
     options = {"connect_timeout": CONNECT_S, "sslmode": row.sslmode, "application_name": "txstore", **KEEPALIVE}
     address = {"HOST": row.host, "PORT": str(row.port), "NAME": row.database, "USER": row.user, "PASSWORD": password}
     database = {"ENGINE": "django.db.backends.postgresql", "OPTIONS": options, **address}
+    # Django fills in the defaults only for a whole DATABASES, which must have the alias "default".
     return connections.configure_settings({"default": {}, "registered": database})["registered"]

@@ -1,4 +1,6 @@
-"""Opens new sessions for each request, because a statement may leave settings, temporary tables or locks behind.
+"""Opens a request's sessions at the registered databases.
+
+Each request gets new ones, because a statement may leave settings, temporary tables or locks behind.
 
 *Invariants*: requests in this process have at most MAX_SESSIONS per database, which is more than one user's threads
 (txstore/server/config/environment.py). A statement ends within seconds after its caller disconnects. While a database
@@ -19,13 +21,13 @@ from txstore.errors import Unavailable
 from txstore.server.databases.registry import alias_of
 
 MAX_SESSIONS = 24
-WAIT_S = 2.0
+WAIT_S = 2.0  # a request waits this long for one of these sessions
 RETRY_S = 2.0
 CHECK_CLIENT = "SET client_connection_check_interval = '2s'"  # lets a running statement notice a disconnect
 
 logger = logging.getLogger(__name__)
 _slots: defaultdict[str, threading.BoundedSemaphore] = defaultdict(partial(threading.BoundedSemaphore, MAX_SESSIONS))
-_unreachable_until: dict[str, float] = {}
+_unreachable_until: dict[str, float] = {}  # by name: the monotonic time of the next attempt to connect
 
 
 @contextmanager
@@ -45,7 +47,10 @@ def open_sessions(names: Sequence[str]) -> Iterator[None]:
 
 
 def _connect(name: str) -> None:
-    """Logs the reason for a failure, because the caller must learn neither the address nor the user."""
+    """Connects this thread to the database, or raises Unavailable.
+
+    The reason for a failure goes only to the log, because the caller must learn neither the address nor the user.
+    """
     message = f"the database {name} cannot be reached; nothing happened. The server's log says why"
     unreachable = Unavailable(message, sqlstate="08001", detail={"database": name})
     if time.monotonic() < _unreachable_until.get(name, 0.0):

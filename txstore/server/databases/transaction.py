@@ -39,18 +39,27 @@ from txstore.server.databases import commands, registry, sessions
 from txstore.server.tracing import databases as tracing
 from txstore.transactions import TxnScope
 
-TEXT = "SELECT CAST($1 AS TEXT)"
+TEXT = "SELECT CAST($1 AS TEXT)"  # carries a text into the request, and returns it as its result
 MAX_STORED_BYTES = 24 << 10  # the store keeps 32 KiB for a repeat, including its own results
-KEY_PROBE = Statement("a repeat runs nothing", is_internal=True)  # a node looks up the key before it refuses a request
+# This statement is not valid SQL, so a request with it can never commit. But a node looks up the key before it refuses
+# a request, so a repeat still gets the first reply.
+KEY_PROBE = Statement("a repeat runs nothing", is_internal=True)
 
 Results = dict[int, Any]
 """Maps a statement's number to its result in JSON."""
 
 
 class RequestBranch:
-    """Runs the store's branch of the transaction. `local` has the statements for txstore's tables, and `indexes` their
-    numbers in the whole request. `foreign` has the databases' statements. `client` acts on behalf of the user, and
-    `left_s` returns the remaining time."""
+    """The store's part of the transaction. It implements `StoreBranch` of txstore/atomic/coordinator.py.
+
+    - `client` acts on behalf of the `user`.
+    - `local` is the request with only the statements for txstore's tables, and `indexes` has their numbers in the whole
+      request.
+    - `foreign` has the databases' statements, of which only a digest is kept.
+    - `left_s` returns the seconds that remain.
+
+    `results` collects the results of all statements, and `reply` is the store's reply.
+    """
 
     def __init__(
         self,
@@ -67,12 +76,14 @@ class RequestBranch:
         self._left_s = left_s
         self._digest = hashlib.blake2b(msgspec.msgpack.encode(foreign), digest_size=16).hexdigest()
         self._user = user
+        # Recovery needs a key to fence, so a request without an Idempotency-Key gets a random one.
         self._key = local.key or str(uuid4())
         self.results: Results = {}
         self.reply = Reply("", COMMITTED, 0, 0, [], [])
 
     @property
     def participates(self) -> bool:
+        """Returns whether the store must commit, because it has statements to run or an idempotency key to record."""
         return bool(self._indexes or self._local.key)
 
     @property
@@ -107,6 +118,7 @@ class RequestBranch:
         return [] if self.reply.results_lost else [result for _, result in sorted(self.results.items())]
 
     def _submit(self, key: str, added: list[Statement]) -> Reply:
+        """Sends the local statements, followed by the `added` ones, to the store under this key."""
         before = self._idempotency_statements() if self._local.key else []
         timeout_ms = max(1, int(self._left_s() * 1000))
         request = replace(
@@ -117,13 +129,17 @@ class RequestBranch:
         try:
             reply = self._client.submit(request)
         except StoreError as error:
-            at = error.info.statement - len(before)
-            error.info.statement = self._indexes[at] if 0 <= at < len(self._indexes) else -1
+            # The error must name the statement by its number in the user's request.
+            local_index = error.info.statement - len(before)
+            error.info.statement = self._indexes[local_index] if 0 <= local_index < len(self._indexes) else -1
             raise
         self._collect_results(reply, len(before))
         return reply
 
     def _idempotency_statements(self) -> list[Statement]:
+        """Returns the two statements that carry the digest and the databases' results, which are "" if they are too
+        long.
+        """
         # Results stay encoded, because a database may return JSON that we cannot decode, such as half a surrogate pair.
         texts = [(index, msgspec.json.encode(result).decode()) for index, result in sorted(self.results.items())]
         text = msgspec.json.encode(texts).decode()
@@ -131,7 +147,10 @@ class RequestBranch:
         return [Statement(TEXT, [self._digest]), Statement(TEXT, [stored], is_internal=True)]
 
     def _collect_results(self, reply: Reply, before: int) -> None:
-        """Keeps the store's results, and for a repeat also those of the databases."""
+        """Keeps the store's results, and for a repeat also those of the databases.
+
+        `before` is the number of idempotency statements at the beginning of the request.
+        """
         if reply.repeated and not reply.results_lost:
             ((text,),) = reply.results[1].rows
             reply.results_lost = not text
@@ -139,12 +158,13 @@ class RequestBranch:
             self.results = {index: msgspec.Raw(result.encode()) for index, result in stored}
         if not reply.results_lost:
             local = reply.results[before:]
-            self.results |= {index: result_to_json(each) for index, each in zip(self._indexes, local, strict=False)}
+            self.results |= {index: result_to_json(result) for index, result in zip(self._indexes, local, strict=False)}
 
 
-# the part of the timeout that is reserved for step 3
+# This share of the timeout, but at most RESERVE_S, is reserved for step 3.
 RESERVE_S = 1.0
 RESERVE_SHARE = 0.2
+# The pause before a retry is random. Its upper bound begins at PAUSE_S, and doubles up to MAX_PAUSE_S.
 PAUSE_S = 0.01
 MAX_PAUSE_S = 0.5
 
@@ -152,8 +172,11 @@ MAX_PAUSE_S = 0.5
 def transact(
     user: AbstractUser, requested: Request, databases: Sequence[str], dbname: str = DEFAULT_DATABASE
 ) -> RequestBranch:
-    """Runs the request, and returns the branch with the reply and the results. `databases` names the database of each
-    statement, with "" for txstore's own tables."""
+    """Runs the request, and returns the branch with the reply and the results. Raises StoreError.
+
+    `databases` names the registered database of each statement, with "" for txstore's own tables. `dbname` is the
+    store's database that has these tables.
+    """
     names = sorted({name for name in databases if name})
     usable = registry.usable(user, names)
     for index, name in enumerate(databases):
@@ -166,6 +189,11 @@ def transact(
 
 
 class _DistributedTransaction:
+    """Runs one request, in as many attempts as its conflicts need.
+
+    The arguments are those of `transact`, and `names` has each registered database of the request once.
+    """
+
     def __init__(
         self, user: AbstractUser, requested: Request, databases: Sequence[str], names: Sequence[str], dbname: str
     ) -> None:
@@ -175,7 +203,7 @@ class _DistributedTransaction:
         self._reserve_s = min(RESERVE_S, requested.timeout_ms / 1000 * RESERVE_SHARE)
         self._steps = [(index, name) for index, name in enumerate(databases) if name]
         self._last_database = ""  # the database that ran a statement last
-        self._has_run = False
+        self._has_run = False  # the current attempt has run all statements of the databases, and is committing
         local = [index for index, name in enumerate(databases) if not name]
         request = replace(requested, statements=[requested.statements[index] for index in local])
         foreign = [(name, index, *msgspec.structs.astuple(requested.statements[index])) for index, name in self._steps]
@@ -195,7 +223,7 @@ class _DistributedTransaction:
         if self._branch.repeated():
             return self._branch
         retry = RetryState()
-        pause = PAUSE_S
+        pause_s = PAUSE_S
         attempts = 0
         while True:
             attempts += 1
@@ -205,12 +233,13 @@ class _DistributedTransaction:
                 self._branch.reply.attempts = max(attempts, self._branch.reply.attempts)
                 return self._branch
             except StoreError as error:
+                # A concurrent request with the same key may have committed, and caused this failure.
                 if error.info.outcome == DID_NOT_HAPPEN and self._branch.repeated():
                     return self._branch
-                if not isinstance(error, Conflict) or self._left_s() - self._reserve_s < pause:
+                if not isinstance(error, Conflict) or self._left_s() - self._reserve_s < pause_s:
                     raise
-            time.sleep(random.uniform(0, pause))
-            pause = min(2 * pause, MAX_PAUSE_S)
+            time.sleep(random.uniform(0, pause_s))
+            pause_s = min(2 * pause_s, MAX_PAUSE_S)
 
     def _attempt(self, retry: RetryState) -> None:
         aliases = [registry.alias_of(name) for name in self._names]
@@ -228,9 +257,11 @@ class _DistributedTransaction:
                     self._run_statement(index, name)
                 self._has_run = True
         except StoreError as error:
+            # Users know a database by its name, without the prefix of its alias.
             error.info.message = error.info.message.replace(REGISTERED, "")
             raise
         except Error as error:
+            # During the commit of several databases, it is not known which one has failed.
             name = self._last_database if not self._has_run or len(self._names) == 1 else ""
             raise commands.translate_error(error, name, self._has_run and not self._branch.participates) from error
 
@@ -243,7 +274,7 @@ class _DistributedTransaction:
             raise Unavailable("the time was up before this statement; nothing happened", sqlstate="57014", **detail)
         try:
             with tracing.statement(name, statement.sql) as sql:
-                found = commands.run(registry.alias_of(name), sql, statement.params, left_s)
+                result = commands.run(registry.alias_of(name), sql, statement.params, left_s)
         except Error as error:
             translated = commands.translate_error(error, name, may_have_happened=False)
             translated.info.statement = index
@@ -252,6 +283,6 @@ class _DistributedTransaction:
             error.info.statement = index
             error.info.detail = {"database": name}
             raise
-        if statement.expect_rows not in (-1, found["row_count"]):
-            raise ExpectationFailed.of_rows(statement.expect_rows, found["row_count"], **detail)
-        self._branch.results[index] = found
+        if statement.expect_rows not in (-1, result["row_count"]):
+            raise ExpectationFailed.of_rows(statement.expect_rows, result["row_count"], **detail)
+        self._branch.results[index] = result

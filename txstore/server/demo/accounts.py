@@ -10,9 +10,9 @@ from txstore.client import Cluster
 from txstore.protocol.requests import Request, Statement
 
 INITIAL_BALANCE = 1000
-LOAD_ROWS = 500
-CLEAR_ROWS = 2_000
-COUNTS_PER_REQUEST = 500
+LOAD_ROWS = 500  # accounts in one INSERT
+CLEAR_ROWS = 2_000  # accounts in one DELETE
+COUNTS_PER_REQUEST = 500  # ranges of LOAD_ROWS accounts that one request counts
 DDL_S = 60.0
 PREFIX = "demo_"
 
@@ -71,13 +71,14 @@ def _counts(cluster: Cluster, parts: list[tuple[int, int]]) -> list[tuple[int, i
 
 
 def _repair(cluster: Cluster, first: int, end: int, existing: int) -> None:
+    """Resets the balances of the accounts from `first` up to but not including `end`, and inserts the missing ones."""
     cluster.execute(
         "UPDATE demo_accounts SET balance = $1 WHERE id >= $2 AND id < $3 AND balance <> $1",
         [INITIAL_BALANCE, first, end],
     )
     if existing < end - first:
-        found = cluster.query("SELECT id FROM demo_accounts WHERE id >= $1 AND id < $2", [first, end])
-        _insert(cluster, sorted(set(range(first, end)) - {row[0] for row in found}))
+        rows = cluster.query("SELECT id FROM demo_accounts WHERE id >= $1 AND id < $2", [first, end])
+        _insert(cluster, sorted(set(range(first, end)) - {row[0] for row in rows}))
 
 
 def _insert(cluster: Cluster, numbers: list[int]) -> None:

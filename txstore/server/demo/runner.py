@@ -1,4 +1,7 @@
-"""Runs the demo's stages. `management/commands/demo.py` asks the user and sets the exit status."""
+"""Runs the demo's stages: it loads the bank, runs transfers while it kills a node, and then verifies the result.
+
+`management/commands/demo.py` asks the user and sets the exit status.
+"""
 
 import threading
 import time
@@ -13,7 +16,7 @@ from txstore.server.demo.screen import Screen
 from txstore.server.demo.throughput import ThroughputMeter
 from txstore.server.demo.traffic import LoadGenerator, TransferResult, resolve_unknown
 
-# the demo tries to kill a node between these fractions of the run
+# The demo tries to kill a node between these fractions of the run.
 KILL_AT = 0.4
 KILL_BY = 0.7
 REFRESH_INTERVAL_S = 0.125
@@ -24,6 +27,8 @@ VERIFY_TIMEOUT_S = 60.0
 
 @dataclass(frozen=True)
 class DemoOptions:
+    """The size of a run, and whether it `kills` a node. `clients` counts the threads that make transfers."""
+
     accounts: int
     seconds: float
     clients: int
@@ -41,6 +46,7 @@ class StatusPoller:
         self._thread.start()
 
     def lines(self) -> list[str]:
+        """Returns one line in rich's markup that shows each node's state, or [] before the first answer."""
         if self.status is None:
             return []
         leaders = [group["leader"] for group in self.status["groups"]]
@@ -98,45 +104,49 @@ class DemoRunner:
         return traffic.results
 
     def verify(self, results: list[TransferResult]) -> bool:
-        """Returns whether the proof holds. Raises StoreError if the bank cannot be read."""
+        """Checks and prints the proof that no money was lost, and returns whether it holds.
+
+        Raises StoreError if the bank cannot be read.
+        """
         self.screen.print_line("The proof, on one snapshot:")
-        unknown = sum(each.outcome == UNKNOWN for each in results)
+        unknown = sum(result.outcome == UNKNOWN for result in results)
         resolved = resolve_unknown(self.cluster, results, RESOLVE_TIMEOUT_S)
-        last = max((each.transfer.number for each in results), default=0)
-        snapshot = self._read(last)
+        last_number = max((result.transfer.number for result in results), default=0)
+        snapshot = self._read(last_number)
         invariants = verification.check_invariants(snapshot, self.options.accounts, resolved, unknown)
         self.screen.verify(invariants)
         return all(invariant.holds for invariant in invariants)
 
     def _run(self, traffic: LoadGenerator, poller: StatusPoller, meter: ThroughputMeter) -> None:
+        """Counts and draws the clients' results until the time is up, and kills a node on the way."""
         seen = 0
-        kills = self.options.kills
+        must_kill = self.options.kills
         while (now := time.monotonic()) < meter.started_at + self.options.seconds:
             fresh = traffic.results[seen:]
             seen += len(fresh)
             meter.add(fresh)
             meter.advance_to(now)
-            if kills and now >= meter.started_at + self.options.seconds * KILL_AT:
-                kills = not self._kill(now - meter.started_at)
+            if must_kill and now >= meter.started_at + self.options.seconds * KILL_AT:
+                must_kill = not self._kill(now - meter.started_at)
             self._detect_restart(now - meter.started_at)
             self.screen.draw(meter, poller.lines(), self.options.seconds)
             time.sleep(REFRESH_INTERVAL_S)
         meter.add(traffic.results[seen:])
 
     def _kill(self, at_s: float) -> bool:
-        """Tries to kill a node. Returns False if the caller should try again."""
+        """Tries to kill a node, `at_s` seconds after the start. Returns False if the caller should try again."""
         try:
-            found = victim.find(self.data_dir, self.cluster.status(timeout=2.0))
+            target = victim.find(self.data_dir, self.cluster.status(timeout=2.0))
             self.killed_at = time.monotonic()
-            found.kill()
+            target.kill()
         except (victim.NoVictim, StoreError) as error:
             if at_s < self.options.seconds * KILL_BY:
                 return False
             self.screen.add_event(at_s, f"no node was killed: {error}")
             return True
-        self._killed = found
+        self._killed = target
         self.screen.killed_s = at_s
-        self.screen.add_event(at_s, f"kill -9 of n{found.node}, process {found.pid}, which led {found.leads} groups")
+        self.screen.add_event(at_s, f"kill -9 of n{target.node}, process {target.pid}, which led {target.leads} groups")
         return True
 
     def _detect_restart(self, at_s: float) -> None:
@@ -147,12 +157,12 @@ class DemoRunner:
             self._has_restarted = True
             self.screen.add_event(at_s, f"`up` has started n{self._killed.node} again, as process {pid}")
 
-    def _read(self, last: int) -> verification.BankSnapshot:
+    def _read(self, last_number: int) -> verification.BankSnapshot:
         """Reads the bank with retries, because some groups may still lack a leader."""
         deadline = time.monotonic() + VERIFY_TIMEOUT_S
         while True:
             try:
-                return verification.read(self.cluster, self.options.accounts, last)
+                return verification.read(self.cluster, self.options.accounts, last_number)
             except StoreError as error:
                 if not error.info.retryable or time.monotonic() > deadline:
                     raise

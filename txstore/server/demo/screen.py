@@ -29,6 +29,7 @@ class Screen:
         self.events: list[tuple[float, str]] = []
         self.killed_s: float | None = None
         self._live: Live | None = None
+        # Without a terminal, these count the seconds and the events that have been printed.
         self._lines = 0
         self._events_printed = 0
 
@@ -69,6 +70,7 @@ class Screen:
         for at_s, message in self.events[self._events_printed :]:
             self.print_line(f"{at_s:5.1f} s  {message}")
         self._events_printed = len(self.events)
+        # The last second is left out, because it has not ended yet.
         for index in range(self._lines, max(0, len(meter.seconds) - 1)):
             second = meter.seconds[index]
             p50 = second.quantile_ms(0.5)
@@ -77,6 +79,7 @@ class Screen:
         self._lines = max(0, len(meter.seconds) - 1)
 
     def verify(self, invariants: list[InvariantResult]) -> None:
+        """Prints whether each invariant holds, with its first violations."""
         for invariant in invariants:
             mark = "[green]✔[/]" if invariant.holds else "[bold red]✘[/]"
             self.print_line(f"  {mark} {escape(invariant.message)}")
@@ -86,6 +89,9 @@ class Screen:
                 self.print_line(f"      and {more:,} more")
 
     def _render(self, meter: ThroughputMeter, nodes: list[str], seconds: float) -> RenderableType:
+        """Returns the live picture: the figures of the last complete second, a bar for each second, the nodes and the
+        events.
+        """
         rates = meter.per_second()
         last = meter.seconds[-2] if len(meter.seconds) > 1 else meter.seconds[-1]
         stats = Table.grid(padding=(0, 3))
@@ -100,8 +106,8 @@ class Screen:
         shown = rates[-width:]
         peak = max(shown, default=0) or 1
         chart = "".join(BARS[min(7, rate * 8 // (peak + 1))] if rate else " " for rate in shown)
-        index = -1 if self.killed_s is None else int(self.killed_s) - (len(rates) - len(shown))
-        arrow = " " * index + "[red]▲ kill -9[/]" if index >= 0 else ""
+        kill_column = -1 if self.killed_s is None else int(self.killed_s) - (len(rates) - len(shown))
+        arrow = " " * kill_column + "[red]▲ kill -9[/]" if kill_column >= 0 else ""
         events = "\n".join(f"{at_s:5.1f} s  {message}" for at_s, message in self.events[-8:])
         parts: list[RenderableType] = [stats, f"[cyan]{chart}[/] up to {peak:,}/s", arrow, *nodes, events]
         return Panel(Group(*parts), title=f"{len(rates)} of {seconds:.0f} s", title_align="left")

@@ -9,8 +9,8 @@ from itertools import pairwise
 from txstore.errors import DID_NOT_HAPPEN, HAPPENED
 from txstore.server.demo.traffic import TransferResult
 
-BASELINE_S = 5
-DIP_S = 10
+BASELINE_S = 5  # The seconds before the kill that give the usual rate.
+DIP_S = 10  # A drop counts only within this many seconds after the kill.
 RECOVERED_FRACTION = 0.8
 
 
@@ -28,7 +28,10 @@ class SecondStats:
 
 
 class ThroughputMeter:
-    """Counts from `started_at`, a time of time.monotonic()."""
+    """Counts the transfers by outcome, and the commits of each second since `started_at`, a time of time.monotonic().
+
+    `refused` counts the transfers that did not happen, by error code.
+    """
 
     def __init__(self, started_at: float) -> None:
         self.started_at = started_at
@@ -38,11 +41,11 @@ class ThroughputMeter:
         self._commits: list[float] = []
 
     def add(self, results: list[TransferResult]) -> None:
-        for each in results:
-            if each.outcome == HAPPENED:
-                self._add_commit(each)
-            elif each.outcome == DID_NOT_HAPPEN:
-                self.refused[each.code] += 1
+        for result in results:
+            if result.outcome == HAPPENED:
+                self._add_commit(result)
+            elif result.outcome == DID_NOT_HAPPEN:
+                self.refused[result.code] += 1
             else:
                 self.unknown += 1
 
@@ -66,21 +69,27 @@ class ThroughputMeter:
 
     def dip(self, killed_at: float, ended: float) -> ThroughputDip:
         """Measures the effect of a kill at `killed_at`, up to `ended`. Both are monotonic times."""
-        at = int(killed_at - self.started_at)
+        kill_second = int(killed_at - self.started_at)
         rates = self.per_second()
-        baseline = rates[max(0, at - BASELINE_S) : at] or [0]
+        baseline = rates[max(0, kill_second - BASELINE_S) : kill_second] or [0]
         before = sum(baseline) / len(baseline)
-        after = rates[at:]
-        low = next((index for index, rate in enumerate(after[:DIP_S]) if rate < RECOVERED_FRACTION * before), None)
+        after = rates[kill_second:]
+        # Both indexes count the seconds after the kill, and are None if there is no such second.
+        first_low = next(
+            (index for index, rate in enumerate(after[:DIP_S]) if rate < RECOVERED_FRACTION * before), None
+        )
         recovery = next(
-            (index for index, rate in enumerate(after) if rate >= RECOVERED_FRACTION * before and index > (low or 0)),
+            (
+                index
+                for index, rate in enumerate(after)
+                if rate >= RECOVERED_FRACTION * before and index > (first_low or 0)
+            ),
             None,
         )
         commits = sorted([killed_at, *(commit for commit in self._commits if killed_at < commit < ended), ended])
         gap = max((later - earlier for earlier, later in pairwise(commits)), default=0.0)
-        return ThroughputDip(
-            before, min(after[: DIP_S if recovery is None else recovery + 1], default=0), gap, low is not None, recovery
-        )
+        slowest = min(after[: DIP_S if recovery is None else recovery + 1], default=0)
+        return ThroughputDip(before, slowest, gap, first_low is not None, recovery)
 
 
 @dataclass(frozen=True)

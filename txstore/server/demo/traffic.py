@@ -78,16 +78,19 @@ class LoadGenerator:
 
 
 def resolve_unknown(cluster: Cluster, results: list[TransferResult], seconds: float) -> list[TransferResult]:
-    """Resolves unknown outcomes by fencing their keys. Those that are not resolved within `seconds` stay unknown."""
+    """Returns the results with their unknown outcomes resolved, as far as that succeeds within `seconds`.
+
+    It fences each such transfer by its key, which aborts the transfer unless it has committed.
+    """
     deadline = time.monotonic() + seconds
-    return [_resolve(cluster, each, deadline) if each.outcome == UNKNOWN else each for each in results]
+    return [_resolve(cluster, result, deadline) if result.outcome == UNKNOWN else result for result in results]
 
 
 def _resolve(cluster: Cluster, result: TransferResult, deadline: float) -> TransferResult:
-    left = deadline - time.monotonic()
-    if left <= 0:
+    left_s = deadline - time.monotonic()
+    if left_s <= 0:
         return result
     try:
-        return result._replace(outcome=cluster.fence(result.key, timeout=left).outcome)
+        return result._replace(outcome=cluster.fence(result.key, timeout=left_s).outcome)
     except StoreError:
         return result

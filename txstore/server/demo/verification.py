@@ -12,7 +12,7 @@ from txstore.protocol.requests import Request, Statement
 from txstore.server.demo.accounts import INITIAL_BALANCE, id_ranges
 from txstore.server.demo.traffic import TransferResult
 
-WINDOW_ROWS = 5_000
+WINDOW_ROWS = 5_000  # the rows that one statement reads
 
 
 class BankSnapshot(NamedTuple):
@@ -36,7 +36,10 @@ class InvariantResult:
 
 
 def read(cluster: Cluster, accounts: int, last_number: int) -> BankSnapshot:
-    """Reads the bank on one snapshot. Raises StoreError, or RuntimeError if the tables have foreign rows."""
+    """Reads the bank on one snapshot. `last_number` is the highest number of a transfer.
+
+    Raises StoreError, or RuntimeError if the tables have rows that this run did not write.
+    """
     ranges = list(id_ranges(accounts, WINDOW_ROWS))
     ledger_parts = list(id_ranges(last_number, WINDOW_ROWS))
     statements = [
@@ -49,10 +52,10 @@ def read(cluster: Cluster, accounts: int, last_number: int) -> BankSnapshot:
         ),
     ]
     reply = cluster.submit(Request(statements, 60_000, True))
-    pages = [result.rows for result in reply.results]
-    balances = {id: balance for page in pages[2 : 2 + len(ranges)] for id, balance in page}
-    ledger = [Transfer(*row) for page in pages[2 + len(ranges) :] for row in page]
-    if [pages[0][0][0], pages[1][0][0]] != [len(balances), len(ledger)]:
+    account_count, ledger_count, *pages = [result.rows for result in reply.results]
+    balances = {id: balance for page in pages[: len(ranges)] for id, balance in page}
+    ledger = [Transfer(*row) for page in pages[len(ranges) :] for row in page]
+    if [account_count[0][0], ledger_count[0][0]] != [len(balances), len(ledger)]:
         raise RuntimeError("the demo's tables hold rows that this run did not write: does another program use them?")
     return BankSnapshot(balances, ledger, reply.ts)
 
@@ -63,7 +66,7 @@ def check_invariants(
     """Evaluates all invariants. `resolved` counts the transfers whose outcome had to be looked up afterwards."""
     entries = {entry.number: entry for entry in snapshot.ledger}
     by_outcome = {
-        outcome: [each for each in results if each.outcome == outcome] for outcome in (HAPPENED, DID_NOT_HAPPEN)
+        outcome: [result for result in results if result.outcome == outcome] for outcome in (HAPPENED, DID_NOT_HAPPEN)
     }
     wrong = wrong_balances(dict.fromkeys(range(1, accounts + 1), INITIAL_BALANCE), snapshot.balances, snapshot.ledger)
     total = sum(snapshot.balances.values())
@@ -83,27 +86,28 @@ def check_invariants(
         InvariantResult(
             f"none of {len(by_outcome[DID_NOT_HAPPEN]):,} that did not happen is in the ledger",
             [
-                f"{each.transfer} ({each.code})"
-                for each in by_outcome[DID_NOT_HAPPEN]
-                if each.transfer.number in entries
+                f"{result.transfer} ({result.code})"
+                for result in by_outcome[DID_NOT_HAPPEN]
+                if result.transfer.number in entries
             ],
         ),
         InvariantResult("the ledger holds nothing that was not asked for", _unrequested(snapshot.ledger, results)),
         InvariantResult(
             f"all {resolved:,} whose answer was lost agree with their status, looked up by key",
-            [f"{each.transfer} ({each.key})" for each in results if each.outcome == UNKNOWN],
+            [f"{result.transfer} ({result.key})" for result in results if result.outcome == UNKNOWN],
         ),
     ]
 
 
 def _missing(entries: dict[int, Transfer], acknowledged: Iterable[TransferResult]) -> list[str]:
+    """Describes each acknowledged transfer that the ledger lacks, or has with other values."""
     return [
-        f"{each.transfer} ({each.key}), the ledger has {entries.get(each.transfer.number)}"
-        for each in acknowledged
-        if entries.get(each.transfer.number) != each.transfer
+        f"{result.transfer} ({result.key}), the ledger has {entries.get(result.transfer.number)}"
+        for result in acknowledged
+        if entries.get(result.transfer.number) != result.transfer
     ]
 
 
 def _unrequested(ledger: list[Transfer], results: list[TransferResult]) -> list[str]:
-    requested = {each.transfer for each in results}
+    requested = {result.transfer for result in results}
     return [str(entry) for entry in ledger if entry not in requested]

@@ -1,4 +1,7 @@
-"""Chooses the node to kill. This data directory's `up` must be able to restart it, and the cluster to work without it.
+"""Chooses the node that the demo kills.
+
+The cluster must be able to work without that node, and `up`, which supervises the programs of this data directory, must
+be able to restart it.
 
 *Invariant*: the victim is a child of the running `up` and runs this node's configuration. A pid file alone is not
 trusted.
@@ -68,7 +71,7 @@ def _supervisor(data_dir: DataDir) -> int:
     """Returns the pid of this data directory's `up`. Raises NoVictim if nothing would restart a node."""
     try:
         up.check_not_running(data_dir)
-    except DataDirError:
+    except DataDirError:  # This means that `up` is running.
         pid = int(data_dir.pid_file.read_text())
         if _environment(pid).get("TXSTORE_RESTART_S") == "never":
             raise NoVictim("`up` was told never to start a node again (TXSTORE_RESTART_S)") from None
@@ -84,6 +87,7 @@ def _environment(pid: int) -> dict[str, str]:
 
 
 def _is_ours(pid: int, supervisor: int, data_dir: DataDir, node: int) -> bool:
+    """Returns whether the process is a child of the supervisor, and runs this node's configuration."""
     try:
         process = psutil.Process(pid)
         parent = process.ppid()

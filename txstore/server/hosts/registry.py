@@ -1,4 +1,7 @@
-"""Keeps the list of hosts, and the settings that they share, in the store.
+"""Keeps the list of hosts, and the settings that they share, in the store (docs/architecture/19-hosts.md).
+
+A *host* is a machine with one data directory and one or more nodes, whose numbers are consecutive. `status` is always
+the cluster's status (nodes/reports/status.py).
 
 *Invariant*: a node number is given once, because its row is never deleted. The row of a host's first node has its
 description, as long as one of its nodes is a member.
@@ -34,12 +37,15 @@ def register(cluster: Cluster, host: Host, variables: Mapping[str, str]) -> None
 
 
 def read(cluster: Cluster) -> tuple[list[Host], dict[str, str]]:
-    """Returns the registered hosts by their numbers, and the shared settings."""
+    """Returns the registered hosts in the order of their numbers, and the shared settings."""
     hosts, settings = cluster.execute_many([(_HOSTS, []), (_SETTINGS, [])]).results
     return [Host(**json.loads(text)) for _, text in sorted(hosts.rows) if text], json.loads(settings.rows[0][0])
 
 
 def unregister(cluster: Cluster, node: int) -> None:
+    """Removes the description of the host whose first node this is. The row stays, so that the number is not given
+    again.
+    """
     cluster.execute("UPDATE txstore_system_hosts SET description = NULL WHERE node = $1", [node])
 
 
@@ -55,37 +61,53 @@ def configure(cluster: Cluster, changes: Mapping[str, str]) -> None:
 
 
 def admit(cluster: Cluster, host: Host) -> Host:
-    """Returns a joining host with its first node's number, and with a node that it replaces. Raises DataDirError if
-    it cannot join."""
+    """Reserves node numbers for a joining host. Raises DataDirError if it cannot join.
+
+    Returns the host with `node` set to its first number, and with `replaces` set to a node that it replaces, or to 0.
+    """
     status = cluster.status()
     replaces = _replaced_node(status, host)
-    used = [*status["gone"], *(each["node"] for each in status["nodes"]), *(each[0] for each in status["waiting"])]
+    used = [
+        *status["gone"],
+        *(member["node"] for member in status["nodes"]),
+        *(waiting[0] for waiting in status["waiting"]),
+    ]
 
     def reserve(txn: Transaction) -> int:
         node = max(used + [row[0] for row in txn.query(_HOSTS)]) + 1
         if node + host.nodes - 1 > MAX_NODE:
             raise DataDirError(f"The cluster has used all {MAX_NODE} node numbers: restore a backup into a new one.")
-        for each in range(node, node + host.nodes):
-            txn.execute("INSERT INTO txstore_system_hosts VALUES ($1, NULL)", [each])
+        for number in range(node, node + host.nodes):
+            txn.execute("INSERT INTO txstore_system_hosts VALUES ($1, NULL)", [number])
         return node
 
     return replace(host, node=cluster.run(reserve, timeout=TIMEOUT_S), replaces=replaces)
 
 
 def predecessors(status: dict[str, Any], host: Host, hosts: Sequence[Host] = ()) -> list[int]:
-    """Returns the members that this host must still replace. After a failed join, several may have its address. It
-    replaces all nodes of one of the `hosts`, or none."""
-    earlier = [each for each in status["nodes"] if each["node"] < host.node]
-    found = {each["node"] for each in earlier if each["address"] in host.node_addresses.values() and not each["up"]}
-    found.update(node for each in hosts if host.replaces in each.node_ports for node in each.node_ports)
-    return sorted({*found, host.replaces} - {0, *status["gone"], *dict(status["leaving"])})
+    """Returns the members that this host must still replace, in order.
+
+    These are the older members that are down and have one of its addresses, of which a failed join may leave several,
+    and the node `host.replaces`. If that belongs to one of the `hosts`, all nodes of that host are replaced.
+    """
+    earlier = [member for member in status["nodes"] if member["node"] < host.node]
+    replaced = {
+        member["node"] for member in earlier if member["address"] in host.node_addresses.values() and not member["up"]
+    }
+    replaced.update(node for old_host in hosts if host.replaces in old_host.node_ports for node in old_host.node_ports)
+    # `host.replaces` is 0 if the host replaces no node.
+    return sorted({*replaced, host.replaces} - {0, *status["gone"], *dict(status["leaving"])})
 
 
 def _replaced_node(status: dict[str, Any], host: Host) -> int:
-    """A host that comes with the address of a member replaces that member, which has evidently lost its data."""
-    members = {each["node"]: each for each in status["nodes"]}
+    """Returns the member that a joining host replaces, or 0. Raises DataDirError if it names no member, or has the
+    address of one that is up.
+
+    A host that comes with the address of a member replaces that member, which has evidently lost its data.
+    """
+    members = {member["node"]: member for member in status["nodes"]}
     if host.replaces and host.replaces not in members:
-        names = ", ".join(each["name"] for each in members.values())
+        names = ", ".join(member["name"] for member in members.values())
         raise DataDirError(f"n{host.replaces} cannot be replaced, because the members are {names}.")
     for node, member in sorted(members.items(), reverse=True):
         if member["address"] in host.node_addresses.values():

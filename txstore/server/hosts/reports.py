@@ -1,4 +1,7 @@
-"""Reports the programs of each host, and their recent logs. It does not use the store, so it needs no majority."""
+"""Reports the programs of each host and their recent logs, for the admin's page Hosts.
+
+It does not use the store, so it works without a majority.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +28,11 @@ LOG_BYTES = 64 << 10
 
 @dataclass(frozen=True)
 class HostReport:
-    """Describes a host, or has only the `error` that says why it did not answer. `log` is the requested one's end."""
+    """Describes a host, or has only the `error` that says why it did not answer.
+
+    `load` is the load average of the last minute. `log` has the last lines of the log of the program that was asked
+    for.
+    """
 
     error: str = ""
     version: str = ""
@@ -38,7 +45,7 @@ class HostReport:
 
 
 def secret(data_dir: DataDir) -> str:
-    """Returns what a web server sends to be given a report."""
+    """Returns the secret that a web server must send to an agent to get a report. All hosts derive the same one."""
     key = data_dir.hosts_key() or data_dir.django_secret_key()
     return salted_hmac(__name__, "", key, algorithm="sha256").hexdigest()
 
@@ -54,12 +61,12 @@ def local(data_dir: DataDir, program: str = "") -> HostReport:
         free_memory_bytes=psutil.virtual_memory().available,
         free_disk_bytes=shutil.disk_usage(data_dir.path).free if data_dir.path.exists() else 0,
         programs=programs,
-        log="".join(_tail(Path(each.log)) for each in programs if each.name == program),
+        log="".join(_tail(Path(state.log)) for state in programs if state.name == program),
     )
 
 
 def of_host(data_dir: DataDir, host: Host | None, program: str = "") -> HostReport:
-    """Asks the host's agent, unless it is this host."""
+    """Returns the report of a host, for which it asks that host's agent. None stands for this host."""
     if host is None or host == data_dir.host():
         return local(data_dir, program)
     tls = rpc.trusting(data_dir.ca_file.read_text())

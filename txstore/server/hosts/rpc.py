@@ -24,7 +24,11 @@ class AgentError(Exception):
 
 
 def call(agent: str, tls: ssl.SSLContext, path: str, secret: str, body: Any, result: type[T], timeout_s: float) -> T:
-    """Sends `body` as JSON to the agent at `host:port`, and returns its answer. Raises AgentError."""
+    """Sends `body` as JSON to the agent at `host:port`, and returns its answer as the type `result`.
+
+    `secret` is sent as a bearer token. Raises AgentError, which is retryable if the agent or its cluster does not
+    answer.
+    """
     try:
         with closing(DeadlineTlsConnection(agent, timeout=timeout_s, context=tls)) as connection:
             connection.request("POST", path, msgspec.json.encode(body), {"Authorization": f"Bearer {secret}"})

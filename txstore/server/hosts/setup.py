@@ -1,5 +1,7 @@
 """Creates the data directory of a host, for a new cluster or from the answer of another host's agent.
 
+The *authority* is the cluster's certificate authority, with which each host issues its own certificates.
+
 *Invariants*: a joining host sends the token's secret only to an agent of the authority that the token names.
 `host.json` is written first and `home.toml` last, so an interrupted setup can be repeated, and is never started.
 """
@@ -48,12 +50,16 @@ def read_authority(file: Path) -> str:
 
 
 def create_first(data_dir: DataDir, host: Host, topology: Topology, variables: Mapping[str, str], ca: str) -> None:
-    """`ca` has the key and the certificate of the operator's authority. With "", the cluster gets its own."""
+    """Creates the data directory of a new cluster's first host. `variables` become the shared settings.
+
+    `ca` has the key and the certificate of the operator's authority. With "", the cluster gets its own.
+    """
     files = {data_dir.hosts_file.name: f"[{host.as_json()}]", data_dir.settings_file.name: json.dumps(variables)}
     create(data_dir, JoinResponse(host, topology, files | ({data_dir.authority_file.name: ca} if ca else {})))
 
 
 def create(data_dir: DataDir, response: JoinResponse) -> None:
+    """Writes the host's description and the shared files, and then completes the data directory."""
     write_atomically(data_dir.host_file, response.host.as_json())
     for file in shared_files(data_dir):
         if file.name in response.files:
@@ -65,6 +71,7 @@ def create(data_dir: DataDir, response: JoinResponse) -> None:
 
 def request_join(token: JoinToken, host: Host) -> JoinResponse:
     """Asks the agent that issued the token to admit this host. Raises AgentError."""
+    # This host trusts no authority yet. So it fetches the certificate unverified, and compares it with the token.
     unverified = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     unverified.check_hostname = False
     unverified.verify_mode = ssl.CERT_NONE
@@ -73,7 +80,8 @@ def request_join(token: JoinToken, host: Host) -> JoinResponse:
         message = f"The host at {token.agent} has another authority than the join token names. {tokens.ADVICE}"
         raise rpc.AgentError(message, is_retryable=False)
     with ExitStack() as listeners:
-        for port in host.node_ports.values():  # the agent tries these ports
+        # The agent checks that it can reach the nodes' ports, so something must listen there.
+        for port in host.node_ports.values():
             listeners.enter_context(socket.create_server((host.listen, port), family=host.family))
         return rpc.call(token.agent, rpc.trusting(authority), "/join", token.secret, host, JoinResponse, JOIN_TIMEOUT_S)
 

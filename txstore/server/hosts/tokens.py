@@ -25,16 +25,22 @@ _FORM = re.compile(r"([0-9a-f]{32})\.([0-9a-f]{64})@((?:[\w.-]+|\[[0-9a-f:]+\]):
 
 @dataclass(frozen=True)
 class JoinToken:
+    """The token with which a new host joins.
+
+    `fingerprint` is the SHA-256 of the authority's certificate file, and `agent` is the `host:port` of the issuing
+    host's agent.
+    """
+
     secret: str = field(repr=False)
     fingerprint: str
     agent: str
 
     @classmethod
     def parse(cls, text: str) -> JoinToken:
-        """Raises DataDirError unless the text has the form of a token."""
-        if not (found := _FORM.fullmatch(text.strip())):
+        """Returns the token that `str` has written. Raises DataDirError unless the text has that form."""
+        if not (match := _FORM.fullmatch(text.strip())):
             raise DataDirError(f"This is not a join token, or only a part of one. {ADVICE}")
-        return cls(*found.groups())
+        return cls(*match.groups())
 
     def __str__(self) -> str:
         return f"{self.secret}.{self.fingerprint}@{self.agent}"
@@ -54,12 +60,13 @@ def issue(data_dir: DataDir, lifetime: timedelta = LIFETIME) -> JoinToken:
 
 
 def instructions(token: JoinToken, lifetime: timedelta = LIFETIME) -> str:
+    """Returns the text that tells the user how to join with this token."""
     minutes = f"{lifetime / timedelta(minutes=1):g} minutes"
     return f"To add a host, run this on it within {minutes}. Keep the token secret.\n  {MANAGE} join {token}"
 
 
 def revoke_all(data_dir: DataDir) -> int:
-    """Returns the number of tokens that this host has issued."""
+    """Revokes all tokens that this host has issued, and returns their number."""
     for file in (files := list(_folder(data_dir).glob("*"))):
         write_atomically(file, REVOKED)
     return len(files)
@@ -77,4 +84,7 @@ def check(data_dir: DataDir, secret: str) -> None:
 
 
 def _folder(data_dir: DataDir) -> Path:
+    """Returns the folder with a file for each token. The file is named by the secret's hash, and holds the expiry or
+    REVOKED.
+    """
     return data_dir.path / "join-tokens"

@@ -1,4 +1,4 @@
-"""Compiles the nodes in the background of `up`, or says why it cannot (nodes/compile.py).
+"""Compiles the nodes' code with mypyc in the background of `up`, or says why it cannot (nodes/compile.py).
 
 *Left out*: restarting the nodes afterwards, because that would abort their open transactions.
 """
@@ -20,7 +20,7 @@ DONE = "The nodes are compiled. They use the faster code from their next start: 
 
 
 def programs(log: Path, environment: Mapping[str, str], report: Callable[[str], None]) -> list[Program]:
-    """Returns the compiler if it is wanted, needed and able to run."""
+    """Returns the compiler as a program for the supervisor, or [] if it is unwanted, not needed or unable to run."""
     if environment.get(compiled.INTERPRETED) or environment.get("TXSTORE_COMPILE") == "0":
         return []
     if compiled.output_dir().is_dir():
@@ -33,7 +33,10 @@ def programs(log: Path, environment: Mapping[str, str], report: Callable[[str], 
 
 
 def run_in_background(command: list[str]) -> int:
-    """Runs the command on idle processors. If `up` is killed, this ends the whole process group, which includes gcc."""
+    """Runs the command on idle processors, and returns its exit status.
+
+    If `up` is killed, this ends the whole process group, which includes gcc.
+    """
     signal.signal(signal.SIGTERM, lambda *_: os.killpg(os.getpid(), signal.SIGKILL))
     die_with_parent(os.getppid(), signal.SIGTERM)
     os.nice(19)

@@ -1,4 +1,4 @@
-"""Checks at start-up that Django's database is migrated."""
+"""Prepares Django's database at start-up: checks its migrations, waits for them, and sets its journal mode."""
 
 import logging
 import pkgutil
@@ -28,8 +28,10 @@ def check_not_newer() -> None:
 
 
 def enable_wal() -> None:
-    """Switches SQLite's file to WAL mode, which gave four writing processes four times the throughput. The file keeps
-    the mode. Switching may fail while others use the file, so it is not done for every connection."""
+    """Switches SQLite's file to WAL mode, which gave four writing processes four times the throughput.
+
+    The file keeps the mode. Switching may fail while others use the file, so it is not done for every connection.
+    """
     with connection.cursor() as cursor:
         cursor.execute("PRAGMA journal_mode=WAL")
 
@@ -57,9 +59,10 @@ def _not_ready_reason() -> str:
 
 
 def _migrations_on_disk() -> set[tuple[str, str]]:
-    found = set()
+    """Returns the app label and the name of each migration that this version has."""
+    migrations = set()
     for config in apps.get_app_configs():
         if find_spec(f"{config.name}.migrations"):
             package = import_module(f"{config.name}.migrations")
-            found |= {(config.label, module.name) for module in pkgutil.iter_modules(package.__path__)}
-    return found
+            migrations |= {(config.label, module.name) for module in pkgutil.iter_modules(package.__path__)}
+    return migrations

@@ -16,20 +16,24 @@ from txstore.server.launcher.progress import ProgressDisplay
 
 REFRESH_INTERVAL_S = 0.2
 ERROR_TAIL_LINES = 20
+# Lines with these beginnings are left out of an error report. Each of the first two announces one package.
 NOISE_PREFIXES = ("Collecting ", "Requirement already satisfied: ", "  Downloading ", "  Using cached ", "WARNING: ")
 INSTALLING = "Installing collected packages: "
 PIP = [sys.executable, "-m", "pip", "install", "--disable-pip-version-check", "--no-color", "--progress-bar", "off"]
 
 
 class PipProgress:
-    """Derives pip's progress from its output and from the folder `site`."""
+    """Derives pip's progress from its output, and from the packages that appear in the folder `site`."""
 
     def __init__(self, requirements: Path, site: Path) -> None:
-        self._site, self._before = site, self._installed(site)
+        self._site = site
+        self._before = self._installed(site)
         self._total = sum("==" in line for line in requirements.read_text().splitlines())
-        self._collected = self._to_install = 0
+        self._collected = 0
+        self._to_install = 0  # stays 0 until pip has finished downloading
 
     def feed(self, line: str) -> None:
+        """Takes note of one line of pip's output."""
         if line.startswith(NOISE_PREFIXES[:2]):
             self._collected += 1
         elif line.startswith(INSTALLING):
@@ -37,8 +41,8 @@ class PipProgress:
 
     def summary(self) -> str:
         if self._to_install:
-            done = min(self._to_install, self._installed(self._site) - self._before)
-            return f"{done} of {self._to_install} installed"
+            installed = min(self._to_install, self._installed(self._site) - self._before)
+            return f"{installed} of {self._to_install} installed"
         return f"{min(self._collected, self._total)} of {self._total} downloaded"
 
     @staticmethod
@@ -50,7 +54,7 @@ def install(requirements: Path, steps: ProgressDisplay) -> int:
     """Runs pip and returns its exit status."""
     progress = PipProgress(requirements, Path(sysconfig.get_path("purelib")))
     command = [*PIP, "--no-compile", "-r", str(requirements)]
-    last: deque[str] = deque(maxlen=ERROR_TAIL_LINES)
+    last_lines: deque[str] = deque(maxlen=ERROR_TAIL_LINES)
     with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True) as pip:
         lines: queue.SimpleQueue[str | None] = queue.SimpleQueue()
         threading.Thread(target=_read, args=(pip, lines), daemon=True).start()
@@ -64,10 +68,10 @@ def install(requirements: Path, steps: ProgressDisplay) -> int:
             if line is not None:
                 progress.feed(line)
                 if not line.startswith(NOISE_PREFIXES):
-                    last.append(line)
+                    last_lines.append(line)
     steps.show("Installing the packages", progress.summary())
     if pip.returncode:
-        steps.print_line("pip failed, and said:\n  " + "\n  ".join(last))
+        steps.print_line("pip failed, and said:\n  " + "\n  ".join(last_lines))
     else:
         steps.end()
     return pip.returncode
@@ -85,4 +89,4 @@ if __name__ == "__main__":
     try:
         sys.exit(install(Path(sys.argv[1]), ProgressDisplay(sys.stdout)))
     except KeyboardInterrupt:
-        sys.exit(130)
+        sys.exit(130)  # as a shell reports SIGINT

@@ -12,7 +12,7 @@ from collections.abc import Callable
 from typing import TextIO
 
 LOG_EVERY_S = 10.0
-CLEAR = "\r\x1b[K"
+CLEAR = "\r\x1b[K"  # returns to the beginning of a terminal's line, and erases it
 
 
 class ProgressDisplay:
@@ -22,14 +22,18 @@ class ProgressDisplay:
         self._out = out
         self._now = now
         self._is_live = out.isatty() and os.environ.get("TERM", "dumb") != "dumb"
-        self._name = self._detail = ""
-        self._started_at = self._logged_at = 0.0
+        self._name = ""  # empty between steps
+        self._detail = ""
+        self._started_at = 0.0
+        self._logged_at = 0.0
 
     def show(self, name: str, detail: str = "") -> None:
         """Shows the current step. A new name ends the previous step."""
         if name != self._name:
             self.end()
-            self._name, self._started_at, self._logged_at = name, self._now(), -LOG_EVERY_S
+            self._name = name
+            self._started_at = self._now()
+            self._logged_at = -LOG_EVERY_S  # so a new step is logged at once
         self._detail = detail
         if self._is_live:
             width = shutil.get_terminal_size().columns - 1

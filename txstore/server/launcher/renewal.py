@@ -9,7 +9,10 @@ INTERVAL_S = 3600.0
 
 
 class CertificateRenewer:
-    """A failure is only reported: months remain for more attempts, and the health check warns in the last one."""
+    """Looks once an hour for certificates that are due, and renews them.
+
+    A failure is only reported, because months remain for more attempts, and the health check warns in the last month.
+    """
 
     def __init__(self, data_dir: DataDir, report: Callable[[str], None]) -> None:
         self._data_dir = data_dir
@@ -17,6 +20,7 @@ class CertificateRenewer:
         self._due_at = time.monotonic() + INTERVAL_S
 
     def on_poll(self) -> None:
+        """Does the work if its hour has come. `up` calls this in each turn of the supervisor."""
         if time.monotonic() < self._due_at:
             return
         self._due_at = time.monotonic() + INTERVAL_S

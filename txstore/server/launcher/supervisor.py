@@ -32,14 +32,16 @@ from txstore.server.config.data_dir import write_atomically
 
 PR_SET_PDEATHSIG = 1
 MAX_LOG_BYTES = 10 * 1024 * 1024
-STOP_S = 5.0
-MIN_UPTIME_S = 10.0
+STOP_S = 5.0  # a program has this long between SIGTERM and SIGKILL
+MIN_UPTIME_S = 10.0  # an earlier exit doubles the restart delay
 STARTUP_S = 60.0  # on a busy machine, a program needs many seconds just for its imports
 START_ATTEMPTS = 3
 CRASH_SIGNALS = (signal.SIGABRT, signal.SIGBUS, signal.SIGFPE, signal.SIGILL, signal.SIGSEGV, signal.SIGSYS)
-REASON_LINES = 12
+REASON_LINES = 12  # this much of its output is shown if a program cannot start
 POLL_INTERVAL_S = 1.0
 EXIT_POLL_S = 0.02  # no signal reports the end of a grandchild
+
+# These are the states of a program.
 RUNNING = "running"
 DOWN = "down"
 DONE = "done"
@@ -49,9 +51,14 @@ _libc = ctypes.CDLL(None, use_errno=True)
 
 @dataclass(frozen=True)
 class Program:
-    """Describes a program to keep running. Its stdout and stderr go to `log`. It is not restarted after the exit status
-    `final_code`. While it runs, it keeps the file `lock` locked. One with a `success_message` is done when it exits
-    with 0."""
+    """Describes a program to keep running.
+
+    - `log` gets its stdout and stderr, and `pid_file` the id of its process.
+    - `restart_s` and `restart_s_max` are the first and the longest delay before a restart. With None, it stays down.
+    - `final_code` is an exit status after which it is not restarted.
+    - `lock` is a file that the program keeps locked while it runs. It shows whether somebody else has started it.
+    - `success_message` marks a task that runs once. If it exits with 0, it is done, and the message is reported.
+    """
 
     name: str
     command: Sequence[str]
@@ -66,7 +73,11 @@ class Program:
 
 @dataclass(frozen=True)
 class ProgramState:
-    """Says since when a program is RUNNING, DOWN or DONE, and how it has exited. `code` is its last exit status."""
+    """Says since when a program is RUNNING, DOWN or DONE, and how it has exited.
+
+    `exits` counts its exits. `last_exit` describes the last one, and `code` is its status, which is negative for a
+    signal.
+    """
 
     name: str
     log: str
@@ -83,7 +94,8 @@ class Supervisor:
 
     def __init__(self, programs: Sequence[Program], environment: dict[str, str], report: Callable[[str], None]) -> None:
         self._children = [_Child(program, environment, report) for program in programs]
-        self._signals = 0
+        self._signals = 0  # counts the requests to stop
+        # Python writes to `_waker` when a signal arrives, which ends a sleep on `_wake`.
         self._wake, self._waker = socket.socketpair()
 
     def run(self, on_poll: Callable[[], float] = lambda: POLL_INTERVAL_S) -> None:
@@ -102,7 +114,10 @@ class Supervisor:
         return [child.state for child in self._children]
 
     def _catch_signals(self) -> None:
-        """Every signal also wakes the loop; a SIGHUP that the caller ignores (nohup) stays ignored."""
+        """Makes the stop signals count, and makes them and the exit of a child wake the loop.
+
+        A SIGHUP that the caller ignores (nohup) stays ignored.
+        """
         for end in (self._wake, self._waker):
             end.setblocking(False)
         signal.set_wakeup_fd(self._waker.fileno(), warn_on_full_buffer=False)
@@ -115,26 +130,30 @@ class Supervisor:
         self._signals += 1
 
     def _sleep(self, seconds: float) -> None:
+        """Sleeps for that long, or until a signal arrives."""
         select.select([self._wake], [], [], max(0.0, seconds))
         with suppress(BlockingIOError):
             self._wake.recv(4096)
 
     def _stop(self) -> None:
-        """Sends SIGTERM to all children, waits up to STOP_S, and then kills their process groups. It waits as long
-        again for the processes that these have started, which do not end in the same instant."""
+        """Sends SIGTERM to all children, waits up to STOP_S, and then kills their process groups.
+
+        It waits as long again for the processes that the children have started, which do not end in the same instant. A
+        further signal ends either wait.
+        """
         descendants = psutil.Process().children(recursive=True)
-        before = self._signals
+        signals_before = self._signals
         deadline = time.monotonic() + STOP_S
         for child in self._children:
             child.terminate()
-        while any(child.is_alive() for child in self._children) and self._signals == before:
+        while any(child.is_alive() for child in self._children) and self._signals == signals_before:
             if (left_s := deadline - time.monotonic()) <= 0:
                 break
             self._sleep(min(left_s, POLL_INTERVAL_S))
         for child in self._children:
             child.reap()
         deadline = time.monotonic() + STOP_S
-        while any(map(_is_running, descendants)) and self._signals == before and time.monotonic() < deadline:
+        while any(map(_is_running, descendants)) and self._signals == signals_before and time.monotonic() < deadline:
             self._sleep(EXIT_POLL_S)
 
 
@@ -154,9 +173,10 @@ class _Child:
         self._report = report
         self._process: subprocess.Popen[bytes] | None = None
         self._started_at = 0.0
-        self._due_at: float | None = 0.0
+        self._due_at: float | None = 0.0  # the monotonic time of the next start, or None if it stays down
         self._delay_s = program.restart_s or 0.0
-        self._is_external = self._has_pid_file = False
+        self._is_external = False  # somebody else runs the program
+        self._has_pid_file = False
         self._last_error = ""
         # True once a process has got past the start. A task that runs once is not judged, because nothing needs it.
         self._has_started = bool(program.success_message)
@@ -255,6 +275,7 @@ class _Child:
         self.state = replace(self.state, state=state, since=datetime.now(UTC))
 
     def _on_exit(self, now: float) -> None:
+        """Records the exit of the process, and decides whether and when the program starts again."""
         code = self.reap()
         if code == 0 and self.program.success_message:
             self._due_at = None
@@ -281,6 +302,7 @@ class _Child:
         self.state = replace(self.state, cannot_start=False)
 
     def _judge_start(self, code: int) -> None:
+        """Decides after an early exit whether the program cannot start, and if so reports its last output."""
         if code <= 0 and -code not in CRASH_SIGNALS:  # somebody has stopped it
             self._mark_started()
             return
@@ -290,6 +312,7 @@ class _Child:
             self._report("\n  ".join([f"{self.program.name} cannot start:", *self._last_output()]))
 
     def _last_output(self) -> list[str]:
+        """Returns the last lines that the latest process has written to the log."""
         lines = []
         with suppress(OSError):
             lines = self.program.log.read_bytes()[self._log_offset :].decode(errors="replace").strip().splitlines()

@@ -1,6 +1,7 @@
 """Defines what `make up` starts: the nodes, the web server, the SQL server, a Celery worker and beat.
 
-It reads the options from the environment, and refuses wrong ones before it changes anything.
+It reads the options from the environment, and refuses wrong ones before it changes anything. supervisor.py then runs
+the programs. A *host* is a machine that runs its part of a cluster on several (docs/architecture/19-hosts.md).
 
 *Invariants*: only one `up` runs on a data directory, because it locks `up.pid`. A data directory keeps the shape that
 it was created with. Every program listens on 127.0.0.1, unless the data directory is that of one host of several.
@@ -49,7 +50,7 @@ ENGINES = ("sqlite",)
 MAX_SHARDS = 999
 MAX_PORT = 65_535
 FIRST_NODE_PORT = 7101
-METRICS_PORT_OFFSET = 2000
+METRICS_PORT_OFFSET = 2000  # by default, a node's metrics port is this far above its own port
 # After an `up` is killed, the kernel needs a moment to release its ports.
 PORT_GRACE_S = 1.0
 MAX_BACKOFF_S = 30.0
@@ -58,6 +59,7 @@ EXIT_NOT_A_MEMBER = 3  # the exit status of a node that was removed from its clu
 # These variables point a separately started program to its cluster. `up` starts its own cluster and refuses them.
 STANDALONE_VARIABLES = ("TXSTORE_NODES_AT", "TXSTORE_SECRETS")
 CERTIFICATE_FILES = (*tls.VARIABLES[tls.WEB], *tls.VARIABLES[tls.SQL])
+# Maps the port fields of `Host` to their variables.
 HOST_PORTS = {f"{name}_port": f"TXSTORE_{name.upper()}_PORT" for name in ("agent", "node", "web", "sql")}
 
 
@@ -71,7 +73,11 @@ class CannotStart(Exception):
 
 @dataclass(frozen=True)
 class UpOptions:
-    """Holds the options from the environment. With `restart_s` None, a node that exits stays down."""
+    """Holds the options of `up` from the environment.
+
+    `node_port` and `metrics_port` are those of the first node, and the others follow; a `metrics_port` of 0 means none.
+    With `restart_s` None, a node that exits stays down. `host` is None for a cluster on one machine.
+    """
 
     topology: Topology
     web_port: int
@@ -91,15 +97,19 @@ class UpOptions:
 
     @property
     def local_nodes(self) -> int:
+        """Returns the number of nodes on this machine, without those that joined a one-machine cluster later."""
         return self.host.nodes if self.host else self.topology.nodes
 
     def addresses(self) -> dict[int, str]:
+        """Returns the `host:port` of each initial node of a cluster on one machine."""
         return {node: f"127.0.0.1:{self.node_port + node - 1}" for node in range(1, self.topology.nodes + 1)}
 
 
 def options_from(environment: Mapping[str, str], data_dir: DataDir) -> UpOptions:
-    """Reads and validates the variables. An unset count comes from the data directory, or is the default for a new data
-    directory."""
+    """Reads and validates the variables. Raises DataDirError.
+
+    An unset count comes from the data directory, or is the default for a new data directory.
+    """
     for name in STANDALONE_VARIABLES:
         if environment.get(name):
             message = f"{name} is for programs that are started one by one; up starts its own nodes: unset it."
@@ -129,9 +139,10 @@ def options_from(environment: Mapping[str, str], data_dir: DataDir) -> UpOptions
 
 
 def _host_options(environment: Mapping[str, str], host: Host, topology: Topology) -> UpOptions:
-    """The other hosts know this one's ports, so they cannot change."""
+    """Returns the options of a host. The other hosts know its ports, so a variable that changes one is refused."""
     for field, variable in HOST_PORTS.items():
-        if environment.get(variable, "") not in ("", str(port := getattr(host, field))):
+        port = getattr(host, field)
+        if environment.get(variable, "") not in ("", str(port)):
             raise DataDirError(f"This host was set up with {variable}={port}, and its ports cannot change.")
     restart_s = _restart_s(environment.get("TXSTORE_RESTART_S") or "1")
     options = UpOptions(topology, host.web_port, host.node_port, restart_s, sql_port=host.sql_port, host=host)
@@ -146,6 +157,7 @@ def new_host(environment: Mapping[str, str], address: str, names: list[str], nod
     if len(set(ports.values())) < len(ports):
         raise DataDirError(f"{', '.join(HOST_PORTS.values())} must all differ.")
     host = Host(1, address, names, nodes=nodes, zone=zone, **ports)
+    # The further nodes take the ports after that of the first.
     if any(port > MAX_PORT or port in ports.values() for port in list(host.node_ports.values())[1:]):
         raise DataDirError(f"{nodes} nodes need as many unused ports from TXSTORE_NODE_PORT={host.node_port} on.")
     check_ports(_host_options(environment, host, Topology(nodes=1)))
@@ -153,13 +165,19 @@ def new_host(environment: Mapping[str, str], address: str, names: list[str], nod
 
 
 def topology_of_hosts(environment: Mapping[str, str]) -> Topology:
-    """A cluster on several hosts begins with one node, and the hosts that join get the other replicas."""
+    """Returns the topology of a new cluster on several hosts.
+
+    It begins with one node, and the hosts that join get the other replicas.
+    """
     shards = _integer(environment, "TXSTORE_SHARDS", Topology.shards, 1, MAX_SHARDS)
     return Topology(1, shards, _integer(environment, "TXSTORE_REPLICAS", Topology.replicas, 1, MAX_REPLICAS))
 
 
 def _sql_port(environment: Mapping[str, str], options: UpOptions) -> int:
-    """A machine's second PostgreSQL usually has the default port, so the default is the first free one from there."""
+    """Returns the port of the SQL server.
+
+    The default is the first free one from SQL_PORT on, because a machine's second PostgreSQL usually has that port.
+    """
     base_ports = filter(None, (options.node_port, options.metrics_port))
     reserved = {options.web_port, *(first + node for first in base_ports for node in range(options.topology.nodes))}
     if not environment.get("TXSTORE_SQL_PORT"):
@@ -175,7 +193,9 @@ def _metrics_port(environment: Mapping[str, str], options: UpOptions) -> int:
     highest = MAX_PORT - MAX_NODE
     default = options.node_port + METRICS_PORT_OFFSET
     port = _integer(environment, "TXSTORE_METRICS_PORT", default if default <= highest else 0, 0, highest)
-    if not port or (abs(port - options.node_port) >= nodes and not port <= options.web_port < port + nodes):
+    overlaps_nodes = abs(port - options.node_port) < nodes
+    overlaps_web = port <= options.web_port < port + nodes
+    if not port or not (overlaps_nodes or overlaps_web):
         return port
     if environment.get("TXSTORE_METRICS_PORT"):
         message = f"TXSTORE_METRICS_PORT needs {nodes} ports from {port} on, but the cluster uses one of them."
@@ -184,6 +204,7 @@ def _metrics_port(environment: Mapping[str, str], options: UpOptions) -> int:
 
 
 def _integer(environment: Mapping[str, str], name: str, default: int, low: int, high: int) -> int:
+    """Returns the variable as a number from `low` to `high`, or raises DataDirError."""
     text = environment.get(name) or str(default)
     if not text.isascii() or not text.isdecimal() or not low <= int(text) <= high:
         raise DataDirError(f"{name} is a whole number from {low} to {high}, not {text!r}.")
@@ -191,6 +212,7 @@ def _integer(environment: Mapping[str, str], name: str, default: int, low: int, 
 
 
 def _restart_s(text: str) -> float | None:
+    """Parses TXSTORE_RESTART_S. "never" gives None."""
     if text == "never":
         return None
     try:
@@ -203,6 +225,7 @@ def _restart_s(text: str) -> float | None:
 
 
 def _check_topology(topology: Topology, stored: Topology, data_dir: DataDir) -> None:
+    """Raises DataDirError if the requested topology is impossible, or differs from that of the data directory."""
     if topology.engine not in ENGINES:
         raise DataDirError(f"TXSTORE_ENGINE is one of: {', '.join(ENGINES)}; not {topology.engine!r}.")
     if data_dir.exists():
@@ -221,7 +244,10 @@ def _check_topology(topology: Topology, stored: Topology, data_dir: DataDir) -> 
 
 
 def _check_constants(data_dir: DataDir) -> None:
-    """The nodes would refuse a wrong one at each of their starts, and say so only in their logs."""
+    """Raises DataDirError if constants.toml is not valid.
+
+    The nodes would refuse a wrong constant at each of their starts, and say so only in their logs.
+    """
     try:
         if data_dir.constants_file.exists():
             read_constants(tomllib.loads(data_dir.constants_file.read_text()))
@@ -231,7 +257,9 @@ def _check_constants(data_dir: DataDir) -> None:
 
 def check_ports(options: UpOptions) -> None:
     """Raises DataDirError if a port is taken or is configured twice."""
-    assigned = {options.node_port + n: f"TXSTORE_NODE_PORT, node n{n + 1}" for n in range(options.topology.nodes)}
+    assigned = {
+        options.node_port + index: f"TXSTORE_NODE_PORT, node n{index + 1}" for index in range(options.topology.nodes)
+    }
     if options.web_port in assigned:
         message = f"Port {options.web_port} is configured twice: TXSTORE_WEB_PORT and {assigned[options.web_port]}."
         raise DataDirError(message)
@@ -311,6 +339,7 @@ def _node(data_dir: DataDir, number: int, restart_s: float | None) -> Program:
 
 
 def _services(data_dir: DataDir, with_celery: bool) -> list[Program]:
+    """Returns the programs besides the nodes."""
     celery = [sys.executable, "-m", "celery", "--app", "txstore.celery"]
     commands = {
         "web": [sys.executable, "-m", "txstore.server.web"],
@@ -367,6 +396,7 @@ def not_ready_reason(
 
 
 def sql_not_ready_reason(sql_port: int, address: str = "127.0.0.1") -> str:
+    """Returns "" if the SQL server accepts connections, or else a reason."""
     try:
         socket.create_connection((address, sql_port), timeout=1).close()
     except OSError:
@@ -383,7 +413,7 @@ def _explain_readyz(answer: HTTPError) -> str:
 
 
 def joining_reason(data_dir: DataDir, host: Host | None) -> str:
-    """Returns "" unless this host is still becoming a member."""
+    """Returns what this host waits for while it is still becoming a member, or else ""."""
     if host is None or host in data_dir.hosts():
         return ""
     addresses = ", ".join(host.node_addresses.values())
@@ -404,7 +434,8 @@ def check_started(host: Host | None, states: list[ProgramState], was_ready: bool
     """Raises CannotStart if a program cannot start, unless ending would do more harm than going on.
 
     Replacing a node that has lost its disk needs a running cluster, so a minority of nodes may fail. Hosts share their
-    settings, so a wrong one for backups or alerts must not take all of them out of service.
+    settings, so a wrong one for backups or alerts must not take all of them out of service. `was_ready` says whether
+    the cluster has served since `up` began.
     """
     dispensable = BACKGROUND_PROGRAMS if host else ()
     failed = [state.name for state in states if state.cannot_start and state.name not in dispensable]
@@ -435,7 +466,7 @@ class ReadinessReporter:
     def on_poll(self) -> float:
         """Checks the cluster, and returns the seconds until the next check."""
         if self.is_announced:
-            return 3600.0
+            return 3600.0  # nothing is left to check
         if message := self._not_ready_reason():
             self._steps.show("Starting the nodes and the web server", message)
         else:
@@ -451,6 +482,7 @@ class ReadinessReporter:
 
 
 def welcome(data_dir: DataDir, options: UpOptions) -> str:
+    """Returns the message that announces a ready cluster, with commands to try."""
     url = options.web_url
     sql_url = f"postgresql://admin@127.0.0.1:{options.sql_port}/txstore"
     curl = "curl"

@@ -1,4 +1,7 @@
-"""Holds what the commands that move rows share. They show their progress on the standard error, if it is a terminal."""
+"""Holds what the commands that move rows share: `load`, `unload`, `backup` and `restore`.
+
+They show their progress on the standard error, if it is a terminal.
+"""
 
 import time
 from argparse import ArgumentTypeError
@@ -15,14 +18,16 @@ from txstore.server.backups.archive import Archive
 from txstore.server.backups.jobs import DEFAULT_CONCURRENCY, ParallelJobs
 from txstore.server.config.environment import archive_location
 
-INTERRUPTED = 130
+INTERRUPTED = 130  # the exit status after Ctrl-C, as in shells
 TIMEOUT_S = 60.0  # for each batch or page
 
 
 @contextmanager
 def progress_bar(title: str) -> Iterator[Callable[..., None]]:
-    """Yields a function that takes the number of rows so far, their share of the whole if that is known, and a new
-    title."""
+    """Shows a progress bar during the block, and yields the function that updates it.
+
+    That function takes the number of rows so far, their share of the whole (0 to 1) if that is known, and a new title.
+    """
     console = Console(stderr=True)
     message = TextColumn("{task.description}: {task.fields[rows]:,} rows", markup=False)
     columns = message, BarColumn(), TaskProgressColumn(), TimeElapsedColumn()
@@ -37,11 +42,13 @@ def progress_bar(title: str) -> Iterator[Callable[..., None]]:
 
 @contextmanager
 def jobs_with_progress(concurrency: int) -> Iterator[ParallelJobs]:
+    """Yields a runner of parallel jobs that reports to a progress bar."""
     with progress_bar("beginning") as show:
         yield ParallelJobs(concurrency, lambda step, rows: show(rows, title=step))
 
 
 def summary(verb: str, rows: int, where: str, start: float) -> str:
+    """Returns a command's last line, such as "Loaded 1,000 rows into t in 0.4 s." `start` is a monotonic time."""
     return f"{verb} {rows:,} rows {where} in {time.monotonic() - start:.1f} s."
 
 
@@ -53,16 +60,20 @@ def add_backup_arguments(parser: CommandParser) -> None:
 
 
 def open_archive(location: str | None) -> Archive:
+    """Returns the archive at the location, by default that of TXSTORE_BACKUPS. Raises CommandError if there is no valid
+    one.
+    """
     try:
-        found = archive_location(location) if location else settings.BACKUPS.location
+        chosen = archive_location(location) if location else settings.BACKUPS.location
     except ImproperlyConfigured as error:
         raise CommandError(f"{error} Nothing was done.", returncode=2) from error
-    if not found:
+    if not chosen:
         raise CommandError("Name an archive, or set TXSTORE_BACKUPS. Nothing was done.", returncode=2)
-    return Archive(found, settings.BACKUPS.key)
+    return Archive(chosen, settings.BACKUPS.key)
 
 
 def positive(text: str) -> int:
+    """Parses an argument that must be a whole number of at least 1."""
     if not text.isdecimal() or not int(text):
         raise ArgumentTypeError(f"{text!r} is not a whole number of at least 1")
     return int(text)

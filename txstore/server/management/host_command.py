@@ -18,6 +18,10 @@ TOKEN_VARIABLE = "TXSTORE_JOIN_TOKEN"
 
 
 class HostCommand(BaseCommand):
+    """The base of `init` and `join`. It calls `set_up` unless the host is set up already, and then replaces itself with
+    `up`.
+    """
+
     requires_system_checks: list[str] = []
 
     def add_arguments(self, parser: CommandParser) -> None:
@@ -51,6 +55,9 @@ class HostCommand(BaseCommand):
         raise NotImplementedError
 
     def _check_existing(self, data_dir: DataDir, address: str) -> None:
+        """Raises DataDirError unless the existing data directory is that of a host with this address, or none was
+        given.
+        """
         host = data_dir.host()
         if host is None or address not in ("", host.address):
             holds = f"the host {host.address}" if host else "a cluster on one machine"

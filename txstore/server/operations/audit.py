@@ -24,10 +24,12 @@ from txstore.server.models import Operation
 T = TypeVar("T")
 logger = logging.getLogger(__name__)
 
-# Each function logs and makes a call of the client (txstore/client/base.py), and raises that call's errors.
+# Each function below logs and makes a call of the client (txstore/client/base.py), and raises that call's errors.
+# `by` is the name of the user who acts, `via` is "command", "REST" or "admin", and `timeout` is in seconds.
 
 
 def transfer_leader(group: str, node: int, by: str, via: str, timeout: float | None = None) -> Leadership:
+    """Makes the node the leader of the group, and returns once it leads."""
     return logged(
         f"transfer-leader {group[:80]} {node_name(node)}",
         by,
@@ -38,6 +40,7 @@ def transfer_leader(group: str, node: int, by: str, via: str, timeout: float | N
 
 
 def add_node(node: int, by: str, via: str, timeout: float | None = None) -> NodeRemovals:
+    """Makes a node that has asked to join a member."""
     return logged(
         f"add-node {node_name(node)}",
         by,
@@ -48,6 +51,7 @@ def add_node(node: int, by: str, via: str, timeout: float | None = None) -> Node
 
 
 def remove_node(node: int, fewer_replicas: bool, by: str, via: str, timeout: float | None = None) -> NodeRemovals:
+    """Begins to remove a node. With `fewer_replicas`, it does so even if too few nodes remain for all replicas."""
     return logged(
         f"remove-node {node_name(node)}{' --fewer-replicas' if fewer_replicas else ''}",
         by,
@@ -58,6 +62,7 @@ def remove_node(node: int, fewer_replicas: bool, by: str, via: str, timeout: flo
 
 
 def replace_node(node: int, successor: int, by: str, via: str, timeout: float | None = None) -> NodeRemovals:
+    """Begins to remove a node, whose replicas go to the member `successor`."""
     return logged(
         f"replace-node {node_name(node)} {node_name(successor)}",
         by,
@@ -68,6 +73,7 @@ def replace_node(node: int, successor: int, by: str, via: str, timeout: float | 
 
 
 def split_shard(shard: str, by: str, via: str, timeout: float | None = None) -> PlacementView:
+    """Orders the balancer to split a shard, and returns without waiting for the split."""
     return logged(
         f"split {shard[:80]}",
         by,
@@ -80,6 +86,7 @@ def split_shard(shard: str, by: str, via: str, timeout: float | None = None) -> 
 def move_replica(
     group: str, source: int, target: int, by: str, via: str, timeout: float | None = None
 ) -> PlacementView:
+    """Orders the balancer to move a group's replica from the node `source` to `target`, and returns without waiting."""
     return logged(
         f"move-replica {group[:80]} {node_name(source)} {node_name(target)}",
         by,
@@ -90,6 +97,7 @@ def move_replica(
 
 
 def configure_balancer(changes: dict[str, int], by: str, via: str, timeout: float | None = None) -> PlacementView:
+    """Changes settings of the balancer. The keys of `changes` are fields of BalancerSettings."""
     return logged(
         " ".join(["balancer", *(f"{name}={value}" for name, value in changes.items())])[:200],
         by,
@@ -151,15 +159,21 @@ def _for_owner(id: str) -> Cluster:
 
 
 def logged(what: str, by: str, via: str, action: Callable[[], T], message: Callable[[T], str]) -> T:
-    """Runs and logs an action. `message` describes its result."""
+    """Runs an action, logs it under the text `what`, and returns its result. `message` describes that result for the
+    log.
+
+    A StoreError is logged with its outcome, and raised again.
+    """
     row = Operation.objects.create(by=by, via=via, what=what)
     try:
         result = action()
     except StoreError as error:
-        row.outcome, row.message = error.info.outcome, str(error)
+        row.outcome = error.info.outcome
+        row.message = str(error)
         raise
     else:
-        row.outcome, row.message = HAPPENED, message(result)
+        row.message = message(result)
+        row.outcome = HAPPENED
         return result
     finally:
         try:

@@ -1,6 +1,8 @@
 """Keeps the list of applications' certificates, and of all revoked ones, in a system table that the nodes follow.
 
-The table has no key of any credential. All its rows are on one shard, so that a node's poll is one read.
+A *credential* is a PEM file with a private key and a certificate, by which a program connects to the nodes.
+
+The table has no private key. All its rows have `part` 0, so they are on one shard and a node's poll is one read.
 """
 
 import os
@@ -37,7 +39,10 @@ _UPSERT = f"""INSERT INTO {CREDENTIALS_TABLE} AS c VALUES (0, $1, $2, $3, $4, $5
 
 
 class Record(NamedTuple):
-    """Describes one certificate. `serial` is in hexadecimal."""
+    """Describes one certificate, as a row of the table.
+
+    `serial` is in hexadecimal, `rights` is a list with commas, and `authority` is the name of its issuer.
+    """
 
     serial: str
     role: str
@@ -51,42 +56,51 @@ class Record(NamedTuple):
     def of(cls, bundle: str) -> "Record":
         """Describes the first certificate of a PEM text. Raises ValueError if that is not one of a credential."""
         certificate = certificates_of(bundle)[0]
+        # The subject's organizational units are the role and the rights.
         units = _values(certificate, NameOID.ORGANIZATIONAL_UNIT_NAME)
-        role = next((each for each in units if each in ROLES), "")
+        role = next((unit for unit in units if unit in ROLES), "")
         if not role:
             raise ValueError("its first certificate has no role")
         return cls(
             serial=f"{certificate.serial_number:x}",
             role=role,
             name="".join(_values(certificate, NameOID.COMMON_NAME)),
-            rights=",".join(each for each in units if each != role),
+            rights=",".join(unit for unit in units if unit != role),
             authority=certificate.issuer.rfc4514_string(),
             expires=certificate.not_valid_after_utc,
         )
 
 
 def _values(certificate: x509.Certificate, attribute: x509.ObjectIdentifier) -> list[str]:
-    return [str(each.value) for each in certificate.subject.get_attributes_for_oid(attribute)]
+    return [str(entry.value) for entry in certificate.subject.get_attributes_for_oid(attribute)]
 
 
 def listed(cluster: Cluster, timeout: float = TIMEOUT_S) -> list[Record]:
-    """Leaves out the certificates of a former authority, and those that came with another cluster's backup."""
+    """Returns the recorded certificates, sorted by role, name and expiry.
+
+    It leaves out those of a former authority, and those that came with another cluster's backup.
+    """
     if not _has_table(cluster, timeout):
         return []
-    trusted = {each.subject.rfc4514_string() for each in certificates_of(settings.DATA_DIR.cluster_secret())[1:]}
+    # The first certificate of a credential is its own, and the others are those of the authorities.
+    trusted = {
+        certificate.subject.rfc4514_string() for certificate in certificates_of(settings.DATA_DIR.cluster_secret())[1:]
+    }
     rows = cluster.query(f"SELECT {', '.join(Record._fields)} FROM {CREDENTIALS_TABLE} WHERE part = 0", timeout=timeout)
-    records = [each for each in map(Record._make, rows) if each.authority in trusted]
-    return sorted(records, key=lambda each: (each.role, each.name, each.expires))
+    records = [record for record in map(Record._make, rows) if record.authority in trusted]
+    return sorted(records, key=lambda record: (record.role, record.name, record.expires))
 
 
 def save(cluster: Cluster, records: Sequence[Record]) -> None:
+    """Adds the records to the table, which it creates if necessary. A revoked certificate stays revoked."""
     if not _has_table(cluster, TIMEOUT_S):
         cluster.execute(_CREATE, timeout=TIMEOUT_S)
-    cluster.execute_many([(_UPSERT, list(each)) for each in records], timeout=TIMEOUT_S, idempotency_key=uuid4())
+    cluster.execute_many([(_UPSERT, list(record)) for record in records], timeout=TIMEOUT_S, idempotency_key=uuid4())
 
 
 def revoke(cluster: Cluster, records: Sequence[Record]) -> None:
-    save(cluster, [each._replace(is_revoked=True) for each in records])
+    """Marks the certificates as revoked, and adds those that are not listed yet."""
+    save(cluster, [record._replace(is_revoked=True) for record in records])
 
 
 def _has_table(cluster: Cluster, timeout: float) -> bool:
@@ -96,6 +110,7 @@ def _has_table(cluster: Cluster, timeout: float) -> bool:
 
 
 def of_this_host() -> list[Record]:
+    """Describes the credentials in this host's data directory."""
     return [Record.of(file.read_text()) for file in map(settings.DATA_DIR.credential_file, FILES) if file.exists()]
 
 
@@ -105,15 +120,23 @@ def certificate_facts() -> list[CertificateFacts]:
 
 
 def _host_facts() -> CertificateFacts:
+    """Returns the remaining days of every certificate in this host's files."""
     data_dir = settings.DATA_DIR
     days = {}
     subject = f"n{host.node}" if (host := data_dir.host()) else CLUSTER
-    own = [Path(files[0]) for server in tls.VARIABLES if (files := tls.own_files(server, os.environ))]
-    files = [data_dir.ca_file, *map(data_dir.credential_file, FILES), data_dir.server_certificate_file, *own]
+    operators_files = [Path(files[0]) for server in tls.VARIABLES if (files := tls.own_files(server, os.environ))]
+    files = [
+        data_dir.ca_file,
+        *map(data_dir.credential_file, FILES),
+        data_dir.server_certificate_file,
+        *operators_files,
+    ]
     for file in filter(Path.exists, files):
         try:
-            for each in certificates_of(file.read_text()):
-                days[f"{each.subject.rfc4514_string()} in {file.name}"] = _days_until(each.not_valid_after_utc)
+            for certificate in certificates_of(file.read_text()):
+                days[f"{certificate.subject.rfc4514_string()} in {file.name}"] = _days_until(
+                    certificate.not_valid_after_utc
+                )
         except (OSError, ValueError):
             return CertificateFacts(subject, {}, f"{file} is damaged or unreadable", is_damaged=True)
     return CertificateFacts(subject, days)
@@ -124,8 +147,8 @@ def _application_facts() -> CertificateFacts:
         records = listed(store.cluster(), CHECK_TIMEOUT_S)
     except (StoreError, OSError, ValueError) as error:
         return CertificateFacts("applications", {}, str(error))
-    valid = [each for each in records if each.role == APPLICATION and not each.is_revoked]
-    days = {f"{each.serial[:12]} of the application {each.name}": _days_until(each.expires) for each in valid}
+    valid = [record for record in records if record.role == APPLICATION and not record.is_revoked]
+    days = {f"{record.serial[:12]} of the application {record.name}": _days_until(record.expires) for record in valid}
     return CertificateFacts("applications", days)
 
 

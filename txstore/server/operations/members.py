@@ -1,10 +1,14 @@
-"""Derives the state of each node, and the progress of joining and leaving, from the cluster's wide status."""
+"""Derives the state of each node, and the progress of joining and leaving, for the commands and the admin.
+
+It reads the cluster's *wide* status, which covers all nodes (nodes/reports/status.py).
+"""
 
 from dataclasses import dataclass
 from typing import Any
 
 from txstore.protocol.ids import node_name
 
+# A node is WAITING while it asks to join, and then a MEMBER. A removed one is LEAVING until it has no replica.
 MEMBER = "member"
 LEAVING = "leaving"
 WAITING = "waiting"
@@ -42,20 +46,21 @@ class NodeState:
 def members(status: ClusterStatus) -> list[NodeState]:
     """Returns all nodes, sorted by number."""
     leaving = dict(status["leaving"])
-    found = [NodeState(node, GONE) for node in status["gone"]]
-    found += [NodeState(node, WAITING, address, up=True) for node, address, _ in status["waiting"]]
+    nodes = [NodeState(node, GONE) for node in status["gone"]]
+    nodes += [NodeState(node, WAITING, address, up=True) for node, address, _ in status["waiting"]]
     for entry in status["nodes"]:
         node = entry["node"]
         state = LEAVING if node in leaving else MEMBER
         is_up = bool(entry["up"])
         is_ready = bool(entry["ready"])
         groups = groups_of(status, node)
-        found.append(NodeState(node, state, entry["address"], leaving.get(node, 0), is_up, is_ready, groups))
-    return sorted(found, key=lambda member: member.node)
+        nodes.append(NodeState(node, state, entry["address"], leaving.get(node, 0), is_up, is_ready, groups))
+    return sorted(nodes, key=lambda member: member.node)
 
 
 def member(status: ClusterStatus, node: int) -> NodeState | None:
-    return next((each for each in members(status) if each.node == node), None)
+    """Returns the state of one node, or None if the cluster has never heard of it."""
+    return next((candidate for candidate in members(status) if candidate.node == node), None)
 
 
 def groups_of(status: ClusterStatus, node: int) -> tuple[str, ...]:
@@ -65,19 +70,20 @@ def groups_of(status: ClusterStatus, node: int) -> tuple[str, ...]:
 
 def joining_progress(status: ClusterStatus, node: int) -> str:
     """Returns why an added node does not serve yet, or "" if it does."""
-    found = member(status, node)
-    if found is None or found.state == WAITING:
+    joining = member(status, node)
+    if joining is None or joining.state == WAITING:
         return f"{node_name(node)} was added, but does not know it yet"
-    if found.state != GONE and not found.ready:
-        return f"{found.name} {'is copying the catalog' if found.up else 'does not answer'}"
+    if joining.state != GONE and not joining.ready:
+        return f"{joining.name} {'is copying the catalog' if joining.up else 'does not answer'}"
     return ""
 
 
 def leaving_progress(status: ClusterStatus, node: int) -> str:
     """Returns what a leaving node still holds, or "" if it is gone."""
-    found = member(status, node)
-    if found is None or found.state == GONE:
+    leaver = member(status, node)
+    if leaver is None or leaver.state == GONE:
         return ""
-    if not found.groups:
-        return f"{found.name} holds no replica any more, and is being removed"
-    return f"{found.name} is still in {len(found.groups)} of {len(status['groups'])} groups: {' '.join(found.groups)}"
+    if not leaver.groups:
+        return f"{leaver.name} holds no replica any more, and is being removed"
+    groups = leaver.groups
+    return f"{leaver.name} is still in {len(groups)} of {len(status['groups'])} groups: {' '.join(groups)}"

@@ -1,4 +1,8 @@
-"""Describes the balancer's view in words, for the commands and the admin."""
+"""Describes the balancer's view in words, for the commands and the admin.
+
+The balancer decides where replicas and leaders go, and which shards split (docs/architecture/22-balancer.md). Each of
+these steps is a *move*.
+"""
 
 from txstore.protocol.ids import node_name
 from txstore.protocol.placement import (
@@ -34,6 +38,7 @@ _TITLES = {
 
 
 def title(move: MoveInfo) -> str:
+    """Says what a move does, such as "move s1 from n2 to n4"."""
     return _TITLES[move.kind].format(group=move.group, source=node_name(move.source), target=node_name(move.target))
 
 
@@ -57,7 +62,7 @@ def summary(view: PlacementView) -> str:
         return f"The balancer is paused, but {moves}." if count else "The balancer is paused."
     if count:
         return f"{moves}."
-    if down := [node_name(each.node) for each in view.nodes if each.state == DOWN]:
+    if down := [node_name(node.node) for node in view.nodes if node.state == DOWN]:
         return f"The balancer waits for {', '.join(down)} to return."
     if view.obstacles:
         return "The balancer cannot do all that is needed."

@@ -22,24 +22,32 @@ CONTINUES_HINT = f"The cluster continues by itself; `{MANAGE} cluster placement`
 
 
 def add_arguments(parser: ArgumentParser) -> None:
+    """Adds the options of every subcommand that waits."""
     parser.add_argument("--no-wait", action="store_true", help="return once the cluster has recorded the command")
     parser.add_argument("--timeout", type=float, default=600.0, help="seconds to wait until it is done (600)")
 
 
 def wait(console: Console, pending: Callable[[ClusterStatus], str], timeout: float) -> None:
-    """Waits until `pending` returns "". Raises CommandError after `timeout` seconds or at Ctrl-C."""
+    """Polls the cluster's status until `pending` returns "". Until then, its result says what is missing, and is shown.
+
+    Raises CommandError after `timeout` seconds or at Ctrl-C.
+    """
     _wait(console, lambda: pending(store.cluster().status(wide=True, timeout=STATUS_TIMEOUT_S)), timeout)
 
 
 def wait_for_placement(console: Console, pending: Callable[[PlacementView], str], timeout: float) -> None:
+    """Works like `wait`, but polls the balancer's view."""
     _wait(console, lambda: pending(store.cluster().placement(STATUS_TIMEOUT_S)), timeout)
 
 
 def wait_for_group(
     console: Console, name: str, is_done: Callable[[GroupPlacement | None], bool], timeout: float
 ) -> None:
-    """Waits for the order that was just given. It judges by the group, which is None once it is deleted, because the
-    view keeps few moves that have ended. Raises CommandError if the order is cancelled."""
+    """Waits for the order that was just given for the group `name`. Raises CommandError if the order is cancelled.
+
+    `is_done` gets the group, or None once it is deleted. It judges by the group and not by the move, because the view
+    keeps only a few moves that have ended.
+    """
 
     def pending(view: PlacementView) -> str:
         if is_done(next((group for group in view.groups if group.group == name), None)):
@@ -72,6 +80,7 @@ def _wait(console: Console, pending: Callable[[], str], timeout: float) -> None:
 
 
 def _poll(pending: Callable[[], str]) -> str:
+    """Returns what is still missing. An error of the store is only shown, and the wait goes on."""
     try:
         return pending()
     except StoreError as error:

@@ -44,6 +44,8 @@ COMMANDS = {command.__name__: command for command in _ALLOWED}
 
 
 class _Payload(msgspec.Struct):
+    """A command as it is stored in `QueuedCommand.what`: the name of a function in COMMANDS, and its arguments."""
+
     command: str = msgspec.field(name="order")
     arguments: list[Any]
     by: str
@@ -54,13 +56,17 @@ class _Payload(msgspec.Struct):
 def run_in_worker(
     command: Callable[..., T], arguments: list[Any], by: str, via: str, timeout: float | None = None
 ) -> T:
-    """Makes the worker call a function of `audit` with `arguments`, and returns its result or raises its error. Raises
-    Unavailable if the worker did not take the command, in which case nothing was done."""
+    """Makes the worker call a function of `audit` with `arguments`, and returns its result or raises its error.
+
+    `by` is the user's name, and `via` says whether the command came over REST or from the admin. Raises Unavailable if
+    the worker did not take the command, in which case nothing was done, and OutcomeUnknown if it reported no outcome.
+    """
     QueuedCommand.objects.filter(at__lt=timezone.now() - RETENTION).delete()
     payload = msgspec.json.encode(_Payload(command.__name__, arguments, by, via, timeout))
     row = QueuedCommand.objects.create(what=payload.decode())
     try:
         _wait(row, (timeout or DEFAULT_TIMEOUT_S) + ROUND_TRIP_S)
+        # Deleting a row that still waits withdraws the command, so the worker cannot begin it later.
         if QueuedCommand.objects.filter(pk=row.pk, state=QueuedCommand.PENDING).delete()[0]:
             raise Unavailable(
                 "the Celery worker did not take this command: nothing was done. Start"
@@ -93,7 +99,9 @@ def execute(pk: int) -> None:
     if not QueuedCommand.objects.filter(pk=pk, state=QueuedCommand.PENDING).update(state=QueuedCommand.BEGUN):
         return
     row = QueuedCommand.objects.get(pk=pk)
-    row.state, answer = QueuedCommand.FAILED, OutcomeUnknown("the worker failed; see its log").info
+    # This is what `finally` saves after an unexpected exception.
+    row.state = QueuedCommand.FAILED
+    answer = OutcomeUnknown("the worker failed; see its log").info
     try:
         answer = _dispatch(msgspec.json.decode(row.what, type=_Payload))
         row.state = QueuedCommand.DONE
@@ -105,6 +113,7 @@ def execute(pk: int) -> None:
 
 
 def _dispatch(payload: _Payload) -> Any:
+    """Calls the command's function. Raises Forbidden unless it is one of COMMANDS and its user is an operator."""
     user = User.objects.filter(username=payload.by, is_active=True).first()
     if payload.command not in COMMANDS or user is None or not user.has_perm(OPERATE):
         message = f"{payload.by} may not do this: that requires the group operators; nothing was done"

@@ -1,4 +1,7 @@
-"""Shows alerts to all staff. Operators may silence and acknowledge them, which the log of operations records."""
+"""Shows alerts to all staff. Operators may silence and acknowledge them, which the log of operations records.
+
+A *silence* mutes all notifications of matching alerts. An *acknowledgement* only pauses one alert's repeated mails.
+"""
 
 from datetime import datetime, timedelta
 from typing import Any
@@ -27,6 +30,8 @@ MAX_SILENCES = 200
 
 
 class ReasonForm(forms.Form):
+    """Asks why and for how long an alert is acknowledged or silenced."""
+
     reason = forms.CharField(max_length=200)
     minutes = forms.TypedChoiceField(label="Duration", choices=DURATIONS, coerce=int, initial=60)
 
@@ -35,6 +40,8 @@ class ReasonForm(forms.Form):
 
 
 class SilenceForm(ReasonForm):
+    """Creates a silence for any check and subject, whether or not they have an alert."""
+
     field_order = ["check", "subject"]
     check = forms.ChoiceField(choices={"": "All checks", **TITLES}, required=False)
     subject = forms.CharField(
@@ -63,27 +70,29 @@ def alerts_live(request: HttpRequest) -> HttpResponse:
 @admin.site.admin_view
 def alert(request: HttpRequest, id: int) -> HttpResponse:
     """GET shows an alert. POST acknowledges or silences it."""
+    # An id says which host has recorded the alert, and a load balancer may have sent the request to another.
     if settings.HOST_NODE and id // IDS_PER_HOST not in (0, settings.HOST_NODE):
         messages.warning(request, "That alert was recorded by another host. Nothing was changed; look for it here.")
         return redirect("alerts")
     form = ReasonForm(_operator_post_data(request))
-    found = get_object_or_404(Alert, pk=id)
+    shown_alert = get_object_or_404(Alert, pk=id)
     if not form.is_valid():
-        context = alert_pages.detail_context(found) | {"form": form}
+        context = alert_pages.detail_context(shown_alert) | {"form": form}
         return render_page(request, "txstore/alert", "Alert", context, 400 if form.errors else 200)
-    if found.fingerprint or found.state == RESOLVED:
+    if shown_alert.fingerprint or shown_alert.state == RESOLVED:
         messages.error(request, "Nothing was changed, because the alert is resolved or belongs to Alertmanager.")
     elif "silence" in request.POST:
-        _silence(request, form, found.check_name, found.subject)
+        _silence(request, form, shown_alert.check_name, shown_alert.subject)
     else:
-        _acknowledge(request, form, found)
+        _acknowledge(request, form, shown_alert)
     return redirect("alert", id)
 
 
 @require_http_methods(["POST"])
 @admin.site.admin_view
 def end_silence(request: HttpRequest, id: int) -> HttpResponse:
-    _operator_post_data(request)
+    """Ends a silence now. Its row is kept."""
+    _operator_post_data(request)  # This checks the permission.
     silence = get_object_or_404(Silence, pk=id)
     now = timezone.now()
     with transaction.atomic():
@@ -113,15 +122,18 @@ def _silence(request: HttpRequest, form: ReasonForm, check: str, subject: str) -
     _log(request, f"silence {silence}", f"The silence lasts until {until:%Y-%m-%d %H:%M} UTC: {reason}")
 
 
-def _acknowledge(request: HttpRequest, form: ReasonForm, found: Alert) -> None:
+def _acknowledge(request: HttpRequest, form: ReasonForm, firing_alert: Alert) -> None:
     by = request.user.get_username()
     reason = form.cleaned_data["reason"]
     until = form.until()
-    acknowledgements.acknowledge(found, by, reason, until)
-    _log(request, f"acknowledge {found}", f"The alert is acknowledged until {until:%Y-%m-%d %H:%M} UTC: {reason}")
+    acknowledgements.acknowledge(firing_alert, by, reason, until)
+    _log(
+        request, f"acknowledge {firing_alert}", f"The alert is acknowledged until {until:%Y-%m-%d %H:%M} UTC: {reason}"
+    )
 
 
 def _log(request: HttpRequest, what: str, message: str) -> None:
+    """Records an action in the log of operations, and shows its message to the user."""
     Operation.objects.create(by=request.user.get_username(), via="admin", what=what, outcome=HAPPENED, message=message)
     messages.success(request, message)
 

@@ -1,4 +1,4 @@
-"""Shows what the archive can restore, and the commands that do it."""
+"""The admin's page Backups, which shows what the archive can restore, and the commands that do it."""
 
 from django.conf import settings
 from django.http import HttpRequest, HttpResponse
@@ -11,6 +11,7 @@ from txstore.server.backups.archive import time_text
 from txstore.server.backups.status import read_status
 from txstore.server.config.data_dir import MANAGE
 
+# The text and the CSS class for each state of the health check on backups.
 LABELS = {OK: ("up to date", "good"), WARN: ("behind", "busy"), FAIL: ("failing", "bad")}
 
 
@@ -30,6 +31,7 @@ def backups(request: HttpRequest) -> HttpResponse:
     }
     if head is not None:
         content["host"] = head.host
-        content["ranges"] = [(*each.texts, *map(ids.time_at, each)) for each in reversed(head.ranges)]
+        # Each range has its beginning and its end twice: first as texts, and then as datetimes.
+        content["ranges"] = [(*span.texts, *map(ids.time_at, span)) for span in reversed(head.ranges)]
         content["full_backups"] = list(map(time_text, head.full_backups))
     return render_page(request, "txstore/backups", "Backups", content)

@@ -32,12 +32,13 @@ def index(request: HttpRequest) -> HttpResponse:
 
 @staff_fragment
 def live(request: HttpRequest) -> HttpResponse:
+    """Lists the connections of one server that match the search `q`, with the idle ones last."""
     context = _listed(request)
     wanted = request.GET.get("q", "").strip().lower()
-    found = [each for each in context["connections"] if wanted in _searched_text(each)]
-    found.sort(key=lambda each: (each.state == IDLE, -each.state_ms))
-    states = sorted(Counter(each.state for each in context["connections"]).items())
-    context |= {"connections": found[:MAX_SHOWN], "omitted": len(found[MAX_SHOWN:]), "states": states}
+    matching = [connection for connection in context["connections"] if wanted in _searched_text(connection)]
+    matching.sort(key=lambda connection: (connection.state == IDLE, -connection.state_ms))
+    states = sorted(Counter(connection.state for connection in context["connections"]).items())
+    context |= {"connections": matching[:MAX_SHOWN], "omitted": len(matching[MAX_SHOWN:]), "states": states}
     return render(request, "txstore/_connections.html", context)
 
 
@@ -51,7 +52,10 @@ def stop(request: HttpRequest, id: str, action: str) -> HttpResponse:
         raise Http404("there is no such connection")
     if request.method != "POST":
         context = _listed(request)
-        context |= {"action": action, "connections": [each for each in context["connections"] if each.id == id]}
+        context |= {
+            "action": action,
+            "connections": [connection for connection in context["connections"] if connection.id == id],
+        }
         return render_page(request, "txstore/connection_stop", "SQL connection", context)
     server = _server(request)
     what = f"{action} connection {id} at {server}"[:200]
@@ -64,36 +68,52 @@ def stop(request: HttpRequest, id: str, action: str) -> HttpResponse:
 
 
 def _stop(server: str, action: str, id: str) -> str:
-    """Returns what happened."""
-    if not (found := admin_client.send(server, action, id)):
+    """Sends CANCEL or END for a connection to its server, and returns a sentence that says what happened."""
+    if not (connections := admin_client.send(server, action, id)):
         return "The connection had already ended."
-    which = f"The connection of {found[0].user} from {found[0].address}"
+    which = f"The connection of {connections[0].user} from {connections[0].address}"
     if action == END:
         return f"{which} was ended."
-    return f"{which} was told to cancel its statement." if found[0].state == ACTIVE else f"{which} ran no statement."
+    return (
+        f"{which} was told to cancel its statement." if connections[0].state == ACTIVE else f"{which} ran no statement."
+    )
 
 
 def _server(request: HttpRequest) -> str:
-    """The password must go to no other address than those of the cluster's own servers."""
+    """Returns the SQL server that the request names. Raises Http404 unless it is one of the cluster's own.
+
+    The web server logs in there, and its password must go to no other address.
+    """
     if (server := request.GET.get("server", "")) not in admin_client.sql_servers():
         raise Http404("there is no such SQL server")
     return server
 
 
 def _listed(request: HttpRequest) -> dict[str, Any]:
-    """Removes what the user may not see before any search, which would give it away."""
+    """Returns the `server` with its `connections`, and a `failure` if it does not answer.
+
+    What the user may not see is removed here, before any search, which would give it away.
+    """
     server = _server(request)
     try:
-        found = admin_client.send(server, LIST)
+        connections = admin_client.send(server, LIST)
     except StoreError as error:
         return {"server": server, "connections": [], "failure": str(error)}
     if not may_read(request):
-        found = [replace(each, statement="", transaction="") for each in found]
-    return {"server": server, "connections": found}
+        connections = [replace(connection, statement="", transaction="") for connection in connections]
+    return {"server": server, "connections": connections}
 
 
-def _searched_text(each: Connection) -> str:
-    facts = each.pid, each.user, each.database, each.address, each.application, each.state, each.statement
+def _searched_text(connection: Connection) -> str:
+    facts = (
+        connection.pid,
+        connection.user,
+        connection.database,
+        connection.address,
+        connection.application,
+        connection.state,
+        connection.statement,
+    )
     return " ".join(map(str, facts)).lower()
 
 

@@ -37,23 +37,27 @@ from txstore.server import store
 from txstore.server.roles.admission import WRITE_SOME, is_admitted
 
 TIMEOUT_S = 30
-LISTING_S = 2
+LISTING_S = 2  # the timeout for the list of databases
 MAX_CHARACTERS = 100_000
 MAX_STATEMENTS = 100
-# MAX_CELLS is for all results together
-MAX_ROWS = 200
-MAX_CELLS = 10_000
+MAX_ROWS = 200  # shown of each result
+MAX_CELLS = 10_000  # shown of all results together
 MAX_CELL_CHARACTERS = 500
 EXCERPT_CHARACTERS = 80  # on each side of an error
 
 
 class ConsoleForm(forms.Form):
+    """The console's input. Each page gets a random `nonce`, from which the request's idempotency key is derived."""
+
     sql = forms.CharField(max_length=MAX_CHARACTERS, strip=False)
     nonce = forms.UUIDField()
 
 
 class Command(NamedTuple):
-    """One statement, which begins at `start` in the text. `kind` and `tag` come from the classifier."""
+    """One statement, which begins at `start` in the text.
+
+    `kind` says whether it reads or writes (txstore/protocol/classifier.py), and `tag` is PostgreSQL's command tag.
+    """
 
     sql: str
     start: int
@@ -64,7 +68,7 @@ class Command(NamedTuple):
 @require_http_methods(["GET", "HEAD", "POST"])
 @admin.site.admin_view
 def console(request: HttpRequest) -> HttpResponse:
-    """Only POST runs anything. A link can fill in the text."""
+    """Shows the console, and runs its text after a POST. A link can fill in the text, but runs nothing."""
     if not may_read(request):
         return render_page(request, "txstore/console", "SQL console", {}, 403)
     sql = (request.POST or request.GET).get("sql", "").replace("\r\n", "\n")
@@ -84,7 +88,9 @@ def database_context(request: HttpRequest) -> dict[str, Any]:
     chosen = dbname_of(request)
     names = set[str]()
     with suppress(StoreError):
-        names = {each.name for each in store.cluster().databases(timeout=LISTING_S) if each.allows_connections}
+        names = {
+            database.name for database in store.cluster().databases(timeout=LISTING_S) if database.allows_connections
+        }
     return {"dbname": chosen, "databases": sorted(names | {chosen})}
 
 
@@ -95,18 +101,21 @@ def dbname_of(request: HttpRequest) -> str:
 def run(
     user: User, dbname: str, sql: str, max_rows: int, timeout_s: float, nonce: UUID | None = None
 ) -> dict[str, Any]:
-    """Returns the `reply` and its `results`, or a `failure`. The user must be allowed to read. Without a `nonce`, the
-    transaction is read-only."""
+    """Runs the statements of `sql` as one transaction of the user, who must be allowed to read.
+
+    Returns the context for the template: the `reply` and its `results`, or a `failure`. Without a `nonce`, the
+    transaction is read-only.
+    """
     commands = [_command(sql, tokens) for tokens in split_statements(sql)]
     begun = time.monotonic()
     try:
-        reply = _submit(
-            user, dbname, commands, max_rows, timeout_s, str(uuid5(nonce, f"{dbname} {sql}")) if nonce else ""
-        )
+        # The key depends on the text too, so that an edited text is a new request.
+        key = str(uuid5(nonce, f"{dbname} {sql}")) if nonce else ""
+        reply = _submit(user, dbname, commands, max_rows, timeout_s, key)
     except StoreError as error:
         return {"failure": _failure(error, sql, commands)}
-    shown = min(max_rows, MAX_CELLS // max(1, sum(len(each.columns) for each in reply.results)))
-    results = [_result(command, result, shown) for command, result in zip(commands, reply.results, strict=False)]
+    rows_shown = min(max_rows, MAX_CELLS // max(1, sum(len(result.columns) for result in reply.results)))
+    results = [_result(command, result, rows_shown) for command, result in zip(commands, reply.results, strict=False)]
     return {"reply": reply, "results": results, "took_s": time.monotonic() - begun}
 
 
@@ -120,19 +129,20 @@ def _command(sql: str, tokens: list[Token]) -> Command:
 
 
 def _submit(user: User, dbname: str, commands: list[Command], max_rows: int, timeout_s: float, key: str) -> Reply:
+    """Sends the statements as one request. It may write only with an idempotency `key`, and if the user may."""
     if not 1 <= len(commands) <= MAX_STATEMENTS:
         raise BadRequest(f"the console runs 1 to {MAX_STATEMENTS} statements at once, not {len(commands)}")
     cluster = store.on_behalf_of(user, dbname)
     may_write = bool(key) and is_admitted(user, WRITE_SOME)
-    only_reads = all(each.kind == classifier.READ for each in commands)
+    only_reads = all(command.kind == classifier.READ for command in commands)
     session = json.dumps({"pid": 0, "settings": {}})
-    statements = [Statement(each.sql, as_text=True, session=session) for each in commands]
+    statements = [Statement(command.sql, as_text=True, session=session) for command in commands]
     request = Request(statements, round(timeout_s * 1_000), read_only=None if may_write else True)
     request.key = key if may_write and not only_reads else ""  # a key would make a read take locks
     try:
         return _first_rows(cluster, request, max_rows) if only_reads and len(commands) == 1 else cluster.submit(request)
     except BadRequest as error:
-        if may_write or error.info.sqlstate != "25006":
+        if may_write or error.info.sqlstate != "25006":  # read_only_sql_transaction
             raise
         raise Forbidden(f"the user {user.get_username()} may not write: that requires the group writers") from error
 
@@ -151,6 +161,7 @@ def _first_rows(cluster: Cluster, request: Request, max_rows: int) -> Reply:
             (page,) = cluster.submit(Request([statement], left_ms, read_only=True, as_of=str(reply.ts))).results
             result.rows += [[_shortened(value) for value in row] for row in page.rows[: max_rows + 1]]
             result.next = page.next
+        # The node keeps the rest of this result on disk, and a request for 0 rows deletes it.
         if result.next.startswith(SPOOLED):
             with suppress(StoreError):  # the node deletes the rest of the result later by itself
                 cluster.submit(Request([Statement("FETCH", page=PageRequest(0, result.next))], read_only=True))
@@ -158,6 +169,7 @@ def _first_rows(cluster: Cluster, request: Request, max_rows: int) -> Reply:
 
 
 def _result(command: Command, result: Result, max_rows: int) -> dict[str, Any]:
+    """Formats the result of one statement. `changed` counts the rows that it wrote, and is None for a read."""
     return {
         "tag": command.tag.removesuffix(" 0"),
         "changed": result.row_count if command.kind == classifier.WRITE and command.tag != "SELECT" else None,
@@ -172,9 +184,11 @@ def _shortened(value: str | None) -> str | None:
 
 
 def _failure(error: StoreError, sql: str, commands: list[Command]) -> dict[str, Any]:
-    """An error without a position points to its statement, if there are several."""
+    """Formats an error, with its `place` in the text. One without a position points to its statement, if there are
+    several.
+    """
     info = error.info
-    position = error.info.detail.get("position", 0)
+    position = error.info.detail.get("position", 0)  # It counts from 1, within the statement.
     failure: dict[str, Any] = {"info": info, "has_key": ids.is_key(info.transaction)}
     if 0 <= info.statement < len(commands) and (position or len(commands) > 1):
         failure["place"] = _place(sql, commands[info.statement].start + max(0, position - 1))
@@ -182,6 +196,7 @@ def _failure(error: StoreError, sql: str, commands: list[Command]) -> dict[str, 
 
 
 def _place(sql: str, at: int) -> dict[str, Any]:
+    """Returns the line and column of the offset `at`, with the word there and the text around it."""
     before = sql[:at].rpartition("\n")[2]
     rest = sql[at:].partition("\n")[0][:EXCERPT_CHARACTERS]
     word = re.match(r"\w+|.?", rest)[0]

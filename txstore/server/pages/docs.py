@@ -1,6 +1,9 @@
-"""Serves the documentation at `/docs/` without a log-in. An error's `type` links to `/docs/errors#CODE`.
+"""Serves the plain pages of the documentation at `/docs/`, without a log-in.
 
-Links and anchors work as they do on GitHub. *Invariant*: only files inside `docs/` are served.
+Errors and alerts link there, as in `/docs/errors#CODE`, so every installation must have them without building the site.
+Links and anchors work as they do on GitHub.
+
+*Invariant*: only files inside `docs/` are served.
 """
 
 import posixpath
@@ -26,35 +29,39 @@ MARKDOWN = MarkdownIt("commonmark", {"html": False}).enable("table")
 
 
 class Heading(NamedTuple):
+    """Describes one heading of a page. `level` is 1 for the title."""
     level: int
     anchor: str
     title: str
 
 
 class RenderedPage(NamedTuple):
+    """Holds the HTML of a page, and its headings in their order."""
     headings: list[Heading]
     html: str
 
 
 @require_safe
 def page(request: HttpRequest, name: str = INDEX) -> HttpResponse | FileResponse:
-    """The address may leave out a page's section, so that links in errors and alerts survive a move of the page."""
+    """Returns a page, a picture or an example. The address may leave out a page's section, so that links in errors and
+    alerts survive a move of the page.
+    """
     names = (name, *(f"{section}/{name}" for section in SECTIONS))
-    file = next((files()[each] for each in names if each in files()), None)
+    file = next((files()[candidate] for candidate in names if candidate in files()), None)
     if file is None:
         raise Http404
     if not file.endswith(PAGE_SUFFIX):
         return FileResponse((DOCS / file).open("rb"), content_type=MEDIA_TYPES[posixpath.splitext(file)[1]])
-    found = read(file)
-    parts = [heading for heading in found.headings if heading.level == 2]
-    return render_page(request, "txstore/docs_page", found.headings[0].title, {"html": found.html, "parts": parts})
+    rendered = read(file)
+    parts = [heading for heading in rendered.headings if heading.level == 2]
+    return render_page(request, "txstore/docs_page", rendered.headings[0].title, {"html": rendered.html, "parts": parts})
 
 
 @once
 def files() -> dict[str, str]:
     """Maps each path below `/docs/` to its file in `docs/`."""
-    found = [path.relative_to(DOCS).as_posix() for path in DOCS.rglob("*.*")]
-    return {file.removesuffix(PAGE_SUFFIX): file for file in found if file.endswith((PAGE_SUFFIX, *MEDIA_TYPES))}
+    paths = [path.relative_to(DOCS).as_posix() for path in DOCS.rglob("*.*")]
+    return {file.removesuffix(PAGE_SUFFIX): file for file in paths if file.endswith((PAGE_SUFFIX, *MEDIA_TYPES))}
 
 
 @once

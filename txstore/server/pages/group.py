@@ -1,4 +1,4 @@
-"""An operator chooses the leader of a group on this page."""
+"""The admin's page on which an operator chooses the leader of a group, which is a shard or a coordinator."""
 
 from typing import Any
 
@@ -30,18 +30,19 @@ def group(request: HttpRequest, name: str) -> HttpResponse:
         status = store.cluster().status(wide=True, timeout=STATUS_TIMEOUT_S)
     except StoreError as error:
         return _page(request, name, {"error": str(error)}, 503)
-    found = next((each for each in status["groups"] if each["group"] == name), None)
-    if found is None:
+    group_status = next((entry for entry in status["groups"] if entry["group"] == name), None)
+    if group_status is None:
         raise Http404(f"there is no group {name[:80]}")
     up = {node["node"] for node in status["nodes"] if node["up"]}
     others = [
         {"node": node, "name": node_name(node), "is_up": node in up}
-        for node in found["members"]
-        if node != found["leader"]
+        for node in group_status["members"]
+        if node != group_status["leader"]
     ]
-    leader = node_name(found["leader"]) if found["leader"] else ""
-    context = {"leader": leader, "preferred": node_name(found["members"][0]), "others": others}
-    return _page(request, name, context | {"learners": [node_name(node) for node in found["learners"]]})
+    leader = node_name(group_status["leader"]) if group_status["leader"] else ""
+    # A group's first member is its preferred leader.
+    context = {"leader": leader, "preferred": node_name(group_status["members"][0]), "others": others}
+    return _page(request, name, context | {"learners": [node_name(node) for node in group_status["learners"]]})
 
 
 def _transfer(request: HttpRequest, name: str) -> HttpResponse:

@@ -30,14 +30,14 @@ def index_live(request: HttpRequest) -> HttpResponse:
 
 @staff_page
 def log(request: HttpRequest, node: int, program: str) -> HttpResponse:
-    """The node 0 stands for this machine."""
+    """Shows the end of a program's log on the host whose first node is `node`. The node 0 stands for this machine."""
     if not request.user.has_perms((READ, OPERATE)):
         raise PermissionDenied
     hosts = {0: None} | {host.node: host for host in settings.DATA_DIR.hosts()}
     if node not in hosts:
         raise Http404("there is no such host")
     report = reports.of_host(settings.DATA_DIR, hosts[node], program)
-    if not report.error and all(each.name != program for each in report.programs):
+    if not report.error and all(state.name != program for state in report.programs):
         raise Http404("there is no such program")
     title = f"Log of {program} on {hosts[node].address if node else 'this machine'}"
     context = {"report": report, "node": node, "program": program, "lines": reports.LOG_LINES}

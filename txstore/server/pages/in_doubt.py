@@ -1,7 +1,8 @@
 """Lists in-doubt transactions in the admin, and lets operators resolve them (docs/architecture/6-two-phase-commit.md).
 
-Resolving fences the transaction: its commit group returns the decision, and decides abort if there is none. All staff
-see the page, but only operators and readers of the store see transaction ids.
+A transaction is *in doubt* while a shard has prepared it and does not know the outcome. Resolving fences it: its commit
+group returns the decision, and decides abort if there is none. All staff see the page, but only operators and readers
+of the store see transaction ids.
 
 The page also lists PostgreSQL databases that have not yet committed a decided transaction. That part loads separately,
 because it reads a table whose shards may be down.
@@ -57,12 +58,13 @@ def index_live(request: HttpRequest) -> HttpResponse:
 
 @staff_fragment
 def databases_live(request: HttpRequest) -> HttpResponse:
-    """Lists the late databases. The table does not exist before the first distributed transaction."""
+    """Lists the PostgreSQL databases that are late with the commit of a decided transaction."""
     now = timezone.now()
     try:
         overdue = store.cluster().query(OVERDUE_SQL, [now - OVERDUE, PAGE_SIZE + 1], READ_S)
         context = unfinished_context(overdue, PAGE_SIZE, now)
     except StoreError as error:
+        # The table does not exist before the first distributed transaction, which is no error.
         context = {"error": "" if error.info.sqlstate == UNDEFINED_TABLE else str(error)}
     return render(request, "txstore/_databases.html", {"databases": context})
 

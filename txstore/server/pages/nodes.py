@@ -29,27 +29,28 @@ from txstore.server.operations.tasks import run_in_worker
 
 def _context(status: ClusterStatus) -> dict[str, Any]:
     """Returns the page's context for a wide status."""
-    found = members(status)
-    groups = len(status["groups"])
-    current = [each for each in found if each.state in (MEMBER, LEAVING)]
+    all_nodes = members(status)
+    group_count = len(status["groups"])
+    current = [node for node in all_nodes if node.state in (MEMBER, LEAVING)]
     return {
         "members": current,
-        "waiting": [each for each in found if each.state == WAITING],
-        "gone": ", ".join(each.name for each in found if each.state == GONE),
+        "waiting": [node for node in all_nodes if node.state == WAITING],
+        "gone": ", ".join(node.name for node in all_nodes if node.state == GONE),
         "leaving": [
-            {"member": each, "groups": groups, "done": groups - len(each.groups)}
-            for each in current
-            if each.state == LEAVING
+            {"member": node, "groups": group_count, "done": group_count - len(node.groups)}
+            for node in current
+            if node.state == LEAVING
         ],
     }
 
 
 @staff_page
 def nodes(request: HttpRequest) -> HttpResponse:
+    """Shows each member with its load, and the nodes that ask to join, are leaving or are gone."""
     try:
         context = _context(_status())
-        load = load_of([each.name for each in context["members"] if each.up])
-        cards = [(each, load.get(each.name, [])) for each in context["members"]]
+        load = load_of([member.name for member in context["members"] if member.up])
+        cards = [(member, load.get(member.name, [])) for member in context["members"]]
         return render_page(request, "txstore/nodes", "Nodes", {**context, "cards": cards, "manage": MANAGE})
     except StoreError as error:
         return render_page(request, "txstore/nodes", "Nodes", {"error": str(error)}, 503)
@@ -67,6 +68,7 @@ def nodes_live(request: HttpRequest) -> HttpResponse:
 @require_POST
 @admin.site.admin_view
 def add(request: HttpRequest, node: int) -> HttpResponse:
+    """Adds a node that has asked to join."""
     _require_operator(request)
     by = request.user.get_username()
     message = f"{node_name(node)} was added."
@@ -82,11 +84,11 @@ def leave(request: HttpRequest, node: int) -> HttpResponse:
         return _leave(request, node, _number(request.POST.get("successor", "")))
     successor = _number(request.GET.get("successor", ""))
     try:
-        by_id = {each.node: each for each in members(_status())}
+        by_id = {member.node: member for member in members(_status())}
     except StoreError as error:
         return render_page(request, "txstore/node_leave", node_name(node), {"error": str(error)}, 503)
-    selected = {each: by_id.get(each) for each in (node, *([successor] if successor else []))}
-    if not all(_is_member(each) for each in selected.values()):
+    selected = {number: by_id.get(number) for number in (node, *([successor] if successor else []))}
+    if not all(_is_member(member) for member in selected.values()):
         raise Http404("there is no such node")
     context = {"member": selected[node], "successor": selected.get(successor)}
     return render_page(request, "txstore/node_leave", f"{node_name(node)} leaves", context)
@@ -124,8 +126,8 @@ def _require_operator(request: HttpRequest) -> None:
         raise PermissionDenied
 
 
-def _is_member(found: NodeState | None) -> bool:
-    return found is not None and found.state in (MEMBER, LEAVING)
+def _is_member(node: NodeState | None) -> bool:
+    return node is not None and node.state in (MEMBER, LEAVING)
 
 
 def _number(text: str) -> int:

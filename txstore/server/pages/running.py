@@ -1,4 +1,4 @@
-"""An operator ends a running transaction or read on this page."""
+"""The admin's page on which an operator ends a running transaction or read."""
 
 from django.contrib import admin, messages
 from django.core.exceptions import PermissionDenied
@@ -17,11 +17,11 @@ from txstore.server.operations import audit
 @require_http_methods(["GET", "HEAD", "POST"])
 @admin.site.admin_view
 def end(request: HttpRequest, id: str) -> HttpResponse:
-    """GET asks for confirmation, and POST ends it."""
+    """GET asks for confirmation, and POST ends the transaction or read with this id."""
     if not request.user.has_perm(OPERATE):
         raise PermissionDenied
     try:
-        owner_of(id)
+        owner_of(id)  # This only validates the id.
     except ValueError as error:
         raise Http404("there is no such transaction") from error
     if request.method != "POST":
@@ -37,6 +37,7 @@ def end(request: HttpRequest, id: str) -> HttpResponse:
 
 
 def _listed(id: str) -> WaitNode | None:
+    """Returns the running work with this id, or None if it has finished or no node answers."""
     try:
         return next((work for tree in wait_trees()[0] for work in tree if work.id == id), None)
     except StoreError:

@@ -1,4 +1,7 @@
-"""Shows the map of shards on nodes, and the balancer's moves. All staff see it, and operators give orders there."""
+"""The admin's page Shards, which shows which nodes hold which shards, and the balancer's moves.
+
+All staff see it. Operators give orders there to the balancer (docs/architecture/22-balancer.md).
+"""
 
 from __future__ import annotations
 
@@ -40,13 +43,18 @@ def index_live(request: HttpRequest) -> HttpResponse:
 
 
 def _context(request: HttpRequest) -> dict[str, Any]:
+    """Returns the page's context, or only a `problem` if the balancer does not answer.
+
+    The URL may sort the shards `by` size instead of load, select a `group`, or ask for `all` shards.
+    """
     try:
         view = store.cluster().placement(STATUS_TIMEOUT_S)
     except StoreError as error:
         return {"problem": str(error)}
+    # The catalog and the coordinators have no hash slots.
     shards = [group for group in view.groups if group.slots and not group.is_retired]
     by_size = request.GET.get("by") == "size"
-    shards.sort(key=lambda each: (0 if by_size else -each.load, -each.used_bytes))
+    shards.sort(key=lambda shard: (0 if by_size else -shard.load, -shard.used_bytes))
     selected = next((group for group in view.groups if group.group == request.GET.get("group")), None)
     return {
         "view": view,
@@ -58,10 +66,10 @@ def _context(request: HttpRequest) -> dict[str, Any]:
         "shard_count": len(shards),
         "shards": shards if "all" in request.GET else shards[:SHARDS_SHOWN],
         "by_size": by_size,
-        "hot": [each.group for each in shards if each.is_hot],
+        "hot": [shard.group for shard in shards if shard.is_hot],
         "retired": [group.group for group in view.groups if group.is_retired],
-        "total_bytes": sum(each.used_bytes for each in shards),
-        "total_load": sum(each.load for each in shards),
+        "total_bytes": sum(shard.used_bytes for shard in shards),
+        "total_load": sum(shard.load for shard in shards),
         "running": [_move(move) for move in placement.running(view)],
         "ended": [_move(move) for move in view.moves if move.state != RUNNING][:ENDED_MOVES_SHOWN],
         "settings": [(name, getattr(view.settings, name), text) for name, text in placement.SETTINGS.items()],
@@ -76,19 +84,30 @@ def _zones(view: PlacementView) -> dict[str, list[dict[str, Any]]]:
     largest = max((group.used_bytes for group in live), default=0) or 1
     for group in live:
         loads[group.leader] += group.load
-        for node in group.voters if group.group == "s0" else group.voters + group.learners:  # all nodes learn s0
+        # The learners of the catalog are not shown, because every node has a replica of it.
+        holders = group.voters if group.group == "s0" else group.voters + group.learners
+        for node in holders:
             replicas[node].append(_replica(group, node) | {"share": 100 * group.used_bytes // largest})
     fullest = max(node.used_bytes for node in view.nodes) or 1
     zones: dict[str, list[dict[str, Any]]] = {}
-    for each in sorted(view.nodes, key=lambda each: (each.zone, each.host, each.node)):
-        row = {"node": each, "replicas": replicas[each.node], "load": loads[each.node], "fullest": fullest}
-        zones.setdefault(each.zone, []).append(row)
+    for placed in sorted(view.nodes, key=lambda placed: (placed.zone, placed.host, placed.node)):
+        row = {"node": placed, "replicas": replicas[placed.node], "load": loads[placed.node], "fullest": fullest}
+        zones.setdefault(placed.zone, []).append(row)
     return zones
 
 
 def _replica(group: GroupPlacement, node: int) -> dict[str, Any]:
-    role = "leader" if node == group.leader else "learner" if node in group.learners else "follower"
-    kinds = [role, *["hot"] * group.is_hot, *["unavailable"] * (node in group.unavailable)]
+    """Returns the CSS classes and the tooltip of a group's replica on one node."""
+    if node == group.leader:
+        kinds = ["leader"]
+    elif node in group.learners:
+        kinds = ["learner"]
+    else:
+        kinds = ["follower"]
+    if group.is_hot:
+        kinds.append("hot")
+    if node in group.unavailable:
+        kinds.append("unavailable")
     title = f"{', '.join(kinds)}: {format_bytes(group.used_bytes)}, {group.load:,} requests a second"
     return {"group": group.group, "classes": " ".join(f"tx-{kind}" for kind in kinds), "title": title}
 
@@ -116,7 +135,10 @@ def move(request: HttpRequest, name: str) -> HttpResponse:
 @require_POST
 @admin.site.admin_view
 def configure(request: HttpRequest) -> HttpResponse:
-    """Each setting has its own form, so that an old page cannot undo another operator's change."""
+    """Changes the balancer's settings that the form has, or pauses or resumes it.
+
+    Each setting has its own form, so that an old page cannot undo another operator's change.
+    """
 
     def arguments() -> list[Any]:
         if "is_paused" in request.POST:
@@ -129,6 +151,10 @@ def configure(request: HttpRequest) -> HttpResponse:
 def _order(
     request: HttpRequest, command: Callable[..., PlacementView], arguments: Callable[[], list[Any]], success: str
 ) -> HttpResponse:
+    """Makes the worker run an operator's command, shows its outcome, and redirects to the page.
+
+    `arguments` is a function, so that an invalid field is reported like any other error.
+    """
     if not request.user.has_perm(OPERATE):
         raise PermissionDenied
     try:

@@ -41,7 +41,9 @@ _sizes = CachedCall(lambda: store.cluster().table_sizes(TIMEOUT_S))
 
 @dataclass
 class Table:
-    """`parts` are the objects of the schema that need this table first, such as its indexes."""
+    """A user's table, as the pages show it. `parts` are the objects of the schema that belong to it, such as its
+    indexes.
+    """
 
     info: TableInfo
     definition: SchemaObject
@@ -49,11 +51,11 @@ class Table:
 
     @property
     def indexes(self) -> list[SchemaObject]:
-        return [each for each in self.parts if each.kind in ("index", "primary key")]
+        return [part for part in self.parts if part.kind in ("index", "primary key")]
 
     @property
     def foreign_keys(self) -> list[SchemaObject]:
-        return [each for each in self.parts if each.kind == "foreign key"]
+        return [part for part in self.parts if part.kind == "foreign key"]
 
     @property
     def query(self) -> str:
@@ -61,7 +63,7 @@ class Table:
 
     def matches(self, wanted: str) -> list[str]:
         """Returns the columns and indexes whose names contain this text."""
-        names = [*(each.name for each in self.info.columns), *(each.local_name for each in self.indexes)]
+        names = [*(column.name for column in self.info.columns), *(index.local_name for index in self.indexes)]
         return [name for name in names if wanted in name.lower()]
 
 
@@ -72,6 +74,10 @@ def index(request: HttpRequest) -> HttpResponse:
 
 @staff_fragment
 def index_live(request: HttpRequest) -> HttpResponse:
+    """Lists one page of the tables that match the search `q`, sorted by the column `by`.
+
+    For a user who may read, the search also looks at the names of columns and indexes.
+    """
     context = _context(request)
     wanted = request.GET.get("q", "").strip().lower()
     order = request.GET.get("by") if request.GET.get("by") in ORDERS else ""
@@ -95,6 +101,7 @@ def detail(request: HttpRequest) -> HttpResponse:
 
 @staff_fragment
 def detail_live(request: HttpRequest) -> HttpResponse:
+    """Shows the table `name` with its columns, indexes and shards."""
     context = _context(request)
     name = request.GET.get("name", "")
     if table := context["tables"].get(name):
@@ -103,12 +110,13 @@ def detail_live(request: HttpRequest) -> HttpResponse:
             "total": _totals(context, table.definition.name),
             "usage": context["figures"].get(table.definition.name),
         }
-        context["indexes"] = [(each, _totals(context, each.name)) for each in table.indexes]
+        context["indexes"] = [(table_index, _totals(context, table_index.name)) for table_index in table.indexes]
     return render(request, "txstore/_table.html", context)
 
 
 @staff_fragment
 def first_rows(request: HttpRequest) -> HttpResponse:
+    """Shows the first rows of the table `name`, which it reads as the user who is logged in."""
     if not may_read(request):
         raise PermissionDenied
     try:
@@ -120,6 +128,7 @@ def first_rows(request: HttpRequest) -> HttpResponse:
 
 
 def _context(request: HttpRequest) -> dict[str, Any]:
+    """Returns the `tables` by name, and the `figures` of their sizes and use, or an `error`."""
     try:
         tables = _tables(console.dbname_of(request))
         answer = _sizes.get(fresh_s=1)
@@ -127,8 +136,9 @@ def _context(request: HttpRequest) -> dict[str, Any]:
     except StoreError as error:
         return {"tables": {}, "error": str(error)}
     live = {shard.name for shard in shards}
-    sizes = [each for each in answer.sizes if each.shard in live]  # the two answers may lie on both sides of a split
-    figures = {each["name"]: each for each in usage.tables(period_context(request)["interval"], sizes)}
+    sizes = [size for size in answer.sizes if size.shard in live]  # the two answers may lie on both sides of a split
+    figures = {table["name"]: table for table in usage.tables(period_context(request)["interval"], sizes)}
+    # The list of shards includes the catalog, which has no rows of these tables.
     return {"tables": tables, "answer": answer, "figures": figures, "shard_count": len(shards) - 1}
 
 
@@ -136,13 +146,16 @@ def _tables(dbname: str) -> dict[str, Table]:
     """Returns the users' tables in the order of their names. Raises a StoreError."""
     cluster = store.cluster()
     parts = defaultdict[str, list[SchemaObject]](list)
-    namespaces = [each.namespace for each in cluster.databases(dbname, TIMEOUT_S)]
+    namespaces = [database.namespace for database in cluster.databases(dbname, TIMEOUT_S)]
     objects = {
-        each.local_name: each for each in cluster.definitions(TIMEOUT_S) if namespace_of(each.name) in namespaces
+        definition.local_name: definition
+        for definition in cluster.definitions(TIMEOUT_S)
+        if namespace_of(definition.name) in namespaces
     }
-    for each in objects.values():
-        for name in each.needs[:1]:
-            parts[local_name(name)].append(each)
+    for definition in objects.values():
+        # An object belongs to the first object that it needs.
+        for name in definition.needs[:1]:
+            parts[local_name(name)].append(definition)
     return {
         info.name: Table(info, objects[info.name], parts[info.name])
         for info in cluster.in_database(dbname).tables(timeout=TIMEOUT_S)
@@ -151,7 +164,10 @@ def _tables(dbname: str) -> dict[str, Table]:
 
 
 def _totals(context: dict[str, Any], name: str) -> dict[str, int | None]:
-    """Rows and sizes are None until every shard has measured them, because a part of the sum would mislead."""
+    """Returns the rows, sizes, reads and writes of a table or an index, summed over its shards.
+
+    Rows and sizes are None until every shard has measured them, because a part of the sum would mislead.
+    """
     total = context["figures"][name]["total"] if name in context["figures"] else Counter()
     is_measured = total["measured"] == context["shard_count"]
     sizes = {field: total[field] if is_measured else None for field in ("rows", "bytes", "history_bytes")}

@@ -1,5 +1,6 @@
-"""Takes connections of PostgreSQL's protocol, and relays each to its session in a node
-(docs/architecture/15-postgresql-protocol.md).
+"""The SQL server takes connections of PostgreSQL's protocol, and relays each to its session in a node.
+
+It does TLS and the log-in, and after that only passes bytes on (docs/architecture/15-postgresql-protocol.md).
 
 | module | what it does |
 |---|---|

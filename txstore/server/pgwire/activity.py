@@ -1,7 +1,8 @@
-"""Lets the admin list this server's connections, and cancel or end one. It needs neither a majority nor its users.
+"""Lets Django's admin list this SQL server's connections, and cancel or end one.
 
 As with PgBouncer's console, the web server logs in under a reserved name, and sends commands instead of SQL. The
-password follows from `DataDir.hosts_key`. admin_client.py is the other side.
+password follows from `DataDir.hosts_key`. So this works without a majority of the nodes, and without the database of
+users. admin_client.py is the other side.
 
 *Invariant*: this log-in gets no session, so it cannot reach the store.
 """
@@ -22,11 +23,11 @@ from txstore.server.pgwire.relay import Relay
 
 MAX_COMMAND_BYTES = 100
 _UNKNOWN = SessionState("unknown")  # its node has not answered
-_READY = messages.framed(b"Z", b"I")
+_READY = messages.framed(b"Z", b"I")  # ReadyForQuery
 
 
 async def serve_admin(channel: FrontendChannel, links: Links) -> None:
-    """Answers each command with one value in JSON."""
+    """Serves the reserved log-in until it sends anything but a Query. Each answer is one row with one value in JSON."""
     channel.send(messages.framed(b"S", messages.strings("client_encoding", "UTF8")) + _READY)
     await channel.flush()
     while (message := await channel.message(MAX_COMMAND_BYTES))[0] == messages.QUERY:
@@ -38,22 +39,25 @@ async def serve_admin(channel: FrontendChannel, links: Links) -> None:
 
 
 async def _run(command: str, links: Links) -> list[Connection]:
-    """Returns the connections that the command concerns, as they were before it."""
+    """Runs "list", "cancel ID" or "end ID". Returns the connections that it concerns, as they were before it."""
     action, _, id = command.partition(" ")
     if action not in (LIST, CANCEL, END):
         raise FatalError(f"this user may only send {LIST}, {CANCEL} and {END}", "42501")
-    chosen = [each for each in links.relays() if action == LIST or id in (_id_of(each), f"{ANY_USER}-{each.pid}")]
+    chosen = [
+        session for session in links.relays() if action == LIST or id in (_id_of(session), f"{ANY_USER}-{session.pid}")
+    ]
     states = await links.states_of(chosen)
-    found = [_describe(each, states.get(each.pid, _UNKNOWN)) for each in chosen]
+    connections = [_describe(session, states.get(session.pid, _UNKNOWN)) for session in chosen]
     for session in chosen:
         if action == CANCEL:
             session.cancel()
         elif action == END:
             session.terminate()
-    return found
+    return connections
 
 
 def _id_of(session: Relay) -> str:
+    """Returns the id of a connection, which consists of its user's id and its pid."""
     return f"{session.account.id}-{session.pid}"
 
 

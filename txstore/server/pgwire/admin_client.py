@@ -1,4 +1,6 @@
-"""Asks a SQL server for its connections, and has it cancel or end one (activity.py).
+"""Asks an SQL server for its connections, and has it cancel or end one. activity.py is the other side.
+
+The web server uses this for the admin. An SQL server uses it to reach a session that another SQL server has.
 
 *Invariant*: a server that hangs holds the log-in and the command for at most TIMEOUT_S each.
 """
@@ -19,13 +21,15 @@ from txstore.server import store
 from txstore.server.config import tls
 
 ADMIN_USER = "txstore admin"  # the name of a Django user cannot have a space
+# These are the commands.
 LIST = "list"
 CANCEL = "cancel"
 END = "end"
+# These are two of the states of a `Connection`.
 ACTIVE = "active"
 IDLE = "idle"
 TIMEOUT_S = 3
-ANY_USER = "*"  # in the id of a connection
+ANY_USER = "*"  # in place of the user in the id of a connection, this matches every user
 
 # Any user can keep the first threads busy, so administrators have their own.
 _USER_THREADS = ThreadPoolExecutor(4, "signals for users")
@@ -33,8 +37,12 @@ _ADMIN_THREADS = ThreadPoolExecutor(4, "signals for administrators")
 
 
 class Connection(msgspec.Struct, frozen=True):
-    """A client has been connected for `age_ms`, and in its `state` for `state_ms`. `statement` is the start of the one
-    that runs, or of the last one in an open transaction. `transaction` is "" unless it takes locks."""
+    """Describes one client's connection, much like a row of pg_stat_activity.
+
+    `id` is "USER-PID", with the id of its user. The client has been connected for `age_ms`, and in its `state` for
+    `state_ms`. `statement` is the start of the one that runs, or of the last one in an open transaction. `transaction`
+    is the id of that transaction, or "" unless it takes locks.
+    """
 
     id: str
     pid: int
@@ -48,28 +56,36 @@ class Connection(msgspec.Struct, frozen=True):
     statement: str
     transaction: str
     database: str = ""
-    node: int = 0  # holds its session
+    node: int = 0  # the number of the node that holds its session
 
 
 def admin_password() -> str:
+    """Returns the password of ADMIN_USER, which all hosts of the cluster derive from their shared key."""
     return str(
         salted_hmac("txstore.connections", ADMIN_USER, settings.DATA_DIR.hosts_key(), algorithm="sha256").hexdigest()
     )
 
 
 def cancel_key(pid: int) -> bytes:
-    """Returns the BackendKeyData of a session. Every server can verify it, so it passes on no guessed key."""
+    """Returns the BackendKeyData of a session: its pid, and four secret bytes.
+
+    Every server can verify the key, so none passes a guessed one on to the others.
+    """
     secret = salted_hmac("txstore.cancel", str(pid), settings.DATA_DIR.hosts_key(), algorithm="sha256").digest()
     return pid.to_bytes(4, "big") + secret[:4]
 
 
 def sql_servers() -> list[str]:
+    """Returns the URLs of the cluster's SQL servers."""
     return [url for url in store.servers() if not url.startswith("http")]
 
 
 def send(server: str, action: str, id: str = "") -> list[Connection]:
-    """Returns all connections for LIST, and else the one with this id, if it exists. Raises Unavailable or
-    OutcomeUnknown."""
+    """Sends a command to the SQL server with the URL `server`. Raises Unavailable or OutcomeUnknown.
+
+    Returns all connections for LIST, and otherwise the one with this id, if it exists.
+    """
+    # Shutting down a duplicate of the socket ends psycopg's wait for an answer.
     with _connect(server) as connection, socket.socket(fileno=os.dup(connection.fileno())) as sock:
         try:
             with shut_down_after(TIMEOUT_S, sock):
@@ -80,8 +96,10 @@ def send(server: str, action: str, id: str = "") -> list[Connection]:
 
 
 async def signal(action: str, pid: int, user: str = ANY_USER, is_administrator: bool = False) -> bool:
-    """Cancels or ends the session `pid` on whichever server has it, if it belongs to the user with that id. Returns
-    whether one had it. Raises the error of a server that may have it."""
+    """Cancels or ends the session `pid` on whichever server has it, if it belongs to the user with the id `user`.
+
+    Returns whether a server had it. Raises the error of a server that did not answer, and so may have it.
+    """
     threads = _ADMIN_THREADS if is_administrator else _USER_THREADS
     return await asyncio.get_running_loop().run_in_executor(threads, _send_to_all, action, f"{user}-{pid}")
 

@@ -1,4 +1,4 @@
-"""Splits a client's bytes into messages until it has logged in.
+"""Splits a client's bytes into messages until it has logged in. After that, relay.py takes over its connection.
 
 *Invariant*: a connection buffers little more than the one message that is wanted from it.
 """
@@ -13,21 +13,27 @@ from typing import Any
 
 from nodes.pgwire.errors import ClientDisconnected, FatalError
 
-READ_AHEAD_BYTES = 64 << 10
+READ_AHEAD_BYTES = 64 << 10  # reading pauses when this much has arrived beyond what is wanted
 
 
 class FrontendChannel(asyncio.Protocol):
-    """Calls `on_opened` with itself. Reading and flushing raise ClientDisconnected."""
+    """A client's connection before its session begins. "Frontend" is PostgreSQL's word for a client.
+
+    When the connection is made, it calls `on_opened` with itself. Reading and flushing raise ClientDisconnected, and a
+    message of more than `max_bytes` raises FatalError.
+    """
 
     def __init__(self, on_opened: Callable[[FrontendChannel], None]) -> None:
-        self.is_closed = self.is_encrypted = False
+        self.is_closed = False
+        self.is_encrypted = False
         self.address = ""
         self._on_opened = on_opened
         self._loop = asyncio.get_running_loop()
         self._received = bytearray()
         self._unsent: list[bytes] = []
         self._needed_bytes = 0
-        self._is_full = self._is_paused = False
+        self._is_full = False  # the transport has asked to pause writing
+        self._is_paused = False  # reading is paused
         self._waiter: asyncio.Future[None] | None = None
 
     # -- reading
@@ -43,7 +49,7 @@ class FrontendChannel(asyncio.Protocol):
         return line
 
     async def startup(self, max_bytes: int) -> bytes:
-        """Returns the body of a message that has no type."""
+        """Returns the body of a message that has no type, such as StartupMessage or SSLRequest."""
         return await self._body(0, max_bytes)
 
     async def message(self, max_bytes: int) -> tuple[bytes, bytes]:
@@ -57,6 +63,7 @@ class FrontendChannel(asyncio.Protocol):
         return bytes(self._received[:1])
 
     async def _body(self, start: int, max_bytes: int) -> bytes:
+        """Reads a message whose length is at the offset `start`, and returns its body."""
         await self._fill(start + 4)
         length = int.from_bytes(self._received[start : start + 4], "big")
         if not 4 <= length <= max_bytes:
@@ -67,6 +74,7 @@ class FrontendChannel(asyncio.Protocol):
         return body
 
     async def _fill(self, count: int) -> None:
+        """Waits until `count` bytes can be read."""
         self._needed_bytes = count
         while len(self._received) < count:
             if self._is_paused and not self.is_closed:
@@ -84,6 +92,7 @@ class FrontendChannel(asyncio.Protocol):
     # -- writing
 
     def send(self, message: bytes) -> None:
+        """Adds a message to those that the next `flush` sends."""
         self._unsent.append(message)
 
     async def flush(self) -> None:
@@ -117,7 +126,8 @@ class FrontendChannel(asyncio.Protocol):
             protocol.data_received(bytes(self._received))
 
     async def encrypt(self, context: ssl.SSLContext) -> None:
-        """Accepts a request for TLS. Bytes that came before the handshake could be those of a man in the middle."""
+        """Accepts a request for TLS, and does the handshake."""
+        # Bytes that came before the handshake could be those of a man in the middle.
         if self._received:
             raise FatalError("received unencrypted data after the request for TLS")
         self._transport.write(b"S")

@@ -1,9 +1,11 @@
-"""Keeps a link to each node, and chooses the node for a new session (txstore/protocol/relay.py).
+"""Keeps a link from this SQL server to each node, and chooses the node for a new session.
+
+A *link* is one connection that carries the bytes of all sessions in that node (txstore/protocol/relay.py).
 
 A session goes to a node of this host, if that is *serving*: it answers, and is in touch with a majority. Otherwise the
 nodes take SESSIONS_AT_ONCE in turn, because sessions in one node share their frames, rounds and plans.
 
-Silence is counted in heartbeats, so that a pause of this process ends no session.
+Silence is counted in heartbeats (*beats*), so that a pause of this process ends no session.
 """
 
 from __future__ import annotations
@@ -30,20 +32,27 @@ from txstore.protocol.messages import NodeList, RelayRequest, RelayResponse
 from txstore.protocol.relay import HEARTBEAT_S, NodeState, Output, SessionState
 from txstore.server.pgwire.relay import Relay
 
-SESSIONS_AT_ONCE = 4  # measured with eight clients: the shop has a fifth more throughput than in one node
-MAX_NODES_WITH_PREFERENCE = 3  # in a larger cluster, the oracle's leader is the busiest node even without sessions
+# Measured with eight clients: the shop's workload has a fifth more throughput than with all sessions in one node.
+SESSIONS_AT_ONCE = 4
+# Up to this many nodes, the leader of the timestamp oracle is preferred, because its sessions save a round trip for
+# each timestamp. In a larger cluster, that is the busiest node even without sessions.
+MAX_NODES_WITH_PREFERENCE = 3
 SUSPECT_BEATS = 3  # a node that is silent for this long gets no new sessions
 GIVE_UP_BEATS = 10  # its sessions end if it has not served for this long, while another node has
-MAX_SILENT_BEATS = 120  # they end in any case
+MAX_SILENT_BEATS = 120  # after this long a silence, its sessions end in any case
 CONNECT_S = 3.0
-LIST_S = 1.0
+LIST_S = 1.0  # a node has this long to list its sessions
 MAX_CATALOG_READS = 512  # at once; each user has fewer
 
 _codec: Codec[RelayResponse] = Codec(RelayResponse)
 
 
 class _NodeConnection(asyncio.Protocol):
-    """`introduced` ends with the node's first frame, or with None."""
+    """One TLS connection to a node, which was made with the certificate in `bundle`.
+
+    The future `introduced` ends with the node's first frame, or with None if the connection closes before. Frames reach
+    the link only while this is its `connection`.
+    """
 
     def __init__(self, link: Link, bundle: Bundle) -> None:
         self.bundle = bundle
@@ -70,7 +79,11 @@ class _NodeConnection(asyncio.Protocol):
 
 
 class Link:
-    """Connects to the node at `address` again and again. `failure` says why it has no connection."""
+    """The SQL server's end of the link to the node at `address`, to which it connects again and again.
+
+    `relays` has its sessions by pid. `node` and `state` are what the node has last said about itself. `failure` says
+    why the link has no connection.
+    """
 
     def __init__(self, links: Links, address: Address) -> None:
         self.address = address
@@ -82,18 +95,19 @@ class Link:
         self.rank = secrets.randbits(32)  # so that the servers begin with different nodes
         self._links = links
         self._loop = asyncio.get_running_loop()
-        self._id = b""
+        self._id = b""  # the node knows the link by this, also on another connection
         self._items: list[relay.ToNode] = []
         self._bytes = 0
-        self._successor: _NodeConnection | None = None  # it has a renewed certificate
+        self._successor: _NodeConnection | None = None  # has a renewed certificate, and waits for the node's Detach
         self._silent_beats = 0
-        self._failed_beats = 0
+        self._failed_beats = 0  # in a row, in which this node has not served while another has
         self._listing: asyncio.Future[dict[int, SessionState]] | None = None
         self._calls: dict[int, asyncio.Task[None]] = {}
         self._dialling: asyncio.Task[None] | None = None
 
     @property
     def is_usable(self) -> bool:
+        """Returns whether the node can take a session, even if it has lost its majority."""
         return self.state.is_ready and self._silent_beats <= SUSPECT_BEATS
 
     @property
@@ -101,7 +115,7 @@ class Link:
         return self.is_usable and self.state.has_leader
 
     def send(self, item: relay.ToNode, size: int = 0) -> None:
-        """The items of one turn of the event loop leave together."""
+        """Queues an item with `size` bytes of data. The items of one turn of the event loop leave together."""
         if not self._items:
             self._loop.call_soon(self._flush)
         self._items.append(item)
@@ -110,6 +124,7 @@ class Link:
             self._flush()
 
     def _flush(self) -> None:
+        # While the link moves to its successor, the items wait.
         if self._items and self._successor is None:
             if self.connection is not None and not self.connection.transport.is_closing():
                 self.connection.transport.write(encode_frame(_codec.encode(RelayRequest(0, self._items))))
@@ -139,23 +154,24 @@ class Link:
                 self._calls[item.number] = asyncio.create_task(self._answer(item))
             case relay.Withdraw(number) if number in self._calls:
                 self._calls.pop(number).cancel()
-            case relay.Detach():
+            case relay.Detach():  # the node will send nothing more on the old connection
                 self.connection.transport.abort()
                 self._use(self._successor)
 
     async def _answer(self, call: relay.Call) -> None:
+        """Serves a call of a session, and sends the value or the error."""
         try:
             answer = relay.Answer(call.number, await self._links.answer(call.question))
         except Exception as error:
-            answer = relay.Answer(
-                call.number, error=(error if isinstance(error, StoreError) else internal_error(error)).info
-            )
+            failure = error if isinstance(error, StoreError) else internal_error(error)
+            answer = relay.Answer(call.number, error=failure.info)
         del self._calls[call.number]
-        self._flush()  # it may fill a frame by itself
+        self._flush()  # the answer may fill a frame by itself
         self.send(answer)
         self._flush()
 
     def list_sessions(self) -> asyncio.Future[dict[int, SessionState]]:
+        """Asks the node for the states of its sessions, by pid. The future never ends if the node does not answer."""
         if self._listing is None:
             self._listing = self._loop.create_future()
             self.send(relay.ListSessions())
@@ -164,6 +180,9 @@ class Link:
     # -- the connection
 
     def beat(self, is_another_serving: bool) -> None:
+        """Sends a heartbeat, and gives up a node that has failed for too long. `is_another_serving` says that some node
+        serves.
+        """
         self.dial()
         if self.connection is None:
             return
@@ -173,7 +192,8 @@ class Link:
         if self._silent_beats > MAX_SILENT_BEATS or (self._failed_beats > GIVE_UP_BEATS and self.relays):
             self.drop("is cut off from the other nodes" if self.is_usable else "does not answer")
         elif self._failed_beats:
-            for opening in [each for each in self.relays.values() if not each.is_answered.done()]:
+            # The sessions that this node has not opened yet try another node.
+            for opening in [session for session in self.relays.values() if not session.is_answered.done()]:
                 opening.close()
 
     def dial(self) -> None:
@@ -184,6 +204,7 @@ class Link:
                 self._dialling = asyncio.create_task(self._connect(_NodeConnection(self, bundle)))
 
     async def _connect(self, connection: _NodeConnection) -> None:
+        """Makes a new connection, and lets it carry the link, or notes the `failure`."""
         try:
             async with asyncio.timeout(CONNECT_S):
                 self.node = await self._handshake(connection)
@@ -194,6 +215,7 @@ class Link:
                 connection.transport.abort()
             return
         if self.connection is not None and self.relays:
+            # The certificate was renewed. The sessions move once the node has answered the Detach.
             self.send(relay.Detach())
             self._flush()
             self._successor = connection
@@ -214,6 +236,9 @@ class Link:
         return read_introduction(introduction)
 
     def _use(self, connection: _NodeConnection) -> None:
+        """Makes this the link's connection, and sends the items that have waited, after a heartbeat that names the
+        link.
+        """
         self.connection = connection
         self.failure = ""
         self._successor = None
@@ -227,7 +252,10 @@ class Link:
             self.drop("has gone")
 
     def drop(self, reason: str, has_all_items: bool = False) -> None:
-        """Ends the connection with all its sessions."""
+        """Ends the connection with all its sessions. `reason` continues the words "its node n1" in their error.
+
+        `has_all_items` says that everything which the node has sent has arrived.
+        """
         for connection in filter(None, (self.connection, self._successor)):
             connection.transport.abort()
         self.connection = None
@@ -243,7 +271,11 @@ class Link:
 
 
 class Links:
-    """`answer` serves the calls of the sessions."""
+    """The links of this SQL server to all nodes. `answer` serves the calls of their sessions.
+
+    `credential` and `client` exist after `configure`. The client is an ordinary one, for the sessions' reads of the
+    catalogs.
+    """
 
     def __init__(self, answer: Callable[[relay.Question], Awaitable[Any]]) -> None:
         self.answer = answer
@@ -251,13 +283,15 @@ class Links:
         self.client: AsyncCluster
         self._links: dict[Address, Link] = {}
         self._directory = NodeDirectory([], discovers=True)
-        self._local: list[Address] = []
+        self._local: list[Address] = []  # of the nodes on this host
         self._options: dict[str, Any] = {}
         self._cluster_id = b""
         self._has_seen_fork = False
 
     def configure(self, options: dict[str, Any]) -> None:
-        """Takes the `DataDir.client_options`. Raises OSError or ValueError for an unusable credential."""
+        """Applies the `DataDir.client_options`, if they have changed. Raises OSError or ValueError for an unusable
+        credential.
+        """
         if options and options != self._options:
             if not self._options:
                 self.credential = load_credential(options["secret"])
@@ -267,15 +301,19 @@ class Links:
             self._options = options
 
     def on_nodes(self, link: Link, nodes: NodeList) -> None:
+        """Takes the list of the cluster's nodes that the node of `link` has sent."""
         directory = self._directory
-        for each in self._links.values():
-            if each.node.node and each.address in directory.addresses:
-                directory.index_of[each.node.node] = directory.addresses.index(each.address)
+        for known_link in self._links.values():
+            if known_link.node.node and known_link.address in directory.addresses:
+                directory.index_of[known_link.node.node] = directory.addresses.index(known_link.address)
         if link.address in directory.addresses:
             directory.update(nodes, directory.addresses.index(link.address), link.node.cluster)
 
     def check_cluster(self, cluster_id: bytes) -> None:
-        """Ends all work if it meets a cluster both before and after its recovery from a lost majority."""
+        """Ends all work if this server meets a cluster both before and after its recovery from a lost majority.
+
+        It then raises ConnectionError, in this and all later calls.
+        """
         self._has_seen_fork |= ids.have_forked(self._cluster_id, cluster_id)
         self._cluster_id = cluster_id or self._cluster_id
         if self._has_seen_fork:
@@ -283,7 +321,7 @@ class Links:
             raise ConnectionError(FORKED)
 
     def beat(self) -> None:
-        """Call it every HEARTBEAT_S."""
+        """Adds and removes links as the cluster changes, and sends their heartbeats. Call it every HEARTBEAT_S."""
         wanted = [self._directory.addresses[index] for index in self._directory.serving + self._directory.spare]
         for address in set(wanted) - self._links.keys():
             self._links[address] = Link(self, address)
@@ -299,7 +337,7 @@ class Links:
             link.drop("is no longer reached by this SQL server")
 
     async def choose(self) -> Link:
-        """Raises FatalError if no node can take a session within CONNECT_S."""
+        """Returns the best link for a new session. Raises FatalError if no node can take one within CONNECT_S."""
         with suppress(TimeoutError):
             async with asyncio.timeout(CONNECT_S):
                 while not (usable := [link for link in self._links.values() if link.is_usable]):
@@ -309,22 +347,28 @@ class Links:
         raise FatalError(f"no node takes sessions: {failures[0]}" if failures else "the cluster is starting", "57P03")
 
     def _preference(self, link: Link) -> tuple[int, ...]:
+        """Returns the key by which links are compared. The smallest is the best, and earlier parts matter more."""
+        # A node that leaves the cluster is not among those that the directory calls `serving`.
         is_staying = any(self._directory.addresses[index] == link.address for index in self._directory.serving)
         saves_rounds = link.state.leads_oracle and len(self._directory.serving) <= MAX_NODES_WITH_PREFERENCE
         load = len(link.relays) // SESSIONS_AT_ONCE
         return not link.is_serving, not is_staying, link.address not in self._local, load, not saves_rounds, link.rank
 
     def relays(self) -> list[Relay]:
+        """Returns all sessions of this server."""
         return [session for link in self._links.values() for session in link.relays.values()]
 
     def find(self, pid: int) -> Relay | None:
         return next((link.relays[pid] for link in self._links.values() if pid in link.relays), None)
 
     async def states_of(self, sessions: Iterable[Relay]) -> dict[int, SessionState]:
-        """Leaves out those whose nodes do not answer soon."""
-        lists = [link.list_sessions() for link in {session.link for session in sessions}]
-        answered = (await asyncio.wait(lists, timeout=LIST_S))[0] if lists else ()
-        return {pid: state for each in answered for pid, state in each.result().items()}
+        """Returns the states of these sessions and of the others in their nodes, by pid.
+
+        It leaves out the nodes that do not answer within LIST_S.
+        """
+        listings = [link.list_sessions() for link in {session.link for session in sessions}]
+        answered = (await asyncio.wait(listings, timeout=LIST_S))[0] if listings else ()
+        return {pid: state for listing in answered for pid, state in listing.result().items()}
 
 
 def _addresses(text: str) -> list[Address]:

@@ -1,4 +1,8 @@
-"""Passes bytes between one client and its session, without reading them (txstore/protocol/relay.py)."""
+"""Passes bytes between one client and its session in a node, without reading them.
+
+In each direction, at most WINDOW_BYTES may be under way that the other end has not acknowledged as `taken`
+(txstore/protocol/relay.py). So a slow client or a slow session holds up only itself.
+"""
 
 from __future__ import annotations
 
@@ -17,41 +21,48 @@ _CLOSED = Phase.CLOSED
 
 
 class NodeLink(Protocol):
+    """What a relay needs of the link to its node. `Link` in links.py implements it."""
+
     relays: dict[int, Relay]
 
     def send(self, item: relay.ToNode, size: int = 0) -> None: ...
 
 
 class Relay(asyncio.Protocol):
-    """Takes over the connection of `channel` when the node has answered `request`. `is_answered` then becomes True.
-    It becomes False if the link fails before, and another node may be tried."""
+    """Stands for one session in the SQL server, and forwards the bytes of its client in both directions.
+
+    It sends `request` to the node, and takes over the connection of `channel` when the node has answered. The future
+    `is_answered` then becomes True. It becomes False if the link fails before, and another node may be tried.
+    """
 
     def __init__(self, link: NodeLink, channel: FrontendChannel, request: relay.Open) -> None:
         self.link = link
         self.pid = request.pid
         self.account = request.account
         self.database = request.database
-        self.namespace: str | None = None
+        self.namespace: str | None = None  # of its database, once the node has opened the session
         self.address = channel.address
         self.is_encrypted = channel.is_encrypted
         self.connected_at = time.monotonic()
         self.is_answered: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
         self._channel = channel
         self._transport: Any = None
-        self._last = Output(self.pid, b"", 0, Phase.BUSY)
+        self._last = Output(self.pid, b"", 0, Phase.BUSY)  # the node's latest output, without its data
         # These count bytes since the session began.
         self._input_count = 0
         self._output_count = 0
         self._output_taken = 0
         self._is_reading = True
-        self._is_full = False
+        self._is_full = False  # the client reads too slowly, so output is not acknowledged
         link.relays[self.pid] = self
         link.send(request)
 
     def cancel(self) -> None:
+        """Cancels the session's running statement."""
         self.link.send(relay.Cancel(self.pid))
 
     def terminate(self) -> None:
+        """Asks the node to end the session with a fatal error."""
         self.link.send(relay.Terminate(self.pid))
 
     def close(self) -> None:
@@ -66,6 +77,7 @@ class Relay(asyncio.Protocol):
     # -- events of the link
 
     def on_output(self, output: Output) -> None:
+        """Writes the session's bytes to the client, and keeps both windows moving."""
         if self._transport is None and not self._take_over():
             return
         self._last = output
@@ -77,13 +89,14 @@ class Relay(asyncio.Protocol):
             self.close()
             return
         if self._output_count - self._output_taken >= ACKNOWLEDGE_BYTES and not self._is_full:
-            self.data_received(b"")
+            self.data_received(b"")  # an empty input carries the acknowledgement
         if not self._is_reading and self._input_count - output.taken < WINDOW_BYTES:
             self._is_reading = True
             if not self._transport.is_closing():
                 self._transport.resume_reading()
 
     def _take_over(self) -> bool:
+        """Takes the client's connection from the channel. Returns False if the client has gone."""
         if not self.is_answered.done():
             self.is_answered.set_result(True)
         try:
@@ -94,9 +107,13 @@ class Relay(asyncio.Protocol):
         return True
 
     def on_link_lost(self, reason: str, has_all_items: bool) -> None:
-        """Unless the link `has_all_items` that the node has sent, that may have begun another attempt unnoticed."""
+        """Tells the client what is known about its transaction, and closes the connection.
+
+        Unless the link `has_all_items` that the node has sent, the node may have begun another attempt unnoticed. The
+        id of the last known attempt then does not tell the outcome.
+        """
         last = self._last
-        if last.phase is Phase.IDLE and last.taken == self._input_count:
+        if last.phase is Phase.IDLE and last.taken == self._input_count:  # all messages had their answers
             message = f"terminating connection because {reason}; an open transaction is rolled back"
             fields = FatalError(message, "57P01", "Connect again.").fields
         else:
@@ -106,6 +123,7 @@ class Relay(asyncio.Protocol):
             fields |= error_fields(OutcomeUnknown(message, transaction=txn)) | {"S": "FATAL", "V": "FATAL"}
             if txn:
                 fields["D"] += " It tells nothing about later transactions of the same query or pipeline."
+        # In the middle of another message, the client could not read the error.
         if self._transport is not None and last.phase is not Phase.WITHIN_MESSAGE and not self._transport.is_closing():
             self._transport.write(messages.error_response(fields))
         self.close()

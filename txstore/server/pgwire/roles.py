@@ -1,4 +1,8 @@
-"""Parses the statements that manage roles. They change Django's users and groups, so no node can run them."""
+"""Parses and runs the statements that manage roles: CREATE, ALTER and DROP ROLE, and GRANT or REVOKE of a membership.
+
+They change Django's users and groups, so no node can run them. A session sends them here as `EditRoles`. The parser
+turns each into a call of `RoleEditor`, which makes the change.
+"""
 
 from collections.abc import Callable
 
@@ -14,9 +18,10 @@ from txstore.server.accounts import scram
 from txstore.server.roles.editor import RoleChange, RoleEditor
 from txstore.server.state import follower, roles
 
-Edit = Callable[[RoleEditor], None]
+Edit = Callable[[RoleEditor], None]  # a parsed statement, which may run several times
 
 _FLAGS = ("login", "nologin", "superuser", "nosuperuser", "createdb", "nocreatedb")
+# These options describe every role, so they are accepted and ignored.
 _ALWAYS_TRUE = (
     "inherit", "nocreaterole", "noreplication", "nobypassrls", "connection limit - 1", "valid until 'infinity'",
 )  # fmt: skip
@@ -24,17 +29,20 @@ _REFUSED = ("noinherit", "createrole", "replication", "bypassrls", "connection l
 
 
 def run(request: EditRoles) -> list[str]:
-    """Returns the notices. Parsing includes the slow hashing of a password, so it comes before the transaction."""
+    """Runs one statement, and returns its notices. Raises StoreError."""
+    # Parsing includes the slow hashing of a password, so it comes before the transaction.
     tokens = TokenStream(SqlCommand(request.sql, request.start, UTILITY, "", tokens=tuple(tokenize(request.sql))))
     edit = _Parser(request, tokens).statement()
     tokens.end()
 
     def apply() -> list[str]:
-        edit(editor := RoleEditor(request.account.id, request.role))
+        editor = RoleEditor(request.account.id, request.role)
+        edit(editor)
         return editor.notices
 
     notices = follower.change(apply)
     try:
+        # The nodes check privileges against their own list of roles.
         roles.publish()
     except StoreError as error:
         raise OutcomeUnknown(f"the change is saved, but takes effect only when all shards serve: {error}") from error
@@ -42,8 +50,11 @@ def run(request: EditRoles) -> list[str]:
 
 
 class _Parser:
+    """Reads one statement about roles. Each method reads one part of its grammar."""
+
     def __init__(self, request: EditRoles, tokens: TokenStream) -> None:
         self._tokens = tokens
+        # These settings resolve CURRENT_USER, and validate the value of ALTER ROLE … SET.
         self._settings = guc.SessionSettings(request.account.role_name, 0)
         self._settings.set("role", request.role or None)
 
@@ -60,7 +71,7 @@ class _Parser:
             return self._alter()
         name = self._name()
         change = self._options(is_new=True)
-        change.flags.setdefault("login", noun == "user")
+        change.flags.setdefault("login", noun == "user")  # only CREATE USER implies LOGIN
         return lambda editor: editor.create(name, change)
 
     def _alter(self) -> Edit:
@@ -84,6 +95,7 @@ class _Parser:
         return lambda editor: editor.alter(name, change)
 
     def _membership(self, is_member: bool) -> Edit:
+        """Reads the rest of GRANT if `is_member`, and otherwise that of REVOKE."""
         tokens = self._tokens
         has_option = tokens.take("admin option for", "inherit option for", "set option for")
         granted = self._names()
@@ -95,6 +107,7 @@ class _Parser:
         return lambda editor: editor.set_membership(granted, members, is_member)
 
     def _options(self, is_new: bool) -> RoleChange:
+        """Reads the options of CREATE ROLE if the role `is_new`, and otherwise those of ALTER ROLE."""
         tokens = self._tokens
         change = RoleChange()
         tokens.take("with")
@@ -104,7 +117,7 @@ class _Parser:
                 raise sql_error("42601", "conflicting or redundant options")
             if option in _FLAGS:
                 change.flags[option.removeprefix("no")] = not option.startswith("no")
-            elif option:
+            elif option:  # a password
                 if tokens.peek() != "null" and not tokens.peek().endswith("'"):
                     raise tokens.syntax_error()
                 change.password = scram.hash_password(tokens.value())

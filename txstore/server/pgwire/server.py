@@ -1,4 +1,6 @@
-"""Accepts connections, logs them in, and opens their sessions in the nodes.
+"""Accepts connections of PostgreSQL's protocol, logs them in, and opens their sessions in the nodes.
+
+It also answers what these sessions ask of their SQL server, such as whether a user may still read (`_answer`).
 
 *Invariant*: connections that have not logged in are few and short-lived. The address that has most of them loses one
 when another arrives.
@@ -42,6 +44,11 @@ log = logging.getLogger("txstore.pgwire")
 
 
 class PgwireServer:
+    """The SQL server of one process. Without a `certificate`, it offers no TLS.
+
+    Each connection has a task until its session is open. From then on, its `Relay` serves it.
+    """
+
     def __init__(self, certificate: ServerCertificate | None) -> None:
         self._certificate = certificate
         self._requires_tls = settings.DATA_DIR.host() is not None
@@ -55,10 +62,11 @@ class PgwireServer:
         """Runs until SIGTERM or SIGINT, and then rolls back the open transactions."""
         loop = asyncio.get_running_loop()
         stopping = asyncio.Event()
+        # Each connection needs a file descriptor, so the soft limit is raised to the hard one.
         resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
         for signum in (signal.SIGTERM, signal.SIGINT):
             loop.add_signal_handler(signum, stopping.set)
-        follower.start()
+        follower.start()  # keeps this host's copy of Django's users up to date
         listener = await loop.create_server(lambda: FrontendChannel(self._on_opened), address, port, backlog=1_024)
         beats = itertools.count()
         while not stopping.is_set():
@@ -72,16 +80,20 @@ class PgwireServer:
         self._links.close()
 
     def _on_opened(self, channel: FrontendChannel) -> None:
+        """Starts the task of a new connection. If too many have not logged in, it closes the oldest of the busiest
+        address.
+        """
         self._unauthenticated[channel] = normalize_address(channel.address)
         self._tasks[channel] = asyncio.create_task(self._run(channel))
         if len(self._unauthenticated) > MAX_UNAUTHENTICATED:
             ((busiest, _),) = Counter(self._unauthenticated.values()).most_common(1)
-            oldest = next(each for each, address in self._unauthenticated.items() if address == busiest)
+            oldest = next(candidate for candidate, address in self._unauthenticated.items() if address == busiest)
             del self._unauthenticated[oldest]
             oldest.close()
             asyncio.get_running_loop().call_soon(self._tasks[oldest].cancel)  # after the task has begun
 
     async def _run(self, channel: FrontendChannel) -> None:
+        """Serves one connection until its session is open, and sends the client any error that comes before."""
         try:
             await self._handle_startup(channel)
         except (ClientDisconnected, TimeoutError):
@@ -100,6 +112,7 @@ class PgwireServer:
             channel.close()
 
     async def _handle_startup(self, channel: FrontendChannel) -> None:
+        """Serves a request to cancel, or the admin's log-in, or else logs a user in and opens the session."""
         async with asyncio.timeout(LOGIN_TIMEOUT_S):
             channel.address = await startup.client_address(channel)
             if channel in self._unauthenticated:
@@ -118,7 +131,10 @@ class PgwireServer:
                 pass
 
     async def _cancel(self, key: bytes, address: str) -> None:
-        """A load balancer may send the request to another server than that of its session."""
+        """Serves a CancelRequest with this key, which has come from `address`.
+
+        A load balancer may send the request to another server than that of its session, so it may have to be passed on.
+        """
         pid = int.from_bytes(key[:4], "big")
         if not secrets.compare_digest(key, admin_client.cancel_key(pid)):
             return
@@ -131,7 +147,7 @@ class PgwireServer:
                     await admin_client.signal(admin_client.CANCEL, pid)
 
     async def _open_session(self, channel: FrontendChannel, account: Account, parameters: dict[str, str]) -> bool:
-        """Returns False if the chosen node has failed before it answered."""
+        """Opens a session in the best node. Returns False if that node has failed before it answered."""
         link = await self._links.choose()
         self._admit(account)
         pid = 0
@@ -147,13 +163,15 @@ class PgwireServer:
             raise
 
     def _admit(self, account: Account) -> None:
+        """Raises FatalError if the user or this server has too many connections."""
         sessions = self._links.relays()
-        if sum(each.account.id == account.id for each in sessions) >= users.MAX_CONNECTIONS:
+        if sum(session.account.id == account.id for session in sessions) >= users.MAX_CONNECTIONS:
             raise FatalError(f'the user "{account.name}" already has {users.MAX_CONNECTIONS} connections', "53300")
         if len(sessions) >= MAX_CONNECTIONS:
             raise FatalError(f"the server already has {MAX_CONNECTIONS} connections", "53300")
 
     async def _answer(self, question: relay.Question) -> object:
+        """Returns the value of a session's call. txstore/protocol/relay.py describes each question."""
         match question:
             case relay.ReadCatalogs(user, request):
                 return await self._links.client.on_behalf_of(user).submit(request, in_order=True)
@@ -164,15 +182,21 @@ class PgwireServer:
             case relay.SignalBackend():
                 return await self._signal(question)
             case relay.FindSessions(namespace, terminates):
-                sessions = [each for each in self._links.relays() if each.namespace == namespace]
+                sessions = [session for session in self._links.relays() if session.namespace == namespace]
                 for session in sessions if terminates else ():
                     session.terminate()
                 return len(sessions)
 
     async def _signal(self, request: relay.SignalBackend) -> bool:
+        """Serves pg_cancel_backend or pg_terminate_backend, here or on another server. Returns whether the session
+        exists.
+        """
         session = self._links.find(request.pid)
         if session is not None and (request.is_administrator or session.account.id == request.user):
-            session.terminate() if request.terminates else session.cancel()
+            if request.terminates:
+                session.terminate()
+            else:
+                session.cancel()
             return True
         owner = admin_client.ANY_USER if request.is_administrator else str(request.user)
         action = admin_client.END if request.terminates else admin_client.CANCEL

@@ -1,4 +1,8 @@
-"""Takes a connection from its first byte, through TLS and SCRAM, to its authenticated user."""
+"""Takes a connection from its first byte, through TLS and SCRAM, to its authenticated user.
+
+server.py calls `client_address`, `negotiate` and `authenticate`, in this order. The sources are the sections "Start-up"
+and "SASL Authentication" in the chapter on the protocol in PostgreSQL's manual.
+"""
 
 import ipaddress
 import math
@@ -22,19 +26,22 @@ from txstore.server.pgwire.channel import FrontendChannel
 from txstore.server.pgwire.users import Login
 
 MAX_STARTUP_BYTES = 10_000  # of a message before the log-in
-MAX_PROXY_BYTES = 107
-# There is no limit for a name alone, because anybody could then lock an application out.
+MAX_PROXY_BYTES = 107  # the longest header of the PROXY protocol's version 1
+# These limit wrong passwords. There is no limit for a name alone, because anybody could then lock an application out.
 USER_AT_ADDRESS = AttemptLimit(10, 60)
 ADDRESS = AttemptLimit(100, 60)
+# A client's first message begins with the protocol's version, 3.0, or with the code of one of three requests.
 _VERSION = 3 << 16
 _CANCEL = 80877102
 _TLS = 80877103
 _GSS = 80877104
+# These are the codes of AuthenticationOk, AuthenticationSASL, AuthenticationSASLContinue and AuthenticationSASLFinal.
 _OK = 0
 _SASL = 10
 _CHALLENGE = 11
 _FINAL = 12
 _PROXY = re.compile(rb"PROXY (?:TCP[46] ([0-9a-fA-F:.]+) |UNKNOWN).*\r\n")
+# This matches one setting in the parameter `options`: "-c name=value" or "--name=value".
 _OPTION = re.compile(r"(?:-c\s*+|--)([^=\s]++)=((?:\\.|[^\\\s])*+)\s*+")
 
 
@@ -45,29 +52,36 @@ class CancelRequest(NamedTuple):
 
 
 async def client_address(channel: FrontendChannel) -> str:
-    """Reads the header of the PROXY protocol's version 1, if there is one. Anybody can send it, so it counts only from
-    TXSTORE_SQL_PROXIES. Otherwise one client's wrong passwords would lock out all others behind a load balancer."""
+    """Returns the client's IP address, which a load balancer may name in a header of the PROXY protocol's version 1.
+
+    Without that, one client's wrong passwords would lock out all others behind the load balancer. Anybody can send the
+    header, so it counts only from TXSTORE_SQL_PROXIES.
+    """
     if await channel.next_type() != b"P":  # PostgreSQL's first byte is 0
         return channel.address
-    if not (found := _PROXY.fullmatch(await channel.line(MAX_PROXY_BYTES))):
+    if not (header := _PROXY.fullmatch(await channel.line(MAX_PROXY_BYTES))):
         raise FatalError("invalid header of the PROXY protocol")
-    named = (found[1] or b"").decode()
-    is_trusted = channel.address and any(ipaddress.ip_address(channel.address) in each for each in settings.SQL_PROXIES)
+    named = (header[1] or b"").decode()
+    is_trusted = channel.address and any(
+        ipaddress.ip_address(channel.address) in network for network in settings.SQL_PROXIES
+    )
     return named if is_trusted and normalize_address(named) else channel.address
 
 
 async def negotiate(
     channel: FrontendChannel, tls: TlsConfig | None, requires_tls: bool
 ) -> dict[str, str] | CancelRequest:
-    """Negotiates encryption and the version, and returns the client's parameters. Unless the server `requires_tls`,
-    a client on this machine may do without."""
-    offers = {_TLS, _GSS}
+    """Negotiates encryption and the version, and returns the client's parameters, or its request to cancel.
+
+    Unless the server `requires_tls`, a client on this machine may do without TLS. Raises FatalError.
+    """
+    offers = {_TLS, _GSS}  # a client may ask for each kind of encryption once
     while (code := int.from_bytes((body := await channel.startup(MAX_STARTUP_BYTES))[:4], "big")) in offers:
         offers.remove(code)
         if code == _TLS and tls is not None:
             await channel.encrypt(tls.context)
         else:
-            channel.send(b"N")
+            channel.send(b"N")  # declines it
             await channel.flush()
     if code == _CANCEL:
         return CancelRequest(body[4:])
@@ -82,6 +96,8 @@ async def negotiate(
     parameters = dict[str, str]()
     while name := fields.string():
         parameters[name] = fields.string()
+    # Parameters with this prefix ask for extensions of the protocol. NegotiateProtocolVersion declines them, and any
+    # newer minor version.
     unknown = [name for name in parameters if name.startswith("_pq_.")]
     if code != _VERSION or unknown:
         channel.send(messages.framed(b"v", struct.pack(">II", _VERSION, len(unknown)) + messages.strings(*unknown)))
@@ -89,11 +105,15 @@ async def negotiate(
 
 
 async def authenticate(channel: FrontendChannel, parameters: dict[str, str], tls: TlsConfig | None) -> Account:
-    """Raises FatalError unless the client knows the password of a user who may read."""
+    """Runs the SCRAM exchange, and returns the user's account.
+
+    Raises FatalError unless the client knows the password of a user who may read.
+    """
     name = parameters.get("user", "")[:200]
     address = normalize_address(channel.address)
     login = await users.run_login_step(address, lambda: _login_of(name))
     binding = tls.binding if tls is not None and channel.is_encrypted else b""
+    # An unknown user goes through the whole exchange too, and gets the same error as for a wrong password.
     exchange = scram.ScramServer(name, login and login.verifier, binding)
     try:
         mechanisms = [scram.SCRAM_SHA_256_PLUS, scram.SCRAM_SHA_256] if binding else [scram.SCRAM_SHA_256]
@@ -117,11 +137,15 @@ def _login_of(name: str) -> Login | None:
 
 @cache
 def _admin_login(password: str) -> Login:
-    """The web server lists the connections with this account (activity.py). No client of the store accepts its id."""
+    """Returns the account with which the web server lists the connections (activity.py).
+
+    No client of the store accepts its id.
+    """
     return Login(Account(-1, ADMIN_USER, "", may_read=True, may_write=False), scram.new_verifier(password))
 
 
 async def _sasl_round_trip(channel: FrontendChannel, step: int, data: bytes) -> bytes:
+    """Sends an Authentication message, and returns the body of the client's response."""
     channel.send(messages.authentication(step, data))
     await channel.flush()
     kind, body = await channel.message(MAX_STARTUP_BYTES)
@@ -131,6 +155,10 @@ async def _sasl_round_trip(channel: FrontendChannel, step: int, data: bytes) -> 
 
 
 def _verify_rate_limited(exchange: scram.ScramServer, final: bytes, name: str, address: str) -> bytes | None:
+    """Checks the client's final message, and returns the server's, or None for a wrong password.
+
+    Raises FatalError after too many wrong passwords.
+    """
     attempt = LoginAttempt((f"sql user {name} at {address}", USER_AT_ADDRESS), (f"sql address {address}", ADDRESS))
     if wait_s := attempt.begin():
         raise FatalError(f"too many wrong passwords: try again in {math.ceil(wait_s)} seconds", "28000")
@@ -144,6 +172,6 @@ def startup_settings(parameters: dict[str, str]) -> dict[str, str]:
     options = parameters.get("options", "").strip()
     if not re.fullmatch(f"(?>{_OPTION.pattern})*+", options):
         raise FatalError("options may only have settings, as in -c name=value", "42601")
-    found = {name.replace("-", "_"): re.sub(r"\\(.)", r"\1", value) for name, value in _OPTION.findall(options)}
-    found |= {name: value for name, value in parameters.items() if name not in ("user", "database", "options")}
-    return {name.lower(): value for name, value in found.items()}
+    requested = {name.replace("-", "_"): re.sub(r"\\(.)", r"\1", value) for name, value in _OPTION.findall(options)}
+    requested |= {name: value for name, value in parameters.items() if name not in ("user", "database", "options")}
+    return {name.lower(): value for name, value in requested.items()}

@@ -1,4 +1,7 @@
-"""Looks up Django's users, in threads."""
+"""Looks up Django's users for the SQL server: at a log-in, and again while their sessions are open.
+
+Django's database blocks, so this work runs in threads, and not on the event loop.
+"""
 
 import asyncio
 from collections.abc import Callable
@@ -19,7 +22,7 @@ from txstore.server.models import RoleOptions
 from txstore.server.roles.admission import PERMISSIONS, is_admitted
 from txstore.server.state import follower, remote, replica, roles
 
-MAX_CONNECTIONS = 1_000
+MAX_CONNECTIONS = 1_000  # of one user to one SQL server
 
 T = TypeVar("T")
 
@@ -32,12 +35,14 @@ _login_locks = WeakValueDictionary[str, asyncio.Lock]()  # by address
 
 
 class Login(NamedTuple):
+    """What a log-in needs: the user's account, and the SCRAM verifier of the password, or None if there is none."""
+
     account: Account
     verifier: scram.Verifier | None
 
 
 async def run_login_step(address: str, function: Callable[[], T]) -> T:
-    """Runs a step of a log-in. The addresses take turns. Raises Unavailable."""
+    """Runs a step of a log-in in a thread. The clients' addresses take turns. Raises Unavailable."""
     async with _login_locks.setdefault(address, asyncio.Lock()):
         return await _in_thread(_LOGIN_THREAD, function)
 
@@ -56,8 +61,11 @@ def _guarded(function: Callable[[], T]) -> T:
 
 
 def look_up(known: Account | None = None, **condition: object) -> Login | None:
-    """Returns the active user who meets the condition. Without the store, the `known` privileges stay.
-    Raises Unavailable."""
+    """Returns the active user who meets the `condition` of Django's `filter`, or None. Raises Unavailable.
+
+    What the user's privileges admit it to comes from the store. If that does not answer, it stays as in the `known`
+    account.
+    """
     if "username" in condition:  # a log-in may come right after a change on another host
         follower.catch_up()
     replica.require_current_users()
@@ -68,9 +76,16 @@ def look_up(known: Account | None = None, **condition: object) -> Login | None:
     with suppress(StoreError):
         if not remote.is_silent:
             granted = tuple(
-                [it for it, held in PERMISSIONS.items() if not user.has_perm(held) and is_admitted(user, it)]
+                [
+                    action
+                    for action, permission in PERMISSIONS.items()
+                    if not user.has_perm(permission) and is_admitted(user, action)
+                ]
             )
-    may_read, may_write, may_hold = [action in granted or user.has_perm(held) for action, held in PERMISSIONS.items()]
+    # Each action is allowed by a permission in Django, or by privileges in the store.
+    may_read, may_write, may_hold_locks = [
+        action in granted or user.has_perm(permission) for action, permission in PERMISSIONS.items()
+    ]
     options = RoleOptions.objects.filter(role=FIRST_USER + user.pk).first()
     settings = tuple(options.settings.items()) if options else ()
     account = Account(
@@ -81,18 +96,19 @@ def look_up(known: Account | None = None, **condition: object) -> Login | None:
         may_write,
         settings,
         granted,
-        may_hold,
+        may_hold_locks,
         user.is_superuser,
     )
     return Login(account, scram.verifier_of(user))
 
 
 async def recheck(account: Account) -> Account:
-    found = await _in_thread(_RECHECK_THREAD, lambda: look_up(account, pk=account.id))
-    return found.account if found else replace(account, may_read=False, may_write=False)
+    """Returns the present state of an account. A user who is deleted or inactive may neither read nor write."""
+    login = await _in_thread(_RECHECK_THREAD, lambda: look_up(account, pk=account.id))
+    return login.account if login else replace(account, may_read=False, may_write=False)
 
 
 async def edit_roles(account: Account, function: Callable[[], T]) -> T:
-    """Hashing a password is slow, so the users take turns."""
+    """Runs a change of roles for this account in a thread. Hashing a password is slow, so the users take turns."""
     async with _edit_locks.setdefault(account.id, asyncio.Lock()):
         return await _in_thread(_ROLE_THREAD, function)

@@ -1,7 +1,7 @@
 """Decides whom the servers let through to the nodes, which then check the privileges for each object.
 
-A user needs a permission or a privilege for that. So one who has neither cannot even read the schema, and one who may
-only read takes no locks.
+A user needs one of Django's *permissions*, which cover the whole store, or a *privilege* from SQL's GRANT. So one who
+has neither cannot even read the schema, and one who may only read takes no locks.
 """
 
 from django.contrib.auth.models import User
@@ -15,12 +15,16 @@ from txstore.server.state import remote, roles
 READ_SOME = "read some"
 WRITE_SOME = "write some"
 HOLD_LOCKS = "hold locks"  # while its SQL session is idle
+# The permission that admits a user to each action, whatever the privileges are.
 PERMISSIONS = {READ_SOME: READ, WRITE_SOME: WRITE, HOLD_LOCKS: WRITE}
 
 
 def is_admitted(user: User, action: str, asks: bool = True) -> bool:
-    """The action is one of PERMISSIONS. Like Django's permissions, a positive answer lasts as long as this object
-    of the user. Unless it `asks` the nodes, only such an answer counts. Raises StoreError."""
+    """Returns whether the user may attempt the action, which is a key of PERMISSIONS. Raises StoreError.
+
+    For a user without the permission, it asks the nodes about privileges. Like Django's permissions, a positive answer
+    is cached on this object of the user. Without `asks`, only that cache is used.
+    """
     if user.has_perm(PERMISSIONS[action]):
         return True
     if asks and action not in getattr(user, "admitted_actions", ()):
@@ -29,14 +33,15 @@ def is_admitted(user: User, action: str, asks: bool = True) -> bool:
 
 
 def _by_privileges(user: User) -> tuple[str, ...]:
+    """Asks the nodes what the user's roles were granted, and returns the actions that follow from it."""
     if not connection.is_replica:  # these users belong to no cluster
         return ()
-    ids = memberships(roles.current(), FIRST_USER + user.pk)
-    found = store.cluster().access_summary(sorted(ids), remote.read_timeout_s())
-    if not found.version:  # the nodes cannot tell users apart yet
+    role_ids = memberships(roles.current(), FIRST_USER + user.pk)
+    summary = store.cluster().access_summary(sorted(role_ids), remote.read_timeout_s())
+    if not summary.version:  # the nodes cannot tell users apart yet
         return ()
-    if found.may_write or WRITE_ALL in ids:
+    if summary.may_write or WRITE_ALL in role_ids:
         return READ_SOME, WRITE_SOME, HOLD_LOCKS
     if user.has_perm(CONNECT):
         return READ_SOME, WRITE_SOME
-    return (READ_SOME,) if found.object or READ_ALL in ids else ()
+    return (READ_SOME,) if summary.object or READ_ALL in role_ids else ()

@@ -2,6 +2,8 @@
 
 A role with LOGIN is a user, and any other one is a group. Superusers manage them. Everybody else may only change their
 own password and settings.
+
+A role's id is FIRST_USER or FIRST_GROUP plus the primary key of its user or group. Lower ids are built-in roles.
 """
 
 from dataclasses import dataclass, field
@@ -19,7 +21,11 @@ from txstore.server.state import remote, roles
 
 @dataclass
 class RoleChange:
-    """`flags` may have "login", "superuser" and "createdb". `password` comes from `scram.hash_password`."""
+    """The options of one CREATE ROLE or ALTER ROLE statement. Options that it does not mention stay unchanged.
+
+    `flags` may have "login", "superuser" and "createdb". `password` comes from `scram.hash_password`. `member_of` names
+    the roles that a new role joins, and `members` those that join it.
+    """
 
     flags: dict[str, bool] = field(default_factory=dict)
     password: tuple[str, scram.Verifier | None] | None = None
@@ -28,16 +34,20 @@ class RoleChange:
 
 
 class RoleEditor:
-    """Acts for the user with this id, within one transaction. After SET ROLE to `role`, it has only the rights that
-    both have. The methods raise StoreError."""
+    """Changes roles on behalf of the user with the primary key `user`, within one transaction.
+
+    After SET ROLE to `role`, it has only the rights that both have. `notices` collects messages for the client. The
+    methods raise StoreError.
+    """
 
     def __init__(self, user: int, role: str) -> None:
-        self._ids = {each.name: each.id for each in roles.current().values()}
+        self._ids = {known_role.name: known_role.id for known_role in roles.current().values()}
         self._own = FIRST_USER + user
         self._acting = {self._own, self._id(role) if role else self._own}
         self.notices: list[str] = []
 
     def create(self, name: str, change: RoleChange) -> None:
+        """Creates a user if the change has LOGIN, and a group otherwise."""
         self._require_superuser("create role")
         account = User(password=scram.hash_password(None)[0]) if change.flags.get("login") else Group()
         self._save_as(account, name)
@@ -47,6 +57,7 @@ class RoleEditor:
         self.set_membership([name], change.members, True)
 
     def alter(self, name: str, change: RoleChange) -> None:
+        """Applies the flags and the password. Only a superuser may change flags, or another role than the own one."""
         account = self._account(name)
         flags = change.flags
         if flags or self._acting != {self._id(name)}:
@@ -59,12 +70,15 @@ class RoleEditor:
                 scram.set_password(account, *change.password)
         elif flags.get("login") or flags.get("superuser") or change.password is not None:
             raise NotSupported(f'LOGIN, SUPERUSER or PASSWORD for the group "{name}": create the role with LOGIN')
-        held = account.user_permissions if isinstance(account, User) else account.permissions
+        permissions = account.user_permissions if isinstance(account, User) else account.permissions
         for flag, permission in (("login", CONNECT), ("createdb", CREATE_DATABASE)):
             if flag in flags:
                 app_label, codename = permission.split(".")
                 row = Permission.objects.get(content_type__app_label=app_label, codename=codename)
-                (held.add if flags[flag] else held.remove)(row)
+                if flags[flag]:
+                    permissions.add(row)
+                else:
+                    permissions.remove(row)
 
     def rename(self, name: str, new_name: str) -> None:
         account = self._account(name)
@@ -74,14 +88,15 @@ class RoleEditor:
         self._save_as(account, new_name)
 
     def set_default(self, name: str, setting: str, value: str | None) -> None:
-        """None resets the setting, which may then be "all"."""
-        self.alter(name, RoleChange())
+        """Sets the default of a setting for the role's sessions. None resets it, or every setting for "all"."""
+        self.alter(name, RoleChange())  # An empty change only checks the right to alter this role.
         options, _ = RoleOptions.objects.get_or_create(role=self._id(name))
         options.settings = {key: old for key, old in options.settings.items() if setting not in (key, "all")}
         options.settings |= {} if value is None else {setting: value}
         options.save()
 
     def drop(self, names: list[str], if_exists: bool) -> None:
+        """Deletes the roles. As in PostgreSQL, one that owns an object or has a privilege cannot be dropped."""
         self._require_superuser("drop role")
         for name in names:
             if if_exists and name not in self._ids:
@@ -102,12 +117,15 @@ class RoleEditor:
             RoleOptions.objects.filter(role=id).delete()
 
     def set_membership(self, granted: list[str], members: list[str], is_member: bool) -> None:
+        """Grants each role of `granted` to each of `members`, or revokes it if not `is_member`."""
         for name, member in [(name, member) for name in granted for member in members]:
             id = self._id(name)
             account = self._account(member)
             self._require_superuser(f'{"grant" if is_member else "revoke"} role "{name}"')
+            # Memberships must not form a cycle.
             if is_member and self._id(member) in memberships(roles.current(), id):
                 raise BadRequest(f'role "{name}" is a member of role "{member}"', sqlstate="0LP01")
+            # Django has a table for the groups of a user. RoleOptions has all other memberships.
             if isinstance(account, User) and id >= FIRST_GROUP:
                 (account.groups.add if is_member else account.groups.remove)(id - FIRST_GROUP)
                 continue
@@ -136,6 +154,7 @@ class RoleEditor:
         return Group.objects.get(pk=id - FIRST_GROUP) if id >= FIRST_GROUP else User.objects.get(pk=id - FIRST_USER)
 
     def _save_as(self, account: User | Group, name: str) -> None:
+        """Validates a new name, and saves the user or group with it."""
         if roles.is_reserved(name):
             raise BadRequest(f'role name "{name}" is reserved', sqlstate="42939")
         if name in self._ids:

@@ -1,4 +1,8 @@
-"""Registers instances, and judges their health. The hosts share the registrations, and each probes by itself.
+"""The registry of services, in which applications announce and find each other (docs/how-to/services.md).
+
+It registers the *instances* of a service, each with an address and a check, and judges their health. With a TTL check,
+the instance registers again and again. With an HTTP or TCP check, the worker probes it (tasks.py). The hosts share the
+registrations, and each probes by itself.
 
 *Invariant*: an instance is healthy only if its check has passed within its `ttl_s`, and no probe has failed since.
 """
@@ -18,7 +22,7 @@ MAX_PER_USER = 1_000
 
 
 class InstanceHealth(NamedTuple):
-    """`failure` says what is wrong with an instance, and is "" for a healthy one."""
+    """One instance of a service, as clients see it. `failure` says what is wrong with it, or is ""."""
 
     name: str
     address: str
@@ -26,7 +30,11 @@ class InstanceHealth(NamedTuple):
 
 
 def register(user: AbstractUser, service: str, name: str, **fields: Any) -> InstanceHealth:
-    """Adds or replaces an instance. For a TTL check, this is also its heartbeat. Raises Forbidden or TooLarge."""
+    """Adds or replaces an instance. For a TTL check, this is also its heartbeat.
+
+    `fields` has the `address`, `kind`, `path` and `ttl_s` of a ServiceInstance. Raises Forbidden or TooLarge, and
+    Unavailable without the store, except for the heartbeat of an unchanged instance.
+    """
     is_probed = fields["kind"] != ServiceInstance.TTL
     if service == NODES:
         raise Forbidden(f"The service {NODES} lists the store's own nodes. Choose another name.")
@@ -42,6 +50,7 @@ def register(user: AbstractUser, service: str, name: str, **fields: Any) -> Inst
 
 
 def _save(user: AbstractUser, service: str, name: str, fields: dict[str, Any]) -> ServiceInstance:
+    """Creates or updates the instance's row. A heartbeat or a changed registration resets the result of its check."""
     fields = dict(fields)
     now = timezone.now()
     row, is_new = ServiceInstance.objects.get_or_create(
@@ -59,7 +68,7 @@ def _save(user: AbstractUser, service: str, name: str, fields: dict[str, Any]) -
 
 
 def remove(user: AbstractUser, service: str, name: str) -> None:
-    """Raises NotFound or Forbidden."""
+    """Removes an instance. Raises NotFound, or Forbidden unless the user is its owner or an operator."""
     follower.change(lambda: _delete(user, service, name))
 
 
@@ -71,17 +80,21 @@ def _delete(user: AbstractUser, service: str, name: str) -> None:
 
 
 def names(after: str, limit: int) -> list[str]:
-    """Returns the next names of services in bytewise order, which Django's database may not have."""
-    found = {NODES, *ServiceInstance.objects.values_list("service", flat=True).distinct()}
-    return sorted(name for name in found if name > after)[:limit]
+    """Returns up to `limit` names of services that follow `after`.
+
+    They are sorted here, in bytewise order, which Django's database may not have.
+    """
+    all_names = {NODES, *ServiceInstance.objects.values_list("service", flat=True).distinct()}
+    return sorted(name for name in all_names if name > after)[:limit]
 
 
 def instances(service: str) -> list[InstanceHealth]:
+    """Returns the instances of a service with their health, or [] for an unknown service."""
     if service != NODES:
         return [_health(row) for row in ServiceInstance.objects.filter(service=service).order_by("name")]
     status = collect.status().status
     nodes = [] if status is None else status["nodes"]
-    return [InstanceHealth(each["name"], each["address"], "" if each["up"] else each["error"]) for each in nodes]
+    return [InstanceHealth(node["name"], node["address"], "" if node["up"] else node["error"]) for node in nodes]
 
 
 def _health(row: ServiceInstance) -> InstanceHealth:
@@ -90,6 +103,7 @@ def _health(row: ServiceInstance) -> InstanceHealth:
     if row.failure or passed_at is None:
         return InstanceHealth(row.name, row.address, row.failure or "it has not been probed yet")
     age_s = (timezone.now() - passed_at).total_seconds()
+    # The age is negative if the clock was set back, or another host's clock is ahead.
     problem = "" if abs(age_s) < row.ttl_s else f"its check last passed {age_s:.0f} s ago"
     return InstanceHealth(row.name, row.address, problem)
 

@@ -23,13 +23,17 @@ _probing = threading.Lock()
 
 @shared_task(name="txstore.check_services")
 def check_services() -> None:
-    """Only one run is active at a time, so that slow services leave threads for the store's checks."""
+    """Probes each instance that has an HTTP or TCP check, and records the result on this host.
+
+    Only one run is active at a time, so that slow services leave threads for the store's checks.
+    """
     if not _probing.acquire(blocking=False):
         return
     try:
         rows = list(ServiceInstance.objects.exclude(kind=ServiceInstance.TTL))
         with ThreadPoolExecutor(CONCURRENCY) as threads:
             for row, failure in zip(rows, threads.map(_probe, rows), strict=True):
+                # The result does not count if the instance was registered with another target during the probe.
                 unchanged = ServiceInstance.objects.filter(pk=row.pk, address=row.address, kind=row.kind, path=row.path)
                 unchanged.update(failure=failure[:200], passed_at=row.passed_at if failure else timezone.now())
         _remove_gone()
@@ -38,7 +42,10 @@ def check_services() -> None:
 
 
 def _remove_gone() -> None:
-    """It comes after the probes, because a new host has not seen any instance pass."""
+    """Deletes the instances that have neither registered nor passed a check for RETENTION.
+
+    It must run after the probes, because a new host has not seen any instance pass.
+    """
     cutoff = timezone.now() - RETENTION
     gone = ServiceInstance.objects.filter(registered_at__lt=cutoff).exclude(passed_at__gt=cutoff)
     if gone.exists():

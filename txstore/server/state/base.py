@@ -1,4 +1,8 @@
-"""Extends Django's backend for SQLite, so that a transaction commits only if the store has taken its shared rows."""
+"""Extends Django's backend for SQLite, so that a transaction commits only if the store has taken its shared rows.
+
+*Shared* rows, such as users and tokens, are the same on all hosts (tables.py). The store has the original, and this
+host's SQLite file is a replica of it (docs/architecture/20-shared-state.md).
+"""
 
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
@@ -12,11 +16,16 @@ from txstore.server.state.tables import Rows, decrypted
 
 
 class DatabaseOperations(operations.DatabaseOperations):
+    """Makes Django use the SQL compilers that notice writes of shared tables."""
+
     compiler_module = "txstore.server.state.compiler"
 
 
 class DatabaseWrapper(base.DatabaseWrapper):
-    """`rows_before` has the shared tables that the open transaction has written, as they were at its start."""
+    """A connection to SQLite that sends its changes of shared tables to the store before it commits.
+
+    `rows_before` has the shared tables that the open transaction has written, as they were at its start.
+    """
 
     ops_class = DatabaseOperations
 
@@ -27,7 +36,9 @@ class DatabaseWrapper(base.DatabaseWrapper):
 
     @property
     def is_replica(self) -> bool:
-        """A database in memory, such as that of Django's test runner, belongs to no cluster."""
+        """Returns whether writes go through the store. A database in memory, such as that of Django's test runner,
+        belongs to no cluster.
+        """
         return not self._is_detached and not self.is_in_memory_db()
 
     @contextmanager
@@ -46,7 +57,11 @@ class DatabaseWrapper(base.DatabaseWrapper):
         return connection
 
     def commit(self) -> None:
-        """Raises StoreError after a rollback, which `atomic` would only make for a DatabaseError."""
+        """Sends the changed shared rows to the store, and then commits in SQLite. Raises StoreError if the store
+        refuses.
+
+        It rolls back by itself in that case, because Django's `atomic` would do so only for a DatabaseError.
+        """
         before = self.rows_before
         self.rows_before = {}
         try:
@@ -57,7 +72,8 @@ class DatabaseWrapper(base.DatabaseWrapper):
             raise
         super().commit()
         if any(name.startswith(replica.ROLE_TABLES) for name in before):
-            self.run_on_commit.append((set(), _publish_roles, True))  # `on_commit` works only within the block
+            # This does what `on_commit(_publish_roles, robust=True)` does, which works only within the atomic block.
+            self.run_on_commit.append((set(), _publish_roles, True))
 
     def rollback(self) -> None:
         self.rows_before = {}

@@ -1,4 +1,7 @@
-"""Notices the writes of shared tables. Unlike signals, the compilers also see bulk writes, cascades and relations.
+"""Notices the writes of the tables that all hosts share, so that base.py can send them to the store at the commit.
+
+Django looks up its SQL compilers here by their names. Unlike signals, the compilers also see bulk writes, cascades and
+relations.
 
 *Left out*: raw SQL, and the historical models of migrations.
 """
@@ -14,11 +17,15 @@ from txstore.server.state.tables import SharedTable, shared_tables
 
 
 class WriteTracker(SQLCompiler):
+    """A compiler that remembers all rows of a shared table before a transaction first writes it."""
+
     def execute_sql(self, *args: Any, **kwargs: Any) -> Any:
         model = self.query.get_meta().concrete_model
         table = shared_tables().get(model._meta.db_table)
+        # The historical model of a migration has the same table, but is another class.
         if table is None or table.model is not model or not self.connection.is_replica or self.is_local(table):
             return super().execute_sql(*args, **kwargs)
+        # Even a single statement needs a transaction, because only a commit reaches the store.
         with transaction.atomic(savepoint=False):
             if table.name not in self.connection.rows_before:
                 self.connection.rows_before[table.name] = table.rows()
@@ -30,13 +37,15 @@ class WriteTracker(SQLCompiler):
 
 
 class SQLInsertCompiler(WriteTracker, compiler.SQLInsertCompiler):
-    pass
+    """Compiles an INSERT, and tracks it."""
 
 
 class SQLDeleteCompiler(WriteTracker, compiler.SQLDeleteCompiler):
-    pass
+    """Compiles a DELETE, and tracks it."""
 
 
 class SQLUpdateCompiler(WriteTracker, compiler.SQLUpdateCompiler):
+    """Compiles an UPDATE, and tracks it unless it sets only columns that each host has for itself."""
+
     def is_local(self, table: SharedTable) -> bool:
         return all(field.column in table.local for field, _, _ in self.query.values)

@@ -1,5 +1,8 @@
 """Decides when this process brings its host's replica up to date.
 
+The *replica* is the copy of the shared tables, such as users and tokens, in this host's SQLite file (replica.py). A
+thread updates it every second, `catch_up` does so before a log-in, and `change` before a write.
+
 *Invariant*: while the store does not answer, log-ins use the replica as it is, and do not wait.
 """
 
@@ -28,7 +31,7 @@ changed = Signal()
 
 _lock = threading.Lock()
 _current_at = 0.0  # the replica has all that was committed before this time of the monotonic clock
-_announced: remote.Head = {}
+_announced: remote.Head = {}  # the versions of the tables for which `changed` was last sent
 
 
 def start() -> None:
@@ -68,7 +71,11 @@ def catch_up() -> None:
 
 
 def _refresh_while_store_answers() -> None:
-    """Another thread may need several short timeouts to copy the rows, as after a restore."""
+    """Updates the replica with a short timeout, unless the store is known to be silent.
+
+    It tries several times, because another thread may need longer than one timeout to copy the rows, as after a
+    restore.
+    """
     for _ in range(ATTEMPTS):
         with suppress(Unavailable):
             if not remote.is_silent:
@@ -77,8 +84,11 @@ def _refresh_while_store_answers() -> None:
 
 
 def change(function: Callable[[], T]) -> T:
-    """Runs the function in a transaction on current rows, and again after a conflict with another host. Raises
-    StoreError. Unlike a plain `atomic`, it does not hold SQLite's lock while it finds out that the store is down."""
+    """Runs the function in a transaction on current rows, and again after a conflict with another host.
+
+    Returns the function's result, or raises StoreError. Unlike a plain `atomic`, it does not hold SQLite's lock while
+    it finds out that the store is down.
+    """
     for _ in range(ATTEMPTS):
         _refresh(remote.read_timeout_s())
         with suppress(Conflict), transaction.atomic():
@@ -87,7 +97,10 @@ def change(function: Callable[[], T]) -> T:
 
 
 def _refresh(timeout_s: float) -> None:
-    """Callers that wait at the same time share one request."""
+    """Brings the replica up to the time of this call. Callers that wait at the same time share one request.
+
+    Raises StoreError if that fails, or if another thread's update takes longer than `timeout_s`.
+    """
     global _current_at
     if not connection.is_replica:
         return
@@ -110,6 +123,7 @@ def _refresh(timeout_s: float) -> None:
 
 
 def _announce() -> None:
+    """Sends the signal `changed` for each table whose version differs from the one that was last announced."""
     global _announced
     head = replica.head()
     for name, table in shared_tables().items():

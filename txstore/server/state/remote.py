@@ -1,4 +1,6 @@
-"""Reads and writes the system table that has the shared rows.
+"""Reads and writes the store's system table that has the rows which all hosts share, such as users and tokens.
+
+Each row has the name of its table in SQLite as `kind`, its primary key as `key`, and its columns as JSON in `data`.
 
 One further row, the *head*, has a version of each shared table. Versions are random, so a replica also notices when a
 restore or a recovery has put older rows back.
@@ -25,7 +27,7 @@ TIMEOUT_S = 5.0
 CREATE_TIMEOUT_S = 30.0
 ROW_TIMEOUT_S = 0.005  # a write gets this much more for each row
 PAGE_ROWS = 2_000
-NOT_EMPTY = "55000"
+NOT_EMPTY = "55000"  # the SQLSTATE with which a database that has tables refuses another locale
 
 _CREATE = f"""CREATE TABLE IF NOT EXISTS {TABLE} (kind TEXT, key TEXT, data TEXT NOT NULL, PRIMARY KEY (kind, key))
     SHARD BY (kind)"""
@@ -43,15 +45,22 @@ asked_at = math.inf
 
 
 def read_timeout_s() -> float:
+    """Returns the timeout for reading the head, which is short while the store is known to be silent."""
     return QUICK_TIMEOUT_S if is_silent else TIMEOUT_S
 
 
 class Version(NamedTuple):
+    """The version of one shared table.
+
+    `id` is random, and changes with each write. `last_id` is the highest primary key that SQLite has ever given out in
+    the table, so that no host gives it out again.
+    """
+
     id: str
     last_id: int
 
 
-Head = dict[str, Version]
+Head = dict[str, Version]  # by the name of the table
 
 
 def encode(head: Head) -> str:
@@ -63,7 +72,9 @@ def decode(text: str) -> Head:
 
 
 def _set_up_cluster() -> None:
-    """A cluster that already has tables of users keeps the locale C."""
+    """Gives a new cluster the locale C.UTF-8, and creates the table. A cluster that already has tables of users keeps
+    the locale C.
+    """
     try:
         store.cluster().submit(
             Request([Statement(set_locale_sql(True), is_restore=True)], round(CREATE_TIMEOUT_S * 1000))
@@ -94,23 +105,30 @@ class Snapshot:
             self.head = decode(text)
 
     def rows(self, name: str) -> Rows:
-        found: Rows = {}
+        """Returns all rows of the shared table `name`, which are none if the head does not list it."""
+        rows: Rows = {}
         while name in self.head:
-            read = Statement(_READ, [name, next(reversed(found), "")])
+            # Each page begins after the last key that was read.
+            read = Statement(_READ, [name, next(reversed(rows), "")])
             page = store.cluster().submit(Request([read], round(TIMEOUT_S * 1000), as_of=str(self._ts))).results[0].rows
-            found.update(page)
+            rows.update(page)
             if len(page) < PAGE_ROWS:
                 break
-        return found
+        return rows
 
 
 def write(before: Head, after: Head, changes: dict[str, Changes]) -> bool:
-    """Returns False if the head is not `before` any more. Raises StoreError."""
+    """Applies the `changes` of each table, and replaces the head `before` with `after`, in one transaction.
+
+    Returns False if the head is not `before` any more. An empty `before` fills the table for the first time. Raises
+    StoreError.
+    """
     if before:
         statements = [Statement(_REPLACE_HEAD, [encode(after), encode(before)], expect_rows=1)]
         statements += [Statement(_DELETE, [name, list(rows)]) for name, rows in changes.items()]
     else:
         statements = [Statement(_INSERT_HEAD, [encode(after)])]
+    # The old versions of all changed rows are deleted above, and the new ones are inserted here.
     if added := [(name, key, text) for name, rows in changes.items() for key, text in rows.items() if text]:
         statements.append(Statement(_INSERT, [list(column) for column in zip(*added, strict=True)]))
     row_count = sum(map(len, changes.values()))

@@ -1,5 +1,8 @@
 """Copies the shared rows from the store into this host's SQLite file, and sends this host's changes to the store.
 
+That file is the *replica*. A *head* has the version of each shared table (remote.py), so comparing the replica's head
+with the store's shows which tables are outdated. docs/architecture/20-shared-state.md describes the protocol.
+
 *Invariants*:
 - Once it is filled, the replica has the rows that the store had under the replica's head, plus those of new migrations.
 - A change reaches the store before SQLite commits it. After a crash between the two, the next `pull` brings it back.
@@ -27,7 +30,8 @@ from txstore.server.state.remote import Head, Snapshot, Version
 from txstore.server.state.tables import Changes, Rows, decrypted, difference, execute, last_id, shared_tables, skip_ids
 
 ADMIN_TOKEN = "txstore_admintoken"
-ROLE_TABLES = ("auth_", "txstore_roleoptions")  # the beginnings of names
+# These are prefixes of table names: of those that the roles follow from, and of all that decide who may log in.
+ROLE_TABLES = ("auth_", "txstore_roleoptions")
 ACCESS_TABLES = (*ROLE_TABLES, "knox_", "txstore_sqlpassword", ADMIN_TOKEN)
 CONFLICT = "Another host has changed the same thing at the same time, so nothing was changed: try again."
 _MIGRATIONS = "(SELECT count(*) FROM django_migrations)"
@@ -39,14 +43,15 @@ has_stale_users = False
 
 
 def require_current_users() -> None:
+    """Raises Unavailable if the replica lacks a known change of users or tokens, which may be a revocation."""
     if has_stale_users:
         raise Unavailable("this host cannot save changed users, so nothing was done: check its disk, or use another")
 
 
 def head() -> Head:
     """Returns the replica's head, which is empty until its first contact with the store."""
-    found = execute("SELECT head FROM txstore_replicastate")
-    return remote.decode(found[0][0]) if found else {}
+    rows = execute("SELECT head FROM txstore_replicastate")
+    return remote.decode(rows[0][0]) if rows else {}
 
 
 def _save_head(head: Head) -> None:
@@ -56,11 +61,13 @@ def _save_head(head: Head) -> None:
 
 
 def _outdated(local: Head, snapshot: Snapshot) -> list[str]:
+    """Returns the names of the tables whose versions differ between the head `local` and the store."""
     return [name for name in shared_tables() if local.get(name) != snapshot.head.get(name)]
 
 
 @contextmanager
 def _explained() -> Iterator[None]:
+    """Turns an error of the store into one that tells the user whether the change may have happened."""
     try:
         yield
     except Conflict:
@@ -88,18 +95,23 @@ def pull(timeout_s: float) -> None:
         elif local == snapshot.head or _copy(local, snapshot):
             break
     has_stale_users = False
+    # Migrations have run since this host last sent their rows to the store.
     if execute(f"SELECT 1 FROM txstore_replicastate WHERE migrations <> {_MIGRATIONS}"):
         _publish_migrated_rows()
 
 
 def _copy(local: Head, snapshot: Snapshot) -> bool:
-    """Returns False if another thread has changed the replica meanwhile, because the snapshot may be older."""
+    """Copies the outdated tables from the snapshot into the replica.
+
+    Returns False if another thread has changed the replica meanwhile, because the snapshot may be older.
+    """
     global has_stale_users
     try:
         return _copy_tables(local, snapshot, _outdated(local, snapshot))
     except IntegrityError:  # rows of a migration refer to others that have just been replaced
         return _copy_tables(local, snapshot, list(shared_tables()))
     except OperationalError as error:
+        # The lowest byte is SQLite's primary result code. A busy database is no lasting fault, unlike a full disk.
         if getattr(error.__cause__, "sqlite_errorcode", 0) & 0xFF != sqlite3.SQLITE_BUSY:
             has_stale_users = any(name.startswith(ACCESS_TABLES) for name in _outdated(local, snapshot))
         raise
@@ -117,6 +129,7 @@ def _copy_tables(local: Head, snapshot: Snapshot, names: list[str]) -> bool:
 
 
 def _apply(name: str, changes: Changes, snapshot: Snapshot) -> None:
+    """Writes changes from the store into one table of the replica, and tells those who depend on that table."""
     table = shared_tables()[name]
     table.apply(changes)
     if name in snapshot.head:
@@ -128,7 +141,10 @@ def _apply(name: str, changes: Changes, snapshot: Snapshot) -> None:
 
 
 def _write_token_file() -> None:
-    """The web server accepts the token in this file. A container may have it read-only."""
+    """Copies the shared admin token into the file from which the web server takes it.
+
+    An error is only logged, because a container may have that file read-only.
+    """
     data_dir = settings.DATA_DIR
     for (token,) in execute(f"SELECT encrypted FROM {ADMIN_TOKEN}"):
         try:
@@ -146,7 +162,7 @@ def publish(before: dict[str, Rows]) -> None:
     """Sends the changes of SQLite's open transaction. `before` has the former rows of the tables that it has written.
     After a StoreError or an IntegrityError, the caller must roll back."""
     changes = {
-        name: found for name, rows in before.items() if (found := difference(rows, shared_tables()[name].rows()))
+        name: changed for name, rows in before.items() if (changed := difference(rows, shared_tables()[name].rows()))
     }
     if not changes:
         return
@@ -158,6 +174,9 @@ def publish(before: dict[str, Rows]) -> None:
 
 
 def _try_publish(before: dict[str, Rows], changes: dict[str, Changes]) -> bool:
+    """Makes one attempt to send the changes. Returns False if another host has written first, so the caller must repeat
+    it.
+    """
     snapshot = Snapshot(remote.read_timeout_s())
     if not snapshot.head:
         return _fill_store()
@@ -170,7 +189,10 @@ def _try_publish(before: dict[str, Rows], changes: dict[str, Changes]) -> bool:
 
 
 def _merge(before: dict[str, Rows], ours: dict[str, Changes], snapshot: Snapshot) -> None:
-    """Adds the changes of other hosts to the open transaction and to `before`."""
+    """Adds the changes of other hosts to the open transaction and to `before`.
+
+    Raises Conflict if they have changed one of our rows.
+    """
     for name in _outdated(head(), snapshot):
         former = before[name] if name in before else shared_tables()[name].rows()
         before[name] = snapshot.rows(name)
@@ -183,6 +205,9 @@ def _merge(before: dict[str, Rows], ours: dict[str, Changes], snapshot: Snapshot
 
 
 def _write(before: Head, changes: dict[str, Changes]) -> bool:
+    """Writes the changes to the store, with new versions of their tables. Returns False if its head is not `before` any
+    more.
+    """
     after = before | {name: Version(secrets.token_hex(8), last_id(name)) for name in changes}
     if is_written := remote.write(before, after, changes):
         _save_head(after)
@@ -190,15 +215,18 @@ def _write(before: Head, changes: dict[str, Changes]) -> bool:
 
 
 def _fill_store() -> bool:
-    """Returns False if another host was faster."""
+    """Copies the whole replica into a store that has no shared rows. Returns False if another host was faster."""
     if os.access(settings.DATA_DIR.api_token_file, os.W_OK):  # a read-only file is rotated without us
         execute(f"INSERT OR IGNORE INTO {ADMIN_TOKEN} VALUES (1, %s)", encrypt(settings.DATA_DIR.api_token()))
     return _write({}, {name: dict(table.rows()) for name, table in shared_tables().items()})
 
 
 def _publish_migrated_rows() -> None:
-    """Migrations run before the nodes start. The first upgraded host sends what they have changed, such as a new check.
-    Secrets are left out, because those that this host cannot decrypt would seem changed."""
+    """Sends the shared rows that migrations have changed, such as a new check.
+
+    Migrations run before the nodes start, so the first upgraded host does this later. Tables with secrets are left out,
+    because secrets that this host cannot decrypt would seem changed.
+    """
     snapshot = Snapshot(remote.TIMEOUT_S)
     stored = {name: snapshot.rows(name) for name, table in shared_tables().items() if not table.secret}
     with transaction.atomic():

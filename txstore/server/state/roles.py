@@ -1,6 +1,7 @@
-"""Derives the roles from the users and groups, and keeps the nodes' copy of them up to date (decision 020).
+"""Derives the SQL roles from Django's users and groups, and keeps the nodes' copy of them up to date (decision 020).
 
-Whoever changes the users sends that copy at once. If that fails, the first server that follows the store does it.
+The nodes need that copy to check privileges. Whoever changes the users sends it at once. If that fails, the first
+server that follows the store (follower.py) does it.
 
 *Invariant*: a copy replaces only the version that was read before the users were. So it cannot undo a later change.
 """
@@ -20,20 +21,21 @@ from txstore.server import store
 from txstore.server.models import CREATE_DATABASE, READ, WRITE, RoleOptions
 from txstore.server.state import remote, replica
 
-NAME_BYTES = 63
+NAME_BYTES = 63  # PostgreSQL's limit for a name
 ATTEMPTS = 5
 
-has_failed = False  # the last `publish` has, so log-ins do not wait for another one
+has_failed = False  # True after a failed `publish`, so that log-ins do not wait for another one
 _lock = threading.Lock()
 _published: tuple[str, ...] = ()  # the versions of the tables from which the nodes' copy is known to come
 
 
 def is_reserved(name: str) -> bool:
+    """Returns whether no role may have this name. "#" is reserved for the names that `role_name` makes."""
     return name in ("public", "none", "txstore") or name.startswith(("pg_", "txstore_")) or "#" in name
 
 
 def role_name(name: str, id: int, is_taken: bool = False) -> str:
-    """A name that PostgreSQL cannot have gets the role's id in front."""
+    """Returns the SQL name of a user or group. A name that PostgreSQL cannot have gets the role's id in front."""
     if is_taken or is_reserved(name) or len(name.encode()) > NAME_BYTES:
         return f"{id}#{name}".encode()[:NAME_BYTES].decode(errors="ignore")
     return name
@@ -41,11 +43,13 @@ def role_name(name: str, id: int, is_taken: bool = False) -> str:
 
 def current() -> dict[int, Role]:
     """Returns all roles by their ids, as this host's replica has them."""
+    # An open transaction may have changes that the versions do not show yet, so it bypasses the cache.
     versions = () if connection.in_atomic_block else _versions()
     return _cached(versions) if versions else _derive()
 
 
 def _versions() -> tuple[str, ...]:
+    """Returns the replica's versions of the tables that the roles follow from."""
     return tuple(
         [version.id for name, version in sorted(replica.head().items()) if name.startswith(replica.ROLE_TABLES)]
     )
@@ -53,32 +57,42 @@ def _versions() -> tuple[str, ...]:
 
 @lru_cache(maxsize=1)
 def _cached(versions: tuple[str, ...]) -> dict[int, Role]:
+    """Derives the roles once for each state of the tables. `versions` is only the key of the cache."""
     return _derive()
 
 
 def _derive() -> dict[int, Role]:
-    """If two have the same name, a user keeps it before a group, and a group before a built-in role."""
+    """Builds all roles from the replica's tables.
+
+    If two have the same name, a user keeps it before a group, and a group before a built-in role.
+    """
     users = User.objects.order_by("pk").values_list("pk", "username", "is_active")
-    found = {FIRST_USER + pk: Role(FIRST_USER + pk, name, may_log_in=is_active) for pk, name, is_active in users}
-    found |= {FIRST_GROUP + each.pk: Role(FIRST_GROUP + each.pk, each.name) for each in Group.objects.order_by("pk")}
+    by_id = {FIRST_USER + pk: Role(FIRST_USER + pk, name, may_log_in=is_active) for pk, name, is_active in users}
+    by_id |= {
+        FIRST_GROUP + group.pk: Role(FIRST_GROUP + group.pk, group.name) for group in Group.objects.order_by("pk")
+    }
+    # Memberships come from SQL's GRANT, from Django's groups, and from the permissions to read and to write.
     member_of = defaultdict(list, RoleOptions.objects.values_list("role", "member_of"))
     for user, group in User.groups.through.objects.values_list("user", "group"):
         member_of[FIRST_USER + user].append(FIRST_GROUP + group)
     for permission, built_in in ((READ, READ_ALL), (WRITE, ADMIN)):
         for id in _holders(permission):
             member_of[id].append(built_in)
-    ids = {*found, *[each.id for each in BUILT_IN]}
+    ids = {*by_id, *[role.id for role in BUILT_IN]}
     creators = _holders(CREATE_DATABASE)
     names = set[str]()
-    for id, each in found.items():
-        name = role_name(each.name, id, each.name in names)
-        found[id] = Role(id, name, tuple(sorted(ids.intersection(member_of[id]))), each.may_log_in, id in creators)
+    # Give each role its final name, and drop its memberships in roles that have been deleted.
+    for id, role in by_id.items():
+        name = role_name(role.name, id, role.name in names)
+        by_id[id] = Role(id, name, tuple(sorted(ids.intersection(member_of[id]))), role.may_log_in, id in creators)
         names.add(name)
-    return found | {it.id: replace(it, name=f"txstore_{it.name}") if it.name in names else it for it in BUILT_IN}
+    return by_id | {
+        role.id: replace(role, name=f"txstore_{role.name}") if role.name in names else role for role in BUILT_IN
+    }
 
 
 def _holders(permission: str) -> set[int]:
-    """Returns the roles that have a permission of their own."""
+    """Returns the ids of the superusers, and of the roles that have the permission directly."""
     app_label, codename = permission.split(".")
     having = {"permission__content_type__app_label": app_label, "permission__codename": codename}
     users = User.user_permissions.through.objects.filter(**having).values_list("user", flat=True)
@@ -88,7 +102,10 @@ def _holders(permission: str) -> set[int]:
 
 
 def publish() -> None:
-    """Returns once the nodes have the roles of this replica, or newer ones. Raises StoreError."""
+    """Returns once the nodes have the roles of this replica, or newer ones, and sends them if necessary.
+
+    Raises StoreError if that fails.
+    """
     global has_failed
     if _versions() == _published:
         return
@@ -109,15 +126,17 @@ def _publish() -> None:
     for _ in range(ATTEMPTS):
         if _versions() == _published:
             return
-        copy = store.cluster().roles_version(remote.TIMEOUT_S)
+        # The version is read before the users, as the module's invariant requires.
+        on_nodes = store.cluster().roles_version(remote.TIMEOUT_S)
         replica.pull(remote.TIMEOUT_S)
         versions = _versions()
         wanted = tuple(current().values())
         if versions != _versions():  # another process has changed the replica between two queries
             continue
-        if roles.digest_of(wanted) == copy.digest:
+        if roles.digest_of(wanted) == on_nodes.digest:
             _published = versions
             return
-        sql = roles.system_statement(roles.SET_ROLES, (copy.version, wanted))
+        # The next round of the loop checks whether this has taken effect.
+        sql = roles.system_statement(roles.SET_ROLES, (on_nodes.version, wanted))
         store.cluster().execute(sql, timeout=remote.TIMEOUT_S)
     raise Conflict("the users keep changing, so the nodes do not have the newest ones yet")

@@ -15,17 +15,20 @@ from txstore.errors import StoreError
 from txstore.server.models import EndedSession
 from txstore.server.state import follower
 
-ID = "txstore_session"
+ID = "txstore_session"  # the key under which a session keeps its random id
 
 logger = logging.getLogger(__name__)
 
 
 class SessionStore(signed_cookies.SessionStore):
+    """Django's session in a signed cookie, with a random id by which a log-out ends all copies of the cookie."""
+
     def load(self) -> dict[str, Any]:
         data: dict[str, Any] = super().load()
         return {} if EndedSession.objects.filter(pk=data.get(ID)).exists() else data
 
     def cycle_key(self) -> None:
+        """Gives the session a new id, as Django asks at a log-in."""
         self.pop(ID, None)
         super().cycle_key()
 
@@ -34,6 +37,7 @@ class SessionStore(signed_cookies.SessionStore):
         super().save(must_create)
 
     def flush(self) -> None:
+        """Logs out, and records that for all hosts if the store answers."""
         try:
             if ID in self:
                 follower.change(self._end)
@@ -42,6 +46,7 @@ class SessionStore(signed_cookies.SessionStore):
         super().flush()
 
     def _end(self) -> None:
+        """Records this session as ended, and deletes the records whose cookies have expired anyway."""
         now = timezone.now()
         EndedSession.objects.filter(at__lt=now - timedelta(seconds=self.get_session_cookie_age())).delete()
         EndedSession.objects.get_or_create(pk=self[ID], defaults={"at": now})

@@ -41,15 +41,18 @@ SHARED_MODELS: dict[str, dict[str, Any]] = {
     "monitoring.Invariant": {},
     "monitoring.Violation": {},
 }
-PERMISSION = "permission_id"
+PERMISSION = "permission_id"  # In the store, this column has the permission's name.
 _PERMISSIONS = """(SELECT p.id, app_label || '.' || model || '.' || codename AS name
     FROM auth_permission AS p JOIN django_content_type AS c ON c.id = content_type_id)"""
 
 
 @dataclass(frozen=True)
 class SharedTable:
-    """Reads and writes one table of the replica. Each host has its own values in the `local` columns, and resets them
-    when one of `local_depends_on` changes. The column `secret` is encrypted in SQLite."""
+    """Reads and writes one shared table in this host's SQLite file.
+
+    Each host has its own values in the `local` columns, and resets them when one of `local_depends_on` changes. The
+    column `secret` is encrypted in SQLite.
+    """
 
     model: type[Model]
     local: Sequence[str] = ()
@@ -69,16 +72,24 @@ class SharedTable:
         return [field.column for field in self.model._meta.concrete_fields]
 
     def rows(self) -> Rows:
-        special = {
+        """Returns all rows as the store has them: without local columns, with the secret decrypted, and permissions by
+        name.
+        """
+        conversions = {
             self.secret: f"txstore_decrypted({self.secret})",
             PERMISSION: f"(SELECT name FROM {_PERMISSIONS} WHERE id = {PERMISSION})",
         }
-        shared = {each: special.get(each, f'"{each}"') for each in self._columns if each not in self.local}
+        shared = {
+            column: conversions.get(column, f'"{column}"') for column in self._columns if column not in self.local
+        }
         pairs = ", ".join(f"'{column}', {value}" for column, value in shared.items())
         return dict(execute(f"SELECT CAST({self._key} AS TEXT), json_object({pairs}) FROM {self.name}"))
 
     def apply(self, changes: Changes) -> None:
-        """Deletes all changed rows before it inserts any, because two of them may have swapped a unique value."""
+        """Writes changes from the store into SQLite.
+
+        It deletes all changed rows before it inserts any, because two of them may have swapped a unique value.
+        """
         former = {key: self._pop(key) for key in changes}
         for key, text in changes.items():
             if text is None:
@@ -87,38 +98,43 @@ class SharedTable:
                 self._insert(json.loads(text), former[key])
 
     def _pop(self, key: str) -> dict[str, Any]:
+        """Deletes a row, and returns its raw values by column, or {} if there was none."""
         source = f"FROM {self.name} WHERE {self._key} = %s"
-        values = ", ".join(f'+"{each}"' for each in self._columns)  # the driver converts no expressions
-        found = execute(f"SELECT {values} {source}", key)
+        # The unary plus makes each column an expression, which the driver does not convert to a Python type.
+        values = ", ".join(f'+"{column}"' for column in self._columns)
+        rows = execute(f"SELECT {values} {source}", key)
         execute(f"DELETE {source}", key)
-        return dict(zip(self._columns, found[0], strict=True)) if found else {}
+        return dict(zip(self._columns, rows[0], strict=True)) if rows else {}
 
     def _insert(self, row: dict[str, Any], former: dict[str, Any]) -> None:
-        if former and all(former[each] == row[each] for each in self.local_depends_on):
-            row |= {each: former[each] for each in self.local}
+        """Inserts a row from the store. It keeps the local columns of the `former` row, and missing columns get their
+        defaults.
+        """
+        if former and all(former[column] == row[column] for column in self.local_depends_on):
+            row |= {column: former[column] for column in self.local}
         if row.get(self.secret):
             row[self.secret] = encrypt(row[self.secret])
         if PERMISSION in row:
-            if not (found := execute(f"SELECT id FROM {_PERMISSIONS} WHERE name = %s", row[PERMISSION])):
+            if not (permissions := execute(f"SELECT id FROM {_PERMISSIONS} WHERE name = %s", row[PERMISSION])):
                 return  # it belongs to a model that this version does not have
-            row[PERMISSION] = found[0][0]
+            row[PERMISSION] = permissions[0][0]
         fields = self.model._meta.concrete_fields
-        values = [row[each.column] if each.column in row else self._default(each) for each in fields]
-        columns = ", ".join(f'"{each}"' for each in self._columns)
+        values = [row[field.column] if field.column in row else self._default(field) for field in fields]
+        columns = ", ".join(f'"{column}"' for column in self._columns)
         execute(f"INSERT INTO {self.name} ({columns}) VALUES ({', '.join(['%s'] * len(values))})", *values)
 
     def _default(self, field: Field) -> Any:
         return field.get_db_prep_save(field.pre_save(self.model(), add=True), connection)
 
     def _delete_local_dependents(self, key: str) -> None:
-        """Deletes rows such as the admin's log of a user."""
+        """Deletes the rows of unshared tables that refer to a deleted row, such as the admin's log of a user."""
         for relation in self.model._meta.related_objects:
             if relation.related_model._meta.db_table not in shared_tables():
                 relation.related_model._base_manager.filter(**{relation.field.name: key}).delete()
 
 
 def last_id(table: str) -> int:
-    """Returns the highest id that was ever given out."""
+    """Returns the highest id that SQLite has ever given out in the table, or 0."""
     return execute("SELECT coalesce(max(seq), 0) FROM sqlite_sequence WHERE name = %s", table)[0][0]
 
 
@@ -131,18 +147,19 @@ def skip_ids(table: str, up_to: int) -> None:
 
 @cache
 def shared_tables() -> dict[str, SharedTable]:
-    """Returns them by their names in SQLite."""
+    """Returns the shared tables by their names in SQLite."""
     tables = [SharedTable(apps.get_model(label), **options) for label, options in SHARED_MODELS.items()]
-    tables += [SharedTable(field.remote_field.through) for each in tables for field in each.model._meta.many_to_many]
-    return {each.name: each for each in tables}
+    tables += [SharedTable(field.remote_field.through) for table in tables for field in table.model._meta.many_to_many]
+    return {table.name: table for table in tables}
 
 
 def difference(before: Rows, after: Rows) -> Changes:
+    """Returns the changes that turn `before` into `after`."""
     return {key: after.get(key) for key in before | after if before.get(key) != after.get(key)}
 
 
 def decrypted(text: str) -> str:
-    """Returns "" for no secret, and for one that was encrypted with another key."""
+    """Returns the plain text of a secret. It is "" for no secret, and for one that was encrypted with another key."""
     try:
         return decrypt(text)
     except DecryptionError:
@@ -150,5 +167,6 @@ def decrypted(text: str) -> str:
 
 
 def execute(sql: str, *params: Any) -> list[Any]:
+    """Runs raw SQL in SQLite, and returns its rows. Its writes are not sent to the store."""
     with connection.cursor() as cursor:
         return cursor.execute(sql, params).fetchall()

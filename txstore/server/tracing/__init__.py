@@ -1,4 +1,8 @@
-"""OpenTelemetry (docs/how-to/tracing.md). The web server exports all spans, so the nodes need no SDK or settings."""
+"""Exports traces with OpenTelemetry (docs/how-to/tracing.md).
+
+The web server exports all spans, so the nodes need no SDK or settings. `traceparent` is the header by which W3C Trace
+Context passes a trace from one program to the next.
+"""
 
 import logging
 import threading

@@ -1,4 +1,7 @@
-"""Traces the work of registered databases, and passes `traceparent` on to them, even if nothing is exported."""
+"""Traces the work of registered databases: the external PostgreSQL databases that take part in REST transactions.
+
+It passes the trace context (`traceparent`) on to them, even if nothing is exported.
+"""
 
 from __future__ import annotations
 
@@ -37,6 +40,7 @@ def two_phase_commit(databases: Mapping[str, str]) -> Iterator[None]:
     request = trace.get_current_span()
 
     def traced(database: str, execute: Callable[..., Any], sql: str, *more: Any) -> Any:
+        # A caller's own statement already has a span, and may contain the same words.
         if trace.get_current_span() is request and (phase := PHASE.search(sql)):
             with _span(phase[0], database):
                 return execute(sql, *more)
@@ -50,6 +54,7 @@ def two_phase_commit(databases: Mapping[str, str]) -> Iterator[None]:
 
 @contextmanager
 def _span(operation: str, database: str) -> Iterator[None]:
+    """Wraps the block in a client span. An error is recorded only by its SQLSTATE or its type."""
     name = f"{operation} {database}"
     attributes = {"db.system.name": "postgresql", "txstore.database": database}
     with tracer.start_as_current_span(

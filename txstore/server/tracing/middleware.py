@@ -1,4 +1,4 @@
-"""Turns the export on if the environment asks for it. Otherwise the SDK is not even imported."""
+"""Turns the export of traces on if the environment asks for it. Otherwise OpenTelemetry's SDK is not even imported."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Starts the SDK, and gives each REST request a span.
+"""Starts OpenTelemetry's SDK, and gives each REST request a span.
 
 *Invariants*: a request never waits for the collector. A request without a valid token exports nothing. Spans carry no
 statement texts, values or error messages, because people who may not read the tables may see them.
@@ -28,7 +28,10 @@ SLOW_S = 0.1
 
 
 class RequestSpans:
-    """Django middleware. The SDK reads sampling, batching, headers and certificates from the OTEL_* variables."""
+    """The Django middleware that wraps each REST request in a span.
+
+    The SDK reads sampling, batching, headers and certificates from the OTEL_* variables.
+    """
 
     def __init__(self, get_response: Callable[[HttpRequest], HttpResponse]) -> None:
         service = {"service.name": "txstore", "service.version": VERSION}
@@ -43,12 +46,14 @@ class RequestSpans:
     def __call__(self, request: HttpRequest) -> HttpResponse:
         if not request.path_info.startswith(API_PREFIX):
             return self._get_response(request)
+        # The span begins when the request arrived, so it includes the time in the web server's queue.
         arrived = request.META.get(ARRIVED_KEY) or time.monotonic()
         queued_s = time.monotonic() - arrived
         start_ns = time.time_ns() - int(queued_s * 1e9)
         caller = callers_context(request.META)
         span = tracer.start_span(request.method, caller, trace.SpanKind.SERVER, start_time=start_ns)
         response = None
+        # The client adds the id of each transaction attempt to this list.
         attempts = list[str]()
         token = attempt_ids.set(attempts)
         try:
@@ -58,6 +63,7 @@ class RequestSpans:
                 return response
         finally:
             attempt_ids.reset(token)
+            # Only a request with a valid token has a user. Any other span is never ended, so it is not exported.
             if span.is_recording() and USER_KEY in request.META:
                 span.set_attribute("txstore.queued_ms", queued_s * 1000)
                 self._finish(span, request, response, attempts, is_slow=time.monotonic() - arrived > SLOW_S)
@@ -65,18 +71,22 @@ class RequestSpans:
     def _finish(
         self, span: trace.Span, request: HttpRequest, response: Any, attempts: list[str], is_slow: bool
     ) -> None:
-        """Ends the span. `response` is None if the caller hung up or the request ran out of time."""
+        """Ends the span, and queues its transactions for the export of their steps.
+
+        `response` is None if the caller hung up or the request ran out of time.
+        """
         attributes = _attributes(request, response)
         status = getattr(response, "status_code", 0)
         reply = getattr(response, "data", None)
         id = request.resolver_match.kwargs.get("id", "")
         may_have_ended = status in (409, 504) or getattr(reply, "state", "") in ("committed", "aborted")
+        # The steps of an interactive transaction belong to the request that ends it.
         if id and request.method == "POST" and may_have_ended and not request.path.endswith("/fence"):
             attempts = [id]
         # Slow and failed requests have their own allowance, so that a flood of ordinary ones does not hide them.
         quota_key = (request.META[USER_KEY], is_slow or "error.type" in attributes)
         attributes["txstore.steps_skipped"] = sum(
-            not self._fetcher.add(each, span, quota_key, may_be_open=bool(id)) for each in reversed(attempts)
+            not self._fetcher.add(attempt, span, quota_key, may_be_open=bool(id)) for attempt in reversed(attempts)
         )
         span.update_name(f"{request.method} {attributes['http.route']}")
         span.set_attributes({name: value for name, value in attributes.items() if value})
@@ -86,6 +96,7 @@ class RequestSpans:
 
 
 def _attributes(request: HttpRequest, response: Any) -> dict[str, Any]:
+    """Returns the attributes of a request's span, some of which may be None."""
     match = request.resolver_match
     reply = getattr(response, "data", None)
     attributes = {

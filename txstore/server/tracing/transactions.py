@@ -23,10 +23,12 @@ from txstore.protocol.ids import node_name
 from txstore.protocol.requests import COMMITTED, TraceStep
 from txstore.server.tracing import logger
 
-SAFE_TEXTS = ("answer", "asks", "ballot", "behind", "cause", "group", "home", "winner")  # others may quote values
+# Of the texts in a step's details, only these are exported, because the others may quote values.
+SAFE_TEXTS = ("answer", "asks", "ballot", "behind", "cause", "group", "home", "winner")
 
 
 def is_open(steps: list[TraceStep]) -> bool:
+    """Returns whether the gateway has begun the transaction, and has not answered it yet."""
     return bool(_filter(steps, "begun")) and not _filter(steps, "answered")
 
 
@@ -43,16 +45,18 @@ def export(tracer: Tracer, id: str, steps: list[TraceStep], parent: Span) -> Non
     steps = sorted(steps, key=lambda step: step.at_us)
     answer = next((step.detail["answer"] for step in _filter(steps, "answered")), "unknown")
     extra = {"txstore.transaction.id": id, "txstore.state": answer, "txstore.complete": is_complete(steps)}
-    local = [step for step in steps if not step.group]
-    gateway = _span(tracer, "transaction", local or steps, parent, extra=extra, has_failed=answer != COMMITTED)
+    gateway_steps = [step for step in steps if not step.group]
+    gateway = _span(tracer, "transaction", gateway_steps or steps, parent, extra=extra, has_failed=answer != COMMITTED)
     applied = _filter(steps, "decision applied")[:1]  # the followers apply it later, but nothing waits for them
     if decision := _filter(steps, "decision asked", "decided") + applied:
         _span(tracer, f"decision {decision[-1].group or decision[-1].detail['group']}", decision, gateway)
+    # The names of shards begin with "s".
     for shard in sorted({step.group for step in steps if step.group.startswith("s")}):
         _export_shard(tracer, shard, [step for step in steps if step.group == shard], applied, gateway)
 
 
 def _export_shard(tracer: Tracer, shard: str, steps: list[TraceStep], decision: list[TraceStep], gateway: Span) -> None:
+    """Exports a shard's work with its lock waits, and then its commit or abort, which begins with the `decision`."""
     ending = _filter(steps, "in doubt", "ended")
     if work := [step for step in steps if step not in ending]:
         phase = "prepare" if _filter(work, "prepared") else "execute"
@@ -86,19 +90,24 @@ def _span(
 
 
 def _filter(steps: list[TraceStep], *names: str) -> list[TraceStep]:
+    """Returns the steps that have one of these names."""
     return [step for step in steps if step.step in names]
 
 
+# In one second, at most PER_SECOND transactions are queued, and PER_QUOTA of them with the same quota key.
 PER_SECOND = 30
 PER_QUOTA = 10
 MAX_WAITING = 200
-LOOKUPS_AFTER_S = (0.1, 1.0, 5.0)  # the shards commit after the caller has its answer
+# The seconds after a request at which its steps are looked up. The shards commit after the caller has its answer.
+LOOKUPS_AFTER_S = (0.1, 1.0, 5.0)
 PAUSE_S = 0.1
 TIMEOUT_S = 4.0
 
 
 @dataclass
 class _PendingTrace:
+    """A queued transaction, with the steps that its `lookups` have found so far. `added_at` is a monotonic time."""
+
     id: str
     parent: Span
     may_be_open: bool
@@ -108,6 +117,8 @@ class _PendingTrace:
 
 
 class StepFetcher:
+    """Looks up the steps of queued transactions at the nodes, in a thread of its own, and exports them as spans."""
+
     def __init__(
         self, cluster: Callable[[], Cluster], tracer: Tracer, now: Callable[[], float] = time.monotonic
     ) -> None:
@@ -156,8 +167,8 @@ class StepFetcher:
         """Returns True when the transaction needs no further lookup."""
         pending.lookups += 1
         with suppress(StoreError):  # A ring may drop early steps between two lookups, so the results add up.
-            found = self._cluster().trace(pending.id, timeout=TIMEOUT_S).steps
-            pending.steps += [step for step in found if step.node and step not in pending.steps]
+            steps = self._cluster().trace(pending.id, timeout=TIMEOUT_S).steps
+            pending.steps += [step for step in steps if step.node and step not in pending.steps]
         if pending.id in self._exported or (pending.may_be_open and is_open(pending.steps)):
             return True
         if not is_complete(pending.steps) and pending.lookups < len(LOOKUPS_AFTER_S):

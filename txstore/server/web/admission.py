@@ -1,5 +1,9 @@
 """Admission control: shares the web server's connections, threads and CPU time fairly among its callers.
 
+A *caller* is a user, or the address of an anonymous client. `CallerCache` says whose a request is. `ConnectionLimiter`
+shares the connections and their memory, `FairQueue` the threads, and `CpuThrottle` the CPU time.
+docs/decisions/010-the-web-server-reads-before-it-takes-a-thread.md has the reasons and the measurements.
+
 *Invariant*: this code runs only on the event loop.
 """
 
@@ -20,8 +24,11 @@ MAX_CACHED_CALLERS = 10_000
 
 
 class Caller(NamedTuple):
-    """`name` is a user or the address of an anonymous caller. `credential` is the digest of the token or session, or
-    b""."""
+    """Says whose share of the server a request uses.
+
+    `name` is "user ID", or the address of an anonymous caller. `credential` is the digest of the token or session, or
+    b"". `has_token` tells a bearer token from a session cookie. `user` is the id of an authenticated user, or 0.
+    """
 
     name: str
     credential: bytes
@@ -45,11 +52,12 @@ class CallerCache:
         self._session = re.compile(rb"(?:^|;)\s*%s=([^;\s]+)" % re.escape(settings.SESSION_COOKIE_NAME.encode()))
 
     def of(self, headers: dict[bytes, bytes], address: str) -> Caller:
+        """Returns the caller of a request. It is anonymous until Django has accepted its credential."""
         secret = headers.get(b"authorization", b"")
         has_token = secret[:7].lower() == b"bearer "
         if not has_token:
-            found = self._session.search(headers.get(b"cookie", b""))
-            secret = found[1] if found else b""
+            match = self._session.search(headers.get(b"cookie", b""))
+            secret = match[1] if match else b""
         if not secret:
             return Caller(address, b"", False, False)
         credential = hashlib.sha256(secret).digest()
@@ -67,16 +75,17 @@ class CallerCache:
         return caller
 
 
-PHASES = 10
-ANONYMOUS_SHARE = 8
-BYTES_PER_SECOND = 8 << 20
-# each blocks the event loop for half a millisecond (measured)
+PHASES = 10  # the sweeps in one second
+ANONYMOUS_SHARE = 8  # anonymous callers get one in this many connections
+BYTES_PER_SECOND = 8 << 20  # from one owner
+# All anonymous callers share this many connections and requests. Each blocks the event loop for half a millisecond
+# (measured).
 ANONYMOUS_PER_SECOND = 200
-MIN_PER_ADDRESS = 4
+MIN_PER_ADDRESS = 4  # an address gets this many of them, however many addresses there are
 
 
 class LimitedConnection(Protocol):
-    """Describes a connection. Its `owner` is a user or an address."""
+    """What `ConnectionLimiter` needs of a connection. Its `owner` is the name of its caller."""
 
     owner: str
     is_authenticated: bool
@@ -128,6 +137,7 @@ class ConnectionLimiter:
         return self._count[True] + self._count[False]
 
     def add(self, connection: LimitedConnection) -> None:
+        """Adds a new connection. Above a limit, it closes an idle one, or else the new one."""
         self._owners.setdefault(connection.owner, {})[connection] = None
         self._count[connection.is_authenticated] += 1
         if self._count[False] > self._max_anonymous:
@@ -181,7 +191,9 @@ class ConnectionLimiter:
 
     def sweep(self, phase: int) -> None:
         """Resets the rates, and enforces the time and memory limits. Call it once a second for each of the PHASES.
-        Each owner belongs to one phase, so that the paused connections do not all return in the same instant."""
+
+        Each owner belongs to one phase, so that the paused connections do not all return in the same instant.
+        """
         now = time.monotonic()
         for owner in {*self._owners, *self._received, *self._requests, *self._paused}:
             if hash(owner) % PHASES == phase:
@@ -194,7 +206,10 @@ class ConnectionLimiter:
             self._free_memory()
 
     def _longest_idle(self, anonymous_only: bool) -> LimitedConnection | None:
-        """Returns the connection to close, or None if all of them wait for responses."""
+        """Returns the connection to close, or None if all of them wait for responses.
+
+        That is the longest-idle connection of the owner who has the most.
+        """
         groups = [
             owned for owned in self._owners.values() if not (anonymous_only and next(iter(owned)).is_authenticated)
         ]
@@ -205,6 +220,7 @@ class ConnectionLimiter:
         return None
 
     def _free_memory(self) -> None:
+        """Closes the largest connection of the owner who holds the most bytes, until all buffers fit into the limit."""
         buffered = {
             owner: {connection: connection.bytes_held() for connection in owned}
             for owner, owned in self._owners.items()
@@ -224,7 +240,7 @@ class ConnectionLimiter:
 JobT = TypeVar("JobT")
 
 MAX_RETRY_AFTER_S = 60
-INITIAL_ESTIMATE_S = 0.1
+INITIAL_ESTIMATE_S = 0.1  # the assumed duration of a new caller's jobs
 
 
 class QueueFull(Exception):
@@ -242,18 +258,20 @@ class _CallerJobs(Generic[JobT]):
 
     def __init__(self) -> None:
         self.running: dict[JobT, float] = {}  # with their start times
-        self.waiting: dict[JobT, None] = {}
+        self.waiting: dict[JobT, None] = {}  # in the order of their arrival
         self.average_s = INITIAL_ESTIMATE_S
 
 
 class FairQueue(Generic[JobT]):
-    """Decides which request gets a thread next.
+    """Decides which request gets a thread next. Each kind of request has its own queue and threads.
 
-    It calls `start` with each job that gets a thread. A caller may have `max_queued` waiting jobs, and `may_begin` says
-    whether it may start one now. Each kind of request has its own queue and threads. Half of them are reserved for
-    callers that have no thread yet. A caller may hold as many threads as are free in the other half, up to
-    `max_per_caller`. So a lone caller gets a quarter of the threads, and each gets fewer as more arrive (Choudhury and
-    Hahne, "Dynamic queue length thresholds", 1998).
+    It calls `start` with each job that gets one of its `threads`. A caller may have `max_queued` waiting jobs, and
+    `may_begin` says whether it may start one now.
+
+    Half of the threads are reserved for callers that have no thread yet. A caller may hold as many threads as are free
+    in the other half, up to `max_per_caller`. So a lone caller gets a quarter of the threads, and each gets fewer as
+    more arrive (Choudhury and Hahne, "Dynamic queue length thresholds", 1998). With 64 threads, for example, a lone
+    caller stops at 16, because then only 16 of the 32 unreserved ones are free.
 
     Other requests wait in their caller's queue. A free thread goes to the caller with the fewest, and ties take turns.
     A caller that `CpuThrottle` is slowing down is skipped.
@@ -293,7 +311,8 @@ class FairQueue(Generic[JobT]):
         if jobs is None:
             return
         if job in jobs.running:
-            jobs.average_s += (time.monotonic() - jobs.running.pop(job) - jobs.average_s) / 8
+            duration_s = time.monotonic() - jobs.running.pop(job)
+            jobs.average_s += (duration_s - jobs.average_s) / 8  # a moving average
             self._free += 1
         elif job in jobs.waiting:
             del jobs.waiting[job]
@@ -318,6 +337,7 @@ class FairQueue(Generic[JobT]):
     def start_waiting(self) -> None:
         """Starts all jobs that may begin. Call it when `may_begin` has changed."""
         while self.waiting and self._free and (caller := self._next()) is not None:
+            # The caller moves to the end, so that callers with equally many threads take turns.
             jobs = self._callers.pop(caller)
             self._callers[caller] = jobs
             job = next(iter(jobs.waiting))
@@ -329,20 +349,21 @@ class FairQueue(Generic[JobT]):
 
     def _next(self) -> str | None:
         """Returns the waiting caller that has the fewest threads and may have another."""
-        found = None
+        chosen = None
+        # The search begins at the current limit for one caller, so only a caller below that limit is chosen.
         fewest = max(1, min(self._free - self._reserve, self._max_per_caller))
         for caller, jobs in self._callers.items():
             if jobs.waiting and len(jobs.running) < fewest and self._may_begin(caller):
-                found = caller
+                chosen = caller
                 fewest = len(jobs.running)
-        return found
+        return chosen
 
 
-TARGET_LAG_S = 0.01
-# The rate shrinks by this factor for each TARGET_LAG_S of lag, or else grows by this much.
+TARGET_LAG_S = 0.01  # the event loop counts as overloaded if it is later than this
+# The rate of repayment shrinks by this factor for each TARGET_LAG_S of lag, or else grows by this much.
 RATE_DECREASE = 0.9
 RATE_INCREASE = 0.004
-# CPU seconds per second; password hashes run in parallel, so this can exceed 1
+# The rate is in CPU seconds per second. Password hashes run in parallel, so it can exceed 1.
 MIN_RATE = 0.05
 MAX_RATE = 2.0
 CHEAP_S = 0.01  # the allowance is for callers whose requests take less on average
@@ -350,7 +371,7 @@ ALLOWANCE = 0.1  # a user's CPU seconds per second, which are about 50 point rea
 ANONYMOUS_ALLOWANCE = 0.01  # the same for an address without credentials, of which an attacker can have many
 DECAY_S = 1.0  # the time constant with which the use of an allowance is forgotten
 CREDIT_S = 0.1  # a caller with more debt waits
-MAX_DEBT_S = 1.0  # more is forgiven
+MAX_DEBT_S = 1.0  # debt beyond this is forgiven
 MAX_GAP_S = 0.1  # between the starts of two costly requests
 
 
@@ -379,7 +400,10 @@ class CpuThrottle:
         self.is_throttling = False  # there are several callers, and the event loop has lagged recently
 
     def charge(self, caller: str, cpu_s: float, allowance: float = ALLOWANCE, is_admin: bool = False) -> None:
-        """Adds the CPU time of one request."""
+        """Adds the CPU seconds of one finished request. What the caller's `allowance` does not cover becomes debt.
+
+        `is_admin` says that the request was for a page of the admin.
+        """
         if caller in self._average_s:
             self._average_s[caller] += (cpu_s - self._average_s[caller]) / 8
         covered_s = 0.0
@@ -404,25 +428,30 @@ class CpuThrottle:
         return self._ledger.debt(caller) <= CREDIT_S
 
     def on_begin(self, caller: str, queue: object) -> None:
+        """Records that a request of the caller starts. A paced one delays the next paced request of its queue."""
         if self.is_paced(caller):
             self._next_paced_at[queue] = self._clock() + min(MAX_GAP_S, self._average_s[caller] / self._rate)
+        # A new caller counts as costly until one of its requests has ended and shown otherwise.
         self._average_s.setdefault(caller, CHEAP_S)
         if len(self._average_s) > MAX_CACHED_CALLERS:
             del self._average_s[next(iter(self._average_s))]
 
     def is_paced(self, caller: str) -> bool:
+        """Returns whether the caller's requests must start one by one while callers are being slowed down."""
         return self._average_s.get(caller, 0.0) >= CHEAP_S and caller not in self._admins
 
     def observe_lag(self, lag_s: float) -> None:
         """Adjusts the rate to the event loop's lag, and repays debts. Call it often while there are requests."""
-        rate = (
-            self._rate * RATE_DECREASE ** (lag_s / TARGET_LAG_S) if lag_s > TARGET_LAG_S else self._rate + RATE_INCREASE
-        )
+        if lag_s > TARGET_LAG_S:
+            rate = self._rate * RATE_DECREASE ** (lag_s / TARGET_LAG_S)
+        else:
+            rate = self._rate + RATE_INCREASE
         self._rate = min(MAX_RATE, max(MIN_RATE, rate))
         now = self._clock()
         elapsed_s = now - self._observed_at
         self._observed_at = now
         decay = math.exp(-elapsed_s / DECAY_S)
+        # The use of the allowances decays, and callers with hardly any left are forgotten.
         self._usage = {caller: used * decay for caller, used in self._usage.items() if used > CHEAP_S / 100}
         self._ledger.repay(self._rate * elapsed_s, privileged=self._admins)
         self.is_throttling = self._rate < MAX_RATE and len(self._usage.keys() | self._ledger.debts.keys()) > 1

@@ -1,5 +1,7 @@
 """Reads a request on the event loop, lets Django answer it in a thread, and sends the response from the loop.
 
+Each request becomes a job (jobs.py), which waits for a thread in the queue for its kind (admission.py).
+
 An unknown token is checked before the body is read. So anonymous callers use few threads, only briefly, and cannot make
 the server read large bodies.
 
@@ -38,7 +40,8 @@ from txstore.server.web.jobs import HttpJob
 from txstore.server.web.responses import RawResponse, problem
 from txstore.server.web.wsgi_adapter import AUTHENTICATED, authenticate, call_application
 
-SHARED_S = {"/healthz": 1.0, "/readyz": 1.0, "/metrics": 10.0}  # all nodes work for the last one
+# An answer may be used again for this long. That of /metrics lasts longer, because all nodes work for it.
+SHARED_S = {"/healthz": 1.0, "/readyz": 1.0, "/metrics": 10.0}
 SHARED_PATHS = tuple(SHARED_S)
 MAX_SHARED_JOBS = 64  # a caller can vary the Host header, and each job keeps its answer
 HEALTH_PATHS = (*SHARED_PATHS, "/api/v1/health")
@@ -48,7 +51,7 @@ PAGE_THREADS = 16
 ANONYMOUS_THREADS = 8
 MAX_ANONYMOUS_BODY_BYTES = 64 << 10
 CANCELLED_S = 0.1  # the CPU time charged for a cancelled request, for which nodes kill and replace worker processes
-PAUSE_S = 0.1
+PAUSE_S = 0.1  # the reader of a body looks this often whether its connection is still paused
 LAG_SAMPLE_S = 0.02  # the interval between measurements of the event loop's lag
 SHORT_SWITCH_INTERVAL_S = 0.0005
 """Python switches threads at this interval while callers are being slowed down, because its default of 5 ms delays
@@ -66,7 +69,8 @@ class ThreadPool:
 
     def __init__(self) -> None:
         self._tasks: SimpleQueue[Callable[[], None]] = SimpleQueue()
-        self._busy = self._count = 0
+        self._busy = 0  # the tasks that are not done
+        self._count = 0  # the threads
 
     def run(self, task: Callable[[], None]) -> None:
         """Runs the task in a thread. The task must not raise, and the caller must call `done` afterwards."""
@@ -77,6 +81,7 @@ class ThreadPool:
         self._tasks.put(task)
 
     def done(self) -> None:
+        """Records that a task has ended, so that its thread counts as free."""
         self._busy -= 1
 
     def _work(self) -> None:
@@ -98,6 +103,7 @@ class RequestClock(threading.local):
         return time.thread_time() - self._collecting_s
 
     def on_collection(self, phase: str, info: object) -> None:
+        """Times a garbage collection. Python calls this at its start and its end, in the collecting thread."""
         if phase == "start":
             self._collection_began = time.thread_time()
         else:
@@ -117,7 +123,10 @@ def configure_gc() -> None:
 
 
 class GcTrigger:
-    """Bounds the memory of finished requests. Their bodies stay in reference cycles, and Python counts only objects."""
+    """Runs a garbage collection whenever finished requests have had MAX_GARBAGE_BYTES of bodies.
+
+    Their bodies stay in reference cycles, and Python's own thresholds count only objects, whatever their size.
+    """
 
     def __init__(self) -> None:
         self._bytes = 0
@@ -130,7 +139,7 @@ class GcTrigger:
 
 
 class AsgiApplication:
-    """Wraps a WSGI application as an ASGI application."""
+    """Serves Django's WSGI application to uvicorn, as an ASGI application with admission control."""
 
     def __init__(self, application: Callable[..., Any], limits: WebLimits) -> None:
         self._limits = limits
@@ -139,8 +148,9 @@ class AsgiApplication:
         self._shared_jobs: dict[tuple[Any, ...], HttpJob] = {}  # the latest request for each shared answer
         self._throttle = CpuThrottle()
         self._switch_interval_s = sys.getswitchinterval()
-        self._jobs = 0
-        self._is_monitoring = False
+        self._jobs = 0  # the requests that wait for their answers
+        self._is_monitoring = False  # a measurement of the event loop's lag is scheduled
+        # Each kind of request has its own queue and threads (see `_queue_for`).
         self._users = self._new_queue(limits.threads)
         self._pages = self._new_queue(PAGE_THREADS)
         self._anonymous_pages = self._new_queue(ANONYMOUS_THREADS)
@@ -159,10 +169,12 @@ class AsgiApplication:
         caller = self._callers.of(headers, connection.address)
         is_stream = sse.is_stream_request(scope, headers)
         scope = sse.resumed(scope, headers) if is_stream else scope
+        # First a job of its own checks an unknown token. While `response` is AUTHENTICATED, the request may go on.
         response: RawResponse | None = AUTHENTICATED
         if caller.has_token and not caller.is_authenticated and scope["path"] not in SHARED_PATHS:
             job = HttpJob(scope, b"", caller, self._anonymous_api, authenticate, self._limits)
             caller, response = await self._run_job(job)
+        # Then the body is read, and Django answers.
         if response is AUTHENTICATED:
             body = await _read(headers, caller, receive, connection)
             queue = self._queue_for(scope["path"], caller)
@@ -173,6 +185,7 @@ class AsgiApplication:
         if response is None or connection.transport.is_closing():
             connection.mark_disconnected(scope)
             return
+        # For a stream, Django's answer is only its first page, and the stream may still be refused.
         if is_stream and response.status == 200:
             response = self._streams.rejection(scope, caller.user, response) or response
         metrics.count_response(response.status, time.monotonic() - start)
@@ -186,6 +199,7 @@ class AsgiApplication:
         await send({"type": "http.response.body", "body": response.body})
 
     async def _fetch_page(self, caller: Caller, scope: Any) -> RawResponse | None:
+        """Has Django answer a stream's request for a further page. Returns None if the caller has disconnected."""
         return (await self._run_job(HttpJob(scope, b"", caller, self._users, self._handler, self._limits)))[1]
 
     async def _run_job(self, job: HttpJob) -> tuple[Caller, RawResponse | None]:
@@ -205,6 +219,8 @@ class AsgiApplication:
         return job.caller, response
 
     def _new_queue(self, threads: int) -> FairQueue[HttpJob]:
+        """Returns a queue with this many threads. The throttle applies to all queues but that of the health checks."""
+
         def may_begin(caller: str) -> bool:
             return queue is self._health or self._throttle.may_begin(caller, queue)
 
@@ -229,6 +245,7 @@ class AsgiApplication:
         loop.call_at(due, sample_lag)
 
     def _queue_for(self, path: str, caller: Caller) -> FairQueue[HttpJob]:
+        """Chooses the queue: for health checks, or else for the API or the pages, of users or of anonymous callers."""
         if path in SHARED_PATHS or (path in HEALTH_PATHS and caller.is_authenticated):
             return self._health
         if caller.is_authenticated:
@@ -245,9 +262,9 @@ class AsgiApplication:
         first = self._shared_jobs.get(request_key)
 
         def follow(response: asyncio.Future[RawResponse | None]) -> None:
-            found = None if response.cancelled() else response.result()
-            if found is not None:
-                job.finish(found)
+            answer = None if response.cancelled() else response.result()
+            if answer is not None:
+                job.finish(answer)
             elif not job.response.done():  # the first caller has disconnected
                 self._enter(job)
 
@@ -255,12 +272,15 @@ class AsgiApplication:
             first.response.add_done_callback(follow)
         else:
             latest = list(self._shared_jobs.items())[-MAX_SHARED_JOBS:]
-            self._shared_jobs = {key: each for key, each in latest if self._may_share(each)}
+            self._shared_jobs = {key: shared_job for key, shared_job in latest if self._may_share(shared_job)}
             self._shared_jobs[request_key] = job
             job.enter()
 
     def _may_share(self, job: HttpJob) -> bool:
-        """A good answer is used again for a moment while the server is overloaded."""
+        """Returns whether another request may get this job's answer.
+
+        It may while the job is running. A good answer is also used again for a moment while the server is overloaded.
+        """
         if not job.response.done():
             return True
         if job.response.cancelled() or (response := job.response.result()) is None or job.scope["query_string"]:
@@ -269,13 +289,14 @@ class AsgiApplication:
         return response.status == 200 and self._throttle.is_throttling and is_fresh
 
     def _start(self, job: HttpJob) -> None:
+        """Gives the job to a thread. The queues call this when it is the job's turn."""
         job.begin()
         is_costly = self._throttle.is_throttling and self._throttle.is_paced(job.caller.name)
         self._throttle.on_begin(job.caller.name, job.queue)
         self._threads.run(partial(self._run, job, is_costly, asyncio.get_running_loop()))
 
     def _run(self, job: HttpJob, is_costly: bool, loop: asyncio.AbstractEventLoop) -> None:
-        """Runs the job in a thread."""
+        """Runs the job in a thread, and passes its answer and its CPU time back to the event loop."""
         store.is_costly_request.set(is_costly)
         environ: dict[str, Any] = {}
         response = None
@@ -291,9 +312,9 @@ class AsgiApplication:
         loop.call_soon_threadsafe(self._on_done, job, response, environ, _request_clock.seconds() - start)
 
     def _on_done(self, job: HttpJob, response: RawResponse | None, environ: dict[str, Any], cpu_s: float) -> None:
-        """Finishes the job on the event loop."""
+        """Charges the caller, delivers the answer and frees the thread, on the event loop."""
         self._threads.done()
-        name = job.caller.name
+        name = job.caller.name  # the queue knows the job by this name, which authentication may change below
         allowance = ALLOWANCE if job.caller.is_authenticated else ANONYMOUS_ALLOWANCE
         charged_s = cpu_s + (CANCELLED_S if job.cancel_scope.is_cancelled else 0.0)
         self._throttle.charge(name, charged_s, allowance, is_admin=job.queue is self._pages)

@@ -21,7 +21,7 @@ from txstore.server.web.admission import ConnectionLimiter
 from txstore.server.web.responses import problem
 
 UPGRADE_HEADER = re.compile(rb"\r\nupgrade:", re.IGNORECASE)
-RATE = 64 << 10
+RATE = 64 << 10  # bytes per second
 MAX_HEAD_BYTES = 64 << 10
 MAX_HEADERS = 200
 MAX_PIPELINED = 64
@@ -46,22 +46,30 @@ class PendingRequest(Protocol):
 
 
 class HttpConnection(HttpToolsProtocol):
-    """`job` is the request that waits for its answer, and `body_bytes` counts the bytes of its body in memory."""
+    """One client's HTTP connection, with the limits of this module. It implements `admission.LimitedConnection`.
+
+    `address` is the client's, and `owner` is that address until a request has shown its user. `job` is the request that
+    waits for its answer, and `body_bytes` counts the bytes of its body in memory.
+    """
 
     def __init__(self, limiter: ConnectionLimiter, limits: WebLimits, **options: Any) -> None:
         super().__init__(**options)
-        self.owner = self.address = ""
+        self.owner = ""
+        self.address = ""
         self.is_authenticated = False
         self.job: PendingRequest | None = None
         self.body_bytes = 0
-        self.is_paused = self.is_streaming = False
+        self.is_paused = False  # the limiter has stopped its reading
+        self.is_streaming = False  # it carries server-sent events
         self._early = b""  # bytes of the first request that arrived during a pause
         self._limiter = limiter
         self._limits = limits
-        self._since = time.monotonic()
+        self._since = time.monotonic()  # the beginning of the period that `check` measures
         self._is_arriving = True  # a request is arriving, or the first one is expected
-        self._has_head = self._has_responded = False
-        self._received = self._sent = 0
+        self._has_head = False  # the headers of the current request are complete
+        self._has_responded = False
+        self._received = 0  # the bytes of the current request so far
+        self._sent = 0  # the size of the last response
         self._transferred = 0  # the bytes that had been transferred at `_since`
 
     # uvicorn and asyncio call these methods.
@@ -89,6 +97,7 @@ class HttpConnection(HttpToolsProtocol):
             return
         self._received += len(data)
         self._limiter.received(self, len(data))
+        # This quick test matches "Upgrade:" and "upgrade:". Data within a body must stay as it is.
         if b"pgrade:" in data and not (self._is_arriving and self._has_head):
             data = _without_upgrade(data)
         super().data_received(data)
@@ -128,11 +137,18 @@ class HttpConnection(HttpToolsProtocol):
             self.flow.pause_reading()
 
     def shutdown(self) -> None:
-        """A stream would never finish. Its caller reconnects, and continues where it was."""
-        self.end() if self.is_streaming else super().shutdown()
+        """Lets a running request finish when the server stops, but ends a stream at once.
+
+        A stream would never finish. Its caller reconnects, and continues where it was.
+        """
+        if self.is_streaming:
+            self.end()
+        else:
+            super().shutdown()
 
     def send_400_response(self, msg: str) -> None:
         """Sends a 400 and closes the connection, because the caller violates HTTP or a limit."""
+        # The client would take a 400 for the answer to an earlier request, or is not listening any more.
         if self.job is not None or self._has_responded or self.transport.is_closing():
             self.transport.abort()
             return
@@ -174,6 +190,7 @@ class HttpConnection(HttpToolsProtocol):
         return self.body_bytes + unread + len(self._early) + self.transport.get_write_buffer_size()
 
     def check(self, now: float) -> None:
+        """Enforces the time limit for what the connection does: wait for an answer, send, receive or idle."""
         if self.job is not None:
             self.job.check(now)
             if self.flow.read_paused and _has_hung_up(self.transport):
@@ -188,8 +205,10 @@ class HttpConnection(HttpToolsProtocol):
             self.transport.close()
 
     def _is_stuck(self, now: float, transferred: int) -> bool:
-        """Returns whether the last `read_s` seconds were slower than RATE. `transferred` is the total of bytes so
-        far."""
+        """Returns whether the last `read_s` seconds were slower than RATE, and then begins a new period.
+
+        `transferred` is the total of bytes so far. Within a period, the answer is False.
+        """
         if now - self._since <= self._limits.read_s:
             return False
         passed = transferred - self._transferred
@@ -223,7 +242,7 @@ def _without_upgrade(data: bytes) -> bytes:
 
 
 def _has_hung_up(transport: Any) -> bool:
-    """Polls the socket directly, because a paused transport does not see the end of the stream."""
+    """Returns whether the client has closed its end. A paused transport would not notice, so this polls."""
     poll = select.poll()
     poll.register(transport.get_extra_info("socket").fileno(), select.POLLRDHUP)
     return bool(poll.poll(0))

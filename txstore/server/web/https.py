@@ -14,7 +14,10 @@ USE_HTTPS = b"HTTP/1.0 400 Bad Request\r\ncontent-type: text/plain\r\n\r\nThis p
 
 
 class TlsLayer(asyncio.Protocol):
-    """Is the protocol of the socket's transport, and the transport of the protocol `inner`."""
+    """Decrypts and encrypts between a socket and the HTTP protocol `inner`.
+
+    The socket's transport sees it as its protocol, and `inner` sees it as its transport.
+    """
 
     def __init__(self, context: ssl.SSLContext, inner: asyncio.Protocol) -> None:
         self._context = context
@@ -32,16 +35,18 @@ class TlsLayer(asyncio.Protocol):
         try:
             plain = self._tls.decrypt(data)
         except ssl.SSLError as error:
+            # A client that speaks plain HTTP gets a readable answer, and any other gets the TLS alert.
             self._transport.write(USE_HTTPS if error.reason == "HTTP_REQUEST" else self._tls.output())
             self._transport.close()
             return
+        # TLS may have to answer by itself, as during the handshake.
         if output := self._tls.output():
             self._transport.write(output)
         if plain:
             self._inner.data_received(plain)
 
     def connection_lost(self, error: Exception | None) -> None:
-        # breaks the reference cycle
+        # Dropping `inner` breaks the reference cycle between the two.
         inner = self._inner
         self._inner = None
         inner.connection_lost(error)

@@ -24,8 +24,11 @@ Handler = Callable[["HttpJob", dict[str, Any]], RawResponse]
 
 
 class HttpJob:
-    """`scope` is the request's ASGI scope. `handler` runs in a thread, fills the WSGI environment and returns the
-    answer."""
+    """One request that needs a thread. Apart from `handler`, it is used on the event loop.
+
+    `scope` is the request's ASGI scope. `handler` runs in the thread, fills the WSGI environment and returns the
+    answer. The future `response` gets that answer, or an error if the request is refused or takes too long.
+    """
 
     def __init__(
         self, scope: Any, body: bytes, caller: Caller, queue: FairQueue[HttpJob], handler: Handler, limits: WebLimits
@@ -51,26 +54,31 @@ class HttpJob:
 
     def begin(self) -> None:
         """Records that the job has a thread."""
-        self._started, self._deadline = True, self._request_deadline
+        self._started = True
+        self._deadline = self._request_deadline
 
     def leave(self, name: str) -> None:
         """Frees the job's thread. `name` is the name that the caller had when the job began."""
         self.queue.leave(self, name)
 
     def finish(self, response: RawResponse | None) -> None:
+        """Sets the answer, unless the job has one already."""
         if not self.response.done():
             self.response.set_result(response)
 
     def check(self, now: float) -> None:
+        """Stops the job with an error if its time is up. Its connection calls this once a second."""
         if now > self._deadline:
             self._stop(
                 self._timeout_response() if self._started else self._rejection("has waited too long for a thread")
             )
 
     def abandon(self) -> None:
+        """Stops the job without an answer, unless it has one already."""
         self._stop(None)
 
     def _stop(self, response: RawResponse | None) -> None:
+        """Gives an unfinished job this answer, and cancels its work or takes it out of its queue."""
         if self.response.done() and not self.response.cancelled():  # a shutdown cancels the future
             return
         self.finish(response)
@@ -82,12 +90,13 @@ class HttpJob:
     def _rejection(self, reason: str) -> RawResponse:
         """Returns 429 if the caller's own requests cause the wait, or 503 if other callers do."""
         seconds = self.queue.retry_after(self.caller.name)
-        is_busy = self.queue.is_served(self.caller.name)
-        code = "too_many_requests" if is_busy else "unavailable"
+        has_threads = self.queue.is_served(self.caller.name)
+        code = "too_many_requests" if has_threads else "unavailable"
         message = f"The caller {reason}. Nothing happened. Try again in {seconds} s."
         return problem(ErrorInfo(code, message, retryable=True), seconds)
 
     def _timeout_response(self) -> RawResponse:
+        """Returns the error for a request that was stopped while it ran. A write has an unknown outcome."""
         if self.scope["method"] in SAFE_METHODS:
             message = "The request took too long and was stopped. Nothing happened."
             return problem(ErrorInfo("unavailable", message, outcome=DID_NOT_HAPPEN, retryable=True), 1)

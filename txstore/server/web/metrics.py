@@ -31,6 +31,7 @@ def count_response(status: int, seconds: float) -> None:
 
 
 def _of_http() -> Iterator[Sample]:
+    """Yields the samples that describe this web server's own requests and connections."""
     for status, count in dict(_responses).items():
         yield sample("txstore_http_requests_total", count, code=str(status))
     yield from _durations.samples("txstore_http_request_duration_seconds")
@@ -38,6 +39,7 @@ def _of_http() -> Iterator[Sample]:
         yield sample(name, read())
 
 
+# The cached answers of /metrics, by query string.
 _TEXTS = {
     "": CachedCall(lambda: text_of([*collectors.cluster_samples(), *_of_http()])),
     "only=web": CachedCall(lambda: text_of([*collectors.web_samples(), *_of_http()])),

@@ -1,5 +1,8 @@
-"""Makes Django's middleware for browsers skip API requests, which need no session, cookies or messages. That saves 25
-of 250 µs per request. These classes are subclasses, so that the admin's system checks still find them."""
+"""Defines the middleware of the admin's pages, and makes Django's middleware for browsers skip API requests.
+
+API requests need no session, cookies or messages, and skipping these saves 25 of 250 µs per request. The classes are
+subclasses of Django's, so that the admin's system checks still find them.
+"""
 
 import logging
 from collections.abc import Callable
@@ -26,7 +29,9 @@ logger = logging.getLogger("txstore.pages")
 
 
 class BrowserOnlyMixin:
-    """Skips API requests. The API never authenticates by cookie, so they cannot be forged across sites."""
+    """Makes a middleware skip API requests. The API never authenticates by cookie, so they cannot be forged across
+    sites.
+    """
 
     get_response: Any
 
@@ -72,7 +77,10 @@ class BadQueryHandler:
 
 
 class SharedState:
-    """Lets the admin see what other hosts have just changed, and reports a change that the store has not taken."""
+    """Lets the admin see what other hosts have just changed, and reports a change that the store has not taken.
+
+    Users and rules are kept in the store, and Django's database has a replica of them (txstore/server/state/).
+    """
 
     def __init__(self, get_response: Callable[[HttpRequest], HttpResponseBase]) -> None:
         self._get_response = get_response
@@ -85,20 +93,24 @@ class SharedState:
     def process_exception(self, request: HttpRequest, error: Exception) -> HttpResponse | None:
         if request.method != "POST" or not request.path_info.startswith("/admin/") or not isinstance(error, StoreError):
             return None
-        request._messages = default_storage(request)  # the admin announces its success before it commits
+        # The admin announces its success before it commits, so that message must be dropped.
+        request._messages = default_storage(request)
         return HttpResponse(f"{error}\n", status=error.status, content_type="text/plain; charset=utf-8")
 
 
 class Sessions(BrowserOnlyMixin, SessionMiddleware):
-    pass
+    """Django's session middleware, for pages only."""
 
 
 class Csrf(BrowserOnlyMixin, CsrfViewMiddleware):
-    pass
+    """Django's protection against cross-site request forgery, for pages only."""
 
 
 class Authentication(BrowserOnlyMixin, AuthenticationMiddleware):
-    """Also reports the session's user to the web server, if the page has loaded that user."""
+    """Django's authentication by session, for pages only.
+
+    If the page has loaded the session's user, it also reports that user to the web server's admission control.
+    """
 
     def process_response(self, request: HttpRequest, response: HttpResponse) -> HttpResponse:
         user = getattr(request, "_cached_user", None)
@@ -108,4 +120,4 @@ class Authentication(BrowserOnlyMixin, AuthenticationMiddleware):
 
 
 class Messages(BrowserOnlyMixin, MessageMiddleware):
-    pass
+    """Django's messages middleware, for pages only."""

@@ -11,7 +11,7 @@ from txstore.errors import ErrorInfo
 
 
 class RawResponse(NamedTuple):
-    """Names of headers are in lower case, as ASGI wants them."""
+    """A complete HTTP response, ready to be sent. The names of its headers are in lower case, as ASGI wants them."""
 
     status: int
     headers: list[tuple[bytes, bytes]]

@@ -50,6 +50,7 @@ def serve(
         port=port,
         http=cast(Any, partial(_new_connection, limiter, limits, certificate)),
         timeout_keep_alive=limits.idle_s,
+        # The server must have ended by itself before the supervisor kills it.
         timeout_graceful_shutdown=int(STOP_S) - 2,
         **options,
         **quiet,
@@ -63,12 +64,16 @@ def serve(
 def _new_connection(
     limiter: ConnectionLimiter, limits: WebLimits, certificate: ServerCertificate | None, **options: Any
 ) -> HttpConnection | TlsLayer:
+    """Returns the protocol for a new socket. It reads the certificate each time, so a renewed one applies at once."""
     connection = HttpConnection(limiter, limits, **options)
     return TlsLayer(certificate.read().context, connection) if certificate else connection
 
 
 class WebServer(uvicorn.Server):
-    """Sweeps the connections once a second. uvicorn's own periodic callback stalls if the wall clock is set back."""
+    """Extends uvicorn's server, so that it sweeps each connection once a second, and flushes the traces at its end.
+
+    uvicorn's own periodic callback would stall if the wall clock is set back.
+    """
 
     def __init__(self, config: uvicorn.Config, limiter: ConnectionLimiter) -> None:
         super().__init__(config)

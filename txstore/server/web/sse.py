@@ -1,7 +1,8 @@
 """Streams a table's changes as server-sent events (docs/how-to/feeds.md, and the HTML standard's "Server-sent events").
 
-A stream takes its events from the table's tail, which all streams share. While it is behind the tail, it asks Django
-for pages like any other caller. It also does so now and then to have its token and its rights checked again.
+Each event is one page of the table's change feed. A *tail* reads the newest pages of a table once, for all its streams.
+While a stream is behind the tail, it asks Django for pages like any other caller. It also does so now and then to have
+its token and its rights checked again.
 
 *Invariants*: a stream holds no thread while it waits, and buffers little for a slow reader. In a tail, the event under
 a position is the page that begins there, so every stream at that position can use it.
@@ -33,14 +34,19 @@ from txstore.server.config.http import SHARED_FEED
 from txstore.server.web.connections import HttpConnection
 from txstore.server.web.responses import RawResponse, problem
 
+# A tail keeps at most this much.
 MAX_BUFFERED_EVENTS = 1_000
 MAX_BUFFERED_BYTES = 4 << 20
-SLEEP_FACTOR = 9  # after a page, the thread rests this many times as long as it has worked
+SLEEP_FACTOR = 9  # after a page, a tail rests this many times as long as it has worked
 SLEEP_PER_STREAM_S = 0.0003  # and this long for each stream, which is several times what sending an event takes
 
 
 class ServerSentEvent(NamedTuple):
-    """Holds a page as a server-sent event, and those of its fields that a stream needs."""
+    """Holds a page as the `data` of a server-sent event, and those of the page's fields that a stream needs.
+
+    The next page begins at `position`, and is ready if this one `has_more`. All commits up to the timestamp `resolved`
+    have been delivered with it.
+    """
 
     data: bytes
     position: str
@@ -49,12 +55,15 @@ class ServerSentEvent(NamedTuple):
 
     @classmethod
     def of(cls, json: bytes) -> ServerSentEvent:
+        """Returns the event for a page in JSON. Its id is the position, with which a client can reconnect."""
         page = _decode(json)
         event = b"id: %s\ndata: %s\n\n" % (page.position.encode(), json)
         return cls(event, page.position, page.resolved, page.has_more)
 
 
 class _Page(msgspec.Struct):
+    """The fields of a page's JSON that a stream needs, so that its changes need not be decoded."""
+
     position: str
     resolved: int
     has_more: bool
@@ -64,7 +73,11 @@ _decode = msgspec.json.Decoder(_Page, strict=False).decode
 
 
 class FeedName(NamedTuple):
-    """A user who relies on a grant is the only `reader` of its tail, so that a REVOKE ends its streams at once."""
+    """Names a tail: the table `name` in a `database`, and the user for whom it is read.
+
+    `reader` is 0 for the tail that all users share who may read every table. A user who relies on a grant is the only
+    reader of its tail, so that a REVOKE ends its streams at once.
+    """
 
     database: str
     name: str
@@ -72,9 +85,12 @@ class FeedName(NamedTuple):
 
 
 class FeedTail:
-    """Follows a table for all of its streams, and keeps its latest pages as events. It reads in a thread of its own,
-    from the end of the event `last` on and on behalf of `user`. It `is_closed` after an error, which each stream then
-    meets in a request of its own. Only the event loop changes its attributes."""
+    """Follows a table for all of its streams, and keeps its latest pages as events.
+
+    It reads in a thread of its own, on behalf of `user`, from the end of the event `last` on. After an error it
+    `is_closed`, and each stream then meets that error in a request of its own. Only the event loop changes its
+    attributes.
+    """
 
     def __init__(self, table: FeedName, user: int, last: ServerSentEvent) -> None:
         self.events: dict[str, ServerSentEvent] = {}  # by the position at which they begin
@@ -87,7 +103,7 @@ class FeedTail:
         threading.Thread(target=self._follow, args=arguments, name="follows a table", daemon=True).start()
 
     async def wait(self) -> None:
-        """Returns after the next event, or when it is over."""
+        """Returns after the next event, or when the tail has ended."""
         await self._advanced.wait()
 
     def end(self) -> None:
@@ -99,6 +115,7 @@ class FeedTail:
         self._advanced.clear()
 
     def _add(self, position: str, event: ServerSentEvent) -> None:
+        """Adds the event that begins at `position`, and drops the oldest ones beyond the limits."""
         self.events[position] = event
         self.resolved = event.resolved
         self._bytes += len(event.data)
@@ -107,7 +124,8 @@ class FeedTail:
         self._wake()
 
     def _follow(self, loop: asyncio.AbstractEventLoop, table: FeedName, user: int, position: str) -> None:
-        with suppress(StoreError, RuntimeError):  # the second one means that the server has closed its loop
+        """Reads pages in the tail's thread, until the tail is closed or an error closes it."""
+        with suppress(StoreError, RuntimeError):  # a RuntimeError means that the server has closed its loop
             try:
                 pages = read_feed(
                     lambda: store.cluster().on_behalf_of(user).in_database(table.database),
@@ -121,6 +139,7 @@ class FeedTail:
                 loop.call_soon_threadsafe(self.end)
 
     def _read(self, loop: asyncio.AbstractEventLoop, pages: Iterator[Changes], position: str) -> str:
+        """Reads the page at `position`, passes it to the event loop, and rests. Returns the next position."""
         start = time.thread_time()
         page = next(pages)
         if page.position != position:
@@ -131,12 +150,12 @@ class FeedTail:
 
 PATH = "/api/v1/changes/"
 HEADERS = [(b"content-type", b"text/event-stream"), (b"cache-control", b"no-store"), (b"x-accel-buffering", b"no")]
-CHECK_EVERY_S = 30.0
+CHECK_EVERY_S = 30.0  # a stream's token and rights are checked this often
 RETRY_S = 1.0
-STALL_S = 0.5
+STALL_S = 0.5  # a reader that takes longer for a chunk counts as slow
 MAX_TAIL_LAG = timedelta(seconds=15)  # a stream does not wait for a tail that is further behind
 MAX_TABLES_PER_USER = 16
-MAX_REQUESTS_PER_USER = 4
+MAX_REQUESTS_PER_USER = 4  # this many of a user's streams may ask Django at once
 CHUNK_BYTES = 64 << 10
 
 Handler = Callable[[Any], Awaitable[RawResponse | None]]
@@ -163,6 +182,7 @@ def _database_of(scope: Any) -> str:
 
 
 def _feed_of(scope: Any, user: int, first: RawResponse) -> FeedName:
+    """Returns the name of the stream's tail. Django's answer `first` says whether the user may share it with others."""
     is_shared = (SHARED_FEED.encode(), b"true") in first.headers
     return FeedName(_database_of(scope), scope["path"].removeprefix(PATH), 0 if is_shared else user)
 
@@ -180,7 +200,10 @@ class _UserStreams:
 
 
 class EventStreams:
-    """A user's streams may take a quarter of the server's connections, and all streams a half."""
+    """Runs all streams of the web server, and keeps their tails.
+
+    A user's streams may take a quarter of the server's connections, and all streams a half.
+    """
 
     def __init__(self, limits: WebLimits) -> None:
         self._limits = limits
@@ -188,13 +211,16 @@ class EventStreams:
         self._users: dict[int, _UserStreams] = {}
 
     def rejection(self, scope: Any, user: int, first: RawResponse) -> RawResponse | None:
-        """Says why the stream cannot begin. If it can, call `serve` at once."""
+        """Returns the error that keeps a stream from beginning, or None. After None, call `serve` at once.
+
+        `first` is Django's answer with the first page.
+        """
         if "until" in _query(scope):
             return problem(BadRequest('A stream has no end, so it does not take "until".').info)
         table = _feed_of(scope, user, first)
         tables = self._users.get(user, _UserStreams()).tables
         limit = self._limits.connections // 4
-        if tables.total() >= limit or sum(each.tables.total() for each in self._users.values()) >= 2 * limit:
+        if tables.total() >= limit or sum(usage.tables.total() for usage in self._users.values()) >= 2 * limit:
             return problem(TooManyRequests(f"A user may have {limit} streams, and all users {2 * limit}.").info, 1)
         if table not in tables and len(tables) >= MAX_TABLES_PER_USER:
             return problem(TooManyRequests(f"A user may stream {MAX_TABLES_PER_USER} tables at once.").info, 1)
@@ -221,12 +247,15 @@ class EventStreams:
     def _count(self, table: FeedName) -> None:
         """Tells the table's tail how many streams it has, and ends it with the last one."""
         if (tail := self._tails.get(table)) is not None:
-            tail.streams = sum(each.tables[table] for each in self._users.values())
+            tail.streams = sum(usage.tables[table] for usage in self._users.values())
             if not tail.streams:
                 self._tails.pop(table).end()
 
     def _tail(self, table: FeedName, user: int, last: ServerSentEvent) -> FeedTail | None:
-        """Returns the table's tail. Only a stream that has caught up starts one."""
+        """Returns the table's tail, or None if there is none or it has just failed.
+
+        Only a stream that has caught up starts one, at its `last` event.
+        """
         if table in self._tails and self._tails[table].is_closed:
             del self._tails[table]
             return None
@@ -241,7 +270,11 @@ class _StreamClosed(Exception):
 
 
 class _Stream:
-    """While it does not ask Django, it is the connection's `job`. `_last` loses its data once that is sent."""
+    """One client's stream of events.
+
+    While it does not ask Django, it is the connection's `job` (`connections.PendingRequest`). `_last` is its current
+    event, whose data is dropped once it is sent.
+    """
 
     def __init__(
         self,
@@ -259,10 +292,11 @@ class _Stream:
         self._send = send
         self._connection: HttpConnection = scope["state"]["connection"]
         self._last = first
-        self._checked_at = time.monotonic()
-        self._sending_since = 0.0
+        self._checked_at = time.monotonic()  # when Django last accepted the caller
+        self._sending_since = 0.0  # 0 unless a chunk is being sent
 
     async def run(self, tail_for: Callable[[ServerSentEvent], FeedTail | None]) -> None:
+        """Sends events until the stream is closed. `tail_for` returns the tail to follow after an event, or None."""
         self._connection.is_streaming = True
         self._connection.begin(self)
         await self._send({"type": "http.response.start", "status": 200, "headers": HEADERS})
@@ -285,20 +319,27 @@ class _Stream:
         if self._connection.transport.is_closing():
             raise _StreamClosed
         if time.monotonic() > self._checked_at + CHECK_EVERY_S:
+            # This page is empty, and only has Django check the caller again.
             await self._read_page(until=last.resolved)
         elif tail is None:
             await self._read_page()
         elif last.position in tail.events:
             self._last = tail.events[last.position]
         elif last.resolved < tail.resolved:
+            # The stream is behind. It reads no further than the tail has, so that it can join the tail there.
             await self._read_page(until=tail.resolved)
         elif ids.time_at(last.resolved) - ids.time_at(tail.resolved) > MAX_TAIL_LAG:
+            # The tail is far behind this stream, which therefore polls by itself.
             await asyncio.sleep(0 if last.has_more else RETRY_S)
             await self._read_page()
         else:
             await tail.wait()
 
     async def _read_page(self, **query: int) -> None:
+        """Asks Django for the next page, and makes it the current event if it advances the position.
+
+        A temporary error is sent as a comment, and any other ends the stream.
+        """
         async with self._requests:
             dbname = _database_of(self._scope)
             scope = _with_query(self._scope, {"dbname": dbname, "after": self._last.position, **query})
@@ -313,25 +354,31 @@ class _Stream:
             await self._write(b"event: error\ndata: %s\n\n" % response.body)
             raise _StreamClosed
         else:
-            self._checked_at, event = time.monotonic(), ServerSentEvent.of(response.body)
+            self._checked_at = time.monotonic()
+            event = ServerSentEvent.of(response.body)
             self._last = self._last if event.position == self._last.position else event
 
     async def _write(self, data: bytes) -> None:
-        for at in range(0, len(data), CHUNK_BYTES):
+        """Sends the data in chunks, and lets other connections run between them."""
+        for start in range(0, len(data), CHUNK_BYTES):
             if self._connection.transport.is_closing():
                 raise _StreamClosed
             self._sending_since = time.monotonic()
-            await self._send({"type": "http.response.body", "body": data[at : at + CHUNK_BYTES], "more_body": True})
+            await self._send(
+                {"type": "http.response.body", "body": data[start : start + CHUNK_BYTES], "more_body": True}
+            )
             await asyncio.sleep(0)
         self._sending_since = 0.0
         self._connection.body_bytes = 0
 
     def check(self, now: float) -> None:
-        """The event of a reader that hesitates counts against the server's memory."""
+        """Counts the event of a slow reader against the server's memory, and ends a stream that is not read for
+        `idle_s`.
+        """
         if self._sending_since and now > self._sending_since + STALL_S:
             self._connection.body_bytes = len(self._last.data)
         if self._sending_since and now > self._sending_since + self._limits.idle_s:
             self._connection.end()
 
     def abandon(self) -> None:
-        """The stream sees the closed connection when the tail next wakes it."""
+        """Does nothing, because the stream sees the closed connection when the tail next wakes it."""

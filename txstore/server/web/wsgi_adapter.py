@@ -36,7 +36,7 @@ _BASE_ENVIRON = {
 def call_application(application: Callable[..., Any], job: HttpJob, environ: dict[str, Any]) -> RawResponse:
     """Returns the WSGI application's response to a complete request."""
     _fill_environ(environ, job)
-    start: list[Any] = []
+    start: list[Any] = []  # gets the arguments of WSGI's `start_response`: a status such as "200 OK", and the headers
     response = application(environ, lambda *status_and_headers: start.extend(status_and_headers))
     try:
         body = b"".join(response)
@@ -71,7 +71,8 @@ def _fill_environ(environ: dict[str, Any], job: HttpJob) -> None:
     environ["PATH_INFO"] = scope["path"].encode().decode("latin1")
     environ["QUERY_STRING"] = scope["query_string"].decode("latin1")
     environ["SERVER_PROTOCOL"] = f"HTTP/{scope['http_version']}"
-    environ["SERVER_NAME"], environ["SERVER_PORT"] = server[0], str(server[1])
+    environ["SERVER_NAME"] = server[0]
+    environ["SERVER_PORT"] = str(server[1])
     environ["REMOTE_ADDR"] = scope["client"][0] if scope["client"] else ""
     environ["wsgi.url_scheme"] = scope["scheme"]
     environ["wsgi.input"] = BytesIO(job.body)
@@ -87,5 +88,6 @@ def _fill_environ(environ: dict[str, Any], job: HttpJob) -> None:
 
 @lru_cache(1_000)
 def _variable_of(header: bytes) -> str:
+    """Returns the key of a header in the WSGI environment."""
     name = header.decode("latin1").upper().replace("-", "_")
     return name if name in ("CONTENT_TYPE", "CONTENT_LENGTH") else f"HTTP_{name}"

@@ -21,13 +21,17 @@ logger = logging.getLogger(__name__)
 
 @worker_init.connect
 def wait_for_database(**_: Any) -> None:
+    """Delays the worker's start until Django's database is migrated, and then keeps its shared tables up to date."""
     wait_until_migrated()
     follower.start()
 
 
 @worker_shutting_down.connect
 def limit_shutdown(**_: Any) -> None:
-    """Celery waits for every running task, but a self-check or a name lookup can take minutes."""
+    """Ends the worker STOP_S after it was told to stop, even if tasks are still running.
+
+    Celery waits for every running task, but a self-check or a name lookup can take minutes.
+    """
     threading.Thread(target=_abandon_slow_tasks, daemon=True).start()
 
 
@@ -48,6 +52,8 @@ def _running_tasks() -> list[str]:
 
 
 class Consumer(consumer.Consumer):
+    """Celery's consumer of tasks, with a fix for the loss of the broker's connection."""
+
     def on_connection_error_after_connected(self, exc: Exception) -> None:
         """Leaves the broken connection attached to its transport. Celery 5.7 still uses its channel to return or
         acknowledge those tasks, and on a detached one that raises an AttributeError, which ends the worker."""

@@ -30,19 +30,25 @@ logger = logging.getLogger(__name__)
 
 
 class Channel(filesystem.Channel):
-    """Both `data_folder_in` and `data_folder_out` name the folder. File names sort in the order of sending."""
+    """Sends and receives messages as files in one folder, which both `data_folder_in` and `data_folder_out` name.
+
+    A file is called `TIME_UUID.QUEUE.msg`, so the names sort in the order of sending.
+    """
 
     def _put(self, queue: str, payload: Any, **_: Any) -> None:
         folder = Path(self.data_folder_out)
         self._evict_oldest(folder)
-        is_lasting = not payload.get("headers", {}).get("expires")  # a check expires before its host has restarted
+        # A message that expires, such as a check, needs no fsync: it would expire before its host has restarted.
+        is_lasting = not payload.get("headers", {}).get("expires")
         path = folder / f"{time.time_ns():020d}_{uuid.uuid4()}.{queue}.msg"
         write_atomically(path, _with_checksum(dumps(payload)), is_durable=is_lasting)
 
     def _get(self, queue: str) -> Any:
+        """Removes and returns the queue's oldest message, or raises Empty."""
         folder = Path(self.data_folder_in)
         for name in sorted(os.listdir(folder)):
             if name.partition(".")[2] == f"{queue}.msg":
+                # Only one worker can rename the file, so only one gets the message.
                 claimed = folder / f"{name}.taken"
                 try:
                     (folder / name).rename(claimed)
@@ -120,4 +126,6 @@ def _quarantine(file: Path, target: Path, error: Exception) -> None:
 
 
 class Transport(filesystem.Transport):
+    """The transport that Celery's settings name. It differs from kombu's only by its Channel."""
+
     Channel = Channel

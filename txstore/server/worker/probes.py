@@ -1,7 +1,7 @@
 """Logs in to each server of TXSTORE_SERVERS and runs a query, for the health check `server_answers`.
 
-The probes are an ordinary user who may read, so the servers have no special way in. Its password and its token follow
-from `DataDir.hosts_key`, which all hosts share.
+The probes log in as an ordinary user who may read, so the servers have no special way in. That user's password and
+token follow from `DataDir.hosts_key`, which all hosts share.
 
 *Invariant*: a server that hangs can hold each step of a probe only for TIMEOUT_S.
 """
@@ -56,6 +56,7 @@ def _credential() -> str:
 
 
 def _create_user(secret: str, password: str) -> None:
+    """Creates or resets USER, with the hashed `password` and with `secret` as its only token."""
     if AuthToken.objects.filter(digest=hash_token(secret)).exists():
         return  # another host was faster
     user, _ = User.objects.update_or_create(username=USER, defaults={"password": password})
@@ -68,7 +69,10 @@ def _probe(server: str, secret: str) -> ProbeResult:
     start = time.monotonic()
     failure = ""
     try:
-        (_probe_rest if server.startswith("http") else _probe_sql)(server, secret)
+        if server.startswith("http"):
+            _probe_rest(server, secret)
+        else:
+            _probe_sql(server, secret)
     except (OSError, psycopg.Error) as error:
         is_late = time.monotonic() - start >= TIMEOUT_S
         failure = f"no answer within {TIMEOUT_S} s" if is_late else str(error).partition("\n")[0]
@@ -95,5 +99,6 @@ def _probe_sql(server: str, password: str) -> None:
     connection = psycopg.connect(
         server, dbname="txstore", user=USER, password=password, connect_timeout=TIMEOUT_S, autocommit=True, **options
     )
+    # psycopg has no timeout for a query, so a duplicate of its socket is shut down when the time is up.
     with connection, socket.socket(fileno=os.dup(connection.fileno())) as sock, shut_down_after(TIMEOUT_S, sock):
         connection.execute(QUERY)

@@ -1,4 +1,5 @@
-"""Schedules beat's tasks from the rows in the admin, and copes with jumps of the wall clock.
+"""Extends beat, Celery's scheduler of periodic tasks. It takes them from the rows in the admin, and copes with jumps of
+the wall clock.
 
 Celery caches the wall time at which each task is due. This scheduler recomputes those times after a jump. Otherwise no
 task would run until a clock that was set back had caught up.
@@ -26,8 +27,8 @@ from txstore.server.launcher.database import wait_until_migrated
 
 CLOCK_JUMP_S = 1.0  # a larger drift between the wall clock and the monotonic clock counts as a jump
 POLL_S = 1.0  # the least time between two questions whether the schedule has changed
-MAX_ALIGNED = timedelta(minutes=1)
-STANDBY_S = 0.1
+MAX_ALIGNED = timedelta(minutes=1)  # Intervals up to this length count from their multiples on the clock.
+STANDBY_S = 0.1  # A beat that waits for its turn tries the lock this often.
 RETRY_S = 60.0
 
 logger = logging.getLogger(__name__)
@@ -47,11 +48,15 @@ def _stop_on_signals(sender: Service, **_: Any) -> None:
 
 
 class Entry(ModelEntry):
-    def is_due(self) -> Any:
-        """Treats a last run in the future as now, because the clock has been set back.
+    """One periodic task in beat's schedule. It works without the store, although its row is shared between hosts."""
 
-        Short intervals count from their multiples on the clock. Otherwise the checks would drift apart, and each would
-        ask the cluster by itself (monitoring/collect.py)."""
+    def is_due(self) -> Any:
+        """Returns whether the task is due, and the seconds until beat should ask again.
+
+        A last run in the future counts as now, because the clock has been set back. Short intervals count from their
+        multiples on the clock. Otherwise the checks would drift apart, and each would ask the cluster by itself
+        (monitoring/collect.py).
+        """
         self.last_run_at = min(self.last_run_at, self._default_now())
         interval = getattr(self.schedule, "run_every", None)
         if interval and interval <= MAX_ALIGNED:
@@ -73,24 +78,28 @@ class Entry(ModelEntry):
 
 
 class Scheduler(DatabaseScheduler):
-    """Waits for the migrations itself, because Celery reads the schedule before it sends any start-up signal."""
+    """Reads the schedule from Django's database, and recomputes it after a jump of the wall clock."""
 
     Entry = Entry
-    _offset_s: float | None = None
+    _offset_s: float | None = None  # the wall clock minus the monotonic clock, when they were last compared
     _next_poll_at = 0.0
 
     def schedule_changed(self) -> bool:
-        """Celery asks for each task that is due, and each answer takes a new connection to the database."""
+        """Returns whether the schedule has changed, but looks at most once in POLL_S.
+
+        Celery asks for each task that is due, and each answer takes a new connection to the database.
+        """
         if time.monotonic() < self._next_poll_at:
             return False
         self._next_poll_at = time.monotonic() + POLL_S
         return bool(super().schedule_changed())
 
     def adjust(self, n: float | None, drift: float = 0.0) -> float | None:
-        """Celery would wake up 10 ms before each task, and spin until it is due."""
+        """Returns the delay `n` unchanged. Celery would wake up 10 ms before each task, and spin until it is due."""
         return n
 
     def setup_schedule(self) -> None:
+        """Waits for the migrations first, because Celery reads the schedule before it sends any start-up signal."""
         wait_until_migrated()
         super().setup_schedule()
 
@@ -109,7 +118,7 @@ class Scheduler(DatabaseScheduler):
         return True
 
     def tick(self, *args: Any, **kwargs: Any) -> Any:
-        """Beat's loop calls this at least every two seconds."""
+        """Records beat's heartbeat, and sends what is due. Beat's loop calls this at least every two seconds."""
         watchdog.record_heartbeat("beat")
         return super().tick(*args, **kwargs)
 
@@ -125,6 +134,7 @@ class ElectedScheduler(Scheduler):
         return super().tick(*args, **kwargs) if self._lock_file or self._take_over() else STANDBY_S
 
     def _take_over(self) -> bool:
+        """Tries to lock `beat.pid`, and returns whether this process is the one that schedules from here on."""
         file = (settings.DATA_DIR.path / "beat.pid").open("a")
         try:
             fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -134,7 +144,7 @@ class ElectedScheduler(Scheduler):
         file.truncate(0)
         file.write(f"{os.getpid()}\n")
         file.flush()
-        # it reads when its predecessor last ran each task
         self._lock_file = file
+        # Read all rows again, to learn when the predecessor last ran each task.
         self._initial_read = True
         return True

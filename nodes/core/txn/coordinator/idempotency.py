@@ -1,5 +1,8 @@
 """A coordinator group's leader looks up and fences idempotency keys. state.py applies the entries.
 
+A client may give a request an *idempotency key*, so that it commits at most once. The commit *binds* the key. A client
+that has lost its answer can *fence* the key: unless the key is bound already, nothing can commit under it afterwards.
+
     gateway ── KeyStatusRequest ─> read index ─> KeyStatusResponse
     gateway ── KeyStatusRequest(fence) ─> read index ─> oracle value ─> FenceKey in the log ─> KeyStatusResponse
 
@@ -17,7 +20,9 @@ from nodes.core.txn.messages import KeyRecord, KeyStatusRequest, KeyStatusRespon
 
 
 class IdempotencyKeys:
-    """Each leadership has its own instance."""
+    """Answers the requests about idempotency keys on a coordinator group's leader. Each leadership has its own
+    instance.
+    """
 
     def __init__(self, state: CoordinatorState, host: Host) -> None:
         self._state = state
@@ -33,10 +38,13 @@ class IdempotencyKeys:
     # -- commits
 
     def on_decide(self, txn: bytes, key: bytes) -> None:
+        """Remembers the key under which `txn` asks to commit, until `on_answered`."""
         self._pending_keys[txn] = key
 
     def owner_of_key(self, txn: bytes) -> KeyRecord | None:
-        """Returns the record that already owns the key of the aborted `txn`."""
+        """Returns the record that already owns the key of the aborted `txn`, or None if it has no key or the key is
+        free.
+        """
         key = self._pending_keys.get(txn)
         return self._state.key(key) if key is not None else None
 
@@ -46,6 +54,8 @@ class IdempotencyKeys:
     # -- requests
 
     def on_request(self, message: KeyStatusRequest) -> None:
+        """Answers with the key's record after a read index. Fences the key first, if that is asked for and possible."""
+
         def callback(confirmed: bool) -> None:
             if not confirmed or self._has_stepped_down:
                 refuse_key(self._host, message)

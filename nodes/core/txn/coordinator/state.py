@@ -31,14 +31,19 @@ from nodes.core.txn.messages import KeyBinding, KeyRecord, decode_key_record
 from txstore.protocol import ids
 
 KEY_TAKEN = "its key belongs to another transaction, or is fenced"
+# Applied entries are written to the store when this many wait, or after this long.
 FLUSH_ENTRIES = 1_000
 FLUSH_TICKS = 20
-GC_BATCH = 500
+GC_BATCH = 500  # each tick deletes up to this many expired records of each kind
 
 
 class CoordinatorState:
-    """`unacknowledged` holds the commits that some participant has yet to acknowledge. `decided` is the decision that
-    the last applied entry made, or None."""
+    """Applies the entries of a coordinator group on one replica, and looks up decisions and idempotency keys.
+
+    `unacknowledged` holds the commits that some participant has yet to acknowledge. `decided` is the decision that the
+    last applied entry made, or None. "The watermark" is `watermarks.outcome_horizon`, up to which records are
+    forgotten.
+    """
 
     def __init__(self, store: DecisionStore) -> None:
         self.store = store
@@ -74,10 +79,10 @@ class CoordinatorState:
         """Returns the commit timestamps (0 for an abort) of one page of the ids below `cursor`, and the next cursor
         (b"" after the last page)."""
         page = self.store.decisions_before(cursor)
-        end = page[-1][0] if page else b""
+        next_cursor = page[-1][0] if page else b""
         decisions = [decode_decision(record) for _, record in page]
-        decisions += [each for txn, each in self._recent.items() if end <= txn < cursor]
-        return {each.txn: each.commit_ts for each in decisions}, end
+        decisions += [decision for txn, decision in self._recent.items() if next_cursor <= txn < cursor]
+        return {decision.txn: decision.commit_ts for decision in decisions}, next_cursor
 
     def key(self, key: bytes) -> KeyRecord | None:
         """Returns the record of an idempotency key, unless it has expired."""
@@ -122,7 +127,7 @@ class CoordinatorState:
         elif isinstance(decoded, FenceKey):
             self.seen_ts = max(self.seen_ts, decoded.created_ts)
             self._on_fence(decoded)
-        else:
+        else:  # ExpireDecisions
             horizon = max(self.watermarks.outcome_horizon, decoded.until)
             self.watermarks = CoordinatorWatermarks(self.watermarks.reserved, horizon)
             self._needs_gc = True
@@ -150,15 +155,16 @@ class CoordinatorState:
         return DecideTxn(txn, commit=True, commit_ts=ts, participants=decision.participants, reason="")
 
     def _on_fence(self, fence: FenceKey) -> None:
+        """Fences the key or renews its fence, unless it is bound or its binding may have expired."""
         existing = self.key(fence.key)
         if self.is_below_watermark(fence.since) or (existing is not None and existing.txn):
             return
-        self._keys[fence.key] = KeyRecord(
-            b"", 0, max(fence.created_ts, existing.created_ts if existing is not None else 0)
-        )
+        created_ts = max(fence.created_ts, existing.created_ts if existing is not None else 0)
+        self._keys[fence.key] = KeyRecord(txn=b"", commit_ts=0, created_ts=created_ts)
 
     def _on_done(self, entry: DoneTxns) -> None:
         for txn in entry.txns:
+            # A commit that is not flushed yet has no mark in the store that would have to be removed.
             if self.unacknowledged.pop(txn, None) is not None and txn not in self._recent:
                 self._done[txn] = None
 
@@ -174,7 +180,7 @@ class CoordinatorState:
                 self._needs_gc = self.store.collect_garbage(GC_BATCH)
 
     def flush(self) -> None:
-        """Writes all applied entries to the store."""
+        """Writes all applied entries to the store. Raises StoreBlocked if it is not writable at the moment."""
         store = self.store
         if self.applied == store.applied:
             return

@@ -53,10 +53,11 @@ from nodes.core.txn.retention import RetentionClock
 from txstore.protocol import ids
 from txstore.protocol.requests import ABORTED, COMMITTED, EXPIRED, UNDECIDED
 
-RESERVATION_MS = 3_000
-RESEND_TICKS = 20
-DONE_BATCH = 512
-MAX_ORACLE_ROUNDS = 2  # at once; with only one, a request would wait for two rounds even under a light load
+RESERVATION_MS = 3_000  # the oracle reserves timestamps this far ahead of the clock
+RESEND_TICKS = 20  # a commit is sent again after this long to the shards that have not acknowledged it
+DONE_BATCH = 512  # limits the ids in one DoneTxns entry
+# This many quorum rounds run at once. With only one, a request would wait for two rounds even under a light load.
+MAX_ORACLE_ROUNDS = 2
 
 
 class CoordinatorLeadership:
@@ -66,21 +67,29 @@ class CoordinatorLeadership:
         self.oracle = Oracle()
         self.oracle.become_leader(state.reserved)
         self.gateways: dict[bytes, list[int]] = {}  # the gateways that wait for each decision
-        self.proposed: set[bytes] = set()
+        self.proposed: set[bytes] = set()  # the ids whose commit waits for its timestamp or its entry
         self.in_doubt: dict[bytes, dict[str, InDoubt]] = {}  # by id, then by shard
-        self.status_requests: dict[bytes, list[TxnStatusRequest]] = {}
-        self.unacknowledged: dict[bytes, list[str]] = {t: list(d.participants) for t, d in state.unacknowledged.items()}
+        self.status_requests: dict[bytes, list[TxnStatusRequest]] = {}  # the fences that wait for each decision
+        # Maps each commit to the shards that have yet to acknowledge it.
+        self.unacknowledged: dict[bytes, list[str]] = {
+            txn: list(decision.participants) for txn, decision in state.unacknowledged.items()
+        }
         self.resend_at: dict[bytes, int] = dict.fromkeys(state.unacknowledged, host.now)
-        self.done: list[bytes] = []
+        self.done: list[bytes] = []  # the fully acknowledged commits, for the next DoneTxns
         self.keys = IdempotencyKeys(state, host)
+        # The epoch keeps the rounds of different leaders apart.
         self.deadlocks = DeadlockDetector(host, first_round=state.epoch << 24)
         self.unconfirmed: list[TimestampRequest] = []  # these wait for the next quorum round
-        self.rounds = 0
+        self.rounds = 0  # the number of the oracle's quorum rounds that are running
         self.deferred: list[Callable[[], bool]] = []  # jobs that wait for a reservation; each returns True once served
 
 
 class Coordinator:
-    """Implements `StateMachine` (nodes/core/host.py). The host's `clock_ms` is the majority's clock."""
+    """Runs one replica of a coordinator group. It implements `StateMachine` (nodes/core/host.py).
+
+    Every replica applies the log to `state`. `leadership` is set only while this one leads. `has_oracle` is true for
+    `c1`. The host's `clock_ms` is the wall time that a majority of the voters has reached.
+    """
 
     def __init__(self, store: DecisionStore, host: Host, has_oracle: bool) -> None:
         self.host = host
@@ -136,6 +145,7 @@ class Coordinator:
             handler(self.leadership, message)
 
     def _refuse(self, sender: int, message: Any) -> None:
+        """Answers that this replica does not lead, and names the presumed leader."""
         leader = self.host.leader
         if isinstance(message, Decide):
             self.host.send(message.gateway, GATEWAY, LeaderRedirect(message.txn, self.host.group, leader))
@@ -167,6 +177,7 @@ class Coordinator:
     # -- decisions
 
     def _on_decide(self, leadership: CoordinatorLeadership, message: Decide) -> None:
+        """Answers from an existing decision, or else proposes the commit once and lets the gateway wait for it."""
         if message.binding is not None:
             leadership.keys.on_decide(message.txn, message.binding.key)
         decision = self.state.decision(message.txn)
@@ -249,6 +260,7 @@ class Coordinator:
     # -- participants
 
     def _on_in_doubt(self, leadership: CoordinatorLeadership, message: InDoubt) -> None:
+        """Sends the outcome to a shard in doubt. Aborts an undecided transaction unless its commit is under way."""
         decision = self.state.decision(message.txn)
         if decision is not None or self.state.is_expired(message.txn):
             self._send_outcome(message, decision)
@@ -298,7 +310,7 @@ class Coordinator:
         self._retention.record(self.state.seen_ts)
         leadership = self.leadership
         if leadership is None or self.state.newest() <= self.state.watermarks.outcome_horizon:
-            return  # otherwise an idle group would keep writing
+            return  # with nothing left to expire, an idle group must not keep writing
 
         def propose(ts: int) -> None:
             if self.leadership is leadership:
@@ -319,6 +331,8 @@ class Coordinator:
     # -- status and fence
 
     def _on_status_request(self, leadership: CoordinatorLeadership, message: TxnStatusRequest) -> None:
+        """Reports a transaction's status after a read index. For a fence, first aborts it if it is undecided."""
+
         def callback(confirmed: bool) -> None:
             if not confirmed or self.leadership is not leadership:
                 self._refuse(message.gateway, message)
@@ -346,7 +360,9 @@ class Coordinator:
         self.host.send(message.gateway, GATEWAY, response)
 
     def _on_closed_timestamp_request(self, leadership: CoordinatorLeadership, message: ClosedTimestampRequest) -> None:
-        """All shards have closed the timestamp, so the decisions up to it were chosen before this read index."""
+        """Answers with a slot up to which the log has all decisions at or below the timestamp. All shards have closed
+        that timestamp, so these decisions were chosen before this read index.
+        """
 
         def callback(confirmed: bool) -> None:
             if confirmed:
@@ -358,6 +374,7 @@ class Coordinator:
     # -- the oracle
 
     def _on_timestamp_request(self, leadership: CoordinatorLeadership, message: TimestampRequest) -> None:
+        """Grants the timestamps at once if the request confirms this leadership, or else after a quorum round."""
         if not self.has_oracle:
             return
         if self.host.is_confirmed_by(message.node, message.epoch):
@@ -396,10 +413,12 @@ class Coordinator:
         return first != 0
 
     def _defer(self, leadership: CoordinatorLeadership, serve: Callable[[], bool]) -> None:
+        """Keeps `serve` until the next reservation is applied, and proposes one if necessary."""
         leadership.deferred.append(serve)
         self._reserve(leadership)
 
     def _reserve(self, leadership: CoordinatorLeadership) -> None:
+        """Proposes a new reservation of timestamps if the oracle's current one is running out."""
         if not self.has_oracle:
             return
         until = leadership.oracle.reserve(RESERVATION_MS, self.host.clock_ms, extra=len(leadership.deferred))

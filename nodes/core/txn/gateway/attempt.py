@@ -1,8 +1,9 @@
 """Runs the gateway's side of one attempt to commit a transaction (docs/architecture/6-two-phase-commit.md).
 
-    EXECUTING ── all votes ──> DECIDING ── Decided ──> over
-        └── refused, wounded, out of time ───────────> over (several shards: commit is never proposed for the id)
+    EXECUTING ── all votes ──> DECIDING ── Decided ──> DONE
+        └── refused, wounded, out of time ───────────> DONE (several shards: commit is never proposed for the id)
 
+An *attempt* is one try under one transaction id, and its *commit group* is the group that decides it (../messages.py).
 An attempt whose only shard is its commit group needs no coordinator, and ends with Finished. An interactive transaction
 that wrote nothing (`read_only`) ends when every shard has sent Finished, without its commit group. Unanswered messages
 are resent to the current leader under the same id. That is safe, because an id takes effect only once at each shard and
@@ -58,7 +59,7 @@ SHARD_TIME_SHARE = 0.85  # a shard gets this share of the time left, so that its
 
 
 class Sender(Protocol):
-    """The gateway provides these services to an attempt."""
+    """The gateway provides these services to an attempt. `node` is its own number, and `now` counts ticks."""
 
     node: int
     now: int
@@ -66,7 +67,8 @@ class Sender(Protocol):
     def to_leader(self, group: str, message: Any) -> int:
         """Sends to the group's leader and returns its node number. Returns 0 without sending if none is known."""
 
-    def leader_of(self, group: str) -> int: ...
+    def leader_of(self, group: str) -> int:
+        """Returns the node number of the group's presumed leader, or 0."""
 
     def send(self, node: int, target: str, message: Any) -> None: ...
 
@@ -75,7 +77,11 @@ class Sender(Protocol):
 
 
 class Committed:
-    """The attempt committed. `rows` holds each shard's results in the order of its fragments."""
+    """Reports that the attempt committed.
+
+    `rows` holds each shard's results in the order of its fragments. If nothing was written, `commit_ts` may be 0, and
+    `seen_ts` serves as the session token (see Finished).
+    """
 
     __slots__ = ("commit_ts", "rows", "seen_ts")
 
@@ -132,6 +138,12 @@ Validator = Callable[[dict[str, list[ShardRows]], Callable[[Refused | KeyBinding
 
 
 class _ShardRequest:
+    """Tracks the Execute for one shard of an attempt.
+
+    `rows` is None until the shard has answered. `sent_to` is the node that got the last copy (0: none), and `sent_at`
+    the tick. `was_sent` says whether the shard may know the transaction, which is always so after earlier steps.
+    """
+
     __slots__ = ("fragments", "last", "rows", "sent_at", "sent_to", "was_sent")
 
     def __init__(self, fragments: list[Fragment], last: FinalStep) -> None:
@@ -144,14 +156,20 @@ class _ShardRequest:
 
 
 class Attempt:
-    """Calls `callback` once, with Committed, Aborted, KeyConflict, Unknown or Unreachable.
+    """Sends the fragments in `parts` to their shards, and drives the commit until the tick `deadline`.
+
+    It calls `callback` once, with Committed, Aborted, KeyConflict, Unknown or Unreachable.
 
     `validate(rows, callback)` checks all rows before the commit is proposed. It passes to its callback, at once or
     later, a Refused (`expect_rows` across shards), a KeyBinding (the commit group is then a coordinator group even for
-    one shard), or None. An interactive transaction passes its final step for each shard in `last`, and `read_only` if
-    it never wrote. If it `orders_errors`, a statement that fails on several shards gets the error of the first part.
-    If it `has_all_votes`, a step has prepared every shard (session.py). If it commits `at_anchor`, the caller must
+    one shard), or None.
+
+    An interactive transaction passes its final step for each shard in `last`, and `read_only` if it never wrote. With
+    `at_anchor`, it commits in one phase on its only shard, which its id names (decision 031). The caller must then
     confirm Aborted by a fence, because a shard refuses steps without an entry.
+
+    The caller may set two attributes before `start`. With `orders_errors`, a statement that fails on several shards
+    gets the error of the first part. `has_all_votes` means that a step has already prepared every shard (session.py).
     """
 
     def __init__(
@@ -181,9 +199,15 @@ class Attempt:
         self._parts = {
             shard: _ShardRequest(fragments, last.get(shard, FinalStep())) for shard, fragments in parts.items()
         }
-        self._finish = COMMIT if self.commit_group in parts else CONFIRM if read_only else PREPARE
-        self.orders_errors = self.has_all_votes = False
-        self._failures: dict[str, Refused] = {}  # of shards whose error counts once the earlier parts have voted
+        if self.commit_group in parts:
+            self._finish = COMMIT
+        elif read_only:
+            self._finish = CONFIRM
+        else:
+            self._finish = PREPARE
+        self.orders_errors = False
+        self.has_all_votes = False
+        self._failures: dict[str, Refused] = {}  # by shard; each counts only once the earlier parts have voted
         self._seen_ts = 0
         self._decide_sent_to = 0
         self._decide_sent_at = 0
@@ -199,13 +223,14 @@ class Attempt:
                 self._send_execute(shard)
 
     def _pending_shards(self) -> list[str]:
-        """Returns the shards whose answers are needed next."""
+        """Returns the shards whose answers are needed next. The catalog shard waits for all others."""
         unanswered = [shard for shard, part in self._parts.items() if part.rows is None]
         return [shard for shard in unanswered if shard != CATALOG] or unanswered
 
     # -- answers from shards
 
     def on_voted(self, message: Voted) -> None:
+        """Counts a vote. After the last one, validates the rows and then asks for the decision."""
         part = self._parts.get(message.shard)
         if self.state != EXECUTING or part is None or part.rows is not None or self._finish != PREPARE:
             return
@@ -220,6 +245,7 @@ class Attempt:
             self._send_execute(CATALOG)
 
     def on_finished(self, message: Finished) -> None:
+        """Handles the answer to COMMIT or CONFIRM. The attempt has committed when all its shards have sent one."""
         part = self._parts.get(message.shard)
         if self.state != EXECUTING or part is None or part.rows is not None or self._finish == PREPARE:
             return
@@ -229,10 +255,11 @@ class Attempt:
             self._sender.trace_event(trace_events.CONFIRMED, self.txn, message.shard)
         else:
             self._sender.trace_event(trace_events.FINISHED, self.txn, message.shard, message.commit_ts)
-        if all(p.rows is not None for p in self._parts.values()):
+        if all(request.rows is not None for request in self._parts.values()):
             self._end(Committed(message.commit_ts, self._rows(), self._seen_ts))
 
     def on_refused(self, message: Refused) -> None:
+        """Ends the attempt, unless the refusal only redirects it to another leader or must wait for an earlier part."""
         part = self._parts.get(message.shard)
         if self.state != EXECUTING or part is None or part.rows is not None:
             return
@@ -252,9 +279,11 @@ class Attempt:
             self._send_execute(message.shard)  # a leader that does not serve yet is asked again at the next tick
 
     def on_wound(self, message: Wound) -> None:
-        """Aborts for an older transaction that waits for a prepared part, unless this one is already deciding. Compares
-        the priorities again, because the shard may not know that this transaction was timestamped. After steps, the
-        prepare needs no further lock, so it is worth waiting for."""
+        """Aborts for an older transaction that waits for a prepared part, unless this one is already deciding.
+
+        It compares the priorities again, because the shard may not know that this transaction was timestamped. A
+        transaction that ran in steps ignores wounds: its prepare needs no further lock, so it is worth waiting for.
+        """
         if any(part.last.step for part in self._parts.values()):
             return
         is_older = message.priority != b"" and self.priority + self.txn < message.priority
@@ -266,7 +295,7 @@ class Attempt:
             self._abort(refusal)
 
     def give_way(self) -> None:
-        """Breaks a deadlock: a shard at which the attempt still waits refuses it."""
+        """Breaks a deadlock: asks each shard to refuse the attempt if it still waits for a lock there."""
         for shard in list(self._parts) if self.state == EXECUTING else []:
             self._sender.to_leader(shard, GiveWay(self.txn, step=0))
 
@@ -278,6 +307,7 @@ class Attempt:
                 self._sender.to_leader(shard, UpdatePriority(self.txn, priority))
 
     def on_in_doubt(self, message: InDoubt) -> None:
+        """Tells a prepared shard whether the attempt still runs. If it does not, the shard asks the commit group."""
         is_active = self.state != DONE and self._sender.now < self.deadline
         self._sender.send(message.node, message.shard, InDoubtResponse(self.txn, message.shard, is_active))
 
@@ -293,8 +323,11 @@ class Attempt:
         self._send_outcome(False, 0)
 
     def cancel(self, is_awaited: bool) -> None:
-        """Aborts the attempt, unless its commit may already be proposed. If its client waits, a one-shard attempt is
-        left to the canceller's fence: only the shard knows the outcome, and a client retries after an unknown one."""
+        """Aborts the attempt, unless its commit may already be proposed.
+
+        `is_awaited` says whether its client still waits for the answer. A one-shard attempt is then left to the
+        canceller's fence: only the shard knows the outcome, and a client retries after an unknown one.
+        """
         if self.state != EXECUTING or (is_awaited and self._finish == COMMIT):
             return
         self._send_outcome(False, 0)
@@ -317,10 +350,12 @@ class Attempt:
         self._send_decide()
 
     def on_redirect(self, message: LeaderRedirect) -> None:
+        """Makes the next tick send Decide again, because its receiver does not lead the commit group."""
         if self.state == DECIDING:
             self._decide_sent_to = 0
 
     def on_decided(self, message: Decided) -> None:
+        """Passes the commit group's decision on to the shards, and ends the attempt."""
         if self.state != DECIDING:
             return
         if message.expired:
@@ -344,6 +379,7 @@ class Attempt:
     # -- time
 
     def tick(self) -> None:
+        """Ends the attempt at its deadline, and until then resends the messages that are due."""
         if self.state != DONE and self._sender.now >= self.deadline:
             self._on_deadline()
         elif self.state == EXECUTING:
@@ -359,7 +395,8 @@ class Attempt:
         return leader != 0 and (leader != sent_to or self._sender.now - sent_at >= RESEND_TICKS)
 
     def _on_deadline(self) -> None:
-        if self.state == DECIDING or (self._finish == COMMIT and any(p.was_sent for p in self._parts.values())):
+        """Ends as Unknown if a commit may have been proposed, and otherwise as Unreachable."""
+        if self.state == DECIDING or (self._finish == COMMIT and any(part.was_sent for part in self._parts.values())):
             self._end(Unknown("no answer by the deadline"))
             return
         if self._finish != COMMIT:
@@ -387,7 +424,7 @@ class Attempt:
         self._sender.trace_event(trace_events.DECISION_REQUESTED, self.txn, self.commit_group, self._decide_sent_to)
 
     def _abort(self, refusal: Refused) -> None:
-        """Ends as aborted. For several shards this is certain, because the commit is now never proposed."""
+        """Ends as aborted. For several shards this is certain, because the commit will never be proposed."""
         if self._finish != COMMIT:
             self._send_outcome(False, 0)
         self._end(Aborted(refusal))
@@ -397,7 +434,7 @@ class Attempt:
             if part.was_sent:
                 self._sender.to_leader(shard, Outcome(self.txn, commit, commit_ts, self.commit_group))
 
-    def _end(self, end: Any) -> None:
+    def _end(self, result: Any) -> None:
         assert self.state != DONE, "an attempt ends once"
         self.state = DONE
-        self._callback(end)
+        self._callback(result)

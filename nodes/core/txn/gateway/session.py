@@ -8,6 +8,8 @@ A step sends one message to each shard that its statements touch, and resends it
 names the last step that the shard must keep, so a step that failed on any shard leaves no changes on the others.
 If a step `prepares` all shards and no other one follows, the Attempt only has to ask for the decision.
 
+A shard's leader keeps the transaction's locks and writes only in memory, and numbers that state with an *incarnation*.
+
 *Invariants*: a shard's first answer fixes its incarnation, and only the leader of that incarnation can run later steps.
 After DONE, the session sends only the abort. A commit is sent by its Attempt.
 """
@@ -48,8 +50,12 @@ StepCallback = Callable[[Rows, StepResponse | None], None]
 
 
 class ShardSteps:
-    """Tracks the last `step` sent to a shard, and the `base_step` to build on. The shard's first answer sets
-    `incarnation`, and `holder`, the node that holds the transaction."""
+    """Tracks a transaction's steps at one shard.
+
+    `step` is the last one sent, with its `fragments` and its `response` (None until that arrives). `base_step` is the
+    step that the next one builds on. The shard's first answer sets `incarnation`, and `holder`, the node that holds the
+    transaction. `sent_to` is the node that got the last copy of the step (0: none), and `sent_at` the tick.
+    """
 
     __slots__ = ("response", "fragments", "holder", "base_step", "step", "sent_at", "sent_to", "incarnation")
 
@@ -61,7 +67,10 @@ class ShardSteps:
 
 
 class TxnSession:
-    """Calls `on_lost(refusal)` once if the transaction aborts by itself. It then did not happen and never will."""
+    """Sends the steps of one interactive transaction to its shards, and keeps its savepoints.
+
+    It calls `on_lost(refusal)` once if the transaction aborts by itself. It then did not happen and never will.
+    """
 
     def __init__(
         self, txn: bytes, priority: bytes, commit_group: str, sender: Sender, on_lost: Callable[[Refused], None]
@@ -72,11 +81,12 @@ class TxnSession:
         self.lock_timeout_ms = 0  # applies to the next steps; see Execute
         self.is_interactive = False  # see Execute
         self.probes = False  # applies to the next steps; see Execute
-        self.statement = 0
-        self.statement_shards: dict[str, None] = {}  # those that the current statement has asked
+        self.statement = 0  # the number of the current statement
+        self.statement_shards: dict[str, None] = {}  # the shards that the current statement has asked
         self.blocked_at = ""  # the shard whose wait has last made a step give way
         self._restart = 0
-        self._prepares = self._is_giving_way = False
+        self._prepares = False
+        self._is_giving_way = False  # the running step must fail wherever it waits, to break a deadlock
         self.may_have_written = False  # covers all shards, and stays set if the write is undone
         self._needs_two_phases = False  # a shard may have prepared or spilled, even if that was undone
         self.shards: dict[str, ShardSteps] = {}
@@ -102,8 +112,12 @@ class TxnSession:
         restart: int = 0,
         prepares: bool = False,
     ) -> None:
-        """Runs a step. Calls `callback(rows by shard, None)` if all shards succeed, or `callback({}, reply)` with a
-        failed answer. The step's changes are discarded unless the caller then calls `keep`. See also Execute."""
+        """Runs a step that sends the fragments in `parts` to their shards. The transaction aborts if a shard has not
+        answered by the tick `deadline`.
+
+        Calls `callback(rows by shard, None)` if all shards succeed, or `callback({}, reply)` with a failed answer. The
+        step's changes are discarded unless the caller then calls `keep`. Execute explains `restart` and `prepares`.
+        """
         assert self.state == OPEN, "the session must be open, with no step running"
         self.state = RUNNING
         self._deadline = deadline
@@ -140,6 +154,7 @@ class TxnSession:
             progress.base_step = self.savepoints[name].get(shard, 0)
 
     def on_step_response(self, sender: int, message: StepResponse) -> None:
+        """Records a shard's answer, unless it is a duplicate or belongs to another step or incarnation."""
         progress = self.shards.get(message.shard)
         if self.state == DONE or progress is None or message.step != progress.step or progress.response is not None:
             return
@@ -162,21 +177,25 @@ class TxnSession:
         callback = self._callback
         self._callback = None
         assert callback is not None, "a running step must have a callback"
+        # An answer without an incarnation stands for a shard that has split, and has nothing of this transaction.
         for retired in [response.shard for response in responses if not response.incarnation]:
             del self.shards[retired], self.statement_shards[retired]
         failed = [response for response in responses if response.error is not None or response.version >= 0]
         # An outdated row may have caused the errors of other shards, such as a duplicate in an index.
         failed.sort(key=lambda response: not is_concurrent_update(response.error))
-        callback(
-            {} if failed else {response.shard: response.rows for response in responses}, failed[0] if failed else None
-        )
+        if failed:
+            callback({}, failed[0])
+        else:
+            callback({response.shard: response.rows for response in responses}, None)
 
     def on_refused(self, sender: int, message: Refused) -> None:
+        """Aborts the transaction, unless the step can go to another leader or be planned again after a split."""
         progress = self.shards.get(message.shard)
         if self.state == DONE or progress is None:
             return
         self._sender.trace_event(trace_events.REFUSED, self.txn, message.shard, (message.cause, message.winner))
-        if message.cause == RETIRED and not progress.incarnation:  # it has nothing there, so only the step fails
+        if message.cause == RETIRED and not progress.incarnation:
+            # The transaction has nothing on that shard, so only the step fails, like one with a stale plan.
             progress.response = StepResponse(self.txn, message.shard, progress.step, 0, [], version=0)
             self._on_answered()
         elif message.cause != NOT_LEADER:
@@ -187,11 +206,14 @@ class TxnSession:
             reason = f"its state at {message.shard} is gone because the leader changed"
             self._abort(Refused(self.txn, message.shard, ENDED, error=ErrorInfo("aborted", reason, "40001")))
         else:
-            progress.sent_to = 0
+            progress.sent_to = 0  # the next tick sends the step again
 
     def abort_if_split(self, retired: tuple[int, ...]) -> None:
-        """A shard splits only without transactions. So it had lost this one's writes and locks, and its children would
-        answer without them. Does nothing while a step runs."""
+        """Aborts if the transaction has used one of the `retired` shards, which are given as group codes.
+
+        A shard splits only without transactions. So it had lost this one's writes and locks, and its children would
+        answer without them. Does nothing while a step runs.
+        """
         if not retired:
             return
         for shard in self.shards:
@@ -200,33 +222,36 @@ class TxnSession:
                 self._abort(Refused(self.txn, shard, ENDED, error=ErrorInfo("aborted", reason, "40001")))
 
     def on_deadlock(self, message: Deadlock) -> None:
-        """Makes the running step fail with RESTART, or aborts."""
-        own = message.cycle[0]
-        if self.state == DONE or (own.statement and (own.statement != self.statement or self.state != RUNNING)):
+        """Applies the detector's remedy to this transaction: makes the running step fail with RESTART, or aborts."""
+        edge = message.cycle[0]
+        if self.state == DONE or (edge.statement and (edge.statement != self.statement or self.state != RUNNING)):
             return  # that wait is over
         if self._restart == RELEASE:
             return  # the statement has given way already
         if message.restarts:
             self._is_giving_way = True
-            self.blocked_at = own.source
+            self.blocked_at = edge.source
             for shard in self.statement_shards:
                 self._give_way(shard)
         else:
-            self.abort_in_deadlock(own)
+            self.abort_in_deadlock(edge)
 
     def abort_in_deadlock(self, own: WaitEdge) -> None:
+        """Aborts the transaction as the victim of a deadlock. `own` is the edge on which it waits."""
         self._abort(Refused(self.txn, own.source, DEADLOCK, winner=own.blocker, table=own.table, key=own.key))
 
     def _give_way(self, shard: str) -> None:
         self._sender.to_leader(shard, GiveWay(self.txn, self.shards[shard].step))
 
     def on_in_doubt(self, message: InDoubt) -> None:
+        """Tells a shard whether the transaction is still open there."""
         is_active = self.state != DONE and message.shard in self.shards
         self._sender.send(message.node, message.shard, InDoubtResponse(self.txn, message.shard, is_active))
 
     # -- time
 
     def tick(self) -> None:
+        """Aborts at the deadline of the running step, and until then repeats its unanswered messages."""
         if self.state != RUNNING:
             return
         if self._sender.now >= self._deadline:
@@ -246,8 +271,7 @@ class TxnSession:
     def _send(self, shard: str, progress: ShardSteps) -> None:
         remaining_ms = int((self._deadline - self._sender.now) * TICK_MS * SHARD_TIME_SHARE)
         gateway = self._sender.node
-        last = (progress.step, progress.base_step, progress.incarnation)
-        saved = tuple(sorted({each.get(shard, 0) for each in self.savepoints.values()} - {0}))
+        saved_steps = tuple(sorted({steps.get(shard, 0) for steps in self.savepoints.values()} - {0}))
         message = Execute(
             self.txn,
             self.priority,
@@ -255,8 +279,10 @@ class TxnSession:
             KEEP_OPEN,
             progress.fragments,
             remaining_ms,
-            *last,
-            saved,
+            progress.step,
+            progress.base_step,
+            progress.incarnation,
+            saved_steps,
             self.lock_timeout_ms,
             self.statement,
             self._restart,
@@ -272,11 +298,14 @@ class TxnSession:
 
     @property
     def has_all_votes(self) -> bool:
-        return all(each.response is not None and each.response.is_prepared for each in self.shards.values())
+        """Returns whether the last step at every shard has prepared it."""
+        return all(progress.response is not None and progress.response.is_prepared for progress in self.shards.values())
 
     @property
     def may_commit_at_anchor(self) -> bool:
-        """Returns whether one phase is enough. After a prepare, the coordinator may have decided to abort."""
+        """Returns whether one phase is enough, because the transaction wrote and used only its *anchor*, the shard that
+        its id names (decision 031). After a prepare, the coordinator may have decided to abort.
+        """
         return list(self.shards) == [ids.anchor_of(self.txn)] and self.may_have_written and not self._needs_two_phases
 
     def roll_back(self) -> None:

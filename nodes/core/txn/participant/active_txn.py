@@ -8,6 +8,7 @@
     SPILLING      Its next step waits until earlier images are spilled, or spills are undone (spilling.py).
     CONFIRMING    Its answer needs no entry and waits for a read index, as at the end of a read-only transaction.
     ABORTING      Its AbortTxn is proposed. The refusal is sent when that entry is applied.
+    DONE          It has ended or is prepared, so the leader has nothing left to execute.
 
 A prepared transaction moves to the shard's replicated state. *In flight* means TIMESTAMPING, APPENDED or prepared.
 """
@@ -52,7 +53,10 @@ NO_WRITES = WriteSet()  # all one-shot transactions share it, and it stays empty
 
 
 class ActiveTxn:
-    """Holds the state of a transaction that this leader is executing."""
+    """Holds the state of a transaction that this leader is executing.
+
+    Most attributes come from its latest `Execute`, which explains them. All times are ticks.
+    """
 
     __slots__ = (
         "ddl", "deadline", "deferred_wounders", "early_outcome", "finish", "fragments", "gateway",
@@ -70,21 +74,21 @@ class ActiveTxn:
         self.state = LOCKING
         self.is_interactive = message.is_interactive
         self.is_woundable = not message.is_interactive
-        self.awaited: list[tuple[Resource, int]] = []  # the request with which its statement has given way
-        self.statement = 0  # the one at whose beginning its locks have their checkpoint
+        self.awaited: list[tuple[Resource, int]] = []  # the locks that it waited for when it gave way
+        self.statement = 0  # the current statement, at whose beginning its locks have their checkpoint
         self.step = 0  # the latest step of an interactive transaction
-        self.incarnation = incarnation  # identifies this incarnation of an interactive transaction
+        self.incarnation = incarnation  # see StepResponse; 0 for a one-shot request
         self.last_response: StepResponse | None = None  # the answer to the latest step
         self.writes = WriteSet() if message.step else NO_WRITES
         self.last_commits: dict[int, int] = {}  # the last change of each table before its first spill there
         self.begin(message, now)
-        self.rows: list[ShardRows] = []
-        self.images: list[Image] = []  # of its last evaluation, and all of them once it prepares
+        self.rows: list[ShardRows] = []  # the results of its last evaluation
+        self.images: list[Image] = []  # the images of its last evaluation, or of all steps once it prepares
         self.ddl: Ddl | None = None
         self.min_commit_ts = 0  # the largest oracle value seen when the transaction went in flight
         self.seen_ts = 0  # the largest applied commit_ts when its latest step ended
         self.early_outcome: bool | None = None  # False if an abort arrived before it could take effect
-        self.refusal: Refused | None = None
+        self.refusal: Refused | None = None  # the answer to send once its abort is certain
         self.stop: Callable[[], None] | None = None  # cancels the evaluation in the worker process
 
     def begin(self, message: Execute, now: int) -> None:
@@ -94,12 +98,12 @@ class ActiveTxn:
         self.probes = message.probes
         self.lacks_new_ids = False  # its schema change waits for its other locks first
         self.fragments = message.fragments
+        # This is true for SELECT … FOR UPDATE and FOR SHARE (row_locks.py).
         self.locks_rows = any(fragment.rows is not None for fragment in message.fragments)
         self.last_contact = self.pinged_at = now  # the ticks when the gateway was last heard, and last asked
         self.deferred_wounders: list[bytes] = []  # older transactions that could not wound it while it was CONFIRMING
-        # the start of this lock wait (-1: none); the ticks of earlier ones
-        self.waits_since = -1
-        self.waited_ticks = 0
+        self.waits_since = -1  # the start of the current lock wait, or -1
+        self.waited_ticks = 0  # the length of the earlier lock waits
         self.deadline = now + max(1, message.timeout_ms // TICK_MS)
         self.lock_timeout_ms = message.lock_timeout_ms
         if not message.restart:
@@ -113,7 +117,9 @@ class ActiveTxn:
         self.waits_since = now
 
     def has_waited_too_long(self, now: int) -> bool:
-        """The tick in which the wait began does not count, so that the timeout never comes early."""
+        """Returns whether the current lock wait has reached the lock timeout. The tick in which the wait began does not
+        count, so that the timeout never comes early.
+        """
         return self.waits_since >= 0 and 0 < self.lock_timeout_ms <= (now - self.waits_since - 1) * TICK_MS
 
     def stop_waiting(self, now: int) -> None:
@@ -122,6 +128,7 @@ class ActiveTxn:
             self.waits_since = -1
 
     def transition(self, state: int) -> None:
+        """Moves to another state, and stops the worker if one is evaluating the transaction."""
         assert state in TRANSITIONS[self.state], f"cannot move from {STATE_NAMES[self.state]} to {STATE_NAMES[state]}"
         self.state = state
         if self.stop is not None:

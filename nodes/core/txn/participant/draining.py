@@ -5,9 +5,12 @@
       └────────────────────────────────┴─── the pause is over ─────┘                             │
       └───────────────────────────────────────────────────────────────────────────── `reopen` ───┘
 
-A handover loses only the transactions that run in steps, so it neither awaits nor holds the others.
-After trying for `drain_timeout_ms`, it aborts the transactions that a new leader would also abort. It spares those that
-lock a whole table, because a schema change or a large transaction would lose much work.
+The leader holds new transactions back for a short *pause*. If the running ones outlast it, the shard opens again, and
+another pause follows later. A handover (a planned change of leader) loses only the transactions that run in steps, so
+it neither awaits nor holds the others.
+
+After trying for `drain_timeout_ms`, the leader aborts the transactions that a new leader would also abort. It aborts
+nothing while one of them locks a whole table, because a schema change or a large transaction would lose much work.
 
 *Invariant*: while the shard is DRAINED or CLOSED, it has no lock, prepared transaction or spill, gives out no value of
 a sequence, and accepts no read.
@@ -35,12 +38,16 @@ from txstore.errors import ErrorInfo
 
 OPEN, DRAINING, DRAINED, CLOSED = range(4)
 PAUSE_TICKS = 10  # the longest wait of a new transaction; one that runs for as long counts as long
-RETRY_TICKS = 60  # between two pauses
+RETRY_TICKS = 60  # the time between two pauses
 _READS = (SnapshotRead, ClosedTimestampRequest)
 
 
 class Drain:
-    """Belongs to one leadership. `deliver` handles a message that has waited in `held`."""
+    """Brings a shard to a moment without transactions, by holding new ones back for short pauses.
+
+    Each leadership has its own instance. `held` has the messages that wait for the end of a pause, and `deliver(sender,
+    message)` then handles them.
+    """
 
     def __init__(
         self, participant: Participant, sequences: SequenceServer, host: Host, deliver: Callable[[int, Any], None]
@@ -53,7 +60,8 @@ class Drain:
         self._deliver = deliver
         self._callback: Callable[[], None] | None = None
         self._earlier: list[bytes] = []  # the transactions at the last look
-        self._due_at = self._aborts_from = 0
+        self._due_at = 0  # the tick at which the next pause may begin, or the current one ends
+        self._aborts_from = 0  # the tick from which transactions may be aborted
         self._is_handover = False
 
     @property
@@ -63,7 +71,8 @@ class Drain:
     def request(self, callback: Callable[[], None]) -> None:
         """Calls `callback` whenever the shard becomes DRAINED, until `reopen`."""
         assert self._callback is None, "a shard is drained for one purpose at a time"
-        self._callback, self._earlier = callback, self._txns()
+        self._callback = callback
+        self._earlier = self._txns()
         self._due_at = self._host.now + (PAUSE_TICKS if self._earlier else 0)
         self._aborts_from = self._host.now + self._host.constants.drain_timeout_ms // TICK_MS
 
@@ -74,18 +83,21 @@ class Drain:
         self.tick()
 
     def keep_closed(self) -> None:
+        """Keeps a drained shard closed beyond the end of the pause, until `reopen`."""
         assert self.state == DRAINED, "only a drained shard closes"
         self.state = CLOSED
 
     def reopen(self) -> None:
+        """Withdraws the request, and delivers the messages that have waited."""
         self._callback = None
         self._is_handover = False
         self._end_pause()
 
     def holds(self, message: Any) -> bool:
-        """Returns whether the message has to wait. Call it only if the shard is not OPEN."""
+        """Returns whether the message has to wait, and keeps it if so. Call it only if the shard is not OPEN."""
         if isinstance(message, Execute):
             is_known = message.txn in self._participant.active or message.txn in self._participant.state.prepared
+            # Only a message that would begin a transaction waits. A handover lets one-shot requests (step 0) pass.
             must_wait = not is_known and message.step <= 1 and (message.step > 0 or not self._is_handover)
         else:
             must_wait = self.state != DRAINING and type(message) in _READS
@@ -94,20 +106,24 @@ class Drain:
         return must_wait
 
     def tick(self) -> None:
+        """Begins and ends the pauses. After the timeout, aborts what is left in the second half of a pause."""
         now = self._host.now
         if not self.is_requested or self.state == CLOSED:
             return
-        if self._callback is None:
+        if self._callback is None:  # a handover has begun, and only the rest of its pause remains
             if now >= self._due_at:
                 self.reopen()
         elif now >= self._due_at:
-            self._try_pause() if self.state == OPEN else self._end_pause()
+            if self.state == OPEN:
+                self._try_pause()
+            else:
+                self._end_pause()
         elif self.state == DRAINING and now >= self._due_at - PAUSE_TICKS // 2 and self._may_abort():
             self._abort_all()
         self.check()
 
     def check(self) -> None:
-        """Notices that the last transaction has ended."""
+        """Calls the callback if the last transaction has ended during a pause."""
         if self.state != DRAINING or self._callback is None or self._txns():
             return
         if self._is_handover:
@@ -120,13 +136,16 @@ class Drain:
             self._callback()
 
     def _txns(self) -> list[bytes]:
+        """Returns the transactions that have to end first."""
         participant = self._participant
         if self._is_handover:
             return participant.interactive.open_txns
         return [*participant.active, *participant.state.prepared, *participant.state.spilled, *participant.spiller.txns]
 
     def _try_pause(self) -> None:
-        """A pause would be in vain while there is a long transaction."""
+        """Begins a pause, unless a transaction has lasted since the last look. A pause would be in vain while there is
+        such a long transaction, unless it may be aborted.
+        """
         earlier = self._earlier
         self._earlier = self._txns()
         self._due_at = self._host.now + PAUSE_TICKS
@@ -135,7 +154,8 @@ class Drain:
             self._participant.end_batcher.propose()
 
     def _end_pause(self) -> None:
-        self.state, self._due_at = OPEN, self._host.now + RETRY_TICKS
+        self.state = OPEN
+        self._due_at = self._host.now + RETRY_TICKS
         self._sequences.is_suspended = False
         held = self.held
         self.held = []
@@ -146,12 +166,15 @@ class Drain:
         return self._host.now >= self._aborts_from and not any(map(self._locks_table, self._txns()))
 
     def _locks_table(self, txn: bytes) -> bool:
+        """Returns whether `txn` holds X on a whole table."""
         return any(mode == X and not key for (_, key), mode in self._participant.locks.held_by(txn).items())
 
     def _abort_all(self) -> None:
-        """Also refuses those that wait here, because a prepared one may need their locks on other shards."""
+        """Aborts all abortable transactions. Also refuses the held ones, because a prepared transaction may need the
+        locks that these have on other shards.
+        """
         participant = self._participant
-        for active in [each for each in participant.active.values() if each.state in ABORTABLE]:
+        for active in [running for running in participant.active.values() if running.state in ABORTABLE]:
             participant.abort(active, self._refusal(active.txn))
         for message in self.held:
             if message.finish != COMMIT and not participant.replay_response(message):

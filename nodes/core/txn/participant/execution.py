@@ -1,8 +1,13 @@
 """A shard's leader executes transactions: it locks, evaluates, and then votes or commits on its own.
 
-It takes locks twice: from the plan before the evaluation, and from the row images after it. If it has to wait for a
-lock, it evaluates again. A one-shard request then asks the oracle and appends CommitTxn, while a participant in a
-two-phase commit appends PrepareTxn. An answer that needs no entry waits for a read index.
+An *evaluation* runs the statements and rolls them back. It yields their results and *row images*, which describe the
+changed rows. The leader takes locks twice: from the plan before the evaluation, and from the images after it. If it has
+to wait for a lock, it evaluates again. A one-shard request then asks the oracle and appends CommitTxn, while a
+participant in a two-phase commit appends PrepareTxn. An answer that needs no entry waits for a read index.
+
+`Participant` drives a transaction through the states in active_txn.py. `StatementRunner` evaluates for it, `StepRunner`
+handles the steps of interactive transactions, and `EndTxnBatcher` proposes the entries. To *wound* a transaction is to
+abort it because an older one needs its lock (nodes/core/txn/priorities.py).
 
 *Invariants*: nothing relies on an entry that is proposed but not applied. A transaction in flight keeps its locks until
 its final entry is applied. Once its entry is proposed, only applying that entry can end a transaction. A committing
@@ -87,9 +92,9 @@ PING_TICKS = 20  # after this much silence the shard asks the gateway whether it
 GATEWAY_TIMEOUT_TICKS = 80  # after this much silence the shard aborts the transaction
 MARGIN_TICKS = 40  # lets the gateway abort an idle transaction before the shard does
 
-MAX_ACTIVE = 4_096
+MAX_ACTIVE = 4_096  # further transactions are refused with BUSY
 MAX_CACHED_RESPONSES = 10_000
-WOUND_AGAIN_TICKS = 4
+WOUND_AGAIN_TICKS = 4  # a transaction that still waits repeats its wounds this often
 PREEMPT_TICKS = 20  # a REVOKE lets the transactions of the role go on for a second
 PREEMPT_ALL_TICKS = 100  # and all others for five, because the role may be blocking them
 RESERVED_TICKS = 6  # a request that gives way keeps its place in the queue for this long, although it is aborted
@@ -97,7 +102,13 @@ ABORTABLE = (LOCKING, EVALUATING, TIMESTAMPING, IDLE, SPILLING)  # a wound or th
 
 
 class Participant:
-    """Each leadership has its own instance."""
+    """Runs transactions on a shard's leader, from their Execute until they are prepared or have ended.
+
+    Each leadership has its own instance, which restores the locks of the prepared transactions. `active` has the
+    running transactions by id. `max_seen_ts` is the largest oracle timestamp that this leader has seen.
+
+    Granting locks only queues a transaction. So whoever releases or grants locks must see to it that `run` follows.
+    """
 
     def __init__(self, state: ShardState, host: Host) -> None:
         self.state = state
@@ -106,7 +117,7 @@ class Participant:
         self.active: dict[bytes, ActiveTxn] = {}
         self.end_batcher = EndTxnBatcher(state, host, self.active)
         self.max_seen_ts = state.largest_ts
-        self._granted: deque[bytes] = deque()
+        self._granted: deque[bytes] = deque()  # the transactions that have got their locks, and wait for `run`
         self._running = False
         self.on_wait: Callable[[], None] = lambda: None  # a step has begun to wait for a lock
         # This cache holds the answers for transactions that ended without an entry. Eviction is safe: a late duplicate
@@ -116,13 +127,14 @@ class Participant:
         self.row_locker = RowLocker(state, self.locks)
         self.runner = StatementRunner(self)
         for txn, record in state.prepared.items():
-            self.locks.rebuild(txn, record.priority, [((t, k), m) for t, k, m in record.locks])
+            self.locks.rebuild(txn, record.priority, [((table, key), mode) for table, key, mode in record.locks])
             self.max_seen_ts = max(self.max_seen_ts, record.min_commit_ts)
         self.spiller = Spiller(state, host, self.locks, self.release)
 
     # -- Execute
 
     def on_execute(self, message: Execute) -> None:
+        """Runs a step or a one-shot request. A duplicate gets the earlier answer, or none while the original runs."""
         if message.step:
             self.interactive.on_step(message)
         elif message.txn not in self.active and not self.replay_response(message):
@@ -154,6 +166,7 @@ class Participant:
         self.begin(active)
 
     def begin(self, active: ActiveTxn) -> None:
+        """Requests the planned locks of a request or step, unless it must first wait for prepared transactions."""
         blocker = self.row_locker.wait_for_prepared(active, self.state.prepared, self.host.now)
         if blocker:
             self.host.trace_event(trace_events.LOCK_WAIT, active.txn, (blocker,))
@@ -163,6 +176,7 @@ class Participant:
         self.run()
 
     def _lock(self, active: ActiveTxn) -> None:
+        """Requests the planned locks. Fails the statement if NOWAIT meets a lock, or its schema change is overtaken."""
         new_ids = lock_planning.new_id_locks(active.fragments)
         if (error := self.row_locker.lock_nowait(active)) is not None:
             error = WOULD_WAIT if self._must_not_wait(active) else error
@@ -176,14 +190,18 @@ class Participant:
             if active.locks_rows and (stale := lock_planning.stale_version(self.state.engine, active)) is not None:
                 planned.setdefault((stale[0], b""), IS)  # even SKIP LOCKED waits for an uncommitted schema change
             required = lock_planning.locks_to_acquire(held, planned, self.locks.counts_of(active.txn))
-            if new_ids:  # while it waits for its entries, it must not hold up unrelated changes
-                others = [each for each in required if each[0] not in new_ids]
-                active.lacks_new_ids = not self.locks.is_free(active.txn, active.priority, others)
-                required = others if active.lacks_new_ids else required
+            # A schema change locks its new ids last. Every other change wants the same ids, and must not be held up
+            # while this one waits for the objects that it alters.
+            if new_ids:
+                other_locks = [lock for lock in required if lock[0] not in new_ids]
+                active.lacks_new_ids = not self.locks.is_free(active.txn, active.priority, other_locks)
+                required = other_locks if active.lacks_new_ids else required
             self.acquire(active, required)
 
     def _is_taken(self, new_ids: dict[Resource, int]) -> bool:
-        """An interactive transaction locks only ids that `s0` has given out, so waiting for it would be in vain."""
+        """Returns whether an interactive transaction has locked one of the ids that a schema change wants. Such a
+        transaction locks only ids that `s0` has given out, so waiting for it would be in vain.
+        """
         holders = self.locks.conflicting(new_ids.items())
         return any(txn in self.active and self.active[txn].is_interactive for txn in holders)
 
@@ -215,27 +233,32 @@ class Participant:
     # -- locks
 
     def acquire(self, active: ActiveTxn, required: LockList) -> None:
+        """Requests locks. The transaction is then queued for `run`, waits, or fails if it must not wait."""
         if self.locks.request(active.txn, active.priority, required):
             self._granted.append(active.txn)
         elif self._must_not_wait(active):
             self._fail_wait(active, WOULD_WAIT)
         else:
             self.wait(active)
+        # A transaction that gave way in a deadlock is back, so its request replaces its reservation.
         if required and self.locks.reservations:
             self._granted.extend(self.locks.unreserve(active.priority))
 
     def _must_not_wait(self, active: ActiveTxn) -> bool:
-        """Below SERIALIZABLE, a search by key does not wait for a row that is not committed."""
+        """Returns whether a step that probes must fail instead of waiting. Below SERIALIZABLE, a search by key does not
+        wait for a row that is not committed.
+        """
         return active.probes and not lock_planning.names_stored_rows(self.state, active)
 
     def wait(self, active: ActiveTxn) -> None:
+        """Lets a transaction wait whose lock request is queued, and wounds the younger ones in its way."""
         if active.prepares:  # other shards may have prepared, which holds up their snapshots
             self._fail_wait(active, WOULD_WAIT)
             return
         active.start_waiting(self.host.now)
         self.host.trace_event(trace_events.LOCK_WAIT, active.txn, self.locks.blocker_of(active.txn))
         self._wound_for(active.txn)
-        self.end_batcher.propose()
+        self.end_batcher.propose()  # a delayed EndTxn may release the lock
         if active.step:
             self.on_wait()
 
@@ -247,13 +270,16 @@ class Participant:
     def run(self) -> None:
         """Evaluates the transactions that got their locks. Each may end others and so unblock more."""
         if self._running:
-            return
+            return  # the loop of the outer call will reach them
         self._running = True
         try:
             while self._granted or self._lock_ready():
                 active = self.active.get(self._granted.popleft())
                 if active is not None and active.state == LOCKING and not self.locks.is_waiting(active.txn):
-                    self._lock(active) if active.lacks_new_ids else self.runner.evaluate(active)
+                    if active.lacks_new_ids:
+                        self._lock(active)
+                    else:
+                        self.runner.evaluate(active)
         finally:
             self._running = False
 
@@ -265,6 +291,7 @@ class Participant:
         return bool(self._granted)
 
     def release(self, txn: bytes) -> None:
+        """Releases the locks of an ended transaction. Tables with its spills stay locked until these are undone."""
         self.row_locker.on_release(txn)
         retained = self.spiller.abandon(txn)
         self._granted.extend(self.locks.keep_only(txn, retained) if retained else self.locks.release(txn))
@@ -284,7 +311,9 @@ class Participant:
                 self.send(self.state.prepared[victim].gateway, wound)
 
     def wound_again(self, waiters: list[bytes]) -> None:
-        """Repeats the wounds of those that still wait, because one may have been lost, or its victim was spared."""
+        """Repeats the wounds of the `waiters` that still wait, because a wound may have been lost, or its victim was
+        spared.
+        """
         for txn in waiters:
             if self.locks.is_waiting(txn):
                 self._wound_for(txn)
@@ -292,7 +321,9 @@ class Participant:
                 self._preempt_for(self.active[txn])
 
     def _preempt_for(self, waiter: ActiveTxn) -> None:
-        """Aborts the transactions that hold off the loss of a privilege, however old they are."""
+        """If `waiter` revokes privileges, aborts the transactions that have held it off for too long, however old they
+        are.
+        """
         revocation = waiter.fragments[0].revocation if waiter.fragments else None
         if revocation is None:
             return
@@ -311,6 +342,7 @@ class Participant:
                 holder.deferred_wounders.append(waiter.txn)
 
     def raise_priority(self, active: ActiveTxn, priority: bytes) -> None:
+        """Makes a one-shot request older, because its gateway has given it a timestamp (priorities.py)."""
         active.priority = priority
         self._granted.extend(self.locks.raise_priority(active.txn, priority))
         if self.locks.is_waiting(active.txn):
@@ -320,6 +352,7 @@ class Participant:
     # -- the remedies for deadlocks (nodes/core/txn/deadlocks.py)
 
     def enter_statement(self, active: ActiveTxn, statement: int) -> None:
+        """Sets a checkpoint of the transaction's locks if a new statement begins."""
         if statement != active.statement:
             active.statement = statement
             self.locks.checkpoint(active.txn)
@@ -331,17 +364,22 @@ class Participant:
         return 0 if active is None or txn in self.state.spilled else active.statement
 
     def release_statement(self, txn: bytes) -> None:
+        """Releases the locks that `txn` has taken since its statement began, unless it has spills."""
         if self.restartable_statement(txn):
             self.active[txn].last_commits.clear()  # its spills are undone, and others may write these tables again
             self._granted.extend(self.locks.roll_back(txn))
 
     def on_skip_queue(self, message: SkipQueue) -> None:
+        """Lets the statement pass the other waiters, if it is still waiting."""
         if self.locks.is_waiting(message.txn) and self.active[message.txn].statement == message.statement:
             self.active[message.txn].is_woundable = False  # or those that it passes would abort it
             self._granted.extend(self.locks.skip_queue(message.txn))
             self.run()
 
     def on_give_way(self, message: GiveWay) -> None:
+        """Reserves the locks of a deadlock's victim for its next try. If it waits here, fails its step, or aborts it if
+        it is a one-shot request.
+        """
         active = self.active.get(message.txn)
         holder = active or self.state.prepared.get(message.txn)
         if holder is None or (active is not None and active.step != message.step):
@@ -359,6 +397,7 @@ class Participant:
     # -- ending the execution
 
     def finish(self, active: ActiveTxn) -> None:
+        """Goes on as `Execute.finish` says, once the transaction is evaluated and holds all its locks."""
         active.min_commit_ts = self.max_seen_ts
         if active.finish == PREPARE or active.prepares:
             if active.step:
@@ -376,6 +415,7 @@ class Participant:
             self._confirm(active, Finished(active.txn, self.host.group, 0, active.rows, self.state.largest_ts))
 
     def _held_by(self, active: ActiveTxn) -> list[tuple[int, bytes, int]]:
+        """Returns the transaction's locks as log entries have them: (table, key, mode)."""
         return [(resource[0], resource[1], mode) for resource, mode in self.locks.held_by(active.txn).items()]
 
     def _on_timestamp(self, active: ActiveTxn, ts: int) -> None:
@@ -406,6 +446,9 @@ class Participant:
         self.host.read_index(callback)
 
     def fail_statement(self, active: ActiveTxn, refusal: Refused) -> None:
+        """Reports a failure. A one-shard commit logs an abort, an interactive transaction only fails its step, and any
+        other transaction is refused after a read index.
+        """
         if active.finish == COMMIT:
             self._log_abort(active, refusal)
         elif active.finish == KEEP_OPEN:
@@ -414,6 +457,7 @@ class Participant:
             self._confirm(active, refusal)
 
     def _log_abort(self, active: ActiveTxn, refusal: Refused) -> None:
+        """Proposes AbortTxn. The refusal is sent when that entry is applied."""
         active.transition(ABORTING)
         active.refusal = refusal
         error = refusal.error if refusal.cause == FAILED else None
@@ -444,6 +488,7 @@ class Participant:
         self.complete(active, refusal)
 
     def complete(self, active: ActiveTxn, response: Finished | Refused | Voted) -> None:
+        """Forgets an active transaction, releases its locks, and sends its final answer."""
         active.transition(DONE)
         del self.active[active.txn]
         self.release(active.txn)
@@ -451,6 +496,7 @@ class Participant:
         self.send(active.gateway, response)
 
     def cache_response(self, response: Refused | Finished) -> None:
+        """Remembers the answer of a transaction that ends without an entry, for duplicates of its Execute."""
         if isinstance(response, Refused):
             self.host.trace_event(trace_events.REJECTED, response.txn, (response.cause, response.winner))
         self._responses[response.txn] = response
@@ -467,10 +513,12 @@ class Participant:
     # -- applied entries
 
     def on_prepared(self, entry: PrepareTxn) -> bool | None:
-        """Votes after PrepareTxn is applied. Returns an outcome that arrived earlier, for the caller to carry out."""
+        """Votes after PrepareTxn is applied. Returns False if an abort has arrived meanwhile, which the caller must
+        carry out, and otherwise None.
+        """
         if (active := self.active.get(entry.txn)) is None:
             return None
-        if entry.txn not in self.state.prepared:
+        if entry.txn not in self.state.prepared:  # the entry had no effect, because the id has ended or is too old
             self.complete(active, self._ended(entry.txn))
             return None
         del self.active[entry.txn]
@@ -482,6 +530,7 @@ class Participant:
         return active.early_outcome
 
     def on_committed(self, entry: CommitTxn) -> None:
+        """Answers the gateway after CommitTxn is applied. That is a refusal if an earlier entry has ended the id."""
         if (active := self.active.get(entry.txn)) is None:
             return
         if (outcome := self.state.outcome(entry.txn)) is not None and outcome.commit:
@@ -490,17 +539,19 @@ class Participant:
             self.complete(active, self._ended(entry.txn))
 
     def on_aborted(self, entry: AbortTxn) -> None:
+        """Answers the gateway after AbortTxn is applied, which may be the transaction's own abort or a fence."""
         active = self.active.get(entry.txn)
         if active is None or active.state == APPENDED:
             return  # an appended transaction is answered when its own entry is applied
         if active.state != ABORTING:
             active.refusal = self._ended(entry.txn)
             if active.state == CONFIRMING:
-                return
+                return  # it is answered when its read index arrives
         assert active.refusal is not None, "an ending transaction must have a refusal"
         self.complete(active, active.refusal)
 
     def _ended(self, txn: bytes) -> Refused:
+        """Returns the refusal of an aborted transaction, with the reason in its stored outcome."""
         outcome = self.state.outcome(txn)
         if outcome is not None and outcome.error is not None:
             return Refused(txn, self.host.group, FAILED, error=outcome.error)
@@ -521,6 +572,7 @@ class Participant:
     # -- time and the end of the leadership
 
     def tick(self) -> None:
+        """Ends reservations, transactions and lock waits whose time is up, and repeats the wounds."""
         now = self.host.now
         for priority, reservation in list(self.locks.reservations.items()):
             if reservation.until <= now and reservation.txn not in self.active:
@@ -528,10 +580,12 @@ class Participant:
         if not self.active:
             return
         self.interactive.tick()
-        for active in [a for a in self.active.values() if a.deadline <= now and a.state in ABORTABLE]:
+        for active in [
+            running for running in self.active.values() if running.deadline <= now and running.state in ABORTABLE
+        ]:
             if self.active.get(active.txn) is active and active.state in ABORTABLE:
                 self._end(active, TIMED_OUT, self.locks.blocker_of(active.txn))
-        for active in [a for a in self.active.values() if a.has_waited_too_long(now)]:
+        for active in [running for running in self.active.values() if running.has_waited_too_long(now)]:
             blocker = self.locks.blocker_of(active.txn) if active.state == LOCKING else None
             if blocker is not None and not self._waits_only_for_disks(active.txn):
                 self._fail_wait(active, self.row_locker.timed_out(active, blocker))
@@ -540,12 +594,16 @@ class Participant:
         self.run()
 
     def _waits_only_for_disks(self, txn: bytes) -> bool:
-        """A holder whose outcome is known has ended for its client, so it causes no lock timeout."""
+        """Returns whether all holders that block `txn` only wait for their EndTxn to be applied. Such a holder has
+        ended for its client, so it causes no lock timeout.
+        """
         holders = self.locks.holders_against(txn)
         return bool(holders) and self.end_batcher.unapplied.issuperset(holders)
 
     def _fail_wait(self, active: ActiveTxn, error: ErrorInfo) -> None:
-        """Only the statement fails, so an interactive transaction can go back to a savepoint."""
+        """Takes the transaction out of the lock queue with `error`. Only the statement fails, so an interactive
+        transaction can go back to a savepoint.
+        """
         active.stop_waiting(self.host.now)
         self._granted.extend(self.locks.withdraw(active.txn))
         self.fail_statement(active, Refused(active.txn, self.host.group, FAILED, error=error))
@@ -599,9 +657,10 @@ class StatementRunner:
         fragments: Sequence[Fragment],
         callback: Callable[[Evaluation], None],
     ) -> None:
+        """Evaluates the fragments on top of the `staged` images, on the event loop if possible and else in a worker."""
         if fragments and fragments[0].read_ts:
             try:
-                fragments = [snapshot_isolation.at_snapshot(self._state, active, each) for each in fragments]
+                fragments = [snapshot_isolation.at_snapshot(self._state, active, fragment) for fragment in fragments]
             except StoreError as error:
                 callback(Evaluation([], [], error.info))
                 return
@@ -633,17 +692,23 @@ class StatementRunner:
         return None
 
     def _scans_few_rows(self, fragments: Sequence[Fragment]) -> bool:
-        """An application's tests scan tiny tables within transactions, which a worker would have to copy first."""
-        scans = [each for each in fragments if not (each.point or each.is_narrow)]
-        if not 0 < len(scans) <= limits.MAX_INLINE_SCANS or any(each.ddl is not None for each in scans):
+        """Returns whether the fragments have only a few scans, all of small tables. An application's tests scan tiny
+        tables within transactions, which a worker would have to copy first.
+        """
+        scans = [fragment for fragment in fragments if not (fragment.point or fragment.is_narrow)]
+        if not 0 < len(scans) <= limits.MAX_INLINE_SCANS or any(fragment.ddl is not None for fragment in scans):
             return False
         return limits.is_small_batch(fragments) and all(
-            self._state.engine.is_small(table) for each in scans for table, _ in each.tables
+            self._state.engine.is_small(table) for fragment in scans for table, _ in fragment.tables
         )
 
     def _on_evaluated(
         self, active: ActiveTxn, restored: list[Write], evaluation: Evaluation, row_locks: LockList
     ) -> None:
+        """Checks the result, requests the locks of its rows, and then finishes, fails or waits.
+
+        `restored` are the transaction's earlier writes that the evaluation has seen.
+        """
         participant = self._participant
         writes = any(fragment.writes for fragment in active.fragments)
         size_before = active.writes.size
@@ -668,6 +733,7 @@ class StatementRunner:
         participant.finish(active)
 
     def _write_locks(self, active: ActiveTxn) -> LockList:
+        """Returns the missing locks for the evaluated images, and X on the tables that the next step must spill."""
         locks = self._participant.locks
         required: LockList = []
         if not has_only_ready_rows(active.fragments):
@@ -677,7 +743,9 @@ class StatementRunner:
         return required + self._participant.spiller.table_locks(active) if active.step else required
 
     def _check_limits(self, active: ActiveTxn, evaluation: Evaluation, added_bytes: int) -> ErrorInfo | None:
-        """An interactive transaction has limits for each step, and none for their sum."""
+        """Returns an error if the evaluation exceeds a limit, or its snapshot has expired. An interactive transaction
+        has limits for each step, and none for their sum.
+        """
         if active.finish != KEEP_OPEN:
             return limits.check_limits(evaluation.images, evaluation.rows)
         if active.fragments and 0 < active.fragments[0].read_ts < self._state.watermarks.horizon:
@@ -737,6 +805,7 @@ class StepRunner:
     """
 
     def __init__(self, participant: Participant) -> None:
+        # The epoch keeps the incarnations of different leaders apart.
         self._last_incarnation = participant.state.epoch << 32
         self._participant = participant
         self._host = participant.host
@@ -750,9 +819,11 @@ class StepRunner:
 
     @property
     def open_txns(self) -> list[bytes]:
-        return [*self._tentative, *[txn for txn, each in self._participant.active.items() if each.incarnation]]
+        """Returns the ids of the transactions that run in steps here, including the tentatively prepared ones."""
+        return [*self._tentative, *[txn for txn, active in self._participant.active.items() if active.incarnation]]
 
     def on_step(self, message: Execute) -> None:
+        """Opens a transaction, runs its next step, or answers a duplicate. A step on lost state aborts it."""
         participant = self._participant
         active = participant.active.get(message.txn) or self._tentative.get(message.txn)
         if active is None:
@@ -771,6 +842,7 @@ class StepRunner:
             self._run_step(active, message)
 
     def _open(self, message: Execute) -> None:
+        """Handles a step of a transaction that this leader does not hold. Only a first step may open it."""
         if self._participant.replay_response(message):
             return
         if (
@@ -783,6 +855,7 @@ class StepRunner:
             self._participant.send(message.gateway, self.state_lost(message.txn))
 
     def state_lost(self, txn: bytes) -> Refused:
+        """Returns the refusal of a step that builds on locks and images that this leader does not have."""
         return self._ended(txn, f"its state at {self._host.group} is gone because the leader changed")
 
     def _run_step(self, active: ActiveTxn, message: Execute) -> None:
@@ -791,6 +864,7 @@ class StepRunner:
         self._participant.spiller.prepare_step(active, lambda: self._on_step_ready(active, message))
 
     def _on_step_ready(self, active: ActiveTxn, message: Execute) -> None:
+        """Runs the step, once the store has exactly the spills that it builds on."""
         if message.restart == RELEASE:
             self._participant.release_statement(active.txn)
         if message.restart == AWAIT:
@@ -802,7 +876,7 @@ class StepRunner:
             self._participant.begin(active)
         elif active.finish == CONFIRM:
             self._confirm(active)
-        else:
+        else:  # the final PREPARE or COMMIT has nothing to evaluate
             assert active.finish == PREPARE or active.txn not in self._participant.state.spilled, "spills need EndTxn"
             active.rows = []
             active.images = active.writes.images() if active.finish == COMMIT else []
@@ -811,16 +885,20 @@ class StepRunner:
     # -- tentative prepares
 
     def on_prepared(self, active: ActiveTxn) -> None:
+        """Answers a step whose tentative PrepareTxn is applied, and keeps the transaction for a further step."""
         self._tentative[active.txn] = active
         self.done(active)
 
     def _unprepare(self, message: Execute) -> None:
-        """Any later step shows that the gateway will not use this vote, even if it names another incarnation."""
+        """Proposes UnprepareTxn, and keeps the step until that is applied. Any later step shows that the gateway will
+        not use the vote, even if it names another incarnation.
+        """
         if message.txn not in self._unpreparing:
             self._unpreparing[message.txn] = message
             self._participant.end_batcher.propose(encode(UnprepareTxn(message.txn)))
 
     def on_unprepared(self, txn: bytes) -> None:
+        """Makes the transaction active again after UnprepareTxn is applied, and runs the step that has waited."""
         if (active := self._tentative.pop(txn, None)) is not None:
             self._participant.active[txn] = active
         self._participant.row_locker.stop_awaiting(txn)
@@ -832,6 +910,7 @@ class StepRunner:
     # -- the end of a step
 
     def done(self, active: ActiveTxn) -> None:
+        """Reports a successful step, whose state becomes a savepoint."""
         spills = self._participant.state.spills_of(active.txn)
         ddl = lock_planning.ddl_to_spill(active.fragments)
         active.writes.end_step(active.step, spills, ddl)
@@ -856,7 +935,7 @@ class StepRunner:
                 participant.drop(active, active.refusal or self._ended(active.txn, "aborted by its gateway"))
             else:
                 self._end_step(active, response)
-                # Otherwise a series of failing steps would keep them waiting.
+                # Otherwise a series of failing steps would keep the older transactions waiting.
                 participant.wound_again(active.deferred_wounders)
             participant.run()
 
@@ -901,6 +980,7 @@ class StepRunner:
     # -- detecting abandoned transactions
 
     def on_in_doubt_response(self, message: InDoubtResponse) -> None:
+        """Keeps an idle transaction alive if its gateway still knows it, and otherwise aborts it."""
         active = self._participant.active.get(message.txn)
         if active is None or active.state != IDLE:
             return
@@ -911,8 +991,9 @@ class StepRunner:
             self._participant.run()
 
     def tick(self) -> None:
+        """Asks the gateways of idle transactions whether they still know them, and aborts those of silent gateways."""
         now = self._host.now
-        for active in [each for each in self._participant.active.values() if each.state == IDLE]:
+        for active in [running for running in self._participant.active.values() if running.state == IDLE]:
             if now - active.last_contact >= GATEWAY_TIMEOUT_TICKS:
                 self._participant.drop(active, self._ended(active.txn, "its gateway does not answer"))
             elif now - max(active.pinged_at, active.last_contact) >= PING_TICKS:
@@ -944,7 +1025,7 @@ class EndTxnBatcher:
         self._waiting: list[EndTxn] = []  # not proposed yet
 
     def add(self, txn: bytes, commit: bool, commit_ts: int, is_awaited: bool) -> None:
-        """Queues the outcome of a prepared transaction. Ignores duplicates."""
+        """Queues a prepared transaction's outcome, and proposes it at once if it `is_awaited`. Ignores duplicates."""
         if txn in self.unapplied:
             return
         self.unapplied.add(txn)
@@ -970,6 +1051,7 @@ class EndTxnBatcher:
             self._host.propose(data)
 
     def _is_entry_expected(self) -> bool:
+        # A prepared transaction without an outcome will soon need its own EndTxn.
         if len(self._state.prepared) > len(self.unapplied):
             return True
-        return any(each.state in _ENTRY_EXPECTED for each in self._active.values())
+        return any(active.state in _ENTRY_EXPECTED for active in self._active.values())

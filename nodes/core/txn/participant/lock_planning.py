@@ -1,4 +1,10 @@
-"""Computes the locks that a transaction needs before and after its evaluation, and detects stale plans."""
+"""Computes the locks that a transaction needs before and after its evaluation, and detects stale plans.
+
+execution.py calls these functions on a shard's leader. The *planned* locks come with the fragments, and cover what they
+search. The locks of the *images* cover the rows that the evaluation has changed. A plan is *stale* if it was made with
+other table definitions than the shard has. An *entry* is an object in the catalog, such as a table or an index.
+nodes/core/locks.py describes the lock tree and its modes.
+"""
 
 from __future__ import annotations
 
@@ -31,13 +37,13 @@ MAX_PROBED_ROWS = 16  # the event loop looks up this many for a step that probes
 
 
 def planned_locks(fragments: Sequence[Fragment], held: Mapping[Resource, int]) -> dict[Resource, int]:
-    """Returns the locks to take before the evaluation. X on a table covers all its rows."""
+    """Returns the locks to take before the evaluation. Leaves out those in a table on which X is `held`."""
     required: dict[Resource, int] = {}
     for fragment in fragments:
         if fragment.rows is not None and fragment.rows.wait == SKIP_LOCKED:
             continue  # SKIP LOCKED never waits for a lock
         locks = fragment.locks
-        if fragment.read_ts:  # it only keeps its tables from being changed
+        if fragment.read_ts:  # a snapshot read only keeps the definitions of its tables from being changed
             locks = [Lock(lock.table, b"", "IS") for lock in locks if not lock.key]
         for lock in locks:
             if held and held.get((lock.table, b"")) == X:
@@ -53,7 +59,12 @@ def names_stored_rows(state: ShardState, active: ActiveTxn) -> bool:
     decides who waits, so it may be outdated."""
     if stale_version(state.engine, active) is not None:
         return False  # its keys may not fit the table
-    locks = {(lock.table, lock.key): lock for each in active.fragments for lock in each.locks if not lock.is_intention}
+    locks = {
+        (lock.table, lock.key): lock
+        for fragment in active.fragments
+        for lock in fragment.locks
+        if not lock.is_intention
+    }
     if len(locks) > MAX_PROBED_ROWS:
         return False
     lookups = []
@@ -63,27 +74,31 @@ def names_stored_rows(state: ShardState, active: ActiveTxn) -> bool:
             return False
         lookups.append(lookup)
     try:
-        found = state.evaluate(lookups, [], INLINE_BUDGET_MS)
+        evaluation = state.evaluate(lookups, [], INLINE_BUDGET_MS)
     except (BudgetExceeded, StoreBlocked):
         return False
-    return found.error is None and all(each.rows for each in found.rows)
+    return evaluation.error is None and all(result.rows for result in evaluation.rows)
 
 
 def _lookup(table: TableDef, lock: Lock) -> Fragment | None:
     """Returns the read of the row or the unique index entry that the lock names, or None if it names a range."""
-    columns = [table.columns[at] for at in table.primary_key]
+    columns = [table.columns[position] for position in table.primary_key]
     index = table.detail
-    values = keys.decode([each.type for each in columns], lock.key)
-    if len(values) < (len(index.keys) if isinstance(index, IndexDef) and index.is_unique else len(columns)):
+    values = keys.decode([column.type for column in columns], lock.key)
+    unique_length = len(index.keys) if isinstance(index, IndexDef) and index.is_unique else len(columns)
+    if len(values) < unique_length:
         return None
-    condition = " AND ".join([f"{columns[at].sql} = ?{at + 1}" for at in range(len(values))])
+    condition = " AND ".join([f"{columns[position].sql} = ?{position + 1}" for position in range(len(values))])
     sql = f"SELECT 1 FROM {table.physical} WHERE {condition} LIMIT 1"
     return Fragment(0, sql, values, [(table.id, table.version)], [lock], writes=False, is_narrow=True)
 
 
 def stale_version(engine: Engine, active: ActiveTxn) -> tuple[int, int] | None:
-    """Returns None if the plan is current, or else the stale table or catalog and its version here (0: missing). The
-    caller holds the planned locks, so the versions cannot change afterwards. Also sets `active.ddl`."""
+    """Returns None if the plan is current, or else (id, version here) of the stale table or of the catalog. The version
+    of a missing table is 0.
+
+    The caller holds the planned locks, so the versions cannot change afterwards. Also sets `active.ddl`.
+    """
     active.ddl = None
     for fragment in active.fragments:
         for table, version in (*fragment.tables, *fragment.dependencies) if fragment.dependencies else fragment.tables:
@@ -109,20 +124,24 @@ def stale_names(state: ShardState, active: ActiveTxn) -> tuple[int, int] | None:
 
 
 def ddl_to_spill(fragments: Sequence[Fragment]) -> Change | None:
+    """Returns the schema change that must be in the store before the transaction's next step, if there is one."""
     ddl = fragments[0].ddl if fragments and fragments[0].spills_ddl else None
     return None if ddl is None else as_change(ddl)
 
 
 def is_superseded(engine: Engine, fragments: Sequence[Fragment]) -> bool:
-    """Returns whether another schema change has already changed an entry of this one, or taken one of its new ids.
-    Committed versions only grow, so this needs no lock. Its locks would hit the users of a table that it will not
-    change."""
+    """Returns whether the fragments have a schema change that another one has overtaken, by changing one of its entries
+    or taking one of its new ids.
+
+    Committed versions only grow, so this needs no lock. The check comes before the locks, which would otherwise hit the
+    users of a table that the overtaken change will not alter.
+    """
     if not fragments or fragments[0].ddl is None or fragments[0].catalog >= 0:
         return False
-    planned = dict(fragments[0].tables)
+    planned_versions = dict(fragments[0].tables)
     ids = as_change(fragments[0].ddl).ids
-    entries = [engine.table(id) for id in ids if id not in planned or engine.defined_at(id) != UNCOMMITTED]
-    return any(entry is not None and entry.version > planned.get(entry.id, 0) for entry in entries)
+    entries = [engine.table(id) for id in ids if id not in planned_versions or engine.defined_at(id) != UNCOMMITTED]
+    return any(entry is not None and entry.version > planned_versions.get(entry.id, 0) for entry in entries)
 
 
 def new_id_locks(fragments: Sequence[Fragment]) -> dict[Resource, int]:
@@ -135,7 +154,9 @@ def new_id_locks(fragments: Sequence[Fragment]) -> dict[Resource, int]:
 
 
 def _is_stale_ddl(engine: Engine, fragment: Fragment) -> bool:
-    """Only `s0` orders all DDL. On other shards, a DDL statement may end before an older one on another table."""
+    """Returns whether the shard's catalog version contradicts the plan. Only `s0` orders all DDL, and needs the exact
+    version. On other shards, a DDL statement may end before an older one on another table.
+    """
     if fragment.catalog >= 0:
         return fragment.catalog != engine.catalog_version
     return fragment.ddl is not None and fragment.ddl.version <= engine.catalog_version
@@ -149,8 +170,8 @@ def image_locks(engine: Engine, held: Mapping[Resource, int], images: Sequence[I
             continue
         table = engine.table(image.table)
         assert table is not None, "an image names a table that this shard does not have"
-        path_of = keys.path_encoder(tuple([table.columns[i].type for i in table.primary_key]))
-        new_key = None if image.row is None else [image.row[i] for i in table.primary_key]
+        path_of = keys.path_encoder(tuple([table.columns[position].type for position in table.primary_key]))
+        new_key = None if image.row is None else [image.row[position] for position in table.primary_key]
         required[image.table, b""] = IX
         for key in (image.old_key, new_key) if image.old_key != new_key else (new_key,):
             if key is not None:
@@ -190,14 +211,15 @@ def _escalated(
     if count + sum(resource not in held for resource in required) <= MAX_LOCKS:
         return required
     required = {resource: COARSE[mode] for resource, mode in required.items()}
-    found = dict[Resource, int]()
+    # Each lock is merged into the topmost required prefix above it. A prefix sorts directly before its keys.
+    by_prefix = dict[Resource, int]()
     topmost = b""
     for resource in sorted(required):
         topmost = topmost if topmost and resource[1].startswith(topmost) else resource[1]
-        found[table, topmost] = JOIN[found.get((table, topmost), IS)][required[resource]]
-    if count + sum(resource not in held for resource in found) <= MAX_LOCKS:
-        return found
-    return {(table, b""): reduce(lambda one, other: JOIN[one][other], required.values())}
+        by_prefix[table, topmost] = JOIN[by_prefix.get((table, topmost), IS)][required[resource]]
+    if count + sum(resource not in held for resource in by_prefix) <= MAX_LOCKS:
+        return by_prefix
+    return {(table, b""): reduce(lambda joined, mode: JOIN[joined][mode], required.values())}
 
 
 def prepare_entry(active: ActiveTxn, locks: list[tuple[int, bytes, int]]) -> PrepareTxn:

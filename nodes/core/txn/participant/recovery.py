@@ -16,12 +16,17 @@ from nodes.core.txn.messages import InDoubt, InDoubtResponse
 from nodes.core.txn.participant.state import ShardState
 from txstore.protocol import ids
 
-FIRST_REQUEST_TICKS = 10
+FIRST_REQUEST_TICKS = 10  # the time from the prepare to the first request
 UNANSWERED_TICKS = 6  # after this long without an answer the participant asks the commit group, repeatedly
 NEXT_REQUEST_TICKS = 20  # the pause before asking a deciding gateway again
 
 
 class _InDoubtTxn:
+    """Holds the ticks `since` which a prepared transaction waits for its outcome, and at which to ask next.
+
+    If it `is_escalated`, the next request goes to the commit group instead of the gateway.
+    """
+
     __slots__ = ("retry_at", "is_escalated", "since")
 
     def __init__(self, now: int, wait_ticks: int) -> None:
@@ -45,6 +50,7 @@ class InDoubtResolver:
         self._in_doubt.pop(txn, None)
 
     def on_in_doubt_response(self, message: InDoubtResponse) -> None:
+        """Waits longer if the gateway is still deciding, and otherwise asks the commit group at once."""
         waiter = self._in_doubt.get(message.txn)
         if waiter is None:
             return
@@ -63,6 +69,7 @@ class InDoubtResolver:
         return {txn: self.host.now - waiter.since for txn, waiter in self._in_doubt.items()}
 
     def oldest_ticks(self) -> int:
+        """Returns how long the oldest transaction has been in doubt, or 0 if there is none."""
         return max((self.host.now - waiter.since for waiter in self._in_doubt.values()), default=0)
 
     def __len__(self) -> int:

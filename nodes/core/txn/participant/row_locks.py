@@ -42,13 +42,18 @@ MAX_ROW_LOCKS = 50_000  # far above MAX_LOCKS, because the other workers of a qu
 SPARE_ROWS = 64  # extra rows read beyond a LIMIT to replace skipped ones; each retry reads four times as many
 
 
+# This evaluates fragments, and passes the result to its second argument, at once or later.
 RunFragments = Callable[[Sequence[Fragment], Callable[[Evaluation], None]], None]
+# This receives the result, and the row locks for which the transaction may still have to wait.
 RowsCallback = Callable[[Evaluation, LockList], None]
 
 
 @dataclass
 class _PreparedWait:
-    """`active` waits for the `prepared` transactions to end, and for the undecided ones only until the tick `until`."""
+    """Describes the wait of a NOWAIT or SKIP LOCKED statement for prepared transactions.
+
+    `active` waits for the `prepared` transactions to end, and for the undecided ones only until the tick `until`.
+    """
 
     active: ActiveTxn
     prepared: dict[bytes, None]
@@ -59,7 +64,10 @@ class _PreparedWait:
 
 
 class RowLocker:
-    """Belongs to one participant, and shares its lock table."""
+    """Evaluates locking SELECTs, and takes the locks of the rows that they return.
+
+    It belongs to one participant, and shares its lock table.
+    """
 
     def __init__(self, state: ShardState, locks: LockTable) -> None:
         self._state = state
@@ -71,19 +79,19 @@ class RowLocker:
 
     def wait_for_prepared(self, active: ActiveTxn, prepared: Container[bytes], now: int) -> bytes:
         """Returns a prepared transaction that `active` must wait for, or b"". `ready` reports when the wait is over."""
-        found: dict[bytes, None] = {}
+        blockers: dict[bytes, None] = {}
         for fragment in active.fragments if active.locks_rows else ():
             if fragment.rows is not None and fragment.rows.wait != WAIT:
                 required = _planned(fragment)
-                if fragment.rows.keys:
+                if fragment.rows.keys:  # its rows are not known yet, so any row of the table may be among them
                     required = [
                         (resource, COARSE[MODES[fragment.rows.mode]]) for resource, _ in required if not resource[1]
                     ]
-                found |= {txn: None for txn in self._locks.conflicting(required) if txn in prepared}
-        if not found:
+                blockers |= {txn: None for txn in self._locks.conflicting(required) if txn in prepared}
+        if not blockers:
             return b""
-        self._prepared_waits[active.txn] = _PreparedWait(active, found, now + PREPARED_WAIT_TICKS)
-        return next(iter(found))
+        self._prepared_waits[active.txn] = _PreparedWait(active, blockers, now + PREPARED_WAIT_TICKS)
+        return next(iter(blockers))
 
     @property
     def is_any_waiting(self) -> bool:
@@ -105,13 +113,15 @@ class RowLocker:
             wait.prepared.pop(txn, None)
 
     def ready(self, now: int, decided: set[bytes]) -> list[ActiveTxn]:
-        """Removes and returns the transactions whose wait is over."""
+        """Removes and returns the transactions whose wait is over. `decided` has the prepared transactions whose
+        outcome is known but not applied.
+        """
         if not self._prepared_waits:
             return []
-        found = [each.active for each in self._prepared_waits.values() if each.is_over(now, decided)]
-        for active in found:
+        resumed = [wait.active for wait in self._prepared_waits.values() if wait.is_over(now, decided)]
+        for active in resumed:
             del self._prepared_waits[active.txn]
-        return found
+        return resumed
 
     # -- evaluating
 
@@ -128,68 +138,87 @@ class RowLocker:
         """Runs the fragments through `evaluate`, which may answer later. Passes the result to `callback` without the
         skipped rows, together with the row locks that the transaction may still have to wait for."""
         if active.locks_rows:
-            skipping = {index: self._may_scan(active, f) for index, f in enumerate(active.fragments) if _skips(f)}
+            skipping = {
+                index: self._may_scan(active, fragment)
+                for index, fragment in enumerate(active.fragments)
+                if _skips(fragment)
+            }
             self._scan(active, evaluate, callback, skipping, SPARE_ROWS)
         else:
-            evaluate(active.fragments, lambda found: callback(found, []))
+            evaluate(active.fragments, lambda evaluation: callback(evaluation, []))
 
     def _scan(
         self, active: ActiveTxn, evaluate: RunFragments, callback: RowsCallback, skipping: dict[int, bool], spare: int
     ) -> None:
-        """Evaluates with a growing LIMIT until enough rows are free."""
-        widened = [_with_spare_rows(f, skipping.get(index), spare) for index, f in enumerate(active.fragments)]
+        """Evaluates with a growing LIMIT until enough rows are free.
+
+        `skipping` maps the index of each SKIP LOCKED fragment to whether it has got its planned locks, and so may
+        search.
+        """
+        widened = [
+            _with_spare_rows(fragment, skipping.get(index), spare) for index, fragment in enumerate(active.fragments)
+        ]
 
         if skipping:
             self._scans[active.txn] = set()
 
-        def scanned(found: Evaluation) -> None:
+        def scanned(evaluation: Evaluation) -> None:
             changed = self._scans.pop(active.txn, set())
-            if found.error is not None:
-                callback(found, [])
+            if evaluation.error is not None:
+                callback(evaluation, [])
                 return
-            free = {
-                index: self._unlocked_rows(active, active.fragments[index], found.rows[index].rows, changed)
+            free_rows = {
+                index: self._unlocked_rows(active, active.fragments[index], evaluation.rows[index].rows, changed)
                 for index in skipping
             }
-            if any(_may_find_more(widened[index], found.rows[index], free[index]) for index in free):
+            if any(_may_find_more(widened[index], evaluation.rows[index], free_rows[index]) for index in free_rows):
                 self._scan(active, evaluate, callback, skipping, spare * 4)
             else:
-                callback(*self._lock_rows(active, found, free))
+                callback(*self._lock_rows(active, evaluation, free_rows))
 
         evaluate(widened, scanned)
 
     # -- rows
 
     def _lock_rows(
-        self, active: ActiveTxn, found: Evaluation, free: dict[int, list[list[object]]]
+        self, active: ActiveTxn, evaluation: Evaluation, free_rows: dict[int, list[list[object]]]
     ) -> tuple[Evaluation, LockList]:
-        """Locks the rows, or returns their locks if the statement may wait, and removes the added key columns."""
+        """Locks the rows, or returns their locks if the statement may wait, and removes the added key columns.
+
+        `free_rows` has the rows that were not skipped, by the index of their SKIP LOCKED fragment.
+        """
         blocking: LockList = []
         for index, fragment in enumerate(active.fragments):
-            rows = fragment.rows
-            if rows is None or not rows.keys:
+            row_locks = fragment.rows
+            if row_locks is None or not row_locks.keys:
                 continue
-            returned = free[index] if index in free else found.rows[index].rows
-            if rows.is_page:
-                found.rows[index] = _page_of(found.rows[index].rows, returned)
+            returned = free_rows[index] if index in free_rows else evaluation.rows[index].rows
+            if row_locks.is_page:
+                evaluation.rows[index] = _page_of(evaluation.rows[index].rows, returned)
                 continue
-            if 0 <= fragment.expect_rows != len(returned):
+            if fragment.expect_rows >= 0 and fragment.expect_rows != len(returned):
                 error = ExpectationFailed.of_rows(fragment.expect_rows, len(returned), statement=fragment.statement)
                 return Evaluation([], [], error.info), []
-            required = [one for row in returned for one in self._locks_for(fragment, rows, row)]
+            required = [lock for row in returned for lock in self._locks_for(fragment, row_locks, row)]
             if (outdated := self._check_unchanged(active, fragment, required)) is not None:
                 return Evaluation([], [], outdated), []
-            if rows.wait == WAIT:
+            if row_locks.wait == WAIT:
                 blocking += required
-            elif required and _skips(fragment) and not rows.peeks and self._lock_count(active) >= 2 * MAX_ROW_LOCKS:
-                blocking.append((required[0][0], COARSE[MODES[rows.mode]]))  # the whole table, which bounds the memory
-            elif not rows.peeks and not self._try_lock(active, self._escalated(active, required)):
+            elif (
+                required and _skips(fragment) and not row_locks.peeks and self._lock_count(active) >= 2 * MAX_ROW_LOCKS
+            ):
+                blocking.append(
+                    (required[0][0], COARSE[MODES[row_locks.mode]])
+                )  # the whole table, which bounds the memory
+            elif not row_locks.peeks and not self._try_lock(active, self._escalated(active, required)):
                 return Evaluation([], [], self._not_available(active, fragment, required)), []
-            found.rows[index] = ShardRows([row[: -rows.keys] for row in returned], len(returned))
-        return found, blocking
+            evaluation.rows[index] = ShardRows([row[: -row_locks.keys] for row in returned], len(returned))
+        return evaluation, blocking
 
     def _check_unchanged(self, active: ActiveTxn, fragment: Fragment, required: LockList) -> ErrorInfo | None:
-        """SKIP LOCKED has no planned locks by which the end of the step could check its rows."""
+        """Returns an error if the `required` rows have changed since the fragment's snapshot. SKIP LOCKED has no
+        planned locks by which the end of the step could check its rows.
+        """
         if not fragment.unchanged_since or fragment.rows is None or fragment.rows.peeks:
             return None
         rows = [resource for resource, mode in required if mode not in (IS, IX)]
@@ -201,23 +230,24 @@ class RowLocker:
         """Returns the rows that can be locked at once and were not written meanwhile, up to the LIMIT."""
         assert fragment.rows is not None, "only a locking SELECT skips rows"
         limit = fragment.rows.limit
-        found: list[list[object]] = []
+        unlocked: list[list[object]] = []
         for row in rows:
-            if len(found) == limit:
+            if len(unlocked) == limit:
                 break
             required = self._locks_for(fragment, fragment.rows, row)
             if self._locks.is_free(active.txn, active.priority, required) and not any(
                 resource in changed for resource, _ in required
             ):
-                found.append(row)
-        return found
+                unlocked.append(row)
+        return unlocked
 
     def _locks_for(self, fragment: Fragment, rows: RowLocks, row: Sequence[object]) -> LockList:
         """Returns the lock on a row, and the intention locks above it."""
         ((table_id, _),) = fragment.tables
         table = self._state.engine.table(table_id)
         assert table is not None, "the rows belong to a table that this shard does not have"
-        *prefixes, key = keys.path_encoder(tuple([table.columns[i].type for i in table.primary_key]))(row[-rows.keys :])
+        path_of = keys.path_encoder(tuple([table.columns[position].type for position in table.primary_key]))
+        *prefixes, key = path_of(row[-rows.keys :])
         mode = MODES[rows.mode]
         intention = IX if COARSE[mode] == X else IS
         return [*(((table_id, above), intention) for above in (b"", *prefixes)), ((table_id, key), mode)]
@@ -225,6 +255,7 @@ class RowLocker:
     # -- locks
 
     def _may_scan(self, active: ActiveTxn, fragment: Fragment) -> bool:
+        """Tries to take the planned locks of a SKIP LOCKED fragment, and returns whether they were free."""
         return self._try_lock(active, _planned(fragment))
 
     def _try_lock(self, active: ActiveTxn, required: LockList) -> bool:
@@ -255,6 +286,7 @@ class RowLocker:
         return LockNotAvailable("canceling statement due to lock timeout", conflict=conflict, detail=detail).info
 
     def _not_available(self, active: ActiveTxn, fragment: Fragment, required: LockList) -> ErrorInfo:
+        """Returns the error (55P03) of a statement whose `required` locks are not free."""
         ((table_id, _),) = fragment.tables
         table = self._state.engine.table(table_id)
         name = "" if table is None else table.local_name
@@ -266,8 +298,11 @@ class RowLocker:
 
 
 def _page_of(scanned: list[list[Any]], free: list[list[Any]]) -> ShardRows:
-    """Packs the free rows together. The count and the last row, from which the next page follows, include the
-    others."""
+    """Returns the `free` rows in the form of one page of a gathered read: a single row (count, packed rows, last row).
+
+    The count and the last row, from which the next page follows, are those of all `scanned` rows.
+    """
+    # The second value of each row is a JSON array. Their contents are joined into one array.
     packed = b"[" + b",".join([row[1][1:-1] for row in free]) + b"]"
     return ShardRows([[len(scanned), packed, scanned[-1][1] if scanned else None]], 1)
 
@@ -281,19 +316,21 @@ def _skips(fragment: Fragment) -> bool:
 
 
 def _with_spare_rows(fragment: Fragment, may_scan: bool | None, spare: int) -> Fragment:
-    """Adapts a SKIP LOCKED fragment, so that it reads `spare` extra rows, or nothing if its table is locked."""
+    """Adapts a SKIP LOCKED fragment, so that it reads `spare` extra rows, or nothing if its table is locked. `may_scan`
+    is None for any other fragment, which stays as it is.
+    """
     if may_scan is None or fragment.rows is None:
         return fragment
     if not may_scan:
         return msgspec.structs.replace(fragment, sql="")
     params = fragment.params
     limit = fragment.rows.limit
-    if limit >= 0:
+    if limit >= 0:  # the last two parameters are LIMIT and OFFSET
         params = [*params[:-2], limit + spare, 0]
     return msgspec.structs.replace(fragment, params=params, expect_rows=-1)
 
 
-def _may_find_more(widened: Fragment, found: ShardRows, free: Sequence[object]) -> bool:
+def _may_find_more(widened: Fragment, scanned: ShardRows, free: Sequence[object]) -> bool:
     """Returns whether too few rows are free although the search reached its LIMIT."""
     limit = widened.rows.limit if widened.rows is not None else -1
-    return bool(widened.sql) and 0 <= len(free) < limit and len(found.rows) == widened.params[-2]
+    return bool(widened.sql) and 0 <= len(free) < limit and len(scanned.rows) == widened.params[-2]

@@ -1,6 +1,7 @@
 """A shard's leader hands out the values of its sequences from durable reservations (docs/architecture/8-sql.md).
 
-It advances a sequence's row in transactions of its own, and from the second draw on takes more values than are needed.
+A sequence keeps its state in one row of a shard. A *draw* is one request of a gateway for values. The leader advances
+the row in transactions of its own, and from the second draw on takes more values than are needed: a *reservation*.
 It writes the true state back before any other transaction may lock the row, and when the sequence is idle. So `setval`
 and ALTER SEQUENCE know nothing of reservations. A new leader skips the reserved values, like PostgreSQL after a crash.
 
@@ -25,13 +26,17 @@ from nodes.sql.schema import Fragment, SequenceState, TableDef
 from nodes.sql.sequences import SequenceUpdate
 
 RESERVED_VALUES = 32  # as in PostgreSQL; more are reserved in the background when half of them are left
-IDLE_TICKS = 3_000 // TICK_MS
-TIMEOUT_MS = 5_000
-MAX_RESPONSES = 1_000
+IDLE_TICKS = 3_000 // TICK_MS  # a reservation ends when it has not been used for this long
+TIMEOUT_MS = 5_000  # limits each transaction on a sequence's row
+MAX_RESPONSES = 1_000  # this many answers are kept for duplicates
 
 
 class SequenceReservation:
-    """The row is `left` values beyond `state`, which is None until the first transaction has read the row."""
+    """Holds the values of one sequence that are durably reserved, and not handed out yet.
+
+    `state` is the sequence's true state, or None until the first transaction has read the row. The stored row is `left`
+    values beyond it.
+    """
 
     def __init__(self, sequence: TableDef, now: int) -> None:
         self.sequence = sequence
@@ -40,21 +45,24 @@ class SequenceReservation:
         self.used_at = now
         self.is_in_use = False  # whether it has handed out a value
         self.last_draw: tuple[SequenceRequest, SequenceState] | None = None  # with the state before it
-        self.is_closing = False
+        self.is_closing = False  # the true state is being written back, so no value may be handed out
         self.txn = b""  # the running transaction on the row
         self.added = 0  # what its commit adds to `left`
 
 
 class SequenceServer:
-    """Each leadership has its own instance."""
+    """Answers the gateways' requests for sequence values. Each leadership has its own instance.
+
+    An answer without a state tells the gateway to draw in a transaction of its own.
+    """
 
     def __init__(self, participant: Participant, host: Host) -> None:
         self.reservations: dict[int, SequenceReservation] = {}
         self.is_suspended = False
         self._participant = participant
         self._host = host
-        self._requests: list[SequenceRequest] = []
-        self._delayed: list[Execute] = []
+        self._requests: list[SequenceRequest] = []  # these wait for a transaction on their sequence's row
+        self._delayed: list[Execute] = []  # these wait for the end of a reservation
         self._responses: dict[tuple[int, int], SequenceResponse] = {}  # so that a duplicate leaves no gap
 
     def waiting(self) -> list[SequenceRequest | Execute]:
@@ -84,11 +92,14 @@ class SequenceServer:
             self._open(sequence, request)
 
     def _open(self, sequence: TableDef, request: SequenceRequest) -> None:
-        """Waits for the transactions of other draws, which would otherwise keep each other going under load."""
+        """Begins a reservation, or leaves the draw to the gateway if a transaction uses the row.
+
+        It waits for the short transactions of other draws, which would otherwise keep each other going under load.
+        """
         participant = self._participant
-        users = [each for each in participant.active.values() if sequence.id in _locked_tables(each.fragments)]
-        is_brief = any(each.finish == COMMIT and each.state in (TIMESTAMPING, APPENDED) for each in users)
-        if is_brief or any(sequence.id in _locked_tables(each.fragments) for each in self._delayed):
+        users = [active for active in participant.active.values() if sequence.id in _locked_tables(active.fragments)]
+        is_brief = any(active.finish == COMMIT and active.state in (TIMESTAMPING, APPENDED) for active in users)
+        if is_brief or any(sequence.id in _locked_tables(message.fragments) for message in self._delayed):
             self._requests.append(request)
         elif users or not self._is_unlocked(sequence):
             self._respond(request, None)
@@ -102,6 +113,7 @@ class SequenceServer:
         return self._participant.locks.is_free(txn, priorities.provisional_priority(txn), required)
 
     def _draw(self, reservation: SequenceReservation, request: SequenceRequest) -> None:
+        """Answers from the reservation if it has enough values, and otherwise lets the request wait for more."""
         state = reservation.state
         count = request.count
         spare = RESERVED_VALUES if reservation.is_in_use and count else 0
@@ -119,7 +131,9 @@ class SequenceServer:
             self._reserve(reservation, spare)
 
     def _take_back(self, request: SequenceRequest) -> None:
-        """Only the last draw can be corrected, and only once. A `setval` after it has ended the reservation."""
+        """Returns unused values to the reservation. Only the last draw can be corrected, and only once. A `setval`
+        after it has ended the reservation.
+        """
         reservation = self.reservations.get(request.sequence)
         if reservation is None or reservation.is_closing or reservation.last_draw is None:
             return
@@ -155,6 +169,7 @@ class SequenceServer:
             del self.reservations[sequence.id]
 
     def _write(self, reservation: SequenceReservation, update: SequenceUpdate, added: int) -> None:
+        """Starts a one-shard transaction that updates the row. Its commit adds `added` to the values that are left."""
         txn = reservation.txn = self._new_txn_id()
         reservation.added = added
         priority = priorities.provisional_priority(txn)
@@ -165,6 +180,7 @@ class SequenceServer:
         return self._host.new_txn_id(self._participant.max_seen_ts)
 
     def _on_written(self, reservation: SequenceReservation) -> None:
+        """Updates the reservation after its transaction has ended, or gives it up if that transaction has failed."""
         sequence = reservation.sequence
         outcome = self._participant.state.outcome(reservation.txn)
         reservation.txn = b""
@@ -175,6 +191,7 @@ class SequenceServer:
                     self._respond(request, None)
             return
         if reservation.state is None:
+            # The second fragment has read the row before the update.
             reservation.state = sequences.from_row(outcome.rows[1].rows[0])
         reservation.left += reservation.added
         if reservation.is_closing:
@@ -196,7 +213,7 @@ class SequenceServer:
 
     def resume(self) -> None:
         """Handles the transactions that have ended, and then tries again everything that waits."""
-        for reservation in [each for each in self.reservations.values() if each.txn]:
+        for reservation in [candidate for candidate in self.reservations.values() if candidate.txn]:
             if reservation.txn not in self._participant.active:
                 self._on_written(reservation)
         delayed = self._delayed
@@ -210,11 +227,15 @@ class SequenceServer:
             self.on_request(request)
 
     def tick(self) -> None:
-        for reservation in [each for each in self.reservations.values() if self._host.now - each.used_at >= IDLE_TICKS]:
+        for reservation in [
+            candidate for candidate in self.reservations.values() if self._host.now - candidate.used_at >= IDLE_TICKS
+        ]:
             self._close(reservation)
         self.resume()
 
 
 def _locked_tables(fragments: Sequence[Fragment]) -> dict[int, None]:
-    """Leaves out IS, with which a statement only keeps the definition from changing."""
+    """Returns the ids of the tables and sequences that the fragments lock. Leaves out IS, with which a statement only
+    keeps the definition from changing.
+    """
     return {lock.table: None for fragment in fragments for lock in fragment.locks if lock.mode != "IS"}

@@ -3,8 +3,9 @@
 READ COMMITTED and REPEATABLE READ search without locks. So the first updater wins: a fragment that is `unchanged_since`
 a snapshot fails if a later commit has changed what it locks (Berenson et al. 1995, section 4.2).
 
-A transaction's spills replace the stored versions. So it can read such a table only as it is now, which is its snapshot
-only if no other commit came between the snapshot and the first spill (`ActiveTxn.last_commits`).
+A large transaction *spills* uncommitted writes into the store, where they replace the stored versions (spilling.py). So
+it can read a table with spills only as it is now. That equals its snapshot only if no other commit came between the
+snapshot and the first spill (`ActiveTxn.last_commits`).
 
 *Invariant*: a step compares versions while it holds their locks, so every commit that has changed them is applied.
 """
@@ -31,11 +32,12 @@ def at_snapshot(state: ShardState, active: ActiveTxn, fragment: Fragment) -> Fra
         return fragment
     table, version = fragment.tables[0]
     ts = state.engine.read_timestamp(table, fragment.read_ts)
-    if table in active.last_commits:
+    if table in active.last_commits:  # the transaction has spilled to this table
         if active.last_commits[table] > ts:
             raise concurrent_update()
         return fragment
     state.engine.check_version(table, version, fragment.read_ts)  # an index may be younger than the snapshot
+    # The position of the WHERE clause moves by the text that the snapshot's SQL adds.
     shift = len(fragment.snapshot_sql) - len(fragment.sql)
     condition = fragment.condition[0] + shift, fragment.condition[1] + shift
     return replace(fragment, sql=fragment.snapshot_sql, params=[*fragment.params, ts], condition=condition)
@@ -77,7 +79,7 @@ def check_searched(state: ShardState, fragment: Fragment) -> None:
 
 
 def _searched(fragment: Fragment) -> list[Resource]:
-    """FOR KEY SHARE relies on no version of its rows."""
+    """Returns the rows and ranges on whose versions the fragment relies. FOR KEY SHARE relies on none."""
     return [(lock.table, lock.key) for lock in fragment.locks if not lock.is_intention and lock.mode != "KS"]
 
 
@@ -91,7 +93,11 @@ def _by_table(resources: Sequence[Resource]) -> dict[int, list[bytes]]:
 def _has_changed(
     state: ShardState, fragment: Fragment, table_id: int, prefixes: list[bytes], counts_new_entries: bool
 ) -> bool:
-    """A large range counts as changed if its table may have changed."""
+    """Returns whether a commit after the fragment's snapshot has changed the table under one of the key `prefixes`.
+
+    A large range counts as changed if its table may have changed. Without `counts_new_entries`, an index in which no
+    entry has ended counts as unchanged. Raises SnapshotTooOld.
+    """
     engine = state.engine
     table = engine.table(table_id)
     if table is None or table_id == CATALOG_TABLE or not (table.kind == TABLE or table.is_stored_index):
@@ -102,5 +108,5 @@ def _has_changed(
     ts = engine.read_timestamp(table_id, fragment.unchanged_since)
     if engine.last_change(table_id) <= ts and not (table.is_stored_index and counts_new_entries):
         return False
-    key_types = [table.columns[at].type for at in table.primary_key]
+    key_types = [table.columns[position].type for position in table.primary_key]
     return any(engine.may_have_changed(table_id, keys.decode(key_types, prefix), ts) for prefix in prefixes)

@@ -50,12 +50,15 @@ from nodes.sql.time_budget import BudgetExceeded
 from txstore.errors import Conflict, SnapshotTooOld, StoreError
 
 NO_TIMESTAMP = 1 << 63  # exceeds every timestamp, so the read waits for all conflicting transactions in flight
-CATALOG_WAIT_TICKS = 200
+CATALOG_WAIT_TICKS = 200  # a request for the catalog version is dropped after waiting this long
 MAX_REPORTED_LOCKS = 256  # with more locks in flight, reading at the leader is cheaper than sending them
 
 
 class WaitingRead:
-    """A read waits for its confirmation and for the transactions in `blockers`. It ends with `run` or `refuse`."""
+    """Holds a read that waits for its confirmation, and for the transactions in `blockers`.
+
+    It ends with `run()`, or with `refuse(cause)` at the tick `deadline` or when the leadership ends.
+    """
 
     __slots__ = ("confirmed", "deadline", "refuse", "run", "blockers", "txn")
 
@@ -76,7 +79,10 @@ class WaitingRead:
 
 
 class LeaderReads:
-    """Holds the waiting reads of one leadership, by (gateway, request_id)."""
+    """Decides when a shard's leader may serve a snapshot read, and closes timestamps for reads on other replicas.
+
+    Each leadership has its own instance. `waiting` holds the reads by (gateway, request_id).
+    """
 
     def __init__(self, participant: Participant, reader: LocalReader, host: Host) -> None:
         self.participant = participant
@@ -87,15 +93,20 @@ class LeaderReads:
 
     @property
     def _last_ts(self) -> int:
-        """Returns the timestamp above which the children of a retired shard may have commits."""
+        """Returns the timestamp above which the children of a retired shard may have commits, or NO_TIMESTAMP if the
+        shard has not split.
+        """
         split = self.participant.state.split
         return NO_TIMESTAMP if split is None else split.ts
 
     def on_read(self, message: SnapshotRead) -> None:
+        """Serves a read once this leadership is confirmed, and the overlapping transactions in flight have ended."""
         if (message.ts or NO_TIMESTAMP) > self._last_ts:
             self.reader.refuse(message, RETIRED)
             return
-        required = [((lock.table, lock.key), MODES[lock.mode]) for f in message.fragments for lock in f.locks]
+        required = [
+            ((lock.table, lock.key), MODES[lock.mode]) for fragment in message.fragments for lock in fragment.locks
+        ]
         blockers = self._in_flight_below(required, message.ts or NO_TIMESTAMP)
         if not blockers and not message.ts and self.host.is_confirmed_by(message.gateway, message.epoch):
             self._read_latest(message, is_contended=False)  # most reads by key have nothing to wait for
@@ -121,12 +132,15 @@ class LeaderReads:
             self._read_latest(message, is_contended=bool(self._in_flight_below(required, NO_TIMESTAMP)))
 
     def _read_latest(self, message: SnapshotRead, is_contended: bool) -> None:
-        """Rows that no transaction in flight writes are the same at the shard's largest timestamp as at a fresh one. No
-        worker may read them, because the horizon could pass that timestamp at any moment."""
+        """Serves a read without a timestamp, or refuses it with BUSY so that the gateway draws one.
+
+        Rows that no transaction in flight writes are the same at the shard's largest timestamp as at a fresh one. No
+        worker may read them, because the horizon could pass that timestamp at any moment.
+        """
         state = self.participant.state
         ts = max(state.largest_ts, state.watermarks.horizon)
-        for each in message.fragments:  # a prepared name may be committed above `ts`
-            is_contended = is_contended or state.may_have_any(each.absent, NO_TIMESTAMP)
+        for fragment in message.fragments:  # a prepared name may be committed above `ts`
+            is_contended = is_contended or state.may_have_any(fragment.absent, NO_TIMESTAMP)
         rows = None if is_contended or not ts else self.reader.try_inline(message.fragments, ts)
         if rows is None:
             self.reader.refuse(message, BUSY)
@@ -141,12 +155,15 @@ class LeaderReads:
         return LeaderState(ts, state.applied, state.epoch, self._write_locks_below(ts))
 
     def _write_locks_below(self, ts: int) -> list[tuple[int, bytes, int]] | None:
+        """Returns the write locks, as (table, key, mode), of the transactions in flight that may commit at or below
+        `ts`. Returns None if they hold too many locks.
+        """
         participant = self.participant
-        txns = [each for each in (*participant.active, *participant.state.prepared) if self._may_commit_below(each, ts)]
-        held = [participant.locks.held_by(each) for each in txns]
+        txns = [txn for txn in (*participant.active, *participant.state.prepared) if self._may_commit_below(txn, ts)]
+        held = [participant.locks.held_by(txn) for txn in txns]
         if sum(map(len, held)) > MAX_REPORTED_LOCKS:
             return None
-        return [(table, key, mode) for each in held for (table, key), mode in each.items() if CONFLICT[mode][S]]
+        return [(table, key, mode) for locks in held for (table, key), mode in locks.items() if CONFLICT[mode][S]]
 
     def on_catalog_version_request(self, message: CatalogVersionRequest) -> None:
         """Reports the catalog version. Like a snapshot, it waits for DDL in flight, which may already be committed."""
@@ -185,6 +202,9 @@ class LeaderReads:
         return unprepared + [prepared.min_commit_ts for prepared in self.participant.state.prepared.values()]
 
     def _enqueue(self, key: tuple[int, int], read: WaitingRead, epoch: int = 0, ts: int = 0) -> None:
+        """Lets a read wait under its `key`, which is (gateway, request_id), and asks for its confirmation. Ignores a
+        duplicate.
+        """
         if key in self.waiting:
             return
         self.waiting[key] = read
@@ -232,6 +252,7 @@ class LeaderReads:
             read.refuse(NOT_LEADER)
 
     def _in_flight_below(self, required: LockList, ts: int) -> dict[bytes, None]:
+        """Returns the transactions in flight that conflict with `required`, and may commit at or below `ts`."""
         blockers = self.participant.locks.conflicting(required)
         return {txn: None for txn in blockers if self._may_commit_below(txn, ts)}
 
@@ -266,7 +287,8 @@ class LocalReader:
     def __init__(self, state: ShardState, host: Host) -> None:
         self.state = state
         self.host = host
-        self._running: dict[tuple[int, int], tuple[ReadRows, Callable[[], None]]] = {}  # by (gateway, request_id)
+        # Maps (gateway, request_id) to a read that a worker runs, and the function that cancels it.
+        self._running: dict[tuple[int, int], tuple[ReadRows, Callable[[], None]]] = {}
 
     def read_closed(self, message: SnapshotRead) -> None:
         """Reads at a timestamp that is closed as of `message.slot`."""
@@ -276,9 +298,15 @@ class LocalReader:
             self.read(message)
 
     def read(self, message: SnapshotRead) -> None:
+        """Reads at `message.ts` and answers the gateway. The caller has made sure that all commits to these rows up to
+        that timestamp are applied.
+        """
         is_inline = may_run_inline(message.fragments)
         try:
-            self.state.flush_for(message.fragments) if is_inline else self.state.flush()
+            if is_inline:
+                self.state.flush_for(message.fragments)
+            else:
+                self.state.flush()
             stale = self._stale_version(message.fragments, message.ts)
         except (StoreBlocked, SnapshotTooOld, Conflict) as error:
             self._respond(message, None, error)
@@ -296,7 +324,7 @@ class LocalReader:
                 self._respond(message, None, error)
                 return
             except BudgetExceeded:
-                pass
+                pass  # a worker process begins again
         key = (message.gateway, message.request_id)
         if key in self._running and self._running[key][0] == work:
             return  # the gateway repeats its message every second, so a longer read would never end if it began again
@@ -354,8 +382,11 @@ class LocalReader:
         self.host.send(message.gateway, GATEWAY, response)
 
     def is_file_current(self) -> bool:
-        """Raises ReplicaStopped if the file has fallen back to an older state, which a follower would otherwise notice
-        only when it writes. Returns False if the file cannot be checked."""
+        """Returns True if the store's file is at the applied slot, and False if it cannot be checked.
+
+        Raises ReplicaStopped if the file has fallen back to an older state, which a follower would otherwise notice
+        only when it writes.
+        """
         if self.host.store is not self.state.engine:  # a copy has replaced it while a worker was reading
             return False
         try:

@@ -31,16 +31,19 @@ from nodes.sql.schema import Change, Image
 from txstore.errors import ErrorInfo
 
 MAX_BUFFERED_ROWS = 4_096  # a transaction keeps this many images in memory before it locks whole tables to spill them
-KEPT_ROWS = 250  # the same for tables that it has locked anyway
-SPILL_ROWS = 1_000  # limits one entry
+KEPT_ROWS = 250  # it keeps this many images of the tables that it has locked anyway
+SPILL_ROWS = 1_000  # limits the images in one Spill entry
 ROW_BYTES = 1 << 10  # in these limits, wide rows count as one row for this many bytes
 
-Batch = list[Image] | Change
+Batch = list[Image] | Change  # the content of one Spill entry
 
 
 class _SpillJob:
-    """Undoes the spills after the first `base_count`, spills the `batches`, and calls `callback`, which is None if the
-    transaction has ended. The entry that is in flight is applied when the transaction has `target_count` spills."""
+    """Holds the entries that are still to be proposed for one transaction.
+
+    The job undoes the spills after the first `base_count`, spills the `batches`, and calls `callback`, which is None if
+    the transaction has ended. The entry that is in flight is applied when the transaction has `target_count` spills.
+    """
 
     __slots__ = ("target_count", "base_count", "batches", "callback")
 
@@ -52,7 +55,11 @@ class _SpillJob:
 
 
 class Spiller:
-    """Belongs to one participant. A new leader undoes the spills of all transactions that are not prepared."""
+    """Decides when a transaction spills, and proposes its Spill and UndoSpill entries.
+
+    It belongs to one participant. A new leader undoes the spills of all transactions that are not prepared.
+    `release(txn)` frees the locks of an ended transaction when its spills are undone.
+    """
 
     def __init__(self, state: ShardState, host: Host, locks: LockTable, release: Callable[[bytes], None]) -> None:
         self._state = state
@@ -76,6 +83,7 @@ class Spiller:
     # -- the end of a step
 
     def may_spill_rows(self, active: ActiveTxn) -> bool:
+        """Returns whether the transaction has enough images that its next step could spill them."""
         return _weight(active.writes.tables.values()) > min(KEPT_ROWS, SPILL_ROWS)
 
     def check_room(self, active: ActiveTxn) -> ErrorInfo | None:
@@ -129,6 +137,8 @@ class Spiller:
             return self._state.largest_ts
 
     def _run_job(self, active: ActiveTxn, spills: int, batches: list[Batch], callback: Callable[[], None]) -> None:
+        """Goes back to the first `spills` spills and adds the `batches`. The transaction is SPILLING meanwhile."""
+
         def ready() -> None:
             active.transition(IDLE)
             callback()
@@ -173,6 +183,7 @@ class Spiller:
             return
         for txn, job in list(self._jobs.items()):
             count = self._state.spills_of(txn)
+            # It costs little to end the job, or to undo a schema change.
             is_cheap = not count or count in self._state.spilled[txn].ddl
             if count == job.target_count and (job.callback is not None or is_cheap):
                 self._advance(txn, job)
@@ -190,6 +201,7 @@ class Spiller:
         self._advance(txn, job)
 
     def _advance(self, txn: bytes, job: _SpillJob) -> None:
+        """Proposes the job's next entry, or ends the job if none is left."""
         count = self._state.spills_of(txn)
         if count > job.base_count:
             job.target_count = count - 1
@@ -215,7 +227,7 @@ def _holds_exclusive(held: Mapping[Resource, int], table: int) -> bool:
 
 
 def _weight(tables: Iterable[TableWrites]) -> int:
-    """Returns how many rows their images count as."""
+    """Returns how many rows the images of these tables count as. Wide rows count as several (ROW_BYTES)."""
     rows = 0
     size = 0
     for table in tables:
@@ -225,6 +237,7 @@ def _weight(tables: Iterable[TableWrites]) -> int:
 
 
 def _batches(writes: list[Write]) -> list[list[Image]]:
+    """Divides the images of one table into batches that count as at most SPILL_ROWS rows, or have a single image."""
     batches: list[list[Image]] = []
     room = 0
     for write in writes:

@@ -48,17 +48,23 @@ from nodes.sql.schema import CATALOG_TABLE, TEXT, UNCOMMITTED, Ddl, Fragment, Im
 from txstore.errors import ReplicaStopped, SnapshotTooOld
 from txstore.protocol import ids
 
+# Applied entries are written to the store every FLUSH_TICKS, and earlier when they reach one of the other limits.
 MAX_IMAGES = 1_000
-
 FLUSH_TICKS = 20
 FLUSH_ENTRIES = 1_000
 FLUSH_BYTES = 1 << 20
-GC_BATCH = 500
+
+GC_BATCH = 500  # each tick deletes up to this many records below the watermarks
 
 
 class ShardState:
-    """The engine holds the replicated state, and prepared transactions are also kept in memory. `watermarks`, `applied`
-    and `epoch` reflect the last applied entry, even if it is not written yet."""
+    """Holds a shard's replicated state on one replica: the store, and the applied entries that it lacks so far.
+
+    `engine` is the store. The `prepared` transactions, and those that have `spilled` uncommitted writes to the store,
+    are also kept in memory. `watermarks`, `applied` and `epoch` reflect the last applied entry, even if it is not
+    written yet. `split` is set once the shard has retired. `on_flush` lets a split repeat each write in the children's
+    stores.
+    """
 
     def __init__(self, group: str, engine: Engine) -> None:
         self.group = group
@@ -95,9 +101,11 @@ class ShardState:
                 self._write_buffer.members = Configuration(entry.slot, decode_members(data))
                 self._on_split(self._write_buffer.members.members.split)
             elif data:
-                decoded.append((entry, each := decode_shard_entry(data)))
-                self._apply_one(each, data)
-            self.applied, self.epoch = entry.slot, max(self.epoch, entry.epoch)
+                shard_entry = decode_shard_entry(data)
+                decoded.append((entry, shard_entry))
+                self._apply_one(shard_entry, data)
+            self.applied = entry.slot
+            self.epoch = max(self.epoch, entry.epoch)
             self._bytes += len(data)
         if self._write_buffer.has_ddl:
             self.flush()
@@ -117,7 +125,7 @@ class ShardState:
             self.watches.on_split()
 
     def flush(self) -> None:
-        """Writes all applied entries to the store in one local transaction."""
+        """Writes all applied entries to the store in one local transaction. Raises StoreBlocked or ReplicaStopped."""
         engine = self.engine
         if self.applied == engine.applied:
             return
@@ -153,27 +161,35 @@ class ShardState:
             self.flush()
 
     def may_have_any(self, names: tuple[str, ...], ts: int) -> bool:
-        """Returns whether an entry has one of the names at `ts`. A prepared schema change counts, because its client
-        may have heard of its commit. This needs no lock, so a statement and a CREATE never wait for each other."""
+        """Returns whether an object in the catalog has one of the names at `ts`.
+
+        A prepared schema change counts, because its client may have heard of its commit. This needs no lock, so a
+        statement and a CREATE never wait for each other.
+        """
         for name in names:
             is_known = self.engine.knows_name(name)
             if is_known and self.engine.had_name(name, ts):
                 return True
-            for each in self.prepared.values():
-                is_ddl = each.ddl is not None or (is_known and each.txn in self.spilled)
-                if is_ddl and each.min_commit_ts < ts and _locks_name(each, name):
+            for prepared in self.prepared.values():
+                is_ddl = prepared.ddl is not None or (is_known and prepared.txn in self.spilled)
+                if is_ddl and prepared.min_commit_ts < ts and _locks_name(prepared, name):
                     return True
         return False
 
     def are_current(self, grants: list[tuple[str, int, int]]) -> bool:
-        """Returns whether no change of these entries (see `Fragment`) can have been acknowledged. Like `may_have_any`,
-        it needs no lock, because every schema change prepares on all shards."""
+        """Returns whether no change of the catalog entries in `grants` can have been acknowledged to a client.
+
+        Each is (name, id, version), where version 0 means that the entry must be absent (see `Fragment`). Like
+        `may_have_any`, this needs no lock, because every schema change prepares on all shards.
+        """
         changing = [prepared for prepared in self.prepared.values() if self._changes_schema(prepared)]
         for name, id, version in grants:
             if not version:
                 if self.may_have_any((name,), UNCOMMITTED - 1):
                     return False
-            elif not self._is_last_committed(id, version) or [each for each in changing if (id, b"", X) in each.locks]:
+            elif not self._is_last_committed(id, version) or [
+                change for change in changing if (id, b"", X) in change.locks
+            ]:
                 return False
         return True
 
@@ -181,6 +197,7 @@ class ShardState:
         return prepared.ddl is not None or (prepared.txn in self.spilled and bool(self.spilled[prepared.txn].ddl))
 
     def _is_last_committed(self, id: int, version: int) -> bool:
+        """Returns whether `version` is the newest committed version of the catalog entry `id`."""
         entry = self.engine.table(id)
         if entry is not None and entry.version == version:
             return True
@@ -229,6 +246,7 @@ class ShardState:
                 self._needs_gc = self.engine.collect_garbage(GC_BATCH)
 
     def outcome(self, txn: bytes) -> OutcomeRecord | None:
+        """Returns the record of a transaction that has ended here, or None if there is none or it was deleted."""
         if txn not in self._ended:
             return None
         recent = self._write_buffer.outcomes.get(txn)
@@ -239,9 +257,13 @@ class ShardState:
         """Returns the commit timestamps (0 for an abort) of one page of the ids below `cursor` whose commit group this
         shard is, and the next cursor (b"" after the last page)."""
         page = self.engine.own_outcomes_before(cursor)
-        end = page[-1][0] if page else b""
-        page += [(txn, each[0]) for txn, each in self._write_buffer.outcomes.items() if each[1] and end <= txn < cursor]
-        return {txn: decode_outcome_head(record).commit_ts for txn, record in page}, end
+        next_cursor = page[-1][0] if page else b""
+        page += [
+            (txn, record)
+            for txn, (record, is_own) in self._write_buffer.outcomes.items()
+            if is_own and next_cursor <= txn < cursor
+        ]
+        return {txn: decode_outcome_head(record).commit_ts for txn, record in page}, next_cursor
 
     def _apply_one(self, entry: ShardEntry, data: bytes) -> None:
         if self.split is not None and isinstance(entry, PrepareTxn | CommitTxn | Spill):
@@ -271,6 +293,7 @@ class ShardState:
 
     def _remove_prepared(self, txn: bytes) -> PrepareTxn | None:
         prepared = self.prepared.pop(txn, None)
+        # A prepare that was never written only has to leave the buffer.
         if prepared is not None and self._write_buffer.prepared.pop(txn, None) is None:
             self._write_buffer.ended.append(txn)
         return prepared
@@ -293,6 +316,7 @@ class ShardState:
             self._record_commit(prepared.images, entry.commit_ts)
 
     def _end_unprepared(self, entry: EndTxn) -> None:
+        """Applies an EndTxn for an id that is not prepared: a duplicate, or an abort that bars a late prepare."""
         outcome = self.outcome(entry.txn)
         if outcome is None and self.is_expired(entry.txn):
             return
@@ -383,12 +407,13 @@ class WriteBuffer:
         self.ended: list[bytes] = []
         self.outcomes: dict[bytes, tuple[bytes, bool]] = {}  # id -> (record, whether this shard is the commit group)
         self.members: Configuration | None = None
-        self.rows: set[Resource] = set()
+        self.rows: set[Resource] = set()  # the rows, ranges and tables that the unwritten changes had locked
         self.ancestors: set[Resource] = set()  # the tables and key prefixes above `rows`
         self._undone: set[SpillInfo] = set()  # an undo may have changed any of their tables
         self.has_ddl = False  # only the engine knows the tables, so DDL must be written before anything follows
         self.has_spilled_ddl = False  # this may wait for a blocked store, because its tables stay locked
         self.advances_watermarks = False
+        # These are in log order. A tuple is a commit, and an EndTxn publishes spills.
         self._changes: list[tuple[Ddl | None, Sequence[Image], int] | Spill | UndoSpill | EndTxn] = []
         self.image_count = 0
 
@@ -399,7 +424,7 @@ class WriteBuffer:
         self._changes.append((ddl, images, commit_ts))
         self.image_count += len(images)
         for table, key, mode in locks:
-            if CONFLICT[mode][S]:
+            if CONFLICT[mode][S]:  # only a write takes such a lock
                 (self.ancestors if mode == IX else self.rows).add((table, key))
         self.has_ddl |= ddl is not None
 
@@ -438,16 +463,19 @@ class WriteBuffer:
         return False
 
     def _overlaps_undone(self, fragments: Sequence[Fragment]) -> bool:
+        """Returns whether the fragments use a table in which an unwritten UndoSpill may change rows."""
         used = {table for fragment in fragments for table, _ in fragment.tables}
         used.update([lock.table for fragment in fragments for lock in fragment.locks])
         return not all(used.isdisjoint(spilled.tables) for spilled in self._undone)
 
     def _overlaps_ranges(self, fragment: Fragment) -> bool:
-        """A statement that writes or locks the rows that it finds may look beyond its planned locks."""
+        """Returns whether a range that the fragment searches has unwritten changes. A statement that writes or locks
+        the rows that it finds may look beyond its planned locks, so its whole tables count.
+        """
         ranges = [(lock.table, lock.key) for lock in fragment.locks if lock.mode not in ("IS", "IX")]
         if not ranges or fragment.writes or fragment.rows is not None:
             ranges = [(table, b"") for table, _ in fragment.tables]
-        return any(each in self.ancestors or each in self.rows for each in ranges)
+        return any(resource in self.ancestors or resource in self.rows for resource in ranges)
 
     def write(self, engine: Engine) -> None:
         """Writes the changes, between the engine's `begin` and `commit`."""
@@ -484,7 +512,9 @@ class Flush(NamedTuple):
     size: int
 
     def write_rows(self, engine: Engine) -> None:
-        """Repeats it in the store of a child. Raises ReplicaStopped unless that is at the slot before."""
+        """Repeats these writes in the store of a split's child. Raises ReplicaStopped unless that store is at the slot
+        before `slots`.
+        """
         for slot in self.slots:
             engine.advance(slot, 0)
         self.buffer.write_rows(engine)
@@ -499,5 +529,7 @@ def _commit(engine: Engine, ddl: Ddl | None, images: Sequence[Image], commit_ts:
 
 
 def _locks_name(prepared: PrepareTxn, name: str) -> bool:
-    """A schema change locks its new names, or else all (nodes/sql/ddl/planner.py)."""
+    """Returns whether a prepared schema change may create `name`. Such a change locks its new names, or else all names
+    (nodes/sql/ddl/planner.py).
+    """
     return any((CATALOG_TABLE, key, X) in prepared.locks for key in (keys.encode([TEXT], [name]), b""))

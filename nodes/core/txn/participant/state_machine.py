@@ -74,10 +74,11 @@ class ShardLeadership:
         self.waits = WaitReporter(self.participant, self.snapshots, host)
         self.resolver = InDoubtResolver(state, host)
         self.acknowledged: dict[str, dict[bytes, None]] = {}  # commits to acknowledge at the next tick, by commit group
-        self.fences: dict[bytes, list[TxnStatusRequest]] = {}
+        self.fences: dict[bytes, list[TxnStatusRequest]] = {}  # the requests that wait for an AbortTxn, by id
 
     @property
     def is_idle(self) -> bool:
+        """Returns whether no part of the leader waits for a tick."""
         participant = self.participant
         sequences = self.sequences
         if self.drain.is_requested:
@@ -88,7 +89,11 @@ class ShardLeadership:
 
 
 class Shard:
-    """Implements `StateMachine` (nodes/core/host.py)."""
+    """Runs one replica of a shard. It implements `StateMachine` (nodes/core/host.py).
+
+    Every replica applies the log to `state`, and serves reads at closed timestamps through `reader`. `leadership` is
+    set only while this replica leads, and gets all messages about transactions.
+    """
 
     def __init__(self, engine: Engine, host: Host) -> None:
         self.host = host
@@ -117,17 +122,20 @@ class Shard:
 
     def apply(self, entries: list[Entry]) -> None:
         was_live = self.state.split is None
-        fresh = self.state.apply(entries)
+        applied = self.state.apply(entries)
         self._answer_watches()
         leadership = self.leadership
         if leadership is not None:
-            for entry, decoded in fresh:
+            for entry, decoded in applied:
                 self._trace_entry(entry, decoded)
                 self._on_applied(leadership, decoded)
             leadership.participant.spiller.resume()
             leadership.participant.run()
             leadership.sequences.resume()
-            leadership.drain.reopen() if was_live and self.state.split is not None else leadership.drain.check()
+            if was_live and self.state.split is not None:
+                leadership.drain.reopen()  # the shard has just split, so the held messages can be answered
+            else:
+                leadership.drain.check()
 
     def become_leader(self) -> None:
         self.leadership = ShardLeadership(self.state, self.reader, self.host, self.receive)
@@ -161,12 +169,15 @@ class Shard:
             self.leadership.drain.request_handover(transfer)
 
     def leader_state(self, ts: int) -> LeaderState | None:
-        """Returns None unless it leads and serves reads. A shard that is about to split does not."""
+        """Returns what another replica needs in order to read at `ts`, or None unless this one leads and serves reads.
+        A shard that is about to split serves none.
+        """
         if self.leadership is None or self.leadership.drain.state not in (OPEN, DRAINING):
             return None
         return self.leadership.snapshots.state_for(ts)
 
     def receive(self, sender: int, message: Any) -> None:
+        # Every replica handles the first five kinds, whether or not it leads.
         if type(message) is SnapshotRead and message.slot:
             self.reader.read_closed(message)
         elif type(message) is CancelRead:
@@ -200,7 +211,7 @@ class Shard:
         self.state.tick(self.host.now)
 
     def idle_until(self) -> int:
-        """Returns when `tick` next has something to do unless a message or an entry comes, or 0 for now."""
+        """Returns the next tick with something to do unless a message or an entry comes, or 0 for now."""
         is_idle = self.state.is_idle and (self.leadership is None or self.leadership.is_idle)
         return self.gc.due if is_idle else 0
 
@@ -236,7 +247,9 @@ class Shard:
             leadership.participant.on_execute(message)
 
     def _on_sequence_request(self, leadership: ShardLeadership, message: SequenceRequest) -> None:
-        """A deposed leader still has reserved values, but they are below those of its successor."""
+        """Draws once this leadership is confirmed. A deposed leader still has reserved values, but they are below those
+        of its successor.
+        """
 
         def draw(confirmed: bool) -> None:
             if confirmed and self.leadership is leadership:
@@ -261,19 +274,20 @@ class Shard:
     # -- applied entries, on the leader
 
     def _trace_entry(self, entry: Entry, decoded: ShardEntry) -> None:
-        at = (entry.epoch, entry.slot)
+        position = (entry.epoch, entry.slot)
         if isinstance(decoded, PrepareTxn):
-            self.host.trace_event(trace_events.PREPARED, decoded.txn, at)
+            self.host.trace_event(trace_events.PREPARED, decoded.txn, position)
         elif isinstance(decoded, UnprepareTxn):
-            self.host.trace_event(trace_events.UNPREPARED, decoded.txn, at)
+            self.host.trace_event(trace_events.UNPREPARED, decoded.txn, position)
         elif isinstance(decoded, EndTxn):
-            self.host.trace_event(trace_events.ENDED, decoded.txn, (*at, decoded.commit, decoded.commit_ts))
+            self.host.trace_event(trace_events.ENDED, decoded.txn, (*position, decoded.commit, decoded.commit_ts))
         elif isinstance(decoded, CommitTxn):
-            self.host.trace_event(trace_events.COMMITTED, decoded.txn, (*at, decoded.commit_ts))
+            self.host.trace_event(trace_events.COMMITTED, decoded.txn, (*position, decoded.commit_ts))
         elif isinstance(decoded, AbortTxn):
-            self.host.trace_event(trace_events.ABORTED, decoded.txn, (*at, decoded.reason))
+            self.host.trace_event(trace_events.ABORTED, decoded.txn, (*position, decoded.reason))
 
     def _on_applied(self, leadership: ShardLeadership, entry: ShardEntry) -> None:
+        """Tells the parts of the leader that wait for this entry that it is applied."""
         if isinstance(entry, PrepareTxn):
             if entry.txn in self.state.prepared:
                 leadership.resolver.on_prepared(entry.txn)
@@ -314,6 +328,7 @@ class Shard:
         leadership.participant.interactive.on_in_doubt_response(message)
 
     def _on_outcome(self, leadership: ShardLeadership, message: Outcome) -> None:
+        """Ends a prepared transaction, acknowledges a repeated commit, or aborts a transaction that is not prepared."""
         txn = message.txn
         if txn in self.state.prepared:
             self._end(leadership, txn, message.commit, message.commit_ts)
@@ -330,6 +345,7 @@ class Shard:
             leadership.participant.run()
 
     def _end(self, leadership: ShardLeadership, txn: bytes, commit: bool, commit_ts: int) -> None:
+        """Queues the EndTxn of a prepared transaction. It is proposed at once if anything waits on this shard."""
         is_awaited = leadership.participant.is_awaited or leadership.snapshots.is_any_waiting
         leadership.participant.end_batcher.add(txn, commit, commit_ts, is_awaited)
 
@@ -345,6 +361,8 @@ class Shard:
     # -- status and fence, when this shard is the commit group
 
     def _on_status_request(self, leadership: ShardLeadership, message: TxnStatusRequest) -> None:
+        """Reports a transaction's status after a read index. For a fence, first aborts it if it has no outcome."""
+
         def callback(confirmed: bool) -> None:
             if not confirmed or self.leadership is not leadership:
                 self._refuse(message.gateway, message)
@@ -363,8 +381,12 @@ class Shard:
     def _report_status(self, leadership: ShardLeadership, message: TxnStatusRequest) -> None:
         outcome = self.state.outcome(message.txn)
         if outcome is None:
-            is_active = message.txn in leadership.participant.active
-            state = ACTIVE if is_active else EXPIRED if self.state.is_expired(message.txn) else UNDECIDED
+            if message.txn in leadership.participant.active:
+                state = ACTIVE
+            elif self.state.is_expired(message.txn):
+                state = EXPIRED
+            else:
+                state = UNDECIDED
             response = TxnStatusResponse(
                 message.request_id, message.txn, state, 0, "", known_since=self.state.watermarks.outcome_horizon
             )
@@ -400,10 +422,11 @@ class GarbageCollector:
         return max(1, self._host.constants.watermark_every_ms // TICK_MS)
 
     def tick(self) -> None:
+        """Periodically notes the newest timestamp (retention.py). A leader then also tries to move the watermarks."""
         if self._host.now < self.due:
             return
         self.due = self._host.now + self._every_ticks()
-        if self._state.split is not None:  # it stays as it is, so that all replicas build the same children
+        if self._state.split is not None:  # its store must not change, so that all replicas build the same children
             self.retention.record(self._state.split.ts)
             return
         self.retention.record(self._state.largest_ts)
@@ -421,6 +444,7 @@ class GarbageCollector:
         )
 
     def _propose(self, participant: Participant, ts: int) -> None:
+        """Proposes new watermarks if they would let any data expire. `ts` is a fresh oracle timestamp."""
         if self.participant is not participant:
             return  # that leadership is over
         participant.max_seen_ts = max(participant.max_seen_ts, ts)
@@ -428,15 +452,15 @@ class GarbageCollector:
         constants = self._host.constants
         watermarks = self._state.watermarks
         id_horizon = self.retention.id_horizon
-        in_flight = min(map(ids.time_of, (*self._state.prepared, *participant.active)), default=ts) - 1
-        txn_horizon = max(watermarks.txn_horizon, min(id_horizon(constants.txn_age_max_ms), in_flight))
+        before_in_flight = min(map(ids.time_of, (*self._state.prepared, *participant.active)), default=ts) - 1
+        txn_horizon = max(watermarks.txn_horizon, min(id_horizon(constants.txn_age_max_ms), before_in_flight))
         outcome_horizon = max(watermarks.outcome_horizon, min(id_horizon(constants.outcomes_kept_ms), txn_horizon))
         horizon = max(watermarks.horizon, self.retention.history_horizon())
         newest = self._state.engine.newest_outcome()
-        newest_id = ids.time_of(newest) if newest else 0
+        newest_id_time = ids.time_of(newest) if newest else 0
         if (  # a watermark that has passed all its data is not worth an entry
-            watermarks.txn_horizon < min(txn_horizon, newest_id)
-            or watermarks.outcome_horizon < min(outcome_horizon, newest_id)
+            watermarks.txn_horizon < min(txn_horizon, newest_id_time)
+            or watermarks.outcome_horizon < min(outcome_horizon, newest_id_time)
             or watermarks.horizon < min(horizon, watermarks.largest_ts)
         ):
             self._host.propose(encode(AdvanceWatermarks(txn_horizon, outcome_horizon, horizon)))

@@ -15,13 +15,17 @@ from nodes.core.txn.participant.execution import Participant
 from nodes.core.txn.participant.snapshot_reads import LeaderReads
 from txstore.protocol import ids
 
-FEW_WAITERS = 16  # up to this many, each new wait is reported at once; every further such number adds a tick
+# With up to this many waiters, each new wait is reported at once. Each further FEW_WAITERS add a tick to the pause
+# between two reports, up to MAX_PAUSE_TICKS.
+FEW_WAITERS = 16
 MAX_PAUSE_TICKS = 8
 MAX_EDGES = 2_000  # the waiters share this many, but each has at least one
 MAX_KEY_BYTES = 200  # the key only serves the error message
 
 
 class WaitReporter:
+    """Sends the deadlock detector the lock waits of one leadership, and the waits of transactions' snapshot reads."""
+
     def __init__(self, participant: Participant, reads: LeaderReads, host: Host) -> None:
         self._participant = participant
         self._locks = participant.locks
@@ -39,22 +43,26 @@ class WaitReporter:
             self.report()
 
     def report(self, round: int = 0) -> None:
+        """Sends the current edges. `round` is that of the detector's request, which is answered even without edges, or
+        0.
+        """
         host = self._host
         edges = [edge for txn in self._locks.waiting() for edge in self._edges_of(self._participant.active[txn])]
         for read in self._reads.waiting.values():
             if read.txn:
                 priority = ids.priority_of(read.txn)
-                edges += [WaitEdge(host.group, read.txn, priority, True, HOLDER, each) for each in read.blockers]
+                edges += [WaitEdge(host.group, read.txn, priority, True, HOLDER, blocker) for blocker in read.blockers]
         if edges or round:
             host.to_leader(DETECTOR_GROUP, WaitGraph(host.node, host.group, edges, round))
 
     def _edges_of(self, active: ActiveTxn) -> list[WaitEdge]:
         holders = list(self._locks.holders_against(active.txn).items())[: 1 + MAX_EDGES // self._locks.waiter_count]
         if not holders and (ahead := self._locks.blocker_of(active.txn)) is not None:
-            return [self._edge(active, QUEUE, ahead[0], ahead[1], False)]
-        return [self._edge(active, HOLDER, txn, lock[0], lock[1]) for txn, lock in holders]
+            return [self._edge(active, QUEUE, blocker=ahead[0], resource=ahead[1], is_new=False)]
+        return [self._edge(active, HOLDER, holder, resource, is_new) for holder, (resource, is_new) in holders]
 
     def _edge(self, active: ActiveTxn, kind: int, blocker: bytes, resource: Resource, is_new: bool) -> WaitEdge:
+        """Builds an edge. `is_new` means that the blocker took the contested lock in its current statement."""
         return WaitEdge(
             self._host.group,
             active.txn,

@@ -1,5 +1,6 @@
 """Keeps the uncommitted rows of an interactive transaction on a shard's leader, by key and with an undo log.
 
+A *step* is one Execute of the transaction at this shard, and an *image* describes one changed row (`Image`).
 A step gets only the images that its planned locks name, and going back touches only the rows that have changed since.
 So a step costs what it does, however many came before it (docs/architecture/5-shard-transactions.md).
 
@@ -19,7 +20,9 @@ from nodes.sql.schema import Change, Fragment, Image, TableDef
 
 
 class Write:
-    """An image with its `size` in bytes, and its `path` in the lock tree, which ends with its key."""
+    """Holds a row image with its `size` in bytes, and its `path` in the lock tree: the encoded prefixes of its key, and
+    last the key itself.
+    """
 
     __slots__ = ("image", "path", "size")
 
@@ -30,7 +33,10 @@ class Write:
 
 
 class TableWrites:
-    """The writes of one table. `size` is the sum of theirs, and `old_bytes` that of their images."""
+    """Holds the writes of one table, by key and by each key prefix.
+
+    `size` is the sum of their sizes, and `old_bytes` the sum of `Image.old_bytes`.
+    """
 
     __slots__ = ("by_key", "by_prefix", "old_bytes", "size")
 
@@ -70,9 +76,11 @@ class TableWrites:
 
 
 class Savepoint:
-    """The end of a step. The transaction's changes were then its first `spills` in the store, its images, and `ddl`.
+    """Marks the end of a step, to which the transaction can go back.
 
-    `undo` has the writes of that time (None: no write) for the keys that changed before the next savepoint."""
+    The transaction's changes were then its first `spills` in the store, its images, and `ddl`. `undo` has the writes of
+    that time (None: no write) for the keys that changed before the next savepoint.
+    """
 
     __slots__ = ("ddl", "spills", "step", "undo")
 
@@ -84,7 +92,10 @@ class Savepoint:
 
 
 class WriteSet:
-    """The images of one transaction. `tables` has only the tables with images, and `size` counts their bytes."""
+    """Holds the row images of one transaction on one shard, and its savepoints.
+
+    `tables` has only the tables with images, and `size` counts their bytes.
+    """
 
     def __init__(self) -> None:
         self.tables: dict[int, TableWrites] = {}
@@ -108,41 +119,44 @@ class WriteSet:
         return list(visible)
 
     def replace(self, restored: Sequence[Write], images: Sequence[Image], engine: Engine) -> None:
-        """Takes the `images` of an evaluation that ran on the `restored` writes."""
+        """Replaces the `restored` writes by the `images` of an evaluation that ran on top of them."""
         for write in restored:
             self._change(write.image.table, write.path[-1], None)
         by_table: dict[int, list[Image]] = {}
         for image in images:
             by_table.setdefault(image.table, []).append(image)
-        for table_id, of_table in by_table.items():
+        for table_id, table_images in by_table.items():
             table = engine.table(table_id)
             assert table is not None, "an image names a table that this shard does not have"
-            self._add_all(table, of_table)
+            self._add_all(table, table_images)
 
     def _add_all(self, table: TableDef, images: list[Image]) -> None:
         positions = table.primary_key
-        path_of = keys.path_encoder(tuple([table.columns[at].type for at in positions]))
+        path_of = keys.path_encoder(tuple([table.columns[position].type for position in positions]))
         for image in images:
             old_key = image.old_key
-            new_key = None if image.row is None else [image.row[at] for at in positions]
+            new_key = None if image.row is None else [image.row[position] for position in positions]
             if old_key is None or new_key is None or old_key == new_key:
                 self._add(image, path_of(old_key or new_key or []))
-            else:
+            else:  # no image may change its key, so this one becomes a delete and an insert
                 self._add(Image(table.id, old_key, image.old_ts, None, image.old_bytes), path_of(old_key))
                 self._add(Image(table.id, None, 0, image.row), path_of(new_key))
 
     def _add(self, image: Image, path: list[bytes]) -> None:
         table = self.tables.get(image.table)
-        other = None if table is None else table.by_key.get(path[-1])
-        if other is not None:  # one row has left this key, and another has taken it
-            delete, insert = (image, other.image) if image.row is None else (other.image, image)
+        existing = None if table is None else table.by_key.get(path[-1])
+        if existing is not None:  # one row has left this key, and another has taken it
+            delete, insert = (image, existing.image) if image.row is None else (existing.image, image)
             assert delete.row is None, "a step has written a key outside of its planned locks"
             assert insert.old_key is None, "a step has written a key outside of its planned locks"
             image = Image(image.table, delete.old_key, delete.old_ts, insert.row, delete.old_bytes)
         self._change(image.table, path[-1], Write(image, path))
 
     def take_for_spill(self, tables: Sequence[int]) -> list[list[Write]]:
-        """Removes the writes of these tables from the state of the `base`. Earlier savepoints keep theirs."""
+        """Removes the writes of these tables from the state of the `base`, and returns them by table. Earlier
+        savepoints keep theirs.
+        """
+        # While the base is off the list, the removals go into the undo log of the savepoint before it.
         base = self._savepoints.pop()
         taken = [list(self.tables[table].by_key.values()) for table in tables]
         for writes in taken:
@@ -152,12 +166,16 @@ class WriteSet:
         return taken
 
     def _change(self, table: int, key: bytes, write: Write | None) -> None:
+        """Sets or, for None, removes the write of a key, and notes the previous one in the undo log of the `base`."""
         undo = self.base.undo
         resource = (table, key)
-        if undo.setdefault(resource, self._swap(table, key, write)) is write:
-            del undo[resource]  # or the log would grow with each row that is inserted and then spilled
+        previous = self._swap(table, key, write)
+        if undo.setdefault(resource, previous) is write:
+            # The key is as it was at the base. The log must not grow with each row that is inserted and then spilled.
+            del undo[resource]
 
     def _swap(self, table_id: int, key: bytes, write: Write | None) -> Write | None:
+        """Works like `_change` without the undo log, and returns the previous write."""
         table = self.tables.get(table_id)
         if table is None:
             table = self.tables[table_id] = TableWrites()
@@ -181,6 +199,7 @@ class WriteSet:
         return any(savepoint.step == step for savepoint in reversed(self._savepoints))
 
     def end_step(self, step: int, spills: int, ddl: Change | None) -> None:
+        """Makes the state after a successful step a savepoint."""
         self._savepoints.append(Savepoint(step, spills, ddl))
 
     def undo_step(self) -> None:
@@ -205,6 +224,7 @@ class WriteSet:
         self._savepoints = kept
 
     def _release(self, savepoint: Savepoint, earlier: Savepoint) -> None:
+        """Merges the undo log of a `savepoint` that is forgotten into that of the `earlier` one."""
         is_last_change = savepoint is self._savepoints[-2]
         for resource, write in savepoint.undo.items():
             if earlier.undo.setdefault(resource, write) is None and is_last_change:

@@ -1,1 +1,1 @@
-"""All parts of a session use these: its task, its user, its link and its bytes."""
+"""Holds what all parts of a session use: its task, its user's limits, its link to the SQL server, and its bytes."""

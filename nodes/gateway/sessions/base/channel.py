@@ -1,5 +1,9 @@
 """Splits the relayed bytes of a client into messages, and buffers the answers.
 
+A channel is to a session what a socket is to a backend of PostgreSQL. Its bytes travel over the link to the SQL server
+(txstore/protocol/relay.py). In each direction, at most a *window* of WINDOW_BYTES may be under way that the other end
+has not acknowledged, so a client that does not read holds up only its own session.
+
 *Invariant*: a session buffers at most two windows of input besides the one message that is wanted from it.
 """
 
@@ -14,8 +18,8 @@ from nodes.pgwire.messages import CLOSE, FLUSH, SYNC
 from txstore.errors import StoreError
 from txstore.protocol.relay import ACKNOWLEDGE_BYTES, WINDOW_BYTES, Output, Phase
 
-WRITE_AT_BYTES = 64 << 10
-HEADER_BYTES = 5
+WRITE_AT_BYTES = 64 << 10  # more unsent output than this `needs_flush`
+HEADER_BYTES = 5  # the type of a message, and its length
 MESSAGE_BYTES = 50  # the memory of a message besides its content
 _AFTER_COMMIT = (CLOSE, FLUSH, SYNC)  # drivers believe in a commit only after the answers to these
 
@@ -23,12 +27,19 @@ OutputPosition = tuple[int, int]  # the number of writes, and that of the messag
 
 
 class Channel:
-    """Calls `on_drained` whenever it has room again. Reading and flushing raise ClientDisconnected."""
+    """The node's end of one client's connection.
+
+    Output has three stages. `send` only collects messages, which `discard_after` can still take back. A *write* then
+    hands them to the link. What does not fit into the window waits in a backlog, and `on_drained` is called whenever
+    that has become empty.
+
+    Reading and flushing raise ClientDisconnected.
+    """
 
     def __init__(self, link: Link, pid: int) -> None:
         self.on_drained: Callable[[], None] | None = None
         self.is_closed = False
-        self.txn = ""  # see `Output`
+        self.txn = ""  # the id of the transaction that may commit next; see `Output` for this and `_is_last_attempt`
         self.has_committed = False  # since it was last idle
         self._is_last_attempt = False
         self._is_idle = False
@@ -36,20 +47,20 @@ class Channel:
         self._pid = pid
         self._received = b""
         self._at = 0  # the start of the next message in `_received`
-        self._arrived: list[bytes] = []  # these follow it
+        self._arrived: list[bytes] = []  # the pieces that follow `_received`
         self._unread_bytes = 0
         self._unsent: list[bytes] = []
         self._unsent_bytes = 0
         self._backlog = bytearray()  # what did not fit into the window
-        self._is_within_message = False
-        # These count bytes since the session began.
+        self._is_within_message = False  # the window may have cut a message in two
+        # These four count bytes since the session began. Bytes are "taken" once their receiver has acknowledged them.
         self._input_count = 0
         self._input_taken = 0
         self._output_count = 0
         self._output_taken = 0
         self._writes = 0
         self._reads_since_termination = 0
-        self._fatal_message = b""
+        self._fatal_message = b""  # set by `request_termination`
         self._waiter: Future[None] = Future()
 
     # -- reading
@@ -57,6 +68,7 @@ class Channel:
     async def fill(self, count: int) -> None:
         """Waits until this many bytes can be read."""
         while self._unread_bytes < count:
+            # An empty output carries the acknowledgement, so that the SQL server sends more.
             if self._input_count - self._input_taken >= ACKNOWLEDGE_BYTES:
                 self._input_taken = self._input_count
                 self._relay(b"")
@@ -67,19 +79,23 @@ class Channel:
             self._arrived.clear()
 
     def has(self, count: int) -> bool:
-        """Returns whether `fill` has nothing to do."""
+        """Returns whether `count` bytes can be read without a call of `fill`."""
         return len(self._received) - self._at >= count
 
     def length_at(self, offset: int) -> int:
         """Returns the length in the header that begins this far ahead. Call `fill` first."""
         received = self._received
-        at = self._at + offset
-        return received[at + 1] << 24 | received[at + 2] << 16 | received[at + 3] << 8 | received[at + 4]
+        start = self._at + offset
+        return received[start + 1] << 24 | received[start + 2] << 16 | received[start + 3] << 8 | received[start + 4]
 
     def take(self, length: int) -> tuple[bytes, bytes]:
-        """Returns the type and the body of the next message. Call `fill` first."""
+        """Reads the next message, whose header gives this `length`, and returns its type and its body.
+
+        Call `fill` first.
+        """
         start = self._at
         kind = self._received[start : start + 1]
+        # A session that must end still reads the few messages that may complete a commit.
         if self._fatal_message:
             self._reads_since_termination += 1
             if kind not in _AFTER_COMMIT or self._reads_since_termination > len(_AFTER_COMMIT):
@@ -89,10 +105,11 @@ class Channel:
         return kind, body
 
     def peek(self, max_bytes: int) -> bytes:
-        """Returns the next bytes, as far as they are at hand, unless the connection must end."""
+        """Returns up to `max_bytes` of the next bytes that are at hand, or b"" if the connection must end."""
         return b"" if self._fatal_message or self.is_closed else self._received[self._at : self._at + max_bytes]
 
     def skip(self, count: int) -> None:
+        """Marks `count` bytes as read."""
         self._is_idle = False
         self._at += count
         self._unread_bytes -= count
@@ -107,7 +124,11 @@ class Channel:
         return self._received[self._at : self._at + 1]
 
     async def is_sync_next(self) -> bool:
-        """Looks past Flush and Close, which some drivers send in between, but only at what has already arrived."""
+        """Returns whether a Sync comes next. It waits only for the type of the next message.
+
+        It looks past up to two Flush and Close messages, which some drivers send in between, as far as these have
+        already arrived.
+        """
         kind = await self.next_type()
         offset = 0
         for _ in range(2):
@@ -118,6 +139,7 @@ class Channel:
         return kind == SYNC
 
     def _next_event(self) -> Future[None]:
+        """Returns a future that ends when something happens on the link. Raises ClientDisconnected."""
         self.check_termination()
         if self.is_closed:
             raise ClientDisconnected
@@ -131,15 +153,18 @@ class Channel:
     # -- writing
 
     def send(self, message: bytes) -> None:
+        """Adds a message to those that the next write sends."""
         self._unsent.append(message)
         self._unsent_bytes += len(message)
 
     @property
     def position(self) -> OutputPosition:
+        """Returns the present end of the output, for `discard_after`."""
         return self._writes, len(self._unsent)
 
     @property
     def unsent_memory(self) -> int:
+        """Returns the memory of the messages that wait for the next write, in bytes."""
         return self._unsent_bytes + MESSAGE_BYTES * len(self._unsent)
 
     def discard_after(self, position: OutputPosition) -> bool:
@@ -171,8 +196,11 @@ class Channel:
         self._is_last_attempt = True
 
     def announce(self, txn: str) -> None:
-        """Tells the SQL server of a transaction before that can commit, in case this node then fails. If a
-        query goes on after a commit, no single id tells its outcome."""
+        """Tells the SQL server of a transaction before that can commit, so that the client learns its id if this node
+        then fails.
+
+        If a query goes on after a commit, no single id tells its outcome, so none is announced.
+        """
         txn = "" if self.has_committed else txn
         if txn != self.txn:
             self.txn = txn
@@ -181,6 +209,7 @@ class Channel:
             self._link.flush()
 
     async def flush(self) -> None:
+        """Writes the collected messages, and waits until all of them have fitted into the window."""
         if self.is_closed:
             raise ClientDisconnected
         self._write()
@@ -199,6 +228,7 @@ class Channel:
             self._relay(data)
 
     def _room(self) -> int:
+        """Returns the free part of the output window, in bytes."""
         return WINDOW_BYTES - (self._output_count - self._output_taken)
 
     def _write_backlog(self) -> None:
@@ -208,6 +238,7 @@ class Channel:
             self._relay(data)
 
     def _relay(self, data: bytes) -> None:
+        """Sends output to the SQL server, together with the session's phase and the acknowledgement of its input."""
         phase = Phase.BUSY
         if self.is_closed:
             phase = Phase.CLOSED
@@ -241,6 +272,7 @@ class Channel:
     # -- events of the link
 
     def on_input(self, data: bytes, taken: int) -> None:
+        """Takes bytes from the client. `taken` is how many bytes of output the SQL server has acknowledged in all."""
         if data:
             self._arrived.append(data)
             self._unread_bytes += len(data)

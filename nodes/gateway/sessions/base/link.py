@@ -1,4 +1,8 @@
-"""Sends batches to an SQL server, and makes calls to it (txstore/protocol/relay.py)."""
+"""Sends batches of items to an SQL server, and makes calls to it.
+
+A *link* carries the bytes of all sessions that one SQL server has in this node. A session makes a *call* for what needs
+Django or the sessions on other nodes. txstore/protocol/relay.py defines the items.
+"""
 
 from __future__ import annotations
 
@@ -15,19 +19,25 @@ SendBatch = Callable[[list[relay.FromNode]], None]
 
 
 class Link:
-    """While it is between two connections, `send_batch` is None, and its items wait."""
+    """The node's end of the link to one SQL server.
+
+    A link outlives its network connection if the server's certificate is renewed. While it is between two connections,
+    `send_batch` is None, and its items wait.
+    """
 
     def __init__(self, scheduler: Scheduler) -> None:
         self.send_batch: SendBatch | None = None
         self._scheduler = scheduler
         self._items: list[Any] = []
         self._bytes = 0
-        self._calls: dict[int, Future[Any]] = {}
+        self._calls: dict[int, Future[Any]] = {}  # the unanswered calls, by number
         self._call_count = 0
         self._is_closed = False
 
     def send(self, item: Any, size: int = 0) -> None:
-        """The item leaves after this round of the sessions."""
+        """Queues an item with `size` bytes of data. It leaves after this round of the scheduler, or when the batch is
+        full.
+        """
         if self._is_closed:
             return
         self._items.append(item)
@@ -45,13 +55,17 @@ class Link:
             self.send_batch(items)
 
     def call(self, question: relay.Question) -> Future[Any]:
+        """Asks the SQL server a question, and returns the future of the answer. Cancelling that withdraws the call.
+
+        The error is the server's own, or OutcomeUnknown if no answer comes.
+        """
         if self._is_closed:
             raise _closed()
         answer: Future[Any] = Future()
         self._call_count += 1
         self._calls[self._call_count] = answer
         self.send(relay.Call(self._call_count, question))
-        self.flush()  # it may be long
+        self.flush()  # a question may be long, and does not count towards the size of the batch
         answer.cancellers.append(partial(self._withdraw, self._call_count))
         return answer
 
@@ -68,6 +82,7 @@ class Link:
         self.fail_calls()
 
     def fail_calls(self) -> None:
+        """Ends all unanswered calls with OutcomeUnknown."""
         while self._calls:
             self._calls.popitem()[1].resolve(_closed())
 

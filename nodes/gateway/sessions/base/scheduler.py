@@ -1,8 +1,12 @@
-"""Runs the tasks of sessions between the driver's turns, so that no client can hold up consensus.
+"""Runs the tasks of sessions between the turns of the driver, which runs the node's replicated logs. So no client can
+hold up consensus.
 
 Users take turns of SLICE_MS, however many sessions they have. A user who has used up a slice is *backlogged*, until a
-slice is enough again. A round serves the others for up to ROUND_MS, and then one backlogged user. After that, the event
-loop does its other work. FQ-CoDel treats new and old flows like this (RFC 8290).
+slice is enough again. A *round* serves the others for up to ROUND_MS, and then one backlogged user. After that, the
+event loop does its other work. FQ-CoDel treats new and old flows like this (RFC 8290).
+
+The tasks are those of nodes/gateway/base/tasks.py, and not asyncio's. So this module also has its own `Event` and
+`Semaphore`.
 
 *Invariant*: an exception in a session's task ends only that task.
 """
@@ -28,14 +32,17 @@ log = logging.getLogger("txstore.sessions")
 
 
 class Scheduler:
-    """Calls `after_round` when the tasks of a round have run, so that their answers leave together."""
+    """Shares a node's time among the users whose sessions have work to do.
+
+    It calls `after_round` when the tasks of a round have run, so that their answers leave together.
+    """
 
     def __init__(self, env: Environment, after_round: Callable[[], None]) -> None:
         self.env = env
         self.now_ms = 0  # the monotonic time at which the running task was resumed
         self.slice_ends_ms = 0
         self._after_round = after_round
-        self._queues: deque[RunQueue] = deque()
+        self._queues: deque[RunQueue] = deque()  # of the users who have work, and are not backlogged
         self._backlogged: deque[RunQueue] = deque()
         self._is_round_due = False
 
@@ -44,6 +51,7 @@ class Scheduler:
         self.wake()
 
     def wake(self) -> None:
+        """Makes sure that a round runs soon."""
         if not self._is_round_due:
             self._is_round_due = True
             self.env.call_soon(self._run_round)
@@ -51,6 +59,7 @@ class Scheduler:
     def _run_round(self) -> None:
         self.now_ms = self.env.monotonic_ms()
         round_ends_ms = self.now_ms + ROUND_MS
+        # This is read first, so that a user who becomes backlogged in this round gets no second slice in it.
         has_backlogged = bool(self._backlogged)
         while self._queues and self.now_ms < round_ends_ms:
             self._run_slice(self._queues.popleft())
@@ -62,6 +71,7 @@ class Scheduler:
             self.wake()
 
     def _run_slice(self, queue: RunQueue) -> None:
+        """Runs one user's tasks until none is ready or the slice is over, and decides when that user is served next."""
         self.slice_ends_ms = self.now_ms + SLICE_MS
         while queue.ready and self.now_ms < self.slice_ends_ms:
             queue.ready.popleft().resume()
@@ -80,15 +90,19 @@ class Scheduler:
 
 
 class RunQueue:
-    """Holds the tasks of one user that are ready to run. It is also their `TaskEnvironment`."""
+    """Holds the tasks of one user that are ready to run.
+
+    It also gives these tasks time, pauses and random numbers, as their `TaskEnvironment` (txstore/protocol/timing.py).
+    """
 
     def __init__(self, scheduler: Scheduler) -> None:
         self.scheduler = scheduler
         self.env = scheduler.env
         self.ready: deque[SessionTask] = deque()
-        self.is_scheduled = False
+        self.is_scheduled = False  # the scheduler is serving this queue, or will come to it
 
     def spawn(self, work: Coroutine[Any, Any, None]) -> None:
+        """Starts a task, which first runs in this user's next turn."""
         SessionTask(self, work)
 
     def add(self, task: SessionTask) -> None:
@@ -98,13 +112,14 @@ class RunQueue:
             self.scheduler.add(self)
 
     async def take_turn(self) -> None:
-        """Call it between two pieces of work."""
+        """Lets others run if this user's slice is used up. Call it between two pieces of a long work."""
         if self.env.monotonic_ms() >= self.scheduler.slice_ends_ms:
             next_round: Future[None] = Future()
             self.env.call_soon(next_round.resolve)
             await next_round
 
     def timer(self, seconds: float) -> Future[None]:
+        """Returns a future that ends after this time."""
         expired: Future[None] = Future()
         self.env.call_later(round(seconds * 1000), expired.resolve)
         return expired
@@ -123,16 +138,18 @@ class RunQueue:
 
 
 class SessionTask(Task):
-    """Does not continue within the call that resolves its future, but in its user's next turn."""
+    """A task that continues in its user's next turn, and not within the call that resolves its future."""
 
     def __init__(self, queue: RunQueue, work: Coroutine[Any, Any, None]) -> None:
         self._queue = queue
         super().__init__(work, _log_failure)
 
     def step(self) -> None:
+        """Marks the task as ready. The scheduler then calls `resume`."""
         self._queue.add(self)
 
     def resume(self) -> None:
+        """Runs the task until it waits again."""
         try:
             super().step()
         except Exception as error:
@@ -145,7 +162,7 @@ def _log_failure(error: Exception | None) -> None:
 
 
 class Event:
-    """One task at a time waits for it."""
+    """A flag for which one task at a time can wait. Once set, it stays set."""
 
     def __init__(self, queue: RunQueue) -> None:
         self._queue = queue
@@ -153,6 +170,7 @@ class Event:
         self._waiter: Future[None] = Future()
 
     async def wait(self, seconds: float) -> None:
+        """Waits until the event is set, but at most this long."""
         if not self._is_set:
             self._waiter = self._queue.timer(seconds)
             await self._waiter
@@ -163,13 +181,17 @@ class Event:
 
 
 class Semaphore:
-    """A waiter leaves the queue by resolving its own future with an error."""
+    """Hands out a number of permits to tasks, in the order in which they ask.
+
+    A waiter leaves the queue by resolving its own future with an error.
+    """
 
     def __init__(self, permits: int = 1) -> None:
         self._free = permits
         self._waiting: deque[Future[None]] = deque()
 
     def acquire(self) -> Future[None]:
+        """Returns a future that ends when the caller has a permit."""
         granted: Future[None] = Future()
         if self._free:
             self._free -= 1

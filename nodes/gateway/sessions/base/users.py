@@ -1,4 +1,7 @@
-"""Limits what the sessions of one user may use in this node.
+"""Limits what the sessions of one user may use in this node, and keeps that user's rights up to date.
+
+Memory is not measured. Whoever keeps something large for a client counts an estimate of its bytes. `reserve` may refuse
+to count more, and `hold` never does.
 
 *Invariant*: a change of a user's rights reaches an open session before its next statement after RECHECK_INTERVAL_S.
 """
@@ -19,46 +22,54 @@ from txstore.protocol.relay import RECHECK_INTERVAL_S, Account, CheckAccount
 
 MAX_REQUESTS = 64  # more statements outside transactions wait, so that the gateway refuses none of them
 MAX_USER_MEMORY_BYTES = 256 << 20  # for prepared statements, long messages, and rows that the client has not got yet
-MAX_NODE_MEMORY_BYTES = 1 << 30  # if all users together have this much, each gets only the next figure
+MAX_NODE_MEMORY_BYTES = 1 << 30  # if all users together have this much, each gets only GUARANTEED_BYTES
 GUARANTEED_BYTES = 16 << 20
-ENTRY_BYTES = 1_000
-SMALL_BYTES = 5_000
+ENTRY_BYTES = 1_000  # an entry of a `MeteredDict` counts this much besides its content
+SMALL_BYTES = 5_000  # a message up to this size is not counted, and such notifications need not take turns
 _RECHECK_MS = round(RECHECK_INTERVAL_S * 1000)
 
 T = TypeVar("T")
 
 
 class UserState:
-    """Holds the account and the usage that a user's sessions on one link share. `node_memory` counts that of all."""
+    """Holds the account and the usage that a user's sessions on one link share.
+
+    `tasks` runs these sessions. `node_memory` returns the bytes that all users of the node hold together.
+    """
 
     def __init__(self, account: Account, link: Link, tasks: RunQueue, node_memory: Callable[[], int]) -> None:
         self.account = account
         self.link = link
         self.tasks = tasks
         self.memory_bytes = 0
-        self.spooled_bytes = 0
-        self.advisory_locks = 0
+        self.spooled_bytes = 0  # of the messages that are recorded for a retry (retries.py)
+        self.advisory_locks = 0  # how many its sessions hold or wait for
         self.requests = Semaphore(MAX_REQUESTS)
         # Large notifications are committed one at a time. An open transaction must not wait for a one-shot request,
-        # which may be waiting for its locks. So the key says whether the session has one.
+        # which may be waiting for its locks. So the key says whether the session has an open transaction.
         self.notify_locks = {False: Semaphore(), True: Semaphore()}
         self._node_memory = node_memory
         self._valid_until_ms = 0
         self._check_lock = Semaphore()
 
     def update(self, account: Account) -> None:
+        """Takes a fresh account, which is trusted for RECHECK_INTERVAL_S."""
         self.account = account
         self._valid_until_ms = self.tasks.env.monotonic_ms() + _RECHECK_MS
 
     @property
     def needs_check(self) -> bool:
+        """Returns whether `check` would do anything."""
         return self.tasks.scheduler.now_ms >= self._valid_until_ms or not self.account.may_read
 
     async def check(self) -> None:
-        """Raises FatalError if the user may not read any more."""
+        """Gets the account from the SQL server again, if it is too old. Raises FatalError if the user may not read any
+        more.
+        """
         if self.tasks.scheduler.now_ms >= self._valid_until_ms:
             await self._check_lock.acquire()
             try:
+                # Another session of the user may have asked while this one waited.
                 if self.tasks.scheduler.now_ms >= self._valid_until_ms:
                     self.update(msgspec.convert(await self.link.call(CheckAccount(self.account)), Account))
             finally:
@@ -67,7 +78,7 @@ class UserState:
             raise FatalError(f'the user "{self.account.name}" may not read the store any more', "28000")
 
     async def check_now(self) -> None:
-        """Notices a privilege that was just granted."""
+        """Works like `check`, but always asks. So it notices a privilege that was just granted."""
         self._valid_until_ms = 0
         await self.check()
 
@@ -89,20 +100,20 @@ class UserState:
         self.hold(size)
 
     def hold(self, size: int) -> None:
-        """Counts memory that cannot be refused any more, until `release`. The user's next statements are refused."""
+        """Counts memory until `release`, even beyond the limit. The user's next statements are then refused."""
         self.memory_bytes += size
 
     def release(self, size: int) -> None:
         self.memory_bytes -= size
 
     def reserving(self, size: int) -> _Holding:
-        """Counts memory during the block. Raises TooManyRequests, unless `size` is 0."""
+        """Works like `reserve`, for the time of a `with` block. Raises TooManyRequests, unless `size` is 0."""
         if size:
             self.check_memory_limit(size)
         return self.holding(size)
 
     def holding(self, size: int) -> _Holding:
-        """Holds memory during the block."""
+        """Works like `hold`, for the time of a `with` block."""
         return _Holding(self, size)
 
     def hold_while_referenced(self, size: int) -> object:
@@ -114,7 +125,10 @@ class UserState:
 
 
 class _Holding:
-    """Each statement has three such blocks, and `contextmanager` is slower."""
+    """The context manager that counts memory for a user during a `with` block.
+
+    It is a class because each statement has three such blocks, and `contextmanager` is slower.
+    """
 
     def __init__(self, user: UserState, size: int) -> None:
         self._user = user
@@ -132,20 +146,21 @@ class MeteredDict(Generic[T]):
 
     def __init__(self, user: UserState) -> None:
         self._user = user
-        self._objects: dict[str, tuple[T, int]] = {}
+        self._objects: dict[str, tuple[T, int]] = {}  # each with its size in bytes
 
     @property
     def is_empty(self) -> bool:
         return not self._objects
 
     def items(self) -> list[tuple[str, T]]:
-        return [(name, each) for name, (each, _) in self._objects.items()]
+        return [(name, value) for name, (value, _) in self._objects.items()]
 
     def get(self, name: str) -> T | None:
-        found = self._objects.get(name)
-        return None if found is None else found[0]
+        entry = self._objects.get(name)
+        return None if entry is None else entry[0]
 
     def put(self, name: str, value: T, size: int) -> None:
+        """Stores a value of `size` bytes. Raises TooManyRequests, after the old value under that name was dropped."""
         self.drop(name)
         size += ENTRY_BYTES + len(name)
         self._user.reserve(size)
@@ -156,7 +171,7 @@ class MeteredDict(Generic[T]):
             self._user.release(self._objects.pop(name)[1])
 
     def saved(self) -> dict[str, tuple[T, int]]:
-        """Returns each object with its size."""
+        """Returns each object with its size, for `restore`."""
         return dict(self._objects)
 
     def restore(self, saved: dict[str, tuple[T, int]]) -> None:

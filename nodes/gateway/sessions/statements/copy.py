@@ -1,4 +1,11 @@
-"""Runs COPY. Rows from the client become INSERTs of one transaction, and rows for the client come from a SELECT."""
+"""Runs COPY. Rows from the client become INSERTs of one transaction, and rows for the client come from a SELECT.
+
+COPY FROM STDIN parses the data into batches of rows, each of which is a JSON array of arrays of texts. A batch is the
+parameter of one INSERT … SELECT, which casts the texts to the types of the columns (`_converted`). If the table has a
+trigger that must see the whole COPY as one statement, one INSERT takes all batches (`_insert_at_once`).
+
+nodes/pgwire/copy_formats.py reads and writes the formats.
+"""
 
 from __future__ import annotations
 
@@ -35,15 +42,19 @@ from txstore.protocol.classifier import READ, WRITE
 from txstore.protocol.limits import MAX_MESSAGE_BYTES
 from txstore.protocol.requests import FIRST_TYPE_ID, CopyPart
 
-MAX_UNSTAGED_BYTES = 16 << 20
-MAX_NAME_CHARACTERS = 200
+MAX_UNSTAGED_BYTES = 16 << 20  # beyond this, the batches for one INSERT are *staged*: they wait in a temporary table
+MAX_NAME_CHARACTERS = 200  # of the table's name, and of the text for NULL
 
 _STAGED = 'pg_temp."rows of COPY"'
 _NO_RETURNING = "COPY of a statement without RETURNING"
 _EXTRA_DATA = "extra data after last expected column"
+# These are the options that each format refuses.
 _INVALID_OPTIONS = {"text": ("quote", "escape"), "binary": ("quote", "escape", "delimiter", "null", "header")}
 _BOOLEANS = {"on": True, "true": True, "1": True, "off": False, "false": False, "0": False}
-_NOT_TABLES = {"v": "view", "S": "sequence"}
+_NOT_TABLES = {"v": "view", "S": "sequence"}  # by `pg_class.relkind`
+# This returns a `CopyColumn` for each column of the relation $1. The bits of `tgtype` are 1 for FOR EACH ROW, 2 for
+# BEFORE, 4 for INSERT and 64 for INSTEAD OF. So the first subquery on pg_trigger finds the enabled INSERT triggers,
+# except those that fire before each row.
 _COLUMNS = """SELECT attname::text, quote_ident(attname), coalesce(format_type(pg_basetype(e.oid), -1) || '[]',
     format_type(pg_basetype(atttypid), -1)), pg_basetype(atttypid)::bigint, attgenerated::text,
     (SELECT relkind::text FROM pg_class WHERE oid = attrelid),
@@ -55,35 +66,42 @@ WHERE attrelid = $1::text::regclass AND attnum > 0 AND NOT attisdropped ORDER BY
 
 
 class CopyColumn(NamedTuple):
-    """Describes a column. Its `type` has no length and is no domain, because a cast would cut a long value."""
+    """Describes a column that COPY reads or writes. The last three fields concern its whole relation.
+
+    `sql` is its name with any quotes. Its `type`, which has the id `oid`, has no length and is no domain, because a
+    cast would cut a long value.
+    """
 
     name: str
     sql: str
     type: str
     oid: str
     generated: str  # how it is generated, or ""
-    relkind: str  # of its relation
-    trigger: str | None  # one of its relation that may fire at the beginning or the end of an INSERT
-    instead_trigger: str | None  # one that fires INSTEAD OF an INSERT
+    relkind: str
+    trigger: str | None  # the name of one that may fire at the beginning or the end of an INSERT
+    instead_trigger: str | None  # the name of one that fires INSTEAD OF an INSERT
 
 
 async def copy(session: SqlSession, tokens: TokenStream, is_autocommit: bool) -> int:
-    """Returns the number of rows."""
+    """Runs a COPY statement whose first word has been read, and returns the number of rows.
+
+    `is_autocommit` is as in `Portal`.
+    """
     start = tokens.at
     query = None
     table = ""
-    names = list[str]()
-    if tokens.take("("):
+    column_names = list[str]()
+    if tokens.take("("):  # COPY (query)
         tokens.skip_parentheses()
         query = await session.query_within(tokens, start + 1, tokens.at - 1)
-    else:
+    else:  # COPY [schema.]table [(column, ...)]
         while tokens.name() and tokens.take("."):
             pass
         if len(table := tokens.text_since(start)) > MAX_NAME_CHARACTERS:
             raise sql_error("42622", "the name of the table is too long")
-        while tokens.take(",") if names else tokens.take("("):
-            names.append(tokens.name())
-        if names:
+        while tokens.take(",") if column_names else tokens.take("("):
+            column_names.append(tokens.name())
+        if column_names:
             tokens.expect(")")
     direction = tokens.take("to stdout", "from stdin") if query is None else tokens.take("to stdout")
     if not direction:
@@ -95,7 +113,7 @@ async def copy(session: SqlSession, tokens: TokenStream, is_autocommit: bool) ->
         return await _copy_out(session, query, options, is_autocommit)
     if direction == "to stdout" and is_autocommit and not session.transactions.has_begun:
         session.transactions.set_read_only(True)  # the columns and the rows come from one snapshot
-    targets = await _targets(session, table, names)
+    targets = await _targets(session, table, column_names)
     fills_view = direction == "from stdin" and targets and targets[0].instead_trigger
     if targets and not fills_view and (kind := _NOT_TABLES.get(targets[0].relkind)):
         if direction == "from stdin":
@@ -103,11 +121,12 @@ async def copy(session: SqlSession, tokens: TokenStream, is_autocommit: bool) ->
         raise sql_error("42809", f'cannot copy from {kind} "{table}"', "Try the COPY (SELECT ...) TO variant.")
     if direction == "from stdin":
         return await _copy_in(session, table, targets, options)
-    query = await _parse(session, f"SELECT {', '.join(each.sql for each in targets)} FROM {table}")
+    query = await _parse(session, f"SELECT {', '.join(target.sql for target in targets)} FROM {table}")
     return await _copy_out(session, query, options, is_autocommit)
 
 
 async def _parse(session: SqlSession, sql: str) -> SqlCommand:
+    """Returns the command for a statement that this module has built."""
     return (await session.split(sql))[0].replace(may_read_catalogs=False)
 
 
@@ -124,6 +143,7 @@ def _options(tokens: TokenStream, options: CopyOptions) -> CopyOptions:
             raise NotSupported(f"the option {name.upper()} of COPY")
         seen.add(name)
         tokens.take("as")
+        # An option without a value is switched on.
         is_bare = tokens.peek() in (",", ")") if has_parens else name in ("csv", "binary", "header", "freeze")
         value = "on" if is_bare else tokens.value() or ""
         if name in ("csv", "binary") or (name == "format" and value.lower() in ("text", "csv", "binary")):
@@ -165,6 +185,7 @@ async def _layout(session: SqlSession, options: CopyOptions, oids: list[int]) ->
 
 
 async def _targets(session: SqlSession, table: str, names: list[str]) -> list[CopyColumn]:
+    """Returns the columns with these `names`, or, if there are no names, all columns that are not generated."""
     rows = await session.runner.run((await session.split(_COLUMNS))[0], [table], is_autocommit=True)
     columns = {column.name: column for column in map(CopyColumn._make, await rows.all_rows())}
     if unknown := [name for name in names if name not in columns]:
@@ -177,18 +198,20 @@ async def _targets(session: SqlSession, table: str, names: list[str]) -> list[Co
 
 
 async def _copy_out(session: SqlSession, query: SqlCommand, options: CopyOptions, is_autocommit: bool) -> int:
-    if query.kind == WRITE and not query.returns_rows:  # it must not even advance a sequence
+    """Sends the rows of a query to the client, and returns their number."""
+    if query.kind == WRITE and not query.returns_rows:  # refused before it runs, so that it advances no sequence
         raise NotSupported(_NO_RETURNING)
     rows = await session.runner.run(query, [], is_autocommit and query.kind == READ)
     channel = session.channel
     count = 0
     if rows.columns is None:
         raise NotSupported(_NO_RETURNING)
-    layout = await _layout(session, options, [types.oid_of(each) for each in rows.columns])
+    layout = await _layout(session, options, [types.oid_of(column) for column in rows.columns])
     format = layout.format()
     channel.send(messages.copy_response(b"H", options.format == "binary", len(rows.columns)))
     if options.has_header:
-        channel.send(messages.framed(b"d", format.write([each.name for each in rows.columns])))
+        channel.send(messages.framed(b"d", format.write([column.name for column in rows.columns])))
+    # The header of the binary format goes with the first row, or with the trailer if there is no row.
     start = format.start
     while not rows.is_exhausted:
         batch = await rows.next_batch()
@@ -202,15 +225,18 @@ async def _copy_out(session: SqlSession, query: SqlCommand, options: CopyOptions
 
 
 async def _copy_in(session: SqlSession, table: str, targets: list[CopyColumn], options: CopyOptions) -> int:
+    """Inserts the rows that the client sends, and returns their number."""
     transactions = session.transactions
-    names = f"({', '.join(each.sql for each in targets)})" if targets else ""
+    names = f"({', '.join(target.sql for target in targets)})" if targets else ""
     head = f"INSERT INTO {table} {names} OVERRIDING SYSTEM VALUE"
     insert = await _parse(session, f"{head} {_converted(targets)}")
     transactions.check_writable(insert)
     if options.freezes and not transactions.current_block().has_changed_schema:
         reason = "the table was not created or truncated in the current subtransaction"
         raise sql_error("55000", f"cannot perform COPY FREEZE because {reason}")
-    oids = [oid if oid >= FIRST_TYPE_ID or types.cast_to(oid) else types.TEXT for oid in (int(t.oid) for t in targets)]
+    # A built-in type that psycopg does not list counts as text.
+    column_oids = [int(target.oid) for target in targets]
+    oids = [oid if oid >= FIRST_TYPE_ID or types.cast_to(oid) else types.TEXT for oid in column_oids]
     layout = await _layout(session, options, oids)
     start = CopyProgress(layout.format().expects_header)
     await session.retries.begin_copy(messages.copy_response(b"G", options.format == "binary", len(targets)))
@@ -222,6 +248,7 @@ async def _copy_in(session: SqlSession, table: str, targets: list[CopyColumn], o
         with session.user.holding(BATCH_BYTES + len(batch.json)):
             inserted = await _insert(session, insert, [batch.json], where, CopyPart(batch.count, is_last=False))
         count += batch.count if _counts_skipped_rows(targets) else inserted
+    # Constraints over other rows are checked at the end, by an INSERT without rows that is marked as the last part.
     if (txn := transactions.current_block().txn) is not None and txn.has_due_checks:
         with session.settings.without_default_timeout():
             await _insert(session, insert, ["[]"], f"COPY {table}", CopyPart(0, is_last=True))
@@ -229,51 +256,60 @@ async def _copy_in(session: SqlSession, table: str, targets: list[CopyColumn], o
 
 
 def _counts_skipped_rows(targets: list[CopyColumn]) -> bool:
-    """Unlike INSERT, COPY ignores what the trigger of a view returns."""
+    """Returns whether COPY counts all rows that it got.
+
+    Unlike INSERT, it ignores what the trigger of a view returns.
+    """
     return bool(targets and targets[0].instead_trigger)
 
 
 async def _insert_at_once(
     session: SqlSession, batches: AsyncIterator[tuple[CopyBatch, str]], head: str, table: str, targets: list[CopyColumn]
 ) -> int:
-    """A statement trigger must fire exactly once, and an AFTER trigger must see all rows. So one INSERT gets them all.
-    Batches that do not fit into memory wait in a temporary table, as one row each."""
+    """Inserts all batches with one INSERT, which begins with `head`, and returns the number of rows.
+
+    A statement trigger must fire exactly once, and an AFTER trigger must see all rows. Batches that do not fit into
+    memory wait in a temporary table, as one row each.
+    """
     where = f"COPY {table}"
     waiting = list[str]()
-    total = 0
-    staged = 0
-    received = 0
+    total_bytes = 0
+    staged_count = 0
+    received_rows = 0
     with ExitStack() as reservations:
-        fault = None
+        data_error = None
         try:
             async for batch, _ in batches:
                 waiting.append(batch.json)
-                received += batch.count
-                total += (size := getsizeof(batch.json) + CELL_BYTES * (len(targets) + 1) * batch.count)
+                received_rows += batch.count
+                size = getsizeof(batch.json) + CELL_BYTES * (len(targets) + 1) * batch.count
+                total_bytes += size
                 reservations.enter_context(session.user.reserving(size))
-                if total > MAX_UNSTAGED_BYTES:
-                    staged = await _stage(session, waiting, staged)
+                if total_bytes > MAX_UNSTAGED_BYTES:
+                    staged_count = await _stage(session, waiting, staged_count)
                     reservations.close()
         except StoreError as error:
-            if not error.info.sqlstate.startswith("22") or not total:
+            if not error.info.sqlstate.startswith("22") or not total_bytes:
                 raise
-            fault = error  # the rows before it may have an earlier one
+            # Class 22 means bad data. The rows before it are still inserted, because they may have an earlier error.
+            data_error = error
         query = _converted(targets)
-        params = [f"[{','.join([each[1:-1] for each in waiting])}]"]
-        if staged:
+        # The JSON arrays are joined into one, without decoding them.
+        params = [f"[{','.join([batch_json[1:-1] for batch_json in waiting])}]"]
+        if staged_count:
             query = _converted(targets, "batch", f"(SELECT batch FROM {_STAGED} ORDER BY number) AS s, ")
             params = []
-        with session.settings.without_default_timeout() if total > BATCH_BYTES else nullcontext():
+        with session.settings.without_default_timeout() if total_bytes > BATCH_BYTES else nullcontext():
             count = await _insert(session, await _parse(session, f"{head} {query}"), params, where)
-    if fault is not None:
-        raise fault
-    if staged:
+    if data_error is not None:
+        raise data_error
+    if staged_count:
         await session.runner.run(await _parse(session, f"DROP TABLE {_STAGED}"), [], is_autocommit=False)
-    return received if _counts_skipped_rows(targets) else count
+    return received_rows if _counts_skipped_rows(targets) else count
 
 
 async def _stage(session: SqlSession, waiting: list[str], staged: int) -> int:
-    """Moves batches to the temporary table, and returns how many it has then."""
+    """Moves the `waiting` batches to the temporary table, which has `staged` of them. Returns its new count."""
     if not staged:
         create = await _parse(session, f"CREATE TEMPORARY TABLE {_STAGED} (number int PRIMARY KEY, batch text)")
         await session.runner.run(create, [], is_autocommit=False)
@@ -287,7 +323,10 @@ async def _stage(session: SqlSession, waiting: list[str], staged: int) -> int:
 async def _insert(
     session: SqlSession, insert: SqlCommand, params: list[str], where: str, part: CopyPart | None = None
 ) -> int:
-    """Returns the number of rows that no trigger has left out."""
+    """Runs an INSERT, and returns the number of rows that no trigger has left out.
+
+    `where` is the context for an error.
+    """
     try:
         result = await session.runner.run(insert, [*params], is_autocommit=False, copy_part=part)
         return int(result.tag.split()[-1])
@@ -296,13 +335,20 @@ async def _insert(
 
 
 def _converted(targets: list[CopyColumn], batch: str = "$1::text", source: str = "") -> str:
-    """Returns a query that converts the rows in its parameter, or in each `batch` of a `source`."""
-    values = ", ".join(f"(r ->> {at})::{each.type}" for at, each in enumerate(targets))
+    """Returns a query that casts the texts of a batch to the types of the `targets`.
+
+    The batch is the query's parameter, or else the column `batch` of a `source`, which is an item of FROM with its
+    comma.
+    """
+    values = ", ".join(f"(r ->> {index})::{target.type}" for index, target in enumerate(targets))
     return f"SELECT {values} FROM {source}jsonb_array_elements({batch}::jsonb) AS r"
 
 
 async def _width_error(session: SqlSession, row: Row, targets: list[CopyColumn]) -> StoreError:
-    """As in PostgreSQL, a value that is not of its type is reported before a missing one."""
+    """Returns the error for a row with too many or too few values.
+
+    As in PostgreSQL, a value that is not of its type is reported before a missing one.
+    """
     if len(row) > len(targets):
         return sql_error(MALFORMED, _EXTRA_DATA)
     try:
@@ -316,6 +362,7 @@ async def _width_error(session: SqlSession, row: Row, targets: list[CopyColumn])
 
 
 def _with_context(error: StoreError, where: str) -> StoreError:
+    """Gives an error the context `where`. It drops the position, because the client has not sent that text."""
     error.info.detail = {name: value for name, value in error.info.detail.items() if name != "position"}
     error.info.detail["where"] = where
     return error
@@ -324,14 +371,16 @@ def _with_context(error: StoreError, where: str) -> StoreError:
 async def _batches(
     session: SqlSession, layout: CopyLayout, progress: CopyProgress, table: str, targets: list[CopyColumn]
 ) -> AsyncIterator[tuple[CopyBatch, str]]:
-    """Yields each batch with the context for its errors. While it waits for the client, it keeps only an unfinished
-    one."""
+    """Reads the client's data, and yields each batch of rows with the context for its errors.
+
+    While it waits for the client, it keeps only an unfinished batch.
+    """
     data = bytearray()
     pieces: list[memoryview] = []
     count = 0
     is_last = False
     while not is_last:
-        # An unfinished row is scanned again each time.
+        # An unfinished row is scanned again each time, so the longer it is, the more is read before the next scan.
         wanted_bytes = min(progress.rest + max(BATCH_BYTES, progress.rest // 4), MAX_MESSAGE_BYTES + 1)
         is_last = await _read_data(session, data, pieces, wanted_bytes)
         await session.user.check()
@@ -348,7 +397,10 @@ async def _batches(
 
 
 async def _read_data(session: SqlSession, data: bytearray, pieces: list[memoryview], wanted_bytes: int) -> bool:
-    """Adds to `data`, and keeps the rest of a long message in `pieces`. Returns whether the client has sent all."""
+    """Adds the client's data to `data` until that has `wanted_bytes`. Returns whether the client has sent all.
+
+    `pieces` keeps the rest of a long message between two calls.
+    """
     while len(data) < wanted_bytes:
         if not pieces:
             with session.user.reserving(len(data)):
@@ -361,7 +413,10 @@ async def _read_data(session: SqlSession, data: bytearray, pieces: list[memoryvi
 
 
 async def _read_chunks(session: SqlSession) -> list[memoryview]:
-    """Returns the data of the client's next message, with the first piece last. An empty piece is the end."""
+    """Returns the data of the client's next message in pieces, with the first piece last. An empty piece is the end.
+
+    The types of the messages are d for CopyData, c for CopyDone and f for CopyFail. Flush and Sync are ignored.
+    """
     kind, body = await session.transactions.interrupts.wait_for_client(session.message(), session.channel.interrupt)
     if kind == b"f":
         reason = messages.MessageReader(body, encoding=session.settings.encoding).string()
@@ -372,4 +427,4 @@ async def _read_chunks(session: SqlSession) -> list[memoryview]:
     if kind == b"c":
         return [memoryview(b"")]
     starts = range(0, len(body) if kind == b"d" else 0, BATCH_BYTES)
-    return [memoryview(body)[at : at + BATCH_BYTES] for at in reversed(starts)]
+    return [memoryview(body)[start : start + BATCH_BYTES] for start in reversed(starts)]

@@ -1,7 +1,10 @@
-"""Runs DECLARE, FETCH, MOVE and CLOSE.
+"""Runs DECLARE, FETCH, MOVE and CLOSE. A cursor is a portal, whose query runs at its DECLARE.
 
 A cursor's position is 0 before its first row, and one more than the number of its rows after the last. A SCROLL cursor
 keeps its first rows, and remembers where its later pages begin. Any other one can only go forward.
+
+A cursor with FOR UPDATE must skip the rows that its own transaction changes before they are fetched. For that, each row
+gets a *digest* of the table's row as a hidden last column, where that is possible (`check_not_stale`).
 """
 
 from __future__ import annotations
@@ -22,24 +25,30 @@ from txstore.errors import NotSupported
 from txstore.protocol.classifier import READ, outer_tokens
 from txstore.protocol.lexer import tokenize
 
-ALL = 2**62
-MAX_HASHES = 250_000
-# These two match tokens with spaces between them.
+ALL = 2**62  # the number of steps of FETCH ALL
+MAX_HASHES = 250_000  # of rows that `check_not_stale` keeps in memory at once
+# The following patterns match a query's tokens with one space between them.
 _WORD = r'(?:(?:"[^"]*")+|\w+)'
+# This matches the part from FROM on, if the query reads a single table.
 _ONE_TABLE = re.compile(
     rf"from (?P<table>{_WORD}(?: \. {_WORD})?)(?: (?:as )?(?P<alias>{_WORD}))?? (?P<clauses>(?:where|order|for) .*)",
     re.S,
 )
+# This finds what may let other rows decide whether a row is in the result: a subquery, a limit, or a function call.
 _OTHER_ROWS = re.compile(r'\b(select|table|limit|offset|fetch)\b|(\b(?!(where|and|or|not|in|any) )\w+|") \(')
+# A digest needs an ordinary table, all of whose columns the user may read.
 (_MAY_READ_ROWS,) = split(
     "SELECT bool_and(relkind = 'r' AND has_table_privilege(oid, 'SELECT')) FROM pg_class WHERE oid = to_regclass($1)"
 )
+# These are the kinds of a `FetchDirection`.
 STEPS = "steps"
 RELATIVE = "relative"
 ABSOLUTE = "absolute"
 
 
 class CursorDeclaration(NamedTuple):
+    """The parts of a DECLARE statement. `can_scroll` is None if it says neither SCROLL nor NO SCROLL."""
+
     name: str
     can_scroll: bool | None
     is_holdable: bool
@@ -47,8 +56,11 @@ class CursorDeclaration(NamedTuple):
 
 
 class FetchDirection(NamedTuple):
-    """STEPS return every row on their way, and the other kinds only the last. A negative `number` goes backward, or
-    counts from the end if it is ABSOLUTE."""
+    """Says where FETCH or MOVE takes a cursor.
+
+    STEPS return every row on their way, and the other kinds only the last. A negative `number` goes backward, or counts
+    from the end if it is ABSOLUTE.
+    """
 
     kind: str
     number: int
@@ -61,6 +73,7 @@ _DIRECTIONS = {
 
 
 async def parse_declare(session: SqlSession, tokens: TokenStream) -> CursorDeclaration:
+    """Reads what follows the word DECLARE. Raises StoreError."""
     name = tokens.name()
     can_scroll = None
     while not tokens.take("cursor"):
@@ -81,6 +94,7 @@ async def parse_declare(session: SqlSession, tokens: TokenStream) -> CursorDecla
 
 
 async def declare(session: SqlSession, tokens: TokenStream, portal: Portal) -> ResultSet:
+    """Runs DECLARE: it runs the cursor's query, and keeps the rows in a portal with the cursor's name."""
     name, can_scroll, is_holdable, query = await parse_declare(session, tokens)
     if not is_holdable and not session.transactions.current_block().is_explicit:
         raise sql_error("25P01", "DECLARE CURSOR can only be used in transaction blocks")
@@ -100,23 +114,35 @@ async def declare(session: SqlSession, tokens: TokenStream, portal: Portal) -> R
 
 
 async def _with_digests(session: SqlSession, query: SqlCommand) -> SqlCommand | None:
-    """Adds a digest of the locked row, if nothing but a change of that row can take it out of the result."""
+    """Returns the query with a digest of each locked row as one more column, or None if digests would not help.
+
+    They help only if nothing but a change of that row can take it out of the result.
+    """
     if len(query.sql) > MAX_REREAD_CHARACTERS:
         return None
     tokens = tokenize(query.sql)
     words = [token.text for token in tokens]
-    start = next((at for at in outer_tokens(words) if words[at] == "from"), 0)
-    source = _ONE_TABLE.fullmatch(" ".join(words[start:]))
-    if words[0] != "select" or start < 2 or source is None or _OTHER_ROWS.search(source["clauses"]) or query.literals:
+    from_index = next((index for index in outer_tokens(words) if words[index] == "from"), 0)
+    source = _ONE_TABLE.fullmatch(" ".join(words[from_index:]))
+    if (
+        words[0] != "select"
+        or from_index < 2  # there is no FROM, or no column before it
+        or source is None
+        or _OTHER_ROWS.search(source["clauses"])
+        or query.literals
+    ):
         return None
     if await session.runner.evaluate(_MAY_READ_ROWS, [source["table"]]) != "t":
         return None
     digest = f", md5(ROW({source['alias'] or source['table']}.*)::text) AS txstore_digest "
-    (digested,) = await session.split(query.sql[: tokens[start].start] + digest + query.sql[tokens[start].start :])
+    (digested,) = await session.split(
+        query.sql[: tokens[from_index].start] + digest + query.sql[tokens[from_index].start :]
+    )
     return digested.replace(start=query.start)
 
 
 async def close(session: SqlSession, tokens: TokenStream, _: Portal) -> ResultSet:
+    """Runs CLOSE."""
     if tokens.take("all"):
         session.portals.clear()
         return ResultSet("CLOSE CURSOR ALL")
@@ -132,6 +158,7 @@ async def fetch(session: SqlSession, tokens: TokenStream, _: Portal) -> ResultSe
     await check_not_stale(session, cursor)
     rows = cursor.result
     is_move = tokens.command.tag == "MOVE"
+    # MOVE 0 only tells whether the cursor is on a row, so it needs no SCROLL.
     if is_move and direction == (RELATIVE, 0):
         return ResultSet(f"MOVE {int(rows.is_on_a_row)}")
     if rows.can_scroll:
@@ -142,8 +169,12 @@ async def fetch(session: SqlSession, tokens: TokenStream, _: Portal) -> ResultSe
 
 
 async def check_not_stale(session: SqlSession, cursor: Portal) -> None:
-    """PostgreSQL locks a row when it is fetched, and skips it if the transaction has changed it by then. Here the query
-    has already run, so it runs again after a write, to find the changed rows. Without digests it can only refuse."""
+    """Makes a cursor with FOR UPDATE or FOR SHARE skip the rows that its transaction has changed.
+
+    PostgreSQL locks a row when it is fetched, and skips it if the transaction has changed it by then. Here the query
+    has already run, so it runs again after a write, to find the changed rows. Without digests, they cannot be skipped,
+    so this raises NotSupported if a remaining row has changed.
+    """
     transactions = session.transactions
     query = cursor.statement.query
     rows = cursor.result
@@ -154,6 +185,7 @@ async def check_not_stale(session: SqlSession, cursor: Portal) -> None:
     ):
         return
     current = await session.execute(Portal(cursor.statement, cursor.params))
+    # Under other settings or another schema, an unchanged row may get another digest.
     means_the_same = cursor.declared_under == (session.settings.context, session.settings.times)
     may_skip = means_the_same and not transactions.current_block().has_changed_schema
     unchanged = await _digests_of(session, current) if may_skip else None
@@ -166,7 +198,7 @@ async def check_not_stale(session: SqlSession, cursor: Portal) -> None:
 
 
 async def _digests_of(session: SqlSession, rows: ResultSet) -> set[int] | None:
-    """Returns their hashes, or None if they are too many."""
+    """Returns the hashes of the rows' digests, or None if they are too many."""
     hashes: set[int] = set()
     async for page in _unfetched(session, rows):
         hashes.update([hash(row[-1]) for row in page])
@@ -176,19 +208,22 @@ async def _digests_of(session: SqlSession, rows: ResultSet) -> set[int] | None:
 
 
 async def _contains(session: SqlSession, whole: ResultSet, part: ResultSet) -> bool:
-    """Compares the hashes of the unfetched rows, in as many passes as a bounded memory needs."""
+    """Returns whether all unfetched rows of `part` are among those of `whole`.
+
+    It compares hashes, in as many passes as a bounded memory needs. Each pass takes the hashes with one remainder.
+    """
     passes = 1 + sum([len(page) async for page in _unfetched(session, part)]) // MAX_HASHES
 
     def hashes(page: list[Row], remainder: int) -> list[int]:
-        return [each for each in map(hash, map(repr, page)) if each % passes == remainder]
+        return [row_hash for row_hash in map(hash, map(repr, page)) if row_hash % passes == remainder]
 
     for remainder in range(passes):
         missing = Counter[int]()
         async for page in _unfetched(session, part):
             missing.update(hashes(page, remainder))
         async for page in _unfetched(session, whole):
-            found = hashes(page, remainder)
-            missing.subtract(filter(missing.__contains__, found))
+            present = hashes(page, remainder)
+            missing.subtract(filter(missing.__contains__, present))
         if max(missing.values(), default=0) > 0:
             return False
     return True
@@ -211,11 +246,16 @@ def _parse_direction(tokens: TokenStream) -> FetchDirection:
         return FetchDirection(kind, _number(tokens))
     sign = -1 if tokens.take("forward", "backward") == "backward" else 1
     has_number = tokens.peek() in ("-", "+") or tokens.peek().isdecimal()
-    count = _number(tokens) if has_number else ALL if tokens.take("all") else 1
+    if has_number:
+        count = _number(tokens)
+    else:
+        count = ALL if tokens.take("all") else 1
+    # A count of 0 fetches the current row again.
     return FetchDirection(STEPS if count else RELATIVE, sign * count)
 
 
 def _number(tokens: TokenStream) -> int:
+    """Reads an integer with an optional sign. Only its first 18 digits count, so that it stays below ALL."""
     sign = -1 if tokens.take("-", "+") == "-" else 1
     if not tokens.peek().isdecimal():
         raise tokens.syntax_error()
@@ -227,14 +267,20 @@ def _scroll(rows: ResultSet, direction: FetchDirection) -> range:
     (kind, count) = direction
     start = rows.position
     end = rows.total + 1
-    target = start + count if kind != ABSOLUTE else count if count >= 0 else end + count
-    rows.seek(target := max(0, min(target, end)))
+    if kind != ABSOLUTE:
+        target = start + count
+    else:
+        target = count if count >= 0 else end + count
+    target = max(0, min(target, end))
+    rows.seek(target)
+    # The row at the position p has the index p - 1. The positions 0 and `end` have no row.
     if kind != STEPS:
         return range(target - 1, target) if 0 < target < end else range(0)
     return range(start, min(target, end - 1)) if count > 0 else range(start - 2, max(target, 1) - 2, -1)
 
 
 async def _forward(session: SqlSession, rows: ResultSet, direction: FetchDirection) -> ResultSet:
+    """Returns the rows that a cursor without SCROLL fetches. The cursor moves as they are read."""
     steps = direction.number - (rows.position if direction.kind == ABSOLUTE else 0)
     if steps < 0 or (steps == 0 and rows.position):
         if rows.can_scroll is None:
@@ -248,6 +294,7 @@ async def _forward(session: SqlSession, rows: ResultSet, direction: FetchDirecti
 
 
 async def _skip(session: SqlSession, rows: ResultSet) -> int:
+    """Reads and drops all rows, and returns their number."""
     count = 0
     while not rows.is_exhausted:
         count += len(await rows.next_batch())
@@ -256,15 +303,15 @@ async def _skip(session: SqlSession, rows: ResultSet) -> int:
 
 
 async def _unfetched(session: SqlSession, rows: ResultSet) -> AsyncIterator[list[Row]]:
-    """Yields the rest of the rows in batches, and does not move."""
+    """Yields the rest of the rows in batches, without moving the cursor."""
     page, next_page = rows.unfetched()
-    cursor = rows.cursor
+    page_cursor = rows.cursor
     while True:
         for start in range(0, len(page), BATCH_ROWS):
             yield page[start : start + BATCH_ROWS]
             await session.user.tasks.take_turn()
-        if not cursor or next_page is None:
+        if not page_cursor or next_page is None:
             return
-        result = await next_page(cursor)
+        result = await next_page(page_cursor)
         page = result.rows
-        cursor = result.next
+        page_cursor = result.next

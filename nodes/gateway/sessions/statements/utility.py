@@ -1,4 +1,9 @@
-"""Dispatches utility statements, and runs those for transactions, settings and prepared statements."""
+"""Dispatches utility statements, and runs those for transactions, settings and prepared statements.
+
+A *utility statement* is one that the session runs itself, because it needs no plan. `_COMMANDS` maps the first word of
+each to a function. That gets the session, the tokens after this word, and the portal, and returns the result. All raise
+StoreError.
+"""
 
 from __future__ import annotations
 
@@ -20,6 +25,7 @@ from txstore.protocol.classifier import DDL, READ, TRANSACTION_ENDS, UTILITY, WR
 from txstore.protocol.relay import EditRoles
 from txstore.protocol.requests import Column
 
+# This returns those of the tables in the JSON array $1 on which the user has no privilege that allows a lock.
 _FIND_DENIED = commands.split(
     "SELECT t FROM json_array_elements_text($1::text::json) t"
     " WHERE NOT has_table_privilege(pg_catalog.regclass(t), 'SELECT, INSERT, UPDATE, DELETE, TRUNCATE, MAINTAIN')"
@@ -37,7 +43,7 @@ async def execute(session: SqlSession, portal: Portal) -> ResultSet:
 
 
 async def describe(session: SqlSession, statement: PreparedStatement) -> None:
-    """Describes a command, or passes it on if it is a statement for the store."""
+    """Fills in a statement's columns and the types of its parameters, or passes it on if it is one for the store."""
     if statement.command is None or statement.command.kind != UTILITY:
         await session.describe(statement)
     else:
@@ -81,6 +87,7 @@ async def _begin(session: SqlSession, tokens: TokenStream, _: Portal) -> ResultS
 
 
 async def _end(session: SqlSession, tokens: TokenStream, _: Portal) -> ResultSet:
+    """Runs COMMIT, END, ROLLBACK or ABORT, also with AND CHAIN, and ROLLBACK TO SAVEPOINT."""
     commits = tokens.command.tag in ("COMMIT", "END")
     if tokens.take("prepared"):
         raise _no_prepared_transactions()
@@ -101,6 +108,7 @@ async def _end(session: SqlSession, tokens: TokenStream, _: Portal) -> ResultSet
     is_undone = block.is_failed and not block.savepoints  # the failure has undone the mode that the client chose
     is_committed = await session.end_block(commits)
     if chains:
+        # The new block gets the modes of the old one, or those that the old one had inherited if its own are undone.
         chained = session.transactions.current_block()
         if (is_read_only := block.inherited_mode if is_undone else block.is_read_only) is not None:
             session.transactions.set_read_only(is_read_only)
@@ -108,7 +116,8 @@ async def _end(session: SqlSession, tokens: TokenStream, _: Portal) -> ResultSet
         if not is_undone or block.inherited_isolation:
             session.set(guc.DEFERRABLE, deferrable, is_local=True)
         chained.inherited_isolation = chained.isolation
-        chained.is_explicit, chained.inherited_mode = True, chained.is_read_only
+        chained.is_explicit = True
+        chained.inherited_mode = chained.is_read_only
     return ResultSet("COMMIT" if is_committed else "ROLLBACK")
 
 
@@ -124,6 +133,7 @@ async def _release(session: SqlSession, tokens: TokenStream, _: Portal) -> Resul
 
 
 async def _lock(session: SqlSession, tokens: TokenStream, portal: Portal) -> ResultSet:
+    """Runs LOCK TABLE. The store takes the locks, unless the block is read-only."""
     block = session.transactions.current_block()
     if portal.is_autocommit and not block.is_explicit:
         raise sql_error("25P01", "LOCK TABLE can only be used in transaction blocks")
@@ -136,7 +146,10 @@ async def _lock(session: SqlSession, tokens: TokenStream, portal: Portal) -> Res
 
 
 async def _keep_tables(session: SqlSession, tokens: TokenStream) -> None:
-    """pg_dump asks for the weakest lock, so that its tables stay as they are. A snapshot does that without a lock."""
+    """Runs LOCK TABLE in a read-only block: it takes the snapshot, and checks the privileges.
+
+    pg_dump asks for the weakest lock, so that its tables stay as they are. A snapshot does that without a lock.
+    """
     tokens.take("table")
     tables = _tables(tokens)
     if not tokens.take("in access share mode"):
@@ -153,6 +166,7 @@ async def _keep_tables(session: SqlSession, tokens: TokenStream) -> None:
 
 
 async def _set(session: SqlSession, tokens: TokenStream, _: Portal) -> ResultSet:
+    """Runs SET, SET TRANSACTION and SET SESSION CHARACTERISTICS."""
     value: str | None
     if tokens.take("session characteristics as transaction"):
         for name, value in _modes(tokens).items():
@@ -181,7 +195,7 @@ async def _set(session: SqlSession, tokens: TokenStream, _: Portal) -> ResultSet
 async def _reset(session: SqlSession, tokens: TokenStream, _: Portal) -> ResultSet:
     name = tokens.setting_name()
     tokens.end()
-    session.transactions.current_block()
+    session.transactions.current_block()  # opens the block, whose rollback restores the settings
     if name == "all":
         session.settings.reset_all()
     elif name in session.settings or name == "transaction_read_only" or guc.is_custom(name):
@@ -198,6 +212,7 @@ async def _show(session: SqlSession, tokens: TokenStream, _: Portal) -> ResultSe
 
 
 async def _discard(session: SqlSession, tokens: TokenStream, portal: Portal) -> ResultSet:
+    """Runs DISCARD ALL, PLANS, SEQUENCES or TEMP."""
     what = tokens.expect("all", "plans", "sequences", "temp", "temporary").replace("temporary", "temp")
     tokens.end()
     if what == "all":
@@ -211,6 +226,7 @@ async def _discard(session: SqlSession, tokens: TokenStream, portal: Portal) -> 
     if what == "all" or (what == "temp" and portal.is_autocommit and not session.transactions.has_begun):
         await session.runner.temp_schema.discard()
     elif what == "temp" and (schema := session.settings.context.temp_schema):
+        # Within a transaction, the schema is dropped by a statement, which a rollback can undo.
         (drop,) = commands.split(temporary.drop_sql(schema))
         await session.runner.run(drop.replace(is_internal=True), [], is_autocommit=False)
     if what in ("all", "sequences"):
@@ -219,7 +235,7 @@ async def _discard(session: SqlSession, tokens: TokenStream, portal: Portal) -> 
 
 
 async def _vacuum(session: SqlSession, tokens: TokenStream, _: Portal) -> ResultSet:
-    """The store needs no maintenance, so this only checks the names."""
+    """Runs VACUUM or ANALYZE. The store needs no maintenance, so this only checks the names of tables and columns."""
     if tokens.command.tag == "VACUUM" and session.transactions.has_begun:
         raise sql_error("25001", "VACUUM cannot run inside a transaction block")
     if tokens.take("("):
@@ -244,11 +260,13 @@ async def _vacuum(session: SqlSession, tokens: TokenStream, _: Portal) -> Result
 
 
 async def _notification(session: SqlSession, tokens: TokenStream, _: Portal) -> ResultSet:
+    """Runs LISTEN, UNLISTEN or NOTIFY."""
     command = tokens.command.tag
     payload = ""
-    channel = (
-        "" if command == UNLISTEN and tokens.take("*") else tokens.name().encode()[:NAME_BYTES].decode(errors="ignore")
-    )
+    if command == UNLISTEN and tokens.take("*"):
+        channel = ""
+    else:
+        channel = tokens.name().encode()[:NAME_BYTES].decode(errors="ignore")
     if command == NOTIFY and tokens.take(","):
         if not tokens.peek().endswith("'"):
             raise tokens.syntax_error()
@@ -262,7 +280,10 @@ async def _notification(session: SqlSession, tokens: TokenStream, _: Portal) -> 
 
 
 async def _manage_roles(session: SqlSession, tokens: TokenStream, _: Portal) -> ResultSet:
-    """Roles are Django's users and groups, so the SQL server changes them (txstore/server/pgwire/roles.py)."""
+    """Passes a statement about roles to the SQL server, because roles are Django's users and groups.
+
+    txstore/server/pgwire/roles.py runs it there.
+    """
     command = tokens.command
     if session.transactions.has_begun:
         raise not_alone(command.tag)
@@ -275,6 +296,7 @@ async def _manage_roles(session: SqlSession, tokens: TokenStream, _: Portal) -> 
 
 
 def not_alone(tag: str) -> NotSupported:
+    """Returns the error for a statement about roles that is not alone in its transaction."""
     return NotSupported(f"{tag} in a transaction block, or in a query with other statements: send it alone")
 
 
@@ -282,6 +304,7 @@ def not_alone(tag: str) -> NotSupported:
 
 
 async def _prepare(session: SqlSession, tokens: TokenStream, _: Portal) -> ResultSet:
+    """Runs PREPARE name [(type, ...)] AS query. The types become casts of the parameters."""
     if tokens.take("transaction"):
         raise _no_prepared_transactions()
     name = tokens.name()
@@ -304,6 +327,7 @@ async def _prepare(session: SqlSession, tokens: TokenStream, _: Portal) -> Resul
 
 
 async def _execute(session: SqlSession, tokens: TokenStream, portal: Portal) -> ResultSet:
+    """Runs EXECUTE name [(constant, ...)]."""
     statement = _executable(session, name := tokens.name())
     params = list[str | None]()
     while (tokens.take(",") if params else tokens.take("(")) and CONSTANT.match(tokens.peek()):
@@ -312,11 +336,13 @@ async def _execute(session: SqlSession, tokens: TokenStream, portal: Portal) -> 
         raise NotSupported("an argument of EXECUTE that is not a plain constant")
     if len(params) != len(statement.oids):
         raise sql_error("42601", f'wrong number of parameters for prepared statement "{name}"')
-    may_fail = statement.query.kind == WRITE and statement.columns is not None  # after its commit
+    # Sending the rows of a write can still fail, so it must not commit before that.
+    may_fail = statement.query.kind == WRITE and statement.columns is not None
     return await session.execute(Portal(statement, params, is_autocommit=portal.is_autocommit and not may_fail))
 
 
 def _executable(session: SqlSession, name: str) -> PreparedStatement:
+    """Returns the prepared statement with this name, if EXECUTE can run it."""
     statement = session.statement(name)
     if statement.command is None or statement.command.kind in (UTILITY, DDL):
         raise NotSupported("EXECUTE of another statement than a query")
@@ -328,7 +354,8 @@ async def _deallocate(session: SqlSession, tokens: TokenStream, _: Portal) -> Re
     if tokens.take("all"):
         session.statements.clear()
         return ResultSet("DEALLOCATE ALL")
-    session.statement(name := tokens.final_name())
+    name = tokens.final_name()
+    session.statement(name)  # raises an error if there is none
     session.statements.drop(name)
     return ResultSet("DEALLOCATE")
 
@@ -360,11 +387,12 @@ def _tables(tokens: TokenStream) -> list[str]:
 
 
 def _title(name: str) -> str:
-    return next((each for each in guc.REPORTED if each.lower() == name), name)
+    """Returns the name of SHOW's column for a setting, with the capitals that PostgreSQL has, as in TimeZone."""
+    return next((spelling for spelling in guc.REPORTED if spelling.lower() == name), name)
 
 
 def _modes(tokens: TokenStream) -> dict[str, str]:
-    """Returns the modes of a transaction as settings."""
+    """Reads the modes of a transaction, such as READ ONLY, and returns them as the names and values of settings."""
     modes = {}
     while tokens.peek():
         if tokens.take("isolation level"):

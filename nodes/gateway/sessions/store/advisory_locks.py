@@ -3,6 +3,9 @@
 A statement stops at the first lock that its session does not have. The session *reserves* that lock, and runs the
 statement again. Only the calls of its last run count, and other reserved locks are released (decision 023).
 
+A named lock is a lease, which the session renews in the background, and can lose. So a write is *fenced*: it commits
+only on the condition that the leases still hold.
+
 *Invariant*: a write is fenced by the advisory locks that its session held then, unless it is DDL in autocommit.
 """
 
@@ -30,19 +33,23 @@ from txstore.protocol.lock_table import claim_of, conditions_of
 from txstore.protocol.messages import COMMIT, WAIT, TxnRequest
 from txstore.protocol.requests import DEFAULT_DATABASE, NamedLockWait, Statement
 
-TTL_S = 10.0
+TTL_S = 10.0  # of a lease
 MAX_LOCKS = 200  # that one user holds or waits for, because each costs a write every few seconds
 REPORT_EVERY_S = 0.25  # a wait is reported to the deadlock detector after this long, and then this often
 REPORT_TIMEOUT_S = 2.0
 
 
 class LockUse(NamedTuple):
+    """One of the four ways to hold an advisory lock: shared or exclusive, for the transaction or the session."""
+
     is_shared: bool
     is_xact: bool
 
 
 @dataclass
 class _HeldLock:
+    """A named lock that the session has, with the number of lock calls of each kind that still need it."""
+
     lock: AsyncLock
     is_shared: bool
     uses: Counter[LockUse] = field(default_factory=Counter)
@@ -65,7 +72,8 @@ class AdvisoryLocks:
         self._on_lost = on_lost
         self._settings = settings
         self._held: dict[str, _HeldLock] = {}  # by key; a reserved one has no uses
-        self.busy = Counter[str]()  # how many of the running statement's tries of each lock fail
+        # For each "key mode", this many calls of pg_try_advisory_lock fail in the running statement's next run.
+        self.busy = Counter[str]()
         self.lasting_calls = 0  # counts the calls that no rollback undoes
 
     @property
@@ -74,19 +82,24 @@ class AdvisoryLocks:
 
     @property
     def fence(self) -> list[Statement]:
-        """Returns the conditions of a write."""
-        return conditions_of(tuple([each.lock.lease for each in self._held.values()])) if self._held else []
+        """Returns the conditions under which a write may commit: that the session still has each of its leases."""
+        return conditions_of(tuple([held.lock.lease for held in self._held.values()])) if self._held else []
 
     @property
     def claims(self) -> list[str]:
-        return [claim_of(each.lock.lease) for each in self._held.values()]
+        """Returns the ids by which the deadlock detector knows the session's locks."""
+        return [claim_of(held.lock.lease) for held in self._held.values()]
 
     @property
     def outlast_transaction(self) -> bool:
-        return any(n and not use.is_xact for each in self._held.values() for use, n in each.uses.items())
+        """Returns whether the session holds a lock that the end of its transaction does not release."""
+        return any(count and not use.is_xact for held in self._held.values() for use, count in held.uses.items())
 
     def facts(self) -> dict[str, object]:
-        """Returns its part of `Statement.session` (nodes/postgres/setup/60-session.sql)."""
+        """Returns the locks' part of `Statement.session` (nodes/postgres/setup/60-session.sql).
+
+        Each lock is named "key mode". An exclusive lock also grants the shared mode.
+        """
         counts = {
             f"{key} {mode}": held.uses[LockUse(mode == SHARED, is_xact=False)]
             for key, held in self._held.items()
@@ -95,28 +108,36 @@ class AdvisoryLocks:
         return {"locks": counts, "granted": list(counts), "busy": self.busy}
 
     async def reserve(self, request: Effect, txn: InteractiveTxn | None) -> None:
-        """Takes the lock at which a statement has stopped, or notes that it is busy. Raises StoreError. `txn` is the
-        session's open transaction, which a deadlock aborts."""
+        """Takes the lock at which a statement has stopped. If the statement only tries it, it may note that it is busy.
+
+        `txn` is the session's open transaction, which a deadlock aborts. Raises StoreError.
+        """
         if request.name in self._held:
             raise NotSupported("an exclusive advisory lock while the session holds the shared one: release that first")
+        # A lock_timeout of 0 means no limit.
         seconds = 0.0 if request.kind == TRY_LOCK else self._settings.timeouts_ms[LOCK_TIMEOUT] / 1000 or inf
         if not await self._acquire(request.name, request.value == SHARED, seconds, txn):
             if seconds:
                 raise sql_error("55P03", "canceling statement due to lock timeout: the advisory lock is not free")
             lock = f"{request.name} {request.value}"
-            self.busy[lock] += self.busy[lock] + 1  # many rows may have this key, but a loop must get it in the end
+            # The number doubles, because many rows may try this key. It stays finite, because a loop that tries the
+            # lock must get it in the end.
+            self.busy[lock] += self.busy[lock] + 1
 
     def count(self, call: Effect) -> None:
-        """Counts a LOCK, an XACT_LOCK or an UNLOCK. `release_unused` must follow."""
+        """Counts a statement's LOCK, XACT_LOCK or UNLOCK. `release_unused` must follow."""
         self.lasting_calls += call.kind != XACT_LOCK
         if (held := self._held.get(call.name)) is not None:
             use = LockUse(call.value == SHARED, call.kind == XACT_LOCK)
             held.uses[use] = max(0, held.uses[use] + (-1 if call.kind == UNLOCK else 1))
-        elif call.kind == UNLOCK and not call.name:
+        elif call.kind == UNLOCK and not call.name:  # pg_advisory_unlock_all
             self._end_uses(is_xact=False)
 
     def keep_for_transaction(self) -> None:
-        """A transaction that writes needs its locks as the fence of its commit, even if it unlocks them before."""
+        """Keeps the locks that are in use until the transaction ends.
+
+        A transaction that writes needs its locks as the fence of its commit, even if it unlocks them before.
+        """
         for held in self._held.values():
             if held.uses.total():
                 held.uses[LockUse(held.is_shared, is_xact=True)] = 1
@@ -129,10 +150,13 @@ class AdvisoryLocks:
 
     def _end_uses(self, is_xact: bool) -> None:
         for held in self._held.values():
-            held.uses = Counter({use: n for use, n in held.uses.items() if use.is_xact != is_xact})
+            held.uses = Counter({use: count for use, count in held.uses.items() if use.is_xact != is_xact})
 
     async def release_unused(self, spared: Container[str] = ()) -> bool:
-        """Returns whether there were such locks. If no node answers, their leases just expire."""
+        """Releases the locks that have no uses, except for the `spared` keys, and returns whether there were any.
+
+        If no node answers, their leases just expire.
+        """
         if not self._held:
             return False
         unused = [key for key, held in self._held.items() if not held.uses.total() and key not in spared]
@@ -146,6 +170,7 @@ class AdvisoryLocks:
         return bool(unused)
 
     async def _acquire(self, key: str, is_shared: bool, seconds: float, txn: InteractiveTxn | None) -> bool:
+        """Waits up to `seconds` for the named lock of a key, and returns whether the session has got it."""
         database = self._settings.context.database
         name = f"advisory:{key}" if database == DEFAULT_DATABASE else f"advisory:{key}@{quote(database)}"
         user = self._user
@@ -165,15 +190,18 @@ class AdvisoryLocks:
         return key in self._held
 
 
-async def _release(lock: AsyncLock, done: Future[None]) -> None:
+async def _release(lock: AsyncLock, released: Future[None]) -> None:
     with suppress(LockLost):
         await lock.release()
-    done.resolve()
+    released.resolve()
 
 
 class _LockWait:
-    """Keeps the deadlock detector informed of a wait. The reports go through the session's transaction, or else through
-    an empty one of its own."""
+    """Keeps the deadlock detector informed while a session waits for the named lock `name`.
+
+    `claims` are the locks that the session holds. The reports go through the session's transaction `txn`, or else
+    through an empty one of its own.
+    """
 
     def __init__(
         self,
@@ -194,7 +222,9 @@ class _LockWait:
         self._reported_at = requester.tasks.now()
 
     async def on_poll(self) -> bool:
-        """Returns whether the claim must skip the lock's queue."""
+        """Checks for an interrupt, and reports the wait if that is due. Returns whether the claim must skip the lock's
+        queue.
+        """
         self._interrupts.check_request()
         now = self._requester.tasks.now()
         is_awaited = bool(self._claims) or not self._is_own_txn  # nobody can wait for a session that holds nothing
@@ -210,11 +240,13 @@ class _LockWait:
             return False
 
     def end(self) -> None:
+        """Tells the deadlock detector that the wait is over, by ending its own transaction or by an empty report."""
         if (txn := self._txn) is not None:
             self._txn = None
             self._requester.call(txn, TxnRequest(0, txn.id, COMMIT if self._is_own_txn else WAIT))
 
     async def _report(self) -> bool:
+        """Sends one report, and returns whether the claim must skip the lock's queue."""
         wait = await self._wait()
         if self._txn is None:
             self._txn = await self._requester.begin(round(1000 * REPORT_TIMEOUT_S), only_waits=True)
@@ -222,10 +254,11 @@ class _LockWait:
         return bool((await self._requester.call(self._txn, report))[0].row_count)
 
     async def _wait(self) -> NamedLockWait | None:
+        """Returns for whom the session waits, or None if the lock's claims cannot be read."""
         try:
             claims = await self._requester.leases(REPORT_TIMEOUT_S).claims(self._name, MAX_LOCKS)
         except StoreError:
             return None
-        holders = [each for each in claims if each.is_held]
-        is_queued = self._is_shared and all(each.is_shared for each in holders)
-        return NamedLockWait(self._name, [each.id for each in holders], is_queued)
+        holders = [claim for claim in claims if claim.is_held]
+        is_queued = self._is_shared and all(claim.is_shared for claim in holders)
+        return NamedLockWait(self._name, [claim.id for claim in holders], is_queued)

@@ -1,5 +1,9 @@
 """Cancels a session's running statement, because its client has asked for that or has gone, or its time is up.
 
+Each of these is an *interrupt*. A statement notices one while it is in `wait`, or when it calls one of the checks,
+which then raise PostgreSQL's error 57014. There are two deadlines: that of the whole statement, and that of each of its
+requests to the store.
+
 *Invariant*: a write that may have committed is never reported as cancelled.
 """
 
@@ -14,14 +18,17 @@ from nodes.pgwire.errors import STATEMENT_TIMEOUT, cancelled
 from nodes.pgwire.settings import SessionSettings
 from txstore.errors import DID_NOT_HAPPEN, StoreError
 
-NEVER = 1 << 60
+NEVER = 1 << 60  # stands for no deadline
 
 T = TypeVar("T")
-Stop = Callable[[StoreError], None]
+Stop = Callable[[StoreError], None]  # tries to end the awaited work with this error
 
 
 class Interrupts:
-    """Times are monotonic milliseconds. One timer serves many statements: if it fires too early, it is set again."""
+    """Keeps the deadlines and the pending interrupt of one session.
+
+    Times are monotonic milliseconds. One timer serves many statements: if it fires too early, it is set again.
+    """
 
     def __init__(self, scheduler: Scheduler, settings: SessionSettings) -> None:
         self.has_timed_out = False
@@ -31,9 +38,9 @@ class Interrupts:
         self._deadline = NEVER  # of the running request
         self._timer_at = NEVER
         self._cancel_timer: Canceller | None = None
-        self._stop: Stop | None = None
+        self._stop: Stop | None = None  # None unless the statement is waiting
         self._is_abandoned = False
-        self._is_pending = False
+        self._is_pending = False  # an interrupt has come, and no error has reported it yet
 
     def interrupt(self) -> None:
         """Cancels the running statement: at once if it waits for the store, or else before it next does."""
@@ -58,18 +65,23 @@ class Interrupts:
         self.has_timed_out = False
 
     def begin_request(self) -> None:
-        """Starts the time of the following waits. Raises the error of an interrupt, as the next two do."""
+        """Starts the time of a request, which limits the following waits. Raises the error of an interrupt."""
         self._deadline = min(self._statement_deadline, self._scheduler.now_ms + self._settings.request_timeout_ms)
         self._check(self._deadline)
 
     def check_request(self) -> None:
+        """Raises the error of an interrupt, also if the time of the request is up."""
         self._check(self._deadline)
 
     def check_for_interrupts(self) -> None:
+        """Raises the error of an interrupt, also if the time of the statement is up."""
         self._check(self._statement_deadline)
 
     def begin_commit(self) -> None:
-        """Its deferred checks may wait for locks. As in PostgreSQL, `statement_timeout` does not limit that."""
+        """Lifts the deadline for a commit, and forgets a request to cancel. It raises an error only after `abandon`.
+
+        The deferred checks of a commit may wait for locks. As in PostgreSQL, `statement_timeout` does not limit that.
+        """
         self._deadline = NEVER
         self._is_pending = False
         self._check(NEVER)
@@ -81,12 +93,16 @@ class Interrupts:
             raise self._error()
 
     async def wait(self, future: Future[T], stop: Stop | None = None) -> T:
-        """An interrupt ends the wait. With `stop`, it only calls that, and the work decides whether it came in time."""
+        """Awaits the future, but an interrupt ends the wait.
+
+        With `stop`, an interrupt only calls that, and the work decides whether it came in time.
+        """
         self._stop = stop or future.resolve
         self._set_timer()
         try:
             return await future
         except StoreError as error:
+            # The interrupt replaces an error only if the work certainly did not happen.
             if not self._is_pending or error.info.outcome != DID_NOT_HAPPEN:
                 raise
             self._is_pending = False
@@ -95,7 +111,7 @@ class Interrupts:
             self._stop = None
 
     async def wait_for_client(self, message: Awaitable[T], stop: Stop) -> T:
-        """Only a `statement_timeout` of the client's own choice limits this."""
+        """Awaits a message of the client. Only a `statement_timeout` of the client's own choice limits this wait."""
         if self._statement_deadline == NEVER:
             return await message
         self._deadline = self._statement_deadline

@@ -1,8 +1,9 @@
-"""Notices that the object ids have changed during a snapshot (docs/architecture/15-postgresql-protocol.md).
+"""Notices that the object ids (oids) have changed during a snapshot (docs/architecture/15-postgresql-protocol.md).
 
 Several sessions of a user read the catalogs in one database of the embedded PostgreSQL. If they need different
-definitions of a table, it is created again under a new id. A tool such as pg_dump would then silently
-find nothing under the old one.
+definitions of a table, it is created again under a new id. A tool such as pg_dump would then silently find nothing
+under the old one. So a read-only transaction reads a checksum of the ids with each query that uses some, and fails if
+that has changed (`SessionRunner._read_catalogs`).
 """
 
 from __future__ import annotations
@@ -27,11 +28,12 @@ def checksum(statement: Statement) -> Statement:
 def are_used(statement: Statement, columns: Sequence[Column]) -> bool:
     """Returns whether a query may return ids, or look them up."""
     texts = [statement.sql, *map(str, statement.params)]
-    if sum(map(len, texts)) > MAX_REREAD_CHARACTERS:
+    if sum(map(len, texts)) > MAX_REREAD_CHARACTERS:  # too long to search on the event loop
         return True
-    return any(each.type.startswith("OID") for each in columns) or any(map(_ID.search, texts))
+    return any(column.type.startswith("OID") for column in columns) or any(map(_ID.search, texts))
 
 
 def changed() -> StoreError:
+    """Returns the error for a checksum that has changed. It is a serialization failure."""
     message = "the object ids in the catalogs have changed during this read-only transaction"
     return sql_error("40001", message, "Run the transaction again.")

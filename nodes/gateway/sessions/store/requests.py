@@ -1,4 +1,9 @@
-"""Hands requests to the gateway, and waits for their outcomes. The coroutines raise StoreError."""
+"""Hands a session's requests to the gateway, and waits for their outcomes. The coroutines raise StoreError.
+
+A *one-shot request* has all statements of its transaction, and commits by itself. An *interactive transaction* stays
+open for one call after another. To *fence* a transaction is to abort it unless it has committed, after which its
+outcome is certain.
+"""
 
 from __future__ import annotations
 
@@ -25,17 +30,22 @@ from txstore.protocol.requests import ABORTED, COMMITTED, OpenTxnInfo, Reply, Re
 
 TIMEOUT_MS = 10_000  # of a request that no statement's timeout governs
 FENCE_MS = 1_000  # after its own time, a request has this long to learn its outcome
+# The pause between two tries of a request doubles from the first of these to the second.
 FIRST_PAUSE_S = 0.005
 MAX_PAUSE_S = 0.25
 
-OnAttempt = Callable[[str], None]
+OnAttempt = Callable[[str], None]  # gets the id of each attempt before that can commit
 
 _decode_results = msgspec.msgpack.Decoder(list[Result]).decode
 _decode_result = msgspec.msgpack.Decoder(Result).decode
 
 
 class Requester:
-    """Acts for one user. With `interrupts`, it serves the statements of a session, which `begin_request` first."""
+    """Makes requests to the gateway in the name of the user with the id `user`, or of the store itself if that is 0.
+
+    With `interrupts`, it serves the statements of a session, and its waits can be cancelled. The caller must then call
+    `Interrupts.begin_request` first.
+    """
 
     def __init__(self, gateway: Gateway, tasks: RunQueue, user: int, interrupts: Interrupts | None = None) -> None:
         self.gateway = gateway
@@ -44,7 +54,10 @@ class Requester:
         self.interrupts = interrupts
 
     async def submit(self, request: Request, on_attempt: OnAttempt | None = None, may_commit: bool = True) -> Reply:
-        """Runs a `OneShotRequest`. The reply's results are decoded."""
+        """Runs a one-shot request, and tries it again after transient errors. The reply's results are decoded.
+
+        Unless it `may_commit`, a statement that turns out to write fails instead.
+        """
         tries = _Tries(self, request.timeout_ms)
         return await with_restarts(partial(self._run, request, on_attempt, may_commit, tries), tries.pause)
 
@@ -53,11 +66,12 @@ class Requester:
         one_shot = OneShotRequest(self.gateway, request, self.user, tries.priority, None)
         one_shot.on_attempt = on_attempt
         one_shot.may_commit = may_commit
-        done: Future[Reply] = Future()
-        self.gateway.start(one_shot, done.resolve)
+        finished: Future[Reply] = Future()
+        self.gateway.start(one_shot, finished.resolve)
         try:
-            reply: Reply = await self.wait(done, partial(self._cancel, one_shot, done))
+            reply: Reply = await self.wait(finished, partial(self._cancel, one_shot, finished))
         except StoreError as error:
+            # An attempt with an unknown outcome is fenced below, unless an idempotency key lets the client repeat it.
             if error.info.outcome != UNKNOWN or not one_shot.id or one_shot.request.key:
                 raise
             failure = error
@@ -67,29 +81,40 @@ class Requester:
             return reply
         return await self.resolve(one_shot.id, failure)
 
-    def _cancel(self, one_shot: OneShotRequest, done: Future[Reply], error: StoreError) -> None:
-        """An attempt may commit at any moment, so its commit group must decide whether the cancel came in time."""
-        if done.is_done:
+    def _cancel(self, one_shot: OneShotRequest, finished: Future[Reply], error: StoreError) -> None:
+        """Stops a one-shot request after an interrupt.
+
+        An attempt may commit at any moment, so its commit group must decide whether the cancel came in time.
+        """
+        if finished.is_done:
             return
-        if not one_shot.id and not one_shot.request.key:
+        if not one_shot.id and not one_shot.request.key:  # there is no attempt that could commit
             self.gateway.abandon(one_shot)
-            done.resolve(error)
+            finished.resolve(error)
             return
         one_shot.cancel(error, is_awaited=True)
         if one_shot.id and one_shot in self.gateway.requests:
             self.status(one_shot.id, fence=True)
 
     def wait(self, future: Future[Any], stop: Callable[[StoreError], None] | None = None) -> Any:
-        """Returns what to await."""
+        """Returns an awaitable for the future, which an interrupt can end if this serves a session's statements."""
         return future if self.interrupts is None else self.interrupts.wait(future, stop)
 
     def status(self, id: str, fence: bool, timeout_ms: int = TIMEOUT_MS) -> Future[TxnStatus]:
-        found: Future[TxnStatus] = Future()
-        self.gateway.rpc.txn_status(id, fence, timeout_ms, found.resolve, 0, self.user)
-        return found
+        """Asks for the status of a transaction id or an idempotency key.
+
+        With `fence`, the transaction is fenced first.
+        """
+        answer: Future[TxnStatus] = Future()
+        self.gateway.rpc.txn_status(id, fence, timeout_ms, answer.resolve, 0, self.user)
+        return answer
 
     async def resolve(self, id: str, unknown: StoreError) -> Reply:
-        """Fences an attempt whose outcome is unknown. Returns a reply without results if it has committed."""
+        """Fences an attempt whose outcome the error `unknown` has left open.
+
+        Returns a reply without results if it has committed. Raises Unavailable if it is aborted, and otherwise
+        OutcomeUnknown.
+        """
         try:
             status = await self.status(id, True, FENCE_MS)
         except StoreError:
@@ -105,6 +130,13 @@ class Requester:
     async def begin(
         self, timeout_ms: int, priority: bytes = b"", only_waits: bool = False, anchor: int = 0
     ) -> InteractiveTxn:
+        """Opens an interactive transaction.
+
+        `priority` is that of an earlier transaction that has lost a conflict, or b"". `anchor` is the number of the
+        shard that the first statement will probably use, or 0. A transaction that `only_waits` merely reports a wait
+        for a lock, and does not count towards the user's limit.
+        """
+        # A priority that is older than any transaction may be is not kept.
         horizon = self.gateway.attempts.newest_ts - at_ms(self.gateway.host.constants.txn_timeout_ms)
         if priority and ids.time_of(priority) < horizon:
             priority = b""
@@ -126,21 +158,25 @@ class Requester:
         begun.resolve(txn)
 
     def call(self, txn: InteractiveTxn, message: TxnRequest) -> Future[Any]:
+        """Makes a call in an open transaction, and returns the future of its results, or of its reply for COMMIT."""
         response: Future[Any] = Future()
         self.gateway.interactive.call(txn, message, response.resolve)
         return response
 
     def roll_back(self, txn: InteractiveTxn) -> None:
+        """Rolls the transaction back, without waiting for that."""
         txn.may_idle = False
         self.call(txn, TxnRequest(0, txn.id, ROLLBACK))
 
     # -- named locks
 
     def leases(self, seconds: float | None = None) -> LeaseClient:
+        """Returns a client for named locks, whose requests have a timeout of `seconds`."""
         assert self.interrupts is None, "a lease is renewed beside the statements of its session"
         return LeaseClient(self.tasks, self.user, self.submit, seconds or TIMEOUT_MS / 1000)
 
     def lock(self, name: str, ttl_s: float, is_shared: bool, holder: str, on_lost: Callable[[], None]) -> AsyncLock:
+        """Returns a named lock that is not acquired yet. `holder` is the text that others see in its claim."""
         return AsyncLock(self.leases, LockOptions(name, ttl_s, is_shared, holder[:70], 0.0, on_lost))
 
 
@@ -155,11 +191,13 @@ class _Tries:
         self._pause_s = FIRST_PAUSE_S
 
     async def pause(self, reason: Reason, failure: Exception) -> bool:
+        """Returns whether the request should be tried again after this failure, and first pauses if so."""
         requester = self._requester
         if not isinstance(failure, StoreError) or not failure.info.retryable:
             return False
         self.left_ms = (self._deadline - requester.gateway.host.now) * TICK_MS
-        if self.left_ms < 2_000 * MAX_PAUSE_S:  # the timeout of a shorter try would hide this error
+        # Another try needs twice the longest pause. The timeout of a shorter one would hide this error.
+        if self.left_ms < 2_000 * MAX_PAUSE_S:
             return False
         self.priority = self.priority or priority_in(failure)
         await requester.wait(requester.tasks.timer(self._pause_s * (1 + requester.tasks.random()) / 2))
@@ -175,6 +213,7 @@ def priority_in(error: StoreError) -> bytes:
 
 
 def decoded(results: Results) -> list[Result]:
+    """Returns the results as objects. A worker may have encoded the whole list, or single results."""
     if isinstance(results, msgspec.Raw):
         return _decode_results(results)
-    return [_decode_result(each) if isinstance(each, msgspec.Raw) else each for each in results]
+    return [_decode_result(result) if isinstance(result, msgspec.Raw) else result for result in results]

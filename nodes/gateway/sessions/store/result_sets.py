@@ -1,4 +1,9 @@
-"""Holds the rows of a statement until the client has fetched them, and reads further pages."""
+"""Holds the rows of a statement until the client has fetched them, and reads further pages.
+
+The store returns a large result in *pages*. Each has the `next` bytes with which to ask for the following page, which
+this module calls the `cursor`. The client gets the rows of a page in smaller *batches*. An SQL cursor is a `ResultSet`
+too (statements/cursors.py).
+"""
 
 from __future__ import annotations
 
@@ -17,10 +22,10 @@ from txstore.protocol.requests import (
     Result,
 )
 
-NextPage = Callable[[bytes], Awaitable[Result]]
+NextPage = Callable[[bytes], Awaitable[Result]]  # returns the page at a cursor
 
 CELL_BYTES = 64  # the memory of a value besides its text
-COLUMN_BYTES = 250
+COLUMN_BYTES = 250  # the memory of a column's description
 MAX_LOADED_BYTES = 128 << 20  # of a FETCH that the client suspends
 SCROLL_BYTES = 16 << 20  # a SCROLL cursor keeps about this much of its first rows
 BATCH_ROWS = 500
@@ -28,17 +33,23 @@ _NO_INDEXES = range(0)
 
 
 class LaterPage(NamedTuple):
-    """A SCROLL cursor reads this page again whenever it needs a row with one of the `indexes`."""
+    """A page that a SCROLL cursor does not keep. It calls `read` again whenever it needs a row with one of the
+    `indexes`.
+    """
 
     indexes: range
     read: Callable[[], Awaitable[Result]]
 
 
 class ResultSet:
-    """Holds a result. `columns` is None if the statement returns no rows. `tag` is that of CommandComplete; if it
-    `is_counted`, the number of delivered rows belongs at its end. `next_page` reads the pages that follow the first
-    `result`, and `on_page` is called after each. `size` estimates the memory that this holds, in bytes. If it
-    `can_scroll`, it must `load` first, and can then deliver any row again."""
+    """The result of one statement, and how far the client has fetched it.
+
+    `columns` is None if the statement returns no rows. `tag` is that of CommandComplete. If the result `is_counted`,
+    the number of delivered rows belongs at the end of the tag.
+
+    `next_page` reads the pages that follow the first `result`, and `on_page` is called after each. `size` estimates the
+    memory that this holds, in bytes. If it `can_scroll`, it must `load` first, and can then deliver any row again.
+    """
 
     def __init__(
         self, tag: str, result: Result | None = None, is_counted: bool = False, next_page: NextPage | None = None
@@ -49,20 +60,22 @@ class ResultSet:
         self.can_scroll: bool | None = False  # None if DECLARE has said neither SCROLL nor NO SCROLL
         self.has_digests = False  # each row ends with a digest of its table's row, which the client does not get
         self._unchanged: set[int] | None = None  # the hashes of the digests whose rows it still delivers
-        self._fetched = 0
+        self._fetched = 0  # the number of rows that were delivered, or the position that `seek` has set
         self._is_after_last = False
         self.on_page: Callable[[], None] = _do_nothing
         self.is_cancellable = False  # the rows of a write are not, because it may have committed
-        self.keep_alive: Callable[[], Awaitable[object]] | None = None
+        self.keep_alive: Callable[[], Awaitable[object]] | None = None  # see `_keep_later_pages`
         self._set_rows([] if result is None else result.rows)
         self._cursor = b"" if result is None else result.next
         self._next_page = next_page
         self._later_pages: list[LaterPage] = []
-        self._later_indexes = _NO_INDEXES  # of the one of them that is in memory
+        # These two describe the one later page that is in memory.
+        self._later_indexes = _NO_INDEXES
         self._later_rows: list[Row] = []
 
     @classmethod
     def of_texts(cls, tag: str, names: list[str], values: Row) -> ResultSet:
+        """Returns a result with one row of `values`, whose columns have these `names` and the type TEXT."""
         return cls(tag, Result([Column(name, "TEXT") for name in names], [values]))
 
     @property
@@ -76,7 +89,7 @@ class ResultSet:
 
     @property
     def position(self) -> int:
-        """Returns the position of a cursor (cursors.py)."""
+        """Returns the position of an SQL cursor, as statements/cursors.py defines it."""
         return self._fetched + self._is_after_last
 
     @property
@@ -88,11 +101,15 @@ class ResultSet:
         return self._rows[self._at :], self._next_page
 
     def hide_digests(self) -> None:
+        """Declares that the last column has digests, and is not for the client."""
         self.has_digests = True
         self.columns = (self.columns or [])[:-1]
 
     def skip_changed(self, unchanged: set[int] | None) -> None:
-        """Keeps the skipped rows, because a rollback may undo their changes before they are fetched."""
+        """From now on delivers only the rows whose digests have these hashes, or all rows after None.
+
+        It keeps the skipped rows, because a rollback may undo their changes before they are fetched.
+        """
         self.size += CELL_BYTES * (len(unchanged or ()) - len(self._unchanged or ()))
         self._unchanged = unchanged
 
@@ -102,11 +119,13 @@ class ResultSet:
         return [row[:-1] for row in rows if self._unchanged is None or hash(row[-1]) in self._unchanged]
 
     def _set_rows(self, rows: list[Row]) -> None:
-        self._rows, self._at, self.size = rows, 0, size_of(rows) + size_of_columns(self.columns or [])
+        self._rows = rows
+        self._at = 0  # the index of the next row to deliver
+        self.size = size_of(rows) + size_of_columns(self.columns or [])
         self.size += CELL_BYTES * len(self._unchanged or ())
 
     async def next_batch(self, max_rows: int = BATCH_ROWS) -> list[Row]:
-        """Returns some of the next rows. There may be none, although it is not exhausted."""
+        """Returns up to `max_rows` of the next rows. There may be none, although the result is not exhausted."""
         if self.keep_alive is not None:
             await self._keep_later_pages()
         if self._at >= self.total and self._cursor:
@@ -115,8 +134,8 @@ class ResultSet:
         rows = self._rows
         start = self._at
         if self._later_pages and not self.is_exhausted:
-            held, rows = await self._page_with(start)
-            start -= held.start
+            page_indexes, rows = await self._page_with(start)
+            start -= page_indexes.start
         batch = rows[start : start + min(max_rows, BATCH_ROWS)]
         self._at += len(batch)
         batch = self._for_client(batch)
@@ -135,7 +154,7 @@ class ResultSet:
             self._set_rows([])
 
     def part(self, count: int) -> ResultSet:
-        """Returns the next `count` rows as the result of FETCH."""
+        """Returns the next `count` rows as the result of FETCH. This result moves on only as those are read."""
 
         async def next_page(_: bytes) -> Result:
             nonlocal count
@@ -148,15 +167,20 @@ class ResultSet:
         return self._fetch(next_page)
 
     def _fetch(self, next_page: NextPage) -> ResultSet:
+        """Returns a result whose rows all come from `next_page`. Its cursor is a dummy, which only says that more
+        follow.
+        """
         return ResultSet("FETCH", Result(self.columns or [], next=b"more"), is_counted=True, next_page=next_page)
 
     # -- if it can scroll
 
     @property
     def total(self) -> int:
+        """Returns the number of rows of a loaded SCROLL cursor. For any other result, only those in memory count."""
         return self._later_pages[-1].indexes.stop if self._later_pages else len(self._rows)
 
     def seek(self, position: int) -> None:
+        """Moves a SCROLL cursor to a position from 0 to `total` + 1."""
         self._at = self._fetched = min(position, self.total)
         self._is_after_last = position > self.total
 
@@ -165,8 +189,8 @@ class ResultSet:
 
         async def next_page(_: bytes) -> Result:
             nonlocal indexes
-            held, rows = await self._page_with(indexes[0]) if indexes else (range(0), [])
-            batch = [rows[at - held.start] for at in indexes[:BATCH_ROWS] if at in held]
+            page_indexes, rows = await self._page_with(indexes[0]) if indexes else (range(0), [])
+            batch = [rows[index - page_indexes.start] for index in indexes[:BATCH_ROWS] if index in page_indexes]
             indexes = indexes[len(batch) :]
             return Result(rows=batch, next=b"more" if indexes else b"")
 
@@ -178,7 +202,7 @@ class ResultSet:
         if index < len(self._rows):
             return range(len(self._rows)), self._rows
         if index not in self._later_indexes:
-            page = next(each for each in self._later_pages if index in each.indexes)
+            page = next(later_page for later_page in self._later_pages if index in later_page.indexes)
             rows = (await page.read()).rows
             if len(rows) != len(page.indexes):
                 raise BadRequest("the rows of this cursor cannot be read again: declare it again", sqlstate="24000")
@@ -191,7 +215,10 @@ class ResultSet:
     # -- pages
 
     async def load(self) -> None:
-        """Reads all pages now. Raises TooLarge."""
+        """Reads all pages now.
+
+        Raises TooLarge, unless it can scroll: it then only notes where the later pages begin.
+        """
         while self._cursor and self._next_page is not None:
             read = partial(self._next_page, self._cursor)
             page = await self._page()
@@ -207,14 +234,21 @@ class ResultSet:
             self.on_page()
 
     async def _keep_later_pages(self) -> None:
-        """A node deletes a result or a snapshot that nobody reads. An error shows when those pages are needed."""
+        """Tells the nodes that the later pages are still needed, because they delete a result or a snapshot that nobody
+        reads.
+
+        An error shows only when those pages are read.
+        """
         if self.keep_alive is not None and (self._cursor or self._later_pages):
             await self.keep_alive()
 
     async def _page(self) -> list[Row]:
+        """Reads the page at the cursor, moves the cursor on, and returns the rows."""
         assert self._next_page is not None, "a result with a cursor has more pages"
         page = await self._next_page(self._cursor)
-        self._cursor, self._next_page = page.next, self._next_page if page.next else None
+        self._cursor = page.next
+        if not page.next:
+            self._next_page = None
         return page.rows
 
 
@@ -223,7 +257,10 @@ def _do_nothing() -> None:
 
 
 def size_of(rows: list[Row], cell_bytes: int = CELL_BYTES) -> int:
-    """A single character outside Latin-1 can make a text four times as large."""
+    """Returns the memory of the rows in bytes, if each value takes `cell_bytes` besides its text.
+
+    A long text is measured, because a single character outside Latin-1 can make it four times as large.
+    """
     size = 0
     for row in rows:
         size += cell_bytes * (len(row) + 1)
@@ -238,12 +275,14 @@ def size_of_columns(columns: list[Column]) -> int:
 
 
 def results_of(reply: Reply) -> list[Result]:
+    """Returns the results of a reply. Raises ResultsLost if only its commit is known."""
     if reply.results_lost:
         raise ResultsLost("the statement is committed, but its result was lost", transaction=reply.id)
     return reply.results
 
 
 def rows_of(command: SqlCommand, result: Result, next_page: NextPage | None = None) -> ResultSet:
+    """Returns the result set for a command's result, with the tag that PostgreSQL would send."""
     if command.tag == "SELECT":
         return ResultSet(command.tag, result, is_counted=True, next_page=next_page)
     is_dml = command.kind == WRITE and command.tag not in ("DO", "CALL")

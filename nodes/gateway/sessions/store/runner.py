@@ -9,6 +9,10 @@
 Under READ COMMITTED, each plain query reads a snapshot of its own, in both kinds of block.
 Queries of the system catalogs are requests of their own, unless the block has changed the schema. A snapshot includes
 the catalogs.
+
+A *block* is the session's transaction (transactions.py), and requests.py explains the two kinds of requests. Whichever
+way is chosen becomes a `Fetch`, which runs the statement once. `_run_with_effects` calls that again while the statement
+lacks an advisory lock, and then applies its *effects* on the session (txstore/protocol/effects.py).
 """
 
 from __future__ import annotations
@@ -56,15 +60,19 @@ MAX_SEQUENCES = 1_000  # a session knows the `currval` of this many
 MAX_WASTED_RUNS = 100  # of a statement that asks for other advisory locks each time
 KEEP_ALIVE_MS = 500  # a client that takes longer for one page makes the nodes keep the others
 KEEP_ALIVE_TIMEOUT_MS = 1_000
+# This cheap query makes a block take its snapshot, and stands for the command when a page is read from the disk.
 _ANY_READ = split("SELECT count(*) FROM public.txstore_tables WHERE name = ''")[0]
 _LASTING = (effects.LOCK, effects.UNLOCK, effects.NEXTVAL, effects.SETVAL)  # an error does not undo these
 Params = Sequence[str | None]
-Fetch = Callable[[Statement], Awaitable[list[Result]]]
+Fetch = Callable[[Statement], Awaitable[list[Result]]]  # runs a statement once, and returns a list with its result
 
 
 class SessionRunner:
-    """`warn` sends a notice with a severity, a sqlstate and a message. `apply` gets the notifications and settings of
-    statements. The coroutines raise StoreError."""
+    """Chooses how each statement of one session runs in the store, and applies what it does to the session.
+
+    `warn` sends a notice with a severity, a sqlstate and a message. `apply` gets the notifications and settings of
+    statements. The coroutines raise StoreError.
+    """
 
     def __init__(
         self,
@@ -82,23 +90,27 @@ class SessionRunner:
         self._gateway = transactions.requester.gateway
         self._warn = warn
         self._apply = apply
-        self._left_out: list[dict[str, str]] = []  # the last warnings of that kind
+        self._left_out: list[dict[str, str]] = []  # the last warnings that the catalogs lack an object
         self._sequences: dict[str, str | None] = {}  # see `effects.record_sequence`
         self._facts = ""  # the last `Statement.session`, unless it is outdated
-        self._facts_key = (0, False, "")
-        self._wasted_runs = 0
+        self._facts_key = (0, False, "")  # what `_facts` depends on
+        self._wasted_runs = 0  # the runs of the present statement that did not use a lock that was reserved for them
 
     async def run(
         self, command: SqlCommand, params: Params, is_autocommit: bool, copy_part: CopyPart | None = None
     ) -> ResultSet:
-        """`is_autocommit` is as in `Portal`."""
+        """Runs a command in the store, and returns its rows.
+
+        `is_autocommit` is as in `Portal`. `copy_part` marks an INSERT that is a part of a COPY.
+        """
         transactions = self._transactions
         self._user.check_memory_limit()
         if command.kind != READ:
             if not self._user.account.may_write:
-                await self._user.check_now()
+                await self._user.check_now()  # the right may just have been granted
             transactions.check_writable(command)
         block = None if is_autocommit and not transactions.has_begun else transactions.current_block()
+        # LOCK TABLE takes no snapshot, so the isolation level can still be set after it.
         if block is not None and command.tag != "LOCK":
             block.has_queried = True
         if command.kind == DDL:
@@ -111,7 +123,10 @@ class SessionRunner:
         return await self._fetch_rows(block, command, statement)
 
     async def _beside_block(self, block: TransactionBlock | None, command: SqlCommand) -> Fetch | None:
-        """Returns how to run a statement that needs no transaction of the store."""
+        """Returns how to run a statement that needs no transaction of the store, or None if it needs one.
+
+        Such a statement only reads the catalogs, or only changes the session.
+        """
         described = await self.describe(command)
         assert described.description is not None, "it was described"
         if described.description.reads_catalogs:
@@ -119,6 +134,7 @@ class SessionRunner:
         return partial(self._look_up, command) if described.description.only_changes_session else None
 
     async def _fetch_rows(self, block: TransactionBlock | None, command: SqlCommand, statement: Statement) -> ResultSet:
+        """Runs a statement in the way that the module's table gives, and prepares the reading of its further pages."""
         scope: ReadScope
         fetch: Fetch
         if block is not None and not block.is_read_only:
@@ -128,6 +144,7 @@ class SessionRunner:
         else:
             scope = self._scope_of(block)
             fetch = partial(self._run_one_shot, scope, command)
+            # A SELECT outside a block may turn out to write, through a function.
             if command.kind == READ and not scope.is_read_only:
                 may_use_key = self._settings[guc.IDEMPOTENCY_KEY] != "" and not command.locks_rows
                 run = self._run_keyed_select if may_use_key else self._run_select
@@ -138,6 +155,7 @@ class SessionRunner:
         else:
             result = await self._fetch(command, fetch, statement)
         is_committed = (statement.writes or command.kind == WRITE) and not self._transactions.has_begun
+        # The further pages either wait on a node's disk, or come from running the statement again at its snapshot.
         if not result.next or result.next.startswith(SPOOLED):
             rows = self._rows_of(command, result, is_committed)
         else:
@@ -150,19 +168,30 @@ class SessionRunner:
     async def _fetch_page(
         self, command: SqlCommand, fetch: Fetch, statement: Statement, shard: str, after: bytes
     ) -> Result:
-        """Reads a page of a snapshot, or of the part of a result that the rows of one `shard` give."""
+        """Reads the page that follows the cursor `after`.
+
+        With a `shard`, only the rows of that shard give the result.
+        """
         paged = replace(statement, page=PageRequest(PAGE_ROWS, after, shard), in_pages=not shard, may_spool=not shard)
         page = await self._fetch(command, fetch, paged)
         return replace(page, next=b"") if page.next == END_OF_SHARD else page
 
     def _run_select(self, scope: ReadScope, command: SqlCommand, statement: Statement) -> Awaitable[list[Result]]:
-        """If it writes or locks, it needs a transaction, because sending its rows can still fail."""
+        """Runs a SELECT outside a block.
+
+        If it writes or locks, it needs an interactive transaction, because sending its rows can still fail.
+        """
         if statement.writes or command.locks_rows:
             return self._transactions.run_step(self._transactions.current_block(), command, statement)
         return self._run_one_shot(scope, command, statement)
 
     async def _run_keyed_select(self, scope: ReadScope, command: SqlCommand, statement: Statement) -> list[Result]:
-        """A function that has written under the idempotency key may not write when it is called again."""
+        """Runs a SELECT outside a block, while the session has an idempotency key for its next write.
+
+        A function that has written under the key may not write when it is called again. So even if the SELECT only
+        reads or fails, this asks whether the key has committed, and then gets the earlier request's answer by sending
+        it as a write.
+        """
         if statement.writes:
             return await self._write(Request([statement], self._settings.timeout_ms), [command])
         outcome: list[Result] | BadRequest
@@ -170,9 +199,9 @@ class SessionRunner:
             outcome = await self._run_one_shot(scope, command, statement)
         except BadRequest as error:
             outcome = error
-        if isinstance(outcome, SelectLocks):  # through a view; the key stays for the next write
+        if isinstance(outcome, SelectLocks):  # it locks rows through a view; the key stays for the next write
             return await self._transactions.run_step(self._transactions.current_block(), command, statement)
-        if isinstance(outcome, SelectWrites):
+        if isinstance(outcome, SelectWrites):  # `_prepare_restart` marks it as a write, and it runs again
             raise outcome
         if (key := self._settings[guc.IDEMPOTENCY_KEY]) and statement.page is None:
             with suppress(NotFound, KeyReused):
@@ -183,7 +212,10 @@ class SessionRunner:
         return outcome
 
     async def _run_one_shot(self, scope: ReadScope, command: SqlCommand, statement: Statement) -> list[Result]:
-        """A first read chooses the snapshot of the block, and of its own further pages."""
+        """Runs a statement as a one-shot request. The first read chooses the snapshot of the `scope`.
+
+        That is the snapshot of a read-only block, or of the statement's own further pages.
+        """
         settings = self._settings
         is_read_only = scope.is_read_only or statement.page is not None
         request = Request([statement], settings.timeout_ms, is_read_only or None)
@@ -202,14 +234,17 @@ class SessionRunner:
         return results
 
     async def _write(self, request: Request, commands: Sequence[SqlCommand]) -> list[Result]:
+        """Sends a one-shot request that commits, with the session's idempotency key and its advisory locks' fence."""
         is_ddl = commands[0].kind == DDL
         conditions = [] if is_ddl else self._locks.fence
         request = replace(request, key=self._settings[guc.IDEMPOTENCY_KEY], conditions=conditions)
         reply = await self._transactions.submit(request, commands)
         self._on_committed(reply)
+        # DDL returns no rows, so it does not matter if its results were lost.
         return (reply.results or [Result() for _ in commands]) if is_ddl else result_sets.results_of(reply)
 
     def _on_committed(self, reply: Reply) -> None:
+        """Notes a commit, which uses up the session's idempotency key."""
         self._transactions.on_committed(reply.id)
         if self._settings[guc.IDEMPOTENCY_KEY]:
             self.has_used_key = True
@@ -228,11 +263,11 @@ class SessionRunner:
         return ReadScope(block is not None or self._transactions.is_read_only)
 
     async def run_batch(self, commands: Sequence[SqlCommand], params: Params = ()) -> list[ResultSet]:
-        """Runs statements as one request. Only a single one may have parameters."""
+        """Runs statements as one one-shot request, which commits. Only a single statement may have parameters."""
         self._transactions.check_writable(commands[0])
         await self._claim_temp_schema(commands)
         with self._settings.without_default_timeout() if commands[0].kind == DDL else nullcontext():
-            request = Request([self._statement(each, params) for each in commands], self._settings.timeout_ms)
+            request = Request([self._statement(command, params) for command in commands], self._settings.timeout_ms)
             send = partial(self._write, request, commands)
             results = await self._run_with_effects(commands[0], request.statements, send)
         return [
@@ -252,13 +287,16 @@ class SessionRunner:
             return self._rows_of(command, await self._fetch(command, run, self._statement(command, params)))
 
     async def _claim_temp_schema(self, commands: Sequence[SqlCommand]) -> None:
-        is_searched = commands[0].kind == DDL and "pg_temp" in self._settings["search_path"]
-        if is_searched or any(each.creates_temporary for each in commands):
+        """Gives the session its temporary schema, if the commands may create something in it."""
+        is_on_search_path = commands[0].kind == DDL and "pg_temp" in self._settings["search_path"]
+        if is_on_search_path or any(command.creates_temporary for command in commands):
             await self.temp_schema.claim(self._transactions.interrupts)
 
     async def fire_triggers(self) -> None:
-        """Runs the deferred triggers before the commit, as a statement, so that they have the session. An error rolls
-        back."""
+        """Runs the block's deferred triggers before its commit. An error rolls the block back.
+
+        They run as a statement of their own, so that they have the session.
+        """
         if (block := self._transactions.block) is not None and block.has_deferred_triggers and not block.is_failed:
             statement = replace(self._statement(COMMIT_COMMAND, ()), sql="SELECT", fires_triggers=True)
             try:
@@ -272,7 +310,7 @@ class SessionRunner:
     # -- what a statement knows of its session
 
     def _statement(self, command: SqlCommand, params: Params) -> Statement:
-        """A block may consist of several requests, so it keeps the time of its transaction itself."""
+        """Returns the statement for the store, with all that travels with it from the session."""
         settings = self._settings
         block = self._transactions.block
         statement = Statement(command.sql, [*params, *command.literals], as_text=True, times=settings.times)
@@ -282,20 +320,29 @@ class SessionRunner:
         statement.session = self._session_facts()
         statement.isolation = self._level_of(command)
         if command.is_internal:
-            statement.is_internal, statement.context = True, replace(settings.context, role="")
+            statement.is_internal = True
+            statement.context = replace(settings.context, role="")
+        # A block may consist of several requests, so it keeps the time of its transaction itself.
         if block is not None:
             statement.now_us = block.now_us
             statement.statement_us = self._gateway.host.clock_ms() * 1000 if block.is_explicit else block.now_us
         return statement
 
     def _level_of(self, command: SqlCommand) -> Isolation:
-        """LOCK TABLE takes no snapshot, so that a transaction can have its tables before it does."""
+        """Returns the isolation level at which a command runs.
+
+        LOCK TABLE runs as SERIALIZABLE, which takes no snapshot, so that a transaction can have its tables before it
+        takes one.
+        """
         if command.is_internal or command.tag == "LOCK":
             return Isolation.SERIALIZABLE
         return guc.ISOLATION_LEVELS[self._transactions.isolation]
 
     def _session_facts(self) -> str:
-        """Returns `Statement.session`."""
+        """Returns `Statement.session`: the session's settings, advisory locks and values of sequences, as JSON.
+
+        The text is cached while the session has no advisory locks.
+        """
         is_read_only = self._transactions.is_read_only
         isolation = self._transactions.isolation
         key = self._settings.version, is_read_only, isolation
@@ -310,10 +357,11 @@ class SessionRunner:
         return encoded
 
     def record_sequence(self, effect: Effect) -> None:
+        """Remembers the value of a NEXTVAL or a SETVAL, for `currval` and `lastval`."""
         self._facts = ""
         effects.record_sequence(self._sequences, effect)
         if len(self._sequences) > MAX_SEQUENCES:
-            del self._sequences[next(iter(self._sequences))]
+            del self._sequences[next(iter(self._sequences))]  # the one that was used longest ago
 
     def forget_sequences(self) -> None:
         self._sequences.clear()
@@ -322,12 +370,16 @@ class SessionRunner:
     # -- what a statement does to its session
 
     async def _fetch(self, command: SqlCommand, fetch: Fetch, statement: Statement) -> Result:
+        """Runs one statement through `_run_with_effects`, and returns its result."""
         return (await self._run_with_effects(command, [statement], partial(fetch, statement)))[0]
 
     async def _run_with_effects(
         self, command: SqlCommand, statements: list[Statement], send: Callable[[], Awaitable[list[Result]]]
     ) -> list[Result]:
-        """Runs the statements until the session has their advisory locks, and applies their effects."""
+        """Calls `send` until the session has the advisory locks of the `statements`, and then applies their effects.
+
+        It also sends their notices. After an error, it still applies the effects that no rollback undoes.
+        """
         self._wasted_runs = 0
         results: list[Result] = []
         failure: StoreError | None = None
@@ -344,7 +396,8 @@ class SessionRunner:
             failure = error
         if failure is not None:
             self._send_notices(failure.info.detail.get(NOTICES, []))
-            await self._apply_effects(command, [each for each in _effects_before(failure) if each.kind in _LASTING])
+            lasting = [effect for effect in _effects_before(failure) if effect.kind in _LASTING]
+            await self._apply_effects(command, lasting)
         if self._locks.is_in_use:
             self._locks.busy.clear()
             await self._locks.release_unused()
@@ -353,20 +406,27 @@ class SessionRunner:
         return results
 
     async def _prepare_restart(self, statements: list[Statement], reason: Reason, failure: Exception) -> bool:
+        """Returns whether the statements should run again, and makes them ready for that.
+
+        They run again as writes if a SELECT has turned out to write, or after the advisory lock at which one has
+        stopped was reserved.
+        """
         first = statements[0]
         if isinstance(failure, SelectWrites) and not (first.writes or first.page or self._transactions.is_read_only):
             mark_as_writes(statements, failure)
             return True
         if not isinstance(failure, StoreError) or (missing := missing_lock(failure.info)) is None:
             return False
-        if await self._locks.release_unused(spared={each.name for each in _effects_before(failure)}):
+        if await self._locks.release_unused(spared={effect.name for effect in _effects_before(failure)}):
             self._wasted_runs += 1
         if self._wasted_runs >= MAX_WASTED_RUNS:
             raise NotSupported("an advisory lock whose key differs in each run, as with the clock: compute it first")
         await self._transactions.reserve_lock(missing.request)
-        for at, statement in enumerate(statements):
+        for index, statement in enumerate(statements):
             statement.session = self._session_facts()
-            if at == failure.info.statement:
+            # The next run must get the same values of sequences and the same random ones, so that it asks for the same
+            # lock.
+            if index == failure.info.statement:
                 statement.drawn = missing.drawn
                 statement.random_seed = missing.seed
         return True
@@ -374,22 +434,23 @@ class SessionRunner:
     def _send_notices(self, notices: list[dict[str, str]]) -> None:
         left_out = [notice for notice in notices if notice.get("sqlstate") == LEFT_OUT]
         for notice in notices:
-            if notice not in self._left_out:  # pg_dump would get it with each of its queries
+            # A warning that the catalogs lack an object is not repeated, or pg_dump would get it with each query.
+            if notice not in self._left_out:
                 self._warn(**{"message": "", **notice})
         self._left_out = left_out or self._left_out
 
-    async def _apply_effects(self, command: SqlCommand, found: list[Effect]) -> None:
-        for each in found:
-            if each.kind in (effects.NEXTVAL, effects.SETVAL):
-                self.record_sequence(each)
-            elif each.kind in (effects.DEFERS, effects.WROTE_ROWS, effects.CHANGED_SCHEMA):
-                self._apply_to_block(each.kind)
-            elif each.kind in (effects.LOCK, effects.XACT_LOCK, effects.UNLOCK):
-                self._locks.count(each)
+    async def _apply_effects(self, command: SqlCommand, reported: list[Effect]) -> None:
+        for effect in reported:
+            if effect.kind in (effects.NEXTVAL, effects.SETVAL):
+                self.record_sequence(effect)
+            elif effect.kind in (effects.DEFERS, effects.WROTE_ROWS, effects.CHANGED_SCHEMA):
+                self._apply_to_block(effect.kind)
+            elif effect.kind in (effects.LOCK, effects.XACT_LOCK, effects.UNLOCK):
+                self._locks.count(effect)
                 if command.kind != READ:
                     self._locks.keep_for_transaction()
             else:
-                await self._apply_to_session(command, each)
+                await self._apply_to_session(command, effect)
 
     def _apply_to_block(self, kind: str) -> None:
         """Notes a write of a function or a trigger, which the statement's text does not show."""
@@ -400,7 +461,10 @@ class SessionRunner:
             self._transactions.on_write()
 
     async def _apply_to_session(self, command: SqlCommand, effect: Effect) -> None:
-        """The session has limits that the embedded PostgreSQL does not check."""
+        """Applies a pg_notify or a set_config.
+
+        That can fail even after a commit, because the session has limits that the embedded PostgreSQL does not check.
+        """
         try:
             await self._apply(effect)
         except StoreError as error:
@@ -413,7 +477,10 @@ class SessionRunner:
     # -- results that wait on the disk
 
     def _rows_of(self, command: SqlCommand, result: Result, is_committed: bool = False) -> ResultSet:
-        """The files are deleted once nobody can read them."""
+        """Returns the result set for a result whose further pages, if it has any, wait in files on a node's disk.
+
+        The files are deleted once nobody can read them.
+        """
         if not result.next:
             return result_sets.rows_of(command, result)
         next_page = partial(self._read_spool, is_committed)
@@ -421,6 +488,7 @@ class SessionRunner:
         return result_sets.rows_of(command, result, next_page)
 
     async def _read_spool(self, is_committed: bool, after: bytes) -> Result:
+        """Reads the page at the cursor `after` from the disk. `is_committed` says that its statement has committed."""
         request = self._read_request([Statement("FETCH", page=PageRequest(1, after, will_close=True))])
         try:
             return (await self._transactions.submit(request, [_ANY_READ])).results[0]
@@ -436,6 +504,7 @@ class SessionRunner:
         statement = Statement(command.sql, is_described=True, times=self._settings.times)
         statement.context = self._settings.context
         result = (await self._look_up(command, statement))[0]
+        # The client must not see the parameters that stand for its long strings.
         if command.literals and (description := result.description) is not None:
             result.description = replace(description, parameters=description.parameters[: command.count])
         return result
@@ -446,7 +515,11 @@ class SessionRunner:
         return value
 
     async def _look_up(self, command: SqlCommand, statement: Statement) -> list[Result]:
-        """Only the transaction itself sees its schema changes."""
+        """Runs a statement as a read without locks.
+
+        If the block has changed the schema, it runs in the block's transaction instead, because only that sees the
+        changes.
+        """
         if (block := self._transactions.block) is not None and block.has_changed_schema and not block.is_failed:
             return await self._transactions.run_step(block, command.replace(kind=READ), statement)
         return (await self._transactions.submit(self._read_request([statement]), [command])).results
@@ -454,12 +527,17 @@ class SessionRunner:
     async def _read_catalogs(
         self, block: TransactionBlock | None, command: SqlCommand, columns: list[Column], statement: Statement
     ) -> list[Result]:
+        """Runs a query of the system catalogs.
+
+        At a snapshot, it checks that the object ids still hold (object_ids.py).
+        """
         if block is not None and block.is_read_only and not self._transactions.is_read_committed:
             await self.snapshot()
         if block is None or not block.snapshot or not object_ids.are_used(statement, columns):
             return (
                 await self._transactions.submit(self._read_request([statement]), [command], reads_catalogs=True)
             ).results
+        # The first such query reads the checksum before and after itself. The later ones compare with that.
         before = [] if block.object_ids else [object_ids.checksum(statement)]
         request = self._read_request([*before, statement, object_ids.checksum(statement)])
         results = (await self._transactions.submit(request, [command], reads_catalogs=True)).results
@@ -492,6 +570,7 @@ class _KeepAlive:
         self._due_ms = 0
 
     async def send(self) -> None:
+        """Sends the reminder, at most once in KEEP_ALIVE_MS. Errors are ignored."""
         scheduler = self._requester.tasks.scheduler
         if scheduler.now_ms >= self._due_ms:
             statement = Statement("SELECT", is_internal=True, page=self._page)
@@ -501,4 +580,5 @@ class _KeepAlive:
 
 
 def _effects_before(error: StoreError) -> list[Effect]:
-    return [Effect(*each) for each in error.info.detail.get(effects.EFFECTS, ())]
+    """Returns the effects that a statement had before it failed with this error."""
+    return [Effect(*fields) for fields in error.info.detail.get(effects.EFFECTS, ())]

@@ -1,4 +1,8 @@
-"""Gives a session its temporary schema, which the first statement that needs it creates (decision 023)."""
+"""Gives a session its temporary schema, which the first statement that needs it creates (decision 023).
+
+A temporary table is an ordinary table in a schema with a random name. The session holds a named lock for that schema.
+The nodes drop each such schema whose lock is free, so nothing stays behind if the session's node dies.
+"""
 
 from __future__ import annotations
 
@@ -15,13 +19,16 @@ from txstore.protocol import temporary
 from txstore.protocol.leases import AsyncLock
 from txstore.protocol.requests import Request, Statement, StatementContext
 
-TTL_S = 30.0
+TTL_S = 30.0  # of the lock's lease
 DROP_TIMEOUT_MS = 10_000
 
 
 class TempSchema:
-    """`system` acts for the store itself. The session must end in `on_lost`, because the nodes drop a schema whose lock
-    is free."""
+    """The name and the lock of one session's temporary schema.
+
+    `system` makes requests for the store itself. `on_lost` must end the session, because the nodes drop a schema whose
+    lock is free.
+    """
 
     def __init__(self, settings: SessionSettings, system: Requester, on_lost: Callable[[], None]) -> None:
         self._settings = settings
@@ -30,7 +37,10 @@ class TempSchema:
         self._lock: AsyncLock | None = None
 
     async def claim(self, interrupts: Interrupts) -> None:
-        """Puts a new name into the session's context, unless it has one. Raises StoreError."""
+        """Chooses a name, takes its lock, and puts it into the session's settings, unless that was done before.
+
+        Raises StoreError.
+        """
         if self._lock is None:
             name = f"{temporary.ALIAS}{secrets.randbelow(10**18):018}"
             holder = self._settings["session_authorization"]
@@ -43,12 +53,17 @@ class TempSchema:
             self._settings.use_temp_schema(name)
 
     async def discard(self) -> None:
-        """Call it outside a transaction. If the schema cannot be dropped now, the nodes do that later."""
-        lock, self._lock, own = self._lock, None, self._settings.context
+        """Drops the schema, and releases its lock. Call it outside a transaction.
+
+        If the schema cannot be dropped now, the nodes do that later.
+        """
+        lock = self._lock
+        self._lock = None
+        session_context = self._settings.context
         if lock is not None:
             self._settings.use_temp_schema("")
-            context = StatementContext(database=own.database, temp_schema=own.temp_schema)
-            drop = Statement(temporary.drop_sql(own.temp_schema), context=context)
+            context = StatementContext(database=session_context.database, temp_schema=session_context.temp_schema)
+            drop = Statement(temporary.drop_sql(session_context.temp_schema), context=context)
             with suppress(StoreError):
                 await self._system.submit(Request([drop], DROP_TIMEOUT_MS))
             with suppress(StoreError):
@@ -56,5 +71,6 @@ class TempSchema:
 
 
 async def _check(interrupts: Interrupts) -> bool:
+    """Lets an interrupt end the wait for the lock. False means that the claim does not skip the lock's queue."""
     interrupts.check_request()
     return False

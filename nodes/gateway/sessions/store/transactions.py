@@ -1,5 +1,9 @@
 """Keeps a session's transaction block, and the interactive transaction that it needs for its writes and locks.
 
+A *block* is a transaction as the client sees it, with its modes and savepoints. An *interactive transaction* (`txn`) is
+one of the store, which holds locks and uncommitted writes. A block begins one only when a statement needs it, and each
+statement in it is a *step*. runner.py decides which statements those are.
+
 *Invariant*: no write is committed before the end of its block.
 """
 
@@ -51,7 +55,7 @@ COMMIT_COMMAND = SqlCommand("", 0, WRITE, "COMMIT")  # stands for the statements
 
 
 class NotifyAction(NamedTuple):
-    """A LISTEN, UNLISTEN or NOTIFY waits for the commit. `size` counts its bytes and those of all earlier ones."""
+    """A LISTEN, UNLISTEN or NOTIFY that waits for the commit. `size` counts its bytes and those of all earlier ones."""
 
     command: str
     channel: str
@@ -61,19 +65,25 @@ class NotifyAction(NamedTuple):
 
 @dataclass
 class Savepoint:
-    """The block had this many `notify_actions`. `number` names the one in `txn`. It is -1 until a statement needs
-    that."""
+    """Records the state to which ROLLBACK TO returns.
+
+    `notify_actions` is how many of these the block had. `number` names the savepoint in the interactive transaction.
+    That is made only when a statement follows, and until then the number is -1.
+    """
 
     name: str
     settings: SavedSettings
     notify_actions: int
-    memory: Any  # counts for the user while it exists
+    memory: Any  # while this object exists, the savepoint counts against the user's memory
     number: int = -1
     created_at: int = field(default_factory=time.monotonic_ns)
 
 
 class ReadScope:
-    """`snapshot` is the timestamp of its reads, once the first has chosen one that must last."""
+    """The span over which reads share a snapshot: a whole block, or the pages of one statement.
+
+    `snapshot` is the timestamp of its reads, once the first has chosen one that must last. Until then it is 0.
+    """
 
     def __init__(self, is_read_only: bool) -> None:
         self.is_read_only = is_read_only
@@ -81,7 +91,12 @@ class ReadScope:
 
 
 class TransactionBlock(ReadScope):
-    """Without BEGIN, a block holds the statements of one query, or those until the next Sync."""
+    """The state of one transaction, as the client sees it.
+
+    A block that BEGIN has opened `is_explicit`. Any other holds the statements of one query, or those until the next
+    Sync. `settings` are those to which a rollback returns, and `now_us` is the value of now(), in microseconds since
+    1970.
+    """
 
     def __init__(self, settings: SavedSettings, is_read_only: bool, isolation: str, now_us: int) -> None:
         super().__init__(is_read_only)
@@ -91,12 +106,12 @@ class TransactionBlock(ReadScope):
         self.inherited_isolation = ""  # the level with which AND CHAIN has begun it
         self.inherited_mode: bool | None = None  # likewise its `is_read_only`
         self.is_explicit = False
-        self.is_failed = False
+        self.is_failed = False  # after an error, it takes only statements that end it or go back to a savepoint
         self.has_mode = False  # the client has chosen `is_read_only`
-        self.has_queried = False
+        self.has_queried = False  # so its isolation level cannot change any more
         self.has_changed_schema = False
         self.has_deferred_triggers = False
-        self.object_ids = ""  # their checksum, once a query of the snapshot's catalogs has used some
+        self.object_ids = ""  # the checksum of object_ids.py, once a query of the snapshot's catalogs has used ids
         self.commit_ts = 0
         self.txn: InteractiveTxn | None = None
         self.abort_reason: StoreError | None = None  # why the store has ended the transaction
@@ -105,8 +120,11 @@ class TransactionBlock(ReadScope):
 
 
 class Transactions:
-    """Holds the transactions of one session. `requester` serves its statements, and `background` what goes on beside
-    them. The methods raise StoreError."""
+    """Opens, runs and ends the transactions of one session. `block` is the current one, or None.
+
+    `requester` serves the session's statements, and can be interrupted. `background` serves what goes on beside them,
+    such as the renewal of advisory locks. The methods raise StoreError.
+    """
 
     def __init__(
         self,
@@ -131,10 +149,16 @@ class Transactions:
     # -- one-shot requests
 
     async def submit(self, request: Request, commands: Sequence[SqlCommand], reads_catalogs: bool = False) -> Reply:
+        """Runs a one-shot request, once the user has a permit for it. An error's position refers to one of the
+        `commands`.
+
+        A request that `reads_catalogs` goes through the SQL server, so that all sessions get the object ids of the same
+        node.
+        """
         _check_size(request.statements)
         request.held_locks = self.locks.claims
         self.interrupts.begin_request()
-        # The requests that have the permits may be waiting for this session's locks.
+        # A session that holds locks needs no permit, because the requests that have the permits may be waiting for it.
         needs_permit = not request.held_locks and (self.block is None or self.block.txn is None)
         if needs_permit and not (permit := self.user.requests.acquire()).is_done:
             await self.interrupts.wait(permit)
@@ -148,12 +172,14 @@ class Transactions:
             may_commit = commands[0].kind != READ or bool(request.key)
             return await self.requester.submit(request, self._channel.announce, may_commit)
         except StoreError as error:
-            raise commands[max(0, min(error.info.statement, len(commands) - 1))].locate_error(error) from None
+            failed_index = max(0, min(error.info.statement, len(commands) - 1))
+            raise commands[failed_index].locate_error(error) from None
         finally:
             if needs_permit:
                 self.user.requests.release()
 
     def on_committed(self, id: str) -> None:
+        """Notes the commit of the transaction `id`. A request to cancel has then come too late."""
         self.interrupts.clear_pending()
         self.settings.note_commit(id)
         self._channel.has_committed = True
@@ -170,7 +196,10 @@ class Transactions:
     # -- the interactive transaction
 
     def on_write(self) -> None:
-        """Keeps the advisory locks until the commit. Raises 0A000 if an idempotency key should protect this write."""
+        """Notes a write in the interactive transaction, which must then keep the advisory locks until its commit.
+
+        Raises 0A000 if an idempotency key should protect this write.
+        """
         self.locks.keep_for_transaction()
         if self.settings[guc.IDEMPOTENCY_KEY]:
             hint = (
@@ -180,6 +209,7 @@ class Transactions:
             raise sql_error("0A000", f"{guc.IDEMPOTENCY_KEY} does not apply to an interactive transaction", hint)
 
     async def run_step(self, block: TransactionBlock, command: SqlCommand, statement: Statement) -> list[Result]:
+        """Runs a statement in the block's interactive transaction, which it begins if necessary."""
         self.require_writer()  # the user may have lost that right since BEGIN
         if command.kind != READ:
             self.on_write()
@@ -197,7 +227,10 @@ class Transactions:
 
     @property
     def takes_known_steps(self) -> bool:
-        """Returns whether a write in the READ COMMITTED block needs nothing of the session but its transaction."""
+        """Returns whether the short path may run a statement in this READ COMMITTED block (short_path.py).
+
+        That requires that a write needs nothing of the session but its transaction.
+        """
         block = self.block
         settings = self.settings
         if block is None or block.is_read_only or block.savepoints or block.abort_reason or self.locks.is_in_use:
@@ -207,29 +240,40 @@ class Transactions:
         )
 
     async def run_known(self, step: StepRun) -> None:
-        """Check `takes_known_steps` first. Only an interrupt or the end of the transaction is an error here."""
+        """Runs a statement of the short path in the block's transaction. Check `takes_known_steps` first.
+
+        Only an interrupt or the end of the transaction is an error here. For anything else, the step declines.
+        """
         block = self.current_block()
         block.has_queried = True
         self.write_count += step.bound.kind != "select"
         try:
             self.interrupts.begin_request()
             txn = block.txn or await self._begin(block, self.requester.gateway.statements.only_shard(step.bound))
-            done: Future[Any] = Future()
-            txn.run_known(step, self.settings.context, self.settings.timeout_ms, done.resolve)
-            await self.interrupts.wait(done)
+            finished: Future[Any] = Future()
+            txn.run_known(step, self.settings.context, self.settings.timeout_ms, finished.resolve)
+            await self.interrupts.wait(finished)
         except StoreError as error:
             self._on_step_failed(block, error)
             raise
 
     def _on_step_failed(self, block: TransactionBlock, error: StoreError) -> None:
+        """Keeps the priority for a retry, and rolls back if the step was cancelled, because nothing else stops it.
+
+        After a timeout, a block with savepoints survives (`_prepare_savepoints`).
+        """
         self._priority = priority_in(error) or self._priority
-        is_running = error.info.sqlstate == QUERY_CANCELED and isinstance(error, BadRequest)
-        if is_running and not (block.savepoints and self.interrupts.has_timed_out):
+        is_still_running = error.info.sqlstate == QUERY_CANCELED and isinstance(error, BadRequest)
+        if is_still_running and not (block.savepoints and self.interrupts.has_timed_out):
             self._end(block)
             reason = "the transaction was rolled back, because its statement was cancelled"
             block.abort_reason = sql_error("40000", reason)
 
     async def _begin(self, block: TransactionBlock, anchor: int) -> InteractiveTxn:
+        """Begins the block's interactive transaction.
+
+        `anchor` is the shard that its first statement will probably use.
+        """
         priority = self._priority
         self._priority = b""
         block.txn = txn = await self.requester.begin(self.settings.timeout_ms, priority, anchor=anchor)
@@ -238,19 +282,26 @@ class Transactions:
         return txn
 
     async def _prepare_savepoints(self, block: TransactionBlock, txn: InteractiveTxn, statement: Statement) -> None:
-        """Only a rollback of the whole transaction can stop a step. So after a timeout, this one goes on until the
-        shards give it up, and ROLLBACK TO waits for that."""
+        """Makes one savepoint in the transaction for all of the block's that have none yet, and limits the step's lock
+        waits.
+
+        Only a rollback of the whole transaction can stop a step. So after a timeout, this step goes on until the shards
+        give it up, and ROLLBACK TO waits for that.
+        """
         wait_ms = self.settings.request_timeout_ms + LOCK_WAIT_GRACE_MS
         statement.lock_timeout_ms = min(statement.lock_timeout_ms or wait_ms, wait_ms)
-        if waiting := [each for each in block.savepoints if each.number < 0]:
-            number = max([each.number for each in block.savepoints]) + 1
+        if unsent := [savepoint for savepoint in block.savepoints if savepoint.number < 0]:
+            number = max([savepoint.number for savepoint in block.savepoints]) + 1
             await self._call(txn, SAVEPOINT, [], str(number))
-            for each in waiting:
-                each.number = number
+            for savepoint in unsent:
+                savepoint.number = number
 
     def _call(self, txn: InteractiveTxn, op: int, statements: list[Statement], name: str = "") -> Future[Any]:
-        """The gateway's idle timeout still ends the transaction of a mere reader, whose locks would stop the
-        writers."""
+        """Makes the call `op` in the transaction, and returns the future of its answer.
+
+        `name` is that of a savepoint.
+        """
+        # The gateway's idle timeout still ends the transaction of a mere reader, whose locks would stop the writers.
         txn.may_idle = self.user.account.may_hold_locks or self.isolation != Isolation.SERIALIZABLE.value
         message = TxnRequest(0, txn.id, op, 0, statements, name, self.settings.timeout_ms)
         message.held_locks = self.locks.claims
@@ -258,6 +309,7 @@ class Transactions:
         return self.requester.call(txn, message)
 
     async def reserve_lock(self, request: Effect) -> None:
+        """Takes the advisory lock at which a statement has stopped (`AdvisoryLocks.reserve`)."""
         self.require_writer()
         txn = self.block.txn if self.block else None
         try:
@@ -282,20 +334,23 @@ class Transactions:
 
     @property
     def is_read_only(self) -> bool:
-        """Returns whether the next statement is."""
+        """Returns whether the next statement is in a read-only transaction."""
         return self.block.is_read_only if self.block is not None and self.has_begun else self._is_read_only_by_default()
 
     def _is_read_only_by_default(self) -> bool:
         return self._must_only_read() or self.settings[guc.READ_ONLY] == "on"
 
     def _must_only_read(self) -> bool:
+        """Returns whether the session cannot write at all: it reads the past or a single shard, or its user may not."""
         return bool(self.settings.reads_past or self.settings[guc.SHARD] or not self.user.account.may_write)
 
     def require_writer(self) -> None:
+        """Raises Forbidden unless the user may write."""
         if not self.user.account.may_write:
             raise Forbidden(f'the user "{self.user.account.name}" may not write: that requires the group writers')
 
     def check_writable(self, command: SqlCommand) -> None:
+        """Raises an error unless the user may write, and the transaction is not read-only."""
         self.require_writer()
         if self.is_read_only:
             raise sql_error("25006", f"cannot execute {command.tag.removesuffix(' 0')} in a read-only transaction")
@@ -311,7 +366,7 @@ class Transactions:
                 self.isolation,
                 self.user.tasks.env.clock_ms() * 1000,
             )
-        elif not self.has_begun:
+        elif not self.has_begun:  # an earlier SET in this block may have changed the default
             self.block.is_read_only = self._is_read_only_by_default()
         return self.block
 
@@ -348,7 +403,10 @@ class Transactions:
             self.block.is_read_only = True
 
     async def commit(self, last: Sequence[Statement] = ()) -> bool:
-        """Ends the block with the `last` writes. Returns False if it had failed, and was rolled back instead."""
+        """Commits the block, after the `last` writes, which send its notifications.
+
+        Returns False if the block had failed, and was rolled back instead. The block is over even after an error.
+        """
         block = self.current_block()
         if block.is_failed:
             self.roll_back()
@@ -365,7 +423,7 @@ class Transactions:
         return True
 
     async def _commit(self, block: TransactionBlock, last: Sequence[Statement]) -> None:
-        if block.txn is None and not last:
+        if block.txn is None and not last:  # there is nothing to commit
             return
         try:
             self.require_writer()
@@ -384,6 +442,7 @@ class Transactions:
         block.txn = None
 
     async def _commit_txn(self, txn: InteractiveTxn, last: Sequence[Statement]) -> Reply:
+        """Commits an interactive transaction. If the outcome is unknown, a fence decides it."""
         if last:
             await self._call(txn, RUN, list(last))
         self.interrupts.begin_commit()
@@ -398,6 +457,7 @@ class Transactions:
         return await self.requester.resolve(txn.id, failure)
 
     def _fence(self, txn: InteractiveTxn, error: StoreError) -> None:
+        """Answers an interrupt during the commit: it aborts the transaction, unless that has already committed."""
         self.requester.gateway.interactive.on_fenced(txn.txn)
         if not txn.is_done:
             self.requester.status(txn.id, fence=True)
@@ -411,6 +471,7 @@ class Transactions:
                 await self.locks.release(is_xact=True)
 
     def roll_back(self) -> None:
+        """Ends the block, if there is one, and undoes its writes and its settings."""
         block = self.block
         self.block = None
         if block is not None:
@@ -420,6 +481,7 @@ class Transactions:
             self._end(block)
 
     def _end(self, block: TransactionBlock) -> None:
+        """Rolls back the block's interactive transaction, if it has one."""
         if block.txn is not None:
             self.requester.roll_back(block.txn)
             block.txn = None
@@ -427,9 +489,11 @@ class Transactions:
     # -- savepoints
 
     def save(self, name: str) -> None:
+        """Runs SAVEPOINT. The store learns of the savepoint only when a statement follows."""
         block = self._explicit("SAVEPOINT")
         if len(block.savepoints) >= MAX_SAVEPOINTS:
             raise TooLarge(f"a transaction has at most {MAX_SAVEPOINTS} savepoints: release some")
+        # Savepoints share their settings while these are unchanged, so only changed ones count as memory.
         settings = block.savepoints[-1].settings if block.savepoints else block.settings
         size = SAVEPOINT_BYTES
         if settings != self.settings.saved():
@@ -440,14 +504,15 @@ class Transactions:
         block.savepoints.append(Savepoint(name, settings, len(block.notify_actions), memory))
 
     def release(self, name: str) -> None:
+        """Runs RELEASE SAVEPOINT, which needs no message to the store."""
         block = self._explicit("RELEASE SAVEPOINT")
         del block.savepoints[_savepoint_index(block, name) :]
 
     async def roll_back_to(self, name: str) -> int:
-        """Returns the time at which the savepoint was made."""
+        """Runs ROLLBACK TO SAVEPOINT. Returns when the savepoint was made, in monotonic nanoseconds."""
         block = self._explicit("ROLLBACK TO SAVEPOINT")
         del block.savepoints[_savepoint_index(block, name) + 1 :]
-        if block.txn is not None and block.txn.is_busy:
+        if block.txn is not None and block.txn.is_busy:  # a step that has timed out is still running
             await block.txn.end_of_call()
         if block.abort_reason is not None:
             raise block.abort_reason
@@ -461,12 +526,14 @@ class Transactions:
         return savepoint.created_at
 
     def _explicit(self, command: str) -> TransactionBlock:
+        """Returns the block, which BEGIN must have opened for this `command`."""
         if self.block is None or not self.block.is_explicit:
             raise sql_error("25P01", f"{command} can only be used in transaction blocks")
         return self.block
 
 
 def _savepoint_index(block: TransactionBlock, name: str) -> int:
+    """Returns the index of the latest savepoint with this name."""
     for index in reversed(range(len(block.savepoints))):
         if block.savepoints[index].name == name:
             return index
@@ -474,9 +541,10 @@ def _savepoint_index(block: TransactionBlock, name: str) -> int:
 
 
 def _check_size(statements: list[Statement]) -> None:
-    """Workers and shards take no more from a session than any other client could send."""
+    """Raises TooLarge for statements that no other client could send, because workers and shards take no more."""
     characters = 0
     for statement in statements:
         characters += len(statement.sql) + len(statement.session) + length_of(statement.params)
+    # A character has at most four bytes, so most requests need not be encoded to know that they fit.
     if characters > MAX_CLIENT_BYTES // 4 and (size := len(msgspec.msgpack.encode(statements))) > MAX_CLIENT_BYTES:
         raise TooLarge(f"the request has {size} bytes; at most {MAX_CLIENT_BYTES} are allowed")

@@ -1,8 +1,10 @@
-"""Looks up the enums, composite types and domains behind the ids that a session's messages have.
+"""Looks up the enums, composite types and domains behind the type ids in a session's messages.
 
-An id never gets another definition, except for more labels of an enum. So a session asks only once for each.
-Only the row type of a table or a view may change, so each statement asks for it again. Another session may rename a
-type, so queries refer to it by its id. The session forgets all after its own DDL, and after an error.
+The session needs their definitions to cast parameters, and to convert values from and to the binary format.
+
+An id never gets another definition, except for more labels of an enum. So a session asks only once for each. Only the
+row type of a table or a view may change, so each statement asks for it again. Another session may rename a type, so
+queries refer to it by its id. The session forgets all after its own DDL, and after an error.
 """
 
 from __future__ import annotations
@@ -21,6 +23,7 @@ from txstore.protocol.requests import FIRST_EXTENSION_TYPE_ID, FIRST_TYPE_ID, TY
 
 MAX_PARTS = 2_000  # each statement builds their converters on the event loop
 
+# This returns a JSON object that maps each id in $1 to the fields of its `UserType`.
 (_DEFINITIONS,) = split("""SELECT coalesce(json_object_agg(oid, json_build_array(format_type(oid, NULL),
     CASE WHEN typelem <> 0 THEN 'a' ELSE typtype END,
     ARRAY(SELECT atttypid::int8 FROM pg_attribute WHERE attrelid = typrelid AND attnum > 0 ORDER BY attnum)
@@ -40,31 +43,40 @@ class UserTypeCache:
         self._cache.clear()
 
     async def casts(self, oids: Sequence[int], is_ddl: bool = False) -> list[str]:
-        """Returns the SQL for each type, or "" if it is unknown. Only DDL needs the names that they have now."""
+        """Returns the SQL that names each type in a cast, or "" if the type is unknown.
+
+        A user's type is named by its id. Only DDL needs the name that it has now.
+        """
         if is_ddl:
             self.clear()
-        found = {
-            oid: each.sql if is_ddl or oid >= FIRST_EXTENSION_TYPE_ID else f"{TYPE_BY_ID}{oid}"
-            for oid, each in (await self._definitions(oids)).items()
+        names = {
+            oid: definition.sql if is_ddl or oid >= FIRST_EXTENSION_TYPE_ID else f"{TYPE_BY_ID}{oid}"
+            for oid, definition in (await self._definitions(oids)).items()
         }
-        return [found.get(oid) or types.cast_to(oid) for oid in oids]
+        return [names.get(oid) or types.cast_to(oid) for oid in oids]
 
     async def with_parts(self, oids: Iterable[int]) -> dict[int, UserType]:
         """Returns the user's types among these, and those that they consist of."""
-        found: dict[int, UserType] = {}
+        definitions: dict[int, UserType] = {}
         for _ in range(types.MAX_DEPTH):
             if not (new := await self._definitions(oids)):
                 break
-            found |= new
-            if sum([len(each.parts) for each in found.values()]) > MAX_PARTS:
+            definitions |= new
+            if sum([len(definition.parts) for definition in definitions.values()]) > MAX_PARTS:
                 raise NotSupported(f"the binary format of types with over {MAX_PARTS} fields: use the text format")
-            oids = {part for each in new.values() for part in each.parts} - found.keys()
-        return found
+            oids = {part for definition in new.values() for part in definition.parts} - definitions.keys()
+        return definitions
 
     async def _definitions(self, oids: Iterable[int]) -> dict[int, UserType]:
+        """Returns the definitions of the user's types among these ids.
+
+        It asks the store for those that are not cached.
+        """
         user_oids = {oid for oid in oids if oid >= FIRST_TYPE_ID}
-        if missing := [str(oid) for oid in user_oids if (hit := self._cache.get(str(oid))) is None or hit.may_change]:
+        if missing := [
+            str(oid) for oid in user_oids if (cached := self._cache.get(str(oid))) is None or cached.may_change
+        ]:
             answer = await self._runner.evaluate(_DEFINITIONS, [f"{{{','.join(missing)}}}"])
-            for key, each in msgspec.json.decode(answer or "", type=dict[str, UserType]).items():
-                self._cache.put(key, each, len(each.sql) + 40 * len(each.parts))
-        return {oid: hit for oid in user_oids if (hit := self._cache.get(str(oid))) is not None}
+            for key, definition in msgspec.json.decode(answer or "", type=dict[str, UserType]).items():
+                self._cache.put(key, definition, len(definition.sql) + 40 * len(definition.parts))
+        return {oid: cached for oid in user_oids if (cached := self._cache.get(str(oid))) is not None}

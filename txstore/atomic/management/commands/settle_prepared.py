@@ -14,6 +14,8 @@ from txstore.errors import StoreError
 
 
 class Command(BaseCommand):
+    """Settles the abandoned branches in all PostgreSQL databases of the project."""
+
     help = (
         "Commit or roll back the transactions that dead processes left prepared in PostgreSQL, as txstore decided."
         " Prepared transactions of other programs are only reported. Exit status 1 if a database could not be settled."
@@ -33,6 +35,10 @@ class Command(BaseCommand):
             raise CommandError(f"not settled: {', '.join(failures)}")
 
     def _settle(self, alias: str, quiet: bool) -> bool:
+        """Runs one round of recovery in a database, and returns whether it succeeded.
+
+        With `quiet`, a round that finds nothing to settle prints nothing.
+        """
         try:
             settled = settle(alias, GRACE_S)
             clean_up()

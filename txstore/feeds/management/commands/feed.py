@@ -25,6 +25,8 @@ WEBHOOK_TIMEOUT_S = 30.0
 
 
 class Command(BaseCommand):
+    """Delivers a table's changes until it is stopped, or only moves the saved position of a feed."""
+
     help = "Deliver a table's changes to a webhook, or else to the signal txstore.feeds.changed, until it is stopped."
     requires_system_checks: list[str] = []
 
@@ -32,9 +34,11 @@ class Command(BaseCommand):
         parser.add_argument("name", help="the name under which the position is saved")
         parser.add_argument("table")
         parser.add_argument("--database", default="", help="(default: the setting TXSTORE_DATABASE, or txstore)")
-        one = parser.add_mutually_exclusive_group()
-        one.add_argument("--webhook", metavar="URL", help=f"post each page there, signed with {SECRET} if that is set")
-        one.add_argument("--move-to", metavar="TIME", help="only set the position: to a position, a time or now")
+        action = parser.add_mutually_exclusive_group()
+        action.add_argument(
+            "--webhook", metavar="URL", help=f"post each page there, signed with {SECRET} if that is set"
+        )
+        action.add_argument("--move-to", metavar="TIME", help="only set the position: to a position, a time or now")
 
     def handle(
         self, *, name: str, table: str, database: str, webhook: str | None, move_to: str | None, **_: Any
@@ -44,11 +48,13 @@ class Command(BaseCommand):
             raise CommandError("--webhook takes a URL that begins with http:// or https://, without a user's name.")
         if webhook is None and move_to is None and not changed.has_listeners(Subscription):
             raise CommandError("Nobody would get the changes: give --webhook, or connect to txstore.feeds.changed.")
-        signal.signal(signal.SIGTERM, signal.default_int_handler)  # releases the lock, so that another goes on at once
+        # SIGTERM raises KeyboardInterrupt, which releases the feed's lock, so that another process goes on at once.
+        signal.signal(signal.SIGTERM, signal.default_int_handler)
         try:
             with suppress(KeyboardInterrupt):
                 if move_to is None:
-                    subscription.run(partial(_post, subscription, webhook) if webhook else partial(_send, subscription))
+                    deliver = partial(_post, subscription, webhook) if webhook else partial(_send, subscription)
+                    subscription.run(deliver)  # never returns
                 position = subscription.move_to("" if move_to == "now" else move_to)
                 self.stdout.write(f"The feed {name} continues at {position}.")
         except LockNotAvailable:
@@ -59,11 +65,13 @@ class Command(BaseCommand):
 
 
 def _send(subscription: Subscription, page: Changes) -> None:
+    """Sends the page as a signal, after closing stale database connections as Django does before a request."""
     close_old_connections()
     changed.send(Subscription, name=subscription.name, table=subscription.table, page=page)
 
 
 def _post(subscription: Subscription, url: str, page: Changes) -> None:
+    """Posts the page to the webhook, with a signature if there is a secret. Raises OSError if it is not accepted."""
     body = msgspec.json.encode({"name": subscription.name, "table": subscription.table, **page_to_json(page)})
     secret = os.environ.get(SECRET, "").encode()
     headers = {"Txstore-Signature": f"sha256={hmac.digest(secret, body, 'sha256').hex()}"} if secret else {}

@@ -26,6 +26,8 @@ State = Literal["pending", "firing", "resolved"]
 
 
 class Alert(Struct):
+    """An alert that a health check has raised, or that Alertmanager has reported."""
+
     id: int
     check: str
     subject: str
@@ -44,13 +46,13 @@ class Alert(Struct):
 
     @classmethod
     def of(cls, row: models.Alert, muter: Muter) -> Self:
-        more = {
+        derived = {
             "check": row.check_name,
             "words": row.message,
             "advice": row.advice,
             "source": "alertmanager" if row.fingerprint else "txstore",
         }
-        return msgspec.convert(vars(row) | alert_pages.describe(row, muter) | more, cls)
+        return msgspec.convert(vars(row) | alert_pages.describe(row, muter) | derived, cls)
 
 
 class Alerts(Page[Alert]):
@@ -58,18 +60,22 @@ class Alerts(Page[Alert]):
 
 
 class AlertQuery(PageQuery):
+    """Asks for one page of alerts."""
+
     after: Annotated[int, Meta(ge=1, le=fields.MAX_BIGINT), doc("The id that ended the previous page.")] = 0
     state: Annotated[State, doc("Without it, the list has the pending and the firing alerts.")] = ""
 
 
 class AlertsView(StoreView):
+    """Lists the alerts, newest first."""
+
     @endpoint("alerts", "List the alerts")
     def get(self, request: Request, query: AlertQuery) -> Alerts:
         rows = models.Alert.objects.filter(state=query.state) if query.state else models.Alert.objects.open()
         rows = rows.filter(id__lt=query.after or fields.MAX_BIGINT)
         muter = Muter(timezone.now())
-        found = [Alert.of(row, muter) for row in rows[: query.limit + 1]]
-        return Alerts.of(request.path, query, found, lambda alert: alert.id)
+        alerts = [Alert.of(row, muter) for row in rows[: query.limit + 1]]
+        return Alerts.of(request.path, query, alerts, lambda alert: alert.id)
 
 
 @csrf_exempt

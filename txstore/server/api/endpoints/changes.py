@@ -23,6 +23,8 @@ FeedPosition = Annotated[str, matching("[!-~]([ -~]*[!-~])?", f"a position, {PAS
 
 
 class ChangesQuery(fields.DatabaseQuery):
+    """Says where a page of changes begins and ends."""
+
     after: Annotated[FeedPosition, doc(f"The `position` of a page, or {PAST}. Without it, the feed begins now.")] = ""
     until: Annotated[FeedPosition, doc(f"The page has no later commit than this: {PAST}.")] = ""
     limit: Annotated[int, Meta(ge=1, le=PAGE_CHANGES)] = PAGE_CHANGES
@@ -30,7 +32,7 @@ class ChangesQuery(fields.DatabaseQuery):
 
 
 class RowChange(Struct):
-    """`before` is null for an insert, and `after` for a delete."""
+    """One row before and after a transaction. `before` is null for an insert, and `after` for a delete."""
 
     commit_ts: Timestamp
     before: dict[str, fields.Value] | None
@@ -47,12 +49,15 @@ class Changes(Struct):
 
 
 class ChangesView(StoreView):
+    """Reads a table's change feed, page by page."""
+
     required_permissions = TABLE_PERMISSIONS
 
     @endpoint("changes", "Read one page of a table's changes", errors=(409,))
     def get(self, request: Request, name: TableName, query: ChangesQuery) -> Changes:
         cluster = store.on_behalf_of(request.user, query.dbname)
         page: Any = page_to_json(cluster.changes(name, query.after, query.until, query.limit, query.wait_ms / 1000))
+        # A user who may read every table may also get the pages that sse.py has read for other users.
         if request.user.has_perm(READ):
             self.headers[SHARED_FEED] = "true"
         return Changes(**page)

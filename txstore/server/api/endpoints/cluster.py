@@ -17,6 +17,8 @@ GroupName = Annotated[str, matching("[cs][0-9]+")]
 
 
 class Replica(Struct):
+    """A group's member on one node, and how far it has got in the group's log."""
+
     node: NodeNumber
     role: Literal["leader", "candidate", "follower", "building", "stopped"]
     applied_slot: Count
@@ -27,6 +29,8 @@ class Replica(Struct):
 
 
 class Group(Struct):
+    """A replicated log with its replicas. It belongs to a shard or to a coordinator."""
+
     group: GroupName
     kind: Literal["coordinator", "shard"]
     leader: int | None
@@ -40,6 +44,8 @@ class Group(Struct):
 
 
 class Node(Struct):
+    """A node of the cluster, as the answering node sees it."""
+
     node: NodeNumber
     name: str
     address: str
@@ -50,6 +56,8 @@ class Node(Struct):
 
 
 class InDoubt(Struct):
+    """The transactions that a shard has prepared without having heard their outcome."""
+
     count: Count
     oldest_ms: Count
 
@@ -69,11 +77,15 @@ class Cluster(Struct):  # nodes/reports/status.py produces it as a dictionary; t
 
 
 class Slots(Struct):
+    """A range of hash slots, from `first` to `last`. The hash of a row's shard key chooses its slot."""
+
     first: Count
     last: Count
 
 
 class Shard(Struct):
+    """A shard holds the rows of its hash slots. The system shard has no slots."""
+
     name: fields.ShardName
     kind: Literal["system", "user"]
     slots: list[Slots]
@@ -86,39 +98,52 @@ class Shards(Page[Shard]):
 
 
 class ShardQuery(PageQuery):
+    """Asks for one page of the shards."""
+
     after: fields.ShardName = ""
 
 
 class Leader(fields.Timeout, kw_only=True):
+    """Names the node that should lead a group."""
+
     node: Annotated[NodeNumber, doc("The new leader.")]
 
 
 class Leadership(Struct):
+    """The leader that a group has after the transfer."""
+
     group: GroupName
     leader: NodeNumber
     epoch: Annotated[Count, doc("The leader's term or ballot.")]
 
 
 class ClusterView(StoreView):
+    """Shows the status of the whole cluster."""
+
     @endpoint("cluster", "Show nodes, groups, leaders, lag and in-doubt transactions")
     def get(self, request: Request) -> Cluster:
         return store.on_behalf_of(request.user).status(wide=True)
 
 
 class ShardsView(StoreView):
+    """Lists the shards."""
+
     @endpoint("shards", "List the shards in the order of their numbers")
     def get(self, request: Request, query: ShardQuery) -> Shards:
-        found = [
+        # The names are compared by their numbers, so that s10 comes after s9.
+        shards = [
             fields.copy_fields(
-                one, Shard, kind="user" if one.slots else "system", slots=[Slots(*at) for at in one.slots]
+                shard, Shard, kind="user" if shard.slots else "system", slots=[Slots(*bounds) for bounds in shard.slots]
             )
-            for one in store.on_behalf_of(request.user).shards()
-            if not query.after or int(one.name[1:]) > int(query.after[1:])
+            for shard in store.on_behalf_of(request.user).shards()
+            if not query.after or int(shard.name[1:]) > int(query.after[1:])
         ]
-        return Shards.of(request.path, query, found, lambda shard: shard.name)
+        return Shards.of(request.path, query, shards, lambda shard: shard.name)
 
 
 class LeaderView(StoreView):
+    """Transfers the leadership of a group."""
+
     required_permissions = {"PUT": OPERATE}
 
     @endpoint("transfer_leader", "Make a node the leader of a group", errors=(504,))

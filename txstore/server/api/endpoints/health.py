@@ -27,6 +27,8 @@ AwareDatetime = Annotated[datetime, Meta(tz=True)]
 
 
 class Finding(Struct):
+    """What a health check has found about one subject."""
+
     subject: Annotated[str, doc("A node, a group, the cluster, or a program that monitors it.")]
     state: State
     since: Since
@@ -34,10 +36,14 @@ class Finding(Struct):
 
 
 class SubjectForm(Finding):
+    """The state of one subject of a check, with its latest measurement."""
+
     value: Annotated[float | None, doc("The latest measurement.")]
 
 
 class ReasonForm(Finding):
+    """A finding that keeps the overall state from being ok."""
+
     check: CheckName
     advice: Annotated[str, doc("Says what to do.")]
 
@@ -69,6 +75,8 @@ class HealthForm(Struct):
 
 @fields.schema_name("FlipForm")
 class HealthEventReply(Struct):
+    """A check's state for one subject has changed from `before` to `after`."""
+
     id: int
     check: str
     subject: str
@@ -85,6 +93,8 @@ class HealthEventPage(Page[HealthEventReply]):
 
 
 class HealthEventQuery(PageQuery):
+    """Asks for one page of state changes, optionally of one check or one subject."""
+
     limit: Annotated[int, Meta(ge=1, le=500)] = 50
     after: Annotated[int, Meta(ge=1, le=fields.MAX_BIGINT), doc("The id that ended the previous page.")] = 0
     check: CheckName = ""
@@ -92,22 +102,27 @@ class HealthEventQuery(PageQuery):
 
 
 class HealthView(StoreView):
+    """Shows the overall health, and the state of each check."""
+
     @endpoint("health", "Show the state of every health check")
     def get(self, request: Request) -> HealthForm:
         return msgspec.convert(health(), HealthForm)
 
 
 class HealthEventsView(StoreView):
+    """Lists the state changes of the health checks, newest first."""
+
     @endpoint("health_flips", "List the state changes of the health checks")
     def get(self, request: Request, query: HealthEventQuery) -> HealthEventPage:
-        found = list_events(query.limit + 1, query.after or None, query.check, query.subject)
-        events = [HealthEventReply(**event) for event in found]
+        rows = list_events(query.limit + 1, query.after or None, query.check, query.subject)
+        events = [HealthEventReply(**event) for event in rows]
         return HealthEventPage.of(request.path, query, events, lambda event: event.id)
 
 
 @csrf_exempt
 @require_safe
 def healthz(request: HttpRequest) -> HttpResponse:
+    """Answers 200 as long as the web server runs, whatever the state of the store."""
     return HttpResponse("ok\n", content_type="text/plain")
 
 
@@ -117,17 +132,20 @@ def readyz(request: HttpRequest) -> HttpResponse:
     """Answers 503 if the store cannot serve. The first line has the overall state, and each further line one check.
     The page needs no token, so it leaves out names, addresses and errors."""
     try:
-        found = verdict(poll := collect.status())
-        is_serving = is_ready(found, poll) and follower.is_filled() and not replica.has_stale_users
-        state = found.state
-        checks = {name: each.state for name, each in found.checks.items() if each.is_enabled or any(each.reasons())}
+        poll = collect.status()
+        overall = verdict(poll)
+        is_serving = is_ready(overall, poll) and follower.is_filled() and not replica.has_stale_users
+        state = overall.state
+        checks = {
+            name: check.state for name, check in overall.checks.items() if check.is_enabled or any(check.reasons())
+        }
     except (DatabaseError, InterfaceError):
         is_serving = False
         state = FAIL
         checks = {"database": FAIL}
     lines = [
         f"{state}\t{'ready' if is_serving else 'not ready'}",
-        *(f"{each}\t{check}" for check, each in checks.items()),
+        *(f"{check_state}\t{check}" for check, check_state in checks.items()),
     ]
     text = "\n".join(lines) + "\n"
     if is_serving:

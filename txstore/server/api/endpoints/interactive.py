@@ -26,14 +26,20 @@ SavepointName = Annotated[str, NAME, Meta(title="savepoint")]
 
 
 class Savepoint(Input):
+    """Names a new savepoint. It replaces an earlier one of the same name."""
+
     name: SavepointName
 
 
 class Commit(fields.Timeout):
+    """The options of a commit."""
+
     fence: fields.Fence = ""
 
 
 class Open(Struct):
+    """The transaction is still open."""
+
     links = dict.fromkeys(("run_statements", "commit", "rollback"), "/id")
 
     id: TransactionId
@@ -42,10 +48,14 @@ class Open(Struct):
 
 @fields.schema_name("Ran")
 class StatementsReply(Open):
+    """The statements have run, with one result each, and the transaction is still open."""
+
     results: list[Result]
 
 
 class RolledBack(Struct):
+    """The transaction has been rolled back."""
+
     links = {"fate": "/id"}
 
     id: TransactionId
@@ -53,6 +63,8 @@ class RolledBack(Struct):
 
 
 class StatementsView(StoreView):
+    """Runs statements in an open transaction."""
+
     required_permissions = TABLE_PERMISSIONS
 
     @endpoint("run_statements", "Run statements in an open transaction", errors=(409,), examples=examples.STATEMENTS)
@@ -67,6 +79,8 @@ class StatementsView(StoreView):
 
 
 class CommitView(StoreView):
+    """Commits an open transaction."""
+
     required_permissions = TABLE_PERMISSIONS
 
     @endpoint("commit", "Commit an open transaction", errors=(409, 504))
@@ -75,6 +89,8 @@ class CommitView(StoreView):
 
 
 class RollbackView(StoreView):
+    """Rolls an open transaction back. An operator may do so for another user."""
+
     required_permissions = {"POST": ABORT_PERMISSIONS}
 
     @endpoint("rollback", "Roll an open transaction back", errors=(409,))
@@ -87,6 +103,8 @@ class RollbackView(StoreView):
 
 
 class SavepointsView(StoreView):
+    """Makes a savepoint in an open transaction."""
+
     required_permissions = TABLE_PERMISSIONS
 
     @endpoint("savepoint", "Make a savepoint in an open transaction", errors=(409,), examples=examples.SAVEPOINTS)
@@ -96,6 +114,8 @@ class SavepointsView(StoreView):
 
 
 class RollbackToView(StoreView):
+    """Rolls an open transaction back to one of its savepoints."""
+
     required_permissions = TABLE_PERMISSIONS
 
     @endpoint("rollback_to_savepoint", "Undo everything after a savepoint", errors=(409,))

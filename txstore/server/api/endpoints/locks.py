@@ -21,17 +21,22 @@ from txstore.server.models import WRITE
 
 LockText = Annotated[str, matching(f"[ -~]{{1,{MAX_NAME_BYTES}}}", f"1 to {MAX_NAME_BYTES} printable ASCII characters")]
 TtlMs = Annotated[int, Meta(ge=int(MIN_TTL_S * 1000), le=int(MAX_TTL_S * 1000)), doc("How long the lease lasts.")]
-MAX_WAITING = 4  # of one user, because each has one of the threads that the holder needs too
+# One user may have this many waiting requests. Each takes a thread, and the holder needs one to renew or release.
+MAX_WAITING = 4
 
-_waiters = Counter[int]()
+_waiters = Counter[int]()  # the number of waiting requests, by user
 _waiters_lock = threading.Lock()
 
 
 class Renewal(Input):
+    """Says how long the lease lasts from now on."""
+
     ttl_ms: TtlMs = 30_000
 
 
 class LockRequest(Input):
+    """Asks for a named lock."""
+
     name: LockText
     ttl_ms: TtlMs = 30_000
     shared: Annotated[bool, doc("Other shared holders may have the lock at the same time.")] = False
@@ -40,6 +45,8 @@ class LockRequest(Input):
 
 
 class Lease(fields.Created):
+    """You hold the lock until this lease ends. Use `id` to renew or release it, and as a transaction's `fence`."""
+
     links = dict.fromkeys(("renew_lease", "release_lease"), "/id")
 
     id: LeaseId
@@ -48,11 +55,15 @@ class Lease(fields.Created):
 
 
 class LockQuery(Input):
+    """Asks for the holders and the queues of all locks, or of one."""
+
     name: Annotated[LockText, doc("Shows only this lock.")] = ""
     limit: Annotated[int, Meta(ge=1, le=1_000)] = 100
 
 
 class Claim(Struct):
+    """One holder of a named lock, or one waiter in its queue."""
+
     name: str
     is_held: Annotated[bool, doc("Otherwise it waits.")]
     is_shared: bool
@@ -68,13 +79,16 @@ class Claims(Struct):
 
 
 class LocksView(StoreView):
+    """Lists the named locks, and takes one."""
+
     @endpoint("locks", "List who holds named locks, and who waits for them")
     def get(self, request: Request, query: LockQuery) -> Claims:
-        found = store.on_behalf_of(request.user).locks(query.name, query.limit + 1)
+        fetched = store.on_behalf_of(request.user).locks(query.name, query.limit + 1)
         claims = [
-            fields.copy_fields(each, Claim, expires_at=time_to_json(each.expires_at)) for each in found[: query.limit]
+            fields.copy_fields(claim, Claim, expires_at=time_to_json(claim.expires_at))
+            for claim in fetched[: query.limit]
         ]
-        return Claims(claims, len(found) > query.limit)
+        return Claims(claims, len(fetched) > query.limit)
 
     @endpoint("take_lease", "Take a named lock", errors=(409,), examples=examples.LOCKS)
     def post(self, request: Request, body: LockRequest) -> Lease:
@@ -86,6 +100,8 @@ class LocksView(StoreView):
 
 
 class LeaseView(StoreView):
+    """Releases a named lock."""
+
     required_permissions = {"DELETE": WRITE}
 
     @endpoint("release_lease", "Release a named lock", errors=(504,))
@@ -95,6 +111,8 @@ class LeaseView(StoreView):
 
 
 class RenewView(StoreView):
+    """Renews the lease of a named lock."""
+
     @endpoint("renew_lease", "Make the lease of a named lock last longer", errors=(409, 504))
     def post(self, request: Request, id: LeaseId, body: Renewal) -> None:
         store.on_behalf_of(request.user).renew_lease(id, body.ttl_ms / 1000)
@@ -102,6 +120,7 @@ class RenewView(StoreView):
 
 @contextmanager
 def _waiting(user: int) -> Iterator[None]:
+    """Counts the block as a waiting request of the user. Raises TooManyRequests if the user has too many."""
     with _waiters_lock:
         if _waiters[user] >= MAX_WAITING:
             raise TooManyRequests(f"You already wait for {MAX_WAITING} locks at this server; nothing happened.")

@@ -29,11 +29,18 @@ class MembershipReply(Struct):
 
     @classmethod
     def of(cls, nodes: requests.NodeRemovals, node: int) -> Self:
-        state = members.GONE if node in nodes.removed else members.LEAVING if node in nodes.leaving else members.MEMBER
+        if node in nodes.removed:
+            state = members.GONE
+        elif node in nodes.leaving:
+            state = members.LEAVING
+        else:
+            state = members.MEMBER
         return cls(node, state, nodes.leaving.get(node) or None)
 
 
 class Member(MembershipReply):
+    """A node that belongs to the cluster, has asked to join it, or has left it."""
+
     address: str | None
     up: bool
     ready: Annotated[bool, doc("The node takes requests.")]
@@ -41,25 +48,35 @@ class Member(MembershipReply):
 
 
 class Nodes(Struct):
+    """All nodes that the cluster knows."""
+
     results: list[Member]
 
 
 class Successor(fields.Timeout, kw_only=True):
+    """Names the node that replaces another."""
+
     node: Annotated[NodeNumber, doc("The member that takes over the replicas.")]
 
 
 class Removal(Input):
+    """The options for removing a node."""
+
     fewer_replicas: Annotated[bool, doc("Remove the node even if too few remain for all replicas.")] = False
 
 
 class NodesView(StoreView):
+    """Lists the nodes."""
+
     @endpoint("nodes", "List the members, and the nodes that are joining, leaving or gone")
     def get(self, request: Request) -> Nodes:
         status = store.on_behalf_of(request.user).status(wide=True)
-        return Nodes([fields.copy_fields(each, Member) for each in members.members(status)])
+        return Nodes([fields.copy_fields(member, Member) for member in members.members(status)])
 
 
 class NodeView(StoreView):
+    """Adds or removes one node."""
+
     required_permissions = {"PUT": OPERATE, "DELETE": OPERATE}
 
     @endpoint("add_node", "Add a node that has asked to join", errors=(504,))
@@ -74,6 +91,8 @@ class NodeView(StoreView):
 
 
 class SuccessorView(StoreView):
+    """Replaces one node with another."""
+
     required_permissions = {"PUT": OPERATE}
 
     @endpoint("replace_node", "Replace a node, dead or alive, with another member", errors=(504,))

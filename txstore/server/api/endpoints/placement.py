@@ -24,6 +24,8 @@ Setting = Annotated[int, Meta(ge=0, le=2**53)]
 
 
 class NodePlacement(Struct):
+    """What one node holds, and how much room it has left."""
+
     node: NodeNumber
     host: str | None
     zone: str | None
@@ -36,6 +38,8 @@ class NodePlacement(Struct):
 
 
 class GroupPlacement(Struct):
+    """Where the replicas of one group are, and how large and busy the group is."""
+
     group: GroupName
     slots: Slots | None
     leader: NodeNumber | None
@@ -49,6 +53,8 @@ class GroupPlacement(Struct):
 
 
 class Move(Struct):
+    """One action of the balancer on a group: it moves, adds or removes a replica, moves the leader, or splits."""
+
     id: Count
     kind: Literal["move", "add", "remove", "leader", "split"]
     group: GroupName
@@ -71,6 +77,8 @@ class Obstacle(Struct):
 
 
 class Placement(Struct):
+    """Where all replicas are, and what the balancer is doing about it."""
+
     nodes: list[NodePlacement]
     groups: list[GroupPlacement]
     moves: Annotated[list[Move], doc("The running moves and splits, and then the recent ones.")]
@@ -80,15 +88,17 @@ class Placement(Struct):
     @classmethod
     def of(cls, view: placement.PlacementView) -> Self:
         return cls(
-            [copy_fields(each, NodePlacement, free_bytes=each.free_bytes) for each in view.nodes],
-            [copy_fields(each, GroupPlacement, slots=each.slots and Slots(*each.slots)) for each in view.groups],
-            [copy_fields(each, Move) for each in view.moves],
-            [copy_fields(each, Obstacle) for each in view.obstacles],
+            [copy_fields(node, NodePlacement, free_bytes=node.free_bytes) for node in view.nodes],
+            [copy_fields(group, GroupPlacement, slots=group.slots and Slots(*group.slots)) for group in view.groups],
+            [copy_fields(move, Move) for move in view.moves],
+            [copy_fields(obstacle, Obstacle) for obstacle in view.obstacles],
             view.is_settled,
         )
 
 
 class BalancerSettings(Struct):
+    """The settings by which the balancer places replicas and splits shards."""
+
     is_paused: Annotated[bool, doc("A paused balancer follows only the orders of operators.")]
     replicas: Annotated[Count, doc(SETTINGS["replicas"])]
     dead_after_s: Annotated[Count, doc(SETTINGS["dead_after_s"])]
@@ -113,17 +123,23 @@ class BalancerChanges(fields.Timeout):
 
 
 class MoveOrder(fields.Timeout, kw_only=True):
+    """Orders the balancer to move a group's replica from one node to another."""
+
     source: Annotated[NodeNumber, doc("The node that gives up its replica.")]
     target: Annotated[NodeNumber, doc("The node that gets one.")]
 
 
 class PlacementView(StoreView):
+    """Shows the placement of the replicas."""
+
     @endpoint("placement", "Show the replicas on each node, their sizes and loads, and the moves")
     def get(self, request: Request) -> Placement:
         return Placement.of(store.on_behalf_of(request.user).placement())
 
 
 class SplitView(StoreView):
+    """Orders the split of a shard."""
+
     required_permissions = {"PUT": OPERATE}
 
     @endpoint("split_shard", "Split a shard into two", errors=(504,))
@@ -133,6 +149,8 @@ class SplitView(StoreView):
 
 
 class MovesView(StoreView):
+    """Orders the move of a replica."""
+
     required_permissions = {"POST": OPERATE}
 
     @endpoint("move_replica", "Move a replica to another node", errors=(504,))
@@ -143,6 +161,8 @@ class MovesView(StoreView):
 
 
 class BalancerView(StoreView):
+    """Shows and changes the balancer's settings."""
+
     required_permissions = {"GET": READ, "POST": OPERATE}
 
     @endpoint("balancer", "Show the balancer's settings")

@@ -1,7 +1,7 @@
 """Reads a result page by page, and loads and unloads a table's rows as files (docs/how-to/loading.md).
 
-*Invariant*: a request handles one page or one transaction. So the server keeps nothing between requests, and an error
-says what it says everywhere else.
+*Invariant*: a request handles one page or one transaction. So the server keeps nothing between requests, and the
+outcome of an error applies to the whole request, as at every other endpoint.
 """
 
 import io
@@ -34,10 +34,9 @@ from txstore.server.roles.admission import READ_SOME
 
 TYPES = {CSV: "text/csv", JSON_LINES: "application/x-ndjson", PARQUET: "application/vnd.apache.parquet"}
 FORMAT_OF = {kind: format for format, kind in TYPES.items()}
-MAX_INLINE_LINES = 1_000  # the web server itself reads a short file with up to this many
-# this many processes read files at once, and a request waits this long for its turn
-READERS = 2
-WAIT_S = 10.0
+MAX_INLINE_LINES = 1_000  # the web server itself parses a short text file with up to this many lines
+READERS = 2  # other files are parsed in sandbox processes, of which this many run at once
+WAIT_S = 10.0  # a request waits this long for its turn
 
 TableName = Annotated[fields.Name, Meta(title="table")]
 Cursor = Annotated[str, matching(pages.CURSOR, "the cursor of an earlier page"), Meta(max_length=100_000)]
@@ -67,6 +66,8 @@ class ResultPage(Struct):
 
 
 class QueriesView(StoreView):
+    """Reads the result of a SELECT, page by page."""
+
     required_permissions = {"POST": READ_SOME}
 
     @endpoint("query", "Read one page of a SELECT's result", errors=(409,), examples=examples.QUERIES)
@@ -90,6 +91,8 @@ class Rows(File):
 
 
 class UnloadQuery(fields.DatabaseQuery):
+    """Asks for one page of a table's rows, in one of the file formats."""
+
     format: Literal[FORMATS] = CSV
     page_rows: Annotated[int, Meta(ge=1, le=PAGE_ROWS)] = PAGE_ROWS
     cursor: Cursor = ""
@@ -98,6 +101,8 @@ class UnloadQuery(fields.DatabaseQuery):
 
 
 class LoadQuery(fields.DatabaseQuery):
+    """The options for loading a file."""
+
     timeout_ms: fields.TimeoutMs = 30_000
 
 
@@ -108,6 +113,8 @@ class Loaded(Struct):
 
 
 class RowsView(StoreView):
+    """Unloads a table's rows to files, and loads them from a file."""
+
     required_permissions = TABLE_PERMISSIONS
 
     @endpoint("unload", "Get one page of a table's rows as a file", errors=(409, 413))
@@ -115,11 +122,13 @@ class RowsView(StoreView):
         cluster = store.on_behalf_of(request.user, query.dbname)
         seconds = query.timeout_ms / 1000
         file = io.BytesIO()
-        described = cluster.query(DESCRIBE, [name], seconds, pages.snapshot_of(query.cursor) or query.as_of or NOW)
+        # The columns and the rows are read at one snapshot, which a cursor keeps for the later pages.
+        snapshot = pages.snapshot_of(query.cursor) or query.as_of or NOW
+        described = cluster.query(DESCRIBE, [name], seconds, snapshot)
         layout = TableLayout(name, described)
         sql = layout.select_sql(query.format)
-        rows = min(query.page_rows, layout.page_rows)
-        page = cluster.page(sql, (), query.cursor, rows, seconds, described.session_token)
+        page_rows = min(query.page_rows, layout.page_rows)
+        page = cluster.page(sql, (), query.cursor, page_rows, seconds, described.session_token)
         with closing(formats.writer(query.format, layout, file)) as writer:
             writer.add(page[:])
         headers = {"Snapshot": str(page.session_token)}
@@ -137,7 +146,10 @@ class RowsView(StoreView):
 
 
 def _records(user: int, format: str, data: bytes) -> list[Record]:
-    """A user queues for a reader with one request at a time, so that others get their turns."""
+    """Parses an uploaded file. Raises TooManyRequests if it needs a sandbox, and none becomes free in time.
+
+    A user queues for a sandbox with one request at a time, so that others get their turns.
+    """
     if format != PARQUET and len(data) <= LARGE_BODY_BYTES and data.count(b"\n") <= MAX_INLINE_LINES:
         return sandbox.read_in_process(format, data)
     with _lock:
@@ -148,6 +160,7 @@ def _records(user: int, format: str, data: bytes) -> list[Record]:
 
 @contextmanager
 def _acquired(semaphore: threading.Semaphore) -> Iterator[None]:
+    """Holds the semaphore during the block. Raises TooManyRequests if it is not free within WAIT_S."""
     if not semaphore.acquire(timeout=WAIT_S):
         raise TooManyRequests("Too many files are waiting to be read. Nothing happened.")
     try:

@@ -15,6 +15,8 @@ from txstore.server.api.fields import Count, TransactionId, doc
 
 
 class ShardLocks(Struct):
+    """The locks that a transaction holds on one shard, and the one that it waits for there."""
+
     shard: str
     count: Count
     held: Annotated[list[str], doc("The first few locks.")]
@@ -24,6 +26,8 @@ class ShardLocks(Struct):
 
 
 class RunningWork(Struct):
+    """A transaction or a read in progress."""
+
     id: RunningId
     node: str
     user: str
@@ -38,7 +42,7 @@ class RunningWork(Struct):
 
     @classmethod
     def of(cls, work: running.WaitNode) -> Self:
-        locks = [fields.copy_fields(each, ShardLocks) for each in work.locks]
+        locks = [fields.copy_fields(shard_locks, ShardLocks) for shard_locks in work.locks]
         return fields.copy_fields(work, cls, age_ms=work.age_ms, locks=locks)
 
 
@@ -51,6 +55,8 @@ class Running(Struct):
 
 
 class RunningView(StoreView):
+    """Lists the transactions and reads in progress."""
+
     @endpoint("running", "List the transactions and reads in progress")
     def get(self, request: Request) -> Running:
         trees, answer = running.wait_trees()

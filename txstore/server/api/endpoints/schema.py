@@ -10,6 +10,8 @@ from txstore.server.api.validation import JSONRenderer
 
 
 class DocumentView(APIView):
+    """Serves the OpenAPI document."""
+
     authentication_classes = permission_classes = throttle_classes = []
 
     def get(self, request: Request) -> Response:
@@ -22,5 +24,6 @@ class DocumentPage(SpectacularSwaggerSplitView):
     throttle_classes = []
 
     def handle_exception(self, exc: Exception) -> Response:
+        """Renders an error as JSON, although the page itself is HTML."""
         self.request.accepted_renderer = JSONRenderer()
         return super().handle_exception(exc)

@@ -27,6 +27,8 @@ class Registration(Input):
 
 
 class Instance(Struct):
+    """One instance of a service, and its health."""
+
     name: str
     address: str
     is_healthy: bool
@@ -38,10 +40,14 @@ class Instance(Struct):
 
 
 class InstanceQuery(Input):
+    """Chooses between the healthy instances and all of them."""
+
     show: Literal["healthy", "all"] = "healthy"
 
 
 class Instances(Struct):
+    """The instances of one service."""
+
     results: list[Instance]
 
 
@@ -50,19 +56,25 @@ class Services(Page[str]):
 
 
 class ServicesView(StoreView):
+    """Lists the registered services."""
+
     @endpoint("services", "List the names of the registered services")
     def get(self, request: Request, query: PageQuery) -> Services:
         return Services.of(request.path, query, registry.names(query.after, query.limit + 1), str)
 
 
 class ServiceView(StoreView):
+    """Lists the instances of one service."""
+
     @endpoint("service", "List the healthy instances of a service")
     def get(self, request: Request, service: ServiceName, query: InstanceQuery) -> Instances:
-        found = registry.instances(service)
-        return Instances([Instance.of(each) for each in found if query.show == "all" or not each.failure])
+        instances = registry.instances(service)
+        return Instances([Instance.of(health) for health in instances if query.show == "all" or not health.failure])
 
 
 class InstanceView(StoreView):
+    """Registers or removes one instance of a service."""
+
     required_permissions = dict.fromkeys(("PUT", "DELETE"), (WRITE, OPERATE))
 
     @endpoint("register_instance", "Register an instance of a service", examples=examples.SERVICES)

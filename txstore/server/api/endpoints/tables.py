@@ -15,6 +15,8 @@ from txstore.server.api.permissions import TABLE_PERMISSIONS
 
 
 class Column(Struct):
+    """A column of a table."""
+
     name: str
     type: str
     nullable: bool
@@ -25,6 +27,8 @@ class Column(Struct):
 
 
 class Table(Struct):
+    """The definition of a table."""
+
     name: str
     version: Annotated[int, Meta(ge=1), doc("Rises with each change of the definition.")]
     columns: Annotated[list[Column], Meta(min_length=1)]
@@ -35,29 +39,38 @@ class Table(Struct):
     @classmethod
     def of(cls, table: requests.TableInfo) -> Self:
         columns = [
-            fields.copy_fields(one, Column, default=value_to_json(one.default, one.type)) for one in table.columns
+            fields.copy_fields(column, Column, default=value_to_json(column.default, column.type))
+            for column in table.columns
         ]
         return fields.copy_fields(table, cls, columns=columns)
 
 
 class Tables(Page[Table]):
+    """One page of the tables, sorted by name."""
+
     links = {"table": "/results/0/name"}
 
 
 class TablesQuery(PageQuery):
+    """Asks for one page of the tables of a database."""
+
     dbname: fields.DatabaseName = requests.DEFAULT_DATABASE
 
 
 class TablesView(StoreView):
+    """Lists the tables of a database."""
+
     required_permissions = TABLE_PERMISSIONS
 
     @endpoint("tables", "List the tables in bytewise order of their names")
     def get(self, request: Request, query: TablesQuery) -> Tables:
-        found = store.on_behalf_of(request.user, query.dbname).tables(query.after, query.limit + 1)
-        return Tables.of(request.path, query, [Table.of(table) for table in found], lambda table: table.name)
+        tables = store.on_behalf_of(request.user, query.dbname).tables(query.after, query.limit + 1)
+        return Tables.of(request.path, query, [Table.of(table) for table in tables], lambda table: table.name)
 
 
 class TableView(StoreView):
+    """Shows the definition of one table."""
+
     required_permissions = TABLE_PERMISSIONS
 
     @endpoint("table", "Show a table's definition")

@@ -29,11 +29,15 @@ TokenId = Annotated[str, matching(f"[0-9a-f]{{{CONSTANTS.TOKEN_KEY_LENGTH}}}"), 
 
 
 class TokenRequest(Input):
+    """Asks for a new API token."""
+
     user: Annotated[fields.Name, doc("The token's owner. Only a superuser may name another user.")] = ""
     lifetime_s: Annotated[int, Meta(ge=1, le=MAX_LIFETIME_S)] = DEFAULT_LIFETIME_S
 
 
 class Token(Struct):
+    """An API token, without its secret."""
+
     id: Annotated[TokenId, doc("The first characters of the token.")]
     user: str
     created_at: Time
@@ -46,6 +50,8 @@ class Token(Struct):
 
 
 class NewToken(Token, fields.Created):
+    """An API token that has just been created, with its secret."""
+
     links = dict.fromkeys(("token", "revoke_token"), "/id")
 
     token: Annotated[str, doc("Only this reply shows the token. The server keeps its hash.")]
@@ -56,6 +62,8 @@ class Tokens(Page[Token]):
 
 
 class TokensView(StoreView):
+    """Lists and creates API tokens."""
+
     required_permissions = {}
     throttle_scope = throttles.TOKENS
 
@@ -71,6 +79,8 @@ class TokensView(StoreView):
 
 
 class TokenView(StoreView):
+    """Shows or revokes one API token."""
+
     required_permissions = {}
     throttle_scope = throttles.TOKENS
 
@@ -85,6 +95,7 @@ class TokenView(StoreView):
 
 
 def _create(user: AbstractUser, lifetime_s: int) -> NewToken:
+    """Creates a token for the user. Raises TooLarge if the user has MAX_TOKENS that have not expired."""
     owned = AuthToken.objects.filter(user=user)
     if owned.count() >= MAX_TOKENS:
         owned.filter(expiry__lt=timezone.now()).delete()
@@ -95,18 +106,23 @@ def _create(user: AbstractUser, lifetime_s: int) -> NewToken:
 
 
 def _visible(caller: AbstractUser) -> QuerySet[AuthToken]:
+    """Returns the tokens that the caller may see and revoke, without the expired ones."""
     rows = AuthToken.objects.select_related("user").exclude(expiry__lt=timezone.now())
     return rows if caller.is_superuser else rows.filter(user=caller)
 
 
 def _find(caller: AbstractUser, id: str) -> AuthToken:
-    """Raises NotFound for another user's token too, so that the caller cannot learn that it exists."""
+    """Returns the token with this id, or raises NotFound.
+
+    Another user's token is not found either, so that the caller cannot learn that it exists.
+    """
     if (row := _visible(caller).filter(token_key=id).first()) is None:
         raise NotFound(f"There is no token {id!r}.")
     return row
 
 
 def _owner(caller: AbstractUser, name: str) -> AbstractUser:
+    """Returns the user for whom the caller asks for a token; "" means the caller. Raises Forbidden or NotFound."""
     if name in ("", caller.get_username()):
         return caller
     if not caller.is_superuser:

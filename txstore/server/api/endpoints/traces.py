@@ -1,4 +1,7 @@
-"""Shows what the nodes remember about transactions: the entries of the list, and the steps of one transaction."""
+"""Shows what the nodes remember about transactions: a summary of each, and the steps of one.
+
+transactions.py has the view that lists the summaries, because it shares its path with running a transaction.
+"""
 
 from datetime import UTC, datetime, timedelta
 from typing import Annotated, Any, Literal, Self
@@ -22,6 +25,8 @@ UnreachableNodes = Annotated[list[str], doc("The nodes that did not answer.")]
 
 
 class TransactionQuery(PageQuery):
+    """Asks for one page of the transactions that the nodes remember, and narrows the list."""
+
     limit: Annotated[int, Meta(ge=1, le=requests.MAX_TRANSACTIONS)] = 50
     after: Annotated[str, matching("-?[0-9]{1,30}[.]" + fields.ID_PATTERN, "the value in a page's `next`")] = ""
     filter: Literal[requests.FILTERS] = requests.NEWEST
@@ -31,11 +36,15 @@ class TransactionQuery(PageQuery):
 
 
 class StatementText(Struct):
+    """One statement of a transaction."""
+
     sql: str
     params: Annotated[list[str], doc("The types of the parameters. Their values are not kept.")]
 
 
 class Locks(Struct):
+    """How many keys of a table a transaction has locked in one mode."""
+
     table: str
     mode: str
     keys: Count
@@ -54,11 +63,13 @@ class InDoubtShard(Struct):
 
     @classmethod
     def of(cls, participant: requests.InDoubtParticipant) -> Self:
-        locks = [fields.copy_fields(each, Locks) for each in participant.locks]
+        locks = [fields.copy_fields(table_locks, Locks) for table_locks in participant.locks]
         return fields.copy_fields(participant, cls, node=node_name(participant.node), locks=locks)
 
 
 class Decision(Struct):
+    """The outcome that a coordinator group has chosen. `held_by` lists the members that have applied it."""
+
     commit_group: str = field(name="home")
     commit: bool
     commit_ts: Timestamp | None
@@ -78,6 +89,8 @@ class Decision(Struct):
 
 @fields.schema_name("RememberedTransaction")
 class RecentTransaction(Struct):
+    """What the nodes remember about one attempt of a transaction."""
+
     id: TransactionId
     gateway: str
     state: Literal[ACTIVE, UNDECIDED, COMMITTED, ABORTED]
@@ -104,23 +117,26 @@ class RecentTransaction(Struct):
             begun_at=_time(txn.begun_us),
             ended_at=_time(txn.ended_us),
             duration_ms=txn.duration_us / 1_000 if txn.ended_us else None,
-            statements=[StatementText(each.sql, each.params) for each in txn.statements],
+            statements=[StatementText(statement.sql, statement.params) for statement in txn.statements],
             statements_left_out=txn.omitted,
             commit_ts=timestamp(txn.commit_ts),
             in_doubt=[
-                InDoubtShard.of(participant) for participant in sorted(txn.prepared, key=lambda each: each.shard)
+                InDoubtShard.of(participant)
+                for participant in sorted(txn.prepared, key=lambda participant: participant.shard)
             ],
             decision=txn.decision and Decision.of(txn.decision),
         )
 
 
 class Transactions(Page[RecentTransaction]):
+    """One page of the transactions that the nodes remember."""
+
     known_since: KnownSince
     silent: UnreachableNodes
 
     @classmethod
     def of(cls, path: str, query: TransactionQuery, page: requests.TxnSummaryPage) -> Self:
-        results = [RecentTransaction.of(each) for each in page.transactions]
+        results = [RecentTransaction.of(txn) for txn in page.transactions]
         return cls(results, query.next_path(path, page.next) if page.next else None, **_coverage(page))
 
 
@@ -153,6 +169,8 @@ class Trace(Struct):
 
 
 class TraceView(StoreView):
+    """Shows the steps of one transaction."""
+
     @endpoint("trace", "Show the steps of a transaction", errors=(504,))
     def get(self, request: Request, id: IdOrKey) -> Trace:
         trace = store.on_behalf_of(request.user).trace(read_id(id))
@@ -163,6 +181,7 @@ class TraceView(StoreView):
 
 
 def _coverage(answer: requests.Trace | requests.TxnSummaryPage) -> dict[str, Any]:
+    """Returns the fields that say how complete the answer is: since when, and without which nodes."""
     return {"known_since": _time(max(answer.since_us.values(), default=0)), "silent": _names(answer.unreachable)}
 
 
@@ -171,4 +190,5 @@ def _names(nodes: list[int]) -> list[str]:
 
 
 def _time(at_us: int) -> str | None:
+    """Turns microseconds since 1970 into the JSON form of a time. 0 becomes None."""
     return time_to_json(EPOCH + timedelta(microseconds=at_us)) if at_us else None

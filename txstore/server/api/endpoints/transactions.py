@@ -1,6 +1,7 @@
 """Runs a one-shot transaction, begins an interactive one, and lists past ones.
 
-This file checks only the form of a request. The nodes check everything that needs the catalog.
+A *one-shot* transaction has all its statements in one request. An *interactive* one stays open for further requests
+(interactive.py). This file checks only the form of a request. The nodes check everything that needs the catalog.
 """
 
 from datetime import UTC, datetime, timedelta
@@ -34,6 +35,7 @@ from txstore.server.tracing.databases import in_callers_trace
 MAX_STATEMENTS = 1_000
 ONE_SHOT = "one-shot"
 INTERACTIVE = "interactive"
+# These pieces of JSON Schema document the rules that span several fields. The methods below enforce them.
 WITHOUT_DATABASE = {"properties": {"statements": {"items": {"not": {"required": ["database"]}}}}}
 WITH_LISTED_PARAMS = {"dependentSchemas": {"database": {"properties": {"params": {"type": "array"}}}}}
 PAST = 'a time with its offset, an age such as "-5s" (ms, s, m or h), or a timestamp from a reply, as a text'
@@ -53,7 +55,10 @@ class Statement(Input):
     database: Annotated[str, matching(NAME_PATTERN.strip("^$"), "the name of a registered database")] = ""
 
     def checked(self, index: int) -> requests.Statement:
-        """Returns the statement for the store. Raises BadRequest for a value that cannot be sent there."""
+        """Returns the statement for the store. Raises BadRequest for a value that cannot be sent there.
+
+        `index` is the statement's position in its request, which the error reports.
+        """
         if not self.sql.strip():
             raise BadRequest('"sql" is empty.', sqlstate="42601", statement=index)
         check_text(self.sql, '"sql"', index)
@@ -70,17 +75,19 @@ class Statement(Input):
 
 
 class Statements(Input):
+    """Statements that run together, in this order."""
+
     rules = {"allOf": [WITHOUT_DATABASE]}
 
     statements: Annotated[list[Statement], Meta(min_length=1, max_length=MAX_STATEMENTS)]
     timeout_ms: fields.TimeoutMs = fields.DEFAULT_TIMEOUT_MS
 
     def checked(self) -> list[requests.Statement]:
-        return [each.checked(index) for index, each in enumerate(self.statements)]
+        return [statement.checked(index) for index, statement in enumerate(self.statements)]
 
     def databases(self) -> list[str]:
         """Returns the database of each statement; "" stands for txstore's own tables."""
-        return [each.database for each in self.statements]
+        return [statement.database for statement in self.statements]
 
 
 class OneShot(Statements):
@@ -100,7 +107,7 @@ class OneShot(Statements):
     fence: fields.Fence = ""
 
     def request(self, key: str) -> requests.Request:
-        """Returns the request for the store, or raises BadRequest."""
+        """Returns the request for the store, with this idempotency key or "". Raises BadRequest."""
         token = int(self.session_token or 0)
         if token > fields.MAX_BIGINT:
             raise BadRequest('"session_token" is out of range: this store did not issue it.', sqlstate="22003")
@@ -175,6 +182,8 @@ class Reply(Struct):
 
 
 class Begun(fields.Created):
+    """An interactive transaction has begun. Its `id` names it in the following requests."""
+
     links = dict.fromkeys(("run_statements", "savepoint", "commit", "rollback", "fate"), "/id")
 
     id: TransactionId
@@ -185,6 +194,8 @@ class Begun(fields.Created):
 
 
 class TransactionsView(StoreView):
+    """Lists past transactions, and runs or begins a new one."""
+
     required_permissions = {"GET": READ, "POST": READ_SOME}
 
     @endpoint("transactions", "List the transactions that the nodes remember")
@@ -212,6 +223,8 @@ def _run(request: Request, body: OneShot, key: str, dbname: str) -> Reply:
     may_write = request.user.has_perm(WRITE)
     if any(databases) and not request.user.has_perm(READ):  # no privilege covers other databases
         raise Forbidden(denial_message(request, READ))
+    # Privileges on single tables allow writes too, but finding them costs a request to the nodes. So this first uses
+    # only an earlier answer, and the nodes are asked if the transaction turns out to write.
     may_write = may_write or (not any(databases) and is_admitted(request.user, WRITE_SOME, asks=False))
     if not may_write:
         store_request.read_only = True
@@ -224,16 +237,20 @@ def _run(request: Request, body: OneShot, key: str, dbname: str) -> Reply:
         store_request.conditions = conditions_of(body.fence)
         return Reply.of(cluster.submit(store_request) if may_write else _read(cluster, store_request))
     except BadRequest as error:
-        if may_write or error.info.sqlstate != "25006":
+        if may_write or error.info.sqlstate != "25006":  # a write in a read-only transaction
             raise
         if not any(databases) and is_admitted(request.user, WRITE_SOME):
+            # The user object keeps that answer, so the second run may write.
             return _run(request, body, key, dbname)
         raise Forbidden(denial_message(request, WRITE)) from error
 
 
 def _read(cluster: Cluster, store_request: requests.Request) -> requests.Reply:
-    """Ignores the key of a read, because it would make the read take locks. A write keeps its key: it may have
-    committed while the user still had the right."""
+    """Submits the request of a user who may not write, at first without its idempotency key.
+
+    The key would make a read take locks. If the request turns out to write, it is sent again with its key, because it
+    may have committed while the user still had the right.
+    """
     try:
         return cluster.submit(msgspec.structs.replace(store_request, key=""))
     except BadRequest as error:
@@ -243,6 +260,7 @@ def _read(cluster: Cluster, store_request: requests.Request) -> requests.Reply:
 
 
 def _begin(request: Request, body: Begin, key: str) -> Begun:
+    """Begins an interactive transaction. That needs a right to write, because even its reads take locks."""
     if key:
         raise BadRequest("An interactive transaction takes no Idempotency-Key. Ask for its outcome by its id.")
     if not is_admitted(request.user, WRITE_SOME):
@@ -253,6 +271,7 @@ def _begin(request: Request, body: Begin, key: str) -> Begun:
 
 
 def _check_value(value: Any, which: int | str, statement: int) -> None:
+    """Raises BadRequest if a parameter cannot be sent to the store. `which` is its number or its name."""
     if isinstance(value, int):
         if not fields.MIN_BIGINT <= value <= fields.MAX_BIGINT:
             raise BadRequest(f"Parameter {which!r} is out of range.", sqlstate="22003", statement=statement)
@@ -264,6 +283,7 @@ def _check_value(value: Any, which: int | str, statement: int) -> None:
 
 
 def _is_sendable(value: Any) -> bool:
+    """Returns whether a list or an object holds only SQL values, and can be encoded for the nodes."""
     try:
         return requests.are_values([value]) and bool(msgspec.msgpack.encode(value))
     except (OverflowError, RecursionError, UnicodeError):

@@ -1,4 +1,7 @@
-"""Reports whether a transaction committed, and fences one whose outcome is still open."""
+"""Reports whether a transaction committed, and ends or fences one whose outcome is still open.
+
+A *fence* aborts a transaction unless it has committed, so its outcome is final afterwards.
+"""
 
 from typing import Annotated, Literal, Self
 
@@ -39,12 +42,16 @@ RunningId = Annotated[
 
 
 class Ended(Struct):
+    """Says whether the request has ended the transaction or the read."""
+
     id: RunningId
     ended: Annotated[bool, doc("False if the transaction had already committed, or the read was over.")]
 
 
 @fields.schema_name("Fate")
 class TxnStatusReply(Struct):
+    """What became of a transaction, or of the request with an idempotency key."""
+
     id: IdOrKey
     state: Literal[ACTIVE, UNDECIDED, COMMITTED, ABORTED, EXPIRED]
     outcome: Literal[HAPPENED, DID_NOT_HAPPEN, UNKNOWN]
@@ -60,11 +67,13 @@ class TxnStatusReply(Struct):
 
 
 class TxnStatusView(StoreView):
+    """Shows the status of a transaction, or ends one in progress."""
+
     required_permissions = {"GET": READ_SOME, "DELETE": (READ, *ABORT_PERMISSIONS, READ_SOME)}
 
     @endpoint("end", "End a transaction or a read in progress", errors=(504,))
     def delete(self, request: Request, id: RunningId) -> Ended:
-        # A transaction's fence writes to a replicated log.
+        # Ending a transaction fences it, which writes to a replicated log. So a mere reader may end only reads.
         if is_transaction(id) and not has_any(request.user, ABORT_PERMISSIONS):
             raise Forbidden(denial_message(request, WRITE))
         if ends_as_operator(request.user, id):
@@ -77,6 +86,8 @@ class TxnStatusView(StoreView):
 
 
 class FenceView(StoreView):
+    """Makes a transaction's outcome final, by aborting it unless it has committed."""
+
     required_permissions = {"POST": ABORT_PERMISSIONS}
 
     @endpoint("fence", "Make sure that a transaction is committed or will never be", errors=(504,))
@@ -90,7 +101,8 @@ class FenceView(StoreView):
 def read_id(text: str) -> str:
     """Returns a transaction id or a key in lower case. Raises NotFound if no transaction can have it."""
     try:
-        (ids.key_of if ids.is_key(text) else ids.from_text)(text)
+        parse = ids.key_of if ids.is_key(text) else ids.from_text
+        parse(text)
     except ValueError as error:
         raise NotFound(f"There is no transaction {text[:80]!r}: {error}.") from error
     return text.lower()

@@ -12,13 +12,15 @@ from monitoring.export import prometheus
 
 
 class Command(BaseCommand):
+    """Prints the enabled health checks, with their current thresholds, as Prometheus' alerting rules."""
+
     help = "Print the enabled checks, with the thresholds that are set in the admin, as rules for Prometheus."
     requires_system_checks: list[str] = []
 
     def handle(self, **_: Any) -> str:
         try:
-            rows = schedules()
-            checks = [build_check(name, json.loads(rows[name].kwargs)) for name in CHECKS if name in rows]
+            tasks = schedules()
+            checks = [build_check(name, json.loads(tasks[name].kwargs)) for name in CHECKS if name in tasks]
         except (DatabaseError, ValueError, TypeError) as error:
             raise CommandError(f"The thresholds cannot be read from Django's database: {error}.") from error
         return prometheus.rules(checks)

@@ -13,6 +13,8 @@ from txstore.server.management import bulk
 
 
 class Command(BaseCommand):
+    """Adds one full backup to an archive."""
+
     help = "Add a full backup of the schema and all rows, as of one snapshot, to an archive."
     requires_system_checks: list[str] = []
 

@@ -14,10 +14,13 @@ from monitoring.history.baseline import DAY
 
 
 class Command(BaseCommand):
+    """Replays the last two weeks of the metric history against the baselines, and prints a score for each chart."""
+
     help = "Replay the kept history: count the baselines' alarms, and see how soon they notice a doubled value."
     requires_system_checks: list[str] = []
 
     def handle(self, **_: Any) -> None:
+        # All times here are minutes since 1970.
         now = int(timezone.now().timestamp()) // store.MINUTE
         try:
             minutes = store.minutes(range(now - 14 * DAY, now))
@@ -25,6 +28,7 @@ class Command(BaseCommand):
             raise CommandError(f"The history cannot be read: {error}. Has this data directory been started?") from error
         if len(minutes) < 3 * DAY:
             raise CommandError(f"This needs three days of history, and there are {len(minutes) / DAY:.1f}.")
+        # A baseline looks back one, two and seven days. The longest of these is used only if a day remains to evaluate.
         learning_days = 7 if len(minutes) >= 8 * DAY else 2
         evaluated = range(min(minutes) + learning_days * DAY, max(minutes) + 1)
         scores = defaultdict[str, Score](Score)

@@ -15,6 +15,8 @@ from txstore.server.operations import subcommands
 
 
 class Command(BaseCommand):
+    """Finds the modules of the subcommands, and runs the chosen one."""
+
     help = "Inspect or change the cluster."
     requires_system_checks: list[str] = []
 
@@ -22,10 +24,10 @@ class Command(BaseCommand):
         parsers = parser.add_subparsers(dest="subcommand", required=True, metavar="SUBCOMMAND")
         for name in sorted(module.name for module in iter_modules(subcommands.__path__)):
             subcommand = _module(name)
-            message = " ".join((subcommand.__doc__ or "").split())
-            part = parsers.add_parser(name.replace("_", "-"), help=message, description=message)
+            help_text = " ".join((subcommand.__doc__ or "").split())
+            subparser = parsers.add_parser(name.replace("_", "-"), help=help_text, description=help_text)
             if hasattr(subcommand, "add_arguments"):
-                subcommand.add_arguments(part)
+                subcommand.add_arguments(subparser)
 
     def handle(self, *, subcommand: str, **arguments: Any) -> None:
         self.stdout.ending = ""  # rich ends its lines itself

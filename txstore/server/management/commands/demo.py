@@ -24,6 +24,8 @@ INTERRUPTED = 130
 
 
 class Command(BaseCommand):
+    """Runs the demo (txstore/server/demo/). The exit status is 1 if the proof fails, and 2 if it cannot start."""
+
     help = (
         "Load a bank into tables of its own (demo_accounts, demo_ledger) of the running cluster, move money, kill one"
         " node with kill -9 and prove on one snapshot that nothing was lost. Exit status 1 if the proof does not hold."
@@ -52,6 +54,7 @@ class Command(BaseCommand):
         screen.print_line("The proof holds.")
 
     def _run_demo(self, demo: DemoRunner) -> bool:
+        """Runs all stages, and returns whether the proof holds."""
         try:
             demo.load()
         except StoreError as error:
@@ -64,6 +67,8 @@ class Command(BaseCommand):
 
 
 def _integer(low: int, high: int) -> Callable[[str], int]:
+    """Returns a type for argparse that accepts whole numbers from `low` to `high`."""
+
     def read(text: str) -> int:
         if not text.isascii() or not text.isdecimal() or not low <= int(text) <= high:
             raise ArgumentTypeError(f"a whole number from {low} to {high}, not {text!r}")
@@ -114,6 +119,7 @@ def _connected(data_dir: DataDir, clients: int) -> Iterator[Cluster]:
 
 
 def _not_ready_reason(cluster: Cluster) -> str:
+    """Returns why the cluster cannot serve yet, or "" if every group has a leader."""
     try:
         status = cluster.status(timeout=3.0)
     except StoreError as error:

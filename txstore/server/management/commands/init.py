@@ -15,6 +15,8 @@ from txstore.server.management.host_command import HostCommand, creating
 
 
 class Command(HostCommand):
+    """Sets up the first host of a new cluster. HostCommand then starts it."""
+
     help = "Create a cluster for several hosts on this one, print the command for the others, and run it."
 
     def add_arguments(self, parser: CommandParser) -> None:

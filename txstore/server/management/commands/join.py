@@ -19,6 +19,8 @@ RETRY_INTERVAL_S = 1.0
 
 
 class Command(HostCommand):
+    """Sets up this host with what the agent of a member sends. HostCommand then starts it."""
+
     help = "Join the cluster that issued the token, and run this host's programs."
 
     def add_arguments(self, parser: CommandParser) -> None:
@@ -31,7 +33,7 @@ class Command(HostCommand):
         token = JoinToken.parse(options["token"] or os.environ.get(TOKEN_VARIABLE, ""))
         address = options["address"] or setup.own_address(token.agent)
         host = up.new_host(os.environ, address, options["name"], options["nodes"], options["zone"])
-        up.install_postgres()  # before the cluster expects this host
+        up.install_postgres()  # This comes first, before the cluster expects this host.
         response = self._request(token, replace(host, replaces=options["replace"]), options["timeout"])
         with creating(data_dir):
             setup.create(data_dir, response)
@@ -39,7 +41,7 @@ class Command(HostCommand):
         self.stdout.write(f"This host joins as {response.host.node_names} at {host.address}{replaces}.")
 
     def _request(self, token: JoinToken, host: Host, timeout_s: float) -> setup.JoinResponse:
-        """Waits for the other host, which may still be starting."""
+        """Asks the other host to admit this one, with retries, because that host may still be starting."""
         deadline = time.monotonic() + timeout_s
         has_waited = False
         while True:

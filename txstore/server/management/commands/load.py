@@ -19,6 +19,8 @@ from txstore.server.management.bulk import INTERRUPTED, TIMEOUT_S, progress_bar,
 
 
 class Command(BaseCommand):
+    """Loads one file into a table. After a failure, it says with which arguments the load can continue."""
+
     help = "Insert the rows of a CSV, JSON lines or Parquet file into a table, in batches that commit one by one."
     requires_system_checks: list[str] = []
 
@@ -32,7 +34,9 @@ class Command(BaseCommand):
         parser.add_argument("--batch-rows", type=int, default=BATCH_ROWS, help="0 makes all rows one transaction")
 
     def handle(self, *, table: str, file: str, skip: int, key: UUID | None, **options: Any) -> None:
-        self._committed, key, start = skip, key or uuid4(), time.monotonic()
+        self._committed = skip  # the rows of the file that are in the table, including those of earlier runs
+        key = key or uuid4()
+        start = time.monotonic()
         try:
             with sys.stdin.buffer if file == "-" else open(file, "rb") as source:
                 self._load(table, source, key, options)

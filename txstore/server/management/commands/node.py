@@ -22,6 +22,8 @@ MAX_PORT_ATTEMPTS = 100
 
 
 class Command(BaseCommand):
+    """Writes the configuration of a joining node, and then replaces this process with that node."""
+
     help = (
         "Run a node that joins the cluster of `up`, in the foreground, until Ctrl-C. It asks to join, and"
         f" `{MANAGE} cluster add-node` adds it. A later `up` on this data directory starts it with the others."
@@ -55,7 +57,10 @@ class Command(BaseCommand):
 
 
 def _address(data_dir: DataDir, node: int, port: int | None) -> str:
-    """Returns the node's address. Raises DataDirError if the port is taken."""
+    """Returns the node's address: at `port`, or else its previous one, or else at the next free port.
+
+    Raises DataDirError if the port is taken.
+    """
     previous = data_dir.joined_addresses().get(node, "")
     if not port and not previous:
         port = _next_free(int(os.environ.get("TXSTORE_NODE_PORT") or FIRST_NODE_PORT) + node - 1)
@@ -68,16 +73,16 @@ def _address(data_dir: DataDir, node: int, port: int | None) -> str:
 def _next_step(node: int, address: str) -> str:
     """Returns the next step for the user. Raises DataDirError if the node was removed or has another address."""
     try:
-        found = members.member(store.cluster().status(wide=True, timeout=STATUS_S), node)
+        member = members.member(store.cluster().status(wide=True, timeout=STATUS_S), node)
     except StoreError as error:
         return f"looks for the cluster, which does not answer now: {error}"
-    if found is None or found.state == WAITING:
+    if member is None or member.state == WAITING:
         add = f"{MANAGE} cluster add-node n{node}"
         return f"asks to join. Add it from another terminal:\n  {add}"
-    if found.state == GONE:
+    if member.state == GONE:
         raise DataDirError(f"n{node} was removed from this cluster, and numbers are not reused: choose another one.")
-    if found.address != address:
-        raise DataDirError(f"n{node} is a member, and the others dial it at {found.address}: leave --port out.")
+    if member.address != address:
+        raise DataDirError(f"n{node} is a member, and the others dial it at {member.address}: leave --port out.")
     return "is a member of the cluster."
 
 

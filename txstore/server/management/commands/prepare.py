@@ -15,6 +15,8 @@ from txstore.server.state.tables import skip_ids
 
 
 class Command(BaseCommand):
+    """Makes Django's database ready for the servers. It runs before the nodes start, so it does not use the store."""
+
     help = "Migrate Django's database, and create the user admin for a new cluster."
     requires_system_checks: list[str] = []
 
@@ -22,16 +24,18 @@ class Command(BaseCommand):
         database.check_not_newer()
         database.enable_wal()
         call_command("migrate", interactive=False, verbosity=0)
+        # Each host numbers its alerts and events in a range of its own, so an id shows which host has the row.
         if host := settings.DATA_DIR.host():
             for model in (Alert, HealthEvent):
                 skip_ids(model._meta.db_table, host.node * IDS_PER_HOST)
+        # The database has never had contact with the store, so it may have no user yet.
         if not replica.head():
             with connection.detached():
                 self._create_admin()
         connection.close()
 
     def _create_admin(self) -> None:
-        """If the store has users already, they replace this one."""
+        """Creates the superuser `admin` on this host. If the store has users already, they replace this one."""
         users = get_user_model().objects
         if not users.filter(username="admin").exists():
             users.create_superuser("admin", password=settings.DATA_DIR.admin_password())

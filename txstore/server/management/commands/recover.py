@@ -18,6 +18,8 @@ from txstore.server.launcher import up
 
 
 class Command(BaseCommand):
+    """Runs the recovery on the surviving node, and then keeps only that node in the data directory."""
+
     help = "Rebuild the cluster from the node in this data directory, after a majority is lost for good."
     requires_system_checks: list[str] = []
 
@@ -30,6 +32,7 @@ class Command(BaseCommand):
         data_dir = DataDir.from_env()
         survivor = _choose(data_dir, node)
         up.check_not_running(data_dir)
+        # The configuration has the path of the node's data. In a copied directory, that would be the original's.
         configured = Path(tomllib.loads(data_dir.node_config(survivor).read_text())["data"])
         if configured.resolve() != (data_dir.node_folder(survivor) / "data").resolve():
             raise CommandError(f"This data directory was moved or copied. Start and stop `{UP}` once, and try again.")
@@ -47,12 +50,15 @@ class Command(BaseCommand):
 
 
 def _choose(data_dir: DataDir, name: str | None) -> int:
-    found = {f"n{node}": node for node in data_dir.nodes_with_data()}
-    if not found:
+    """Returns the number of the node `name`, or of the only node that has data here. Raises CommandError otherwise."""
+    candidates = {f"n{node}": node for node in data_dir.nodes_with_data()}
+    if not candidates:
         raise CommandError(f"{data_dir.path} has no data of a member: restore a backup (docs/how-to/backups.md).")
-    if name is None and len(found) == 1:
-        (name,) = found
-    if name not in found:
-        example = f"{MANAGE} recover {min(found)}"
-        raise CommandError(f"These nodes have data here: {', '.join(found)}. Name the survivor, as in `{example}`.")
-    return found[name]
+    if name is None and len(candidates) == 1:
+        (name,) = candidates
+    if name not in candidates:
+        example = f"{MANAGE} recover {min(candidates)}"
+        raise CommandError(
+            f"These nodes have data here: {', '.join(candidates)}. Name the survivor, as in `{example}`."
+        )
+    return candidates[name]

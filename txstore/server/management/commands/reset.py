@@ -10,6 +10,8 @@ from txstore.server.launcher import up
 
 
 class Command(BaseCommand):
+    """Deletes the data directory, unless its cluster is running."""
+
     help = "Delete the data directory with all its data, after asking."
     requires_system_checks: list[str] = []
 

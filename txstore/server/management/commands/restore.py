@@ -28,6 +28,8 @@ MAX_TIMESTAMP_DIGITS = 18
 
 
 class Command(BaseCommand):
+    """Restores from an archive into the running cluster or a temporary one, or lists what the archive has."""
+
     help = "Restore the whole store into an empty cluster, or one database or table, and compare all rows."
     requires_system_checks: list[str] = []
 
@@ -48,7 +50,13 @@ class Command(BaseCommand):
 
     def handle(self, *, archive: str | None, jobs: int, new_name: str, drill: bool, **options: Any) -> None:
         target = _target(new_name, options)
-        failed = f"The {'drill' if drill else 'listing' if options['list'] else 'restore'} has failed"
+        if drill:
+            action = "drill"
+        elif options["list"]:
+            action = "listing"
+        else:
+            action = "restore"
+        failed = f"The {action} has failed"
         try:
             finder = TargetFinder(bulk.open_archive(archive), target, store.cluster)
             if options["list"]:
@@ -66,16 +74,20 @@ class Command(BaseCommand):
         self.stdout.write(summary)
 
     def _list(self, finder: TargetFinder, target: Target, since: int, limit: int) -> None:
+        """Prints the times that each cluster in the archive can restore, and its `limit` largest commits up to the
+        target.
+        """
         if not (inventories := finder.current_inventories()):
             self.stdout.write("The archive has no backup.")
-        for each in inventories:
-            self.stdout.write(f"Cluster {each.timeline.cluster} can restore {each.describe()}.")
-            until = target.ts or each.end
-            for commit in largest_commits(each, Span(since or until - LISTED_SPAN, until), target.table, limit):
+        for inventory in inventories:
+            self.stdout.write(f"Cluster {inventory.timeline.cluster} can restore {inventory.describe()}.")
+            until = target.ts or inventory.end
+            for commit in largest_commits(inventory, Span(since or until - LISTED_SPAN, until), target.table, limit):
                 self.stdout.write(f"{time_text(commit.ts)}  {commit.id or commit.ts}  {commit.changes}")
 
 
 def _target(new_name: str, options: dict[str, Any]) -> Target:
+    """Returns what the options ask to restore. Raises CommandError if they do not fit together."""
     ts = options["time"]
     before = options["before"] or ""
     table = options["table"]
@@ -86,24 +98,26 @@ def _target(new_name: str, options: dict[str, Any]) -> Target:
             "--table and --as need each other, as do --database and --as, and --since needs --list. Nothing was done.",
             returncode=2,
         )
-    if before.isdecimal():
+    if before.isdecimal():  # It is a commit timestamp, and not a transaction's id.
         ts = max(1, int(before) - 1)
         before = ""
     return Target(ts, before, table, options["cluster"], options["database"])
 
 
 def _restore(finder: TargetFinder, jobs: ParallelJobs, table: str, new_name: str, is_drill: bool) -> str:
+    """Restores the target and compares its rows. Returns the summary for the user."""
     start = time.monotonic()
     source, opening = finder.open(jobs, prefers_running=is_drill or bool(new_name))
     with opening as snapshot, _temporary_client(jobs) if is_drill else nullcontext(store.cluster()) as cluster:
-        done = restore(cluster, snapshot, jobs, table, new_name)
-    what = f"{table} as {new_name}" if table else f"{done.tables} tables"
+        restored = restore(cluster, snapshot, jobs, table, new_name)
+    what = f"{table} as {new_name}" if table else f"{restored.tables} tables"
     where = f"of {what}, as of {time_text(snapshot.ts)}, from {source}{' in a temporary cluster' if is_drill else ''}"
-    return bulk.summary("Restored and compared", done.rows, where, start)
+    return bulk.summary("Restored and compared", restored.rows, where, start)
 
 
 @contextmanager
 def _temporary_client(jobs: ParallelJobs) -> Iterator[Cluster]:
+    """Starts a temporary cluster for a drill, and yields its client."""
     jobs.show("starting a temporary cluster", 0)
     with temporary_cluster() as (path, _):
         data_dir = DataDir(path)
@@ -112,6 +126,9 @@ def _temporary_client(jobs: ParallelJobs) -> Iterator[Cluster]:
 
 
 def _timestamp(text: str) -> int:
+    """Parses a timestamp of the store, or an ISO 8601 time with its offset. The result is at least 1, because 0 means
+    none.
+    """
     if text.isdecimal() and len(text) <= MAX_TIMESTAMP_DIGITS:
         return max(1, int(text))
     try:
@@ -121,7 +138,7 @@ def _timestamp(text: str) -> int:
 
 
 def _transaction(text: str) -> str:
-    """Accepts an id or a commit timestamp."""
+    """Parses the argument of --before, which is a transaction's id or a commit timestamp."""
     try:
         return str(_timestamp(text)) if text.isdecimal() else ids.to_text(ids.from_text(text))
     except ValueError as error:

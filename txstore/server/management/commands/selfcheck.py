@@ -25,6 +25,8 @@ INTERRUPTED = 130
 
 
 class Command(BaseCommand):
+    """Runs one self-check (monitoring/selfcheck/), stores it like a scheduled one, and prints its results."""
+
     help = (
         "Run workloads in scratch tables (txstore_selfcheck_…) of the running cluster, and check that their history"
         " is strictly serializable. The exit status is 0 if it is, 1 if there are anomalies, and 2 if the check"
@@ -43,6 +45,7 @@ class Command(BaseCommand):
         console = Console(file=self.stdout)
         try:
             options = SelfCheckOptions(seconds, clients, workloads.split(","))
+            # Without a cluster, fail here instead of storing a run that could not be made.
             store.cluster().status(wide=False, timeout=5.0)
             saved = self._run(options, console)
         except ValueError as error:
@@ -69,17 +72,18 @@ class Command(BaseCommand):
 
             return run_and_save(store.cluster, options, f"command {uuid4()}", on_progress)
 
-    def _print_results(self, findings: list[WorkloadResult], console: Console) -> None:
+    def _print_results(self, results: list[WorkloadResult], console: Console) -> None:
+        """Prints the results and their anomalies. Raises CommandError unless every workload is `ok`."""
         table = Table("workload", "state", "verdict", "happened", "did not", "unknown")
-        for each in findings:
-            counts = map(str, (each.happened, each.did_not_happen, each.unknown))
-            colour = COLOURS.get(each.state, "yellow")
-            table.add_row(each.workload, f"[{colour}]{each.state}", escape(each.message), *counts)
+        for result in results:
+            counts = map(str, (result.happened, result.did_not_happen, result.unknown))
+            colour = COLOURS.get(result.state, "yellow")
+            table.add_row(result.workload, f"[{colour}]{result.state}", escape(result.message), *counts)
         console.print(table)
-        for each in findings:
-            for anomaly in each.anomalies:
-                console.print(f"\n{each.workload}: {anomaly}", markup=False, highlight=False, soft_wrap=True)
-        state = worst_state(findings)
+        for result in results:
+            for anomaly in result.anomalies:
+                console.print(f"\n{result.workload}: {anomaly}", markup=False, highlight=False, soft_wrap=True)
+        state = worst_state(results)
         if state != OK:
             message = (
                 "The clients' history is not strictly serializable." if state == FAIL else "The check was inconclusive."

@@ -14,6 +14,8 @@ from txstore.server.management.bulk import INTERRUPTED, TIMEOUT_S, progress_bar,
 
 
 class Command(BaseCommand):
+    """Writes each table to its file, one after the other."""
+
     help = "Write tables or views to CSV, JSON lines or Parquet files, all as of one snapshot."
     requires_system_checks: list[str] = []
 
@@ -33,10 +35,12 @@ class Command(BaseCommand):
             try:
                 with progress_bar(table) as show:
                     cluster = store.cluster().in_database(database)
+                    # The first table's snapshot becomes `as_of`, so all the others are read from it too.
                     rows, as_of = cluster.unload(table, target, format, show, TIMEOUT_S, as_of, shard)
             except (StoreError, OSError) as error:
                 raise CommandError(f"{table} was not unloaded: {error}") from error
             except KeyboardInterrupt:
                 raise CommandError(f"Stopped; {table} was not unloaded.", returncode=INTERRUPTED) from None
             message = summary("Unloaded", rows, f"of {table} as of {as_of}", start)
+            # If rows go to the standard output, the summary must not mix with them.
             (self.stderr if "-" in pairs else self.stdout).write(message, style_func=str)

@@ -21,6 +21,11 @@ from txstore.server.launcher.supervisor import Program, Supervisor, die_with_par
 
 
 class Command(BaseCommand):
+    """Prepares the data directory, and then starts and supervises its programs until a signal arrives.
+
+    The parts that it puts together are in txstore/server/launcher/.
+    """
+
     help = "Start the nodes, the web server, the SQL server, a Celery worker and beat; Ctrl-C ends all of them."
     requires_system_checks: list[str] = []
 
@@ -49,7 +54,7 @@ class Command(BaseCommand):
             steps = ProgressDisplay(self.stdout)
             steps.print_line(f"Starting txstore on {data_dir.path}")
             data_dir.create(options.topology, options.addresses(), options.metrics_port)
-            # A new data directory had none when the settings were loaded.
+            # A new data directory had no secret key yet when the settings were loaded.
             settings.SECRET_KEY = data_dir.django_secret_key()
             steps.show("Preparing Django's database")
             call_command("prepare")
@@ -59,6 +64,9 @@ class Command(BaseCommand):
             self._run(data_dir, options, programs, steps)
 
     def _run(self, data_dir: DataDir, options: up.UpOptions, programs: list[Program], steps: ProgressDisplay) -> None:
+        """Runs the programs, and announces when they are ready. Raises CommandError if this host cannot start, or is no
+        member.
+        """
         environment = up.environment_for(data_dir, options, os.environ)
         os.chdir(data_dir.path)  # Celery imports from the current folder first, and the user may be anywhere
 
@@ -76,6 +84,7 @@ class Command(BaseCommand):
         renewer = CertificateRenewer(data_dir, steps.print_line)
 
         def on_poll() -> float:
+            """Does the supervisor's periodic work, and returns the seconds until the next call."""
             renewer.on_poll()
             up.check_is_member(options.host, supervisor.states())
             up.check_started(options.host, supervisor.states(), was_ready=reporter.is_announced)

@@ -22,6 +22,7 @@ def add_arguments(parser: ArgumentParser) -> None:
 
 
 def run(console: Console, assignments: list[str], **_: Any) -> None:
+    # Only a cluster on several hosts has shared settings.
     settings.DATA_DIR.require_host()
     if changes := dict(map(_parse, assignments)):
         _validate(changes)
@@ -32,6 +33,7 @@ def run(console: Console, assignments: list[str], **_: Any) -> None:
 
 
 def _parse(assignment: str) -> tuple[str, str]:
+    """Returns the name and the value of an argument. A name without "=" takes its value from the environment."""
     name, has_value, value = assignment.partition("=")
     if name not in SHARED:
         raise CommandError(f"{name} is not one of the shared settings: {', '.join(SHARED)}. Nothing was changed.")
@@ -41,7 +43,10 @@ def _parse(assignment: str) -> tuple[str, str]:
 
 
 def _check_backup_key(current: dict[str, str], changes: dict[str, str]) -> None:
-    """An archive has one key, so the backups would stop."""
+    """Raises CommandError if the key of the backups changes and their location does not.
+
+    An archive has one key, so the backups would stop.
+    """
     changed = {name for name, value in changes.items() if value != current.get(name, "")}
     if "TXSTORE_BACKUP_KEY" in changed and "TXSTORE_BACKUPS" in current.keys() - changed:
         advice = "name a new one in TXSTORE_BACKUPS too, and keep the old key for the old archive"
@@ -50,8 +55,11 @@ def _check_backup_key(current: dict[str, str], changes: dict[str, str]) -> None:
 
 def _validate(changes: dict[str, str]) -> None:
     """Loads Django's settings with the new values, because a wrong one would keep every host from starting."""
+    # A variable NAME_FILE is another way to set NAME, so it is left out too.
     environment = {name: value for name, value in os.environ.items() if name.removesuffix("_FILE") not in changes}
     environment |= python_path_variables(os.environ) | changes
     command = [sys.executable, "-c", "import txstore.settings"]
     if (result := subprocess.run(command, env=environment, capture_output=True, text=True)).returncode:
-        raise CommandError(f"{result.stderr.splitlines()[-1].partition(': ')[2]} Nothing was changed.")
+        # The last line of the traceback is "ExceptionName: message".
+        message = result.stderr.splitlines()[-1].partition(": ")[2]
+        raise CommandError(f"{message} Nothing was changed.")

@@ -60,11 +60,16 @@ def run(console: Console, name: str, days: float, output: Path | None, **options
 
 
 def _save(record: credentials.Record, file: Path, bundle: str) -> None:
-    """Records the certificate first, so that no credential exists that cannot be revoked by its name."""
+    """Records the certificate, and writes the credential to the file.
+
+    The record comes first, so that no credential exists that cannot be revoked by its name.
+    """
     with store.operator_client() as cluster:
-        for other in credentials.listed(cluster):
-            if other.name != record.name and user_of(other.name) == user_of(record.name):
-                raise CommandError(f"{record.name} would share its user number with {other.name}: choose another name.")
+        for existing in credentials.listed(cluster):
+            if existing.name != record.name and user_of(existing.name) == user_of(record.name):
+                raise CommandError(
+                    f"{record.name} would share its user number with {existing.name}: choose another name."
+                )
         credentials.save(cluster, [record])
         try:
             write_atomically(file, bundle)
@@ -74,7 +79,8 @@ def _save(record: credentials.Record, file: Path, bundle: str) -> None:
 
 
 def _rights(text: str, sql_user: str | None) -> list[str]:
-    rights = list(dict.fromkeys(each.strip() for each in text.split(",")))
+    """Parses and validates the argument of --rights, and adds the right that --sql-user stands for."""
+    rights = list(dict.fromkeys(part.strip() for part in text.split(",")))
     for right in rights:
         if right not in RIGHTS:
             raise CommandError(f"{right!r} is not a right. These are: {', '.join(RIGHTS)}.")
@@ -88,16 +94,18 @@ def _rights(text: str, sql_user: str | None) -> list[str]:
 
 
 def _with_role(rights: list[str], name: str) -> list[str]:
+    """Adds the right to act with the privileges of the user or group `name`."""
     if MAPREDUCE in rights or MONITOR in rights:
         raise CommandError(f"The rights {MAPREDUCE} and {MONITOR} reach the data of others, so they exclude --role.")
     follower.catch_up()
-    for each in roles.current().values():
-        if each.name == name:
-            return [*rights, role_right(each.id)]
+    for role in roles.current().values():
+        if role.name == name:
+            return [*rights, role_right(role.id)]
     raise CommandError(f"There is no user or group {name}.")
 
 
 def _authority(file: Path | None) -> Authority:
+    """Returns the authority that signs the credential: the cluster's, or the one in `file` if the cluster trusts it."""
     current: Authority = settings.DATA_DIR.authority()
     chosen: Authority = settings.DATA_DIR.authority(file)
     if chosen.certificate not in current.trusted():

@@ -20,6 +20,12 @@ def run(console: Console, **_: Any) -> None:
 
 
 def _row(record: credentials.Record) -> tuple[str, ...]:
-    state = "revoked" if record.is_revoked else "expired" if record.expires < timezone.now() else "valid"
+    if record.is_revoked:
+        state = "revoked"
+    elif record.expires < timezone.now():
+        state = "expired"
+    else:
+        state = "valid"
+    # These are the columns "user" and "rights". The cluster's own programs show their role instead of rights.
     holder = (str(user_of(record.name)), record.rights) if record.role == APPLICATION else ("0", record.role)
     return record.name, record.serial[:12], state, f"{record.expires:%Y-%m-%d}", *holder

@@ -12,7 +12,7 @@ from txstore.server import store
 from txstore.server.operations import members
 from txstore.server.operations.members import GONE, ClusterStatus
 
-TOLERANT_VOTERS = 3
+TOLERANT_VOTERS = 3  # A group needs this many voters to survive the loss of one.
 
 
 def add_arguments(parser: ArgumentParser) -> None:
@@ -28,9 +28,12 @@ def run(console: Console, timeout: float, **_: Any) -> None:
 
 def _nodes(status: ClusterStatus) -> Table:
     table = Table("node", "is", "address", "answers", "groups", title="Nodes", title_justify="left")
-    for each in members.members(status):
-        answers = "-" if each.state == GONE else "[green]yes" if each.up else "[red]no"
-        table.add_row(each.name, each.state_text, escape(each.address) or "-", answers, str(len(each.groups) or "-"))
+    for node in members.members(status):
+        if node.state == GONE:
+            answers = "-"
+        else:
+            answers = "[green]yes" if node.up else "[red]no"
+        table.add_row(node.name, node.state_text, escape(node.address) or "-", answers, str(len(node.groups) or "-"))
     return table
 
 

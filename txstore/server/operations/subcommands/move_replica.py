@@ -20,8 +20,8 @@ def add_arguments(parser: ArgumentParser) -> None:
 
 
 def run(console: Console, group: str, source: int, target: int, no_wait: bool, timeout: float, **_: Any) -> None:
-    def has_moved(found: GroupPlacement | None) -> bool:
-        return found is not None and target in found.voters and source not in found.voters
+    def has_moved(placement: GroupPlacement | None) -> bool:
+        return placement is not None and target in placement.voters and source not in placement.voters
 
     audit.move_replica(group, source, target, getpass.getuser(), "command", min(timeout, progress.COMMAND_TIMEOUT_S))
     if no_wait:

@@ -35,21 +35,24 @@ def run(console: Console, wait: bool, timeout: float, **_: Any) -> None:
 
 def _nodes(view: PlacementView) -> Table:
     table = _table("Nodes", "node", "zone", "host", "is", "replicas", "leads", "data", "free")
-    for each in view.nodes:
-        place = escape(each.zone or "-"), escape(each.host or "-")
-        sizes = format_bytes(each.used_bytes), "-" if each.free_bytes is None else format_bytes(each.free_bytes)
-        table.add_row(node_name(each.node), *place, each.state, str(each.replicas), str(each.leaders), *sizes)
+    for node in view.nodes:
+        place = escape(node.zone or "-"), escape(node.host or "-")
+        sizes = format_bytes(node.used_bytes), "-" if node.free_bytes is None else format_bytes(node.free_bytes)
+        table.add_row(node_name(node.node), *place, node.state, str(node.replicas), str(node.leaders), *sizes)
     return table
 
 
 def _groups(view: PlacementView) -> Table:
     table = _table("Groups", "group", "slots", "leader", "voters", "size", "requests/s")
-    for each in view.groups:
-        slots = "retired" if each.is_retired else "{}-{}".format(*each.slots) if each.slots else "-"
-        leader = node_name(each.leader) if each.leader else "[red]none"
-        voters = " ".join(map(node_name, each.voters))
-        load = f"[yellow]{each.load} (hot)" if each.is_hot else str(each.load)
-        table.add_row(each.group, slots, leader, voters, format_bytes(each.used_bytes), load)
+    for group in view.groups:
+        if group.is_retired:
+            slots = "retired"
+        else:
+            slots = "{}-{}".format(*group.slots) if group.slots else "-"
+        leader = node_name(group.leader) if group.leader else "[red]none"
+        voters = " ".join(map(node_name, group.voters))
+        load = f"[yellow]{group.load} (hot)" if group.is_hot else str(group.load)
+        table.add_row(group.group, slots, leader, voters, format_bytes(group.used_bytes), load)
     return table
 
 

@@ -26,7 +26,7 @@ def run(console: Console, revoke_former: bool, overlap: float, **_: Any) -> None
     if not revoke_former:
         _renew(console)
         return
-    settings.DATA_DIR.authority()
+    settings.DATA_DIR.authority()  # This raises if the host cannot issue certificates, before anything is changed.
     with store.operator_client() as cluster:
         former = credentials.of_this_host()
         credentials.save(cluster, former)  # if this command is interrupted, `revoke-credential --serial` can finish it

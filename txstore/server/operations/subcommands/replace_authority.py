@@ -18,6 +18,7 @@ from txstore.server.config.authority import Authority, Subject
 from txstore.server.config.data_dir import write_atomically
 
 TIMEOUT_S = 10.0
+# The steps in their order, each with the text that is printed after it.
 DONE = {
     "create": "The file has a new authority. Copy it to every host, and run `replace-authority trust` there.",
     "trust": "This host trusts both authorities. When all do, give the clients the new ca.crt and credentials from "
@@ -57,7 +58,13 @@ def _create(file: Path) -> None:
 
 
 def _after(step: str, current: Authority, new: Authority) -> Authority:
-    """Returns this host's authority after the step. Each step may be repeated."""
+    """Returns this host's authority after the step. Each step may be repeated.
+
+    step     issues with   trusts
+    trust    current       both
+    switch   new           both
+    finish   new           new
+    """
     if not new.certificate.not_valid_before_utc <= timezone.now() < new.certificate.not_valid_after_utc:
         raise CommandError("The new authority has expired or is not valid yet, so nothing was changed.")
     if new.certificate != current.certificate and new.certificate.subject == current.certificate.subject:

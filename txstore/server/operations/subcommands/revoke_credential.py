@@ -25,9 +25,13 @@ def run(console: Console, name: str | None, serial: str | None, file: Path | Non
         if file:
             records = [_read(file)]
         elif serial:
-            records = [each for each in credentials.listed(cluster) if serial in (each.serial, each.serial[:12])]
+            records = [
+                record for record in credentials.listed(cluster) if serial in (record.serial, record.serial[:12])
+            ]
         else:
-            records = [each for each in credentials.listed(cluster) if (each.role, each.name) == (APPLICATION, name)]
+            records = [
+                record for record in credentials.listed(cluster) if (record.role, record.name) == (APPLICATION, name)
+            ]
         if not records:
             raise CommandError(
                 f"There is no credential {name or serial}, so nothing was revoked: see list-credentials."
@@ -35,8 +39,8 @@ def run(console: Console, name: str | None, serial: str | None, file: Path | Non
         if set(records) & set(credentials.of_this_host()):
             raise CommandError("This host uses that certificate: run `renew-certificates --revoke-former` instead.")
         credentials.revoke(cluster, records)
-    for each in records:
-        console.print(f"Revoked the certificate {each.serial[:12]} of {each.name}.", soft_wrap=True, markup=False)
+    for record in records:
+        console.print(f"Revoked the certificate {record.serial[:12]} of {record.name}.", soft_wrap=True, markup=False)
 
 
 def _read(file: Path) -> credentials.Record:

@@ -25,4 +25,5 @@ def run(console: Console, shard: str, no_wait: bool, timeout: float, **_: Any) -
 
 
 def _has_split(group: GroupPlacement | None) -> bool:
+    """A shard that has split is retired, and is later deleted, which gives None."""
     return group is None or group.is_retired
