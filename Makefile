@@ -130,7 +130,7 @@ check: test-tools
 	$(PYTHON) -m mypy & $(PYTHON) -m pytest -q tests/static; static=$$?; wait $$! && exit $$static
 
 sim: test-tools
-	$(PYTHON) -m tests.contract --seeds $(SEEDS)
+	$(PYTHON) -m tests.nodes.core.contract --seeds $(SEEDS)
 	$(PYTHON) -m tests.sim --seeds $(SEEDS)
 
 hosts: packages test-tools
@@ -154,10 +154,10 @@ apps: test-tools compiled
 	$(PYTHON) -m tests.apps $(APPS) $(ARGS)
 
 django-suite: test-tools compiled
-	$(PYTHON) -m tests.pgwire.django_suite $(MODULES) $(ARGS)
+	$(PYTHON) -m tests.nodes.pgwire.django_suite $(MODULES) $(ARGS)
 
 psycopg-suite: test-tools
-	$(PYTHON) -m tests.pgwire.psycopg_suite $(SOURCE)
+	$(PYTHON) -m tests.nodes.pgwire.psycopg_suite $(SOURCE)
 
 chaos: MINUTES = 10
 chaos: packages test-tools
@@ -187,32 +187,32 @@ soak: test-tools
 
 sql-random: COUNT = 100000
 sql-random: test-tools
-	$(PYTHON) -m tests.sql.fuzz --count $(COUNT) $(if $(SEED),--seed $(SEED)) $(ARGS)
+	$(PYTHON) -m tests.nodes.sql.fuzz --count $(COUNT) $(if $(SEED),--seed $(SEED)) $(ARGS)
 
 sql-suites: test-tools
-	$(PYTHON) -m tests.sql.suites $(FILES) $(ARGS)
+	$(PYTHON) -m tests.nodes.sql.suites $(FILES) $(ARGS)
 
 sql-logic: test-tools
-	$(PYTHON) -m tests.sql.logic $(FILES)
+	$(PYTHON) -m tests.nodes.sql.logic $(FILES)
 
 sql-django: test-tools
-	$(PYTHON) -m tests.sql.django_replay $(FILE)
+	$(PYTHON) -m tests.nodes.sql.django_replay $(FILE)
 
 protocol-fuzz: ROUNDS = 100000
 protocol-fuzz: test-tools
-	FUZZ_ROUNDS=$(ROUNDS) $(PYTHON) -m pytest -vs --timeout=0 tests/pgwire/test_access.py -k malformed
+	FUZZ_ROUNDS=$(ROUNDS) $(PYTHON) -m pytest -vs --timeout=0 tests/nodes/pgwire/test_access.py -k malformed
 
 large-dump: test-tools compiled
-	$(PYTHON) -m tests.pgwire.large_dump $(ARGS)
+	$(PYTHON) -m tests.nodes.pgwire.large_dump $(ARGS)
 
 large-cluster: test-tools compiled
 	$(PYTHON) -m tests.e2e.large_cluster $(ARGS)
 
 tpcc: test-tools
-	$(PYTHON) -m tests.sql.tpc.c $(ARGS)
+	$(PYTHON) -m tests.nodes.sql.tpc.c $(ARGS)
 
 tpch: test-tools
-	$(PYTHON) -m tests.sql.tpc.h $(ARGS)
+	$(PYTHON) -m tests.nodes.sql.tpc.h $(ARGS)
 
 bench: bench-packages test-tools compiled
 	$(PYTHON) -m benchmarks $(ARGS)

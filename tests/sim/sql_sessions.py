@@ -7,7 +7,7 @@ from typing import Any
 
 from nodes.messages import request_codec
 from nodes.pgwire.messages import MessageReader
-from tests.pgwire.raw import query
+from tests.nodes.pgwire.raw import query
 from tests.sim.env.timeline import MS
 from tests.sim.lockstep import USER, LockstepCluster
 from txstore.protocol import relay

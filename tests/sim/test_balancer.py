@@ -31,7 +31,7 @@ TABLE = (
 
 def on_model(test: str) -> None:
     """Runs a test of the rules alone, as the script of a mutant."""
-    getattr(importlib.import_module("tests.core.test_balancer"), test)()
+    getattr(importlib.import_module("tests.nodes.core.test_balancer"), test)()
 
 
 @contextmanager

@@ -18,7 +18,7 @@ from typing import Any
 
 import pytest
 
-from tests.pgwire.raw import SYNC, bind, describe, execute, parse
+from tests.nodes.pgwire.raw import SYNC, bind, describe, execute, parse
 from tests.sim.lockstep import lockstep, roles_sql
 from tests.sim.small_shop import ROWS, SCHEMA
 from tests.sim.sql_sessions import SimServer, SimSession

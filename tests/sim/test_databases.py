@@ -16,13 +16,13 @@ from nodes.postgres.client import connection
 from nodes.sql import keys
 from nodes.sql.ddl import databases, planner
 from nodes.sql.schema import CATALOG_TABLE, TEXT, Change, Fragment, Lock
-from tests.core.txn.fakes import select
-from tests.core.txn.spilling_shard import TXN, SpillingShard
+from tests.nodes.core.txn.fakes import select
+from tests.nodes.core.txn.spilling_shard import TXN, SpillingShard
+from tests.nodes.storage.bank import ACCOUNTS
 from tests.sim.env.timeline import SECOND
 from tests.sim.scripting import SqlTransaction, until, wait_for_response
 from tests.sim.simulation import Simulation
 from tests.sim.workloads.operations import Operation, as_received
-from tests.storage.bank import ACCOUNTS
 from txstore.errors import StoreError
 from txstore.protocol.requests import DEFAULT_CONTEXT, StatementContext
 

@@ -1,6 +1,6 @@
 """Deferred checks travel with the prepare (decision 016). A long transaction keeps only those that are still due.
 
-tests/sql/scripts/conflicts.sql compares the outcomes of such checks with PostgreSQL's.
+tests/nodes/sql/scripts/conflicts.sql compares the outcomes of such checks with PostgreSQL's.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Lists gathered statements with the statements that they do and do not block. A gathered statement has no lock rules
 of its own, so this shows that it reads everything that it depends on under locks, and not much more.
 
-tests/core/txn/test_lock_features.py does the same for the statements that the shards run by themselves.
+tests/nodes/core/txn/test_lock_features.py does the same for the statements that the shards run by themselves.
 """
 
 from __future__ import annotations

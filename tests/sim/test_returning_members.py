@@ -25,12 +25,12 @@ from txstore.protocol import ids
 def contract(test: str) -> None:
     """Runs a test of the logs alone, as the script of a mutant."""
     for core in (RaftReplica, PaxosReplica):
-        getattr(importlib.import_module("tests.contract.test_returning_members"), test)(core)
+        getattr(importlib.import_module("tests.nodes.core.contract.test_returning_members"), test)(core)
 
 
 def election(test: str) -> None:
     """Works like `contract`, for the tests of Raft's elections."""
-    getattr(importlib.import_module("tests.contract.test_longest_log"), test)()
+    getattr(importlib.import_module("tests.nodes.core.contract.test_longest_log"), test)()
 
 
 def leaders(simulation: Simulation) -> dict[str, Group]:

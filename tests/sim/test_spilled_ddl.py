@@ -21,11 +21,11 @@ from nodes.sql.schema import Change, ColumnDef, Fragment, Image, Lock, TableDef
 from nodes.storage.sqlite.engine import SqliteEngine
 from nodes.storage.sqlite.rewind import rewind_shard
 from nodes.storage.sqlite.view import StoreView
-from tests.core.txn.fakes import execute, select, update
-from tests.core.txn.spilling_shard import BEFORE, TABLE, TXN, YOUNGER, SpillingShard, assert_undone
+from tests.nodes.core.txn.fakes import execute, select, update
+from tests.nodes.core.txn.spilling_shard import BEFORE, TABLE, TXN, YOUNGER, SpillingShard, assert_undone
+from tests.nodes.storage.bank import ACCOUNTS, apply, define, is_intact, reads, rows_at, with_accounts, writes
 from tests.sim.checks.catalogs import has_uncommitted
 from tests.sim.env.stores import SimStores
-from tests.storage.bank import ACCOUNTS, apply, define, is_intact, reads, rows_at, with_accounts, writes
 from txstore.protocol.versions import VersionScan
 
 NEW = replace(ACCOUNTS, id=9, name="new", version=9)

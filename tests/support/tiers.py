@@ -23,15 +23,22 @@ FIXED_SEED = 0
 # Two workers get these folders, and the third gets all others. The three take about equally long in `make test`.
 FOLDERS_OF_WORKERS = (
     (
-        "tests/pgwire/",
-        "tests/api/",
+        "tests/nodes/pgwire/",
+        "tests/txstore/server/api/",
         "tests/e2e/databases/",
         "tests/e2e/deployment/",
         "tests/e2e/hosts/",
     ),
-    ("tests/sql/", "tests/runtime/", "tests/e2e/data/", "tests/e2e/monitoring/", "tests/e2e/rest/"),
+    (
+        "tests/nodes/sql/",
+        "tests/txstore/client/",
+        "tests/e2e/admin/",
+        "tests/e2e/data/",
+        "tests/e2e/monitoring/",
+        "tests/e2e/rest/",
+    ),
 )
-FOLDERS_WITH_CLUSTERS = ("tests/e2e/", "tests/pgwire/", "tests/sql/")
+FOLDERS_WITH_CLUSTERS = ("tests/e2e/", "tests/nodes/pgwire/", "tests/nodes/sql/")
 BACKGROUND_TIMEOUT_S = 3_600  # the time also runs while a test waits for the CPU
 _has_fresh_seed = False
 

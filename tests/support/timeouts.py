@@ -1,7 +1,7 @@
 """Lengthens the timeouts after which the product works around a silent process, for the real clusters of `make test`.
 
 A busy machine stalls a process for a second or two. The product then rightly answers with an error such as ResultsLost,
-which the test does not expect. The long tests keep the product's values, and tests/client/ tests these timeouts.
+which the test does not expect. The long tests keep the product's values, and the client's tests cover them.
 """
 
 from __future__ import annotations

@@ -77,7 +77,7 @@ def test_extensions_icu_and_time_zones_work(sql_variables):
 
 
 def test_a_django_project_migrates(sql_variables):
-    migrate = [sys.executable, "-m", "django", "migrate", "--run-syncdb", "--settings=tests.pgwire.shop.settings"]
+    migrate = [sys.executable, "-m", "django", "migrate", "--run-syncdb", "--settings=tests.nodes.pgwire.shop.settings"]
     assert "Applying auth.0001_initial... OK" in subprocess.check_output(migrate, cwd=ROOT, text=True)
 
 

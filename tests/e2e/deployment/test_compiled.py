@@ -18,7 +18,7 @@ from tests.support.lint import ROOT
 
 INTERPRETED = {"TXSTORE_INTERPRETED": "1"}
 PRINT_PATH = "from nodes.core.raft import replica; print(replica.__file__)"
-CORES = ["tests/core", "tests/contract", "tests/wire"]
+CORES = ["tests/nodes/core", "tests/nodes/core/contract", "tests/txstore/protocol"]
 
 
 def run(*arguments: str, root: Path = ROOT, **variables: str) -> subprocess.CompletedProcess[str]:
@@ -69,7 +69,7 @@ def test_machine_code_passes_the_tests_of_the_cores(build_dir: Path) -> None:
 @pytest.mark.timeout(1_800)
 def test_compiled_nodes_pass_the_tests_of_transactions_and_of_the_protocol(build_dir: Path) -> None:
     """`make test` runs these on interpreted nodes, which do not enforce the annotations."""
-    result = run("-m", "pytest", "-m", "not long and not system", "tests/e2e/transactions", "tests/pgwire")
+    result = run("-m", "pytest", "-m", "not long and not system", "tests/e2e/transactions", "tests/nodes/pgwire")
     assert result.returncode == 0, result.stdout
 
 

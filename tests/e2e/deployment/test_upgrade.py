@@ -174,7 +174,7 @@ def test_a_form_from_before_0_4_0_is_refused_by_name_and_0_4_0_can_go_on(tmp_pat
 def test_the_handshake_refuses_a_node_with_the_messages_of_0_4_0(tmp_path: Path) -> None:
     with running_cluster(tmp_path / "cluster", shards=1, restart_s=None) as cluster:
         cluster.stop(3)
-        cluster.wrapper = (sys.executable, "-m", "tests.sql.node", "txstore.protocol.frames:WIRE_VERSION=8")
+        cluster.wrapper = (sys.executable, "-m", "tests.nodes.sql.node", "txstore.protocol.frames:WIRE_VERSION=8")
         cluster.start(3)
         refusal = f"it runs an older version of txstore than {VERSION}"
         eventually(lambda: refusal in (cluster.data_dir(1) / "log").read_text())

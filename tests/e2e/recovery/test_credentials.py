@@ -12,7 +12,7 @@ import pytest
 
 from nodes.core.raft.messages import RequestVote
 from nodes.messages import peer_codec
-from tests.runtime.harness import refusal
+from tests.nodes.network.harness import refusal
 from tests.support import bank
 from tests.support.certificates import forged
 from tests.support.cluster import LocalCluster

@@ -1,0 +1,73 @@
+"""Writes one id to the store and to PostgreSQL in a `distributed_atomic`. Its one argument is a JSON object.
+
+`fault` says what goes wrong. The program prints "hook" after a commit, and the name of an exception.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import signal
+import sys
+from typing import Any
+
+import django
+from django.conf import settings
+from django.core.management import call_command
+from django.db import connections, transaction
+
+from tests.support import timeouts
+from tests.support.atomic_worker import database
+
+
+def die(*_: object) -> None:
+    os.kill(os.getpid(), signal.SIGKILL)
+
+
+def move(fault: str) -> None:
+    from txstore.transactions import current_transaction
+
+    for alias in ("default", "billing"):
+        if not fault.startswith(f"{alias} is "):
+            connections[alias].cursor().execute("INSERT INTO moves (id) VALUES (%s)", [fault])
+    transaction.on_commit(lambda: print("hook"))
+    if fault == "the store refuses the commit":
+        connections["default"].cursor().execute("UPDATE moves SET parent = 'none' WHERE id = %s", [fault])
+    elif fault == "the store is marked for rollback":
+        transaction.set_rollback(True)
+    elif fault.endswith("the client is used too"):
+        current_transaction().execute("SELECT 1")
+    elif fault == "the code raises":
+        raise KeyError
+    elif fault == "death before the decision":
+        connections["default"].commit = die
+
+
+def main(config: dict[str, Any]) -> None:
+    store = {"ENGINE": "txstore.backend", "HOST": "127.0.0.1", "PORT": config["port"], "NAME": "moving"}
+    store |= {"USER": "admin", "PASSWORD": config["password"]}
+    settings.configure(
+        DATABASES={"default": store, "billing": database(config["billing"])},
+        INSTALLED_APPS=["txstore.atomic"],
+        TXSTORE_NODES_AT=config["nodes"],
+        TXSTORE_SECRET=config["secret"],
+    )
+    django.setup()
+    timeouts.lengthen_in_application()
+    from txstore.atomic import commands, distributed_atomic
+
+    if config["fault"] == "recovery":
+        call_command("settle_prepared", verbosity=0)
+        return
+    if config["fault"] == "death after the decision":
+        commands.finish = die
+    try:
+        using = ["default"] if config["fault"].startswith("billing is not named") else ["default", "billing"]
+        distributed_atomic(using=using)(move)(config["fault"])
+    except Exception as error:
+        print(type(error).__name__)
+    assert not connections["default"].in_atomic_block
+
+
+if __name__ == "__main__":
+    main(json.loads(sys.argv[1]))

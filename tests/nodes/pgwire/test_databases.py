@@ -1,0 +1,125 @@
+"""Tests databases and the search path through SQL sessions (decision 019)."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import psycopg
+import pytest
+from psycopg import errors
+
+from tests.nodes.pgwire.sessions import differences
+from tests.support.sql_server import SqlServer
+
+PATHS = """
+CREATE SCHEMA a; CREATE SCHEMA "B-1"; CREATE TABLE items (id int PRIMARY KEY, v text)
+INSERT INTO items VALUES (1, 'public')
+SET search_path = 'B-1', missing, A, public
+SHOW search_path
+SELECT current_schema, current_schemas(true)
+SELECT v FROM items WHERE id = 1
+B SET search_path = a; CREATE TYPE mood AS ENUM ('ok')
+B CREATE TABLE items (id serial PRIMARY KEY, v text, m mood UNIQUE)
+B INSERT INTO items (v, m) VALUES ('a', 'ok') RETURNING id, tableoid::regclass::text
+SELECT v FROM items WHERE id = 1
+CREATE VIEW shown AS SELECT v FROM items
+B SELECT * FROM "B-1".shown
+B SELECT * FROM shown -- fails
+SELECT relnamespace::regnamespace::text, pg_table_is_visible(oid) FROM pg_class WHERE relname = 'items' ORDER BY 1
+BEGIN; DROP TABLE items CASCADE; SELECT v FROM items WHERE id = 1; ROLLBACK
+BEGIN; SET LOCAL search_path = public; SELECT v FROM items; COMMIT
+ALTER TABLE items ADD other mood DEFAULT 'ok', ADD parent int CONSTRAINT up REFERENCES items DEFERRABLE
+BEGIN; SET CONSTRAINTS up DEFERRED; UPDATE items SET parent = 7; UPDATE items SET parent = 1; COMMIT
+B CREATE SCHEMA missing; CREATE TABLE missing.items (id int PRIMARY KEY, v text)
+SELECT v FROM items WHERE id = 1
+SELECT set_config('search_path', 'nowhere', false)
+CREATE TABLE lost () -- fails
+SELECT set_config('search_path', 'a b', false) -- fails
+RESET search_path
+DROP SCHEMA a, "B-1", missing CASCADE; DROP TABLE items
+"""
+PUBLIC = """
+LISTEN news
+CREATE TABLE up (id serial PRIMARY KEY); CREATE SCHEMA s; CREATE TABLE s.down (id int REFERENCES up)
+CREATE VIEW s.v AS TABLE up
+DROP SCHEMA public -- fails
+BEGIN; DROP SCHEMA public CASCADE; ROLLBACK; TABLE up
+DROP SCHEMA public CASCADE
+SELECT current_schema, to_regnamespace('public'), to_regclass('s.v')
+INSERT INTO s.down VALUES (1); NOTIFY news
+CREATE TABLE up () -- fails
+CREATE TABLE up (txstore_id int) -- fails
+DROP SCHEMA public -- fails
+CREATE SCHEMA public; CREATE TABLE up (id int)
+SELECT nspacl, obj_description(oid) FROM pg_namespace WHERE nspname = 'public'
+DROP SCHEMA s, public CASCADE; CREATE SCHEMA public AUTHORIZATION pg_database_owner
+COMMENT ON SCHEMA public IS 'standard public schema'; GRANT USAGE ON SCHEMA public TO PUBLIC
+SELECT nspacl, obj_description(oid), to_regclass('up') FROM pg_namespace WHERE nspname = 'public'
+"""
+COMMANDS = """
+CREATE DATABASE one ENCODING 'UTF8' TEMPLATE template0 LOCALE 'C'
+CREATE DATABASE one -- fails
+CREATE DATABASE two TEMPLATE missing -- fails
+CREATE DATABASE two colour 'red' -- fails
+CREATE DATABASE two ENCODING 'LATIN1' -- refused
+CREATE DATABASE two; SELECT 1 -- fails
+ALTER DATABASE one SET search_path = 'A', public; COMMENT ON DATABASE one IS 'it''s'
+ALTER DATABASE one SET lock_timeout = 'never' -- fails
+BEGIN; ALTER DATABASE one RESET ALL; ROLLBACK
+ALTER DATABASE one RENAME TO "T w/o"
+SELECT datcollate, datistemplate, shobj_description(oid, 'pg_database') FROM pg_database WHERE datname = 'T w/o'
+SELECT setconfig FROM pg_db_role_setting JOIN pg_database ON oid = setdatabase WHERE datname = 'T w/o'
+DROP DATABASE one -- fails
+DROP DATABASE IF EXISTS one
+DROP DATABASE template1 -- fails
+DROP DATABASE "T w/o"
+CREATE TABLE "@postgres#0/t" () -- refused
+"""
+
+
+@pytest.mark.parametrize(
+    "script", [PATHS, COMMANDS, pytest.param(PUBLIC, marks=pytest.mark.long)], ids=["paths", "commands", "public"]
+)
+def test_sessions_answer_as_in_postgresql(server: SqlServer, database: str, script: str) -> None:
+    assert not (found := differences(server, database, script)), found
+
+
+def test_a_copy_has_the_rows_and_sequences_of_its_template(
+    server: SqlServer, connection: psycopg.Connection[Any]
+) -> None:
+    connection.execute("CREATE DATABASE shop")
+    with server.connect(dbname="shop") as shop:
+        shop.execute("CREATE SCHEMA admin; CREATE TABLE t (id serial PRIMARY KEY, v text UNIQUE, up int REFERENCES t)")
+        shop.execute("INSERT INTO t (v) VALUES ('a'), ('b')")
+        assert shop.execute("SELECT schemaname, tablename FROM pg_tables WHERE schemaname !~ '_'").fetchall() == [
+            ("admin", "t")
+        ]
+    connection.execute("CREATE DATABASE copied TEMPLATE shop")
+    connection.execute("ALTER DATABASE copied SET TIME ZONE 'Asia/Tokyo'")
+    connection.execute("DROP DATABASE shop")
+    with pytest.raises(psycopg.OperationalError, match='database "shop" does not exist'):
+        server.connect(dbname="shop")
+    with server.connect(dbname="copied") as copied:
+        assert copied.execute("SHOW timezone").fetchall() == [("Asia/Tokyo",)]
+        added = copied.execute("INSERT INTO t (v, up) VALUES ('c', 2) RETURNING id, current_database()")
+        assert added.fetchall() == [(3, "copied")]
+        with pytest.raises(errors.UniqueViolation):
+            copied.execute("INSERT INTO t (v) VALUES ('a')")
+        copied.execute("LISTEN news; BEGIN; DELETE FROM t; NOTIFY news, 'here'; COMMIT")
+        assert [each.payload for each in copied.notifies(timeout=30, stop_after=1)] == ["here"]
+        connection.execute("DROP DATABASE copied (FORCE)")
+        with pytest.raises(psycopg.OperationalError):
+            copied.execute("SELECT 1")
+
+
+def test_the_owner_of_a_database_can_be_dropped_right_after_it(server: SqlServer) -> None:
+    with server.connect() as admin:
+        admin.execute("CREATE USER leaving")
+        admin.execute("CREATE DATABASE left_behind")
+        with server.connect(dbname="left_behind") as inside:
+            inside.execute("CREATE TABLE t (id int PRIMARY KEY); ALTER TABLE t OWNER TO leaving")
+        with pytest.raises(errors.DependentObjectsStillExist):
+            admin.execute("DROP USER leaving")
+        admin.execute("ALTER DATABASE left_behind OWNER TO leaving")
+        admin.execute("DROP DATABASE left_behind WITH (FORCE)")
+        admin.execute("DROP USER leaving")

@@ -1,0 +1,161 @@
+"""A worker's view of a store gives the same rows, images and errors as the store's engine, after any history."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Sequence
+from pathlib import Path
+
+import pytest
+
+from nodes.core.engine import Evaluation
+from nodes.sql.schema import SYSTEM_TABLE, CreateTable, Fragment, Image
+from nodes.storage.sqlite.engine import SqliteEngine
+from nodes.storage.sqlite.view import StoreView
+from tests.nodes.storage.bank import ROWS_AT, apply, reads, rows_at, with_accounts, writes
+from tests.sim.workloads.random_sql import SqlGenerator, draw_table
+from tests.support.embedded_postgres import Schema
+from txstore.errors import StoreError
+
+TABLES = 25
+TRANSACTIONS = 25
+
+
+class EngineAndView:
+    """Combines an engine, a view of its file, and a generator of statements for one random table."""
+
+    def __init__(self, rng: random.Random, path: Path) -> None:
+        table = draw_table(rng, "drawn", 1)
+        self.schema = Schema(table.sql)
+        self.generator = SqlGenerator(rng, [table])
+        self.engine = self.schema.define_in(SqliteEngine(path))
+        self.view = StoreView(path)
+        self.ts = 1
+
+    def fragments(self, statements: Sequence[str]) -> list[Fragment]:
+        return [self.schema.bind(sql, number=number).fragments[1] for number, sql in enumerate(statements)]
+
+    def evaluate(self, fragments: list[Fragment], pending: list[Image]) -> Evaluation:
+        expected = self.engine.evaluate(fragments, pending)
+        actual = self.view.evaluate(fragments, pending)
+        assert summary(actual) == summary(expected), [fragment.sql for fragment in fragments]
+        return expected
+
+    def commit(self, images: list[Image]) -> None:
+        self.ts += 1
+        apply(self.engine, images, self.ts)
+
+    def close(self) -> None:
+        self.view.close()
+        self.engine.close()
+
+
+def summary(found: Evaluation) -> str:
+    if found.error is not None:
+        return repr(found.error)
+    images = sorted(found.images, key=lambda image: repr((image.old_key, image.row)))
+    return repr((found.rows, images))
+
+
+@pytest.mark.fuzz
+@pytest.mark.parametrize(
+    "offset", [*range(4), *(pytest.param(each, marks=pytest.mark.long) for each in range(4, TABLES))]
+)
+def test_the_view_evaluates_transactions_like_the_engine(seed: int, offset: int, tmp_path: Path) -> None:
+    rng = random.Random(seed + offset)
+    pair = EngineAndView(rng, tmp_path / "s1.db")
+    (rows,) = pair.generator.rows()
+    pair.commit(pair.evaluate(pair.fragments([rows.sql]), []).images)
+    queries: list[str] = []  # statements are repeated, as in real programs, to exercise SQLite's statement cache
+    for _ in range(TRANSACTIONS):
+        pending: list[Image] = []
+        for step in pair.generator.transactions(2):
+            texts = [statement.sql for statement in step]
+            queries += [text for text in texts if text.startswith("SELECT")]
+            fragments = pair.fragments(texts + rng.sample(queries, min(len(queries), 2)))
+            found = pair.evaluate(fragments, pending)
+            if found.error is None:
+                pending = found.images
+            if not any(fragment.writes or fragment.rows for fragment in fragments):
+                compare_snapshots(pair, fragments)
+        if rng.random() < 0.7:
+            pair.commit(pending)
+    pair.close()
+
+
+def compare_snapshots(pair: EngineAndView, fragments: list[Fragment]) -> None:
+    for fragment in fragments:
+        for ts in (pair.ts, pair.ts - 1):
+            answers = []
+            for evaluator in (pair.engine, pair.view):
+                try:
+                    answers.append(repr(evaluator.read(fragment, ts)))
+                except StoreError as error:
+                    answers.append(repr(error.info))
+            assert answers[0] == answers[1], fragment.snapshot_sql
+
+
+def test_the_view_tries_a_definition_on_a_table_without_rows(tmp_path: Path) -> None:
+    """The catalog's shard tries the definition and changes its own rows in one evaluation."""
+    pair = EngineAndView(random.Random(1), tmp_path / "s0.db")
+    pair.engine.begin()
+    pair.engine.define(CreateTable(SYSTEM_TABLE), 2)
+    pair.engine.advance(2, 1)
+    pair.engine.commit()
+    found = pair.evaluate(pair.schema.plan_change("ALTER TABLE drawn ADD COLUMN more INT").commit.catalog, [])
+    assert (found.error, len(found.images)) == (None, 1)
+    pair.close()
+
+
+def test_a_cached_statement_sees_the_transactions_own_writes(tmp_path: Path) -> None:
+    """A statement that SQLite prepared before the in-memory table existed would read the store's table."""
+    engine = with_accounts(SqliteEngine(tmp_path / "s1.db"), (1, 100), (2, 200))
+    view = StoreView(tmp_path / "s1.db")
+    query = reads("SELECT balance FROM t2_1 ORDER BY id")
+    assert view.evaluate([query]).rows[0].rows == [[100], [200]]
+    written = view.evaluate([query, writes("UPDATE t2_1 SET balance = 7 WHERE id = 1"), query])
+    assert written.rows[2].rows == [[7], [200]]
+    assert view.evaluate([query], written.images).rows[0].rows == [[7], [200]]
+    assert view.evaluate([query]).rows[0].rows == [[100], [200]]
+    view.close()
+    engine.close()
+
+
+def test_the_view_sees_later_commits_of_the_store(tmp_path: Path) -> None:
+    engine = with_accounts(SqliteEngine(tmp_path / "s1.db"), (1, 100), (2, 200))
+    view = StoreView(tmp_path / "s1.db")
+    doubled = writes("UPDATE t2_1 SET balance = balance * 2 RETURNING balance")
+    for expected in ([[200], [400]], [[400], [800]]):
+        found = view.evaluate([doubled])
+        assert found.rows[0].rows == expected
+        apply(engine, found.images, engine.applied * 10 + 10)
+    assert view.read(reads("", snapshot_sql="SELECT sum(balance) FROM t2_1 WHERE _ts <= ?1"), 99).rows == [[1200]]
+    assert rows_at(engine, 10) == [[1, 100, None], [2, 200, None]]
+    view.close()
+    engine.close()
+
+
+def test_a_search_with_a_limit_stops_early_although_the_table_has_earlier_images(tmp_path: Path) -> None:
+    engine = with_accounts(SqliteEngine(tmp_path / "s1.db"), *[(account, 1) for account in range(20_000)])
+    view = StoreView(tmp_path / "s1.db")
+    hundreds_of_steps = []
+    pending = engine.evaluate([writes("DELETE FROM t2_1 WHERE id < 400 AND id % 2")]).images
+    view._connection.db.set_progress_handler(lambda: bool(hundreds_of_steps.append(1)), 100)
+    page = reads("SELECT max(id), sum(balance) FROM (SELECT * FROM t2_1 WHERE id > ?1 ORDER BY id LIMIT 500)", 0)
+    assert view.evaluate([page], pending).rows[0].rows == [[700, 500]]
+    assert len(hundreds_of_steps) < 500
+    view.close()
+    engine.close()
+
+
+def test_the_view_hides_spills_from_snapshots_only(tmp_path: Path) -> None:
+    engine = with_accounts(SqliteEngine(tmp_path / "s1.db"), (1, 100))
+    view = StoreView(tmp_path / "s1.db")
+    query = reads("SELECT balance FROM t2_1", snapshot_sql=ROWS_AT)
+    assert view.read(query, 30).rows == [[1, 100, None]]
+    engine.begin()
+    engine.spill(b"txn", 1, [Image(2, [1], 10, [1, 5, None])], 20)
+    engine.commit()
+    assert (view.read(query, 30).rows, view.evaluate([query]).rows[0].rows) == ([[1, 100, None]], [[5]])
+    view.close()
+    engine.close()
