@@ -46,6 +46,16 @@ def test_a_parent_that_was_deleted_or_rolled_back_is_checked() -> None:
         assert session.run("INSERT INTO note VALUES (7)") == ["23503"]
 
 
+def test_a_new_leader_does_not_continue_a_transaction_whose_earlier_writes_it_lacks() -> None:
+    with lockstep("CREATE TABLE notes (id INT PRIMARY KEY)", shards=1) as cluster:
+        session = SimServer(cluster).connect()
+        assert session.run("BEGIN; INSERT INTO notes VALUES (1)")[-1] == "INSERT 0 1"
+        cluster.depose("s1")
+        assert session.run("INSERT INTO notes VALUES (2)") == ["40001"]
+        session.run("COMMIT")
+        assert session.run("SELECT count(*) FROM notes")[0] == ["0"]
+
+
 def test_only_keys_that_still_wait_count_towards_the_limit_of_deferred_checks() -> None:
     insert = "SAVEPOINT s; INSERT INTO child SELECT n, n, n FROM generate_series({0}, {0} + 29) n"
     with new_session() as session, patch.object(access, "MAX_DEFERRED_BYTES", 100):
