@@ -1,4 +1,4 @@
-# `make help` lists the commands; README.md and docs/how-to/development.md explain them.
+# `make help` lists the everyday targets, and docs/how-to/development.md all others.
 PYTHON := .venv/bin/python
 SEEDS ?= 200
 N ?= 3
@@ -25,59 +25,20 @@ HOSTS_PACKAGES := iproute2 nftables tcpdump
 .PHONY: grow hosts help up compiled demo test test-long fuzz check sim kill atomic-kill django-tests chaos histories \
 	noisy-neighbor failover soak bench capacity analytics coordination leases django-suite sql-random sql-logic sql-django \
 	tpcc tpch drill reset fresh image venv packages protocol-fuzz large-dump large-cluster psycopg-suite sql-suites apps \
-	test-system test-tools bench-packages long-packages pins
+	test-system test-tools bench-packages long-packages pins docs site
 
 help:
-	@echo "Every day:"
-	@echo "make up             start the cluster, the web server, the SQL server and Celery; Ctrl-C stops them"
-	@echo "make demo           run a bank on the running cluster, kill a node, and verify the money (ARGS=\"--seconds 60\")"
-	@echo "make check          check style, types, house rules and the docs"
-	@echo "make test           run the tests that need no root, after make check; installs what they need"
-	@echo "make test-system    run the tests that need Debian's packages or root; CI runs both"
-	@echo "make pins           bring the pinned packages in line with pyproject.toml (ARGS=--upgrade)"
-	@echo "make reset          delete the data directory, after asking"
+	@echo "make up          start a cluster with its servers; Ctrl-C stops them"
+	@echo "make demo        run a bank on that cluster, kill a node, and verify the money"
+	@echo "make reset       delete the cluster's data, after asking"
+	@echo "make docs        serve the documentation, with search"
+	@echo "make check       check style, types, layers and the docs"
+	@echo "make test        run make check, and the tests that need no root (ARGS=\"tests/nodes/core -x\")"
+	@echo "make test-long   run load, long fault runs and mutants; needs root and over two hours"
+	@echo "make fuzz        search for bugs with fresh seeds (MINUTES=10)"
+	@echo "make bench       run the benchmarks beside PostgreSQL (ARGS=\"--only shop\")"
 	@echo
-	@echo "Examples and benchmarks:"
-	@echo "make compiled       compile the nodes for their next start; needs gcc and python3-dev"
-	@echo "make analytics      compute over one snapshot of the running cluster with Arrow, MapReduce and Spark; installs Spark"
-	@echo "make bench          run the benchmarks, side by side with PostgreSQL (ARGS=\"--only shop\")"
-	@echo "make capacity       measure the work of the busiest node, with 3 to 50 nodes"
-	@echo "make coordination   measure locks and notifications beside etcd and ZooKeeper; needs root to install them"
-	@echo "make tpcc           run TPC-C's transactions, and check its consistency conditions (ARGS=\"--warehouses 2\")"
-	@echo "make tpch           compare the results of TPC-H's queries with PostgreSQL's (ARGS=\"--scale 0.01\")"
-	@echo
-	@echo "Longer tests:"
-	@echo "make test-long      run load, long fault runs, full matrices, mutants, compiled nodes and the image; it takes over two hours"
-	@echo "make fuzz           search for bugs with fresh seeds (MINUTES=10)"
-	@echo "make sim            run the deterministic simulators of one log and of a whole cluster (SEEDS=200)"
-	@echo "make protocol-fuzz  send malformed messages to the SQL server (ROUNDS=100000)"
-	@echo "make large-dump     move a million rows in and out with pg_dump and pg_restore (ARGS=\"--rows 100000\")"
-	@echo "make large-cluster  measure restart, replacement, backup and restore with ten million rows (ARGS=\"--rows 100000\")"
-	@echo "make fresh          run make up, the tour and make test as a user in a new Debian root; needs root and debootstrap"
-	@echo "make image          build the image, and run compose.yaml on podman; needs root"
-	@echo
-	@echo "Fault injection:"
-	@echo "make hosts          follow the guide for three hosts, and kill, cut off and destroy them (ARGS=--once); needs root"
-	@echo "make grow           grow to 7 nodes and 24 shards and shrink again, under an application and kills (ARGS=\"--mib 100\")"
-	@echo "make kill           move money while nodes are killed (N=3 rounds)"
-	@echo "make atomic-kill    run distributed_atomic while programs and PostgreSQL servers are killed (ROUNDS=25)"
-	@echo "make failover       measure failover time, and count needless elections (ROUNDS=50 MINUTES=10)"
-	@echo "make histories      run the self-check's workloads under faults, and check their histories (ROUNDS=10)"
-	@echo "make leases         pause holders of a lock, and kill the beat that leads (ARGS=\"--pauses 200 --kills 50\")"
-	@echo "make chaos          move money while disks, clocks, credentials and connections fail (MINUTES=10); needs root"
-	@echo "make drill          cause six faults under load, and show what reports each first (ARGS=\"--steady 60\"); needs root"
-	@echo "make noisy-neighbor run 32 attackers for a minute, and measure what others notice (ONLY=logins,wounds EACH=1)"
-	@echo "make soak           check that memory and disk use stay flat under full load (MINUTES=30)"
-	@echo
-	@echo "Compatibility with PostgreSQL and Django:"
-	@echo "make apps           run applications for PostgreSQL here and on PostgreSQL, and compare (APPS=\"hordak oscar\")"
-	@echo "make sql-random     compare random queries and writes with PostgreSQL (COUNT=100000 SEED=7)"
-	@echo "make sql-suites     compare with PostgreSQL on its own regression and isolation suites (FILES=\"join nowait\")"
-	@echo "make sql-logic      run SQLite's SQL logic tests on the store and on PostgreSQL (FILES=folder)"
-	@echo "make sql-django     replay recorded statements of Django's tests on both (FILE=recorded.jsonl.xz)"
-	@echo "make django-suite   run Django's own test suite here and on PostgreSQL, or some of it (MODULES=\"basic lookup\")"
-	@echo "make django-tests   run Django's own transaction tests with distributed_atomic in place of atomic"
-	@echo "make psycopg-suite  run psycopg's own test suite against the SQL server (SOURCE=its checkout)"
+	@echo "docs/how-to/development.md lists the targets for single faults, suites and measurements."
 
 # This is separate from `venv`, so that `manage.py` is a direct child of make and gets its signals.
 up: venv
@@ -99,6 +60,21 @@ build/spark/installed: docs/examples/analytics/requirements.txt | venv
 	@echo "Installing Spark into $(@D)"
 	@rm -rf $(@D)
 	@$(PYTHON) -m pip install --quiet --disable-pip-version-check --use-pep517 --no-deps --target $(@D) -r $<
+	@touch $@
+
+# The site's generator is large, so it gets an environment of its own, which no other target needs.
+DOCS_VENV := build/docs-venv
+
+docs: $(DOCS_VENV)/installed
+	$(DOCS_VENV)/bin/zensical serve --dev-addr 127.0.0.1:8001 $(ARGS)
+
+site: $(DOCS_VENV)/installed
+	$(DOCS_VENV)/bin/zensical build --clean --strict
+
+$(DOCS_VENV)/installed: docs/requirements.txt | venv
+	@echo "Installing Zensical into $(@D)"
+	@$(PYTHON) -m venv --clear $(@D)
+	@$(@D)/bin/python -m pip install --quiet --disable-pip-version-check -r $<
 	@touch $@
 
 # The nodes run interpreted, so that the verdict does not depend on an earlier `make compiled`.
@@ -248,6 +224,7 @@ pins: venv
 	@$(PYTHON) -m pip install --quiet --disable-pip-version-check uv==0.14.0
 	$(PIN) pyproject.toml --all-extras --output-file requirements.txt $(ARGS)
 	$(PIN) --group test --constraints requirements.txt --output-file tests/requirements.txt $(ARGS)
+	$(PIN) --group docs --output-file docs/requirements.txt $(ARGS)
 
 # Python is checked first, so that nothing is installed on a machine that lacks it.
 packages:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 
+import txstore
 from monitoring.checks.rules import CHECKS, TITLES
 from monitoring.selfcheck.checker.anomalies import MEANINGS
 from monitoring.selfcheck.run import WORKLOADS
@@ -101,6 +102,24 @@ def test_each_link_of_the_readme_and_the_changelog_leads_to_its_heading() -> Non
         for document, anchor in re.findall(r"\]\(docs/([^#)]+\.md)#([^)]+)\)", page.read_text()):
             anchors = [re.sub(r"[^\w -]", "", title.lower()).replace(" ", "-") for title in headings(document)]
             assert anchor in anchors, f"{page.name}: {document}"
+
+
+def test_the_site_has_every_page_in_its_navigation() -> None:
+    listed = re.findall(r"([\w/-]+\.md)$", (ROOT / "mkdocs.yml").read_text(), re.MULTILINE)
+    assert sorted(listed) == sorted(str(page.relative_to(DOCS)) for page in DOCS.rglob("*.md"))
+
+
+def test_the_python_api_has_every_exported_name() -> None:
+    listed = re.findall(r"^::: txstore\.(\w+)$", (DOCS / "reference" / "python-api.md").read_text(), re.MULTILINE)
+    assert sorted(listed) == sorted(name for names in txstore._EXPORTS.values() for name in names)
+
+
+def test_each_target_of_make_is_documented() -> None:
+    makefile = (ROOT / "Makefile").read_text()
+    prerequisites = {"venv", "test-tools", "packages", "bench-packages", "long-packages"}
+    targets = set(re.findall(r"^([a-z][a-z-]*):", makefile, re.MULTILINE)) - prerequisites
+    pages = (DOCS / "how-to" / "development.md").read_text() + (DOCS / "reference" / "commands.md").read_text()
+    assert targets - set(re.findall(r"\bmake ([a-z-]+)", pages)) == set()
 
 
 def test_each_method_on_the_way_of_a_statement_exists() -> None:

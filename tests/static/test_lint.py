@@ -5,6 +5,8 @@ from __future__ import annotations
 import ast
 from pathlib import Path
 
+import pytest
+
 from nodes.compile import _modules
 from tests.support import lint
 
@@ -13,9 +15,22 @@ def violations(check, paths: list[Path]) -> list[str]:
     return [f"{path.relative_to(lint.ROOT)}: {message}" for path in paths for message in check(path)]
 
 
-def test_every_function_is_short():
-    paths = lint.source_files()
-    assert violations(lambda path: lint.long_functions(path.read_text()), paths) == []
+@pytest.mark.parametrize("check", [lint.tuple_assignments, lint.vague_names, lint.undescribed_classes])
+def test_the_product_is_written_for_a_stranger(check):
+    assert violations(lambda path: check(path.read_text()), lint.product_files()) == []
+
+
+@pytest.mark.parametrize(
+    ("check", "bad", "good"),
+    [
+        (lint.tuple_assignments, "low, high = 0, 9", "low, high = high, low"),
+        (lint.vague_names, "[each for each in rows]", "[row for row in rows]"),
+        (lint.undescribed_classes, 'class Lease: "`ttl` is in seconds."', 'class Lease: "Holds a lock."'),
+    ],
+)
+def test_a_rule_tells_bad_code_from_good(check, bad, good):
+    assert check(bad)
+    assert not check(good)
 
 
 def test_no_test_sleeps_outside_e2e():

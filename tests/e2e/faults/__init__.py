@@ -1,1 +1,1 @@
-"""Injects faults into real processes under load. `make help` lists these programs."""
+"""Injects faults into real processes under load. docs/how-to/development.md lists these programs."""
