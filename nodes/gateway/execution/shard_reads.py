@@ -43,7 +43,7 @@ _decode_parts = msgspec.msgpack.Decoder(FragmentsByShard).decode
 
 
 class RowBatch(NamedTuple):
-    """Holds what one fragment has read: the number of rows that it has `found`, and these rows `packed`.
+    """Holds what one fragment has read: the `row_count`, and the rows themselves, `packed`.
 
     `last` has the key of its last row, if it reads a page.
     """
@@ -75,7 +75,9 @@ class Fetched(NamedTuple):
 
     def resume_keys(self, table: TableDef, limit: int) -> dict[str, list[Any]]:
         """Maps each shard that has filled its `limit`, and so may have more rows, to the key of its last row."""
-        lasts = [(batch.shard, batch.last) for batch in self.batches if batch.last is not None and batch.row_count >= limit]
+        lasts = [
+            (batch.shard, batch.last) for batch in self.batches if batch.last is not None and batch.row_count >= limit
+        ]
         return {shard: list(rows.key_of(table, rows.unpack(table, [last])[0])) for shard, last in lasts}
 
 

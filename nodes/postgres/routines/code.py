@@ -127,7 +127,7 @@ class Discovery(msgspec.Struct, array_like=True):
 class CodeResult(msgspec.Struct, array_like=True):
     """Holds the outcome of one run, and what the next one needs.
 
-    `found` is the result of the evaluation. `plan` and `entries` are extended by what the run has used. The run counts
+    `result` is that of the evaluation. `plan` and `entries` are extended by what the run has used. The run counts
     if it `is_complete`, and if neither the scans of `plan` nor its dependent reads find new rows.
 
     `chosen` has the reads that lock the rows which SKIP LOCKED has chosen. The statement `writes` if the run has tried

@@ -36,7 +36,7 @@ _decode_keys = msgspec.msgpack.Decoder(list[tuple[Any, ...]]).decode
 class ConstraintCheck(msgspec.Struct, array_like=True, tag="check"):
     """Checks some `keys` of a foreign key or of a deferrable unique index, in steps.
 
-    Each `run` gets the rows that the last one asked for in `found`, and returns the next step and what it needs, or
+    Each `run` gets the `read_rows` that the last one asked for, and returns the next step and what it needs, or
     None at the end. It raises ConstraintViolation. `keys` is encoded, because the event loop only passes it on.
     """
 
@@ -120,7 +120,9 @@ class ConstraintCheck(msgspec.Struct, array_like=True, tag="check"):
         return parent.find(self.context, keys, projection=columns)
 
     def _next(self, keys: Tuples, read_plan: ReadPlan) -> tuple[ConstraintCheck, ReadPlan]:
-        return msgspec.structs.replace(self, keys=msgspec.msgpack.encode(keys), step=self.step + 1, read_rows=[]), read_plan
+        return msgspec.structs.replace(
+            self, keys=msgspec.msgpack.encode(keys), step=self.step + 1, read_rows=[]
+        ), read_plan
 
     def _check_unique(self, keys: Tuples) -> tuple[ConstraintCheck, ReadPlan] | None:
         """Does `run` for a deferrable index: it asks for the entries with the keys, and then looks for duplicates."""

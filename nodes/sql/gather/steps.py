@@ -185,7 +185,7 @@ class SameRows(msgspec.Struct, array_like=True, tag="same"):
 
 
 class NewRows(msgspec.Struct, array_like=True, tag="new"):
-    """Computes whether a read has `found` rows that are not `known`."""
+    """Computes whether any of the `read_rows` is not among the `known` ones."""
 
     result_type: ClassVar[Any] = bool
 

@@ -30,6 +30,7 @@ MARKDOWN = MarkdownIt("commonmark", {"html": False}).enable("table")
 
 class Heading(NamedTuple):
     """Describes one heading of a page. `level` is 1 for the title."""
+
     level: int
     anchor: str
     title: str
@@ -37,6 +38,7 @@ class Heading(NamedTuple):
 
 class RenderedPage(NamedTuple):
     """Holds the HTML of a page, and its headings in their order."""
+
     headings: list[Heading]
     html: str
 
@@ -54,7 +56,9 @@ def page(request: HttpRequest, name: str = INDEX) -> HttpResponse | FileResponse
         return FileResponse((DOCS / file).open("rb"), content_type=MEDIA_TYPES[posixpath.splitext(file)[1]])
     rendered = read(file)
     parts = [heading for heading in rendered.headings if heading.level == 2]
-    return render_page(request, "txstore/docs_page", rendered.headings[0].title, {"html": rendered.html, "parts": parts})
+    return render_page(
+        request, "txstore/docs_page", rendered.headings[0].title, {"html": rendered.html, "parts": parts}
+    )
 
 
 @once
