@@ -79,7 +79,7 @@ class Syntax(NamedTuple):
     is_concurrent: bool = False  # it creates, rebuilds or drops an index CONCURRENTLY
     creates_temporary: bool = False
     changes_privileges: bool = False  # it changes only privileges, or an owner
-    changes_owner: bool = False
+    changes_owner: bool = False  # perhaps as one of several actions of ALTER TABLE
     keeps_search_path: bool = False  # it has SET search_path FROM CURRENT
     is_malformed: bool = False  # the embedded PostgreSQL will say why
 
@@ -141,18 +141,19 @@ def _of_definition(words: list[str], type: str, node: Node) -> Syntax:
     elif type == "CreateTableAsStmt" and kind == "TABLE":
         tag = "CREATE TABLE AS"
     actions = [command["AlterTableCmd"]["subtype"] for command in node.get("cmds", ())]
-    changes_owner = type == "AlterOwnerStmt" or actions[-1:] == ["AT_ChangeOwner"]
+    changes_owner = type == "AlterOwnerStmt" or "AT_ChangeOwner" in actions
+    only_changes_owner = changes_owner and set(actions) <= {"AT_ChangeOwner"}
     options = [item.get("DefElem", {}) for name in ("options", "actions", "params") for item in _list(node, name)]
     settings = [option.get("arg", {}).get("VariableSetStmt", {}) for option in options]
     is_concurrent = type in ("IndexStmt", "DropStmt") and node.get("concurrent", False)
     return Syntax(
         DDL,
         tag,
-        is_supported_ddl=changes_owner or _is_supported(words, type, kind),
+        is_supported_ddl=only_changes_owner or _is_supported(words, type, kind),
         is_concurrent=is_concurrent
         or (verb == "REINDEX" and any(option["defname"] == "concurrently" for option in options)),
         creates_temporary=verb == "CREATE" and _is_temporary(node.get("into", node)),
-        changes_privileges=changes_owner,
+        changes_privileges=only_changes_owner,
         changes_owner=changes_owner,
         keeps_search_path=any(
             setting.get("kind") == "VAR_SET_CURRENT" and setting["name"].lower() == "search_path"

@@ -75,23 +75,40 @@ def prepare(database: EmbeddedDatabase, sql: str) -> None:
 
     Raises NotSupported for effects that no entry would record, and BadRequest for the store's own tables.
     """
-    if not (lexemes := _lexemes(sql)):
+    lexemes = [token.text for token in tokenize(sql) if token.text != ";"]
+    syntax = syntax_of(sql, lexemes)
+    if syntax.changes_owner:
+        for position, pair in enumerate(pairwise(lexemes[:-1])):
+            if pair == ("owner", "to"):
+                _allow_new_owner(database, lexemes[position + 2])
+    if not syntax.changes_privileges:
         return
     target = _target(lexemes)
     for kind in _WITHOUT_ENTRIES:
         if target[: len(kind)] == kind and target[1:2] not in _AFTER_A_TABLE:
             raise NotSupported(f"privileges ON {' '.join(kind).upper()}")
     roles = lexemes[next((at for at, lexeme in enumerate(lexemes) if lexeme in _BEFORE_ROLES), 0) :]
-    if {"session_user", "txstore", "txstore_superuser"} & set(map(name, roles)):
-        raise NotSupported("SESSION_USER or an internal role as an owner or a grantee: name a user or a group")
-    if (lexemes[0] == "reassign" or syntax_of(sql, lexemes).changes_owner) and database.is_admin:
-        database.connection.run(f"CALL pg_catalog.txstore_let_own({quote_literal(name(lexemes[-1]))}, {ADMIN})")
+    _refuse_internal_roles(roles)
+    if lexemes[0] == "reassign":
+        _allow_new_owner(database, lexemes[-1])
     if ("on", "all") in pairwise(lexemes):
         _own_internal_objects(database)
     elif target and any(
         entry.name.startswith(RESERVED_PREFIX) for entry in database.entries.mentioned(set(map(name, target)))
     ):
         raise BadRequest("permission denied for the store's own tables", sqlstate="42501")
+
+
+def _refuse_internal_roles(lexemes: list[str]) -> None:
+    if {"session_user", "txstore", "txstore_superuser"} & set(map(name, lexemes)):
+        raise NotSupported("SESSION_USER or an internal role as an owner or a grantee: name a user or a group")
+
+
+def _allow_new_owner(database: EmbeddedDatabase, lexeme: str) -> None:
+    """Lets the store's superusers give objects to this role, although they are no superusers in the embedded server."""
+    _refuse_internal_roles([lexeme])
+    if database.is_admin:
+        database.connection.run(f"CALL pg_catalog.txstore_let_own({quote_literal(name(lexeme))}, {ADMIN})")
 
 
 def _own_internal_objects(database: EmbeddedDatabase) -> None:

@@ -86,6 +86,13 @@ ALTER TYPE firm.pair OWNER TO ann
 ALTER DOMAIN firm.cents OWNER TO ann
 ALTER TABLE firm.log OWNER TO bob
 ALTER TABLE firm.log_id_seq OWNER TO bob
+CREATE TABLE firm.handed (id int PRIMARY KEY)
+ALTER TABLE firm.handed OWNER TO bob, ADD COLUMN first int
+SELECT tableowner FROM pg_tables WHERE tablename = 'handed'
+ALTER TABLE firm.handed ADD COLUMN second int REFERENCES firm.handed ON DELETE CASCADE, OWNER TO ann
+SELECT tableowner FROM pg_tables WHERE tablename = 'handed'
+SELECT first, second FROM firm.handed
+DROP TABLE firm.handed
 SELECT typname, typowner::regrole::text, typacl::text FROM pg_type WHERE typnamespace = 'firm'::regnamespace ORDER BY 1
 REASSIGN OWNED BY bob TO anne
 DROP OWNED BY bob

@@ -28,6 +28,8 @@ STATEMENTS = {
     "CREATE UNIQUE INDEX /* now */ CONCURRENTLY ON t (a)": ddl("CREATE INDEX", is_concurrent=True),
     "ALTER TABLE t RENAME owner TO keeper": ddl("ALTER TABLE"),
     "ALTER TABLE t OWNER TO keeper": ddl("ALTER TABLE", changes_privileges=True, changes_owner=True),
+    "ALTER TABLE t OWNER TO keeper, ADD x int": ddl("ALTER TABLE", changes_owner=True),
+    "ALTER TABLE t ADD x int, OWNER TO keeper": ddl("ALTER TABLE", changes_owner=True),
     "ALTER FUNCTION f SET search_path FROM CURRENT": ddl("ALTER FUNCTION", keeps_search_path=True),
     "GRANT SELECT ON t TO app": ddl("GRANT", changes_privileges=True),
     "GRANT clerks TO app": Syntax(UTILITY, "GRANT ROLE"),
