@@ -238,7 +238,8 @@ class ClientHandler:
     def _on_execute(self, gateway: Gateway, connection: Connection, message: ExecuteRequest) -> None:
         """Submits a one-shot request. The client gets each attempt's id before that attempt begins."""
         priority = self._priority(connection, message)
-        if priority is None or not _validate_params(connection, message.request_id, message.request.statements):
+        statements = message.request.statements + message.request.conditions
+        if priority is None or not _validate_params(connection, message.request_id, statements):
             return
 
         def on_started(txn: str) -> None:

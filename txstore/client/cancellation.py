@@ -29,19 +29,23 @@ class CancelScope:
 
     After `cancel`, the current call and all later ones in the block raise `Cancelled`, and `is_cancelled` is True. The
     client does not look up the outcome of a cancelled call. With asyncio, cancel the task instead.
+
+    Within nested scopes, only the innermost one stops a call.
     """
 
     def __init__(self) -> None:
         self.is_cancelled = False
         self._lock = threading.Lock()
         self._interrupt: Callable[[], object] | None = None
+        self._outer: CancelScope | None = None
 
     def __enter__(self) -> Self:
+        self._outer = _current.scope
         _current.scope = self
         return self
 
     def __exit__(self, *_: object) -> None:
-        _current.scope = None
+        _current.scope = self._outer
 
     def cancel(self) -> None:
         """Cancels the scope. Any thread may call it, at any time and repeatedly."""

@@ -142,7 +142,11 @@ def failure(conn: FakeConnection) -> ErrorInfo:
 @pytest.mark.parametrize("params", [[1, nested(MAX_DEPTH)], [{1: 1}], {"a": [{"b": msgspec.msgpack.Ext(1, b"")}]}])
 def test_a_parameter_that_is_no_value_is_refused_before_it_is_encoded(params: Any) -> None:
     statements = [Statement("SELECT 1"), Statement("SELECT $1", params)]
-    for message in (ExecuteRequest(7, Request(statements, key="a key")), TxnRequest(7, "t1", 0, statements=statements)):
+    for message in (
+        ExecuteRequest(7, Request(statements, key="a key")),
+        ExecuteRequest(7, Request(statements[:1], conditions=statements[1:])),
+        TxnRequest(7, "t1", 0, statements=statements),
+    ):
         conn = FakeConnection(is_open=True)
         gateway = SimpleNamespace()
         fan_out = None

@@ -12,7 +12,7 @@ from tests.support.certificates import SECRET
 from tests.support.waiting import TIMEOUT_S
 from tests.txstore.client.fake_node import FakeNode, hangs, responds, send_attempt_id
 from txstore.client import Cluster
-from txstore.client.cancellation import Cancelled, CancelScope
+from txstore.client.cancellation import Cancelled, CancelScope, raise_if_cancelled
 from txstore.errors import StoreError
 
 CALL_TIMEOUT_S = 2 * TIMEOUT_S  # a call that is not cancelled outlasts the test
@@ -132,3 +132,13 @@ def test_cancellation_is_safe_at_any_moment(node: Node, threads: ThreadPoolExecu
         with ThreadPoolExecutor(8) as callers:
             assert all(callers.map(one, range(400)))
         assert client.execute(WRITE).row_count == 1
+
+
+def test_a_scope_applies_again_after_an_inner_one() -> None:
+    with CancelScope() as outer:
+        with CancelScope():
+            pass
+        outer.cancel()
+        with pytest.raises(Cancelled):
+            raise_if_cancelled()
+    raise_if_cancelled()
