@@ -8,6 +8,7 @@ from importlib.util import find_spec
 
 from django.apps import apps
 from django.db import DatabaseError, InterfaceError, connection
+from django.db.migrations.loader import MigrationLoader
 from django.db.migrations.recorder import MigrationRecorder
 
 from txstore.server.config.data_dir import DataDirError
@@ -18,13 +19,22 @@ POLL_S = 0.5
 logger = logging.getLogger(__name__)
 
 
-def check_not_newer() -> None:
-    """Raises DataDirError if a newer version of txstore has migrated the database."""
+def check_version() -> None:
+    """Raises DataDirError if the database is newer than this version, or too old for it to migrate."""
+    applied = set(MigrationRecorder(connection).applied_migrations())
+    loader = MigrationLoader(connection=None)
+    replaced_sets = [set(squashed.replaces) for squashed in loader.replacements.values()]
     labels = {app.label for app in apps.get_app_configs() if app.name.startswith(("txstore", "monitoring"))}
-    for label, name in sorted(MigrationRecorder(connection).applied_migrations().keys() - _migrations_on_disk()):
+    for label, name in sorted(applied.difference(loader.disk_migrations, *replaced_sets)):
         if label in labels:
             message = f"Django's database has the migration {label}.{name}, which txstore {VERSION} does not know"
             raise DataDirError(f"{message}: start the version of txstore that wrote it.")
+    # Django skips a squashed migration that is partly applied, and would run the later ones without its tables.
+    for replaced in replaced_sets:
+        if replaced & applied and replaced - applied:
+            label, name = min(replaced - applied)
+            message = f"Django's database is older than txstore 0.4.0, because it lacks the migration {label}.{name}"
+            raise DataDirError(f"{message}. It is unchanged. Upgrade to 0.4.0 first.")
 
 
 def enable_wal() -> None:
@@ -48,7 +58,10 @@ def wait_until_migrated() -> None:
 
 
 def _not_ready_reason() -> str:
-    """Returns what is missing, or "". It compares only names, because loading the migrations costs memory."""
+    """Returns what is missing, or "". It compares only names, because loading the migrations costs memory.
+
+    `migrate` records the name of a squashed migration also in a database that has applied the replaced ones.
+    """
     try:
         applied = set(MigrationRecorder(connection).applied_migrations())
     except (DatabaseError, InterfaceError) as error:

@@ -18,7 +18,7 @@ def test_a_migrated_database_is_ready_at_once():
 def test_a_missing_migration_makes_the_database_unready():
     recorder = MigrationRecorder.Migration.objects
     recorder.filter(app="monitoring").delete()
-    assert "the first ('monitoring', '0001_initial')" in database._not_ready_reason()
+    assert "the first ('monitoring', '0001_squashed_0017')" in database._not_ready_reason()
 
 
 def test_each_reason_for_waiting_is_logged_once(monkeypatch, caplog):

@@ -21,7 +21,7 @@ class Command(BaseCommand):
     requires_system_checks: list[str] = []
 
     def handle(self, **_: Any) -> None:
-        database.check_not_newer()
+        database.check_version()
         database.enable_wal()
         call_command("migrate", interactive=False, verbosity=0)
         # Each host numbers its alerts and events in a range of its own, so an id shows which host has the row.

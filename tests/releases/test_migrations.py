@@ -1,0 +1,66 @@
+"""Django's database of the previous release is migrated, and an older one is refused."""
+
+import os
+import sqlite3
+import subprocess
+import sys
+import tarfile
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+from django_celery_beat.models import PeriodicTask
+
+from tests.releases import PREVIOUS_RELEASE
+from tests.support.lint import ROOT
+from tests.support.waiting import TIMEOUT_S
+from txstore.server.config.data_dir import DataDir
+
+
+@pytest.fixture
+def data_dir(tmp_path: Path) -> DataDir:
+    """Returns a data directory of 0.4.0, without its nodes."""
+    with tarfile.open(PREVIOUS_RELEASE / "cluster.tar.xz") as archive:
+        archive.extraction_filter = getattr(tarfile, "data_filter", None)
+        archive.extractall(tmp_path, [member for member in archive if Path(member.name).parent.name == "var"])
+    return DataDir(tmp_path / "var")
+
+
+def manage(data_dir: DataDir, command: str) -> subprocess.CompletedProcess[str]:
+    environment = {**os.environ, "TXSTORE_HOME": str(data_dir.path)}
+    arguments = [sys.executable, str(ROOT / "manage.py"), command]
+    return subprocess.run(arguments, env=environment, capture_output=True, text=True, timeout=TIMEOUT_S, check=False)
+
+
+@pytest.mark.django_db
+def test_a_database_of_0_4_0_keeps_its_tasks_and_gets_the_new_ones(data_dir: DataDir) -> None:
+    select_tasks = "SELECT id, name, kwargs FROM django_celery_beat_periodictask"
+    with closing(sqlite3.connect(data_dir.database_file)) as database:
+        before = set(database.execute(select_tasks))
+        prepared = manage(data_dir, "prepare")
+        assert prepared.returncode == 0, prepared.stderr
+        after = set(database.execute(select_tasks))
+        recorded = set(database.execute("SELECT name FROM django_migrations"))
+    assert before < after
+    assert sorted(name for _, name, _ in after) == sorted(PeriodicTask.objects.values_list("name", flat=True))
+    assert {("0001_squashed_0017",), ("0001_squashed_0008",)} <= recorded, "worker and beat wait for these names"
+
+
+@pytest.mark.parametrize(
+    ("command", "app", "missing"),
+    [
+        ("prepare", "monitoring", "0017_postgres_builds"),
+        ("prepare", "txstore", "0008_roles"),
+        ("migrate", "monitoring", "0017_postgres_builds"),
+    ],
+)
+def test_an_older_database_is_refused_and_stays_unchanged(
+    data_dir: DataDir, command: str, app: str, missing: str
+) -> None:
+    with closing(sqlite3.connect(data_dir.database_file, isolation_level=None)) as database:
+        database.execute("DELETE FROM django_migrations WHERE app = ? AND name = ?", (app, missing))
+        before = list(database.iterdump())
+        refused = manage(data_dir, command)
+        assert list(database.iterdump()) == before
+    assert refused.returncode == 2
+    assert f"{app}.{missing}. It is unchanged. Upgrade to 0.4.0 first." in refused.stderr
