@@ -32,7 +32,7 @@ from nodes.sql.databases import require_database
 from nodes.sql.feed import FeedPosition, MergeChanges, StreamChanges
 from nodes.sql.prepare import check_reserved_table
 from nodes.sql.privileges import privileges_for_past
-from nodes.sql.schema import CATALOG_TABLE, TABLE, UPSERTS, Fragment, Lock, TableDef
+from nodes.sql.schema import CATALOG_TABLE, EntryKind, FeedPart, Fragment, Lock, TableDef
 from txstore.errors import BadRequest, Forbidden, NotFound, TooManyRequests, Unavailable
 from txstore.protocol import notifications
 from txstore.protocol.feed import MAX_PAGE_CHANGES, Changes
@@ -199,7 +199,7 @@ class FeedServer:
             await self._gateway.statements.refresh_catalog(deadline)
             require_database(self._catalog.table, request.database)
             table = self._catalog.table_in(request.database, name)
-        if table is None or table.kind != TABLE or table.job_id or table.id == CATALOG_TABLE:
+        if table is None or table.kind != EntryKind.TABLE or table.job_id or table.id == CATALOG_TABLE:
             raise NotFound(f'table "{name[:200]}" does not exist', sqlstate="42P01")
         return table
 
@@ -226,7 +226,7 @@ class FeedServer:
         for count, stream in enumerate(streams):
             is_full = count >= MAX_STREAMS or merge.size >= feed.PAGE_BYTES
             # The page cannot end before a stream of UPSERTS, because the merge joins them with the DELETES before.
-            if stream.part != UPSERTS and (is_full or stream.columns != merge.columns):
+            if stream.part != FeedPart.UPSERTS and (is_full or stream.columns != merge.columns):
                 merge.unread = FeedPosition(stream.after, stream.table.id, feed.FIRST_PHASE)
                 break
             fragment = feed.fragment_for(stream, position, request.limit, feed.PAGE_BYTES // len(shards))

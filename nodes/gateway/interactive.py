@@ -44,7 +44,7 @@ from nodes.messages import CHANGED_NOTHING, GatewayStatusResponse
 from nodes.recorders import activity
 from nodes.recorders.trace import STATEMENT_CHARACTERS, STATEMENTS_KEPT
 from nodes.sql.interruptions import missing_lock
-from nodes.sql.plan import BoundStatement
+from nodes.sql.plan import BoundStatement, PlanKind
 from nodes.sql.prepare import refuse_locks_on_system_tables
 from nodes.sql.schema import CATALOG_TABLE
 from txstore.errors import (
@@ -62,7 +62,6 @@ from txstore.errors import (
     Unavailable,
 )
 from txstore.protocol import ids
-from txstore.protocol.classifier import DDL
 from txstore.protocol.effects import NEXTVAL, SETVAL, compacted
 from txstore.protocol.messages import COMMIT, ROLLBACK, ROLLBACK_TO, RUN, SAVEPOINT, WAIT, TxnRequest
 from txstore.protocol.requests import (
@@ -327,7 +326,7 @@ class InteractiveTxn:
         if self._access.buffered and not self._access.allows_buffering:
             self.session.lock_timeout_ms = statements[0].lock_timeout_ms
             await self._access.flush(deadline)
-        if bounds[0].kind != DDL:
+        if bounds[0].kind != PlanKind.DDL:
             return await self._execution(deadline).run_with_locks(
                 statements, self._now_us, self._on_planned, bounds, partial(replay, self._begin_ddl)
             )

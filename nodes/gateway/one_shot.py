@@ -61,10 +61,10 @@ from nodes.messages import CHANGED_NOTHING
 from nodes.recorders import activity
 from nodes.recorders.trace import AttemptRecord
 from nodes.sql.interruptions import SelectLocks, SelectWrites, missing_lock
-from nodes.sql.plan import BoundStatement
+from nodes.sql.plan import BoundStatement, PlanKind
 from nodes.sql.prepare import refuse_locks_on_system_tables
 from nodes.sql.privileges import DENIED_WRITE
-from nodes.sql.schema import DELETE_ROWS, Fragment, TableDef
+from nodes.sql.schema import Fragment, OnCommit, TableDef
 from txstore.errors import (
     DID_NOT_HAPPEN,
     UNDEFINED_TABLE,
@@ -78,7 +78,6 @@ from txstore.errors import (
     Unavailable,
 )
 from txstore.protocol import ids
-from txstore.protocol.classifier import DDL
 from txstore.protocol.requests import (
     ABORTED,
     COMMITTED,
@@ -287,7 +286,7 @@ class OneShotRequest:
         request = self.request
         newest_ts = self._gateway.attempts.newest_ts
         reads_only = not request.conditions and all(bound.reads_only for bound in self.bounds)
-        if request.conditions and self.bounds[0].kind == DDL:
+        if request.conditions and self.bounds[0].kind == PlanKind.DDL:
             raise NotSupported("a schema change with a fence")
         if request.session_token > newest_ts:
             message = f"the session token is {request.session_token}, and the newest timestamp is {newest_ts}"
@@ -405,7 +404,9 @@ class OneShotRequest:
 
         Raises StalePlan or Restart if another attempt should follow, and otherwise the error for the client.
         """
-        outcome = await (self._change_schema(now_us) if self.bounds[0].kind == DDL else self._run_statements(now_us))
+        outcome = await (
+            self._change_schema(now_us) if self.bounds[0].kind == PlanKind.DDL else self._run_statements(now_us)
+        )
         if isinstance(outcome, Committed):
             return await self._reply(outcome)
         if isinstance(outcome, KeyConflict):
@@ -441,7 +442,7 @@ class OneShotRequest:
         if not self.request.statements[0].context.temp_schema:
             return False
         tables = [self._gateway.catalog.table_of(id) for bound in self.bounds for id in bound.entry_ids]
-        return any(table is not None and table.on_commit == DELETE_ROWS for table in tables)
+        return any(table is not None and table.on_commit == OnCommit.DELETE_ROWS for table in tables)
 
     async def _run_in_steps(self, now_us: int, access: LockingAccess) -> None:
         """Is the body of an attempt in steps: it runs the statements and the checks, and keeps the results."""
@@ -449,7 +450,7 @@ class OneShotRequest:
         self._ddl = None
         statements = self.request.statements
         execution = Executor(self._gateway, access, self.user, self._deadline)
-        if self.bounds[0].kind == DDL:
+        if self.bounds[0].kind == PlanKind.DDL:
             results = await self._begin_ddl(access).run(statements, now_us, self._deadline)
         else:
             on_planned = partial(self._on_planned, access.session.txn)
@@ -595,7 +596,7 @@ class OneShotRequest:
             raise self._cancelled
         self._txn = txn = self._gateway.attempts.new_txn_id(commit_group, self.user)
         self.id = ids.to_text(txn)
-        self._results = [Result() for _ in self.bounds] if self.bounds[0].kind == DDL else None
+        self._results = [Result() for _ in self.bounds] if self.bounds[0].kind == PlanKind.DDL else None
         if self._results and self.changer is not None:
             self._results[-1].notices = self.changer.warnings
         self._priority = self._priority or priorities.provisional_priority(txn)

@@ -16,7 +16,7 @@ from nodes.gateway.base.tasks import Task
 from nodes.gateway.execution.services import Services
 from nodes.gateway.one_shot import OneShotRequest
 from nodes.sql.databases import all_databases, database_def
-from nodes.sql.schema import SCHEMA
+from nodes.sql.schema import EntryKind
 from txstore.errors import StoreError
 from txstore.protocol import library_sql, temporary
 from txstore.protocol.namespaces import namespace_of
@@ -49,7 +49,7 @@ class TempSchemaSweeper:
         databases = {database_def(database).namespace: database.short_name for database in all_databases(entries)}
         for entry in entries:
             namespace = namespace_of(entry.name)
-            if entry.kind == SCHEMA and temporary.schema_of(entry.name) and namespace in databases:
+            if entry.kind == EntryKind.SCHEMA and temporary.schema_of(entry.name) and namespace in databases:
                 with suppress(StoreError):
                     await self._drop_if_free(databases[namespace], namespace, entry.short_name)
 

@@ -25,7 +25,7 @@ from nodes.postgres.planning.templates import make_template
 from nodes.postgres.server.confinement import missing_features
 from nodes.sql.binding import Binder
 from nodes.sql.databases import database_def
-from nodes.sql.plan import BoundStatement, Plan, PreparedRequest
+from nodes.sql.plan import BoundStatement, Plan, PlanKind, PreparedRequest
 from nodes.sql.prepare import PlanCache, has_long_values, key_of, prepare
 from nodes.sql.schema import NO_LAYER, CatalogLayer, DatabaseDef
 from nodes.sql.shard_map import ShardMap
@@ -304,7 +304,7 @@ def _spreads_values(statement: Statement, bound: BoundStatement) -> bool:
     """Returns whether an UPDATE would send long values to several shards. It is gathered instead, so that only the
     shards of its rows get them.
     """
-    return bound.kind == "update" and len(bound.fragments) > 1 and has_long_values(statement)
+    return bound.kind == PlanKind.UPDATE and len(bound.fragments) > 1 and has_long_values(statement)
 
 
 class WarmUp(msgspec.Struct, array_like=True, tag="warm"):

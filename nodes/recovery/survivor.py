@@ -60,7 +60,7 @@ from nodes.core.txn.participant.state import ShardState
 from nodes.messages import NODE_CODE, RecoveryPoint, encode_record
 from nodes.replicas.loader import create_system_tables
 from nodes.sql import sequences
-from nodes.sql.schema import SEQUENCE, Image, TableDef
+from nodes.sql.schema import EntryKind, Image, TableDef
 from nodes.sql.shard_map import ShardMap
 from nodes.storage.sqlite import rewind
 from nodes.storage.sqlite.decisions import SqliteDecisions
@@ -258,7 +258,7 @@ class Survivor:
         for name, engine in self._shards.items():
             lost |= rewind.rewind_shard(engine, self.ts, catalog_version)
             for table in engine.tables():
-                if table.kind == SEQUENCE and sequences.shard_of(table, self._map) == name:
+                if table.kind == EntryKind.SEQUENCE and sequences.shard_of(table, self._map) == name:
                     _advance_sequence(engine, table, drawn[table.id], skipped_values, reserved)
         for store in self._coordinators:
             lost |= rewind.rewind_decisions(store, self.ts, reserved)
@@ -316,7 +316,9 @@ class Survivor:
         """Returns the newest rows of each sequence, from the stores and from the tails of the logs."""
         rows: dict[int, list[list[int]]] = {}
         for engine in [store for name, store in self._shards.items() if ids.group_code(name) not in self._splits]:
-            for sequence in [lifetime.table for lifetime in engine.lifetimes() if lifetime.table.kind == SEQUENCE]:
+            for sequence in [
+                lifetime.table for lifetime in engine.lifetimes() if lifetime.table.kind == EntryKind.SEQUENCE
+            ]:
                 rows.setdefault(sequence.id, []).extend(list(row[1:]) for row in rewind.current_rows(engine, sequence))
         for entry in self._tails():
             for image in entry.images if isinstance(entry, CommitTxn) else ():

@@ -11,7 +11,7 @@ from pathlib import Path
 
 from nodes.messages import FormatMarker, PreviousFormatMarker
 from nodes.sql import sequences
-from nodes.sql.schema import CATALOG_TABLE, INT, SEQUENCE, TABLE, IndexDef, TableDef
+from nodes.sql.schema import CATALOG_TABLE, INT, EntryKind, IndexDef, TableDef
 from nodes.storage.sqlite.engine import SqliteEngine
 from txstore.errors import StoreDamaged
 
@@ -51,10 +51,10 @@ def has_obsolete_form(entry: TableDef) -> bool:
     """
     if entry.job_id:  # a schema change is still filling it, so it has no script yet
         return False
-    if entry.kind == TABLE and entry.id != CATALOG_TABLE:
+    if entry.kind == EntryKind.TABLE and entry.id != CATALOG_TABLE:
         # PostgreSQL does not know the table, or one of its CHECKs.
         return not entry.sql_name or any(check.name.replace('"', '""') not in entry.script for check in entry.checks)
-    if entry.kind == SEQUENCE:
+    if entry.kind == EntryKind.SEQUENCE:
         is_schema_first = len(entry.depends_on) > 1 and entry.depends_on[1].startswith(entry.depends_on[0])
         return is_schema_first or len(entry.columns) < len(sequences.COLUMNS)
     if isinstance(entry.detail, IndexDef) and entry.detail.keys and " USING hash (" in entry.script:

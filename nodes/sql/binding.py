@@ -28,10 +28,11 @@ from nodes.sql.plan import (
     KeyRoute,
     MergePlan,
     Plan,
+    PlanKind,
     SearchPlan,
     ShardSql,
 )
-from nodes.sql.schema import BIGINT, BYTEA, CATALOG_TABLE, INT, SKIP_LOCKED, Fragment, Lock, RowLocks, TableDef
+from nodes.sql.schema import BIGINT, BYTEA, CATALOG_TABLE, INT, Fragment, Lock, RowLocks, TableDef, WaitPolicy
 from nodes.sql.shard_map import ShardMap
 from nodes.sql.text import MAX_PARAMETERS
 from nodes.sql.time_budget import check_copies
@@ -251,7 +252,7 @@ class SearchBinder:
         self._plan = plan
         self._search = search
         self._merge = merge
-        self._writes = plan.kind != "select"
+        self._writes = plan.kind != PlanKind.SELECT
         table = search.table
         self._tables = [] if table is None else [(table.id, table.version)]
         self.route: KeyRouter | FixedShardRouter = FixedShardRouter(None, [])
@@ -280,7 +281,7 @@ class SearchBinder:
                 values = [*values[:-2], limit if limit < 0 else min(limit + offset, _MAX), 0]
         values = values[: texts.values]
         row_locks = search.locking
-        if row_locks is not None and row_locks.wait == SKIP_LOCKED:  # the shard itself finds the free rows
+        if row_locks is not None and row_locks.wait == WaitPolicy.SKIP_LOCKED:  # the shard itself finds the free rows
             row_locks = RowLocks(row_locks.mode, row_locks.wait, row_locks.keys, limit)
             targets = {shard: [lock for lock in locks if not lock.key] for shard, locks in targets.items()}
         fragments = {
@@ -311,7 +312,7 @@ class SearchBinder:
             texts.condition,
         )
         fragment.is_narrow = self.route.is_narrow
-        fragment.keeps_rows = point and self._plan.kind == "update"
+        fragment.keeps_rows = point and self._plan.kind == PlanKind.UPDATE
         return fragment
 
 
@@ -367,7 +368,7 @@ class InsertBinder:
             for shard, rows in values_of.items()
         }
         merge = self._merge if len(fragments) == 1 else MergePlan(self._merge.decode, order=order)
-        return BoundStatement("insert", fragments, merge, self._plan.columns, expect_rows)
+        return BoundStatement(PlanKind.INSERT, fragments, merge, self._plan.columns, expect_rows)
 
     def _key_of(self, row: list[Value]) -> list[Value]:
         """Returns the row's primary key. Raises ConstraintViolation if it contains NULL."""
@@ -482,7 +483,9 @@ class Binder:
             bound = BoundStatement(plan.kind, {}, self._merge, plan.columns, expect_rows, constraints=plan.constraints)
         if plan.gathered is not None:
             bound.gathered = GatherStatement(_with_row_count(plan.gathered, values), values, plan.entries)
-        bound.reads_only = plan.is_explained or (plan.kind in ("select", "constraints") and not plan.changed)
+        bound.reads_only = plan.is_explained or (
+            plan.kind in (PlanKind.SELECT, PlanKind.CONSTRAINTS) and not plan.changed
+        )
         bound.text = plan.text
         bound.is_explained = plan.is_explained
         bound.catalog = plan.catalog
@@ -527,7 +530,7 @@ class Binder:
         plan = self.plan
         reads_catalogs = plan.gathered is not None and plan.gathered.reads_catalogs
         bound = BoundStatement(
-            "select",
+            PlanKind.SELECT,
             {},
             MergePlan(),
             EXPLAIN_COLUMNS[plan.explain_format] if plan.is_explained else plan.columns,

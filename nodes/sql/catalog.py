@@ -10,22 +10,7 @@ from collections.abc import Callable, Collection, Iterable
 from itertools import product
 
 from nodes.sql.databases import database_def, require_database
-from nodes.sql.schema import (
-    COLLATION,
-    EXTENSION,
-    FOREIGN_KEY,
-    IMPLICIT_KINDS,
-    INDEX,
-    ROUTINES,
-    SCHEMA,
-    SEQUENCE,
-    SHARED_KINDS,
-    TABLE,
-    TRIGGER,
-    VIEW,
-    ForeignKeyDef,
-    TableDef,
-)
+from nodes.sql.schema import IMPLICIT_KINDS, ROUTINES, SHARED_KINDS, EntryKind, ForeignKeyDef, TableDef
 from txstore.protocol.namespaces import BUILT_IN, marker_name, namespace_of, overload_marker_name
 from txstore.protocol.requests import DEFAULT_CONTEXT
 
@@ -60,7 +45,7 @@ class Catalog:
         if entry.first_id and not entry.job_id:
             self._by_first_id[entry.first_id] = entry
         self._by_short_name.setdefault(entry.short_name or entry.name, {})[entry.name] = None
-        if entry.kind in (*ROUTINES, TRIGGER):
+        if entry.kind in (*ROUTINES, EntryKind.TRIGGER):
             self._code.add(entry.name)
         if entry.kind in IMPLICIT_KINDS:
             self.implicit[entry.name] = entry
@@ -113,7 +98,7 @@ class Catalog:
 
     def schema(self, name: str) -> TableDef | None:
         """Returns the entry of a schema of the current database, or None."""
-        return self.by_name.get(self.namespace + name_in_catalog(SCHEMA, name, name))
+        return self.by_name.get(self.namespace + name_in_catalog(EntryKind.SCHEMA, name, name))
 
     @property
     def path_schemas(self) -> list[TableDef]:
@@ -152,7 +137,7 @@ class Catalog:
         # Nothing in the last schema of the path can hide another entry.
         for entry, schema in product(self.mentioned(identifiers), path[:-1]):
             if schema != "public" and self.schema(schema) is None:
-                name = name_in_catalog(SCHEMA, schema, schema)
+                name = name_in_catalog(EntryKind.SCHEMA, schema, schema)
             else:
                 name = name_in_catalog(entry.kind, schema, entry.short_name)
             if not namespace_of(name) and detail.namespace + name not in self.by_name:
@@ -200,33 +185,34 @@ class Catalog:
         They have it as their first dependency. An index may also depend on types, and on other tables for the types of
         their rows.
         """
-        dependents = self.dependents(table) if table.kind in (TABLE, VIEW) else []
+        dependents = self.dependents(table) if table.kind in (EntryKind.TABLE, EntryKind.VIEW) else []
         return [
             entry
             for entry in dependents
-            if entry.kind in (INDEX, SEQUENCE, TRIGGER) and entry.depends_on[0] == table.name
+            if entry.kind in (EntryKind.INDEX, EntryKind.SEQUENCE, EntryKind.TRIGGER)
+            and entry.depends_on[0] == table.name
         ]
 
     def foreign_keys(self, table: TableDef) -> list[TableDef]:
         """Returns the foreign keys in which the table is the child or the parent."""
-        return [entry for entry in self.dependents(table) if entry.kind == FOREIGN_KEY]
+        return [entry for entry in self.dependents(table) if entry.kind == EntryKind.FOREIGN_KEY]
 
     def cascades(self, entry: TableDef) -> list[TableDef]:
         """Returns the entries that a change reaches next, as one step of a `closure`.
 
         For a table, these are the foreign keys that act when its rows change. For a foreign key, it is the child table.
         """
-        if entry.kind == FOREIGN_KEY:
+        if entry.kind == EntryKind.FOREIGN_KEY:
             return [self.by_name[entry.depends_on[0]]]
         keys = [key for key in self.foreign_keys(entry) if key.depends_on[1] == entry.name]
         return [key for key in keys if isinstance(key.detail, ForeignKeyDef) and key.detail.has_action]
 
 
-def name_in_catalog(kind: str, schema_name: str, short_name: str) -> str:
+def name_in_catalog(kind: EntryKind, schema_name: str, short_name: str) -> str:
     """Returns the name within its database. The entry has the database's namespace in front of that."""
-    if kind in (*IMPLICIT_KINDS, COLLATION):  # each has a name space of its own
-        return f"{short_name} ({kind})" if kind == EXTENSION else f"{schema_name}.{short_name} ({kind})"
-    if kind == SCHEMA:
+    if kind in (*IMPLICIT_KINDS, EntryKind.COLLATION):  # each has a name space of its own
+        return f"{short_name} ({kind})" if kind == EntryKind.EXTENSION else f"{schema_name}.{short_name} ({kind})"
+    if kind == EntryKind.SCHEMA:
         return f"{short_name}."
     return short_name if schema_name == "public" else f"{schema_name}.{short_name}"
 

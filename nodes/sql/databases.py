@@ -10,14 +10,14 @@ from collections.abc import Callable, Iterable
 
 from msgspec.structs import asdict, replace
 
-from nodes.sql.schema import BIGINT, DATABASE, ColumnDef, DatabaseDef, Locale, TableDef, literal, quote
+from nodes.sql.schema import BIGINT, ColumnDef, DatabaseDef, EntryKind, Locale, TableDef, literal, quote
 from txstore.errors import BadRequest
 from txstore.protocol.database_commands import schemas_in, set_locale_sql
 from txstore.protocol.namespaces import BUILT_IN, DATABASE_PREFIX
 from txstore.protocol.requests import DEFAULT_DATABASE, DatabaseInfo, Isolation
 
 DEFAULT_LOCALE = Locale("builtin", "C", "C.UTF-8", "C.UTF-8")
-_EMPTY = TableDef(0, "", 0, 1, (ColumnDef("one", BIGINT, True),), (0,), (0,), kind=DATABASE)
+_EMPTY = TableDef(0, "", 0, 1, (ColumnDef("one", BIGINT, True),), (0,), (0,), kind=EntryKind.DATABASE)
 
 
 def database_def(entry: TableDef) -> DatabaseDef:
@@ -77,7 +77,7 @@ def _is_database(entry: TableDef) -> bool:
 
     Its name is no proof: early builds of 0.3.0 allowed it for any object.
     """
-    return entry.kind == DATABASE and entry.name.startswith(DATABASE_PREFIX)
+    return entry.kind == EntryKind.DATABASE and entry.name.startswith(DATABASE_PREFIX)
 
 
 def require_database(lookup: Callable[[str], TableDef | None], name: str, namespace: str = "") -> TableDef:

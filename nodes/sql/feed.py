@@ -18,7 +18,7 @@ from typing import Any, ClassVar, NamedTuple
 import msgspec
 
 from nodes.sql import schema
-from nodes.sql.schema import Lock, TableDef
+from nodes.sql.schema import FeedPart, Lock, TableDef
 from nodes.sql.values.types import to_client
 from txstore.errors import BadRequest, SnapshotTooOld
 from txstore.protocol.feed import Changes, RowChange
@@ -86,7 +86,7 @@ class FeedStream(NamedTuple):
     engine's SQL for the `columns`, and `identity` is as in `FeedScan`."""
 
     table: TableDef
-    part: int
+    part: FeedPart
     after: int
     until: int
     columns: list[Column]
@@ -96,11 +96,11 @@ class FeedStream(NamedTuple):
     @property
     def ts(self) -> int:
         """Returns the timestamp of the snapshot that reads it."""
-        return self.after if self.part == schema.LAST_ROWS else self.until
+        return self.after if self.part == FeedPart.LAST_ROWS else self.until
 
     @property
     def phase(self) -> str:
-        return UPSERT_PHASE if self.part == schema.UPSERTS else FIRST_PHASE
+        return UPSERT_PHASE if self.part == FeedPart.UPSERTS else FIRST_PHASE
 
 
 class Lineage:
@@ -150,12 +150,12 @@ class Lineage:
                 # The newer entry has other rows, so the feed deletes all rows of this one at its end.
                 shown = entry
                 positions = list[int | str](entry.visible)
-                parts.append((schema.LAST_ROWS, lifetime.end - 1, lifetime.end))
+                parts.append((FeedPart.LAST_ROWS, lifetime.end - 1, lifetime.end))
             last = min(ts, lifetime.end - 1) if lifetime.end else ts
-            kinds = (schema.UPSERTS, schema.DELETES) if entry.has_hidden_key else (schema.ALL_CHANGES,)
+            kinds = (FeedPart.UPSERTS, FeedPart.DELETES) if entry.has_hidden_key else (FeedPart.ALL_CHANGES,)
             parts += [(part, lifetime.begin, last) for part in kinds]
             if entry.origin is not None and entry.origin.columns is None:
-                parts.append((schema.FIRST_ROWS, lifetime.begin - 1, lifetime.begin))
+                parts.append((FeedPart.FIRST_ROWS, lifetime.begin - 1, lifetime.begin))
             values = [column if isinstance(column, str) else entry.columns[column].sql for column in positions]
             key = self._primary_keys.get((entry.name, lifetime.end), ())
             identity = [positions.index(column) for column in key] if all(column in positions for column in key) else []

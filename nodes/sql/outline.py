@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from nodes.sql.gather.reads import RowFilter, best_index
 from nodes.sql.plan import GatherPlan, InsertPlan, Plan, SearchPlan
-from nodes.sql.schema import CATALOG_TABLE, SKIP_LOCKED, TableDef
+from nodes.sql.schema import CATALOG_TABLE, TableDef, WaitPolicy
 
 MAX_CHARACTERS = 1_000
 
@@ -57,7 +57,7 @@ def _read(plan: GatherPlan, scan_number: int, earlier: set[int]) -> str:
     if order is not None:
         row_filter.order = order
         row_filter.limit = 1
-    index = None if scan.wait == SKIP_LOCKED else best_index(stored, row_filter)
+    index = None if scan.wait == WaitPolicy.SKIP_LOCKED else best_index(stored, row_filter)
     depth = len(row_filter.keys([table.columns[column].sql for column in table.primary_key])[0])
     path = _key_path(table, depth, set(table.primary_key[:depth])) if index is None else f"by index {index.local_name}"
     sources = {

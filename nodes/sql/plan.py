@@ -11,11 +11,12 @@ has a table at its root, and below that the prefixes of its primary key (docs/ar
 
 from __future__ import annotations
 
+from enum import StrEnum
 from typing import Any
 
 import msgspec
 
-from nodes.sql.schema import SKIP_LOCKED, TEXT, WAIT, ForeignKeyDef, Fragment, RowLocks, SequenceState, TableDef
+from nodes.sql.schema import TEXT, ForeignKeyDef, Fragment, RowLocks, SequenceState, TableDef, WaitPolicy
 from txstore.errors import ErrorInfo
 from txstore.protocol.effects import Effect
 from txstore.protocol.requests import (
@@ -83,7 +84,7 @@ class SearchPlan(msgspec.Struct, array_like=True, tag="search"):
 
     @property
     def skips_locked(self) -> bool:
-        return self.locking is not None and self.locking.wait == SKIP_LOCKED
+        return self.locking is not None and self.locking.wait == WaitPolicy.SKIP_LOCKED
 
 
 class InsertPlan(msgspec.Struct, array_like=True, tag="insert"):
@@ -151,8 +152,8 @@ class Scan(msgspec.Struct, array_like=True):
     """Describes the rows that one scan of PostgreSQL's plan needs from the table `GatherPlan.tables[table]`.
 
     They satisfy all `equal` and all `conjuncts`, which are conditions in the engine's SQL and include the `ranges`. A
-    scan that `writes` finds rows that may be changed, or that the statement locks for update. `wait` is WAIT, NOWAIT or
-    SKIP_LOCKED. If `first_by` is not None, the `first_count` first rows in that order are enough.
+    scan that `writes` finds rows that may be changed, or that the statement locks for update.
+    If `first_by` is not None, the `first_count` first rows in that order are enough.
     """
 
     table: int
@@ -160,7 +161,7 @@ class Scan(msgspec.Struct, array_like=True):
     conjuncts: list[str] = []
     ranges: list[RangeFilter] = []
     writes: bool = False
-    wait: int = WAIT
+    wait: WaitPolicy = WaitPolicy.WAIT
     first_by: list[SortKey] | None = None
     row_mode: str = ""  # see `ReadContext`
     first_count: int = 1
@@ -329,7 +330,7 @@ class GatherPlan(msgspec.Struct, array_like=True):
 
     @property
     def skip_locked_scans(self) -> list[Scan]:
-        return [scan for scan in self.scans if scan.wait == SKIP_LOCKED]
+        return [scan for scan in self.scans if scan.wait == WaitPolicy.SKIP_LOCKED]
 
 
 class TriggerEvent(msgspec.Struct, array_like=True, frozen=True):
@@ -352,10 +353,30 @@ class TriggerEvent(msgspec.Struct, array_like=True, frozen=True):
 
 # -- both
 
-# Besides the kinds that `Plan` lists, there are DO blocks, calls of procedures, and the rows that a restore inserts.
-BLOCK = "do"
-CALL = "call"
-RESTORE = "restore"
+
+class PlanKind(StrEnum):
+    """The kind of statement that a plan runs. EXPLAIN shows the value in upper case."""
+
+    SELECT = "select"
+    INSERT = "insert"
+    UPDATE = "update"
+    DELETE = "delete"
+    MERGE = "merge"
+    DDL = "ddl"
+    CONSTRAINTS = "constraints"  # SET CONSTRAINTS
+    LOCK_TABLE = "lock"
+    BLOCK = "do"  # a DO block
+    CALL = "call"
+    RESTORE = "restore"  # inserts the saved rows of a backup
+
+
+class ExplainFormat(StrEnum):
+    """The FORMAT option of EXPLAIN."""
+
+    TEXT = "text"
+    JSON = "json"
+    XML = "xml"
+    YAML = "yaml"
 
 
 class Template(msgspec.Struct, array_like=True):
@@ -371,7 +392,7 @@ class Template(msgspec.Struct, array_like=True):
 
 
 class Plan(msgspec.Struct, array_like=True):
-    """Describes one statement. `kind` is "select", "insert", "update", "delete", "merge", "ddl" or "constraints".
+    """Describes one statement.
 
     `parameters` has the types of the parameters, and `names` their names if they are written as `:name`. `changed`
     names the tables that it writes or locks.
@@ -380,7 +401,7 @@ class Plan(msgspec.Struct, array_like=True):
     their ids and versions, and, if `catalog` is not -1, while the catalog has that version.
     """
 
-    kind: str
+    kind: PlanKind
     text: str  # normalized, for the statistics
     parameters: list[str] = []
     names: list[str] | None = None
@@ -399,14 +420,19 @@ class Plan(msgspec.Struct, array_like=True):
     absent: tuple[str, ...] = ()  # see `Catalog.absent_names`
     database: list[tuple[str, int, int]] = []  # like `entries`, but no shard checks or locks it
     outline: str = ""  # see outline.py
-    explain_format: str = "text"
+    explain_format: ExplainFormat = ExplainFormat.TEXT
     grants: list[tuple[str, int, int]] = []  # see `Fragment`
     denial: ErrorInfo | None = None  # its role may only have it described
 
 
 # -- bound statements
 
-_EXPLAIN_TYPES = {"text": TEXT, "yaml": TEXT, "json": "JSON", "xml": "XML"}
+_EXPLAIN_TYPES = {
+    ExplainFormat.TEXT: TEXT,
+    ExplainFormat.YAML: TEXT,
+    ExplainFormat.JSON: "JSON",
+    ExplainFormat.XML: "XML",
+}
 EXPLAIN_COLUMNS = {format: (Column("QUERY PLAN", type),) for format, type in _EXPLAIN_TYPES.items()}
 
 DecodedColumns = tuple[int, ...]
@@ -456,7 +482,7 @@ class BoundStatement(msgspec.Struct, array_like=True):
     alternative.
     """
 
-    kind: str
+    kind: PlanKind
     fragments: dict[int, Fragment]
     merge: MergePlan
     columns: tuple[Column, ...]
@@ -476,7 +502,7 @@ class BoundStatement(msgspec.Struct, array_like=True):
     zone: str = ""  # see `TimeSettings`
     absent: tuple[str, ...] = ()  # see `Plan`
     outline: str = ""  # see outline.py
-    explain_format: str = "text"
+    explain_format: ExplainFormat = ExplainFormat.TEXT
     drawn: dict[int, tuple[int, bool, int]] | None = None  # known after its code has run; see `Statement.drawn`
     effects: list[Effect] = []  # known before its rows are written
     grants: list[tuple[str, int, int]] = []  # those of its plan, if a shard can confirm them before they matter

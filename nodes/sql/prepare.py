@@ -17,14 +17,13 @@ from nodes.sql.binding import Binder
 from nodes.sql.gather.pages import check_divisible, invalid_cursor
 from nodes.sql.gather.planner import uses_index
 from nodes.sql.literals import SplitText, as_parameter
-from nodes.sql.plan import BoundStatement, GatherPlan, PreparedRequest
+from nodes.sql.plan import BoundStatement, GatherPlan, PlanKind, PreparedRequest
 from nodes.sql.schema import TableDef
 from nodes.sql.shard_map import ShardMap
-from nodes.sql.text import SAVED_ROWS, style_of
+from nodes.sql.text import ParameterStyle, style_of
 from nodes.sql.time_budget import BudgetExceeded, length_of
 from txstore.errors import BadRequest, NotSupported, StoreError, internal_error
 from txstore.protocol import notifications
-from txstore.protocol.classifier import DDL
 from txstore.protocol.requests import Statement, StatementContext, TimeSettings
 from txstore.protocol.workload import COORDINATION_TABLES, SYSTEM_PREFIX
 
@@ -40,7 +39,7 @@ TEMPLATE_RETRY = 32
 
 _UNDEFINED = ("42P01", "42703", "42704")  # a table, a column or a type does not exist
 
-# The text, the style of its parameters (text.py), whether it runs in pages, and the settings of its session.
+# The text, its ParameterStyle, whether it runs in pages, and the settings of its session.
 PlanKey = tuple[str, int, bool, TimeSettings, StatementContext]
 
 
@@ -56,7 +55,7 @@ class CatalogLookup(Protocol):
 def key_of(statement: Statement) -> PlanKey:
     """Returns everything of a statement that its plan depends on."""
     in_pages = statement.in_pages or statement.page is not None
-    style = SAVED_ROWS if statement.is_restore and statement.params else style_of(statement.params)
+    style = ParameterStyle.SAVED_ROWS if statement.is_restore and statement.params else style_of(statement.params)
     return statement.sql, style, in_pages, statement.times, statement.context
 
 
@@ -236,11 +235,11 @@ def prepare(
     for number, statement in enumerate(statements):
         try:
             bounds.append(_bind(number, statement, binder_of(number), shards, now_us))
-            if (bounds[number].kind == DDL) != (bounds[0].kind == DDL):
+            if (bounds[number].kind == PlanKind.DDL) != (bounds[0].kind == PlanKind.DDL):
                 raise _mixed_ddl_error()
         except StoreError as error:
             # A query that follows a schema change cannot find what that would create.
-            follows_ddl = bool(bounds) and bounds[0].kind == DDL
+            follows_ddl = bool(bounds) and bounds[0].kind == PlanKind.DDL
             reported = _mixed_ddl_error() if follows_ddl and error.info.sqlstate in _UNDEFINED else error
             reported.info.statement = number
             return PreparedRequest([], reported.info, may_be_stale(reported))

@@ -15,20 +15,7 @@ from itertools import product
 
 from msgspec.structs import replace
 
-from nodes.sql.schema import (
-    ALL_APPLICATIONS,
-    BIGINT,
-    DATABASE,
-    DOMAIN,
-    ROUTINES,
-    SCHEMA,
-    TABLE,
-    TYPE,
-    VIEW,
-    ColumnDef,
-    RolesDef,
-    TableDef,
-)
+from nodes.sql.schema import ALL_APPLICATIONS, BIGINT, ROUTINES, ColumnDef, EntryKind, RolesDef, TableDef
 from txstore.errors import BadRequest
 from txstore.protocol.namespaces import namespace_of
 from txstore.protocol.requests import StatementContext
@@ -58,12 +45,17 @@ PUBLIC_SCHEMA = "public."  # the name of its entry within a database
 PUBLIC_DROPPED = "DROP SCHEMA public"  # as its script (nodes/postgres/catalog/public_schema.py)
 
 # By default, everybody has these privileges on objects of these kinds.
-_PUBLIC_DEFAULTS = {DATABASE: "CONNECT,TEMPORARY", TYPE: "USAGE", DOMAIN: "USAGE"} | dict.fromkeys(ROUTINES, "EXECUTE")
+_PUBLIC_DEFAULTS = {
+    EntryKind.DATABASE: "CONNECT,TEMPORARY",
+    EntryKind.TYPE: "USAGE",
+    EntryKind.DOMAIN: "USAGE",
+} | dict.fromkeys(ROUTINES, "EXECUTE")
 # These describe the schema `public` of a database in which nobody has changed it.
 _PUBLIC_ACL = (Grant(DATABASE_OWNER, DATABASE_OWNER, "USAGE,CREATE"), Grant(PUBLIC, DATABASE_OWNER, "USAGE"))
 _PUBLIC = TableDef(
-    0, "", 0, 1, (ColumnDef("one", BIGINT, True),), (0,), (0,), kind=SCHEMA, short_name="public", sql_name="public",
-    script="COMMENT ON SCHEMA public IS 'standard public schema'", privileges=Privileges(DATABASE_OWNER, _PUBLIC_ACL),
+    0, "", 0, 1, (ColumnDef("one", BIGINT, True),), (0,), (0,), kind=EntryKind.SCHEMA, short_name="public",
+    sql_name="public", script="COMMENT ON SCHEMA public IS 'standard public schema'",
+    privileges=Privileges(DATABASE_OWNER, _PUBLIC_ACL),
 )  # fmt: skip
 
 
@@ -228,9 +220,11 @@ def past_catalog(past: list[TableDef], today: list[TableDef], is_for_tools: bool
     # The roles and the grants on `public` are today's, even if they had no entry then. `public` keeps its past script.
     for entry in today:
         if entry.name == ROLES_ENTRY or (
-            entry.kind == SCHEMA and entry.local_name == PUBLIC_SCHEMA and not is_for_tools
+            entry.kind == EntryKind.SCHEMA and entry.local_name == PUBLIC_SCHEMA and not is_for_tools
         ):
-            past_entry = public_schema(by_name.get, namespace_of(entry.name)) if entry.kind == SCHEMA else entry
+            past_entry = (
+                public_schema(by_name.get, namespace_of(entry.name)) if entry.kind == EntryKind.SCHEMA else entry
+            )
             by_name[entry.name] = (
                 entry if past_entry.script == entry.script else replace(entry, script=past_entry.script)
             )
@@ -238,7 +232,7 @@ def past_catalog(past: list[TableDef], today: list[TableDef], is_for_tools: bool
 
 
 def _may_have_lost_column(old: TableDef, new: TableDef) -> bool:
-    return old.kind == TABLE and (old.id != new.id or not set(old.visible).issubset(new.visible))
+    return old.kind == EntryKind.TABLE and (old.id != new.id or not set(old.visible).issubset(new.visible))
 
 
 def privileges_for_past(old: TableDef, new: TableDef | None, are_tables_reshaped: bool = False) -> Privileges:
@@ -258,7 +252,7 @@ def privileges_for_past(old: TableDef, new: TableDef | None, are_tables_reshaped
     now = new.privileges
     if old.version == new.version:
         return now
-    if old.kind == TABLE:
+    if old.kind == EntryKind.TABLE:
         same_columns = {
             old.columns[position].name
             for position in old.visible
@@ -273,7 +267,7 @@ def privileges_for_past(old: TableDef, new: TableDef | None, are_tables_reshaped
             }
             now = replace(now, acl=tuple([grant for grant in now.acl if grant.grantee in readers]))
         return replace(now, columns=tuple([column_acl for column_acl in now.columns if column_acl[0] in same_columns]))
-    reads_as_owner = old.kind == VIEW or "SECURITY DEFINER" in old.script
+    reads_as_owner = old.kind == EntryKind.VIEW or "SECURITY DEFINER" in old.script
     shows_the_same = old.script == new.script and not (reads_as_owner and are_tables_reshaped)
     if shows_the_same or then == now:
         return now

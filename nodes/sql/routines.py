@@ -11,7 +11,7 @@ from collections.abc import Iterable
 from functools import lru_cache
 
 from nodes.sql.catalog import Catalog, closure, name_in_catalog
-from nodes.sql.schema import DOMAIN, INDEX, ROUTINES, TABLE, TRIGGER, TYPE, VIEW, TableDef
+from nodes.sql.schema import ROUTINES, EntryKind, TableDef
 from nodes.sql.text import identifiers_in
 from txstore.protocol.lexer import name, tokenize
 
@@ -61,13 +61,15 @@ def may_undo_setting(entries: Catalog, routine: TableDef, setting: str) -> bool:
 
 
 def has_triggers(entries: Catalog, table: TableDef) -> bool:
-    return entries.has_code and any(part.kind == TRIGGER for part in entries.parts(table))
+    return entries.has_code and any(part.kind == EntryKind.TRIGGER for part in entries.parts(table))
 
 
 def needs_routine(entries: Catalog, dependents: Iterable[TableDef]) -> bool:
     """Returns whether one of these entries is a routine, or may need one directly or indirectly."""
     needed = closure(dependents, entries.dependencies) if entries.has_code else []
-    return any(entry.kind in ROUTINES or (entry.kind == DOMAIN and _may_use_any_domain(entry)) for entry in needed)
+    return any(
+        entry.kind in ROUTINES or (entry.kind == EntryKind.DOMAIN and _may_use_any_domain(entry)) for entry in needed
+    )
 
 
 def _may_use_any_domain(entry: TableDef) -> bool:
@@ -76,7 +78,9 @@ def _may_use_any_domain(entry: TableDef) -> bool:
 
 def has_index_with_code(entries: Catalog, table: TableDef) -> bool:
     """Returns whether the keys or the condition of one of the table's indexes may call a routine."""
-    indexes = [entry for entry in entries.dependents(table) if entry.kind == INDEX] if entries.has_code else []
+    indexes = (
+        [entry for entry in entries.dependents(table) if entry.kind == EntryKind.INDEX] if entries.has_code else []
+    )
     # The first dependency of an index is its table.
     return needs_routine(entries, [needed for index in indexes for needed in entries.dependencies(index)[1:]])
 
@@ -99,12 +103,14 @@ def with_stored_results(entries: Catalog, callers: Iterable[TableDef]) -> list[T
 
     def called_by(entry: TableDef) -> list[TableDef]:
         used = [*entries.dependencies(entry), *named_by(entries, entry)]
-        return [needed for needed in used if needed.kind in (*ROUTINES, DOMAIN, TYPE)]
+        return [needed for needed in used if needed.kind in (*ROUTINES, EntryKind.DOMAIN, EntryKind.TYPE)]
 
     called = []
-    for entry in [caller for caller in callers if caller.kind in (INDEX, TABLE)]:
+    for entry in [caller for caller in callers if caller.kind in (EntryKind.INDEX, EntryKind.TABLE)]:
         generated = names_in(" ".join([column.default_sql for column in entry.columns if column.is_generated]))
-        called += [needed for needed in called_by(entry) if entry.kind == INDEX or needed.short_name in generated]
+        called += [
+            needed for needed in called_by(entry) if entry.kind == EntryKind.INDEX or needed.short_name in generated
+        ]
     return [reached for reached in closure(called, called_by) if reached.kind in ROUTINES]
 
 
@@ -115,17 +121,21 @@ def unrecorded_relations(entries: Catalog, routine: TableDef) -> list[TableDef]:
     """
     words = [name(token.text) for body in _bodies(routine.script) for token in tokenize(body)]
     paths = [words[position - 1 : position + 2] for position in range(1, len(words) - 1) if words[position] == "."]
-    named = [entries.table(entries.namespace + name_in_catalog(TABLE, path[0], path[2])) for path in paths]
+    named = [entries.table(entries.namespace + name_in_catalog(EntryKind.TABLE, path[0], path[2])) for path in paths]
     return [
         entry
         for entry in named
-        if entry is not None and entry.kind in (TABLE, VIEW) and entry.name not in routine.depends_on
+        if entry is not None
+        and entry.kind in (EntryKind.TABLE, EntryKind.VIEW)
+        and entry.name not in routine.depends_on
     ]
 
 
 def needs_no_table(entries: Catalog, entry: TableDef) -> bool:
     """Returns whether the entry is no table or view, and depends on none, not even indirectly."""
-    return all(needed.kind not in (TABLE, VIEW) for needed in closure([entry], entries.dependencies))
+    return all(
+        needed.kind not in (EntryKind.TABLE, EntryKind.VIEW) for needed in closure([entry], entries.dependencies)
+    )
 
 
 def may_catch_violations(entries: Catalog, code: str) -> bool:

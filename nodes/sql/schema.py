@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
+from enum import IntEnum, StrEnum
 from typing import Any
 
 import msgspec
@@ -36,28 +37,53 @@ TIME = "TIME"
 TIMESTAMP = "TIMESTAMP"
 TIMESTAMPTZ = "TIMESTAMPTZ"
 
-# The kinds of entries.
-TABLE = "table"
-INDEX = "index"
-SEQUENCE = "sequence"
-FOREIGN_KEY = "foreign key"
-VIEW = "view"
-TYPE = "type"
-DOMAIN = "domain"
-SCHEMA = "schema"
-ROUTINES = ("function", "procedure", "aggregate")
-TRIGGER = "trigger"
-EXTENSION = "extension"
-COLLATION = "collation"
-SEARCH_CONFIGURATION = "text search configuration"
-SEARCH_DICTIONARY = "text search dictionary"
-IMPLICIT_KINDS = (EXTENSION, SEARCH_CONFIGURATION, SEARCH_DICTIONARY)  # a statement can use these without their names
-_KIND_SUFFIXES = tuple([f" ({kind})" for kind in (*IMPLICIT_KINDS, COLLATION)])  # see `catalog.name_in_catalog`
-DATABASE = "database"
-ROLE = "role"
-SHARED_KINDS = (DATABASE, ROLE)  # these belong to the cluster, and every database sees them
+
+class EntryKind(StrEnum):
+    """The kind of schema object that an entry of the catalog describes.
+
+    The values are stored, appear in messages, and are those of the view `txstore_objects` (nodes/postgres/setup/).
+    """
+
+    TABLE = "table"  # this includes materialized views
+    INDEX = "index"
+    SEQUENCE = "sequence"
+    FOREIGN_KEY = "foreign key"
+    VIEW = "view"
+    TYPE = "type"
+    DOMAIN = "domain"
+    SCHEMA = "schema"
+    FUNCTION = "function"
+    PROCEDURE = "procedure"
+    AGGREGATE = "aggregate"
+    TRIGGER = "trigger"
+    EXTENSION = "extension"
+    COLLATION = "collation"
+    SEARCH_CONFIGURATION = "text search configuration"
+    SEARCH_DICTIONARY = "text search dictionary"
+    DATABASE = "database"
+    ROLE = "role"
+    OTHER = "other"  # an object of PostgreSQL that the store refuses, such as a range type
+
+
+ROUTINES = (EntryKind.FUNCTION, EntryKind.PROCEDURE, EntryKind.AGGREGATE)
+# A statement can use these without their names.
+IMPLICIT_KINDS = (EntryKind.EXTENSION, EntryKind.SEARCH_CONFIGURATION, EntryKind.SEARCH_DICTIONARY)
+# See `catalog.name_in_catalog`.
+_KIND_SUFFIXES = tuple([f" ({kind})" for kind in (*IMPLICIT_KINDS, EntryKind.COLLATION)])
+SHARED_KINDS = (EntryKind.DATABASE, EntryKind.ROLE)  # these belong to the cluster, and every database sees them
 OBJECT_ID_TYPES = "reg(class|type|namespace|collation|config|dictionary|proc|procedure)"  # their values name entries
-IMMEDIATE, DEFERRABLE, DEFERRED = range(3)  # when a constraint is checked, unless SET CONSTRAINTS says otherwise
+
+
+class ConstraintTiming(IntEnum):
+    """Says when a constraint is checked, unless SET CONSTRAINTS says otherwise.
+
+    The values are stored. Each is the sum of `condeferrable` and `condeferred` in pg_constraint.
+    """
+
+    IMMEDIATE = 0  # it is NOT DEFERRABLE
+    DEFERRABLE = 1  # it is DEFERRABLE INITIALLY IMMEDIATE
+    DEFERRED = 2  # it is DEFERRABLE INITIALLY DEFERRED
+
 
 SHARD_SLOTS = 1024  # a shard key is hashed to one of these, and each shard owns a range of them (shard_map.py)
 CATALOG_TABLE = 1  # the id of the system table on s0 that lists all others
@@ -156,7 +182,7 @@ class IndexDef(msgspec.Struct, array_like=True, frozen=True, tag="index"):
     is_unique: bool = False
     nulls_are_equal: bool = False
     is_lossless: bool = True
-    timing: int = IMMEDIATE
+    timing: ConstraintTiming = ConstraintTiming.IMMEDIATE
     condition: str = ""
     conjuncts: tuple[str, ...] = ()
     is_primary: bool = False
@@ -167,14 +193,14 @@ class ForeignKeyDef(msgspec.Struct, array_like=True, frozen=True, tag="foreign k
     """Describes a foreign key. The `depends_on` of its entry has the child table first, and then the parent table.
 
     `columns` and `parent_columns` are positions in these tables. The key `has_action` if deleting or changing a parent
-    does anything but NO ACTION. `timing` is IMMEDIATE, DEFERRABLE or DEFERRED.
+    does anything but NO ACTION.
     """
 
     columns: tuple[int, ...]
     parent_columns: tuple[int, ...]
     is_match_full: bool
     has_action: bool
-    timing: int
+    timing: ConstraintTiming
     compared_as: tuple[str, ...] = ()  # foldings, or types by `foreign_keys.expand_type`; older entries lack them
 
 
@@ -248,14 +274,18 @@ class MaterializedViewDef(msgspec.Struct, array_like=True, frozen=True, tag="mat
     is_populated: bool
 
 
-DROP = "drop"
-DELETE_ROWS = "delete rows"
+class OnCommit(StrEnum):
+    """Says what the end of a transaction does to a temporary table. The values are stored."""
+
+    PRESERVE_ROWS = ""  # as for any other table, so the entry has no `OnCommitDef`
+    DELETE_ROWS = "delete rows"
+    DROP = "drop"
 
 
 class OnCommitDef(msgspec.Struct, array_like=True, frozen=True, tag="on commit"):
     """Marks a temporary table whose transactions end with this `action`: DROP or DELETE_ROWS."""
 
-    action: str
+    action: OnCommit
 
 
 class TableOrigin(msgspec.Struct, array_like=True, frozen=True):
@@ -287,7 +317,7 @@ class TableDef(msgspec.Struct, array_like=True, frozen=True):
     primary_key: tuple[int, ...]
     shard_by: tuple[int, ...]
     checks: tuple[CheckDef, ...] = ()
-    kind: str = TABLE
+    kind: EntryKind = EntryKind.TABLE
     short_name: str = ""
     sql_name: str = ""
     script: str = ""
@@ -341,9 +371,9 @@ class TableDef(msgspec.Struct, array_like=True, frozen=True):
         return isinstance(self.detail, MaterializedViewDef)
 
     @property
-    def on_commit(self) -> str:
-        """Returns DROP or DELETE_ROWS for a temporary table with that ON COMMIT clause, or else ""."""
-        return self.detail.action if isinstance(self.detail, OnCommitDef) else ""
+    def on_commit(self) -> OnCommit:
+        """Returns the ON COMMIT clause of a temporary table, and PRESERVE_ROWS for any other entry."""
+        return self.detail.action if isinstance(self.detail, OnCommitDef) else OnCommit.PRESERVE_ROWS
 
     @property
     def is_stored_index(self) -> bool:
@@ -491,7 +521,12 @@ class Lock(msgspec.Struct, array_like=True, frozen=True, gc=False):
         return self.mode in ("IS", "IX")
 
 
-WAIT, NOWAIT, SKIP_LOCKED = range(3)  # what a statement does about a row that another transaction has locked
+class WaitPolicy(IntEnum):
+    """Says what a statement does about a row that another transaction has locked. The values are sent to shards."""
+
+    WAIT = 0
+    NOWAIT = 1
+    SKIP_LOCKED = 2
 
 
 class RowLocks(msgspec.Struct, array_like=True, frozen=True):
@@ -504,7 +539,7 @@ class RowLocks(msgspec.Struct, array_like=True, frozen=True):
     """
 
     mode: str
-    wait: int
+    wait: WaitPolicy
     keys: int
     limit: int = -1
     peeks: bool = False
@@ -512,8 +547,15 @@ class RowLocks(msgspec.Struct, array_like=True, frozen=True):
     is_key_share: bool = False  # a search of a snapshot could do with a weaker lock
 
 
-ALL_CHANGES, DELETES, UPSERTS, FIRST_ROWS, LAST_ROWS = range(5)
-"""These are the parts of a feed. The last two insert all rows of a new table, and delete those of a replaced one."""
+class FeedPart(IntEnum):
+    """Says which of a table's changes a `FeedScan` returns. The values are sent to shards."""
+
+    ALL_CHANGES = 0
+    # A table with a hidden key has these two parts instead, because a row may move to another key.
+    DELETES = 1
+    UPSERTS = 2
+    FIRST_ROWS = 3  # inserts all rows of a new table
+    LAST_ROWS = 4  # deletes all rows of a replaced table
 
 
 class FeedScan(msgspec.Struct, array_like=True, frozen=True):
@@ -532,7 +574,7 @@ class FeedScan(msgspec.Struct, array_like=True, frozen=True):
     columns: list[str]
     limit: int
     max_bytes: int
-    part: int = ALL_CHANGES
+    part: FeedPart = FeedPart.ALL_CHANGES
     identity: list[int] = []
 
 

@@ -10,24 +10,20 @@ from __future__ import annotations
 
 import re
 import sys
+from enum import Enum, IntEnum, auto
 from itertools import accumulate, groupby, pairwise
 from typing import NamedTuple
 
 from nodes.grammar import Syntax, by_keywords, syntax_of
+from nodes.sql.plan import ExplainFormat
 from nodes.sql.values.types import check_text
 from txstore.errors import BadRequest, NotSupported, TooLarge
-from txstore.protocol.classifier import DDL, command_name
+from txstore.protocol.classifier import command_name
 from txstore.protocol.lexer import LONG_STRING, Token, name, statement_ends, tokenize
 from txstore.protocol.requests import Params
 
 MAX_LENGTH = 1_000_000
 MAX_PARAMETERS = 32_000
-NUMBERED, QUESTION_MARKS, NAMED, SAVED_ROWS = range(4)  # the styles of parameters; only a restore has the last
-# With DDL, these are the kinds of a `StatementText`.
-QUERY = "query"
-CONSTRAINTS = "constraints"
-LOCK_TABLE = "lock"
-
 CODE_DEPTH = 2  # a body is a string, and dynamic SQL is a string in that
 _WORD = re.compile(r"[\w$\x80-\U0010ffff]++")
 _QUOTED_NAME = re.compile(r'"((?:[^"]|"")++)"?')
@@ -43,6 +39,24 @@ _NUMBERED = re.compile(r"\$[0-9]+")
 _UNLOGGED = (["create", "unlogged", "table"], ["create", "unlogged", "sequence"])
 
 
+class ParameterStyle(IntEnum):
+    """Says how a text marks its parameters. No value is negative, because the keys of templates use those."""
+
+    NUMBERED = 0  # $1
+    QUESTION_MARKS = 1  # ?
+    NAMED = 2  # :name
+    SAVED_ROWS = 3  # the parameter of a restore holds the rows of a backup
+
+
+class TextKind(Enum):
+    """The kind of a statement, as far as its text shows that without PostgreSQL."""
+
+    QUERY = auto()  # any statement that PostgreSQL analyses, including writes, DO and CALL
+    DDL = auto()
+    CONSTRAINTS = auto()  # SET CONSTRAINTS
+    LOCK_TABLE = auto()
+
+
 class StatementText(NamedTuple):
     """Holds a statement's text as PostgreSQL gets it, and what was removed from the client's text.
 
@@ -52,7 +66,7 @@ class StatementText(NamedTuple):
     """
 
     sql: str
-    kind: str
+    kind: TextKind
     names: list[str] | None = None
     name_list: tuple[str, ...] | None = None
     is_explained: bool = False
@@ -78,17 +92,17 @@ class StatementText(NamedTuple):
         return self._replace(sql="".join(pieces) + self.sql[end:], shifts=(*self.shifts, shifts))
 
 
-def style_of(params: Params) -> int:
-    """Returns how a statement with these parameters marks them: NUMBERED, QUESTION_MARKS or NAMED.
+def style_of(params: Params) -> ParameterStyle:
+    """Returns how a statement with these parameters marks them.
 
     `?` and `:` also have a meaning in PostgreSQL, so they mark parameters only if the request has such ones.
     """
     if not params:
-        return NUMBERED
-    return NAMED if isinstance(params, dict) else QUESTION_MARKS
+        return ParameterStyle.NUMBERED
+    return ParameterStyle.NAMED if isinstance(params, dict) else ParameterStyle.QUESTION_MARKS
 
 
-def read(sql: str, style: int) -> StatementText:
+def read(sql: str, style: ParameterStyle) -> StatementText:
     """Converts the text of one statement, whose parameters have this `style`, for PostgreSQL.
 
     Raises BadRequest for a text that is too long, or that is a kind of statement which the store does not run.
@@ -104,9 +118,9 @@ def read(sql: str, style: int) -> StatementText:
     kind = _kind(_syntax(sql, tokens, style), tokens, bool(explain_tokens))
     name_list = None
     names = None
-    if kind == CONSTRAINTS:
+    if kind == TextKind.CONSTRAINTS:
         return StatementText(sql[: tokens[-1].end], kind, name_list=_constraint_names(tokens[2:-1]))
-    if kind == DDL:
+    if kind == TextKind.DDL:
         name_list = _strip_ddl_clauses(tokens, edits)
     else:
         names = _number_parameters(sql, tokens, style, edits)
@@ -237,14 +251,14 @@ def with_conflict_target(sql: str, target: str) -> str:
     return sql
 
 
-def explain_format(sql: str) -> str:
+def explain_format(sql: str) -> ExplainFormat:
     """Returns the FORMAT of an EXPLAIN. Raises BadRequest."""
     tokens = tokenize(sql)
     options = [token.text.strip("'\"") for token in tokens[: _explain_length(tokens)]]
-    format_name = dict(pairwise(options)).get("format", "text")
-    if format_name not in ("text", "json", "xml", "yaml"):
+    format_name = dict(pairwise(options)).get("format", ExplainFormat.TEXT)
+    if format_name not in list(ExplainFormat):
         raise BadRequest(f'unrecognized value for EXPLAIN option "format": "{format_name:.80}"', sqlstate="22023")
-    return format_name
+    return ExplainFormat(format_name)
 
 
 def asks_to_analyze(sql: str) -> bool:
@@ -279,7 +293,7 @@ def _explain_length(tokens: list[Token]) -> int:
     return min(length, len(tokens) - 1)
 
 
-def _syntax(sql: str, tokens: list[Token], style: int) -> Syntax:
+def _syntax(sql: str, tokens: list[Token], style: ParameterStyle) -> Syntax:
     """Classifies the statement, by its keywords if they suffice, and otherwise by PostgreSQL's grammar."""
     words = [token.text for token in tokens]
     if (syntax := by_keywords(words)) is not None:
@@ -288,7 +302,7 @@ def _syntax(sql: str, tokens: list[Token], style: int) -> Syntax:
     edits = [(Token("", 0, tokens[0].start), " " * tokens[0].start)]
     if not command_name(words):
         _number_parameters(sql, tokens, style, edits)
-    numbered = StatementText(sql, QUERY).edited(edits)
+    numbered = StatementText(sql, TextKind.QUERY).edited(edits)
     try:
         return syntax_of(numbered.sql, words)
     except BadRequest as error:
@@ -300,23 +314,25 @@ def _not_supported(command: str) -> NotSupported:
     return NotSupported(f"{command} as a statement; docs/reference/sql.md lists the supported ones")
 
 
-def _kind(syntax: Syntax, tokens: list[Token], is_explained: bool) -> str:
+def _kind(syntax: Syntax, tokens: list[Token], is_explained: bool) -> TextKind:
     """Returns the `kind` of a `StatementText`. Raises NotSupported for a command that the store does not run."""
     head = [token.text for token in tokens[:8]]
     if syntax.is_supported_ddl and not is_explained:
-        return DDL
+        return TextKind.DDL
     if head[:2] == ["set", "constraints"] and tokens[-1].text in ("deferred", "immediate") and not is_explained:
-        return CONSTRAINTS
+        return TextKind.CONSTRAINTS
     if head[0] == "lock" and not is_explained:
-        return LOCK_TABLE
+        return TextKind.LOCK_TABLE
     if syntax.is_malformed or (head[0] in ("do", "call") and not is_explained):
-        return QUERY
+        return TextKind.QUERY
     if command := command_name(head):
         raise _not_supported("EXPLAIN " * is_explained + command)
-    return QUERY
+    return TextKind.QUERY
 
 
-def _number_parameters(sql: str, tokens: list[Token], style: int, edits: list[tuple[Token, str]]) -> list[str] | None:
+def _number_parameters(
+    sql: str, tokens: list[Token], style: ParameterStyle, edits: list[tuple[Token, str]]
+) -> list[str] | None:
     """Appends the `edits` that turn `?` or `:name` into `$1`, `$2` and so on.
 
     Returns the names in the order of their numbers, or None if the parameters have no names.
@@ -325,12 +341,12 @@ def _number_parameters(sql: str, tokens: list[Token], style: int, edits: list[tu
     if wrong := [number for number in numbered if len(number) > 9 or int(number) > MAX_PARAMETERS]:
         sqlstate = "42601" if float(wrong[0]) >= 2**31 else "42P02"
         raise BadRequest(f"there is no parameter ${wrong[0]:.20}", sqlstate=sqlstate)
-    if numbered or style == NUMBERED:
+    if numbered or style == ParameterStyle.NUMBERED:
         return None
     numbers: dict[str, int] = {}
     for token in tokens:
         is_name = token.text[0] == ":" and token.text[1:].isidentifier()
-        is_parameter = is_name if style == NAMED else token.text == "?"
+        is_parameter = is_name if style == ParameterStyle.NAMED else token.text == "?"
         if is_parameter:
             # A name keeps its number when it occurs again, while each question mark gets a new one.
             key = sql[token.start + 1 : token.end] if is_name else str(token.start)
@@ -339,7 +355,7 @@ def _number_parameters(sql: str, tokens: list[Token], style: int, edits: list[tu
         raise BadRequest("% does not mark a parameter here: write $1, ? or :name", sqlstate="42601")
     if len(numbers) > MAX_PARAMETERS:
         raise TooLarge(f"a statement has over {MAX_PARAMETERS} parameters")
-    return list(numbers) if style == NAMED and numbers else None
+    return list(numbers) if style == ParameterStyle.NAMED and numbers else None
 
 
 def _strip_ddl_clauses(tokens: list[Token], edits: list[tuple[Token, str]]) -> tuple[str, ...] | None:

@@ -12,7 +12,7 @@ import msgspec
 from nodes.sql import sequences
 from nodes.sql.ddl.scripts import with_loadable_script
 from nodes.sql.gather import indexes
-from nodes.sql.schema import BOOLEAN, INDEX, SEQUENCE, TABLE, DatabaseDef, IndexDef, SequenceState, TableDef
+from nodes.sql.schema import BOOLEAN, DatabaseDef, EntryKind, IndexDef, SequenceState, TableDef
 from nodes.sql.values import doubles, types
 from txstore.protocol.requests import SchemaObject
 from txstore.protocol.versions import DefinitionVersion, RowVersion, StoredColumn
@@ -22,7 +22,7 @@ def schema_object(stored: TableDef) -> SchemaObject:
     """Describes an entry for clients and backups, with a script that PostgreSQL can run."""
     entry = with_loadable_script(stored)
     kind = "primary key" if isinstance(entry.detail, IndexDef) and entry.detail.is_primary else entry.kind
-    has_shard_key = entry.kind == TABLE and not entry.has_hidden_key
+    has_shard_key = entry.kind == EntryKind.TABLE and not entry.has_hidden_key
     shard_by = [entry.columns[position].name for position in entry.shard_by] if has_shard_key else []
     needs = list(entry.depends_on)
     namespace = entry.detail.namespace if isinstance(entry.detail, DatabaseDef) else ""
@@ -47,10 +47,10 @@ def definition_version(entry: TableDef, ts: int, is_dropped: bool) -> Definition
 
 def _stored_columns(entry: TableDef) -> list[StoredColumn]:
     """Lists the columns of the entry's rows that a backup holds, each with its text for rows that lack it."""
-    if entry.kind == SEQUENCE:
+    if entry.kind == EntryKind.SEQUENCE:
         last_value, is_called = _sequence_texts(sequences.initial(entry))
         return [StoredColumn("last_value", 0, last_value), StoredColumn("is_called", 1, is_called)]
-    if entry.kind == INDEX:
+    if entry.kind == EntryKind.INDEX:
         may_call_routine = entry.calls_routine or entry.detail is None  # the staged index of a copy does not tell
         has_rows = len(entry.primary_key) > 1
         return [StoredColumn("keys", 1, None)] if may_call_routine and has_rows else []
@@ -59,7 +59,7 @@ def _stored_columns(entry: TableDef) -> list[StoredColumn]:
             column.name, position, None if column.missing_value is None else _printer(column.type)(column.missing_value)
         )
         for position, column in enumerate(entry.columns)
-        if entry.kind == TABLE and not column.is_hidden
+        if entry.kind == EntryKind.TABLE and not column.is_hidden
     ]
 
 
@@ -75,9 +75,9 @@ class RowConverter:
         return RowVersion(self._entry.id, _identity(key), ts, None if row is None else self._texts(row))
 
     def _texts(self, row: list[Any]) -> list[str | None]:
-        if self._entry.kind == SEQUENCE:
+        if self._entry.kind == EntryKind.SEQUENCE:
             return _sequence_texts(sequences.from_row(row[1:]))
-        if self._entry.kind == INDEX:
+        if self._entry.kind == EntryKind.INDEX:
             # An index entry becomes the key of the indexed row, followed by its own encoded keys (gather/indexes.py).
             parts = row[: len(self._entry.primary_key) - 1]
             return [_identity(list(indexes.row_key(self._entry, row))).hex(), *[part.hex() for part in parts]]

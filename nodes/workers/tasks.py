@@ -42,7 +42,7 @@ from nodes.sql.gather.steps import (
     TakeTopN,
 )
 from nodes.sql.plan import BoundStatement
-from nodes.sql.schema import TABLE, ShardRows
+from nodes.sql.schema import EntryKind, ShardRows
 from nodes.storage.merge import results_of
 from nodes.storage.sqlite.split import CopySlots
 from nodes.storage.sqlite.view import StoreView
@@ -98,7 +98,7 @@ class MeasureTables(msgspec.Struct, array_like=True, tag="measure"):
         sizes = [
             TableSize(table.name, self.shard, *evaluator.size_of(table))
             for table in evaluator.tables()
-            if table.kind == TABLE or table.is_stored_index
+            if table.kind == EntryKind.TABLE or table.is_stored_index
         ]
         return sorted(sizes, key=lambda size: -size.bytes)[:MAX_MEASURED_TABLES]
 

@@ -33,6 +33,8 @@ KEYS = {"INT": 7, "BIGINT": -(2**40), "TEXT": "é", "BOOLEAN": True, "BYTEA": b"
 def shape(kind: Any) -> dict[str, Any]:
     """Maps each alternative of a type to its name and its parts. A part is [name, is required, shape]."""
     info = kind if isinstance(kind, inspect.Type) else inspect.type_info(kind)
+    if isinstance(info, inspect.EnumType):  # a member is stored as its value
+        return {key: part for member in info.cls for key, part in shape(type(member.value)).items()}
     if isinstance(info, inspect.UnionType):
         return {key: each for member in info.types for key, each in shape(member).items()}
     if isinstance(info, inspect.StructType | inspect.NamedTupleType):

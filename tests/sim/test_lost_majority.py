@@ -28,7 +28,7 @@ from nodes.recovery.survivor import Rebuilt, Survivor, Unrecoverable
 from nodes.replicas.loader import create_system_tables
 from nodes.replicas.recovery_points import RecoveryPoints
 from nodes.sql import sequences
-from nodes.sql.schema import SEQUENCE, SequenceState, TableDef
+from nodes.sql.schema import EntryKind, SequenceState, TableDef
 from nodes.sql.shard_map import ShardMap
 from nodes.storage.sqlite import rewind
 from nodes.storage.sqlite.engine import SqliteEngine
@@ -217,12 +217,12 @@ def _situations(engine: SqliteEngine, ts: int) -> Iterator[str]:
 
 
 def _contents(engine: SqliteEngine) -> Any:
-    rows = [rewind.current_rows(engine, each) for each in engine.tables() if each.kind != SEQUENCE]
+    rows = [rewind.current_rows(engine, each) for each in engine.tables() if each.kind != EntryKind.SEQUENCE]
     return engine.tables(), rows, list(engine.prepared()), list(engine.spilled())
 
 
 def _sequences(engine: SqliteEngine) -> dict[TableDef, SequenceState]:
-    found = [each for each in engine.tables() if each.kind == SEQUENCE]
+    found = [each for each in engine.tables() if each.kind == EntryKind.SEQUENCE]
     return {each: sequences.from_row(row[2:]) for each in found for row in rewind.current_rows(engine, each)}
 
 

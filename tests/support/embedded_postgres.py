@@ -22,7 +22,7 @@ from nodes.sql.ddl.planner import DdlPlan, DdlRequest
 from nodes.sql.plan import BoundStatement, Plan
 from nodes.sql.schema import SYSTEM_TABLE, CreateTable, Ddl, TableDef
 from nodes.sql.shard_map import ShardMap
-from nodes.sql.text import NUMBERED, style_of
+from nodes.sql.text import ParameterStyle, style_of
 from nodes.storage.sqlite.engine import SqliteEngine
 from txstore.protocol.requests import DEFAULT_CONTEXT, DEFAULT_TIMES, Params
 
@@ -90,7 +90,7 @@ class Schema:
         _define(engine, self.changes, ts)
         return engine
 
-    def plan(self, sql: str, style: int = NUMBERED) -> Plan:
+    def plan(self, sql: str, style: ParameterStyle = ParameterStyle.NUMBERED) -> Plan:
         """Raises a StoreError."""
         return with_database(
             self.engine, 0, lambda database: analyse(database, (sql, style, False, DEFAULT_TIMES, DEFAULT_CONTEXT))

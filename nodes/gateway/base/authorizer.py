@@ -17,7 +17,7 @@ from msgspec.structs import replace
 from nodes.gateway.base.catalog import Catalog
 from nodes.sql.databases import all_databases, database_def, require_database
 from nodes.sql.privileges import ROLES_ENTRY, Roles, public_schema
-from nodes.sql.schema import INDEX, SCHEMA, SEQUENCE, TableDef
+from nodes.sql.schema import EntryKind, TableDef
 from txstore.errors import BadRequest
 from txstore.protocol import applications, temporary
 from txstore.protocol.ids import MAX_USER
@@ -130,7 +130,9 @@ class Authorizer:
             return self.reads_all(user, 0)
         if self.reads_all(user, context.session_role_id):
             return True
-        table = self._catalog.table(entry.depends_on[0]) if entry.kind == INDEX and entry.depends_on else entry
+        table = (
+            self._catalog.table(entry.depends_on[0]) if entry.kind == EntryKind.INDEX and entry.depends_on else entry
+        )
         try:
             role = self._login(user, context.session_role_id)
             database = require_database(self._catalog.table, context.database)
@@ -156,7 +158,9 @@ class Authorizer:
         role = self.connect(request.user, request.role_id, request.database)
         lookup = self._catalog.table
         database = require_database(lookup, request.database)
-        schemas = [entry for entry in map(lookup, table.depends_on) if entry is not None and entry.kind == SCHEMA]
+        schemas = [
+            entry for entry in map(lookup, table.depends_on) if entry is not None and entry.kind == EntryKind.SCHEMA
+        ]
         for checked in [*(schemas or [public_schema(lookup, database_def(database).namespace)]), table]:
             if not self._roles.holds(role, "SELECT" if checked is table else "USAGE", checked, database):
                 raise denied(f"for {checked.kind} {checked.short_name or checked.name}")
@@ -190,7 +194,7 @@ def _uses(entries: list[TableDef]) -> dict[int, tuple[bool, str]]:
     uses_by_role: dict[int, tuple[bool, str]] = {}
     for entry in entries:
         # USAGE on a sequence allows nextval, which writes.
-        reading = {"SELECT"} if entry.kind == SEQUENCE else {"SELECT", "USAGE", "CONNECT"}
+        reading = {"SELECT"} if entry.kind == EntryKind.SEQUENCE else {"SELECT", "USAGE", "CONNECT"}
         uses = [
             (grant.grantee, not reading.issuperset(grant.privileges.split(","))) for grant in entry.privileges.grants
         ]

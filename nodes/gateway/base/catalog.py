@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable
 from nodes.core.engine import Engine
 from nodes.sql.databases import database_def, find_database
 from nodes.sql.feed import Lineage
-from nodes.sql.schema import CATALOG_TABLE, ROLE, TABLE, TableDef
+from nodes.sql.schema import CATALOG_TABLE, EntryKind, TableDef
 from txstore.protocol import temporary
 from txstore.protocol.namespaces import namespace_of
 
@@ -103,13 +103,19 @@ class Catalog:
     def objects(self) -> list[TableDef]:
         """Returns the entries that users have created and that are complete, in any order."""
         entries = [] if self._engine is None else self._engine.tables()
-        return [entry for entry in entries if not entry.job_id and entry.id != CATALOG_TABLE and entry.kind != ROLE]
+        return [
+            entry
+            for entry in entries
+            if not entry.job_id and entry.id != CATALOG_TABLE and entry.kind != EntryKind.ROLE
+        ]
 
     @property
     def user_tables(self) -> dict[str, TableDef]:
         """Returns the users' tables in bytewise order of their names. Sorts them at most once per catalog version."""
         if self._engine is not None and self._user_tables[0] != self.version:
-            tables = [entry for entry in self.objects if entry.kind == TABLE and not temporary.schema_of(entry.name)]
+            tables = [
+                entry for entry in self.objects if entry.kind == EntryKind.TABLE and not temporary.schema_of(entry.name)
+            ]
             self._user_tables = (
                 self.version,
                 {table.name: table for table in sorted(tables, key=lambda table: table.name)},

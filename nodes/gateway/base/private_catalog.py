@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from nodes.gateway.base.catalog import Catalog
 from nodes.sql.prepare import PlanCache
-from nodes.sql.schema import NO_LAYER, TABLE, CatalogLayer, Change, TableDef, TableOrigin
+from nodes.sql.schema import NO_LAYER, CatalogLayer, Change, EntryKind, TableDef, TableOrigin
 from txstore.errors import TooLarge
 
 # The changed entries are limited, because each task of a worker carries them, and `s0` applies them in one turn of its
@@ -70,7 +70,7 @@ class PrivateCatalog:
         for entry in map(self._with_committed_origin, change.put):
             catalog._changed[entry.id] = catalog._named[entry.name] = entry
             catalog._encoded[entry.id] = msgspec.msgpack.encode(entry)
-            if entry.kind == TABLE and not entry.complete_at and self._is_new(entry.id):
+            if entry.kind == EntryKind.TABLE and not entry.complete_at and self._is_new(entry.id):
                 catalog._unfilled.add(entry.id)
         for id in change.dropped:
             catalog._changed[id] = None

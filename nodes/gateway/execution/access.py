@@ -41,7 +41,7 @@ from nodes.sql.gather.constraints import ConstraintCheck, is_deferred, merge_che
 from nodes.sql.gather.reads import FragmentsByShard, ReadContext, together
 from nodes.sql.gather.rows import Row
 from nodes.sql.plan import BoundStatement, GatherStatement, TriggerEvent
-from nodes.sql.schema import DEFERRED, SKIP_LOCKED, Fragment, Lock, SequenceState
+from nodes.sql.schema import ConstraintTiming, Fragment, Lock, SequenceState, WaitPolicy
 from txstore.errors import BadRequest, ConstraintViolation, ExpectationFailed, StoreError, TooLarge
 from txstore.protocol.effects import Effect
 from txstore.protocol.requests import StatementContext
@@ -562,7 +562,7 @@ class LockingAccess:
             if size >= FIRED_BYTES:
                 waiting += events[position:]
                 break
-            if is_commit or not is_deferred(self.modes, event.trigger, DEFERRED):
+            if is_commit or not is_deferred(self.modes, event.trigger, ConstraintTiming.DEFERRED):
                 due.append(event)
                 size += event.size
             else:
@@ -584,7 +584,7 @@ def _locks_on_existing(fragment: Fragment) -> list[tuple[int, bytes, str]]:
     if fragment.is_insert:
         return []
     # SKIP LOCKED has the keys of its chosen rows only as parameters, so these stand in for a key.
-    if fragment.rows is not None and fragment.rows.wait == SKIP_LOCKED and not fragment.rows.peeks:
+    if fragment.rows is not None and fragment.rows.wait == WaitPolicy.SKIP_LOCKED and not fragment.rows.peeks:
         return [(fragment.tables[0][0], repr(fragment.params).encode(), fragment.rows.mode)]
     return [(lock.table, lock.key, lock.mode) for lock in fragment.locks if not lock.is_intention]
 

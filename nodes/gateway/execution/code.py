@@ -41,8 +41,8 @@ from nodes.sql.gather.planner import without_ddl
 from nodes.sql.gather.reads import ReadPlan
 from nodes.sql.gather.steps import NewRows
 from nodes.sql.interruptions import SelectWrites, missing_lock
-from nodes.sql.plan import BLOCK, TriggerEvent
-from nodes.sql.schema import NOWAIT, SKIP_LOCKED, RowLocks
+from nodes.sql.plan import PlanKind, TriggerEvent
+from nodes.sql.schema import RowLocks, WaitPolicy
 from txstore.errors import LockNotAvailable, TooLarge
 from txstore.protocol.effects import DEFERS, LOCK, NEXTVAL, NOTIFY, SETVAL, WROTE_ROWS, XACT_LOCK, Effect
 from txstore.protocol.requests import MAX_TIMEOUT_MS, NOTICES
@@ -71,7 +71,7 @@ class CodeExecutor(ExternalExecutor):
         access = self._reads.access
         modes = access.modes if isinstance(access, LockingAccess) else {}
         self._discovery = Discovery(
-            self._bound.kind == BLOCK, modes, events, FIRST_TIMEOUT_MS, not self._bound.reads_only
+            self._bound.kind == PlanKind.BLOCK, modes, events, FIRST_TIMEOUT_MS, not self._bound.reads_only
         )
         # Each table has an ordered set of packed rows.
         self._rows: list[dict[bytes, None]] = [{} for _ in self._plan.tables]
@@ -161,7 +161,11 @@ class CodeExecutor(ExternalExecutor):
         has_own_scan = self._plan.own_scan is not None
         takes_locks = self._discovery.table_locks or any(effect.kind in (LOCK, XACT_LOCK) for effect in outcome.effects)
         has_other_scans = self._scan_count > int(has_own_scan)
-        if has_other_scans or takes_locks or self._bound.kind not in ("insert", "update", "delete"):
+        if (
+            has_other_scans
+            or takes_locks
+            or self._bound.kind not in (PlanKind.INSERT, PlanKind.UPDATE, PlanKind.DELETE)
+        ):
             return footprint
         row_count = outcome.row_count if has_own_scan else 1
         if not row_count:
@@ -310,7 +314,7 @@ class CodeExecutor(ExternalExecutor):
         if run.events and isinstance(access, LockingAccess):
             access.defer_events(run.events, self._gathered)
             outcome.effects.append(Effect(DEFERS, "", None))
-        if self._plan.written and self._bound.kind == "select":
+        if self._plan.written and self._bound.kind == PlanKind.SELECT:
             outcome.effects.append(Effect(WROTE_ROWS, "", None))
         self.replay = run.replay
         outcome.result = extended(outcome.result, run.notices, []) if run.notices else outcome.result
@@ -335,7 +339,7 @@ class CodeExecutor(ExternalExecutor):
             return True  # a snapshot keeps its tables without a lock
         lock = request.lock_on(table)
         fragment = replace(NO_OP, tables=[(table.id, table.version)], locks=[lock])
-        fragment.rows = RowLocks(lock.mode, NOWAIT, 0) if request.is_nowait else None
+        fragment.rows = RowLocks(lock.mode, WaitPolicy.NOWAIT, 0) if request.is_nowait else None
         shards = self._gateway.host.shards.names
         try:
             for names in filter(None, [shards[:1], shards[1:]]):
@@ -442,7 +446,7 @@ class CodeExecutor(ExternalExecutor):
         """Offers the next run the free rows that a scan with SKIP LOCKED has peeked at."""
         scan = self._plan.scans[number]
         peeked = self._discovery.peeked
-        if scan.wait == SKIP_LOCKED and fetched.packed and scan.table not in self._complete:
+        if scan.wait == WaitPolicy.SKIP_LOCKED and fetched.packed and scan.table not in self._complete:
             earlier = peeked[scan.table][1] if scan.table in peeked else []
             peeked[scan.table] = scan, earlier + fetched.packed
             self._has_new_rows = True

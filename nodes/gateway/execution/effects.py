@@ -17,7 +17,7 @@ from nodes.gateway.execution.multi_step import run_internal_txn
 from nodes.gateway.execution.schema_changes import SchemaChanger
 from nodes.gateway.execution.services import Services
 from nodes.sql.plan import BoundStatement, GatherStatement
-from nodes.sql.schema import DELETE_ROWS
+from nodes.sql.schema import OnCommit
 from txstore.errors import BadRequest, ConstraintViolation, StoreError
 from txstore.protocol import notifications
 from txstore.protocol.effects import EFFECTS, NEXTVAL, NOTIFY, SETVAL, Effect, compacted
@@ -110,7 +110,9 @@ def emptying_statements(gateway: Services, access: LockingAccess) -> list[Statem
         return []
     tables = [gateway.catalog.table_of(id) if private is None else private.table_of(id) for _, id in access.written]
     tables += [] if private is None else private.own_entries
-    names = sorted({table.sql_name for table in tables if table is not None and table.on_commit == DELETE_ROWS})
+    names = sorted(
+        {table.sql_name for table in tables if table is not None and table.on_commit == OnCommit.DELETE_ROWS}
+    )
     others = ", ".join([f"d{number} AS (DELETE FROM {name})" for number, name in enumerate(names[1:])])
     return [Statement(f"{others and 'WITH '}{others} DELETE FROM {name}", context=context) for name in names[:1]]
 

@@ -49,7 +49,7 @@ from nodes.gateway.execution.shard_reads import OUT_OF_MEMORY, IndexUnusable, Sh
 from nodes.gateway.execution.statements import Rows, parts_of
 from nodes.postgres.routines.replay import Replayed
 from nodes.sql.interruptions import SelectWrites, missing_lock
-from nodes.sql.plan import CALL, CLOCKS, RESTORE, BoundStatement, GatherPlan, GatherStatement, MergePlan
+from nodes.sql.plan import CLOCKS, BoundStatement, GatherPlan, GatherStatement, MergePlan, PlanKind
 from nodes.workers.tasks import results_too_large
 from txstore.errors import Conflict, LockLost, NotSupported, StoreError, TooLarge
 from txstore.protocol.effects import Effect
@@ -173,7 +173,7 @@ class Executor:
     ) -> msgspec.Raw:
         """Runs a gathered statement with the executor for its kind, and returns its encoded Result."""
         executor_class = GatherExecutor if gathered.page is None else PageExecutor
-        executor_class = RestoreExecutor if bound.kind == RESTORE else executor_class
+        executor_class = RestoreExecutor if bound.kind == PlanKind.RESTORE else executor_class
         executor = executor_class(self._gateway, reads, number, bound, gathered, self._catalog_ts)
         if not gathered.plan.runs_code:
             return await executor.run()
@@ -204,7 +204,7 @@ class Executor:
                 reads = ShardReads(self._gateway.statements, access, self._user, self._deadline)
                 reads.searches = self._searches
                 parent = GatherExecutor(
-                    self._gateway, reads, 0, BoundStatement(CALL, {}, MergePlan(), (), -1), gathered, 0
+                    self._gateway, reads, 0, BoundStatement(PlanKind.CALL, {}, MergePlan(), (), -1), gathered, 0
                 )
                 result = msgspec.msgpack.decode(await CodeExecutor(parent, due.events).run(), type=Result)
                 fired.notices = (fired.notices + result.notices)[:MAX_FIRED_NOTICES]
@@ -464,6 +464,8 @@ def _lacks_gathered_plan(bound: BoundStatement) -> bool:
 
 def needs_pages(error: StoreError, statements: list[Statement], bounds: list[BoundStatement]) -> bool:
     """Returns whether the shards have refused a statement that may succeed if PostgreSQL runs it, page by page."""
-    has_search = any(bound.kind in ("select", "update", "delete") and bound.fragments for bound in bounds)
+    has_search = any(
+        bound.kind in (PlanKind.SELECT, PlanKind.UPDATE, PlanKind.DELETE) and bound.fragments for bound in bounds
+    )
     is_too_large = error.info.sqlstate in (TooLarge.sqlstate, OUT_OF_MEMORY)
     return is_too_large and has_search and not all(statement.in_pages for statement in statements)

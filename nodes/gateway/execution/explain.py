@@ -16,7 +16,7 @@ import msgspec
 
 from nodes.gateway.execution.shard_reads import ShardReads
 from nodes.gateway.execution.statements import Rows, decoded
-from nodes.sql.plan import EXPLAIN_COLUMNS, BoundStatement
+from nodes.sql.plan import EXPLAIN_COLUMNS, BoundStatement, ExplainFormat
 from nodes.sql.schema import Fragment
 from nodes.sql.values import types
 from txstore.protocol.requests import Result
@@ -40,7 +40,7 @@ def gathered(reads: ShardReads, bound: BoundStatement, evaluated: msgspec.Raw) -
             lines.append(f"  {shard}: {'; '.join(conditions)} (rows={count})")
     rows = msgspec.msgpack.decode(evaluated, type=Result).rows
     lines = [*lines[:MAX_LINES], f"PostgreSQL evaluates {reads.source}"]
-    if bound.explain_format == "text":
+    if bound.explain_format == ExplainFormat.TEXT:
         return _result([*lines, *(f"  {line}" for (line,) in rows)])
     (explained,) = msgspec.json.decode(rows[0][0])  # PostgreSQL's JSON is a list with one object
     time_ms = explained["Execution Time"] + sum([micros for _, _, micros in reads.log or ()]) / 1000
@@ -60,7 +60,7 @@ async def direct(
         counts = {shard: f" (rows={decoded(encoded)[0].row_count})" for shard, encoded in rows.items()}
         time_ms = (reads.statements.clock_us() - begun) / 1000
         title += f" (time={time_ms:.3f} ms)"
-        if bound.explain_format != "text":  # this counts the rows
+        if bound.explain_format != ExplainFormat.TEXT:  # this counts the rows
             await reads.statements.merge([bound], rows, reads.user, reads.deadline)
     lines = [
         f"  s{shard}: {_short(fragment.sql)}{counts.get(f's{shard}', '')}"
@@ -68,7 +68,11 @@ async def direct(
     ]
     merge = [f"The gateway merges their rows: {_short(bound.merge.sql)}"] if bound.merge.sql else []
     lines = [title, *lines, *merge]
-    return _result(lines) if bound.explain_format == "text" else _document(bound, lines, bound.row_count, time_ms, [])
+    return (
+        _result(lines)
+        if bound.explain_format == ExplainFormat.TEXT
+        else _document(bound, lines, bound.row_count, time_ms, [])
+    )
 
 
 def _condition_text(fragment: Fragment, has_limit: bool) -> str:
@@ -84,7 +88,7 @@ def _short(sql: str) -> str:
 
 def _result(lines: list[str]) -> Result:
     """Returns the result for the format TEXT, with one row for each line."""
-    return Result(list(EXPLAIN_COLUMNS["text"]), [[line] for line in lines], len(lines))
+    return Result(list(EXPLAIN_COLUMNS[ExplainFormat.TEXT]), [[line] for line in lines], len(lines))
 
 
 def _document(bound: BoundStatement, steps: list[str], rows: int, time_ms: float, plans: list[Any]) -> Result:
@@ -96,7 +100,7 @@ def _document(bound: BoundStatement, steps: list[str], rows: int, time_ms: float
     if plans:
         top["Plans"] = [{"Parent Relationship": "Outer", **plan} for plan in plans]
     query = {"Plan": top, "Execution Time": time_ms}
-    if bound.explain_format == "xml":
+    if bound.explain_format == ExplainFormat.XML:
         text = f'<explain xmlns="http://www.postgresql.org/2009/explain">{_xml("Query", query)}</explain>'
     else:  # JSON is YAML too
         text = msgspec.json.format(msgspec.json.encode([query])).decode()

@@ -65,7 +65,7 @@ from nodes.sql.gather.rows import PackedRows
 from nodes.sql.gather.steps import ComputeValues, PlanRead, RereadRows, SameRows
 from nodes.sql.interruptions import missing_lock
 from nodes.sql.plan import CLOCKS, BoundStatement, GatherStatement, IndexedTable, Scan, TopN
-from nodes.sql.schema import NOWAIT, SKIP_LOCKED, WAIT
+from nodes.sql.schema import WaitPolicy
 from txstore.errors import BadRequest, ConstraintViolation, ExpectationFailed, StoreError, TooLarge
 from txstore.protocol.effects import EFFECTS, Effect, compacted
 from txstore.protocol.limits import MAX_MESSAGE_BYTES
@@ -367,7 +367,7 @@ class GatherExecutor:
             self._context.shards,
             scan.writes,
             scan.wait,
-            scan.wait == SKIP_LOCKED,
+            scan.wait == WaitPolicy.SKIP_LOCKED,
             self._context.max_rows,
             row_mode=scan.row_mode,
         )
@@ -435,9 +435,9 @@ class GatherExecutor:
         because a trigger or a handler prevents that.
         """
         for scan in self._plan.scans if self._reads.searches is not None else ():
-            if scan.table in self._plan.written and scan.wait == WAIT:
+            if scan.table in self._plan.written and scan.wait == WaitPolicy.WAIT:
                 self._reads.will_write(self._plan.tables[scan.table].table)
-            if (scan.has_row_mark or (scan.writes and self._plan.runs_code)) and scan.wait != SKIP_LOCKED:
+            if (scan.has_row_mark or (scan.writes and self._plan.runs_code)) and scan.wait != WaitPolicy.SKIP_LOCKED:
                 self._row_marks.setdefault(scan.table, []).append(scan)
                 self._locked = {}  # its mode may be stronger
 
@@ -476,14 +476,14 @@ class GatherExecutor:
 
     def _searched_tables(self) -> set[int]:
         """Returns the tables whose rows the statement has searched, and not just peeked at."""
-        return {scan.table for scan in self._plan.scans if scan.wait != SKIP_LOCKED}
+        return {scan.table for scan in self._plan.scans if scan.wait != WaitPolicy.SKIP_LOCKED}
 
     def _locking_context(self, table: int) -> ReadContext:
         """Returns the context that locks a table's rows in the strongest way among its marks."""
         marks = self._row_marks.get(table) or [Scan(table)]
         # The order is KS, S, NX, X: a `row_mode` weakens the S of a read or the X of a write.
         strongest = max(marks, key=lambda scan: (scan.writes, not scan.row_mode))
-        wait = NOWAIT if any(scan.wait == NOWAIT for scan in marks) else WAIT
+        wait = WaitPolicy.NOWAIT if any(scan.wait == WaitPolicy.NOWAIT for scan in marks) else WaitPolicy.WAIT
         has_other_keys = any(detail_of(index).is_unique for index in self._plan.tables[table].indexes)
         if all(scan.is_key_share for scan in marks) and not has_other_keys:  # KS keeps only the primary key
             return msgspec.structs.replace(self._context, wait=wait, row_mode="KS")
@@ -688,9 +688,9 @@ class ExternalExecutor(GatherExecutor):
         plan = self._plan
         scans = [scan for scan in self._plan.scans if scan.table == table]
         writes = table in plan.written or any(scan.writes for scan in scans)
-        wait = NOWAIT if any(scan.wait == NOWAIT for scan in scans) else WAIT
+        wait = WaitPolicy.NOWAIT if any(scan.wait == WaitPolicy.NOWAIT for scan in scans) else WaitPolicy.WAIT
         context = ReadContext(self._context.statement, self._context.shards, writes, wait)
-        if any(scan.wait == SKIP_LOCKED for scan in scans):
+        if any(scan.wait == WaitPolicy.SKIP_LOCKED for scan in scans):
             self._require_range_locks()
         if self._reads.searches is not None:
             context = ReadContext(self._context.statement, self._context.shards, at_snapshot=True)

@@ -20,8 +20,8 @@ from typing import TypeVar
 from nodes.gateway.base.restarts import Reason, Restart, with_restarts
 from nodes.gateway.dispatch.reads import ReadRouter
 from nodes.gateway.execution.access import LockingAccess, SnapshotAccess, TxnSnapshotAccess
-from nodes.sql.plan import BoundInsert, BoundStatement, BoundUpdate
-from nodes.sql.schema import SKIP_LOCKED, Fragment
+from nodes.sql.plan import BoundInsert, BoundStatement, BoundUpdate, PlanKind
+from nodes.sql.schema import Fragment, WaitPolicy
 from txstore.errors import BadRequest, ConstraintViolation, StoreError
 from txstore.protocol.requests import Isolation
 
@@ -55,7 +55,7 @@ def choose_search(level: Isolation, bounds: list[BoundStatement], abandoned: lis
 
 def _only_adds_rows(bound: BoundStatement) -> bool:
     """Returns whether the statement is an INSERT that searches nothing."""
-    if bound.kind != "insert" or bound.is_explained:
+    if bound.kind != PlanKind.INSERT or bound.is_explained:
         return False
     gathered = bound.gathered
     return gathered is None or (
@@ -82,12 +82,12 @@ def searches_by_key(bound: BoundStatement) -> bool:
 def _locks_only_rows(fragment: Fragment) -> bool:
     if fragment.rows is None:
         return fragment.point
-    return fragment.rows.wait == SKIP_LOCKED or (fragment.point and not fragment.rows.is_key_share)
+    return fragment.rows.wait == WaitPolicy.SKIP_LOCKED or (fragment.point and not fragment.rows.is_key_share)
 
 
 def has_pushed_search(bound: BoundStatement) -> bool:
     """Returns whether the statement has fragments with which the shards search a table themselves."""
-    return bound.kind != "insert" and any(fragment.tables for fragment in bound.fragments.values())
+    return bound.kind != PlanKind.INSERT and any(fragment.tables for fragment in bound.fragments.values())
 
 
 def locks_pushed_range(bound: BoundStatement) -> bool:

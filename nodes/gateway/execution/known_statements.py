@@ -32,7 +32,7 @@ from nodes.recorders import activity
 from nodes.sql.binding import Binder
 from nodes.sql.gather.reads import ReadContext
 from nodes.sql.literals import SplitText, as_parameter
-from nodes.sql.plan import BoundSelect, BoundStatement, GatherStatement
+from nodes.sql.plan import BoundSelect, BoundStatement, GatherStatement, PlanKind
 from nodes.sql.prepare import key_of, prepare
 from nodes.sql.time_budget import LOOP_BUDGET, BudgetExceeded
 from nodes.sql.values.text_format import writers_for, written_rows
@@ -214,7 +214,11 @@ def _is_short(bound: BoundStatement) -> bool:
     """Returns whether the short path can run the statement: a read or a single write of users' tables, which needs no
     worker.
     """
-    if bound.kind not in ("select", "insert", "update", "delete") or bound.is_explained or bound.catalog >= 0:
+    if (
+        bound.kind not in (PlanKind.SELECT, PlanKind.INSERT, PlanKind.UPDATE, PlanKind.DELETE)
+        or bound.is_explained
+        or bound.catalog >= 0
+    ):
         return False
     if bound.reserved_table or bound.unlockable_table or 0 in bound.fragments:
         return False

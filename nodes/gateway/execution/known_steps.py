@@ -21,7 +21,7 @@ from nodes.gateway.execution.shard_reads import ShardReads
 from nodes.gateway.execution.statements import decoded, try_inline
 from nodes.sql.bound.evaluation import NeedsPostgres
 from nodes.sql.gather.reads import ReadContext
-from nodes.sql.plan import BoundStatement, GatherStatement
+from nodes.sql.plan import BoundStatement, GatherStatement, PlanKind
 from nodes.sql.schema import ShardRows
 from nodes.sql.sequences import after, distance
 from nodes.sql.values.text_format import written_rows
@@ -45,7 +45,7 @@ class StepRun:
     async def run(self, access: LockingAccess, deadline: int) -> None:
         """Runs the statement as steps of `access`, until the tick `deadline`."""
         bound = self.bound
-        searches = bound.kind != "insert" and not bound.reads_only  # it searches as in `Search.BY_KEY`
+        searches = bound.kind != PlanKind.INSERT and not bound.reads_only  # it searches as in `Search.BY_KEY`
         access.allows_buffering = True
         access.session.lock_timeout_ms = 0
         has_succeeded = await access.try_statement(self._evaluate(access, deadline), probes=searches)

@@ -14,9 +14,9 @@ from nodes.gateway.execution.executor import Executor
 from nodes.gateway.execution.transactional_ddl import TransactionalDdl
 from nodes.postgres.routines.replay import Replayed
 from nodes.sql.interruptions import MISSING_LOCK
+from nodes.sql.plan import PlanKind
 from nodes.sql.prepare import refuse_locks_on_system_tables
 from txstore.errors import BadRequest, ConstraintViolation, NotSupported
-from txstore.protocol.classifier import DDL
 from txstore.protocol.effects import CHANGED_SCHEMA, DEFERS, NEXTVAL, NOTIFY, SETVAL, Effect
 from txstore.protocol.requests import NO_SEED, Isolation, Statement
 
@@ -65,7 +65,7 @@ async def _run_steps(
             refuse_locks_on_system_tables(bounds, ddl.user)
             if len(nested) > 1:
                 await ddl.run_grants(nested, now_us, deadline)
-            elif bounds[0].kind == DDL:
+            elif bounds[0].kind == PlanKind.DDL:
                 await ddl.run(nested, now_us, deadline)
             else:
                 await executor.run_with_locks(nested, now_us, lambda bounds: None, bounds)

@@ -37,7 +37,7 @@ from nodes.sql.gather.rows import PackedRows
 from nodes.sql.gather.steps import RereadRows
 from nodes.sql.plan import IndexedTable
 from nodes.sql.prepare import RESERVED_PREFIX, check_reserved_table, may_be_stale
-from nodes.sql.schema import SEQUENCE, SequenceState, TableDef
+from nodes.sql.schema import EntryKind, SequenceState, TableDef
 from nodes.sql.sequences import initial
 from txstore.errors import NotSupported, StoreError, TooLarge
 from txstore.protocol.requests import Statement
@@ -235,7 +235,9 @@ class SchemaChanger:
             [lock for fragments in parts.values() for fragment in fragments for lock in fragment.locks]
         )
         entries = [(lock, self._gateway.catalog.table_of(lock.table)) for lock in planned]
-        if locks := [lock for lock, entry in entries if entry and not entry.job_id and entry.kind != SEQUENCE]:
+        if locks := [
+            lock for lock, entry in entries if entry and not entry.job_id and entry.kind != EntryKind.SEQUENCE
+        ]:
             await access.run({shard: [replace(NO_OP, locks=locks)] for shard in parts}, self._deadline)
 
     async def _backfill(self, backfill: TablePass, access: LockingAccess) -> None:

@@ -25,7 +25,7 @@ from nodes.sql.gather import rows
 from nodes.sql.gather.constraints import ConstraintCheck
 from nodes.sql.gather.reads import FragmentsByShard, ReadContext
 from nodes.sql.plan import BoundInsert, BoundStatement, BoundUpdate, GatherStatement
-from nodes.sql.schema import DEFERRED, ForeignKeyDef, Fragment, ShardRows
+from nodes.sql.schema import ConstraintTiming, ForeignKeyDef, Fragment, ShardRows
 from nodes.sql.time_budget import length_of
 from txstore.errors import ErrorInfo, LockNotAvailable, StoreError
 from txstore.protocol.requests import Result
@@ -63,7 +63,7 @@ async def single_round(
     next(iter(steps[0].values())).append(plan_check(entries, gathered.absent))
     single = SingleRound(bound, with_grants(steps[0], gathered.grants), insert)
     # The deferred checks come last, so that an immediate one reports its error first.
-    checks = sorted(insert.checks, key=lambda check: check.timing == DEFERRED)
+    checks = sorted(insert.checks, key=lambda check: check.timing == ConstraintTiming.DEFERRED)
     return single if all(single.add_check(check) for check in checks) else None
 
 
@@ -164,6 +164,7 @@ def _verify_parents(check: ConstraintCheck, parents: list[bytes], children: list
         try:
             msgspec.structs.replace(step[0], read_rows=[rows.pack(children)]).run()
         except StoreError as error:
-            error.info.statement = -1 if check.timing == DEFERRED else 0  # a deferred check belongs to the commit
+            # A deferred check belongs to the commit.
+            error.info.statement = -1 if check.timing == ConstraintTiming.DEFERRED else 0
             raise
         raise StoreError("the check of a foreign key has not ended; nothing happened")

@@ -34,7 +34,7 @@ from nodes.sql.binding import LONG_KEY, Binder
 from nodes.sql.bound.evaluation import FALLBACKS
 from nodes.sql.bound.writes import UpdateRun
 from nodes.sql.gather.reads import ReadContext
-from nodes.sql.plan import BoundStatement, BoundUpdate, Plan, PreparedRequest
+from nodes.sql.plan import BoundStatement, BoundUpdate, Plan, PlanKind, PreparedRequest
 from nodes.sql.prepare import CatalogLookup, PlanCache, check_reserved_table, has_long_values, key_of, prepare
 from nodes.sql.privileges import DENIED_WRITE
 from nodes.sql.schema import Fragment, ShardRows
@@ -44,7 +44,6 @@ from nodes.storage.merge import results_of
 from nodes.workers.tasks import MergeRows, decode_rows, results_too_large
 from txstore.errors import StoreError, Unavailable, internal_error
 from txstore.protocol import applications, ids
-from txstore.protocol.classifier import DDL
 from txstore.protocol.requests import Results, Statement
 
 MAX_PARAMETERS = 2_000  # the loop binds this many parameters per request; measured: 2 ms
@@ -434,7 +433,7 @@ def _with_time(statement: Statement, ts: int) -> Statement:
 
 def _check_rights(bound: BoundStatement, lacks: tuple[str, ...]) -> None:
     """Raises Forbidden if the statement needs a right that the application `lacks`."""
-    if bound.kind == DDL:
+    if bound.kind == PlanKind.DDL:
         needed = applications.SCHEMA
     elif bound.reads_only:
         needed = applications.READ

@@ -24,7 +24,7 @@ from nodes.sql.gather.reads import ReadContext, RowFilter
 from nodes.sql.gather.rows import PackedRows
 from nodes.sql.gather.steps import InsertRows, PlanRead
 from nodes.sql.plan import IndexedTable, Scan
-from nodes.sql.schema import INDEX, SEQUENCE, SequenceState, TableDef
+from nodes.sql.schema import EntryKind, SequenceState, TableDef
 
 PROBED_TABLES = 50  # one round finds out for this many tables whether they have rows
 PAGE_ROWS = 1_000  # on each shard
@@ -56,13 +56,13 @@ class TemplateCopier:
         await self._gateway.statements.refresh_catalog(self._reads.deadline)
         pairs = [(self._entry(source), self._entry(target)) for source, target in copies]
         try:
-            tables = [source for source, _ in pairs if source.kind != INDEX]
+            tables = [source for source, _ in pairs if source.kind != EntryKind.INDEX]
             filled = await across_splits(self._gateway.host, partial(self._with_rows, tables))
             for source, target in pairs:
-                table_name = source.depends_on[0] if source.kind == INDEX else source.name
+                table_name = source.depends_on[0] if source.kind == EntryKind.INDEX else source.name
                 if table_name not in filled:
                     continue
-                if source.kind == SEQUENCE:
+                if source.kind == EntryKind.SEQUENCE:
                     await self._sequence(source, target)
                 else:
                     await self._rows(source, target)

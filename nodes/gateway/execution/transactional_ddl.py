@@ -36,16 +36,7 @@ from nodes.sql.ddl.planner import CatalogCommit, DdlPlan, Fill, catalog_fragment
 from nodes.sql.gather.constraints import ConstraintCheck
 from nodes.sql.plan import BoundStatement
 from nodes.sql.prepare import refuse_locks_on_system_tables
-from nodes.sql.schema import (
-    DROP,
-    SEQUENCE,
-    Change,
-    Fragment,
-    Lock,
-    SequenceState,
-    TableDef,
-    as_change,
-)
+from nodes.sql.schema import Change, EntryKind, Fragment, Lock, OnCommit, SequenceState, TableDef, as_change
 from nodes.sql.sequences import shard_of
 from txstore.errors import BadRequest, ConstraintViolation, NotSupported, StoreError
 from txstore.protocol.classifier import is_truncate
@@ -153,7 +144,7 @@ class TransactionalDdl:
         self.access.move_modes(partial(_name_after, self.catalog, catalog))
         self.access.catalog = catalog
         for entry in change.put:
-            if entry.kind == SEQUENCE:
+            if entry.kind == EntryKind.SEQUENCE:
                 self.sequences.adopt(entry)
 
     async def on_user_shards(self, fragment: Fragment, deadline: int) -> None:
@@ -164,7 +155,7 @@ class TransactionalDdl:
         """Runs the transaction's last steps: it drops the tables with ON COMMIT DROP, stores the states of its
         sequences, and gives `s0` the net change.
         """
-        names = ", ".join([entry.sql_name for entry in self.catalog.own_entries if entry.on_commit == DROP])
+        names = ", ".join([entry.sql_name for entry in self.catalog.own_entries if entry.on_commit == OnCommit.DROP])
         if names and (context := self.access.temp_context) is not None:
             await self._change(Statement(f"DROP TABLE {names} CASCADE", context=context), 0, deadline)
         if parts := self.sequences.writes(self.catalog.table_of):
@@ -288,7 +279,9 @@ class _TxnSchemaChanger(SchemaChanger):
         txn = self._txn
         locks = fragment.locks
         step = replace(NO_OP, revocation=fragment.revocation)
-        sequences = {id: entry for id in ddl.ids if (entry := txn.catalog.table_of(id)) and entry.kind == SEQUENCE}
+        sequences = {
+            id: entry for id in ddl.ids if (entry := txn.catalog.table_of(id)) and entry.kind == EntryKind.SEQUENCE
+        }
         if other_locks := [lock for lock in locks if lock.table not in sequences]:
             await txn.on_user_shards(replace(step, locks=other_locks), self._deadline)
         for id, sequence in sequences.items():

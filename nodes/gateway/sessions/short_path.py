@@ -26,6 +26,7 @@ from nodes.pgwire.commands import CACHED_CHARACTERS, SqlCommand
 from nodes.pgwire.conversions import DecodeParameters, ValueTypes
 from nodes.pgwire.encodings import UTF8
 from nodes.pgwire.messages import BIND, DESCRIBE, EXECUTE, QUERY, SYNC, MessageReader, Row, framed
+from nodes.sql.plan import PlanKind
 from nodes.sql.time_budget import length_of
 from txstore.errors import StoreError, TooManyRequests
 from txstore.protocol.classifier import READ, WRITE
@@ -35,7 +36,7 @@ from txstore.protocol.requests import FIRST_TYPE_ID, Result, Statement
 # finding deadlocks.
 MAX_WAIT_MS = 500
 
-_TAGS = {"select": "SELECT", "insert": "INSERT 0", "update": "UPDATE", "delete": "DELETE"}
+_TAGS = {PlanKind.SELECT: "SELECT", PlanKind.INSERT: "INSERT 0", PlanKind.UPDATE: "UPDATE", PlanKind.DELETE: "DELETE"}
 _EXECUTE = framed(EXECUTE, bytes(5)) + framed(SYNC)  # all rows of the unnamed portal
 _DESCRIBE_AND_EXECUTE = framed(DESCRIBE, b"P\0") + _EXECUTE
 
@@ -166,7 +167,7 @@ class ShortPath:
             session.runner.record_sequence(effect)
         channel = session.channel
         channel.skip(self._length)
-        if step.known.columns or step.bound.kind == "select":
+        if step.known.columns or step.bound.kind == PlanKind.SELECT:
             channel.send(step.known.description)
             channel.send(messages.text_rows(step.rows, UTF8))
         channel.send(framed(b"C", f"{_TAGS[step.bound.kind]} {step.bound.row_count}\0".encode()))

@@ -18,6 +18,7 @@ from itertools import pairwise
 from nodes.postgres.catalog.rewriting import code_with_calls, mentions_relative_time
 from nodes.postgres.client.connection import quote_literal
 from nodes.sql import text
+from nodes.sql.text import TextKind
 from txstore.errors import NotSupported
 from txstore.protocol.lexer import Token, name, tokenize
 
@@ -151,7 +152,7 @@ def _adapted(body: str, may_record: bool, returned_time: str = "") -> str:
             before = f"{_EDGE}IF {_RECORD}(E{escaped}) IS NULL THEN END IF;{_EDGE}"
             ended = Token(body[whole.start : semicolon.end], whole.start, semicolon.end)
             edits.append((ended, f"{before}{ended.text}{_EDGE}{_MARK};{_EDGE}"))
-    return code_with_calls(text.StatementText(body, "").edited(edits).sql)
+    return code_with_calls(text.StatementText(body, TextKind.QUERY).edited(edits).sql)
 
 
 def _with_time_casts(body: str, returned_time: str) -> str:
@@ -167,7 +168,7 @@ def _with_time_casts(body: str, returned_time: str) -> str:
                 edits.append((token, f"{token.text}{_EDGE}::text::{declared[1]}{_EDGE}"))
             elif returned_time and before.endswith((" return", " return next")):
                 edits.append((token, f"{token.text}{_EDGE}::text::{returned_time}{_EDGE}"))
-    return text.StatementText(body, "").edited(edits).sql
+    return text.StatementText(body, TextKind.QUERY).edited(edits).sql
 
 
 def _only_executes(tokens: list[Token]) -> bool:

@@ -14,11 +14,11 @@ from nodes.postgres.catalog.database import EmbeddedDatabase
 from nodes.sql.catalog import Catalog, closure, name_in_catalog
 from nodes.sql.ddl.diff import DryRun
 from nodes.sql.ddl.planner import DdlPlan, DdlRequest, commit_of, surviving_tables
-from nodes.sql.schema import FOREIGN_KEY, INDEX, ROUTINES, SCHEMA, SEQUENCE, TABLE, TRIGGER, TableDef
+from nodes.sql.schema import ROUTINES, EntryKind, TableDef
 from txstore.errors import BadRequest
 from txstore.protocol.lexer import name, tokenize
 
-_PARTS = (INDEX, TRIGGER, FOREIGN_KEY)
+_PARTS = (EntryKind.INDEX, EntryKind.TRIGGER, EntryKind.FOREIGN_KEY)
 _UNDEFINED = ("42P01", "42704", "42883")  # a table, a type or a function does not exist
 # These match the tokens of a statement, with a space after each.
 _WORD = r'(?:(?:"[^"]*")+|[\w$]+) '
@@ -32,7 +32,11 @@ _DROP_CONSTRAINT = re.compile(
     rf"alter table (?:if exists )?(?:only )?(?P<table>{_NAME})drop (?P<kind>constraint) (?:if exists )?"
     rf"(?P<name>{_WORD})(?P<arguments>){_END}"
 )
-_KINDS = {"materialized view": (TABLE,), "constraint": (INDEX, FOREIGN_KEY), "routine": ROUTINES}
+_KINDS = {
+    "materialized view": (EntryKind.TABLE,),
+    "constraint": (EntryKind.INDEX, EntryKind.FOREIGN_KEY),
+    "routine": ROUTINES,
+}
 
 
 @contextmanager
@@ -67,7 +71,7 @@ def plan_drop(database: EmbeddedDatabase, request: DdlRequest) -> DdlPlan | None
     if target is None or target.name not in database.broken:
         return None
     owned = entries.by_name[target.depends_on[0]] if target.kind in _PARTS else target
-    schemas = [entry for entry in entries.dependencies(owned) if entry.kind == SCHEMA]
+    schemas = [entry for entry in entries.dependencies(owned) if entry.kind == EntryKind.SCHEMA]
     owners = [database.roles.effective(entry.privileges).owner for entry in (owned, *schemas)]
     if not any(database.roles.is_member(request.context.role_id, owner) for owner in owners):
         raise BadRequest(f"must be owner of {owned.kind} {owned.short_name}", sqlstate="42501")
@@ -101,11 +105,11 @@ def dropped_along(database: EmbeddedDatabase, dry_run: DryRun, drops_public: boo
 
 
 def _is_in_public(entries: Catalog, entry: TableDef) -> bool:
-    return entry.kind not in _PARTS and all(needed.kind != SCHEMA for needed in entries.dependencies(entry))
+    return entry.kind not in _PARTS and all(needed.kind != EntryKind.SCHEMA for needed in entries.dependencies(entry))
 
 
 def _is_own_sequence(entries: Catalog, entry: TableDef, table: TableDef) -> bool:
-    is_owned = entry.kind == SEQUENCE and f"; ALTER SEQUENCE {entry.sql_name} OWNED BY " in table.script
+    is_owned = entry.kind == EntryKind.SEQUENCE and f"; ALTER SEQUENCE {entry.sql_name} OWNED BY " in table.script
     return is_owned and entries.dependents(entry) == [table]
 
 
@@ -123,7 +127,7 @@ def _dependents(
     names = {entry.name for entry in everything}
     cascades = all(_spaced(sql).rstrip("; ").endswith(" cascade") for sql in statements)
     for entry in [] if cascades else dependents:
-        if entry.kind not in (*_PARTS, SEQUENCE) or entry.depends_on[0] not in names:
+        if entry.kind not in (*_PARTS, EntryKind.SEQUENCE) or entry.depends_on[0] not in names:
             message = f"cannot drop this, because the {entry.kind} {entry.sql_name} depends on it: use CASCADE"
             raise BadRequest(message, sqlstate="2BP01")
     return dependents
@@ -156,7 +160,7 @@ def _look_up(entries: Catalog, written: str) -> list[TableDef]:
     *schemas, short_name = [name(token.text) for token in tokenize(written) if token.text != "."]
     candidates = entries.mentioned({*schemas, short_name})
     for schema in schemas or entries.search_path:
-        full_name = name_in_catalog(TABLE, schema, short_name)
+        full_name = name_in_catalog(EntryKind.TABLE, schema, short_name)
         # A routine's name goes on with its arguments in parentheses.
         if matching := [entry for entry in candidates if f"{entry.local_name}(".startswith(f"{full_name}(")]:
             return matching

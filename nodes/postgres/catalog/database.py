@@ -39,22 +39,7 @@ from nodes.sql.catalog import Catalog, closure, name_in_catalog
 from nodes.sql.ddl.introspection import PgObject, refresh_sql
 from nodes.sql.prepare import RESERVED_PREFIX
 from nodes.sql.privileges import PUBLIC_DROPPED, ROLES_ENTRY, Roles, public_schema
-from nodes.sql.schema import (
-    COLLATION,
-    DOMAIN,
-    EXTENSION,
-    FOREIGN_KEY,
-    INDEX,
-    ROUTINES,
-    SCHEMA,
-    SEQUENCE,
-    SHARED_KINDS,
-    TABLE,
-    TRIGGER,
-    TYPE,
-    VIEW,
-    TableDef,
-)
+from nodes.sql.schema import ROUTINES, SHARED_KINDS, EntryKind, TableDef
 from nodes.sql.text import identifiers_in
 from nodes.sql.values import collations, types
 from txstore.errors import BadRequest, ConstraintViolation, NotSupported, StoreError, TooLarge
@@ -68,12 +53,25 @@ MAX_DEAD_ROWS = 200  # every scan has to skip the rows that were rolled back
 MAX_DEAD_ENTRIES = 300  # after about this many changes of PostgreSQL's catalogs, they are vacuumed
 FIRST_TABLE_ID = FIRST_TYPE_ID + FIRST_TYPE_ID // 2  # see `table_oid`
 SCRATCH_SCHEMA = f"txstore_scratch_{secrets.token_hex(8)}"  # no user can take this name
-TABLE_KINDS = (TABLE, INDEX, SEQUENCE, FOREIGN_KEY, TRIGGER)  # tables and their parts
+# These are the kinds of tables and of their parts.
+TABLE_KINDS = (
+    EntryKind.TABLE,
+    EntryKind.INDEX,
+    EntryKind.SEQUENCE,
+    EntryKind.FOREIGN_KEY,
+    EntryKind.TRIGGER,
+)
 
 MAX_REASON_CHARACTERS = 200
 _SCRIPT_ERRORS = ("0A", "22", "23", "3F", "42", "P0")  # the classes of SQLSTATEs for which a script may be to blame
 _LACKS_LOCALE = re.compile(r"^(ICU is not supported|could not create locale|collation .* does not exist)")
-_TABLE_COUNTS = {INDEX: 1, SEQUENCE: 1, TRIGGER: 1, FOREIGN_KEY: 2}  # a part's first dependencies are its tables
+# A part's first dependencies are its tables.
+_TABLE_COUNTS: dict[str, int] = {
+    EntryKind.INDEX: 1,
+    EntryKind.SEQUENCE: 1,
+    EntryKind.TRIGGER: 1,
+    EntryKind.FOREIGN_KEY: 2,
+}
 _MATERIALIZED = "materialized view"  # the kind by which it is dropped
 _READS_CATALOGS = re.compile(
     r"\bpg_(?!sleep|trgm|c_utf8|unicode_fast|temp|notify|advisory|try_advisory)\w+"
@@ -94,7 +92,7 @@ class LoadedEntry(NamedTuple):
     """
 
     digest: str
-    kind: str
+    kind: str  # an EntryKind, or _MATERIALIZED
     sql_name: str
     depends_on: list[str]
 
@@ -102,7 +100,7 @@ class LoadedEntry(NamedTuple):
 class ObjectName(NamedTuple):
     """Describes an object of the database. `name` is as in the catalog, and `table` owns an index or a foreign key."""
 
-    kind: str
+    kind: EntryKind
     name: str
     short_name: str
     table: str
@@ -112,7 +110,7 @@ class ObjectName(NamedTuple):
         """Returns the names under which `ids_of` finds the object. An index is also found by its table's name, because
         a table of version 0.2.0 has no entry for the index of its primary key.
         """
-        return {self.name, self.table} if self.kind == INDEX else {self.name}
+        return {self.name, self.table} if self.kind == EntryKind.INDEX else {self.name}
 
 
 ObjectNames = dict[str, ObjectName]  # by PostgreSQL's id
@@ -139,7 +137,11 @@ class EmbeddedDatabase:
         self._is_for_tools = is_for_tools
         # Entries of these kinds get the object id `type_id`, which is the same on all nodes. Dropping one costs a new
         # connection.
-        self._renumbered = [TYPE, DOMAIN, TABLE, VIEW, _MATERIALIZED] if is_for_tools else [TYPE, DOMAIN]
+        self._renumbered = (
+            [EntryKind.TYPE, EntryKind.DOMAIN, EntryKind.TABLE, EntryKind.VIEW, _MATERIALIZED]
+            if is_for_tools
+            else [EntryKind.TYPE, EntryKind.DOMAIN]
+        )
         self._maintenance = maintenance
         self._is_vacuuming = False
         self.entries = Catalog()
@@ -227,8 +229,16 @@ class EmbeddedDatabase:
         altered = self._alter(stale)
         stale -= altered.keys()
         # Sequences are dropped last. Indexes, foreign keys and triggers go with their tables.
-        names = sorted(self._dropped_with(stale), key=lambda name: self._loaded[name].kind == SEQUENCE) if stale else []
-        drops = [self._loaded[name] for name in names if self._loaded[name].kind not in (INDEX, FOREIGN_KEY, TRIGGER)]
+        names = (
+            sorted(self._dropped_with(stale), key=lambda name: self._loaded[name].kind == EntryKind.SEQUENCE)
+            if stale
+            else []
+        )
+        drops = [
+            self._loaded[name]
+            for name in names
+            if self._loaded[name].kind not in (EntryKind.INDEX, EntryKind.FOREIGN_KEY, EntryKind.TRIGGER)
+        ]
         script = [f"DROP {drop_keyword(loaded.kind)} IF EXISTS {loaded.sql_name} CASCADE" for loaded in drops]
         # The drops may take several transactions. Their digests are cleared first, so that the next worker finishes the
         # job if this one is killed.
@@ -240,7 +250,7 @@ class EmbeddedDatabase:
                 self._commit(script[start : start + LOAD_BATCH_SIZE])
             self._commit([f"DELETE FROM txstore_loaded WHERE name IN ({_list(names)})"])
             self._forget(set(names))
-        has_dropped_type = any(drop.kind in (*self._renumbered, EXTENSION) for drop in drops)
+        has_dropped_type = any(drop.kind in (*self._renumbered, EntryKind.EXTENSION) for drop in drops)
         return not has_dropped_type and not self._may_declare([*drops, *altered.values()])
 
     def _alter(self, stale: set[str]) -> dict[str, LoadedEntry]:
@@ -258,7 +268,7 @@ class EmbeddedDatabase:
             excluded.update(dependent.depends_on[_TABLE_COUNTS.get(dependent.kind, 0) :])
         if not (alterable := {name: self._loaded[name] for name in scripts if name not in excluded}):
             return {}
-        tables = [self.entries.by_name[name] for name, old in alterable.items() if old.kind == TABLE]
+        tables = [self.entries.by_name[name] for name, old in alterable.items() if old.kind == EntryKind.TABLE]
         loaded = {table.name: alterable[table.name]._replace(digest=self._digest(table)) for table in tables}
         script = [self._adapted(scripts[name]) for name in alterable]
         try:
@@ -282,16 +292,21 @@ class EmbeddedDatabase:
         entry = self.entries.table(name)
         if not loaded.digest:  # a worker was killed while it was dropping this
             return ""
-        if loaded.kind == FOREIGN_KEY:
+        if loaded.kind == EntryKind.FOREIGN_KEY:
             return f"ALTER TABLE {self._loaded[loaded.depends_on[0]].sql_name} DROP CONSTRAINT {loaded.sql_name}"
         if script.startswith("CREATE INDEX "):
             return f"DROP INDEX {loaded.sql_name}"
         # Nothing but the script may have changed.
-        if entry is None or loaded.kind != TABLE or self._digest(replace(entry, script=script)) != loaded.digest:
+        if (
+            entry is None
+            or loaded.kind != EntryKind.TABLE
+            or self._digest(replace(entry, script=script)) != loaded.digest
+        ):
             return ""
         # A domain or a function could run code.
         is_plain = all(
-            needed.kind in (SCHEMA, SEQUENCE, COLLATION, EXTENSION) for needed in self.entries.dependencies(entry)
+            needed.kind in (EntryKind.SCHEMA, EntryKind.SEQUENCE, EntryKind.COLLATION, EntryKind.EXTENSION)
+            for needed in self.entries.dependencies(entry)
         )
         return alter_table_sql(entry.sql_name, script, entry.script) if is_plain else ""
 
@@ -314,7 +329,9 @@ class EmbeddedDatabase:
         """Returns whether a routine may have variables with types of these relations, such as `t.a%TYPE`. PL/pgSQL
         looks them up only once in a session."""
         names = identifiers_in(
-            " ".join([gone.sql_name for gone in dropped if gone.kind in (TABLE, VIEW, _MATERIALIZED)])
+            " ".join(
+                [gone.sql_name for gone in dropped if gone.kind in (EntryKind.TABLE, EntryKind.VIEW, _MATERIALIZED)]
+            )
         )
         loaded_routines = (
             self.entries.by_name[name] for name, loaded in self._loaded.items() if loaded.kind in ROUTINES
@@ -332,7 +349,7 @@ class EmbeddedDatabase:
         """Tells the connection which of the catalog's extensions this node's build lacks, so that it can explain
         errors.
         """
-        names = {entry.short_name for entry in self.entries.implicit.values() if entry.kind == EXTENSION}
+        names = {entry.short_name for entry in self.entries.implicit.values() if entry.kind == EntryKind.EXTENSION}
         if names and not _available:
             _available.update([name for (name,) in self.connection.rows("SELECT name FROM pg_available_extensions")])
         self.connection.missing_extensions = sorted(names - _available)
@@ -366,7 +383,11 @@ class EmbeddedDatabase:
         for name, entry in loaded.items():
             for needed in entry.depends_on:
                 dependents.setdefault(needed, []).append(name)
-        parts = [loaded[name] for name in stale if loaded[name].kind in (INDEX, FOREIGN_KEY, SEQUENCE, TRIGGER)]
+        parts = [
+            loaded[name]
+            for name in stale
+            if loaded[name].kind in (EntryKind.INDEX, EntryKind.FOREIGN_KEY, EntryKind.SEQUENCE, EntryKind.TRIGGER)
+        ]
         pending = [*stale, *(needed for part in parts for needed in part.depends_on[:1] if needed in loaded)]
         dropped = set[str]()
         while pending:
@@ -374,7 +395,9 @@ class EmbeddedDatabase:
                 dropped.add(name)
                 pending += dependents.get(name, [])
                 pending += [
-                    needed for needed in loaded[name].depends_on if needed in loaded and loaded[needed].kind == SEQUENCE
+                    needed
+                    for needed in loaded[name].depends_on
+                    if needed in loaded and loaded[needed].kind == EntryKind.SEQUENCE
                 ]
         return dropped
 
@@ -417,7 +440,7 @@ class EmbeddedDatabase:
         )
 
     def needs_loading(self, entry: TableDef) -> bool:
-        is_built_in = (entry.kind, entry.short_name) == (SCHEMA, "public")
+        is_built_in = (entry.kind, entry.short_name) == (EntryKind.SCHEMA, "public")
         return entry.name not in self._loaded and entry.name not in self.broken and not is_built_in
 
     def refuse_broken(self, entries: Iterable[TableDef]) -> None:
@@ -510,7 +533,7 @@ class EmbeddedDatabase:
             for entry in entries
         }
         # The store checks foreign keys itself, so PostgreSQL only carries out their actions.
-        foreign_keys = [entry for entry in entries if entry.kind == FOREIGN_KEY and not self._is_for_tools]
+        foreign_keys = [entry for entry in entries if entry.kind == EntryKind.FOREIGN_KEY and not self._is_for_tools]
         disable_checks = (
             [*map(self._order_sql, foreign_keys), "CALL txstore_disable_fk_checks()"] if foreign_keys else []
         )
@@ -518,7 +541,7 @@ class EmbeddedDatabase:
         insert = _insert_sql(loaded)
         # The login borrows the loaded entries that the new ones need, and hands them back afterwards (privileges.py).
         needed = {dep for entry in entries for dep in self.entries.dependencies(entry) if dep.name in self._loaded}
-        indexed = {entry.depends_on[0] for entry in entries if entry.kind == INDEX and entry.depends_on[1:]}
+        indexed = {entry.depends_on[0] for entry in entries if entry.kind == EntryKind.INDEX and entry.depends_on[1:]}
         needed.add(self.public_schema)
         take_back = {entry: sql for entry in needed if (sql := privileges.take_back_sql(entry, entry.name in indexed))}
         hand_over = [self.hand_over_sql(entry) for entry in (*entries, *take_back)]
@@ -553,26 +576,26 @@ class EmbeddedDatabase:
     def _script(self, entry: TableDef) -> str:
         """Returns the statements that create an entry in this database."""
         # No code runs in the table cache, so it has no triggers, and its routines are disabled.
-        if entry.kind == TRIGGER and self.connection.database.startswith(CACHE_DATABASE):
+        if entry.kind == EntryKind.TRIGGER and self.connection.database.startswith(CACHE_DATABASE):
             return ""
         if entry.kind in ROUTINES:
             script = entry.script if self._is_for_tools else adapted_function(entry.script)
             if self.connection.database.startswith(CACHE_DATABASE):
                 script += f"; CALL txstore_disable_routine({quote_literal(entry.sql_name)})"
             return f"SET LOCAL check_function_bodies = off; {script}"
-        if entry.kind == EXTENSION:
+        if entry.kind == EntryKind.EXTENSION:
             return f"CALL txstore_load_extension({_list([entry.short_name, entry.script])})"
-        if entry.kind == SCHEMA and temporary.schema_of(entry.name):
+        if entry.kind == EntryKind.SCHEMA and temporary.schema_of(entry.name):
             return f"CALL txstore_create_temp_schema('{entry.short_name}')"
         if refresh := refresh_sql(entry):  # refreshing a materialized view would run its query
             populate = f"; CALL txstore_populate({quote_literal(entry.sql_name)})"
             entry = replace(entry, script=entry.script.removesuffix(refresh) + populate)
-        if entry.kind == TABLE and not self.connection.database.startswith(CACHE_DATABASE):
+        if entry.kind == EntryKind.TABLE and not self.connection.database.startswith(CACHE_DATABASE):
             renumber = f"CALL txstore_renumber_table({quote_literal(entry.sql_name)}, {table_oid(entry)})"
             entry = replace(entry, script=f"{entry.script}; {renumber}")
         if entry.kind not in self._renumbered:
             return entry.script
-        procedure = "txstore_renumber_row" if entry.kind in (TABLE, VIEW) else "txstore_renumber"
+        procedure = "txstore_renumber_row" if entry.kind in (EntryKind.TABLE, EntryKind.VIEW) else "txstore_renumber"
         return f"{entry.script}; CALL {procedure}({quote_literal(entry.sql_name)}, {type_id(entry)})"
 
     def _digest(self, entry: TableDef | None) -> str:
@@ -589,7 +612,7 @@ class EmbeddedDatabase:
         validate the constant arrays and records in the script again, and might refuse them by now.
         """
         if not may_check_domains(script) or all(
-            needed.kind != DOMAIN for needed in closure([entry], self.entries.dependencies)
+            needed.kind != EntryKind.DOMAIN for needed in closure([entry], self.entries.dependencies)
         ):
             return script
         return f"CALL txstore_suspend(txstore_rules('{{}}', '{{}}')); {script}; CALL txstore_resume_constraints()"
@@ -647,7 +670,7 @@ class EmbeddedDatabase:
         """
         if self._has_new_objects:
             loaded = filter(None, map(self.entries.table, self._unlisted))
-            table_ids = {str(table_oid(entry)) for entry in loaded if entry.kind == TABLE}
+            table_ids = {str(table_oid(entry)) for entry in loaded if entry.kind == EntryKind.TABLE}
             for id, obj in self.read_objects([id for id in table_ids if id not in self._objects]).items():
                 if id not in self._objects:
                     self._add_object(id, obj)
@@ -660,7 +683,7 @@ class EmbeddedDatabase:
         self._listed_count += 1
         for name in added.lookup_names:
             self._ids_by_name.setdefault(name, {})[id] = self._listed_count
-        self.has_listed_domain |= added.kind == DOMAIN
+        self.has_listed_domain |= added.kind == EntryKind.DOMAIN
         if self._newest_id < int(id) < FIRST_TYPE_ID:
             self._newest_id = int(id)
 
@@ -689,10 +712,11 @@ class EmbeddedDatabase:
         rows = self.connection.rows(f"SELECT * FROM txstore_list_objects({arguments})")
         listed: ObjectNames = {}
         namespace = self.entries.namespace
-        for id, kind, schema, word, owner, suffix in rows:  # a table comes before its parts
+        for id, kind_name, schema, word, owner, suffix in rows:  # a table comes before its parts
+            kind = EntryKind(kind_name)
             parent = listed.get(owner) or self._objects.get(owner)
             table = "" if parent is None else parent.name.removeprefix(namespace)
-            is_part = kind in (FOREIGN_KEY, TRIGGER)
+            is_part = kind in (EntryKind.FOREIGN_KEY, EntryKind.TRIGGER)
             name = f"{table}/{word}{suffix}" if is_part else name_in_catalog(kind, schema, word + suffix)
             listed[id] = _in_namespace(ObjectName(kind, name, word, table), namespace)
         return listed
@@ -788,7 +812,7 @@ def drop_keyword(kind: str) -> str:
     DROP AGGREGATE wants other arguments than `sql_name` has, so an aggregate is dropped as a ROUTINE. Other routines
     are not, because DROP ROUTINE would also match OUT parameters.
     """
-    return "ROUTINE" if kind == "aggregate" else kind
+    return "ROUTINE" if kind == EntryKind.AGGREGATE else kind
 
 
 def may_check_domains(script: str) -> bool:
@@ -812,7 +836,9 @@ def _in_namespace(local: ObjectName, namespace: str) -> ObjectName:
 def _reads_catalogs(entry: TableDef) -> bool:
     """Returns whether a view or a default may look at objects that it does not depend on."""
     return (
-        bool(_READS_CATALOGS.search(entry.script)) if entry.kind == VIEW else "pg_get_serial_sequence" in entry.script
+        bool(_READS_CATALOGS.search(entry.script))
+        if entry.kind == EntryKind.VIEW
+        else "pg_get_serial_sequence" in entry.script
     )
 
 

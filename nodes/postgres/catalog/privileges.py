@@ -12,22 +12,22 @@ from msgspec.structs import replace
 
 from nodes.postgres.client.connection import quote_literal
 from nodes.sql.privileges import Roles
-from nodes.sql.schema import SEQUENCE, TableDef
+from nodes.sql.schema import EntryKind, TableDef
 from txstore.protocol.roles import ADMIN, PUBLIC, Grant, Privileges
 
 # This maps each kind of entry that has an owner to the SQL that finds its id by its name, its word in GRANT, and the
 # number of its privileges.
 OWNED_KINDS = {
-    **dict.fromkeys(("table", "view"), ("{}::regclass", "TABLE", 8)),
-    **dict.fromkeys(("type", "domain"), ("{}::regtype", "TYPE", 1)),
-    **dict.fromkeys(("function", "aggregate"), ("{}::regprocedure", "FUNCTION", 1)),
-    "procedure": ("{}::regprocedure", "PROCEDURE", 1),
-    "sequence": ("{}::regclass", "SEQUENCE", 3),
-    "schema": ("{}::regnamespace", "SCHEMA", 2),
-    "collation": ("{}::regcollation", "", 0),
-    "text search configuration": ("{}::regconfig", "", 0),
-    "text search dictionary": ("{}::regdictionary", "", 0),
-    "extension": ("pg_catalog.txstore_extension_id({})", "", 0),
+    **dict.fromkeys((EntryKind.TABLE, EntryKind.VIEW), ("{}::regclass", "TABLE", 8)),
+    **dict.fromkeys((EntryKind.TYPE, EntryKind.DOMAIN), ("{}::regtype", "TYPE", 1)),
+    **dict.fromkeys((EntryKind.FUNCTION, EntryKind.AGGREGATE), ("{}::regprocedure", "FUNCTION", 1)),
+    EntryKind.PROCEDURE: ("{}::regprocedure", "PROCEDURE", 1),
+    EntryKind.SEQUENCE: ("{}::regclass", "SEQUENCE", 3),
+    EntryKind.SCHEMA: ("{}::regnamespace", "SCHEMA", 2),
+    EntryKind.COLLATION: ("{}::regcollation", "", 0),
+    EntryKind.SEARCH_CONFIGURATION: ("{}::regconfig", "", 0),
+    EntryKind.SEARCH_DICTIONARY: ("{}::regdictionary", "", 0),
+    EntryKind.EXTENSION: ("pg_catalog.txstore_extension_id({})", "", 0),
 }
 
 
@@ -68,7 +68,7 @@ def hand_over_sql(entry: TableDef, privileges: Privileges, is_for_tools: bool) -
 def take_back_sql(entry: TableDef, is_indexed: bool) -> str:
     """Returns the statement that lets the login create what depends on a loaded entry, or "". A table must have the
     owner of its own sequences. An index is built as its table's owner, who may have lost a function by now."""
-    if entry.kind == SEQUENCE or is_indexed:
+    if entry.kind == EntryKind.SEQUENCE or is_indexed:
         return _set_sql(entry, "pg_catalog.format('[%s, null, [], []]', 'txstore'::regrole::oid)::jsonb")
     return _grant_sql(entry)
 

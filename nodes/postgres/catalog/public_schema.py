@@ -18,7 +18,7 @@ from nodes.sql.catalog import Catalog
 from nodes.sql.ddl.diff import DryRun
 from nodes.sql.prepare import RESERVED_PREFIX
 from nodes.sql.privileges import PUBLIC_DROPPED
-from nodes.sql.schema import SCHEMA, SHARED_KINDS, TABLE, TableDef
+from nodes.sql.schema import SHARED_KINDS, EntryKind, TableDef
 from nodes.sql.text import identifiers_in
 from txstore.errors import BadRequest
 from txstore.protocol.lexer import scan
@@ -41,16 +41,18 @@ def unnamed_objects(statements: Sequence[str], entries: Catalog) -> set[str]:
     Dependencies do not show them, because no entry depends on the schema public.
     """
     candidates = entries.by_name.values() if action_of(statements[0]) == "drop" else ()
-    affected = [entry for entry in candidates if entry.kind not in (SCHEMA, *SHARED_KINDS) and not entry.job_id]
+    affected = [
+        entry for entry in candidates if entry.kind not in (EntryKind.SCHEMA, *SHARED_KINDS) and not entry.job_id
+    ]
     affected = [entry for entry in affected if not _is_reserved([entry.name, *entry.depends_on[:1]], entry.kind)]
     return {word for entry in affected for word in (entry.short_name, entry.kind)}
 
 
-def _is_reserved(names: Sequence[str], kind: str) -> bool:
+def _is_reserved(names: Sequence[str], kind: EntryKind) -> bool:
     """Returns whether an object is one of the store's own tables, or an index of one. `names` has its own name, and
     then its table's.
     """
-    return any(name.startswith(RESERVED_PREFIX) for name in (names if kind == "index" else names[:1]))
+    return any(name.startswith(RESERVED_PREFIX) for name in (names if kind == EntryKind.INDEX else names[:1]))
 
 
 def hiding_sql(database: EmbeddedDatabase) -> str:
@@ -66,7 +68,9 @@ def prelude_sql(database: EmbeddedDatabase, statements: Sequence[str], affected:
     if hiding := hiding_sql(database):
         return "" if any(RESERVED_PREFIX in sql for sql in statements) else hiding
     loaded = map(database.entry_of, database.objects()) if action_of(statements[0]) == "drop" else ()
-    own_tables = [entry for entry in loaded if entry and entry.kind == TABLE and entry.name.startswith(RESERVED_PREFIX)]
+    own_tables = [
+        entry for entry in loaded if entry and entry.kind == EntryKind.TABLE and entry.name.startswith(RESERVED_PREFIX)
+    ]
     return "; ".join([f"DROP TABLE {entry.sql_name} CASCADE" for entry in own_tables if entry.name not in affected])
 
 
@@ -98,6 +102,8 @@ def _refuse_objects_in_it(dry_run: DryRun) -> None:
     run keeps the schema for a statement that looks like one for the store's own tables.
     """
     for obj in dry_run.after.values():
-        has_schema = obj.kind == SCHEMA or obj.tables or any(name.endswith(".") for name in obj.dependency_names)
-        if not has_schema and RESERVED_PREFIX in "".join(dry_run.statements) and not _is_reserved([obj.name], ""):
+        has_schema = (
+            obj.kind == EntryKind.SCHEMA or obj.tables or any(name.endswith(".") for name in obj.dependency_names)
+        )
+        if not has_schema and RESERVED_PREFIX in "".join(dry_run.statements) and not _is_reserved([obj.name], obj.kind):
             raise BadRequest('schema "public" does not exist', sqlstate="3F000")

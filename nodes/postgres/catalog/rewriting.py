@@ -18,10 +18,10 @@ from itertools import accumulate, chain, pairwise
 from nodes.postgres.client.connection import FIRST_USER_ID, PostgresConnection, quote_literal
 from nodes.sql import text, tree
 from nodes.sql.catalog import Catalog
+from nodes.sql.text import TextKind
 from nodes.sql.tree import Node
 from nodes.sql.values.types import is_built_in
 from txstore.errors import BadRequest, StoreError
-from txstore.protocol.classifier import DDL
 from txstore.protocol.lexer import Token, tokenize
 from txstore.protocol.requests import FIRST_TYPE_ID, TYPE_BY_ID
 
@@ -103,7 +103,7 @@ def code_with_calls(code: str) -> str:
         positions = {token.start: at for at, token in enumerate(tokens)}
         lexemes = [*(token.text for token in tokens), ""]
         edits += [(token, call) for token, call in calls if _is_expression(lexemes, positions[token.start])]
-    return text.StatementText(code, DDL).edited(edits).sql
+    return text.StatementText(code, TextKind.DDL).edited(edits).sql
 
 
 def _is_expression(lexemes: list[str], at: int) -> bool:
@@ -134,7 +134,7 @@ def script_with_calls(script: str) -> str:
     """Returns an entry's script with its keywords turned into calls. Version 0.3.0 has left some keywords in
     definitions. PostgreSQL has printed these, so all are expressions.
     """
-    return text.StatementText(script, DDL).edited(_calls(script)).sql
+    return text.StatementText(script, TextKind.DDL).edited(_calls(script)).sql
 
 
 def script_with_keywords(script: str) -> str:
@@ -146,7 +146,7 @@ def script_with_keywords(script: str) -> str:
         is_call = opening.text == "(" and (following.text == ")" or following.text.isdigit())
         if is_call and name.end == opening.start and _KEYWORDS.fullmatch(word):
             edits.append((Token("", name.start, following.end if following.text == ")" else name.end), word))
-    return text.StatementText(script, DDL).edited(edits).sql
+    return text.StatementText(script, TextKind.DDL).edited(edits).sql
 
 
 def mentions_relative_time(sql: str) -> bool:

@@ -62,19 +62,10 @@ from nodes.sql.privileges import PUBLIC_DROPPED
 from nodes.sql.routines import names_in
 from nodes.sql.schema import (
     CATALOG_TABLE,
-    COLLATION,
-    DOMAIN,
-    EXTENSION,
-    FOREIGN_KEY,
-    IMMEDIATE,
-    INDEX,
     ROUTINES,
-    SCHEMA,
-    SEQUENCE,
-    TABLE,
-    TRIGGER,
-    TYPE,
+    ConstraintTiming,
     DatabaseDef,
+    EntryKind,
     IndexDef,
     Locale,
     SequenceState,
@@ -83,6 +74,7 @@ from nodes.sql.schema import (
     quote,
 )
 from nodes.sql.sequences import definition_of
+from nodes.sql.text import ParameterStyle
 from txstore.errors import BadRequest, ConstraintViolation, NotSupported, StoreError, TooLarge
 from txstore.protocol import database_commands
 from txstore.protocol.classifier import is_truncate, is_type_command
@@ -162,7 +154,7 @@ class PlanDdl(msgspec.Struct, array_like=True, tag="change"):
     def _truncated(self, database: EmbeddedDatabase, identifiers: set[str]) -> list[TableDef]:
         """Returns the tables that a TRUNCATE empties, or [] if it does more, such as restarting a sequence."""
         affected = load_affected(database, identifiers)
-        database.refuse_broken(entry for entry in affected if entry.kind in (FOREIGN_KEY, TRIGGER))
+        database.refuse_broken(entry for entry in affected if entry.kind in (EntryKind.FOREIGN_KEY, EntryKind.TRIGGER))
         database.objects()
         try:
             database.connection.run(f"BEGIN; {set_clock_sql(self.request.now_us, self.request.session)}")
@@ -175,7 +167,7 @@ class PlanDdl(msgspec.Struct, array_like=True, tag="change"):
             database.count_dead_entries(len(renewed))
         finally:
             database.roll_back()
-        tables = [entry for entry in renewed if entry and entry.kind == TABLE and entry.id != CATALOG_TABLE]
+        tables = [entry for entry in renewed if entry and entry.kind == EntryKind.TABLE and entry.id != CATALOG_TABLE]
         return sorted(tables, key=lambda table: table.id) if tables == renewed else []
 
     def _plan_change(self, database: EmbeddedDatabase, identifiers: set[str], with_keys: bool) -> DdlPlan:
@@ -187,7 +179,9 @@ class PlanDdl(msgspec.Struct, array_like=True, tag="change"):
         while True:
             affected = load_affected(database, identifiers, with_keys)
             unread_sequences = [
-                entry for entry in affected if entry.kind == SEQUENCE and entry.id not in self.request.last_values
+                entry
+                for entry in affected
+                if entry.kind == EntryKind.SEQUENCE and entry.id not in self.request.last_values
             ]
             if unread_sequences and "alter" in identifiers and identifiers & _CHANGES_LIMITS:
                 return DdlPlan(
@@ -199,9 +193,11 @@ class PlanDdl(msgspec.Struct, array_like=True, tag="change"):
                 # PostgreSQL may have chosen a name that belongs to an entry which the embedded database does not hold.
                 new_objects = [obj for obj in dry_run.after.values() if obj.name not in names]
                 taken = {obj.short_name for obj in new_objects if database.entries.table(obj.name)}
-                if not with_keys and any(obj.kind == FOREIGN_KEY and obj.short_name in taken for obj in new_objects):
+                if not with_keys and any(
+                    obj.kind == EntryKind.FOREIGN_KEY and obj.short_name in taken for obj in new_objects
+                ):
                     raise NeedsForeignKeys
-                if any(obj.kind == EXTENSION for obj in new_objects):
+                if any(obj.kind == EntryKind.EXTENSION for obj in new_objects):
                     members = text.identifiers_in(database.connection.rows(_MEMBERS)[0][0])
                     taken |= {entry.short_name for entry in database.entries.mentioned(members)}
                 if taken <= identifiers:
@@ -220,7 +216,9 @@ class PlanDdl(msgspec.Struct, array_like=True, tag="change"):
         creations = [creation for creation in map(_creation_in, self.request.statements) if creation.needs_transaction]
         fill = None
         for creation, (id, obj) in product(creations, dry_run.after.items()):
-            if obj.kind == TABLE and (id not in dry_run.before or dry_run.before[id].filenode != obj.filenode):
+            if obj.kind == EntryKind.TABLE and (
+                id not in dry_run.before or dry_run.before[id].filenode != obj.filenode
+            ):
                 obj.on_commit = creation.on_commit or obj.on_commit
                 obj.is_populated |= creation.fills
                 fill = fill_of(database, creation, obj) if creation.fills and not self.request.is_restore else None
@@ -256,10 +254,12 @@ class PlanDdl(msgspec.Struct, array_like=True, tag="change"):
             previous = objects
             objects = database.read_objects(ids)
             if stmt.name_list is not None:  # the statement has SHARD BY
-                shard_by |= {id: stmt.name_list for id in objects.keys() - previous.keys() if objects[id].kind == TABLE}
+                shard_by |= {
+                    id: stmt.name_list for id in objects.keys() - previous.keys() if objects[id].kind == EntryKind.TABLE
+                }
         if is_restore:
             database.connection.run("CALL txstore_resume_constraints()")
-        elif database.has_listed_domain or DOMAIN in [obj.kind for obj in objects.values()]:
+        elif database.has_listed_domain or EntryKind.DOMAIN in [obj.kind for obj in objects.values()]:
             supported = [id for id, obj in before.items() if not obj.unsupported]
             _refuse_domain_constants(database, supported + [id for id in objects if id not in existing])
         with reading_printed_texts():
@@ -268,7 +268,9 @@ class PlanDdl(msgspec.Struct, array_like=True, tag="change"):
         refuse_other_sessions([obj for obj in after.values() if obj.name not in old_names], self.request.context)
         if database.connection.is_watched and not is_restore:
             _refuse_code_in_loading(database, [id for id, obj in after.items() if obj != before.get(id)])
-        if keys := ",".join([id for id, obj in after.items() if obj.kind == FOREIGN_KEY and obj != before.get(id)]):
+        if keys := ",".join(
+            [id for id, obj in after.items() if obj.kind == EntryKind.FOREIGN_KEY and obj != before.get(id)]
+        ):
             database.connection.run(f"CALL txstore_try_foreign_keys('{{{keys}}}')")
         return DryRun(self.request.statements, before, after, shard_by, is_restore)
 
@@ -296,7 +298,7 @@ def _plan_database(database: EmbeddedDatabase, request: DdlRequest) -> DdlPlan:
 
 
 def _creation_in(sql: str) -> Creation:
-    return read_creation(text.read(sql, text.NUMBERED))
+    return read_creation(text.read(sql, ParameterStyle.NUMBERED))
 
 
 def _refuse_domain_constants(database: EmbeddedDatabase, ids: list[str]) -> None:
@@ -323,7 +325,7 @@ def _refuse_code_in_loading(database: EmbeddedDatabase, ids: list[str]) -> None:
 def init_sequences_sql(request: DdlRequest, affected: list[TableDef]) -> str:
     """Returns the statements that give the sequences their last values, if those matter, against which PostgreSQL
     checks new limits. All count as called, so that a RESTART shows."""
-    sequences = [entry for entry in affected if entry.kind == SEQUENCE]
+    sequences = [entry for entry in affected if entry.kind == EntryKind.SEQUENCE]
     values = [request.last_values.get(entry.id, definition_of(entry).first) for entry in sequences]
     return set_sequences_sql(sequences, [SequenceState(value, True) for value in values])
 
@@ -347,10 +349,14 @@ def load_affected(database: EmbeddedDatabase, identifiers: set[str], with_keys: 
     named = database.entries.mentioned(identifiers)
     database.load([*database.entries.implicit.values(), *database.entries.path_schemas, *named])
     # Many tables may use an extension or a collation, which only DDL that has this keyword can change.
-    named = [entry for entry in named if entry.kind not in (EXTENSION, COLLATION) or entry.kind in identifiers]
+    named = [
+        entry
+        for entry in named
+        if entry.kind not in (EntryKind.EXTENSION, EntryKind.COLLATION) or entry.kind in identifiers
+    ]
     affected = database.with_dependencies(closure(named, neighbours))
     database.load(affected)
-    return [entry for entry in affected if entry.kind != SEQUENCE or entry.name not in database.broken]
+    return [entry for entry in affected if entry.kind != EntryKind.SEQUENCE or entry.name not in database.broken]
 
 
 def _affected(entries: Catalog, truncates: bool, with_keys: bool, entry: TableDef) -> list[TableDef]:
@@ -358,13 +364,13 @@ def _affected(entries: Catalog, truncates: bool, with_keys: bool, entry: TableDe
     leaves out schemas, and the entries that a change is still filling.
     """
     depends_on = entries.dependencies(entry)
-    is_part = entry.kind in (INDEX, SEQUENCE) or (entry.kind == FOREIGN_KEY and truncates)
+    is_part = entry.kind in (EntryKind.INDEX, EntryKind.SEQUENCE) or (entry.kind == EntryKind.FOREIGN_KEY and truncates)
     candidates = [
-        *(related for related in entries.dependents(entry) if with_keys or related.kind != FOREIGN_KEY),
-        *(related for related in depends_on if related.kind == SEQUENCE),
+        *(related for related in entries.dependents(entry) if with_keys or related.kind != EntryKind.FOREIGN_KEY),
+        *(related for related in depends_on if related.kind == EntryKind.SEQUENCE),
         *depends_on[: int(is_part)],  # a part's first dependency is its table
     ]
-    return [related for related in candidates if not related.job_id and related.kind != SCHEMA]
+    return [related for related in candidates if not related.job_id and related.kind != EntryKind.SCHEMA]
 
 
 def run_ddl(database: EmbeddedDatabase, number: int, sql: str, times: TimeSettings) -> text.StatementText:
@@ -373,7 +379,7 @@ def run_ddl(database: EmbeddedDatabase, number: int, sql: str, times: TimeSettin
     Raises StoreError, with `number` as the position of the statement in its request.
     """
     try:
-        stmt = with_temp_schema(text.read(sql, text.NUMBERED), database.context)
+        stmt = with_temp_schema(text.read(sql, ParameterStyle.NUMBERED), database.context)
         creation = read_creation(with_calls(database.connection, stmt))
         stmt, is_temporary = placed(database, creation)
         if is_temporary:
@@ -536,8 +542,8 @@ class BackfillPage(msgspec.Struct, array_like=True, tag="convert"):
         change names may be new to the rows, and a constraint that is NOT VALID may become valid, so these are left out.
         """
         mentioned = database.entries.mentioned(identifiers_of(self.request))
-        named = [entry for entry in mentioned if entry.kind in (TYPE, DOMAIN)]
-        excluded = [entry for entry in database.with_dependencies(named) if entry.kind == DOMAIN]
+        named = [entry for entry in mentioned if entry.kind in (EntryKind.TYPE, EntryKind.DOMAIN)]
+        excluded = [entry for entry in database.with_dependencies(named) if entry.kind == EntryKind.DOMAIN]
         rules = f"SELECT unnest({loader.rules_sql([self.table_pass.source], excluded)})"
         return database.connection.rows(f"SELECT ARRAY({rules} EXCEPT {_NOT_VALID})")[0][0]
 
@@ -602,4 +608,8 @@ def _is_compared(entry: TableDef) -> bool:
     rows.
     """
     index = entry.detail
-    return isinstance(index, IndexDef) and index.is_unique and (index.timing != IMMEDIATE or not index.is_lossless)
+    return (
+        isinstance(index, IndexDef)
+        and index.is_unique
+        and (index.timing != ConstraintTiming.IMMEDIATE or not index.is_lossless)
+    )

@@ -21,7 +21,7 @@ from nodes.postgres.client.connection import quote_literal
 from nodes.postgres.ddl import grants
 from nodes.sql.ddl.diff import Objects
 from nodes.sql.ddl.introspection import PgObject
-from nodes.sql.schema import EXTENSION, ROUTINES, SEQUENCE, TABLE, VIEW
+from nodes.sql.schema import ROUTINES, EntryKind
 
 
 def describe_before(database: EmbeddedDatabase, ids: list[str]) -> Objects:
@@ -70,8 +70,8 @@ def _uses_row_type(obj: PgObject, objects: ObjectNames) -> bool:
     cached.
     """
     needed = [objects[str(id)] for id in obj.depends_on if str(id) in objects]
-    return obj.kind != SEQUENCE and any(
-        relation.kind in (TABLE, VIEW) and relation.name != obj.name for relation in needed
+    return obj.kind != EntryKind.SEQUENCE and any(
+        relation.kind in (EntryKind.TABLE, EntryKind.VIEW) and relation.name != obj.name for relation in needed
     )
 
 
@@ -79,7 +79,7 @@ def _completed(database: EmbeddedDatabase, described: Objects, ids: list[str]) -
     """Returns copies in the order of `ids`, with what PostgreSQL does not know."""
     copies = {id: copy(described[id]) for id in ids}
     for id, obj in copies.items():
-        if obj.kind == TABLE and (stored := database.entry_of(id)):
+        if obj.kind == EntryKind.TABLE and (stored := database.entry_of(id)):
             obj.on_commit = stored.on_commit
     return copies
 
@@ -93,7 +93,7 @@ def _describe(database: EmbeddedDatabase, objects: Mapping[str, ObjectName], ids
     rows = database.connection.rows(query) if ids else []
     described = {id: msgspec.json.decode(row[0], type=PgObject) for id, row in zip(ids, rows, strict=True)}
     unlisted = {str(id) for obj in described.values() for id in obj.depends_on if str(id) not in objects}
-    may_have_extensions = database.entries.implicit or any(objects[id].kind == EXTENSION for id in ids)
+    may_have_extensions = database.entries.implicit or any(objects[id].kind == EntryKind.EXTENSION for id in ids)
     extensions = database.extensions_of(unlisted) if may_have_extensions else {}
     for id, obj in described.items():
         # A dependency on a part of an extension becomes one on the extension.
@@ -105,11 +105,11 @@ def _describe(database: EmbeddedDatabase, objects: Mapping[str, ObjectName], ids
             refuse_markers(obj.script)
         tables = [objects[str(needed_id)].name for needed_id in obj.tables]
         other_names = {objects[str(needed_id)].name for needed_id in obj.depends_on if str(needed_id) in objects}
-        if obj.kind == SEQUENCE:  # like any part, an identity sequence needs its table first
+        if obj.kind == EntryKind.SEQUENCE:  # like any part, an identity sequence needs its table first
             tables = [
                 owner.name
                 for needed_id in obj.depends_on
-                if (owner := objects.get(str(needed_id))) and owner.kind == TABLE
+                if (owner := objects.get(str(needed_id))) and owner.kind == EntryKind.TABLE
             ][:1]
         obj.dependency_names = tables + sorted(other_names - {obj.name, *tables})
     grants.describe(database, described)

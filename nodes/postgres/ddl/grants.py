@@ -23,7 +23,7 @@ from nodes.sql.ddl.introspection import PgObject
 from nodes.sql.ddl.planner import DdlPlan, DdlRequest, commit_of
 from nodes.sql.prepare import RESERVED_PREFIX
 from nodes.sql.privileges import PUBLIC_DROPPED, with_owner
-from nodes.sql.schema import SCHEMA, TableDef, quote
+from nodes.sql.schema import EntryKind, TableDef, quote
 from txstore.errors import BadRequest, NotSupported
 from txstore.protocol.lexer import name, tokenize
 from txstore.protocol.roles import ADMIN, Privileges
@@ -58,7 +58,7 @@ def unnamed_objects(statements: Sequence[str], entries: Catalog) -> set[str]:
             for entry in entries.by_name.values():
                 # The objects of another schema than public come with that schema.
                 is_needed = is_by_owner or all(
-                    related.kind != SCHEMA for related in (entry, *entries.dependencies(entry))
+                    related.kind != EntryKind.SCHEMA for related in (entry, *entries.dependencies(entry))
                 )
                 if (
                     is_needed
@@ -138,7 +138,7 @@ def describe(database: EmbeddedDatabase, objects: dict[str, PgObject]) -> None:
         obj.privileges = database.roles.effective(msgspec.json.decode(text, type=Privileges))
 
 
-def _read(database: EmbeddedDatabase, id: int, kind: str) -> Privileges:
+def _read(database: EmbeddedDatabase, id: int, kind: EntryKind) -> Privileges:
     """Returns the owner and the privileges of one object. The id 0 stands for the current database."""
     ((text,),) = database.connection.rows(f"SELECT pg_catalog.txstore_privileges({id}, '{kind}')")
     return database.roles.effective(msgspec.json.decode(text, type=Privileges))
@@ -151,11 +151,13 @@ def changed_built_ins(database: EmbeddedDatabase, statements: Sequence[str]) -> 
     has_public = bool(database.connection.rows(f"SELECT 1 FROM pg_namespace WHERE oid = '{_PUBLIC_ID}'"))
     if not has_public and database.public_schema.script != PUBLIC_DROPPED:
         raise NotSupported("DROP OWNED by the owner of the schema public: drop that schema first")
-    entries_with_privileges = [(database.public_schema, _read(database, _PUBLIC_ID, "schema"))] if has_public else []
+    entries_with_privileges = (
+        [(database.public_schema, _read(database, _PUBLIC_ID, EntryKind.SCHEMA))] if has_public else []
+    )
     for entry in all_databases(database.entries.by_name.values()):
         new = database.roles.effective(entry.privileges)
         if entry.name == database.entries.database.name:
-            new = replace(new, defaults=_read(database, 0, "database").defaults)
+            new = replace(new, defaults=_read(database, 0, EntryKind.DATABASE).defaults)
         for lexemes in [change for change in changes if change[1] == "owned"]:
             new = _after_owned(database, lexemes, new)
         entries_with_privileges.append((entry, new))
@@ -205,7 +207,7 @@ def plan_for_databases(database: EmbeddedDatabase, request: DdlRequest) -> DdlPl
             enter(database, request.times)
             connection.execute(f"{sql[: tokens[first].start]} {quote(own_name)} {sql[tokens[end].start :]}")
             leave(database, request.times)
-            put[entry.name] = replace(entry, privileges=_read(database, 0, "database"))
+            put[entry.name] = replace(entry, privileges=_read(database, 0, EntryKind.DATABASE))
             for warning in connection.warnings:
                 warning["message"] = warning["message"].replace(own_name, entry.short_name)
         except BadRequest as error:

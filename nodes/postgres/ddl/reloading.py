@@ -21,7 +21,7 @@ from nodes.postgres.client.connection import quote_literal
 from nodes.postgres.loader import suspend_rules_sql
 from nodes.sql.ddl.diff import DryRun
 from nodes.sql.ddl.introspection import PgObject
-from nodes.sql.schema import DOMAIN, INDEX, ROUTINES, TABLE, TRIGGER, VIEW, quote
+from nodes.sql.schema import ROUTINES, EntryKind, quote
 from txstore.errors import BadRequest, ConstraintViolation, NotSupported, StoreError
 
 # After ALTER DOMAIN … DROP CONSTRAINT, PostgreSQL fails in a savepoint unless a write has flushed its invalidations.
@@ -80,16 +80,16 @@ def _is_redefined(before: PgObject | None, after: PgObject) -> bool:
 def _trial_of(obj: PgObject, objects: dict[str, PgObject]) -> _Trial | None:
     """Returns the trial for an object, or None if it has no expressions."""
     name = quote_literal(obj.sql_name)
-    if obj.kind == TABLE:
+    if obj.kind == EntryKind.TABLE:
         return _trial_of_table(obj)
-    if obj.kind == VIEW:
+    if obj.kind == EntryKind.VIEW:
         return _Trial(obj.script.replace("CREATE", "CREATE OR REPLACE", 1), f"{name}::regclass")
-    if obj.kind == INDEX and (obj.tree or obj.condition_tree):
+    if obj.kind == EntryKind.INDEX and (obj.tree or obj.condition_tree):
         table = objects[obj.dependency_names[0]]
         return _Trial(f"CREATE INDEX ON {table.sql_name} {obj.using}", "(SELECT max(indexrelid) FROM pg_index)")
-    if obj.kind == TRIGGER:
+    if obj.kind == EntryKind.TRIGGER:
         return _Trial(f"DROP TRIGGER {obj.sql_name}; {obj.script}", "(SELECT max(oid) FROM pg_trigger)")
-    if obj.kind == DOMAIN:
+    if obj.kind == EntryKind.DOMAIN:
         return _Trial(f"DROP DOMAIN {obj.sql_name} CASCADE; {obj.script}", f"{name}::regtype")
     if obj.kind in ROUTINES:
         return _Trial(f"DROP {drop_keyword(obj.kind)} {obj.sql_name} CASCADE; {obj.script}", f"{name}::regprocedure")

@@ -51,7 +51,7 @@ from nodes.sql.gather.constraints import ConstraintCheck
 from nodes.sql.gather.pages import SpoolCursor
 from nodes.sql.gather.reads import ReadContext, ReadPlan, Tuples, by_keys
 from nodes.sql.gather.rows import PackedRows, Row
-from nodes.sql.plan import GatherStatement, IndexedTable, Scan
+from nodes.sql.plan import ExplainFormat, GatherStatement, IndexedTable, Scan
 from nodes.sql.schema import NO_LAYER, ROUTINES, TEXT, CatalogLayer, SequenceState, TableDef, quote
 from nodes.sql.sequences import definition_of
 from nodes.sql.text import uses_name
@@ -133,7 +133,7 @@ class EvaluateGathered(msgspec.Struct, array_like=True, tag="gathered"):
     marked_tables: list[int] = []  # asks for their `GatherResult.touched`
     layer: CatalogLayer = NO_LAYER
     earlier_effects: list[Effect] = []
-    explain_format: str = "text"
+    explain_format: ExplainFormat = ExplainFormat.TEXT
     random_key: bytes = b""  # is secret, and makes the random values of all runs
 
     def run(self, evaluator: Evaluator) -> GatherResult:
@@ -285,7 +285,7 @@ class Evaluation:
         unlocked = self._unlocked()
         tracked = work.marked_tables
         filled = self._select_all(tracked, "")
-        options = "COSTS OFF" if work.explain_format == "text" else "FORMAT JSON"
+        options = "COSTS OFF" if work.explain_format == ExplainFormat.TEXT else "FORMAT JSON"
         sql = f"EXPLAIN (ANALYZE, BUFFERS OFF, {options}) {self._plan.sql}" if work.explains else self._plan.sql
         outcome = self._result(sql)
         outcome.effects = effects.reported(self._database.connection, self._plan)

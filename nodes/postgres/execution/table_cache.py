@@ -28,7 +28,7 @@ from nodes.postgres.worker import process
 from nodes.sql.databases import database_def
 from nodes.sql.gather import rows
 from nodes.sql.gather.rows import PackedRows, Row
-from nodes.sql.schema import FOREIGN_KEY, ColumnDef, ShardRows, TableDef, quote
+from nodes.sql.schema import ColumnDef, EntryKind, ShardRows, TableDef, quote
 from nodes.sql.values import types
 from txstore.errors import BadRequest, ConstraintViolation, NotSupported, TooLarge, Unavailable
 from txstore.protocol.namespaces import namespace_of
@@ -272,7 +272,8 @@ class _CachedEvaluation(Evaluation):
         self._unlock = cache.unlock
 
     def _load(self, entries: list[TableDef]) -> None:
-        super()._load([entry for entry in entries if entry.kind != FOREIGN_KEY])  # each copy advances by itself
+        # Each copy advances by itself.
+        super()._load([entry for entry in entries if entry.kind != EntryKind.FOREIGN_KEY])
 
     def _time_input_sql(self) -> str:
         return ""  # its transaction is read-only

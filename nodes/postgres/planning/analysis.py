@@ -44,31 +44,15 @@ from nodes.sql.gather.planner import DELETE, INSERT, UPDATE, GatherPlanner, cert
 from nodes.sql.gather.scans import scan_by_keys
 from nodes.sql.normalize import normalized
 from nodes.sql.outline import outline
-from nodes.sql.plan import BLOCK, CALL, RESTORE, GatherPlan, IndexedTable, InsertPlan, Plan, SearchPlan
+from nodes.sql.plan import GatherPlan, IndexedTable, InsertPlan, Plan, PlanKind, SearchPlan
 from nodes.sql.prepare import PlanKey
 from nodes.sql.pushdown.expressions import Scope, Untranslatable
 from nodes.sql.pushdown.planner import KINDS, RELATION, is_checked_by_postgres, may_exceed_page, plan_pushdown
-from nodes.sql.schema import (
-    BYTEA,
-    CATALOG_TABLE,
-    COLLATION,
-    DOMAIN,
-    EXTENSION,
-    SEARCH_CONFIGURATION,
-    SEQUENCE,
-    TABLE,
-    TRIGGER,
-    TYPE,
-    VIEW,
-    ForeignKeyDef,
-    IndexDef,
-    MaterializedViewDef,
-    TableDef,
-)
+from nodes.sql.schema import BYTEA, CATALOG_TABLE, EntryKind, ForeignKeyDef, IndexDef, MaterializedViewDef, TableDef
+from nodes.sql.text import ParameterStyle, TextKind
 from nodes.sql.tree import Node
 from nodes.sql.values.types import is_built_in
 from txstore.errors import BadRequest, NotSupported, StoreError, TooLarge
-from txstore.protocol.classifier import DDL
 from txstore.protocol.lexer import tokenize
 from txstore.protocol.requests import DEFAULT_TIMES, FIRST_TYPE_ID, Column
 from txstore.protocol.versions import RESTORE_ROWS
@@ -86,7 +70,7 @@ _PRINTING = "BEGIN; {}; SET LOCAL client_min_messages = log; {}SET LOCAL debug_p
 _AUXILIARY_FIELDS = ("funcid", "opno", "consttype", "paramtype", "resulttype", "collOid")
 _ANALYZED_WRITE = "EXPLAIN ANALYZE of a write, because EXPLAIN changes nothing: leave out ANALYZE"
 _CALLS = ("FUNCEXPR", "AGGREF", "WINDOWFUNC", "COERCEVIAIO", "RELABELTYPE")  # a cast may be written as a call
-_CODE_KINDS = {"DOSTMT": BLOCK, "CALLSTMT": CALL}
+_CODE_KINDS = {"DOSTMT": PlanKind.BLOCK, "CALLSTMT": PlanKind.CALL}
 # DO and CALL keep their texts in a form that tree.py cannot parse.
 _RAW_NODES = re.compile(
     r"\A(\(\{QUERY[^{]*\{(?:DO|CALL)STMT)\s.*?(?<!\\)[)}](\}\s:resultRelation\s|\s:funcexpr\s)", re.S
@@ -107,27 +91,29 @@ def analyse(database: EmbeddedDatabase, key: PlanKey, now_us: int = 0) -> Plan:
     """
     sql, style, in_pages, database.times, database.context = key
     try:
-        if style == text.SAVED_ROWS:
+        if style == ParameterStyle.SAVED_ROWS:
             return _plan_restore(database, sql)
-        return _analyse(database, sql, style, in_pages, now_us)
+        return _analyse(database, sql, ParameterStyle(style), in_pages, now_us)
     finally:
         database.times = DEFAULT_TIMES
 
 
-def _analyse(database: EmbeddedDatabase, sql: str, style: int, in_pages: bool, now_us: int) -> Plan:
+def _analyse(database: EmbeddedDatabase, sql: str, style: ParameterStyle, in_pages: bool, now_us: int) -> Plan:
     """Does the work of `analyse`, once the database has the statement's settings."""
     stmt = with_temp_schema(with_type_names(database.entries, text.read(sql, style)), database.context)
     # DDL is planned when it runs. Only the query of a CREATE TABLE AS may have parameters, whose types the client
     # needs.
-    if stmt.kind == DDL and (creation := read_creation(stmt)).parameter_count:
-        source = _analyse(database, creation.query, text.NUMBERED, False, now_us)
-        return Plan(DDL, normalized(sql), source.parameters, type_ids=source.type_ids, is_reusable=False)
-    if stmt.kind == text.LOCK_TABLE:
+    if stmt.kind == TextKind.DDL and (creation := read_creation(stmt)).parameter_count:
+        source = _analyse(database, creation.query, ParameterStyle.NUMBERED, False, now_us)
+        return Plan(PlanKind.DDL, normalized(sql), source.parameters, type_ids=source.type_ids, is_reusable=False)
+    if stmt.kind == TextKind.LOCK_TABLE:
         return _plan_lock(database, stmt.sql)
-    if stmt.kind != text.QUERY:
-        constraints = _constraints(database, stmt) if stmt.kind == text.CONSTRAINTS else None
-        is_reusable = constraints is None or stmt.name_list == ("",)  # only names depend on the catalog
-        return Plan(stmt.kind, normalized(sql), constraints=constraints, is_reusable=is_reusable)
+    if stmt.kind == TextKind.DDL:
+        return Plan(PlanKind.DDL, normalized(sql))
+    if stmt.kind == TextKind.CONSTRAINTS:
+        constraints = _constraints(database, stmt)
+        is_reusable = stmt.name_list == ("",)  # only names depend on the catalog
+        return Plan(PlanKind.CONSTRAINTS, normalized(sql), constraints=constraints, is_reusable=is_reusable)
 
     # Get the typed tree. If it shows times that depend on PostgreSQL's clock, edit the text and get it again.
     stmt = with_calls(database.connection, stmt)
@@ -147,7 +133,7 @@ def _analyse(database: EmbeddedDatabase, sql: str, style: int, in_pages: bool, n
     if stmt.is_explained:
         _mark_explained(database, plan, sql, query)
 
-    if plan.kind in (BLOCK, CALL) or _runs_code(database, query):
+    if plan.kind in (PlanKind.BLOCK, PlanKind.CALL) or _runs_code(database, query):
         return _plan_code(database, plan, stmt.sql, query)
     permission_checks.check(database, plan, query, loaded, lambda: _generic_plan(database, stmt.sql, loaded))
     if plan.denial is not None:
@@ -159,7 +145,11 @@ def _analyse(database: EmbeddedDatabase, sql: str, style: int, in_pages: bool, n
         plan.pushdown = None
     if auxiliary := _auxiliary_entries(database, query):
         plan.pushdown = None  # a shard would check only the table
-    if plan.pushdown is None or (in_pages and plan.kind == "select") or _may_use_index(database, plan, table, query):
+    if (
+        plan.pushdown is None
+        or (in_pages and plan.kind == PlanKind.SELECT)
+        or _may_use_index(database, plan, table, query)
+    ):
         _plan_gathered(database, plan, stmt.sql, loaded, in_pages)
         plan.entries += [(entry.name, entry.id, entry.version) for entry in auxiliary]
     if stmt.is_explained:
@@ -192,12 +182,12 @@ def _plan_restore(database: EmbeddedDatabase, sql: str) -> Plan:
     entries = database.entries
     name = sql.removeprefix(RESTORE_ROWS)
     table = entries.table(entries.namespace + name)
-    if table is None or table.kind != TABLE:
+    if table is None or table.kind != EntryKind.TABLE:
         raise BadRequest(f'relation "{name:.200}" does not exist', sqlstate="42P01")
-    plan = Plan(RESTORE, sql, [BYTEA], entries=[(table.name, table.id, table.version)], changed=[table.name])
+    plan = Plan(PlanKind.RESTORE, sql, [BYTEA], entries=[(table.name, table.id, table.version)], changed=[table.name])
     stored = IndexedTable(without_ddl(table), list(map(without_ddl, entries.indexes(table))))
     plan.gathered = GatherPlan(sql, plan.parameters, [stored], written=[0], context=database.context)
-    _add_name_dependencies(entries, plan, set(), {"": RESTORE})
+    _add_name_dependencies(entries, plan, set(), {"": PlanKind.RESTORE})
     return plan
 
 
@@ -205,7 +195,7 @@ def _mark_explained(database: EmbeddedDatabase, plan: Plan, sql: str, query: Nod
     """Marks the plan as an EXPLAIN. Raises NotSupported if that would run a write, or reveal what a view hides."""
     plan.is_explained = True
     plan.explain_format = text.explain_format(sql)
-    if plan.kind != "select" and text.asks_to_analyze(sql):
+    if plan.kind != PlanKind.SELECT and text.asks_to_analyze(sql):
         raise NotSupported(_ANALYZED_WRITE)
     relation_ids = {node["relid"] for node in tree.walk(query) if node[""] == "RTEPERMISSIONINFO"}
     permission_checks.refuse_explaining_barriers(database, relation_ids)
@@ -237,8 +227,12 @@ def _runs_code(database: EmbeddedDatabase, query: Node) -> bool:
     ids |= {str(int(id) - 1) for id in ids if int(id) >= FIRST_TYPE_ID}  # the element of an array
     written = closure(_targets(database, query), entries.cascades)
     parts = [part for entry in written for part in entries.parts(entry)]
-    used = [*filter(None, map(database.entry_of, ids)), *[entry for entry in written if entry.kind == TABLE], *parts]
-    return any(entry.kind == TRIGGER for entry in parts) or routines.needs_routine(entries, used)
+    used = [
+        *filter(None, map(database.entry_of, ids)),
+        *[entry for entry in written if entry.kind == EntryKind.TABLE],
+        *parts,
+    ]
+    return any(entry.kind == EntryKind.TRIGGER for entry in parts) or routines.needs_routine(entries, used)
 
 
 def _plan_code(database: EmbeddedDatabase, plan: Plan, sql: str, query: Node) -> Plan:
@@ -247,17 +241,17 @@ def _plan_code(database: EmbeddedDatabase, plan: Plan, sql: str, query: Node) ->
     Planning could already call a function, so even the statement's own scans come from its runs. Any new entry may
     change what a body means, so the plan holds only for this version of the catalog.
     """
-    if plan.kind == CALL and database.entry_of(query["utilityStmt"]["funcexpr"]["funcid"]) is None:
+    if plan.kind == PlanKind.CALL and database.entry_of(query["utilityStmt"]["funcexpr"]["funcid"]) is None:
         raise NotSupported("CALL of one of the store's own procedures")
     if any(column.type == "REFCURSOR" for column in plan.columns):
         raise NotSupported("a function that returns a cursor: return SETOF its rows")
-    sql = adapted_block(sql) if plan.kind == BLOCK else sql
+    sql = adapted_block(sql) if plan.kind == PlanKind.BLOCK else sql
     targets = _targets(database, query)
-    context = context_of_block(database, sql) if plan.kind == BLOCK else database.context
+    context = context_of_block(database, sql) if plan.kind == PlanKind.BLOCK else database.context
     gathered = GatherPlan(sql, plan.parameters, times=plan.times, context=context, runs_code=True)
     GatherPlanner(gathered, database.entries, database.entry_of, database).write_to(targets)
     gathered.sequences = _certain_draws(database, query)
-    if len(targets) == 1 and targets[0].kind == TABLE and not plan.is_explained:
+    if len(targets) == 1 and targets[0].kind == EntryKind.TABLE and not plan.is_explained:
         scope = Scope(database, targets[0], len(plan.parameters))
         gathered.own_scan = scan_by_keys(query, targets[0], gathered.written[0], scope)
     ids = {node[name] for node in tree.walk(query) for name in ("relid", "funcid") if name in node}
@@ -287,7 +281,7 @@ def _plan_lock(database: EmbeddedDatabase, sql: str) -> Plan:
     except BadRequest as error:
         error.info.detail.pop("position", None)  # it is not in the client's text
         raise
-    plan.kind = text.LOCK_TABLE
+    plan.kind = PlanKind.LOCK_TABLE
     plan.text = normalized(sql)
     return _plan_code(database, plan, calls, query)
 
@@ -304,7 +298,7 @@ def _certain_draws(database: EmbeddedDatabase, query: Node) -> list[tuple[TableD
         return []
     ids = certain_draws([target["expr"] for target in query["targetList"] or ()], database)
     counted = [(database.entry_of(id), ids.count(id)) for id in dict.fromkeys(ids)]
-    return [(without_ddl(entry), count) for entry, count in counted if entry and entry.kind == SEQUENCE]
+    return [(without_ddl(entry), count) for entry, count in counted if entry and entry.kind == EntryKind.SEQUENCE]
 
 
 def _targets(database: EmbeddedDatabase, query: Node) -> list[TableDef]:
@@ -318,20 +312,24 @@ def _auxiliary_entries(database: EmbeddedDatabase, query: Node) -> list[TableDef
     ids = {node[field] for node in tree.walk(query) for field in _AUXILIARY_FIELDS if field in node}
     extensions = database.extensions_of(ids).values() if database.entries.implicit else ()
     entries = map(database.entry_of, sorted({*ids, *extensions}))
-    return [entry for entry in entries if entry and entry.kind in (EXTENSION, COLLATION)]
+    return [entry for entry in entries if entry and entry.kind in (EntryKind.EXTENSION, EntryKind.COLLATION)]
 
 
 def _row_types(plan: Plan, loaded: list[TableDef]) -> list[TableDef]:
     """Returns the tables and views whose row types the parameters or the columns have."""
     ids = {*plan.type_ids.values(), *(column.type_id for column in plan.columns)}
-    return [entry for entry in loaded if entry.kind in (TABLE, VIEW) and ids & {type_id(entry), type_id(entry) + 1}]
+    return [
+        entry
+        for entry in loaded
+        if entry.kind in (EntryKind.TABLE, EntryKind.VIEW) and ids & {type_id(entry), type_id(entry) + 1}
+    ]
 
 
 def _may_be_too_large(plan: Plan) -> bool:
     """Returns whether pushdown may give up on a write, because it has too many rows or a long key."""
     if isinstance(plan.pushdown, InsertPlan):
         return bool(plan.pushdown.table.unbounded_key)
-    return plan.kind in ("update", "delete")
+    return plan.kind in (PlanKind.UPDATE, PlanKind.DELETE)
 
 
 def _shows_stored_offsets(plan: Plan) -> bool:
@@ -395,7 +393,7 @@ def describe(database: EmbeddedDatabase, sql: str) -> tuple[Plan, Node]:
     return _typed(database, KINDS[queries[0]["commandType"]], described), queries[0]
 
 
-def _typed(database: EmbeddedDatabase, kind: str, described: Result) -> Plan:
+def _typed(database: EmbeddedDatabase, kind: PlanKind, described: Result) -> Plan:
     """Returns a plan that has only the types of the parameters and the columns."""
     parameters = [database.result_type(str(described.param_type(at))) for at in range(described.nparams)]
     columns = [
@@ -415,7 +413,7 @@ def _plan_pushdown(database: EmbeddedDatabase, plan: Plan, query: Node) -> Table
     """
     first = (query["rtable"] or [{}])[0]
     table = database.entry_of(first["relid"]) if first.get("rtekind") == RELATION else None
-    changes = plan.kind != "select" or bool(query["rowMarks"])
+    changes = plan.kind != PlanKind.SELECT or bool(query["rowMarks"])
     refuse_other_sessions([table] if table else [], database.context)
     if table is not None and table.is_materialized_view and (changes or table.detail == MaterializedViewDef(False)):
         return None  # PostgreSQL refuses these only when it runs them
@@ -437,10 +435,10 @@ def _index_may_refuse(database: EmbeddedDatabase, plan: Plan, table: TableDef, q
     """
     parts = database.entries.parts(table)
     has_only_key = all(part.short_name == table.key_name and "INCLUDE" not in part.script for part in parts)
-    if plan.kind not in ("insert", "update") or (has_only_key and not database.entries.staged(table)):
+    if plan.kind not in (PlanKind.INSERT, PlanKind.UPDATE) or (has_only_key and not database.entries.staged(table)):
         return False
     numbers = [int(target["resno"]) for target in query["targetList"] or ()]
-    changed = f"ARRAY{numbers}::int2[]" if plan.kind == "update" else "NULL"
+    changed = f"ARRAY{numbers}::int2[]" if plan.kind == PlanKind.UPDATE else "NULL"
     query_sql = f"SELECT txstore_may_refuse({quote_literal(table.sql_name)}, {changed})"
     try:
         return database.connection.rows(f"BEGIN; {database.staged_indexes_sql([table])}; {query_sql}") == [["t"]]
@@ -477,7 +475,7 @@ def _generic_plan(database: EmbeddedDatabase, sql: str, loaded: list[TableDef]) 
             return _generic_plan(database, sql, loaded)
         if error.info.sqlstate != "42P10" or (retargeted := text.with_conflict_target(sql, "((0))")) == sql:
             raise
-    indexes = [f"CREATE UNIQUE INDEX ON {entry.sql_name} ((0)); " for entry in loaded if entry.kind == TABLE]
+    indexes = [f"CREATE UNIQUE INDEX ON {entry.sql_name} ((0)); " for entry in loaded if entry.kind == EntryKind.TABLE]
     return _explain(database, retargeted, "".join(indexes))
 
 
@@ -514,7 +512,7 @@ def _plan_gathered(database: EmbeddedDatabase, plan: Plan, sql: str, loaded: lis
         *(sequence for sequence, _ in gathered.sequences),
     ]
     used += (
-        [entry for entry in loaded if entry.kind in (TYPE, DOMAIN, SEARCH_CONFIGURATION)]
+        [entry for entry in loaded if entry.kind in (EntryKind.TYPE, EntryKind.DOMAIN, EntryKind.SEARCH_CONFIGURATION)]
         if not planner.reads_catalogs
         else []
     )
@@ -526,7 +524,7 @@ def _plan_gathered(database: EmbeddedDatabase, plan: Plan, sql: str, loaded: lis
     if planner.reads_catalogs or database.reads_catalogs(text.identifiers_in(sql), loaded):
         plan.catalog = database.entries.version
         # The embedded database for tools has keywords in its views, which would show its own session and clock.
-        has_keywords = any(mentions_keywords(entry.script) for entry in used if entry.kind == VIEW)
+        has_keywords = any(mentions_keywords(entry.script) for entry in used if entry.kind == EntryKind.VIEW)
         gathered.reads_catalogs = not gathered.tables and not plan.changed and not has_keywords
 
 
@@ -539,23 +537,28 @@ def _bind_in_advance(
     refuse_other_sessions([stored.table for stored in gathered.tables], database.context)
     if any(stored.table.detail == MaterializedViewDef(False) for stored in gathered.tables):
         return
-    if plan.kind == "select":
+    if plan.kind == PlanKind.SELECT:
         gathered.bound_plan = planner.plan_select()
-    if plan.kind not in ("insert", "update", "delete") or table is None or table.kind != TABLE or entries.staged(table):
+    if (
+        plan.kind not in (PlanKind.INSERT, PlanKind.UPDATE, PlanKind.DELETE)
+        or table is None
+        or table.kind != EntryKind.TABLE
+        or entries.staged(table)
+    ):
         return
-    if plan.kind != "delete" and (is_checked_by_postgres(table, plan.times.zone) or may_exceed_page(table)):
+    if plan.kind != PlanKind.DELETE and (is_checked_by_postgres(table, plan.times.zone) or may_exceed_page(table)):
         return
     indexed = IndexedColumns(set(table.primary_key), set())
     for number, is_opaque in database.connection.rows(_INDEXED.format(query["rtable"][0]["relid"])):
         columns = indexed.opaque if is_opaque == "t" else indexed.sized
         columns.add(table.visible[int(number) - 1])
-    if plan.kind == "update" and plan.pushdown is None:
+    if plan.kind == PlanKind.UPDATE and plan.pushdown is None:
         with suppress(Untranslatable):
             gathered.bound_plan = planner.plan_update(indexed)
-    if plan.kind != "insert":
-        gathered.bound_plan = gathered.bound_plan or planner.plan_change(indexed, plan.kind == "delete")
+    if plan.kind != PlanKind.INSERT:
+        gathered.bound_plan = gathered.bound_plan or planner.plan_change(indexed, plan.kind == PlanKind.DELETE)
     elif all(
-        entry.kind != DOMAIN for entry in entries.dependencies(table)
+        entry.kind != EntryKind.DOMAIN for entry in entries.dependencies(table)
     ):  # a domain also validates an omitted column
         gathered.bound_plan = planner.plan_insert(table, indexed)
 
@@ -579,7 +582,7 @@ def _constraints(database: EmbeddedDatabase, stmt: text.StatementText) -> tuple[
     constraints = [
         (entries.by_name[entry.depends_on[0]], entry)
         for entry in entries.mentioned(identifiers)
-        if isinstance(entry.detail, IndexDef | ForeignKeyDef) or entry.kind == TRIGGER
+        if isinstance(entry.detail, IndexDef | ForeignKeyDef) or entry.kind == EntryKind.TRIGGER
     ]
     by_name: dict[str, list[str]] = {}
     for table, constraint in constraints:

@@ -18,11 +18,11 @@ from nodes.postgres.client.connection import quote_literal
 from nodes.postgres.session.context import enter_sql
 from nodes.sql.ddl.introspection import PgObject
 from nodes.sql.ddl.planner import Fill
-from nodes.sql.schema import DELETE_ROWS, DROP, TableDef, quote
-from nodes.sql.text import StatementText, identifiers_in
+from nodes.sql.schema import OnCommit, TableDef, quote
+from nodes.sql.text import StatementText, TextKind, identifiers_in
 from txstore.errors import BadRequest, NotSupported
 from txstore.protocol import temporary
-from txstore.protocol.classifier import DDL, WRITE, outer_tokens
+from txstore.protocol.classifier import WRITE, outer_tokens
 from txstore.protocol.lexer import Token, name, tokenize
 from txstore.protocol.requests import DEFAULT_TIMES, StatementContext
 
@@ -38,7 +38,7 @@ _NAME = r"(?P<name>(?:[^ (]+ \. ){0,2}[^ (]+ )"
 _CREATE = re.compile(rf"create (?:or replace )?(?P<temp>{_TEMP})?(?P<kind>{_KINDS}) (?:if not exists )?{_NAME}")
 _REFRESH = re.compile(rf"refresh materialized view (?P<concurrently>concurrently )?{_NAME}")
 _INTO = re.compile(rf"into (?:(?P<temp>{_TEMP})(?!from |\. )|unlogged (?!from |\. ))?(?:table )?{_NAME}")
-_ON_COMMIT = {"drop": DROP, "delete rows": DELETE_ROWS, "preserve rows": ""}
+_ON_COMMIT = {"drop": OnCommit.DROP, "delete rows": OnCommit.DELETE_ROWS, "preserve rows": OnCommit.PRESERVE_ROWS}
 # These functions take the name of a relation as a string.
 _TAKE_NAMES = ("to_regclass", "nextval", "currval", "setval", "pg_get_serial_sequence")
 _HIDDEN = "table being filled"
@@ -48,7 +48,7 @@ class Creation(NamedTuple):
     """Describes a CREATE or a REFRESH statement. Any other statement has the `kind` "".
 
     `kind` is that of the object, such as "table", or "refresh". `name` has the tokens of the object's name in `stmt`.
-    The `edits` remove what PostgreSQL must not see. `on_commit` is None without that clause, and "" for PRESERVE ROWS.
+    The `edits` remove what PostgreSQL must not see. `on_commit` is None without that clause.
     The statement `fills` the object if that gets the rows of `query`, or of a materialized view's own query.
     """
 
@@ -57,14 +57,14 @@ class Creation(NamedTuple):
     name: tuple[Token, ...] = ()
     edits: tuple[tuple[Token, str], ...] = ()
     is_temporary: bool = False
-    on_commit: str | None = None
+    on_commit: OnCommit | None = None
     query: str = ""
     fills: bool = False
     is_concurrent: bool = False
 
     @property
     def needs_transaction(self) -> bool:
-        return self.fills or self.kind == "refresh" or bool(self.on_commit)
+        return self.fills or self.kind == "refresh" or self.on_commit in (OnCommit.DROP, OnCommit.DELETE_ROWS)
 
     @property
     def parameter_count(self) -> int:
@@ -82,7 +82,12 @@ def read_creation(stmt: StatementText) -> Creation:
     while tokens[-1].text == ";":
         tokens.pop()
     words = [token.text for token in tokens]
-    if stmt.kind == DDL and words[0] in ("select", "with", "("):  # the grammar has found that it is SELECT INTO
+    # The grammar has found that it is SELECT INTO.
+    if stmt.kind == TextKind.DDL and words[0] in (
+        "select",
+        "with",
+        "(",
+    ):
         return read_creation(_as_create_table(stmt, tokens[_into_at(words) :]))
     parts = _match(_CREATE, tokens) or _match(_REFRESH, tokens)
     if not parts or (parts.get("temp") and parts["kind"][0].text not in ("table", "view", "recursive", "sequence")):

@@ -16,7 +16,7 @@ from nodes.sql.catalog import closure
 from nodes.sql.gather.changes import TableDelta
 from nodes.sql.plan import GatherPlan, Plan
 from nodes.sql.privileges import DENIED_WRITE, ROLES_ENTRY
-from nodes.sql.schema import TABLE, VIEW, TableDef
+from nodes.sql.schema import EntryKind, TableDef
 from nodes.sql.tree import Node
 from txstore.errors import BadRequest, NotSupported
 from txstore.protocol.roles import ADMIN
@@ -40,7 +40,7 @@ def check(
     _refuse_hidden_tables(query)
     role = database.context.role_id
     # A view uses the privileges of its owner.
-    has_views = any(entry.kind == VIEW and entry.privileges.owner != ADMIN for entry in loaded)
+    has_views = any(entry.kind == EntryKind.VIEW and entry.privileges.owner != ADMIN for entry in loaded)
     if role != ADMIN or has_views:
         roles_entry = database.entries.table(ROLES_ENTRY)
         plan.grants = [(ROLES_ENTRY, roles_entry.id if roles_entry else 0, database.roles.version)]
@@ -67,8 +67,8 @@ def refuse_explaining_barriers(database: EmbeddedDatabase, relation_ids: set[str
     """
     entries = database.entries
     used = closure(filter(None, map(database.entry_of, relation_ids)), entries.dependencies)
-    barriers = [entry for entry in used if entry.kind == VIEW and _BARRIER.search(entry.script)]
-    for table in [entry for entry in closure(barriers, entries.dependencies) if entry.kind == TABLE]:
+    barriers = [entry for entry in used if entry.kind == EntryKind.VIEW and _BARRIER.search(entry.script)]
+    for table in [entry for entry in closure(barriers, entries.dependencies) if entry.kind == EntryKind.TABLE]:
         if not database.roles.holds(database.context.role_id, "SELECT", table, entries.database):
             raise NotSupported("EXPLAIN of a security_barrier view without SELECT on its tables: ask its owner")
 
@@ -82,12 +82,12 @@ def acting_roles(
     and of the writable views among the `used` entries. The `deferring` roles, who have queued the triggers that it
     fires, count too.
     """
-    acting = [entry for entry in used if entry.kind != VIEW and "SECURITY DEFINER" in entry.script]
+    acting = [entry for entry in used if entry.kind != EntryKind.VIEW and "SECURITY DEFINER" in entry.script]
     cascades = [key for key in plan.references if key.detail.has_action and key.parent in plan.written]
     acting += [database.entries.by_name[plan.tables[key.child].table.name] for key in cascades]
     roles = database.roles
     role_ids = [plan.context.role_id, *deferring, *[roles.effective(entry.privileges).owner for entry in acting]]
-    views = [entry for entry in used if entry.kind == VIEW]
+    views = [entry for entry in used if entry.kind == EntryKind.VIEW]
     for role in role_ids:  # it grows, because a view may write through another one
         for view in views:
             owner = roles.effective(view.privileges).owner

@@ -32,12 +32,13 @@ from nodes.sql import text, tree
 from nodes.sql.gather.indexes import detail_of
 from nodes.sql.gather.planner import INSERT, UPDATE
 from nodes.sql.literals import INET, INTERVAL, STRING, SplitText, has_plain_form
-from nodes.sql.plan import Plan, Scan, SearchPlan, Template
+from nodes.sql.plan import Plan, PlanKind, Scan, SearchPlan, Template
 from nodes.sql.prepare import PlanKey
 from nodes.sql.pushdown.expressions import CLOCK_POSITIONS, LISTED_TYPES, Scope, TypedExpr, Untranslatable, shard_sql
 from nodes.sql.pushdown.operators import COMPARISONS
 from nodes.sql.pushdown.planner import RELATION
-from nodes.sql.schema import DOUBLE, NUMERIC, TABLE
+from nodes.sql.schema import DOUBLE, NUMERIC, EntryKind
+from nodes.sql.text import ParameterStyle
 from nodes.sql.tree import Node
 from nodes.sql.values.types import NATIVE, NATIVE_ARRAYS, NORMALIZED_ARRAYS
 from txstore.errors import BadRequest
@@ -72,7 +73,11 @@ def make_template(database: EmbeddedDatabase, key: PlanKey, own: Plan) -> Plan |
 
     Raises StoreError if PostgreSQL refuses the text with parameters.
     """
-    fires_triggers = own.kind in ("insert", "update", "delete") and own.gathered is not None and own.gathered.runs_code
+    fires_triggers = (
+        own.kind in (PlanKind.INSERT, PlanKind.UPDATE, PlanKind.DELETE)
+        and own.gathered is not None
+        and own.gathered.runs_code
+    )
     if own.is_explained or not own.is_reusable or (own.catalog >= 0 and not fires_triggers) or not own.entries:
         return None
     split, query = _read(database, key)
@@ -88,7 +93,8 @@ def make_template(database: EmbeddedDatabase, key: PlanKey, own: Plan) -> Plan |
 
 def _read(database: EmbeddedDatabase, key: PlanKey) -> tuple[SplitText, Node]:
     """Returns the text as PostgreSQL gets it, split at its literals, and its typed tree."""
-    sql = with_calls(database.connection, with_type_names(database.entries, text.read(key[0], key[1]))).sql
+    stmt = text.read(key[0], ParameterStyle(key[1]))
+    sql = with_calls(database.connection, with_type_names(database.entries, stmt)).sql
     database.load(database.referenced(text.identifiers_in(sql)))
     return SplitText(sql), _typed_tree(database, key, sql)
 
@@ -269,7 +275,7 @@ class _CandidateFinder:
         number = int(variable["varattno"])
         source = dict(enumerate(sources, 1)).get(int(variable["varno"]), {}) if variable["varlevelsup"] == "0" else {}
         table = self._database.entry_of(source["relid"]) if source.get("rtekind") == RELATION else None
-        if table is None or table.kind != TABLE or not 0 < number <= len(table.visible):
+        if table is None or table.kind != EntryKind.TABLE or not 0 < number <= len(table.visible):
             return any(indexed.values())  # a column of a view or a subquery may stand for any other
         return table.columns[table.visible[number - 1]].sql in indexed.get(table.name, "")
 
@@ -321,7 +327,7 @@ def _with_parameters(
         return None
     database.literals = list(numbers.values())
     try:
-        plan = analyse(database, (sql, text.NUMBERED, *key[2:]))
+        plan = analyse(database, (sql, ParameterStyle.NUMBERED, *key[2:]))
     finally:
         database.literals = []
     casts = [_translated(database, candidate, numbers[candidate.literal] - before) for candidate in candidates]

@@ -53,19 +53,7 @@ from nodes.sql.gather.reads import ReadPlan
 from nodes.sql.gather.rows import PackedRows
 from nodes.sql.plan import ForeignKeyRef, GatherPlan, Scan, TriggerEvent
 from nodes.sql.prepare import RESERVED_PREFIX
-from nodes.sql.schema import (
-    DEFERRABLE,
-    DEFERRED,
-    IMMEDIATE,
-    INDEX,
-    ROUTINES,
-    SEQUENCE,
-    TABLE,
-    TRIGGER,
-    VIEW,
-    SequenceState,
-    TableDef,
-)
+from nodes.sql.schema import ROUTINES, ConstraintTiming, EntryKind, SequenceState, TableDef
 from nodes.sql.tree import Node
 from txstore.errors import BadRequest, NotSupported, StoreError, TooLarge
 from txstore.protocol.effects import SET, SET_LOCAL
@@ -190,9 +178,11 @@ def _expecting(database: EmbeddedDatabase, work: EvaluateGathered, footprint: Fo
     plan = work.gathered.plan
     names = [*[plan.tables[at].table.name for at in plan.written], *footprint.written]
     planner = NestedPlanner(plan, catalog, database.entry_of, database)
-    planner.write_to([entry for entry in map(catalog.table, names) if entry and entry.kind == TABLE])
+    planner.write_to([entry for entry in map(catalog.table, names) if entry and entry.kind == EntryKind.TABLE])
     drawn = [
-        without_ddl(entry) for entry in map(catalog.table, footprint.sequences) if entry and entry.kind == SEQUENCE
+        without_ddl(entry)
+        for entry in map(catalog.table, footprint.sequences)
+        if entry and entry.kind == EntryKind.SEQUENCE
     ]
     drawn = [sequence for sequence in drawn if all(sequence.id != planned.id for planned, _ in plan.sequences)]
     plan = replace(planner.plan, sequences=plan.sequences + [(sequence, -1) for sequence in drawn])
@@ -278,14 +268,14 @@ class _Run(Evaluation):
         )
         self._may_use_any_entry = may_use_any
         database.load([*entries, *reached, *(database.referenced({"pg_catalog"}) if may_use_any else ())])
-        database.refuse_broken(entry for entry in reached if entry.kind not in (INDEX, TRIGGER))
+        database.refuse_broken(entry for entry in reached if entry.kind not in (EntryKind.INDEX, EntryKind.TRIGGER))
         self._refuse_broken_parts()
         self._ids = {obj.name: id for id, obj in database.objects().items()}
         self._deferred, self._immediate = self._constraint_triggers()
         indexes = [index for at in self._plan.written for index in self._plan.tables[at].indexes if not index.job_id]
         for index in indexes:
             timing = detail_of(index).timing
-            if timing != IMMEDIATE and not is_deferred(self._discovery.modes, index.name, timing):
+            if timing != ConstraintTiming.IMMEDIATE and not is_deferred(self._discovery.modes, index.name, timing):
                 self._immediate.append(self._ids[index.name])
 
     def _constraint_triggers(self) -> tuple[list[str], list[str]]:
@@ -299,7 +289,11 @@ class _Run(Evaluation):
         deferred = list[str]()
         immediate = list[str]()
         for id, initially in database.connection.rows(query) if names else ():
-            waits = is_deferred(discovery.modes, names[id], DEFERRED if initially == "t" else DEFERRABLE)
+            waits = is_deferred(
+                discovery.modes,
+                names[id],
+                ConstraintTiming.DEFERRED if initially == "t" else ConstraintTiming.DEFERRABLE,
+            )
             (deferred if waits or names[id] in fired else immediate).append(id)
         return deferred, immediate
 
@@ -448,7 +442,7 @@ class _Run(Evaluation):
         plan = self._plan
         drawn = self._discovery.drawn
         used = filter(None, map(self._database.entry_of, self._locked_ids or ()))
-        if {entry.id for entry in used if entry.kind == SEQUENCE} - {entry.id for entry, _ in plan.sequences}:
+        if {entry.id for entry in used if entry.kind == EntryKind.SEQUENCE} - {entry.id for entry, _ in plan.sequences}:
             return True
         is_large = self._is_large or self._discovery.is_bulk or self._recorder.is_bulk
         if not plan.sequences or plan.sets_sequences or not is_large:
@@ -692,7 +686,11 @@ class _Dependencies:
         database = self._database
         plan = self._planner.plan
         functions = self._recorder.functions
-        used = [without_ddl(entry) for id in locked_ids if (entry := database.entry_of(id)) and entry.kind == SEQUENCE]
+        used = [
+            without_ddl(entry)
+            for id in locked_ids
+            if (entry := database.entry_of(id)) and entry.kind == EntryKind.SEQUENCE
+        ]
         samples = any(database.function(id) in SEQUENCE_STATES for id in functions if int(id) < FIRST_USER_ID)
         sampled = [*self._planner.sampled.values(), *(used if samples or self._recorder.changes_schema else ())]
         used = [
@@ -763,7 +761,7 @@ class _Dependencies:
                 refuse_explaining_barriers(self._database, ids)
         used = [stored.table for stored in outcome.plan.tables]
         used += [sequence for sequence, _ in outcome.plan.sequences]
-        used += [view for id in sorted(ids) if (view := self._database.entry_of(id)) and view.kind == VIEW]
+        used += [view for id in sorted(ids) if (view := self._database.entry_of(id)) and view.kind == EntryKind.VIEW]
         self._refuse_closed_tables([stored.table for stored in outcome.plan.tables])
         outcome.entries = list(
             dict.fromkeys(outcome.entries + [(entry.name, entry.id, entry.version) for entry in used + self._code])

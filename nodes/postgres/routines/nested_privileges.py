@@ -14,7 +14,7 @@ from nodes.postgres.client.connection import quote_literal
 from nodes.postgres.routines.recorder import Recorder
 from nodes.sql import tree
 from nodes.sql.gather.planner import INSERT
-from nodes.sql.schema import TABLE
+from nodes.sql.schema import EntryKind
 from nodes.sql.tree import Node
 
 
@@ -83,4 +83,4 @@ class NestedPrivileges:
     def _tables(self, ranges: list[Node]) -> dict[str, str]:
         """Returns the names of the users' tables among these items of a range table, by their ids."""
         entries = {item["relid"]: self._database.entry_of(item["relid"]) for item in ranges if "relid" in item}
-        return {id: entry.name for id, entry in entries.items() if entry is not None and entry.kind == TABLE}
+        return {id: entry.name for id, entry in entries.items() if entry is not None and entry.kind == EntryKind.TABLE}

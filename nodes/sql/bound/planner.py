@@ -28,7 +28,7 @@ from nodes.sql.plan import (
 )
 from nodes.sql.pushdown import planner as pushdown
 from nodes.sql.pushdown.expressions import OidResolver, Scope, TypedExpr, Untranslatable, joined, shard_sql
-from nodes.sql.schema import BIGINT, CATALOG_TABLE, IMMEDIATE, TableDef
+from nodes.sql.schema import BIGINT, CATALOG_TABLE, ConstraintTiming, TableDef
 from nodes.sql.tree import Node
 from nodes.sql.values import types
 
@@ -362,7 +362,7 @@ def _is_plain(index: TableDef) -> bool:
     """Returns whether every row has an entry that consists of its columns, and that needs no later check."""
     detail = indexes.detail_of(index)
     has_columns = all(key.column >= 0 for key in detail.keys)
-    return has_columns and detail.is_lossless and not detail.condition and detail.timing == IMMEDIATE
+    return has_columns and detail.is_lossless and not detail.condition and detail.timing == ConstraintTiming.IMMEDIATE
 
 
 def _any_change(table: TableDef, changes: dict[int, TypedExpr], columns: set[int]) -> str:

@@ -32,7 +32,7 @@ from nodes.sql.gather.rows import Row
 from nodes.sql.gather.steps import ComputeValues, comparable_values, fixed_values, top_rows
 from nodes.sql.plan import BoundSelect, EqualityFilter, GatherPlan, GatherStatement, SortKey
 from nodes.sql.pushdown.expressions import joined, last_parameter
-from nodes.sql.schema import WAIT, Fragment, RowLocks, TableDef
+from nodes.sql.schema import Fragment, RowLocks, TableDef, WaitPolicy
 from nodes.sql.time_budget import check_copies
 from txstore.protocol.requests import Value
 
@@ -99,7 +99,7 @@ class Lookup:
         has_few_keys = bool(self._keyed) and len(params) <= reads.MAX_KEYS_ON_LOOP
         fragment.point = has_few_keys and len(self._keyed) == len(table.primary_key)
         fragment.is_narrow = has_few_keys or (self._stops_early and 0 < limit <= reads.MAX_KEYS_ON_LOOP)
-        if context.wait != WAIT:
+        if context.wait != WaitPolicy.WAIT:
             fragment.rows = RowLocks(context.mode, context.wait, 0)
         return fragment
 

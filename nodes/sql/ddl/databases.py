@@ -31,7 +31,7 @@ from nodes.sql.databases import (
 from nodes.sql.ddl.planner import BATCH_ENTRIES, MAX_CHANGE_BYTES, DdlPlan, DdlRequest, commit_of, lock_namespace
 from nodes.sql.prepare import RESERVED_PREFIX
 from nodes.sql.privileges import ROLES_ENTRY, Roles, with_owner
-from nodes.sql.schema import SCHEMA, SEQUENCE, SHARED_KINDS, TABLE, DatabaseDef, Locale, TableDef
+from nodes.sql.schema import SHARED_KINDS, DatabaseDef, EntryKind, Locale, TableDef
 from txstore.errors import BadRequest, NotSupported, TooLarge
 from txstore.protocol import temporary
 from txstore.protocol.database_commands import COMMENT, CREATE, DROP, RENAME, SET, DatabaseCommand
@@ -137,7 +137,7 @@ class DatabasePlanner:
         if detail.locale == locale:
             return self._change([])
         for entry in self._entries.by_name.values():
-            is_own = entry.kind in (*SHARED_KINDS, SCHEMA) or entry.name.startswith(RESERVED_PREFIX)
+            is_own = entry.kind in (*SHARED_KINDS, EntryKind.SCHEMA) or entry.name.startswith(RESERVED_PREFIX)
             if namespace_of(entry.name) == detail.namespace and not is_own:
                 message = f"the database {old.short_name} has another locale, and already has the {entry.kind}"
                 raise BadRequest(f"{message} {entry.local_name}; it stays as it is", sqlstate="55000")
@@ -221,7 +221,11 @@ class DatabasePlanner:
             fitting = sum([size <= MAX_CHANGE_BYTES // 2 for size in sizes])
             return self._change(clones[: fitting or 1], True)
         plan = self._change([database_entry(self._command.name, database_def(marker), marker)])
-        stored = [source for source in sources if source.kind in (TABLE, SEQUENCE) or source.is_stored_index]
+        stored = [
+            source
+            for source in sources
+            if source.kind in (EntryKind.TABLE, EntryKind.SEQUENCE) or source.is_stored_index
+        ]
         plan.copies = [(source.id, entries.by_name[names[source.name]].id) for source in stored]
         return plan
 

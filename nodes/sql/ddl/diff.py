@@ -21,7 +21,7 @@ from nodes.sql import routines, schema, sequences
 from nodes.sql.catalog import Catalog, closure
 from nodes.sql.ddl import introspection
 from nodes.sql.ddl.introspection import MappedTable, PgColumn, PgObject, TypeNames
-from nodes.sql.schema import SequenceState
+from nodes.sql.schema import ConstraintTiming, EntryKind, OnCommit, SequenceState
 from nodes.sql.values import types
 from txstore.errors import BadRequest, NotSupported
 from txstore.protocol import temporary
@@ -34,7 +34,14 @@ _NAMES_OBJECTS = re.compile(rf"'::({schema.OBJECT_ID_TYPES}|regrole)\[\]")
 _CHECKS_SEQUENCE = re.compile(r" CHECK \((?:[^';]|'[^']*+')*\b(nextval|setval|pg_sequence_last_value)\(")
 _CALLS_INTERNAL = re.compile(r"\btxstore_\w+\(")
 _READS_SEARCH_PATH = re.compile(r'\bcurrent_schemas?"?\(|\bCURRENT_SCHEMA\b')
-_NEVER_COMPUTED_WITH = (schema.TABLE, schema.VIEW, schema.INDEX, schema.SEQUENCE, schema.FOREIGN_KEY, schema.TRIGGER)
+_NEVER_COMPUTED_WITH = (
+    EntryKind.TABLE,
+    EntryKind.VIEW,
+    EntryKind.INDEX,
+    EntryKind.SEQUENCE,
+    EntryKind.FOREIGN_KEY,
+    EntryKind.TRIGGER,
+)
 # With these, a function that claims to be IMMUTABLE depends on something that its body does not name.
 _READS_LABELS = {"enum_first", "enum_last", "enum_range"}
 _READS_FIELD_NAMES = {"to_json", "to_jsonb", "row_to_json", "array_to_json", "hstore"}
@@ -100,9 +107,9 @@ class SchemaDiff:
         _refuse_mixed_lifetimes(self.before, self.after)
         _refuse_unsupported(self.after, self.after if self._is_restore else self.before)
         _refuse_changed_search(self.before, self.after)
-        self._mapped = {id: self._table(id) for id in self.of_kind(schema.TABLE)}
+        self._mapped = {id: self._table(id) for id in self.of_kind(EntryKind.TABLE)}
         self.new = {id: self._entry(id, obj) for id, obj in self.after.items()}
-        for id in [id for id, old_entry in self.old.items() if old_entry.kind == schema.TABLE]:
+        for id in [id for id, old_entry in self.old.items() if old_entry.kind == EntryKind.TABLE]:
             self._require_foreign_keys(id)
         self._refuse_changed_results(entries)
         self._refuse_changed_roles()
@@ -112,7 +119,7 @@ class SchemaDiff:
 
         The keys of an index are computed as the owner of its table.
         """
-        for id in [] if self._is_restore else self.of_kind(schema.TABLE):
+        for id in [] if self._is_restore else self.of_kind(EntryKind.TABLE):
             if id not in self.old or self.before[id].privileges.owner == self.after[id].privileges.owner:
                 continue
             for routine in routines.with_stored_results(self._entries, self._entries.indexes(self.old[id])):
@@ -134,7 +141,7 @@ class SchemaDiff:
         callers = [
             entry
             for entry in altered
-            if entry.kind in (schema.INDEX, schema.TABLE) and routine_names & set(entry.depends_on)
+            if entry.kind in (EntryKind.INDEX, EntryKind.TABLE) and routine_names & set(entry.depends_on)
         ]
         pairs = [(self.before.get(id), self.after.get(id)) for id in self.before | self.after]
         changed = [(old, new) for old, new in pairs if old and old != new and old.kind not in _NEVER_COMPUTED_WITH]
@@ -163,7 +170,7 @@ class SchemaDiff:
                 message = f"changing {culprit.sql_name} while an index or a generated column uses {routine.sql_name}"
                 raise NotSupported(f"{message}: drop that first")
 
-    def of_kind(self, kind: str, table: str = "") -> list[str]:
+    def of_kind(self, kind: EntryKind, table: str = "") -> list[str]:
         """Returns the ids of the objects of this kind after the change. With `table`, only those whose `owner` has that
         id.
         """
@@ -172,12 +179,14 @@ class SchemaDiff:
     def _users(self, is_changed: Callable[[PgObject, PgObject], bool]) -> set[str]:
         """Returns the tables that depend in any way on a type or a domain with such a change."""
         surviving_types = [
-            id for id, entry in self.old.items() if entry.kind in (schema.TYPE, schema.DOMAIN) and id in self.after
+            id
+            for id, entry in self.old.items()
+            if entry.kind in (EntryKind.TYPE, EntryKind.DOMAIN) and id in self.after
         ]
         changed = [self.old[id] for id in surviving_types if is_changed(self.before[id], self.after[id])]
         users = closure(changed, self._entries.dependents)
-        names = {entry.depends_on[0] if entry.kind == schema.INDEX else entry.name for entry in users}
-        return {id for id, entry in self.old.items() if entry.kind == schema.TABLE and entry.name in names}
+        names = {entry.depends_on[0] if entry.kind == EntryKind.INDEX else entry.name for entry in users}
+        return {id for id, entry in self.old.items() if entry.kind == EntryKind.TABLE and entry.name in names}
 
     def may_have_rows(self, id: str) -> bool:
         """Returns whether the table may have rows that the change must keep."""
@@ -194,7 +203,7 @@ class SchemaDiff:
         that becomes deferrable counts as new, because its entries have another form.
         """
         obj = self.after[id]
-        if id in self.before and obj.keys and self.before[id].timing == schema.IMMEDIATE != obj.timing:
+        if id in self.before and obj.keys and self.before[id].timing == ConstraintTiming.IMMEDIATE != obj.timing:
             return None
         if id in self.before or not obj.tables:
             return id if id in self.before else None
@@ -264,7 +273,7 @@ class SchemaDiff:
         """Returns the new entry of a table, and adds the table to `copied` if its rows have to move."""
         old = self.old.get(id)
         primary = next(
-            (self.after[index_id] for index_id in self.of_kind(schema.INDEX, id) if self.after[index_id].is_primary),
+            (self.after[index_id] for index_id in self.of_kind(EntryKind.INDEX, id) if self.after[index_id].is_primary),
             None,
         )
         key = introspection.storable_key(primary, self.names)
@@ -329,14 +338,14 @@ class SchemaDiff:
             or not self._altered.isdisjoint(index.dependency_names[1:])
             or introspection.admits_duplicates(index, self.names)
             for index in [
-                self.after[index_id] for index_id in self.of_kind(schema.INDEX, id) if not self.old_id(index_id)
+                self.after[index_id] for index_id in self.of_kind(EntryKind.INDEX, id) if not self.old_id(index_id)
             ]
             if index.keys or index.using
         )
 
     def _changes_indexed_row(self, id: str) -> bool:
         """Returns whether an index uses the whole row, and that gets other fields."""
-        indexes = [self.after[index_id] for index_id in self.of_kind(schema.INDEX, id)]
+        indexes = [self.after[index_id] for index_id in self.of_kind(EntryKind.INDEX, id)]
         if not any(_WHOLE_ROW in f"{index.tree}{index.condition_tree}" for index in indexes):
             return False
         old, new = (
@@ -367,19 +376,19 @@ class SchemaDiff:
         """Returns the new entry for any object. It has the id of the old one if it keeps the rows of that."""
         old = self.old.get(self.old_id(id) or "")
         keeps_id = True
-        if obj.kind == schema.TABLE:
+        if obj.kind == EntryKind.TABLE:
             return self._mapped[id].table
-        if obj.kind == schema.INDEX:
+        if obj.kind == EntryKind.INDEX:
             mapped = self._mapped[self.owner(id)]
             is_own_key = obj.is_primary and not mapped.table.has_hidden_key
             keeps_id = mapped.table.id != 0
             entry = introspection.index(
                 obj, mapped, not is_own_key, self.names, old if keeps_id else None, self._is_restore
             )
-        elif obj.kind == schema.FOREIGN_KEY:
+        elif obj.kind == EntryKind.FOREIGN_KEY:
             child, parent = (self._mapped[str(table)] for table in obj.tables)
             entry = introspection.foreign_key(obj, child, parent, self.names)
-        elif obj.kind == schema.SEQUENCE:
+        elif obj.kind == EntryKind.SEQUENCE:
             keeps_id = obj.restart is None
             entry = self._sequence(obj, old if keeps_id else None)
             if old is not None:  # sessions keep their `currval` under the first id
@@ -415,7 +424,7 @@ def _changes_results(
         return True
     if new is None or new.name != old.name:
         return is_named or not names.isdisjoint(old.members)
-    if old.kind == schema.TYPE and not old.labels:  # a field may have a new name
+    if old.kind == EntryKind.TYPE and not old.labels:  # a field may have a new name
         lost = routines.names_in(old.script.partition(";")[0]) - routines.names_in(new.script.partition(";")[0])
         return bool(names & lost or (lost and _READS_FIELD_NAMES & routines.names_in(routine.script)))
     if old.labels != new.labels and _READS_LABELS & routines.names_in(routine.script):
@@ -460,7 +469,7 @@ def _refuse_changed_search(before: Objects, after: Objects) -> None:
     Generated columns and the keys of indexes are computed again whenever a row is loaded.
     """
     for id, old in before.items():
-        if old.kind == schema.SEARCH_CONFIGURATION and id in after:
+        if old.kind == EntryKind.SEARCH_CONFIGURATION and id in after:
             mappings = {version.script.partition("; COMMENT ON")[0] for version in (old, after[id])}
             for user in [obj for obj_id, obj in after.items() if obj_id in before and old.name in obj.dependency_names]:
                 if len(mappings) > 1 and (user.keys or any(column.is_generated for column in user.columns)):
@@ -486,18 +495,18 @@ def _refuse_mixed_lifetimes(before: Objects, after: Objects) -> None:
         # The schema is "" for a permanent object.
         own_schema = temporary.schema_of(obj.name)
         needed_schemas = {temporary.schema_of(name) for name in obj.dependency_names}
-        emptied = [str(table) in after and after[str(table)].on_commit == schema.DELETE_ROWS for table in obj.tables]
+        emptied = [str(table) in after and after[str(table)].on_commit == OnCommit.DELETE_ROWS for table in obj.tables]
         if id in before and temporary.schema_of(before[id].name) != own_schema:
             raise NotSupported("cannot move objects into or out of temporary schemas")
-        if obj.kind == schema.FOREIGN_KEY and needed_schemas != {own_schema}:
+        if obj.kind == EntryKind.FOREIGN_KEY and needed_schemas != {own_schema}:
             kind = "temporary" if own_schema else "permanent"
             raise BadRequest(f"constraints on {kind} tables may reference only {kind} tables", sqlstate="42P16")
         if needed_schemas - {"", own_schema}:
             raise NotSupported(f'"{obj.short_name}" needs a temporary object, but is not temporary: write CREATE TEMP')
         # The commit would delete the parents, and keep their children.
-        if obj.kind == schema.FOREIGN_KEY and emptied == [False, True]:
+        if obj.kind == EntryKind.FOREIGN_KEY and emptied == [False, True]:
             raise NotSupported("unsupported ON COMMIT and foreign key combination")
-        if obj.kind == schema.TRIGGER and any(emptied):
+        if obj.kind == EntryKind.TRIGGER and any(emptied):
             raise NotSupported("a trigger on a table with ON COMMIT DELETE ROWS")
 
 
@@ -517,7 +526,7 @@ def _unsupported(obj: PgObject | None) -> list[str]:
     features = [obj.unsupported] if obj.unsupported else []
     if any(map(_CHECKS_SEQUENCE.search, scripts)):
         features.append("a sequence function in a CHECK")
-    if obj.kind in (schema.TABLE, schema.DOMAIN, schema.INDEX) and any(map(_CALLS_INTERNAL.search, scripts)):
+    if obj.kind in (EntryKind.TABLE, EntryKind.DOMAIN, EntryKind.INDEX) and any(map(_CALLS_INTERNAL.search, scripts)):
         features.append("a call of an internal function in a definition")
     if _READS_SEARCH_PATH.search(obj.query):  # PostgreSQL fills it with another search path than the store
         features.append("current_schema in a materialized view: write the name of the schema")
@@ -529,7 +538,7 @@ def _refuse_unsupported(objects: Objects, accepted: Objects) -> None:
 
     An object may keep the features with which it was `accepted` before.
     """
-    relations = {obj.name for obj in objects.values() if obj.kind in (schema.TABLE, schema.VIEW)}
+    relations = {obj.name for obj in objects.values() if obj.kind in (EntryKind.TABLE, EntryKind.VIEW)}
     for id, obj in objects.items():
         for feature in _unsupported(obj):
             if feature not in _unsupported(accepted.get(id)):
@@ -539,7 +548,7 @@ def _refuse_unsupported(objects: Objects, accepted: Objects) -> None:
         if any(_NAMES_OBJECTS.search(sql) for sql in (script, *(part.sql for part in obj.columns + obj.checks))):
             raise NotSupported("a constant array of objects, such as '{a}'::regclass[]: write ARRAY['a'::regclass]")
         if (
-            obj.kind in (schema.TABLE, schema.TYPE, schema.DOMAIN)
+            obj.kind in (EntryKind.TABLE, EntryKind.TYPE, EntryKind.DOMAIN)
             and not obj.query
             and relations.intersection(obj.dependency_names)
         ):

@@ -26,6 +26,7 @@ from nodes.sql.pushdown.expressions import (
     conjuncts,
     folding,
 )
+from nodes.sql.schema import ConstraintTiming, EntryKind, OnCommit
 from nodes.sql.values import collations, foreign_keys, types
 from txstore.errors import BadRequest, NotSupported
 from txstore.protocol.requests import TimeSettings
@@ -115,7 +116,7 @@ class PgObject(msgspec.Struct):
     does not have.
     """
 
-    kind: str = ""
+    kind: EntryKind = EntryKind.OTHER
     name: str = ""
     short_name: str = ""
     sql_name: str = ""
@@ -124,7 +125,7 @@ class PgObject(msgspec.Struct):
     tables: list[int] = []
     depends_on: list[int] = msgspec.field(default_factory=list, name="needs")
     dependency_names: list[str] = []
-    timing: int = schema.IMMEDIATE
+    timing: ConstraintTiming = ConstraintTiming.IMMEDIATE
     privileges: Privileges = NO_GRANTS
     # For tables. A rewrite gives a table another `filenode`.
     filenode: int = msgspec.field(default=0, name="file")
@@ -132,7 +133,7 @@ class PgObject(msgspec.Struct):
     checks: list[PgCheck] = []
     query: str = ""  # of a materialized view
     is_populated: bool = True
-    on_commit: str = ""  # PostgreSQL does not know this one
+    on_commit: OnCommit = OnCommit.PRESERVE_ROWS  # PostgreSQL does not know this one
     # For indexes. If an index may refuse a value, `using` has its definition from the word USING on.
     using: str = ""
     keys: list[PgIndexKey] = []
@@ -191,7 +192,7 @@ def entry(obj: PgObject, detail: Any = None) -> schema.TableDef:
 
 def storable_key(primary: PgObject | None, names: TypeNames) -> list[int]:
     """Returns the numbers of the columns by which the engine keeps the rows, or [] if they need a hidden key."""
-    if primary is None or primary.timing != schema.IMMEDIATE or primary.is_exclusion:
+    if primary is None or primary.timing != ConstraintTiming.IMMEDIATE or primary.is_exclusion:
         return []
     is_storable = all(
         names.type(str(key.type)) in keys.TYPES and not key.comparison.folding(names) for key in primary.keys
@@ -223,7 +224,7 @@ def table(obj: PgObject, key: list[int], previous: MappedTable | None, names: Ty
     validated = [check.sql for check in obj.checks if check.is_validated]
     parts = ", ".join([*(column.sql for column in obj.columns), *validated])
     rest = obj.script + "".join([column.comment for column in obj.columns])
-    bare_entry = entry(obj, schema.OnCommitDef(obj.on_commit) if obj.on_commit else None)
+    bare_entry = entry(obj, None if obj.on_commit == OnCommit.PRESERVE_ROWS else schema.OnCommitDef(obj.on_commit))
     script = f"CREATE TABLE {obj.sql_name} ({parts}){rest}"
     if obj.query:
         bare_entry = entry(obj, schema.MaterializedViewDef(obj.is_populated))
@@ -372,7 +373,7 @@ def _keys(
         index_keys[position] = (
             _folded(key, item, old.folding) if old.folding else _compatible_key(key, old, index_keys[position])
         )
-    if obj.is_exclusion or obj.timing == schema.IMMEDIATE or _are_exact(index_keys):
+    if obj.is_exclusion or obj.timing == ConstraintTiming.IMMEDIATE or _are_exact(index_keys):
         return index_keys or [schema.IndexKey("0", schema.BIGINT)]
     if is_restore:  # the version that accepted such keys has compared their texts
         return [new if _are_exact([new]) else _as_text(key) for key, new in zip(obj.keys, index_keys, strict=True)]
@@ -382,7 +383,7 @@ def _keys(
 def admits_duplicates(obj: PgObject, names: TypeNames) -> bool:
     """Returns whether an index is unique, but the engine does not refuse a second entry with the same keys."""
     is_lossless = not obj.is_exclusion and _are_exact([_key(key, None, names) for key in obj.keys])
-    return obj.is_unique and (obj.timing != schema.IMMEDIATE or not is_lossless)
+    return obj.is_unique and (obj.timing != ConstraintTiming.IMMEDIATE or not is_lossless)
 
 
 def _are_exact(index_keys: list[schema.IndexKey]) -> bool:

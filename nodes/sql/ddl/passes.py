@@ -30,7 +30,7 @@ from nodes.sql.gather.planner import without_ddl
 from nodes.sql.gather.reads import ReadContext
 from nodes.sql.plan import IndexedTable
 from nodes.sql.pushdown.planner import may_exceed_page
-from nodes.sql.schema import FOREIGN_KEY, INDEX, SEQUENCE, TABLE, ForeignKeyDef, TableDef
+from nodes.sql.schema import EntryKind, ForeignKeyDef, TableDef
 from nodes.sql.shard_map import ShardMap
 from nodes.sql.values import types
 from nodes.sql.values.types import may_be_unreadable
@@ -81,13 +81,13 @@ class PassPlanner:
         self._entries = entries
         self._staged = staged
         self._shards = shards
-        self._valid_keys = [id for id in diff.of_kind(FOREIGN_KEY) if diff.after[id].is_validated]
+        self._valid_keys = [id for id in diff.of_kind(EntryKind.FOREIGN_KEY) if diff.after[id].is_validated]
         self._new_keys = [id for id in self._valid_keys if not diff.old_id(id)]
 
     def plan(self) -> list[TablePass]:
         """Returns the passes, beginning with those that let writers continue. Raises NotSupported."""
         diff = self._diff
-        tables = filter(diff.may_have_rows, diff.of_kind(TABLE))
+        tables = filter(diff.may_have_rows, diff.of_kind(EntryKind.TABLE))
         return sorted(
             (table_pass for id in tables for table_pass in self._passes_for(id)),
             key=lambda table_pass: not table_pass.is_online,
@@ -99,7 +99,7 @@ class PassPlanner:
         copies = id in self._diff.copied
         source = without_ddl(diff.old[id])
         target = self._staged.get(id) or without_ddl(diff.new[id])
-        staged = [self._staged[index_id] for index_id in diff.of_kind(INDEX, id) if index_id in self._staged]
+        staged = [self._staged[index_id] for index_id in diff.of_kind(EntryKind.INDEX, id) if index_id in self._staged]
         indexes = [index for index in staged if index.is_stored_index]
         # The rows must be checked against new foreign keys, against all if their values change, and against those that
         # were NOT VALID.
@@ -108,12 +108,12 @@ class PassPlanner:
         validated = [key_id for key_id in valid_keys if key_id in diff.before and not diff.before[key_id].is_validated]
         sequences = [
             without_ddl(diff.new[sequence_id])
-            for sequence_id in diff.of_kind(SEQUENCE)
+            for sequence_id in diff.of_kind(EntryKind.SEQUENCE)
             if copies and sequence_id not in diff.before
         ]
         may_overflow = not copies and len(target.columns) > len(source.columns) and may_exceed_page(target)
         has_validate = any(map(_VALIDATE.search, self._words))
-        checks_keys = self._new_keys or validated or (diff.of_kind(FOREIGN_KEY, id) and has_validate)
+        checks_keys = self._new_keys or validated or (diff.of_kind(EntryKind.FOREIGN_KEY, id) and has_validate)
         names = self._names(id) if checks_keys or sequences or may_overflow or self._keeps_texts(id) else None
         if self._converts(id):
             self._refuse_converted_parents(id)
@@ -122,7 +122,7 @@ class PassPlanner:
         if copies or unchecked_keys or may_overflow or self._is_stricter(id) or id in diff.constrained:
             passes.append(TablePass(source, target, indexes if copies else [], [], copies, names, sequences))
         validates = bool(validated) or self._validates_check(id)
-        if not passes and (validates or not all(map(diff.old_id, diff.of_kind(INDEX, id)))):
+        if not passes and (validates or not all(map(diff.old_id, diff.of_kind(EntryKind.INDEX, id)))):
             passes.append(TablePass(source, target, names=names, is_online=True))
         if passes:
             passes[-1].checks = [self._check(key_id, target) for key_id in unchecked_keys + validated]

@@ -33,20 +33,12 @@ from nodes.sql.plan import IndexedTable
 from nodes.sql.privileges import PUBLIC_DROPPED, ROLES_ENTRY, Roles, with_default_acl
 from nodes.sql.schema import (
     CATALOG_TABLE,
-    DATABASE,
-    EXTENSION,
-    FOREIGN_KEY,
-    INDEX,
     NO_LAYER,
-    ROLE,
-    SEQUENCE,
     SYSTEM_TABLE,
-    TABLE,
     TEXT,
-    TRIGGER,
-    VIEW,
     CatalogLayer,
     Change,
+    EntryKind,
     Fragment,
     Lock,
     Revocation,
@@ -113,7 +105,7 @@ def commit_of(
     ]
     sizes = [len(msgspec.msgpack.encode(entry)) for entry in stamped]
     # One entry has all roles, so it may be larger.
-    if max(sizes, default=0) > MAX_DEFINITION_BYTES and stamped[0].kind != ROLE:
+    if max(sizes, default=0) > MAX_DEFINITION_BYTES and stamped[0].kind != EntryKind.ROLE:
         raise NotSupported(f"a definition of over {MAX_DEFINITION_BYTES} bytes (names, defaults, CHECKs)")
     if sum(sizes) > MAX_CHANGE_BYTES:
         raise TooLarge(f"the changed definitions have over {MAX_CHANGE_BYTES} bytes together: split the request")
@@ -163,10 +155,12 @@ def _locks(catalog: Catalog, change: Change) -> list[Lock]:
         CATALOG_TABLE,
         *change.ids,
     }
-    named = [entry for entry in change.put if not entry.job_id or entry.kind == DATABASE]
+    named = [entry for entry in change.put if not entry.job_id or entry.kind == EntryKind.DATABASE]
     names = [entry.name for entry in named if catalog.table(entry.name) is None]
     # The members of an extension take names without locking them.
-    adds_members = any(entry.kind == EXTENSION and namespace_of(entry.name) == catalog.namespace for entry in named)
+    adds_members = any(
+        entry.kind == EntryKind.EXTENSION and namespace_of(entry.name) == catalog.namespace for entry in named
+    )
     return [
         *[Lock(id, b"", "X") for id in sorted(set(change.ids))],
         *[Lock(id, b"", "IS") for id in sorted(needed)],
@@ -199,7 +193,11 @@ def catalog_fragments(version: int, change: Change, existing: Sequence[TableDef]
 
 def _tables(entries: Sequence[TableDef]) -> list[TableDef]:
     """Returns the entries that have a row in the system table: the finished tables of the default database."""
-    return [entry for entry in entries if entry.kind == TABLE and not entry.job_id and not namespace_of(entry.name)]
+    return [
+        entry
+        for entry in entries
+        if entry.kind == EntryKind.TABLE and not entry.job_id and not namespace_of(entry.name)
+    ]
 
 
 def _delete_catalog_row(table: TableDef) -> Fragment:
@@ -346,7 +344,7 @@ def plan_truncation(request: DdlRequest, entries: Catalog, tables: list[TableDef
 def plan_clean_up(request: DdlRequest, entries: Catalog) -> DdlPlan:
     """Plans to drop the staged entries of a request."""
     staged = _staged_by(request, entries)
-    if staged and staged[0].kind == DATABASE:
+    if staged and staged[0].kind == EntryKind.DATABASE:
         return _plan_purge(request, entries, staged[0])
     return DdlPlan(commit_of(request, entries, _tables_of(entries, staged), staged), [])
 
@@ -381,7 +379,7 @@ def _staged_by(request: DdlRequest, entries: Catalog) -> list[TableDef]:
 
 def _has_new_limits(old: TableDef, new: TableDef) -> bool:
     """Returns whether a sequence keeps its last value, which may lie outside its new limits."""
-    if old.kind != SEQUENCE or old.id != new.id:
+    if old.kind != EntryKind.SEQUENCE or old.id != new.id:
         return False
     return (
         definition_of(new).min_value > definition_of(old).min_value
@@ -432,9 +430,9 @@ def _tables_of(entries: Catalog, staged: Iterable[TableDef]) -> list[TableDef]:
 
 def surviving_tables(entries: Catalog, dropped: Sequence[TableDef]) -> list[TableDef]:
     """Returns the tables and views that lose a part or a foreign key, and so need a new version."""
-    parts = [entry for entry in dropped if entry.kind in (INDEX, TRIGGER, FOREIGN_KEY)]
+    parts = [entry for entry in dropped if entry.kind in (EntryKind.INDEX, EntryKind.TRIGGER, EntryKind.FOREIGN_KEY)]
     needed = dict.fromkeys(entry for part in parts for entry in entries.dependencies(part))
-    return [entry for entry in needed if entry.kind in (TABLE, VIEW) and entry not in dropped]
+    return [entry for entry in needed if entry.kind in (EntryKind.TABLE, EntryKind.VIEW) and entry not in dropped]
 
 
 def _abandoned(request: DdlRequest, entries: Catalog, diff: SchemaDiff) -> list[TableDef]:

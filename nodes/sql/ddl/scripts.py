@@ -9,7 +9,7 @@ import re
 
 from msgspec.structs import replace
 
-from nodes.sql.schema import SYSTEM_TABLE, VIEW, TableDef, quote
+from nodes.sql.schema import SYSTEM_TABLE, EntryKind, TableDef, quote
 
 _STRING = "(?:'[^']*')+"
 # The first two alternatives skip quoted names and strings.
@@ -23,7 +23,8 @@ def with_loadable_script(entry: TableDef) -> TableDef:
         columns = ", ".join(f"{quote(column.name)} {column.type} NOT NULL" for column in entry.columns)
         script = f'CREATE TABLE {sql_name} ({columns}, PRIMARY KEY ("name"))'
         return replace(entry, short_name=entry.name, sql_name=sql_name, script=script)
-    if entry.kind == VIEW and " CYCLE " in entry.script:  # CREATE VIEW refuses such marks, but a restore takes them
+    # CREATE VIEW refuses such marks, but a restore takes them.
+    if entry.kind == EntryKind.VIEW and " CYCLE " in entry.script:
         return replace(entry, script=_CYCLE_MARKS.sub(_without_casts, entry.script))
     return entry
 

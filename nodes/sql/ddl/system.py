@@ -12,7 +12,7 @@ from nodes.sql.catalog import Catalog
 from nodes.sql.ddl import introspection
 from nodes.sql.ddl.planner import DdlPlan, DdlRequest, commit_of
 from nodes.sql.privileges import ROLES_ENTRY
-from nodes.sql.schema import ROLE, RolesDef, TableDef
+from nodes.sql.schema import EntryKind, RolesDef, TableDef
 from txstore.errors import BadRequest
 from txstore.protocol.roles import SET_PRIVILEGES, SET_ROLES, Privileges, Role
 
@@ -39,7 +39,7 @@ def plan_system_change(request: DdlRequest, entries: Catalog) -> DdlPlan:
 def _roles(argument: str, entries: Catalog) -> list[TableDef]:
     """Returns the entry with the new roles, or [] unless the current one has the version that the argument expects."""
     version, roles = msgspec.json.decode(argument, type=tuple[int, tuple[Role, ...]])
-    blank = introspection.entry(introspection.PgObject(ROLE, ROLES_ENTRY, ROLES_ENTRY, ROLES_ENTRY))
+    blank = introspection.entry(introspection.PgObject(EntryKind.ROLE, ROLES_ENTRY, ROLES_ENTRY, ROLES_ENTRY))
     old = entries.table(ROLES_ENTRY) or blank
     return [replace(old, detail=RolesDef(roles))] if old.version == version else []
 

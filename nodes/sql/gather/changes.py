@@ -19,7 +19,7 @@ from nodes.sql.gather.constraints import REMOVED_PARENTS, ConstraintCheck, Forei
 from nodes.sql.gather.reads import FragmentsByShard, ReadContext, ReadPlan, Tuples
 from nodes.sql.gather.rows import Row, key_of
 from nodes.sql.plan import ForeignKeyRef, GatherPlan, IndexedTable
-from nodes.sql.schema import IMMEDIATE, ForeignKeyDef, Fragment, Lock, TableDef
+from nodes.sql.schema import ConstraintTiming, ForeignKeyDef, Fragment, Lock, TableDef
 from nodes.sql.shard_map import ShardMap
 from nodes.sql.time_budget import length_of
 
@@ -173,7 +173,7 @@ def conflict_reads(context: ReadContext, plan: GatherPlan, stored: IndexedTable,
         yield ReadPlan(context, table, reads.by_keys(context, table, keys), "by key")
     for index in stored.indexes:
         detail = indexes.detail_of(index)
-        is_compared = not detail.is_lossless and detail.timing == IMMEDIATE
+        is_compared = not detail.is_lossless and detail.timing == ConstraintTiming.IMMEDIATE
         if (plan.resolves_conflicts or is_compared) and not index.job_id:
             yield with_same_keys(context, table, changes[index.id])
 
@@ -219,7 +219,7 @@ def checks(context: ReadContext, plan: GatherPlan, changes: Deltas) -> list[Cons
     context = ReadContext(context.statement, context.shards)
     for stored in (plan.tables[position] for position in plan.written):
         for index in stored.indexes:
-            if indexes.detail_of(index).timing != IMMEDIATE and not index.job_id:
+            if indexes.detail_of(index).timing != ConstraintTiming.IMMEDIATE and not index.job_id:
                 check = ConstraintCheck(context, index, stored, stored, b"", database=plan.context.database)
                 needed += check.with_keys(_unique_keys(changes[index.id]))
     for reference in plan.references:

@@ -18,7 +18,7 @@ from nodes.sql.gather.reads import ReadContext, ReadPlan, RowFilter, Tuples
 from nodes.sql.gather.rows import PackedRows, Row
 from nodes.sql.keys import encoder
 from nodes.sql.plan import IndexedTable
-from nodes.sql.schema import DEFERRED, IMMEDIATE, ForeignKeyDef, IndexDef, TableDef
+from nodes.sql.schema import ConstraintTiming, ForeignKeyDef, IndexDef, TableDef
 from nodes.sql.values import foreign_keys, types
 from txstore.errors import ConstraintViolation
 from txstore.protocol.requests import Value
@@ -67,7 +67,7 @@ class ConstraintCheck(msgspec.Struct, array_like=True, tag="check"):
         return 4 * len(self.keys) + sum(map(len, self.read_rows))
 
     @property
-    def timing(self) -> int:
+    def timing(self) -> ConstraintTiming:
         assert isinstance(self.constraint.detail, IndexDef | ForeignKeyDef), "only these are checked"
         return self.constraint.detail.timing
 
@@ -112,7 +112,7 @@ class ConstraintCheck(msgspec.Struct, array_like=True, tag="check"):
         protected_columns = set(self.parent.table.primary_key)
         if read_plan.index is not None:
             index = indexes.detail_of(read_plan.index)
-            is_exact = index.is_unique and index.is_lossless and index.timing == IMMEDIATE
+            is_exact = index.is_unique and index.is_lossless and index.timing == ConstraintTiming.IMMEDIATE
             is_exact = is_exact and all(key.compared in parent.compared for key in index.keys)
             protected_columns = {key.column for key in index.keys if is_exact}
         if protected_columns == set(columns) and not self.is_recheck:
@@ -186,12 +186,12 @@ class ConstraintCheck(msgspec.Struct, array_like=True, tag="check"):
 ConstraintCheck.result_type = tuple[ConstraintCheck, ReadPlan] | None
 
 
-def is_deferred(modes: dict[str, bool], name: str, timing: int) -> bool:
+def is_deferred(modes: dict[str, bool], name: str, timing: ConstraintTiming) -> bool:
     """Returns whether the constraint with this name and `timing` is checked at the commit.
 
     `modes` says whether SET CONSTRAINTS has deferred the constraint with a name; "" stands for all.
     """
-    return timing != IMMEDIATE and modes.get(name, modes.get("", timing == DEFERRED))
+    return timing != ConstraintTiming.IMMEDIATE and modes.get(name, modes.get("", timing == ConstraintTiming.DEFERRED))
 
 
 def merge_check(checks: list[ConstraintCheck], new: ConstraintCheck) -> list[ConstraintCheck]:

@@ -15,7 +15,7 @@ from collections.abc import Sequence
 
 from nodes.sql import keys
 from nodes.sql.gather.rows import Row
-from nodes.sql.schema import BYTEA, IMMEDIATE, TEXT, ColumnDef, IndexDef, TableDef
+from nodes.sql.schema import BYTEA, TEXT, ColumnDef, ConstraintTiming, IndexDef, TableDef
 from nodes.sql.values import collations, types
 from txstore.protocol.requests import Value
 
@@ -71,7 +71,7 @@ def entry_with_parts(index: TableDef, parts: Sequence[bytes], row_key: Sequence[
     detail = detail_of(index)
     # Without a tie, the engine refuses a second entry with these keys. That would be wrong if different values can have
     # the same keys, or if the check is deferrable.
-    is_enforced = is_unique(detail, parts) and detail.is_lossless and detail.timing == IMMEDIATE
+    is_enforced = is_unique(detail, parts) and detail.is_lossless and detail.timing == ConstraintTiming.IMMEDIATE
     key_suffix = (
         b"" if is_enforced else keys.encode([column.type for column in index.columns[len(parts) + 1 :]], row_key)
     )

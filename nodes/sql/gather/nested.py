@@ -28,7 +28,7 @@ from nodes.sql.gather.steps import ComputeValues
 from nodes.sql.plan import EqualityFilter, ForeignKeyRef, GatherPlan, Scan, TopN
 from nodes.sql.pushdown import operators
 from nodes.sql.pushdown.expressions import OidResolver, conjuncts
-from nodes.sql.schema import SEQUENCE, SKIP_LOCKED, TABLE, WAIT, TableDef
+from nodes.sql.schema import EntryKind, TableDef, WaitPolicy
 from nodes.sql.tree import Node
 from txstore.errors import NotSupported
 
@@ -74,7 +74,7 @@ class NestedPlanner(GatherPlanner):
             for node in [statement["planTree"], *(statement["subplans"] or ())]:
                 if node and node[""] == "MODIFYTABLE":
                     table = self._entry_of(statement["rtable"][int(node["nominalRelation"]) - 1]["relid"])
-                    if table is not None and table.kind == TABLE:
+                    if table is not None and table.kind == EntryKind.TABLE:
                         operations = self.operations.setdefault(self._table_index(table), set())
                         operations |= {
                             node["operation"],
@@ -116,9 +116,9 @@ class NestedPlanner(GatherPlanner):
 
     def _scanned(self, id: str) -> tuple[int, TableDef] | None:
         entry = self._entry_of(id)
-        if entry is not None and entry.kind == SEQUENCE:
+        if entry is not None and entry.kind == EntryKind.SEQUENCE:
             self.sampled[entry.name] = without_ddl(entry)
-        return (self._table_index(entry), entry) if entry is not None and entry.kind == TABLE else None
+        return (self._table_index(entry), entry) if entry is not None and entry.kind == EntryKind.TABLE else None
 
     def add_scans(self, statement: Node, executions: Executions) -> None:
         """Adds the scans of each execution of the plan `statement`. If these are unknown or too many, it reads whole
@@ -248,7 +248,12 @@ class NestedPlanner(GatherPlanner):
         node = top["lefttree"] if top[""] == "LIMIT" else None
         while node and node[""] in ("SORT", "LOCKROWS"):
             node = node["lefttree"]
-        if not node or node[""] != "SEQSCAN" or scan.wait == SKIP_LOCKED or not (top_n := collector.top_n(top)):
+        if (
+            not node
+            or node[""] != "SEQSCAN"
+            or scan.wait == WaitPolicy.SKIP_LOCKED
+            or not (top_n := collector.top_n(top))
+        ):
             return
         fixed = {equal.compared for equal in scan.equal}
         row_filter = reads.RowFilter(
@@ -266,7 +271,9 @@ class NestedPlanner(GatherPlanner):
         A statement that also reads other rows of the table has to wait for them anyway, and so skips none.
         """
         for number, scan in [
-            (number, candidate) for number, candidate in enumerate(collector.scans) if candidate.wait == SKIP_LOCKED
+            (number, candidate)
+            for number, candidate in enumerate(collector.scans)
+            if candidate.wait == WaitPolicy.SKIP_LOCKED
         ]:
             stored = self.plan.tables[scan.table]
             covered = set(collector.covered)
@@ -276,7 +283,7 @@ class NestedPlanner(GatherPlanner):
                 collector.cover(number, unique_keys(stored))
             except NotSupported:
                 collector.covered = covered
-                scan.wait = WAIT
+                scan.wait = WaitPolicy.WAIT
                 for other_scan in [candidate for candidate in collector.scans if candidate.table == scan.table]:
                     # Upgrading a shared lock would deadlock with the next client that takes work from this table.
                     other_scan.writes = other_scan.writes or scan.writes
@@ -296,7 +303,7 @@ def _take_first(scan: Scan, top_n: TopN) -> None:
 def _is_lookup(scan: Scan) -> bool:
     """Returns whether the scan has equalities with constants only, and no LIMIT, NOWAIT or SKIP LOCKED."""
     are_constant = all(equal.computed is None and equal.source is None for equal in scan.equal)
-    return bool(scan.equal) and are_constant and scan.first_by is None and scan.wait == WAIT
+    return bool(scan.equal) and are_constant and scan.first_by is None and scan.wait == WaitPolicy.WAIT
 
 
 def _merged(scans: list[Scan]) -> Scan:

@@ -20,7 +20,7 @@ from nodes.sql.gather.scans import ScanCollector
 from nodes.sql.plan import ForeignKeyRef, GatherPlan, IndexedTable, Scan, SortKey
 from nodes.sql.privileges import ROLES_ENTRY, Roles
 from nodes.sql.pushdown.expressions import OidResolver
-from nodes.sql.schema import CATALOG_TABLE, IMMEDIATE, SEQUENCE, SKIP_LOCKED, TABLE, TableDef
+from nodes.sql.schema import CATALOG_TABLE, ConstraintTiming, EntryKind, TableDef, WaitPolicy
 from nodes.sql.tree import Node
 from nodes.sql.values import types
 from txstore.errors import BadRequest, NotSupported
@@ -79,7 +79,7 @@ class GatherPlanner:
         # Find out whether the first rows are enough, and whether the statement can run page by page.
         if plan.skip_locked_scans:
             for number, scan in enumerate(plan.scans):
-                if scan.wait == SKIP_LOCKED:
+                if scan.wait == WaitPolicy.SKIP_LOCKED:
                     collector.cover(number, unique_keys(plan.tables[scan.table]))
             plan.top_n = collector.top_n_skip_locked(nodes)
         elif not writes:
@@ -126,10 +126,10 @@ class GatherPlanner:
     def _scanned(self, id: str) -> tuple[int, TableDef] | None:
         """Serves as `ScanCollector.table_of`, and notes the scans of sequences and of PostgreSQL's catalogs."""
         entry = self._entry_of(id)
-        if entry is not None and entry.kind == SEQUENCE:
+        if entry is not None and entry.kind == EntryKind.SEQUENCE:
             self.plan.sequences.append((without_ddl(entry), 0))
         self.reads_catalogs = self.reads_catalogs or entry is None
-        return (self._table_index(entry), entry) if entry is not None and entry.kind == TABLE else None
+        return (self._table_index(entry), entry) if entry is not None and entry.kind == EntryKind.TABLE else None
 
     def _written(self, id: str) -> TableDef:
         """Returns the entry of a table that the statement writes or locks. Raises BadRequest for a system table."""
@@ -145,7 +145,7 @@ class GatherPlanner:
         """
         entries = self._entries
         plan = self.plan
-        tables = [entry for entry in closure(targets, entries.cascades) if entry.kind == TABLE]
+        tables = [entry for entry in closure(targets, entries.cascades) if entry.kind == EntryKind.TABLE]
         plan.written = [self._table_index(table) for table in tables]
         plan.references = []
         for key in {key.name: key for table in tables for key in entries.foreign_keys(table)}.values():
@@ -199,10 +199,12 @@ class GatherPlanner:
         self.plan.sequences += [
             (without_ddl(sequence), counts.get(sequence.name, -1))
             for sequence in candidates
-            if sequence and sequence.kind == SEQUENCE
+            if sequence and sequence.kind == EntryKind.SEQUENCE
         ]
         if any(name in SEQUENCE_STATES for name, _ in calls):
-            self.plan.sequences[:0] = [(without_ddl(sequence), 0) for sequence in loaded if sequence.kind == SEQUENCE]
+            self.plan.sequences[:0] = [
+                (without_ddl(sequence), 0) for sequence in loaded if sequence.kind == EntryKind.SEQUENCE
+            ]
 
     def _count_draws(self, source: Node) -> None:
         """Counts the draws for each row, if `source`, the input of an INSERT, is all rows of a function.
@@ -237,7 +239,7 @@ class GatherPlanner:
         ]
         children = [entries.by_name[key.depends_on[0]] for key in keys if "SET DEFAULT" in key.script]
         related = [entry for child in children for entry in (*entries.dependencies(child), *entries.parts(child))]
-        return [entry for entry in related if entry.kind == SEQUENCE]
+        return [entry for entry in related if entry.kind == EntryKind.SEQUENCE]
 
     def _is_repeatable(self, source: Node, subplans: list[Node] | None) -> bool:
         """Returns whether the inputs of `source` and the subqueries give the same rows each time, and have no effects.
@@ -336,7 +338,11 @@ def unique_keys(stored: IndexedTable) -> list[set[int]]:
     indexes.
     """
     details = [indexes.detail_of(index) for index in stored.indexes if not index.job_id]
-    unique = [detail for detail in details if detail.is_unique and not detail.condition and detail.timing == IMMEDIATE]
+    unique = [
+        detail
+        for detail in details
+        if detail.is_unique and not detail.condition and detail.timing == ConstraintTiming.IMMEDIATE
+    ]
     return [
         set(stored.table.primary_key),
         *({key.column for key in detail.keys} for detail in unique if detail.is_lossless),

@@ -22,7 +22,7 @@ from nodes.sql.binding import MAX_LOCKED_KEYS, KeyLocator, placeholders, snapsho
 from nodes.sql.gather import indexes, rows
 from nodes.sql.plan import IndexedTable, SortKey
 from nodes.sql.pushdown.expressions import joined, last_parameter
-from nodes.sql.schema import CATALOG_TABLE, NUMERIC, SKIP_LOCKED, WAIT, Fragment, Lock, RowLocks, TableDef
+from nodes.sql.schema import CATALOG_TABLE, NUMERIC, Fragment, Lock, RowLocks, TableDef, WaitPolicy
 from nodes.sql.shard_map import ShardMap
 from nodes.sql.time_budget import check_copies
 from txstore.protocol.limits import MAX_MESSAGE_BYTES, MAX_ROW_BYTES
@@ -46,7 +46,7 @@ class ReadContext(msgspec.Struct, array_like=True, frozen=True):
     statement: int
     shards: ShardMap
     writes: bool = False
-    wait: int = WAIT
+    wait: WaitPolicy = WaitPolicy.WAIT
     peeks: bool = False  # see `RowLocks`
     max_rows: int = 0  # a fragment without a limit stops after one more row than this, unless it is 0
     row_mode: str = ""  # KS or NX, if a row needs less than S or X
@@ -163,7 +163,7 @@ def find(context: ReadContext, stored: IndexedTable, row_filter: RowFilter) -> R
     access_path = "by key" if keys[0] else "scan"
     order = list(row_filter.order) if row_filter.last is None else []  # a page keeps more than the first `limit` rows
     direct = ReadPlan(context, table, parts, access_path, None, None, row_filter.limit, order, row_filter.is_full_order)
-    if context.wait == SKIP_LOCKED or (index := best_index(stored, row_filter)) is None:
+    if context.wait == WaitPolicy.SKIP_LOCKED or (index := best_index(stored, row_filter)) is None:
         return direct
     entries, index_filter = index_search(index, table, row_filter)
     parts = read(context, index, entries, index_filter)
@@ -282,7 +282,7 @@ def locks_of(context: ReadContext, table: TableDef, locator: KeyLocator, keys: T
     Without a prefix, or for too many, it locks the table.
     """
     intention, range_mode = ("IX", "SIX") if context.writes else ("IS", "S")
-    if context.wait == SKIP_LOCKED:
+    if context.wait == WaitPolicy.SKIP_LOCKED:
         return [Lock(table.id, b"", intention)]
     if not keys[0] or len(keys) > MAX_LOCKED_KEYS:
         return [Lock(table.id, b"", range_mode)]
@@ -311,14 +311,14 @@ class _Search:
         )
         self._tail = f" ORDER BY {order}" if order else ""
         self._limits: list[Value] = []  # LIMIT and OFFSET, if the shard sets them
-        self._row_locks = None if context.wait == WAIT else RowLocks(context.mode, context.wait, 0)
-        if context.wait == SKIP_LOCKED:
+        self._row_locks = None if context.wait == WaitPolicy.WAIT else RowLocks(context.mode, context.wait, 0)
+        if context.wait == WaitPolicy.SKIP_LOCKED:
             packed = f"CAST(json_array({rows.pack_row_sql(table)}) AS BLOB)"
             self._head = f"SELECT 1, {packed}, NULL, {', '.join(names)} FROM "
             self._limits = [row_filter.limit or -1, 0]
             is_page = row_filter.after is not None  # its limit also counts the rows that are skipped
             wanted = -1 if is_page else row_filter.limit or -1
-            self._row_locks = RowLocks(context.mode, SKIP_LOCKED, len(names), wanted, context.peeks, is_page)
+            self._row_locks = RowLocks(context.mode, WaitPolicy.SKIP_LOCKED, len(names), wanted, context.peeks, is_page)
         else:
             pack_sql = rows.pack_sql(table, row_filter.projection, row_filter.max_bytes(context.shards))
             last = "NULL" if row_filter.after is None else rows.last_key(table, "packed")

@@ -28,10 +28,10 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 
 from nodes.sql import tree
-from nodes.sql.plan import EqualityFilter, PagedScan, RangeFilter, Scan, SortKey, TopN
+from nodes.sql.plan import EqualityFilter, PagedScan, PlanKind, RangeFilter, Scan, SortKey, TopN
 from nodes.sql.pushdown import expressions
 from nodes.sql.pushdown.planner import FOR_KEY_SHARE, FOR_NO_KEY_UPDATE, KINDS, RELATION, WAITS, in_order
-from nodes.sql.schema import SKIP_LOCKED, TEXT, TableDef
+from nodes.sql.schema import TEXT, TableDef, WaitPolicy
 from nodes.sql.tree import Node
 from nodes.sql.values import collations, types
 from txstore.errors import NotSupported
@@ -202,7 +202,7 @@ class ScanCollector:
             return
         table_number, table = scanned
         scan = Scan(table_number, writes=int(rt_index) in tree.numbers(self.statement["resultRelations"]))
-        scan.row_mode = "NX" if scan.writes and KINDS[self.statement["commandType"]] != "delete" else ""
+        scan.row_mode = "NX" if scan.writes and KINDS[self.statement["commandType"]] != PlanKind.DELETE else ""
         for mark in self.statement["rowMarks"] or ():
             if mark["rti"] == rt_index and mark["strength"] != tree.LCS_NONE:
                 scan.has_row_mark = True
@@ -423,7 +423,7 @@ class ScanCollector:
                 for equality in scan.equal
                 if _has_one_value(equality) and equality in self.scans[skipping].equal
             }
-            if scan.wait == SKIP_LOCKED or not any(
+            if scan.wait == WaitPolicy.SKIP_LOCKED or not any(
                 key <= joined_columns | fixed_columns and key & joined_columns for key in unique_keys
             ):
                 feature = f"SKIP LOCKED in a statement that also reads other rows of {self._tables[number].name}"
@@ -443,7 +443,7 @@ class ScanCollector:
             below = [inner for inner in tree.walk(node) if inner is not node["lefttree"]]
             if not any(inner[""] == "LOCKROWS" or inner.get("paramkind") == tree.PARAM_EXEC for inner in below):
                 top_n = self.top_n(node)
-                if top_n is not None and self.scans[top_n.scan].wait == SKIP_LOCKED:
+                if top_n is not None and self.scans[top_n.scan].wait == WaitPolicy.SKIP_LOCKED:
                     return top_n
         return None
 
@@ -589,9 +589,9 @@ def scan_by_keys(query: Node, table: TableDef, position: int, scope: expressions
     `position` is that of the table in `GatherPlan.tables`. Unlike PostgreSQL's planner, this calls no function.
     """
     kind = KINDS.get(query["commandType"])
-    if kind not in ("update", "delete") or len(query["rtable"]) > 1 or query["cteList"]:
+    if kind not in (PlanKind.UPDATE, PlanKind.DELETE) or len(query["rtable"]) > 1 or query["cteList"]:
         return None
-    scan = Scan(position, writes=True, row_mode="NX" if kind == "update" else "")
+    scan = Scan(position, writes=True, row_mode="NX" if kind == PlanKind.UPDATE else "")
     try:
         equalities = [scope.equality(part) for part in expressions.conjuncts(query["jointree"]["quals"])]
         for operand, values in filter(None, equalities):

@@ -19,7 +19,7 @@ from math import prod
 from nodes.sql import schema, tree
 from nodes.sql.binding import MAX_KEY_BYTES, MAX_KEY_COMBINATIONS, MAX_LOCKED_KEYS, snapshot_of
 from nodes.sql.catalog import Catalog
-from nodes.sql.plan import CLOCKS, InsertPlan, KeyRoute, SearchPlan, ShardSql
+from nodes.sql.plan import CLOCKS, InsertPlan, KeyRoute, PlanKind, SearchPlan, ShardSql
 from nodes.sql.pushdown import operators
 from nodes.sql.pushdown.expressions import (
     MAX_SQL_LENGTH,
@@ -33,6 +33,7 @@ from nodes.sql.pushdown.expressions import (
     last_parameter,
     shard_sql,
 )
+from nodes.sql.schema import EntryKind, WaitPolicy
 from nodes.sql.tree import Node
 from nodes.sql.values import types
 from nodes.sql.values.types import NATIVE
@@ -143,7 +144,7 @@ def _within_key_limit(key_columns: Sequence[int], equalities: Equalities) -> boo
 
 GATHERED = "gathered"  # the table in which the gateway merges the shards' rows
 # The keys are LockWaitBlock, LockWaitSkip and LockWaitError of PostgreSQL's LockWaitPolicy.
-WAITS = {"0": schema.WAIT, "1": schema.SKIP_LOCKED, "2": schema.NOWAIT}
+WAITS = {"0": WaitPolicy.WAIT, "1": WaitPolicy.SKIP_LOCKED, "2": WaitPolicy.NOWAIT}
 # These are LCS_FORKEYSHARE and LCS_FORNOKEYUPDATE of PostgreSQL's LockClauseStrength. FOR SHARE is 2, FOR UPDATE 4.
 FOR_KEY_SHARE = 1
 FOR_NO_KEY_UPDATE = 3  # from this strength on, a lock is exclusive
@@ -297,7 +298,7 @@ def plan_select(scope: Scope, query: Node) -> SearchPlan:
         return SearchPlan(None, None, pool.constants, whole, whole, bounds=bounds)
     locking = _locking(query)
     is_exclusive = bool(locking and locking.mode != "S")
-    skip_locked = bool(locking and locking.wait == schema.SKIP_LOCKED)
+    skip_locked = bool(locking and locking.wait == WaitPolicy.SKIP_LOCKED)
     is_on_one_shard = all(len(equalities.get(position, ())) == 1 for position in table.shard_by)
     if skip_locked and bounds and (query["limitOffset"] or not is_on_one_shard):
         raise Untranslatable  # each shard would lock rows that the statement does not return
@@ -385,7 +386,14 @@ def _locking(query: Node) -> schema.RowLocks | None:
 
 # -- whole statements, and writes
 
-KINDS = {"1": "select", "2": "update", "3": "insert", "4": "delete", "5": "merge"}  # PostgreSQL's CmdType
+# PostgreSQL's CmdType.
+KINDS = {
+    "1": PlanKind.SELECT,
+    "2": PlanKind.UPDATE,
+    "3": PlanKind.INSERT,
+    "4": PlanKind.DELETE,
+    "5": PlanKind.MERGE,
+}
 # These are RTE_RELATION, RTE_VALUES and RTE_GROUP of PostgreSQL's RTEKind, the kinds of entries in a range table.
 RELATION = "0"
 VALUES = "5"
@@ -408,22 +416,22 @@ def plan_pushdown(
     """
     kind = KINDS[query["commandType"]]
     sources = query["rtable"] or []
-    other_kinds = {source["rtekind"] for source in sources[1:]} - {VALUES if kind == "insert" else GROUP}
+    other_kinds = {source["rtekind"] for source in sources[1:]} - {VALUES if kind == PlanKind.INSERT else GROUP}
     if not is_plain(query) or other_kinds:
         raise Untranslatable
-    if sources and (table is None or table.kind != schema.TABLE or sources[0]["tablesample"]):
+    if sources and (table is None or table.kind != EntryKind.TABLE or sources[0]["tablesample"]):
         raise Untranslatable
     scope = Scope(names, table, parameters)
-    if kind == "select":
+    if kind == PlanKind.SELECT:
         return plan_select(scope, query)
     assert table is not None, "a write has a table"
     result = [scope.translate(target["expr"]).sql for target in query["returningList"] or ()]
     returning = f" RETURNING {', '.join(result)}" if result else ""
-    if kind != "delete" and (is_checked_by_postgres(table, names.times.zone) or may_exceed_page(table)):
+    if kind != PlanKind.DELETE and (is_checked_by_postgres(table, names.times.zone) or may_exceed_page(table)):
         raise Untranslatable
-    if kind == "insert":
+    if kind == PlanKind.INSERT:
         # A domain also validates the NULL of an omitted column, which the tree does not show.
-        if table.has_hidden_key or any(needed.kind == schema.DOMAIN for needed in entries.dependencies(table)):
+        if table.has_hidden_key or any(needed.kind == EntryKind.DOMAIN for needed in entries.dependencies(table)):
             raise Untranslatable
         _refuse_dependents(entries, table, table.visible, as_parent=False)
         return _insert(scope, query, table, shard_sql(returning))
@@ -491,7 +499,7 @@ def _change(scope: Scope, query: Node, table: schema.TableDef, entries: Catalog,
     """Plans an UPDATE or a DELETE. Raises Untranslatable."""
     condition, equalities = where(scope, query["jointree"]["quals"])
     changes = targets_of(scope, query, table)
-    if KINDS[query["commandType"]] == "delete":
+    if KINDS[query["commandType"]] == PlanKind.DELETE:
         _refuse_dependents(entries, table, list(range(len(table.columns))), as_child=False)
         head = f"DELETE FROM {table.physical}"
     else:

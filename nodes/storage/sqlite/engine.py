@@ -28,10 +28,10 @@ import msgspec
 
 from nodes.core.engine import Digest, Evaluation, SpillInfo, TableRange, Watermarks
 from nodes.sql.schema import (
-    TABLE,
     UNCOMMITTED,
     Change,
     Ddl,
+    EntryKind,
     FeedScan,
     Fragment,
     Image,
@@ -161,7 +161,7 @@ class SqliteEngine(SqliteStore):
         if definition is None or not self._tables.is_materialized(table):
             return 0
         maxima = self._main.read(f"SELECT max(_end) FROM {definition.physical}__history")
-        if definition.kind == TABLE:  # the others have no index of `_ts`
+        if definition.kind == EntryKind.TABLE:  # the others have no index of `_ts`
             maxima += self._main.read(f"SELECT max(_ts) FROM {definition.physical} WHERE {COMMITTED}")
         return max([int(ts or 0) for (ts,) in maxima])
 

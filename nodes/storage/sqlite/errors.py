@@ -12,7 +12,7 @@ from pathlib import Path
 import apsw
 
 from nodes.core.engine import StoreBlocked
-from nodes.sql.schema import BIGINT, INDEX, INT, TableDef
+from nodes.sql.schema import BIGINT, INT, EntryKind, TableDef
 from nodes.sql.values.types import display_name
 from nodes.storage.sqlite.layout import BOOL, CHECK, REAL, Layout
 from txstore.errors import (
@@ -168,7 +168,7 @@ def _violation(table: TableDef, sqlstate: str, message: str, **detail: str) -> C
     return ConstraintViolation(
         message,
         sqlstate=sqlstate,
-        detail={"table": local_name(table.depends_on[0] if table.kind == INDEX else table.name), **detail},
+        detail={"table": local_name(table.depends_on[0] if table.kind == EntryKind.INDEX else table.name), **detail},
     )
 
 

@@ -15,7 +15,7 @@ from collections.abc import Iterator, Sequence
 from typing import Any
 
 from nodes.sql.feed import PAGE_BYTES
-from nodes.sql.schema import ALL_CHANGES, DELETES, FIRST_ROWS, LAST_ROWS, FeedScan
+from nodes.sql.schema import FeedPart, FeedScan
 from nodes.sql.time_budget import MAX_COPIED_ON_LOOP, BudgetExceeded
 from nodes.storage.sqlite.connection import SqliteConnection
 from nodes.storage.sqlite.layout import COMMITTED
@@ -50,7 +50,9 @@ class ChangeScanner:
         changes: list[list[Any]] = []
         total_bytes = 0
         budget = self._connection.budget
-        changed_keys = self._all(ts) if self._scan.part in (FIRST_ROWS, LAST_ROWS) else self._changed(ts)
+        changed_keys = (
+            self._all(ts) if self._scan.part in (FeedPart.FIRST_ROWS, FeedPart.LAST_ROWS) else self._changed(ts)
+        )
         for earlier_ts, commit_ts, key in changed_keys:
             # The first commit may exceed `max_bytes`, so that a page has a whole transaction if possible.
             is_first_commit = not changes or commit_ts == changes[0][0]
@@ -68,7 +70,7 @@ class ChangeScanner:
 
     def versions(self, ts: int) -> Iterator[tuple[int, list[Any], list[Any] | None]]:
         """Yields the commit timestamp, the key and the new row of each change. The caller must stop at the limit."""
-        for _, commit_ts, key in self._all(ts) if self._scan.part == FIRST_ROWS else self._changed(ts):
+        for _, commit_ts, key in self._all(ts) if self._scan.part == FeedPart.FIRST_ROWS else self._changed(ts):
             yield commit_ts, key, self._row_at(commit_ts, key)
 
     def _change(self, earlier_ts: int, commit_ts: int, key: list[Any]) -> tuple[list[Any] | None, list[Any] | None]:
@@ -78,23 +80,23 @@ class ChangeScanner:
         an insert.
         """
         part = self._scan.part
-        before = None if part == FIRST_ROWS else self._row_at(earlier_ts, key)
-        after = None if part == LAST_ROWS else self._row_at(commit_ts, key)
-        if part in (ALL_CHANGES, FIRST_ROWS, LAST_ROWS):
+        before = None if part == FeedPart.FIRST_ROWS else self._row_at(earlier_ts, key)
+        after = None if part == FeedPart.LAST_ROWS else self._row_at(commit_ts, key)
+        if part in (FeedPart.ALL_CHANGES, FeedPart.FIRST_ROWS, FeedPart.LAST_ROWS):
             return before, after
         if (
             before is not None
             and after is not None
             and all(before[position] == after[position] for position in self._scan.identity)
         ):
-            return (None, None) if part == DELETES else (before, after)
-        return (before, None) if part == DELETES else (None, after)
+            return (None, None) if part == FeedPart.DELETES else (before, after)
+        return (before, None) if part == FeedPart.DELETES else (None, after)
 
     def _all(self, ts: int) -> Iterator[ChangedKey]:
         """Finds the keys of all rows at `ts`, which is the table's first or last timestamp."""
         scan = self._scan
         keys = self._keys
-        commit_ts = ts if scan.part == FIRST_ROWS else ts + 1
+        commit_ts = ts if scan.part == FeedPart.FIRST_ROWS else ts + 1
         ts = read_timestamp(self._connection, self._table, ts)  # the transaction that ends a table may have written it
         after_cursor = f" AND ({keys}) > ({self._placeholders()})" if scan.key else ""
         queries = [
@@ -129,7 +131,7 @@ class ChangeScanner:
             ("_end", f"{self._history} WHERE true"),
         ]
         queries = []
-        for ts_column, source in sources[-1:] if scan.part == DELETES else sources:
+        for ts_column, source in sources[-1:] if scan.part == FeedPart.DELETES else sources:
             after_cursor = f" AND ({ts_column}, {keys}) > ({scan.ts + 1}, {self._placeholders()})" if scan.key else ""
             queries.append(
                 f"SELECT {ts_column}, {keys} FROM {source} AND {ts_column} > ?1 AND {ts_column} <= ?2{after_cursor}"
@@ -152,7 +154,7 @@ class ChangeScanner:
             f"SELECT {keys} FROM {scan.table} WHERE {COMMITTED} AND _ts BETWEEN ?1 AND ?2{after_cursor}",
             f"SELECT DISTINCT {keys} FROM {self._history} WHERE {superseded}{after_cursor}",
         ]
-        queries = queries[-1:] if scan.part == DELETES else queries
+        queries = queries[-1:] if scan.part == FeedPart.DELETES else queries
         return [(begin - 1, end, list(row)) for row in self._first(queries, len(scan.keys), [begin, end, *key])]
 
     def _placeholders(self) -> str:

@@ -15,7 +15,7 @@ import msgspec
 
 from nodes.core.txn.entries import DecideTxn, OutcomeRecord, decode_decision, decode_outcome_head, encode
 from nodes.core.txn.messages import decode_key_record
-from nodes.sql.schema import TABLE, TableDef
+from nodes.sql.schema import EntryKind, TableDef
 from nodes.storage.sqlite import spills
 from nodes.storage.sqlite.connection import SqliteConnection
 from nodes.storage.sqlite.layout import Layout, layout_of
@@ -153,5 +153,5 @@ def _copy_into(connection: SqliteConnection, layout: Layout, columns: str) -> No
         )
         connection.execute("DROP TABLE engine_rewound")
     connection.execute(layout.create_end_index)
-    if layout.table.kind == TABLE:
+    if layout.table.kind == EntryKind.TABLE:
         connection.execute(layout.create_ts_index)

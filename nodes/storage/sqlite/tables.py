@@ -34,11 +34,11 @@ import msgspec
 
 from nodes.sql.schema import (
     CATALOG_TABLE,
-    TABLE,
     UNCOMMITTED,
     Change,
     CreateTable,
     Ddl,
+    EntryKind,
     Fragment,
     Image,
     TableDef,
@@ -276,7 +276,7 @@ class SqliteTables:
             cached = self._tables[table]
             for sql in (cached.layout.create, cached.layout.create_history, cached.layout.create_end_index):
                 self._connection.execute(sql)
-            if cached.layout.table.kind == TABLE:  # the others have no change feed
+            if cached.layout.table.kind == EntryKind.TABLE:  # the others have no change feed
                 self._connection.execute(cached.layout.create_ts_index)
             self._connection.execute("UPDATE engine_tables SET laid_out = 1 WHERE id = ?", (table,))
             self._change(table, cached._replace(is_materialized=True))
@@ -573,7 +573,7 @@ def try_definition(old: TableDef | None, entry: TableDef) -> None:
 
     Only tables are tried, because no other entry has columns and constraints that its user chooses.
     """
-    if entry.kind == TABLE:
+    if entry.kind == EntryKind.TABLE:
         connection_with_empty(layout_of(msgspec.msgpack.encode(with_gaps_of(old, entry))))
 
 

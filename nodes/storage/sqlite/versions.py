@@ -11,7 +11,7 @@ from typing import Any
 
 import msgspec
 
-from nodes.sql.schema import ALL_CHANGES, CATALOG_TABLE, FIRST_ROWS, UNCOMMITTED, FeedScan, TableDef
+from nodes.sql.schema import CATALOG_TABLE, UNCOMMITTED, FeedPart, FeedScan, TableDef
 from nodes.sql.versions import RowConverter, definition_version
 from nodes.storage.sqlite.connection import SqliteConnection
 from nodes.storage.sqlite.feed import ChangeScanner, size_of
@@ -85,7 +85,9 @@ def _rows(connection: SqliteConnection, scan: VersionScan, until: int, cursor: _
         if id < cursor.table or (table := _materialized(connection, id)) is None:
             continue
         start = cursor if id == cursor.table else _Cursor(id, scan.after + 1)
-        scanner = ChangeScanner(connection, id, _feed_scan(table, start, ALL_CHANGES if scan.after else FIRST_ROWS))
+        scanner = ChangeScanner(
+            connection, id, _feed_scan(table, start, FeedPart.ALL_CHANGES if scan.after else FeedPart.FIRST_ROWS)
+        )
         converter = RowConverter(table)
         read_ts = until if scan.after else read_timestamp(connection, id, until)
         for ts, key, row in scanner.versions(read_ts):
@@ -106,7 +108,7 @@ def _materialized(connection: SqliteConnection, id: int) -> TableDef | None:
     return read_definition(connection, (id, version)) if is_materialized else None
 
 
-def _feed_scan(table: TableDef, start: _Cursor, part: int) -> FeedScan:
+def _feed_scan(table: TableDef, start: _Cursor, part: FeedPart) -> FeedScan:
     """Returns a scan of the table's changes that continues after `start`."""
     columns = [column.sql for column in table.columns]
     keys = [columns[position] for position in table.primary_key]

@@ -24,7 +24,7 @@ from nodes.core.txn.messages import (
 from nodes.gateway.base.errors import CAUSES, MAX_CHARACTERS, cause_of, error_of
 from nodes.sql import keys
 from nodes.sql.gather import indexes
-from nodes.sql.schema import INDEX, ColumnDef, IndexDef, IndexKey, TableDef
+from nodes.sql.schema import ColumnDef, EntryKind, IndexDef, IndexKey, TableDef
 from txstore.errors import DID_NOT_HAPPEN, Conflict, ConflictInfo, ErrorInfo
 from txstore.protocol import ids
 
@@ -68,7 +68,7 @@ def test_the_message_names_the_row_the_key_prefix_or_the_table() -> None:
 def test_the_message_shows_the_values_of_an_index_key() -> None:
     detail = IndexDef((IndexKey("lower(place)", "TEXT"), IndexKey("n", "INT"), IndexKey("n * 0.5", "NUMERIC")))
     columns = indexes.columns_of(detail, VISITS)
-    index = TableDef(5, "by_place", 5, 1, columns, (0, 1, 2, 3), (0,), kind=INDEX, detail=detail)
+    index = TableDef(5, "by_place", 5, 1, columns, (0, 1, 2, 3), (0,), kind=EntryKind.INDEX, detail=detail)
     key = keys.encode(["BYTEA"] * 4, indexes.entry(index, ["it", None, "1.5"], VALUES)[:4])
     error = error_of(
         Refused(TXN, "s1", WOUNDED, winner=OTHER, table=5, key=key), {5: index}.get, may_read=lambda table: True

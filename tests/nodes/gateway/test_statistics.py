@@ -7,7 +7,7 @@ import re
 from nodes.gateway.base.statistics import MAX_TEXTS_PER_USER, PERIOD_TICKS, StatementStatistics
 from nodes.recorders.trace import CHARACTERS_SEARCHED, AttemptRecord
 from nodes.sql import keys
-from nodes.sql.plan import BoundStatement, MergePlan
+from nodes.sql.plan import BoundStatement, MergePlan, PlanKind
 from nodes.sql.schema import BIGINT, ColumnDef, Fragment, Lock, TableDef
 from txstore.protocol.requests import Statement
 from txstore.protocol.workload import OTHER_STATEMENTS
@@ -18,7 +18,7 @@ TABLE = TableDef(7, "accounts", 1, 1, (ColumnDef("id", BIGINT),), (0,), (0,))
 def update(statistics: StatementStatistics, text: str, key: int = 1, user: int = 1) -> None:
     fragment = Fragment(0, "", [], [(7, 1)], [Lock(7, b"", "IX"), Lock(7, keys.encode([BIGINT], [key]), "X")], True)
     statistics.record_run(
-        [BoundStatement("update", {2: fragment}, MergePlan(), (), -1, text=text)], user, 0.5, is_failed=False
+        [BoundStatement(PlanKind.UPDATE, {2: fragment}, MergePlan(), (), -1, text=text)], user, 0.5, is_failed=False
     )
 
 

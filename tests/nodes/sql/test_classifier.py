@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from nodes.sql import text
+from nodes.sql.text import ParameterStyle
 from txstore.errors import NotSupported
 from txstore.protocol.classifier import is_dml, is_transaction_boundary, is_truncate
 
@@ -22,7 +23,7 @@ REFUSED = {
 @pytest.mark.parametrize("command", REFUSED)
 def test_a_refusal_names_its_command(command: str) -> None:
     with pytest.raises(NotSupported, match=f"^{command} as a statement"):
-        text.read(f"{command.replace('…', 's.t')} {REFUSED[command]}", text.NUMBERED)
+        text.read(f"{command.replace('…', 's.t')} {REFUSED[command]}", ParameterStyle.NUMBERED)
 
 
 @pytest.mark.parametrize("comment", ["", "-- SELECT\n", "/* /* */ SELECT */"])

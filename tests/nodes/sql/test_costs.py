@@ -11,7 +11,7 @@ from contextlib import contextmanager, suppress
 
 import pytest
 
-from nodes.sql.text import MAX_LENGTH, QUESTION_MARKS, read
+from nodes.sql.text import MAX_LENGTH, ParameterStyle, read
 from nodes.sql.values import types
 from nodes.sql.values.patterns import like
 from tests.nodes.sql.differential import REFUSED, difference
@@ -123,9 +123,9 @@ def test_repeated_operands_do_not_double_with_each_nesting_level(time_limit, sch
 @pytest.mark.parametrize("part", ["(", "'", "$a", "/*", "1,", '"', "e'\\", "?", ":a "])
 def test_a_long_text_is_split_quickly_and_one_beyond_the_limit_is_refused(time_limit, part):
     with time_limit(), suppress(BadRequest, TooLarge):
-        read(part * (LONG // 10), QUESTION_MARKS)
+        read(part * (LONG // 10), ParameterStyle.QUESTION_MARKS)
     with pytest.raises(TooLarge):
-        read(part * (MAX_LENGTH + 1), QUESTION_MARKS)
+        read(part * (MAX_LENGTH + 1), ParameterStyle.QUESTION_MARKS)
 
 
 def repeated(head: str, unit: str, tail: str = "", separator: str = ",") -> str:

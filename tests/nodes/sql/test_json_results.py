@@ -7,7 +7,7 @@ from typing import Any
 
 import msgspec
 
-from nodes.sql.plan import BoundStatement, MergePlan
+from nodes.sql.plan import BoundStatement, MergePlan, PlanKind
 from nodes.sql.schema import Fragment, ShardRows
 from nodes.workers.tasks import MergeRows
 from txstore.protocol.json_values import LARGE_BYTES, result_to_json
@@ -31,7 +31,7 @@ def merged(count: int, from_json: bool) -> Any:
     """Returns a worker process's answer for `count` rows, as the client decodes it."""
     columns = tuple(Column(f"c{place}", type) for place, type in enumerate(TYPES))
     fragments = {1: Fragment(0, "", [], [], [], False)}
-    bound = BoundStatement("select", fragments, MergePlan(), columns, -1, from_json=from_json)
+    bound = BoundStatement(PlanKind.SELECT, fragments, MergePlan(), columns, -1, from_json=from_json)
     rows = msgspec.Raw(msgspec.msgpack.encode([ShardRows([ROW] * count, count)]))
     answer = msgspec.msgpack.encode(MergeRows([bound], {"s1": rows}).run(None)[0])
     (result,) = msgspec.msgpack.decode(answer, type=list[Result])

@@ -9,7 +9,7 @@ import pytest
 from nodes.sql import keys
 from nodes.sql.binding import MAX_KEY_COMBINATIONS, MAX_LOCKED_KEYS, Binder
 from nodes.sql.prepare import PlanCache
-from nodes.sql.schema import SKIP_LOCKED, RowLocks
+from nodes.sql.schema import RowLocks, WaitPolicy
 from nodes.sql.shard_map import ShardMap
 from tests.support.embedded_postgres import Schema
 from txstore.errors import ExpectationFailed
@@ -74,7 +74,7 @@ def test_skip_locked_locks_only_what_it_finds(ledger):
     assert locks(ledger, f"SELECT * FROM ledger {where} FOR UPDATE SKIP LOCKED") == {shard(5): [("IX", b"")]}
     assert locks(ledger, "SELECT note FROM ledger FOR SHARE SKIP LOCKED") == {n: [("IS", b"")] for n in (1, 2, 3)}
     statement = bound(ledger, f"SELECT note FROM ledger {where} ORDER BY note LIMIT $1 FOR UPDATE SKIP LOCKED", [4])
-    assert {part.rows for part in statement.fragments.values()} == {RowLocks("X", SKIP_LOCKED, 2, 4)}
+    assert {part.rows for part in statement.fragments.values()} == {RowLocks("X", WaitPolicy.SKIP_LOCKED, 2, 4)}
     assert [part.params[-2:] for part in statement.fragments.values()] == [[4, 0]]
 
 

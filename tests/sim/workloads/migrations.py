@@ -19,7 +19,7 @@ from unittest.mock import patch
 
 from nodes.core.txn.participant import spilling
 from nodes.gateway.gateway import Gateway
-from nodes.sql.schema import TABLE
+from nodes.sql.schema import EntryKind
 from tests.sim.checks.catalogs import check_settled
 from tests.sim.checks.history import STRICT
 from tests.sim.checks.reference_model import Violation, require
@@ -285,7 +285,7 @@ class MigrationWorkload:
         tables = self._replay()
         entries = self.model.shards["s0"].live_tables()
         expected = {*tables, *(name for each in tables.values() for name in each.indexes)}
-        found = {each.name for each in entries if each.kind == TABLE or each.name.startswith("i")}
+        found = {each.name for each in entries if each.kind == EntryKind.TABLE or each.name.startswith("i")}
         require(found == expected, "4 atomicity", f"the catalog has {found} instead of {expected}")
         kept = [steps for _, steps in self._requests]
         for operation, steps in self._requests:

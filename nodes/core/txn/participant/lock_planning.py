@@ -20,7 +20,6 @@ from nodes.core.txn.participant.state import ShardState
 from nodes.sql import keys
 from nodes.sql.schema import (
     CATALOG_TABLE,
-    SKIP_LOCKED,
     UNCOMMITTED,
     Change,
     Fragment,
@@ -28,6 +27,7 @@ from nodes.sql.schema import (
     IndexDef,
     Lock,
     TableDef,
+    WaitPolicy,
     as_change,
 )
 from nodes.sql.time_budget import BudgetExceeded
@@ -40,7 +40,7 @@ def planned_locks(fragments: Sequence[Fragment], held: Mapping[Resource, int]) -
     """Returns the locks to take before the evaluation. Leaves out those in a table on which X is `held`."""
     required: dict[Resource, int] = {}
     for fragment in fragments:
-        if fragment.rows is not None and fragment.rows.wait == SKIP_LOCKED:
+        if fragment.rows is not None and fragment.rows.wait == WaitPolicy.SKIP_LOCKED:
             continue  # SKIP LOCKED never waits for a lock
         locks = fragment.locks
         if fragment.read_ts:  # a snapshot read only keeps the definitions of its tables from being changed

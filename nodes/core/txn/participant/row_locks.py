@@ -31,7 +31,7 @@ from nodes.core.txn.participant import snapshot_isolation
 from nodes.core.txn.participant.active_txn import ActiveTxn, LockList
 from nodes.core.txn.participant.state import ShardState
 from nodes.sql import keys
-from nodes.sql.schema import NOWAIT, SKIP_LOCKED, WAIT, Fragment, RowLocks, ShardRows
+from nodes.sql.schema import Fragment, RowLocks, ShardRows, WaitPolicy
 from txstore.errors import ConflictInfo, ErrorInfo, ExpectationFailed, LockNotAvailable
 from txstore.protocol import ids
 
@@ -81,7 +81,7 @@ class RowLocker:
         """Returns a prepared transaction that `active` must wait for, or b"". `ready` reports when the wait is over."""
         blockers: dict[bytes, None] = {}
         for fragment in active.fragments if active.locks_rows else ():
-            if fragment.rows is not None and fragment.rows.wait != WAIT:
+            if fragment.rows is not None and fragment.rows.wait != WaitPolicy.WAIT:
                 required = _planned(fragment)
                 if fragment.rows.keys:  # its rows are not known yet, so any row of the table may be among them
                     required = [
@@ -128,7 +128,7 @@ class RowLocker:
     def lock_nowait(self, active: ActiveTxn) -> ErrorInfo | None:
         """Takes the planned locks of NOWAIT statements. Returns the client's error if one is not free."""
         for fragment in active.fragments if active.locks_rows else ():
-            if fragment.rows is not None and fragment.rows.wait == NOWAIT:
+            if fragment.rows is not None and fragment.rows.wait == WaitPolicy.NOWAIT:
                 required = _planned(fragment)
                 if not self._try_lock(active, required):
                     return self._not_available(active, fragment, required)
@@ -202,7 +202,7 @@ class RowLocker:
             required = [lock for row in returned for lock in self._locks_for(fragment, row_locks, row)]
             if (outdated := self._check_unchanged(active, fragment, required)) is not None:
                 return Evaluation([], [], outdated), []
-            if row_locks.wait == WAIT:
+            if row_locks.wait == WaitPolicy.WAIT:
                 blocking += required
             elif (
                 required and _skips(fragment) and not row_locks.peeks and self._lock_count(active) >= 2 * MAX_ROW_LOCKS
@@ -312,7 +312,7 @@ def _planned(fragment: Fragment) -> LockList:
 
 
 def _skips(fragment: Fragment) -> bool:
-    return fragment.rows is not None and fragment.rows.wait == SKIP_LOCKED
+    return fragment.rows is not None and fragment.rows.wait == WaitPolicy.SKIP_LOCKED
 
 
 def _with_spare_rows(fragment: Fragment, may_scan: bool | None, spare: int) -> Fragment:

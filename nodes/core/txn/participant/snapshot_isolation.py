@@ -21,7 +21,7 @@ from nodes.core.txn.messages import concurrent_update
 from nodes.core.txn.participant.active_txn import ActiveTxn
 from nodes.core.txn.participant.state import ShardState
 from nodes.sql import keys
-from nodes.sql.schema import CATALOG_TABLE, TABLE, Fragment
+from nodes.sql.schema import CATALOG_TABLE, EntryKind, Fragment
 from txstore.errors import ErrorInfo, SnapshotTooOld, StoreError
 
 
@@ -100,7 +100,7 @@ def _has_changed(
     """
     engine = state.engine
     table = engine.table(table_id)
-    if table is None or table_id == CATALOG_TABLE or not (table.kind == TABLE or table.is_stored_index):
+    if table is None or table_id == CATALOG_TABLE or not (table.kind == EntryKind.TABLE or table.is_stored_index):
         return False
     if fragment.unchanged_since < state.watermarks.horizon:
         raise SnapshotTooOld("the statement's snapshot has expired; run its transaction again")

@@ -32,6 +32,7 @@ from nodes.pgwire import settings as guc
 from nodes.pgwire.commands import SqlCommand
 from nodes.pgwire.errors import DEADLOCK_DETECTED, QUERY_CANCELED, sql_error
 from nodes.pgwire.settings import SavedSettings, SessionSettings
+from nodes.sql.plan import PlanKind
 from nodes.sql.time_budget import length_of
 from txstore.errors import BadRequest, Forbidden, NotSupported, OutcomeUnknown, StoreError, TooLarge
 from txstore.protocol.classifier import READ, WRITE
@@ -246,7 +247,7 @@ class Transactions:
         """
         block = self.current_block()
         block.has_queried = True
-        self.write_count += step.bound.kind != "select"
+        self.write_count += step.bound.kind != PlanKind.SELECT
         try:
             self.interrupts.begin_request()
             txn = block.txn or await self._begin(block, self.requester.gateway.statements.only_shard(step.bound))

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from nodes.core.txn.messages import Outcome, Voted
-from nodes.sql.schema import Fragment, Lock, RowLocks
+from nodes.sql.schema import Fragment, Lock, RowLocks, WaitPolicy
 from tests.nodes.core.txn.fakes import ShardReplica, execute, new_id, row, update
 
 
-def point(account: int, wait: int) -> Fragment:
+def point(account: int, wait: WaitPolicy) -> Fragment:
     locks = [Lock(2, b"", "IX"), Lock(2, row(account), "X")]
     rows = RowLocks("X", wait, 0)
     sql = "SELECT balance FROM t2_1 WHERE id = ?1"

@@ -8,14 +8,13 @@ from nodes.core.locks import MODE_NAMES
 from nodes.core.txn.messages import PREPARE, Execute
 from nodes.sql import keys
 from nodes.sql.binding import Binder
-from nodes.sql.plan import Plan
-from nodes.sql.schema import CATALOG_TABLE, TABLE, TEXT, Fragment
+from nodes.sql.plan import Plan, PlanKind
+from nodes.sql.schema import CATALOG_TABLE, TEXT, EntryKind, Fragment
 from nodes.sql.shard_map import ShardMap
 from nodes.storage.sqlite.engine import SqliteEngine
 from tests.nodes.core.txn.fakes import ShardReplica, execute
 from tests.nodes.storage.bank import commits, stopped_clock
 from tests.support.embedded_postgres import Schema
-from txstore.protocol.classifier import DDL
 
 LINES = "CREATE TABLE lines (a BIGINT, b INT, c TEXT, d INT NOT NULL, PRIMARY KEY (a, b, c))"
 ROWS = """INSERT INTO lines VALUES (1, 1, 'x', 0), (1, 1, 'y', 0), (1, 2, 'x', 0), (1, 3, 'x', 9),
@@ -35,14 +34,14 @@ class SqlShard(ShardReplica):
 
     def __init__(self, create: str = LINES, rows: str = ROWS) -> None:
         self.schema = schema_of(create)
-        self.table_def = [table for table in self.schema.engine.tables() if table.kind == TABLE][-1]
+        self.table_def = [table for table in self.schema.engine.tables() if table.kind == EntryKind.TABLE][-1]
         engine = self.schema.define_in(SqliteEngine(None, clock=stopped_clock))
         commits(engine, 2, self.fragment(rows))
         super().__init__(engine)
 
     def fragment(self, sql: str, number: int = 0) -> Fragment:
         plan = plan_of(self.schema, sql)
-        if plan.kind == DDL:
+        if plan.kind == PlanKind.DDL:
             return self.schema.plan_change(sql).commit.parts["s1"][0]
         assert plan.pushdown is not None, f"{sql} is gathered"
         return Binder(plan).bind(number, [], ShardMap(1)).fragments[1]

@@ -7,7 +7,7 @@ from collections.abc import Callable
 import pytest
 
 from nodes.core.txn.messages import Acknowledge, CatalogVersionRequest, ClosedTimestampRequest, Outcome, SnapshotRead
-from nodes.sql.schema import NOWAIT
+from nodes.sql.schema import WaitPolicy
 from tests.nodes.core.txn.fakes import GATEWAY_NODE, ShardReplica, execute, new_id, one_shard, select, step_of, update
 from tests.nodes.core.txn.shard_cases import point
 from txstore.errors import Unavailable
@@ -73,7 +73,7 @@ def test_a_duplicate_outcome_is_proposed_once(shard: ShardReplica) -> None:
 
 WAITS: dict[str, Callable[[ShardReplica], None]] = {
     "for a lock": lambda shard: shard.receive(execute(THIRD, update(1, 1))),
-    "for a lock that it will not wait for": lambda shard: shard.receive(execute(THIRD, point(1, NOWAIT))),
+    "for a lock that it will not wait for": lambda shard: shard.receive(execute(THIRD, point(1, WaitPolicy.NOWAIT))),
     "with a snapshot": lambda shard: shard.receive(SnapshotRead(1, GATEWAY_NODE, 9_000, [select(1)], 10_000)),
 }
 

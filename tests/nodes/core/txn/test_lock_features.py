@@ -19,8 +19,8 @@ from nodes.core.txn.messages import SnapshotRead, SnapshotRows
 from nodes.core.txn.participant.execution import PREEMPT_ALL_TICKS, PREEMPT_TICKS, WOUND_AGAIN_TICKS
 from nodes.sql import keys
 from nodes.sql.binding import Binder
-from nodes.sql.plan import InsertPlan, SearchPlan
-from nodes.sql.schema import SKIP_LOCKED, Revocation, TableDef
+from nodes.sql.plan import InsertPlan, PlanKind, SearchPlan
+from nodes.sql.schema import Revocation, TableDef, WaitPolicy
 from nodes.sql.shard_map import ShardMap
 from tests.nodes.core.txn.fakes import CLUSTER, GATEWAY_NODE, execute, new_id, step_of
 from tests.nodes.core.txn.sql_shard import LINES, SqlShard
@@ -29,7 +29,6 @@ from tests.sim.workloads.random_sql import SqlGenerator, draw_table
 from tests.support.embedded_postgres import Schema
 from txstore.errors import NotSupported
 from txstore.protocol import ids
-from txstore.protocol.classifier import DDL
 from txstore.protocol.requests import Statement
 
 FIRST = new_id(5)
@@ -247,7 +246,7 @@ REFUSED = {
 def shape_of(schema: Schema, query: Statement) -> str:
     """Returns the statement's kind and how it selects rows, judging by its locks."""
     plan = schema.plan(query.sql)
-    if plan.kind == DDL:
+    if plan.kind == PlanKind.DDL:
         return f"ddl {query.sql.split()[0].lower()}"
     if isinstance(pushdown := plan.pushdown, InsertPlan):
         return "insert one row" if len(pushdown.rows) == 1 else "insert many rows"
@@ -262,7 +261,7 @@ def shape_of(schema: Schema, query: Statement) -> str:
     depth = max((len(keys.decode(types, key)) for key in locked_keys), default=0)
     where = {0: "table", len(types): "key"}.get(depth, "prefix")
     suffix = "" if pushdown.locking is None else f" for {'update' if pushdown.locking.mode != 'S' else 'share'}"
-    if pushdown.locking is not None and pushdown.locking.wait == SKIP_LOCKED:
+    if pushdown.locking is not None and pushdown.locking.wait == WaitPolicy.SKIP_LOCKED:
         return f"{plan.kind}{suffix} skip locked"
     return f"{plan.kind} {where}{' list' if len(locked_keys) > 1 else ''}{suffix}"
 

@@ -9,7 +9,7 @@ import pytest
 from nodes.core.txn.entries import PrepareTxn
 from nodes.core.txn.messages import KEEP_OPEN, PREPARE, Execute, Finished, Outcome, Refused, StepResponse, Voted, Wound
 from nodes.core.txn.participant.row_locks import PREPARED_WAIT_TICKS, SPARE_ROWS
-from nodes.sql.schema import NOWAIT, SKIP_LOCKED, WAIT, Fragment, Lock, RowLocks
+from nodes.sql.schema import Fragment, Lock, RowLocks, WaitPolicy
 from tests.nodes.core.txn.fakes import GATEWAY_NODE, ShardReplica, new_id, one_shard, row, update
 from tests.nodes.core.txn.shard_cases import point
 from txstore.protocol import ids
@@ -20,10 +20,12 @@ THIRD = new_id(3, "c1")
 ACCOUNTS = SPARE_ROWS * 2
 
 
-def lock(wait: int, mode: str = "X", limit: int = -1, expect_rows: int = -1, above: int = 0) -> Fragment:
+def lock(wait: WaitPolicy, mode: str = "X", limit: int = -1, expect_rows: int = -1, above: int = 0) -> Fragment:
     """Returns a locking SELECT of the balances over `above`, ordered by account."""
     shared = (
-        {WAIT: "S", NOWAIT: "S", SKIP_LOCKED: "IS"} if mode == "S" else {WAIT: "SIX", NOWAIT: "SIX", SKIP_LOCKED: "IX"}
+        {WaitPolicy.WAIT: "S", WaitPolicy.NOWAIT: "S", WaitPolicy.SKIP_LOCKED: "IS"}
+        if mode == "S"
+        else {WaitPolicy.WAIT: "SIX", WaitPolicy.NOWAIT: "SIX", WaitPolicy.SKIP_LOCKED: "IX"}
     )
     sql = "SELECT balance, id FROM t2_1 WHERE balance > ?1 ORDER BY id"
     params: list[Any] = [above]
@@ -74,9 +76,9 @@ def shard() -> ShardReplica:
 
 
 def test_found_rows_stay_locked_until_the_end(shard: ShardReplica) -> None:
-    assert run_step(shard, FIRST, lock(WAIT, above=150)) == [[[200]]]
+    assert run_step(shard, FIRST, lock(WaitPolicy.WAIT, above=150)) == [[[200]]]
     assert shard.locks.held_by(FIRST)[2, row(2)] == 4
-    assert run_step(shard, SECOND, point(2, WAIT)) is None
+    assert run_step(shard, SECOND, point(2, WaitPolicy.WAIT)) is None
     shard.receive(Execute(FIRST, ids.priority_of(FIRST), GATEWAY_NODE, PREPARE, [], 10_000, 2, 1, 1 << 32 | 1))
     (prepared,) = shard.proposals
     assert isinstance(prepared, PrepareTxn)
@@ -87,13 +89,15 @@ def test_found_rows_stay_locked_until_the_end(shard: ShardReplica) -> None:
 
 def test_a_locking_select_waits_for_a_writer_and_then_sees_its_commit(shard: ShardReplica) -> None:
     shard.receive(one_shard(SECOND, update(1, -50)))  # this waits for the oracle, so it is in flight
-    assert run_step(shard, THIRD, lock(WAIT)) is None
+    assert run_step(shard, THIRD, lock(WaitPolicy.WAIT)) is None
     shard.host.answer_timestamp(90)
     shard.apply()
     assert one_result(shard) == [[[50], [200]]]
 
 
-@pytest.mark.parametrize("fragment", [point(1, NOWAIT), lock(NOWAIT), lock(NOWAIT, mode="S")])
+@pytest.mark.parametrize(
+    "fragment", [point(1, WaitPolicy.NOWAIT), lock(WaitPolicy.NOWAIT), lock(WaitPolicy.NOWAIT, mode="S")]
+)
 def test_nowait_neither_waits_nor_wounds(shard: ShardReplica, fragment: Fragment) -> None:
     assert run_step(shard, SECOND, update(1, -50)) == [[]]
     assert run_step(shard, FIRST, fragment) == "55P03"
@@ -106,15 +110,15 @@ def test_nowait_is_refused_for_a_row_that_somebody_reads_and_not_for_one_that_is
     assert run_step(
         shard, SECOND, Fragment(0, "SELECT 1", [], [], [Lock(2, b"", "IS"), Lock(2, row(1), "S")], False)
     ) == [[[1]]]
-    assert run_step(shard, FIRST, lock(NOWAIT, above=150)) == [[[200]]]
+    assert run_step(shard, FIRST, lock(WaitPolicy.NOWAIT, above=150)) == [[[200]]]
     abort(shard, FIRST)
-    assert run_step(shard, THIRD, lock(NOWAIT)) == "55P03"
+    assert run_step(shard, THIRD, lock(WaitPolicy.NOWAIT)) == "55P03"
 
 
 def test_nowait_holds_what_it_got_while_another_statement_waits(shard: ShardReplica) -> None:
     assert run_step(shard, FIRST, update(1, -50)) == [[]]
-    assert run_step(shard, SECOND, update(1, 1), point(2, NOWAIT)) is None
-    assert run_step(shard, THIRD, point(2, NOWAIT)) == "55P03"
+    assert run_step(shard, SECOND, update(1, 1), point(2, WaitPolicy.NOWAIT)) is None
+    assert run_step(shard, THIRD, point(2, WaitPolicy.NOWAIT)) == "55P03"
     abort(shard, FIRST)
     assert one_result(shard) == [[], [[200]]]
 
@@ -132,7 +136,15 @@ def commit(shard: ShardReplica, txn: bytes, number: int) -> None:
     shard.host.take_sent(Voted)
 
 
-@pytest.mark.parametrize("fragment", [point(1, NOWAIT), lock(NOWAIT), lock(SKIP_LOCKED), lock(SKIP_LOCKED, mode="S")])
+@pytest.mark.parametrize(
+    "fragment",
+    [
+        point(1, WaitPolicy.NOWAIT),
+        lock(WaitPolicy.NOWAIT),
+        lock(WaitPolicy.SKIP_LOCKED),
+        lock(WaitPolicy.SKIP_LOCKED, mode="S"),
+    ],
+)
 def test_nowait_and_skip_locked_wait_for_transactions_prepared_on_arrival(
     shard: ShardReplica, fragment: Fragment
 ) -> None:
@@ -155,7 +167,9 @@ def test_only_an_undecided_holder_causes_a_lock_timeout(shard: ShardReplica, is_
     if is_decided:
         shard.receive(Outcome(SECOND, True, 90, "c1"))
     priority = ids.priority_of(THIRD)
-    shard.receive(Execute(THIRD, priority, GATEWAY_NODE, KEEP_OPEN, [point(1, WAIT)], 10_000, 1, lock_timeout_ms=100))
+    shard.receive(
+        Execute(THIRD, priority, GATEWAY_NODE, KEEP_OPEN, [point(1, WaitPolicy.WAIT)], 10_000, 1, lock_timeout_ms=100)
+    )
     shard.advance(PREPARED_WAIT_TICKS)
     shard.apply()
     assert one_result(shard) == expected
@@ -164,8 +178,8 @@ def test_only_an_undecided_holder_causes_a_lock_timeout(shard: ShardReplica, is_
 def test_the_wait_for_a_prepared_transaction_is_limited(shard: ShardReplica) -> None:
     assert run_step(shard, SECOND, update(1, -50)) == [[]]
     commit(shard, SECOND, 2)
-    assert run_step(shard, FIRST, point(1, NOWAIT)) is None
-    assert run_step(shard, THIRD, lock(SKIP_LOCKED)) is None
+    assert run_step(shard, FIRST, point(1, WaitPolicy.NOWAIT)) is None
+    assert run_step(shard, THIRD, lock(WaitPolicy.SKIP_LOCKED)) is None
     shard.advance(PREPARED_WAIT_TICKS)
     assert sorted(map(str, results(shard))) == ["55P03", "[[[200]]]"]
 
@@ -174,8 +188,8 @@ def test_a_transaction_that_is_wounded_as_its_wait_ends_takes_no_locks(shard: Sh
     assert run_step(shard, SECOND, update(1, -50)) == [[]]
     commit(shard, SECOND, 2)
     assert run_step(shard, THIRD, update(2, 1)) == [[]]
-    assert run_step(shard, FIRST, point(1, NOWAIT), update(2, 5)) is None
-    assert run_step(shard, THIRD, point(1, NOWAIT), number=2) is None
+    assert run_step(shard, FIRST, point(1, WaitPolicy.NOWAIT), update(2, 5)) is None
+    assert run_step(shard, THIRD, point(1, WaitPolicy.NOWAIT), number=2) is None
     shard.receive(Outcome(SECOND, True, 90, "c1"))
     shard.apply()
     assert (results(shard), len(shard.locks)) == ([[[[50]], []]], 1)
@@ -184,7 +198,7 @@ def test_a_transaction_that_is_wounded_as_its_wait_ends_takes_no_locks(shard: Sh
 def test_an_abort_while_waiting_for_a_prepared_transaction_leaves_no_locks(shard: ShardReplica) -> None:
     assert run_step(shard, SECOND, update(1, -50)) == [[]]
     commit(shard, SECOND, 2)
-    assert run_step(shard, FIRST, lock(SKIP_LOCKED)) is None
+    assert run_step(shard, FIRST, lock(WaitPolicy.SKIP_LOCKED)) is None
     abort(shard, FIRST)
     shard.receive(Outcome(SECOND, True, 90, "c1"))
     shard.apply()
@@ -196,18 +210,18 @@ def test_an_abort_while_waiting_for_a_prepared_transaction_leaves_no_locks(shard
 
 
 def test_two_transactions_with_skip_locked_get_different_rows(shard: ShardReplica) -> None:
-    assert run_step(shard, FIRST, lock(SKIP_LOCKED, limit=1)) == [[[100]]]
-    assert run_step(shard, SECOND, lock(SKIP_LOCKED, limit=1)) == [[[200]]]
-    assert run_step(shard, THIRD, lock(SKIP_LOCKED, limit=1)) == [[]]
+    assert run_step(shard, FIRST, lock(WaitPolicy.SKIP_LOCKED, limit=1)) == [[[100]]]
+    assert run_step(shard, SECOND, lock(WaitPolicy.SKIP_LOCKED, limit=1)) == [[[200]]]
+    assert run_step(shard, THIRD, lock(WaitPolicy.SKIP_LOCKED, limit=1)) == [[]]
     assert shard.host.take_sent(Refused) == []
     abort(shard, FIRST)
-    assert run_step(shard, THIRD, lock(SKIP_LOCKED, limit=1), number=2) == [[[100]]]
+    assert run_step(shard, THIRD, lock(WaitPolicy.SKIP_LOCKED, limit=1), number=2) == [[[100]]]
 
 
 def test_for_share_does_not_skip_rows_with_shared_locks(shard: ShardReplica) -> None:
-    assert run_step(shard, FIRST, lock(SKIP_LOCKED, mode="S", limit=1)) == [[[100]]]
-    assert run_step(shard, SECOND, lock(SKIP_LOCKED, mode="S")) == [[[100], [200]]]
-    assert run_step(shard, THIRD, lock(SKIP_LOCKED)) == [[]]
+    assert run_step(shard, FIRST, lock(WaitPolicy.SKIP_LOCKED, mode="S", limit=1)) == [[[100]]]
+    assert run_step(shard, SECOND, lock(WaitPolicy.SKIP_LOCKED, mode="S")) == [[[100], [200]]]
+    assert run_step(shard, THIRD, lock(WaitPolicy.SKIP_LOCKED)) == [[]]
 
 
 def test_a_limit_counts_only_free_rows_however_many_are_locked(shard: ShardReplica) -> None:
@@ -215,11 +229,11 @@ def test_a_limit_counts_only_free_rows_however_many_are_locked(shard: ShardRepli
         shard.receive(one_shard(new_id(account + 10, "s1"), insert(account)))
         shard.host.answer_timestamp(100 + account)
         shard.apply()
-    claimed = run_step(shard, FIRST, lock(SKIP_LOCKED, limit=ACCOUNTS - 2))
+    claimed = run_step(shard, FIRST, lock(WaitPolicy.SKIP_LOCKED, limit=ACCOUNTS - 2))
     assert isinstance(claimed, list)
     assert len(claimed[0]) == ACCOUNTS - 2
-    assert run_step(shard, SECOND, lock(SKIP_LOCKED, limit=1)) == [[[ACCOUNTS - 1]]]
-    assert run_step(shard, THIRD, lock(SKIP_LOCKED, limit=5)) == [[[ACCOUNTS]]]
+    assert run_step(shard, SECOND, lock(WaitPolicy.SKIP_LOCKED, limit=1)) == [[[ACCOUNTS - 1]]]
+    assert run_step(shard, THIRD, lock(WaitPolicy.SKIP_LOCKED, limit=5)) == [[[ACCOUNTS]]]
 
 
 def insert(account: int) -> Fragment:
@@ -228,26 +242,26 @@ def insert(account: int) -> Fragment:
 
 
 def test_nothing_is_found_in_a_table_that_is_locked_as_a_whole(shard: ShardReplica) -> None:
-    assert run_step(shard, FIRST, lock(WAIT)) == [[[100], [200]]]
-    assert run_step(shard, SECOND, lock(SKIP_LOCKED)) == [[]]
+    assert run_step(shard, FIRST, lock(WaitPolicy.WAIT)) == [[[100], [200]]]
+    assert run_step(shard, SECOND, lock(WaitPolicy.SKIP_LOCKED)) == [[]]
     assert shard.locks.held_by(SECOND) == {}
 
 
 def test_skip_locked_returns_the_transactions_own_rows_despite_waiters(shard: ShardReplica) -> None:
     assert run_step(shard, FIRST, update(1, -50)) == [[]]
     assert run_step(shard, SECOND, update(1, 0)) is None
-    assert run_step(shard, FIRST, lock(SKIP_LOCKED), number=2) == [[[50], [200]]]
+    assert run_step(shard, FIRST, lock(WaitPolicy.SKIP_LOCKED), number=2) == [[[50], [200]]]
 
 
 def test_expected_rows_do_not_count_skipped_ones(shard: ShardReplica) -> None:
-    assert run_step(shard, FIRST, lock(SKIP_LOCKED, limit=1, expect_rows=1)) == [[[100]]]
-    assert run_step(shard, SECOND, lock(SKIP_LOCKED, expect_rows=2)) == "02000"
-    assert run_step(shard, THIRD, lock(SKIP_LOCKED, limit=2, expect_rows=1)) == [[[200]]]
+    assert run_step(shard, FIRST, lock(WaitPolicy.SKIP_LOCKED, limit=1, expect_rows=1)) == [[[100]]]
+    assert run_step(shard, SECOND, lock(WaitPolicy.SKIP_LOCKED, expect_rows=2)) == "02000"
+    assert run_step(shard, THIRD, lock(WaitPolicy.SKIP_LOCKED, limit=2, expect_rows=1)) == [[[200]]]
 
 
 def test_a_request_of_one_shard_that_only_locks_ends_without_an_entry(shard: ShardReplica) -> None:
     txn = new_id(5, "s1")
-    shard.receive(one_shard(txn, lock(SKIP_LOCKED, limit=1)))
+    shard.receive(one_shard(txn, lock(WaitPolicy.SKIP_LOCKED, limit=1)))
     assert shard.proposals == []
     shard.host.answer_confirm()
     (finished,) = shard.host.take_sent(Finished)
