@@ -18,7 +18,10 @@ See docs/architecture/5-shard-transactions.md.
 from __future__ import annotations
 
 from collections.abc import Iterable
+from enum import IntEnum
 from typing import NamedTuple
+
+from nodes.sql.schema import LockMode
 
 Resource = tuple[int, bytes]  # a node of the tree: (table id, encoded key or key prefix)
 
@@ -26,27 +29,66 @@ HIGHEST_PRIORITY = bytes(8)  # nobody wounds a transaction of this priority
 
 PRIORITY_BYTES = 20  # a retry keeps these, and has another id after them
 
-IS, IX, S, SIX, X, KS, NX = range(7)
-MODE_NAMES = ("IS", "IX", "S", "SIX", "X", "KS", "NX")
-MODES = {name: mode for mode, name in enumerate(MODE_NAMES)}
-COARSE = (IS, IX, S, SIX, X, S, X)  # the mode that replaces each one on a node above the row
-_COMPATIBLE = {(IS, IS), (IS, IX), (IS, S), (IS, SIX), (IX, IX), (S, S), (KS, KS), (KS, S), (KS, NX)}
+
+class Mode(IntEnum):
+    """A `LockMode` as the lock table holds it. The numbers index CONFLICT and JOIN, and log entries store them."""
+
+    IS = 0
+    IX = 1
+    S = 2
+    SIX = 3
+    X = 4
+    KS = 5
+    NX = 6
+
+
+MODES = {LockMode(mode.name): mode for mode in Mode}
+
+
+COARSE = (
+    Mode.IS,
+    Mode.IX,
+    Mode.S,
+    Mode.SIX,
+    Mode.X,
+    Mode.S,
+    Mode.X,
+)  # the mode that replaces each one on a node above the row
+_COMPATIBLE = {
+    (Mode.IS, Mode.IS),
+    (Mode.IS, Mode.IX),
+    (Mode.IS, Mode.S),
+    (Mode.IS, Mode.SIX),
+    (Mode.IX, Mode.IX),
+    (Mode.S, Mode.S),
+    (Mode.KS, Mode.KS),
+    (Mode.KS, Mode.S),
+    (Mode.KS, Mode.NX),
+}
 # CONFLICT[a][b] says whether two transactions cannot hold these modes on one node together.
-CONFLICT = tuple(tuple(not {(a, b), (b, a)} & _COMPATIBLE for b in range(7)) for a in range(7))
+CONFLICT = tuple(tuple(not {(a, b), (b, a)} & _COMPATIBLE for b in Mode) for a in Mode)
 # Maps each mode to those that it includes.
-_WEAKER = {IS: set(), IX: {IS}, S: {IS, KS}, SIX: {IS, IX, S}, X: set(range(7)), KS: set(), NX: {KS, S}}
+_WEAKER = {
+    Mode.IS: set(),
+    Mode.IX: {Mode.IS},
+    Mode.S: {Mode.IS, Mode.KS},
+    Mode.SIX: {Mode.IS, Mode.IX, Mode.S},
+    Mode.X: set(Mode),
+    Mode.KS: set(),
+    Mode.NX: {Mode.KS, Mode.S},
+}
 
 
-def _join(a: int, b: int) -> int:
+def _join(a: Mode, b: Mode) -> Mode:
     if a == b or b in _WEAKER[a]:
         return a
     if a in _WEAKER[b]:
         return b
-    return SIX if {a, b} == {IX, S} else X
+    return Mode.SIX if {a, b} == {Mode.IX, Mode.S} else Mode.X
 
 
 # JOIN[a][b] is the mode that a transaction holds after it has got both: the weakest one that includes them.
-JOIN = tuple(tuple(_join(a, b) for b in range(7)) for a in range(7))
+JOIN = tuple(tuple(_join(a, b) for b in Mode) for a in Mode)
 
 
 class Waiter:
@@ -58,7 +100,7 @@ class Waiter:
 
     __slots__ = ("priority", "requested", "skips_queue", "txn")
 
-    def __init__(self, txn: bytes, priority: bytes, requested: list[tuple[Resource, int]]) -> None:
+    def __init__(self, txn: bytes, priority: bytes, requested: list[tuple[Resource, Mode]]) -> None:
         self.txn = txn
         self.priority = priority + txn
         self.requested = requested
@@ -69,7 +111,7 @@ class Reservation(NamedTuple):
     """Keeps the place of a transaction that has given way in a deadlock: younger ones do not get these `locks`."""
 
     txn: bytes
-    locks: dict[Resource, int]
+    locks: dict[Resource, Mode]
     until: int  # a tick
 
 
@@ -80,19 +122,19 @@ class LockTable:
     """
 
     def __init__(self) -> None:
-        self._holders: dict[Resource, dict[bytes, int]] = {}  # the modes by node, then by transaction
-        self._held: dict[bytes, dict[Resource, int]] = {}  # the same modes by transaction, then by node
+        self._holders: dict[Resource, dict[bytes, Mode]] = {}  # the modes by node, then by transaction
+        self._held: dict[bytes, dict[Resource, Mode]] = {}  # the same modes by transaction, then by node
         self._counts: dict[bytes, dict[int, int]] = {}  # the number of locks by transaction, then by table
         self._priorities: dict[bytes, bytes] = {}
         self._waiters: dict[bytes, Waiter] = {}
         self._queues: dict[Resource, dict[bytes, Waiter]] = {}
         # These are the modes that the grants since a transaction's checkpoint have replaced (None: it had no lock).
-        self._checkpoints: dict[bytes, dict[Resource, int | None]] = {}
+        self._checkpoints: dict[bytes, dict[Resource, Mode | None]] = {}
         self.reservations: dict[bytes, Reservation] = {}  # by priority
 
     # -- acquiring and releasing
 
-    def request(self, txn: bytes, priority: bytes, requested: Iterable[tuple[Resource, int]]) -> bool:
+    def request(self, txn: bytes, priority: bytes, requested: Iterable[tuple[Resource, Mode]]) -> bool:
         """Grants all locks and returns True, or queues `txn` and returns False. `victims_of` then names its victims."""
         assert txn not in self._waiters, "a transaction waits for one request at a time"
         waiter = Waiter(txn, priority, list(requested))
@@ -104,7 +146,7 @@ class LockTable:
             self._queues.setdefault(resource, {})[txn] = waiter
         return False
 
-    def is_free(self, txn: bytes, priority: bytes, requested: Iterable[tuple[Resource, int]]) -> bool:
+    def is_free(self, txn: bytes, priority: bytes, requested: Iterable[tuple[Resource, Mode]]) -> bool:
         """Returns whether `request` would grant all these locks at once."""
         return not self._is_blocked(Waiter(txn, priority, list(requested)))
 
@@ -134,7 +176,7 @@ class LockTable:
         waiter.priority = priority
         return self._grant_waiters([resource for resource, _ in waiter.requested])
 
-    def rebuild(self, txn: bytes, priority: bytes, held: Iterable[tuple[Resource, int]]) -> None:
+    def rebuild(self, txn: bytes, priority: bytes, held: Iterable[tuple[Resource, Mode]]) -> None:
         """Restores the locks of a prepared transaction on a new leader."""
         waiter = Waiter(txn, priority, list(held))
         assert not self._is_blocked(waiter), "two prepared transactions hold conflicting locks"
@@ -183,14 +225,14 @@ class LockTable:
 
     # -- queries
 
-    def held_by(self, txn: bytes) -> dict[Resource, int]:
+    def held_by(self, txn: bytes) -> dict[Resource, Mode]:
         return self._held.get(txn, {})
 
     def counts_of(self, txn: bytes) -> dict[int, int]:
         """Returns how many locks `txn` holds in each table."""
         return self._counts.get(txn, {})
 
-    def requested_by(self, txn: bytes) -> list[tuple[Resource, int]]:
+    def requested_by(self, txn: bytes) -> list[tuple[Resource, Mode]]:
         return self._waiters[txn].requested
 
     def victims_of(self, txn: bytes) -> dict[bytes, Resource]:
@@ -219,7 +261,7 @@ class LockTable:
         """Returns all waiting transactions, oldest first."""
         return [waiter.txn for waiter in sorted(self._waiters.values(), key=lambda waiter: waiter.priority)]
 
-    def conflicting(self, requested: Iterable[tuple[Resource, int]]) -> dict[bytes, None]:
+    def conflicting(self, requested: Iterable[tuple[Resource, Mode]]) -> dict[bytes, None]:
         """Returns the holders that conflict with `requested`. Snapshot reads take no locks, but may wait for these."""
         holders: dict[bytes, None] = {}
         for resource, mode in requested:
@@ -265,7 +307,7 @@ class LockTable:
 
     # -- granting
 
-    def _target(self, txn: bytes, resource: Resource, mode: int) -> int:
+    def _target(self, txn: bytes, resource: Resource, mode: Mode) -> Mode:
         """Returns the mode that `txn` would hold on the node after getting `mode` too."""
         held = self._held.get(txn)
         current = held.get(resource) if held else None
@@ -290,7 +332,7 @@ class LockTable:
                 return True
         return False
 
-    def _ahead_of(self, waiter: Waiter, resource: Resource, target: int) -> bytes:
+    def _ahead_of(self, waiter: Waiter, resource: Resource, target: Mode) -> bytes:
         """Returns an earlier waiter that wants `resource` in a mode that conflicts with `target`, or b""."""
         held = self.held_by(waiter.txn)
         if waiter.skips_queue or held.get(resource) == target:
@@ -306,7 +348,7 @@ class LockTable:
                 return reservation.txn
         return b""
 
-    def _clashes(self, waiter: Waiter, locks: dict[Resource, int]) -> bool:
+    def _clashes(self, waiter: Waiter, locks: dict[Resource, Mode]) -> bool:
         """Returns whether the request of `waiter` conflicts with any of these `locks`."""
         for resource, mode in waiter.requested if locks else []:
             if resource in locks and CONFLICT[locks[resource]][self._target(waiter.txn, resource, mode)]:

@@ -14,10 +14,10 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from nodes.core.host import GATEWAY
-from nodes.core.txn import trace_events
 from nodes.core.txn.deadlocks import DETECTOR_GROUP
-from nodes.core.txn.gateway.session import OPEN, RUNNING
-from nodes.core.txn.messages import CLAIM, INTERNAL_TXN, NAMED_LOCK, QUEUE, Deadlock, SkipQueue, WaitEdge, WaitGraph
+from nodes.core.txn.gateway.session import SessionState
+from nodes.core.txn.messages import Deadlock, SkipQueue, WaitEdge, WaitGraph, WaitKind
+from nodes.core.txn.trace_events import TraceEvent
 from nodes.gateway.base.errors import describe_lock, describe_named_lock, key_values
 from nodes.gateway.execution.services import Services
 from nodes.gateway.interactive import InteractiveTxns
@@ -54,16 +54,18 @@ class DeadlockHandler:
         An internal transaction inherits the priority of the one that it serves, so equal priorities connect the two.
         """
         sessions = list(self._gateway.attempts.sessions.values())
-        internal_by_priority = {session.priority: [session.txn] for session in sessions if session.state == RUNNING}
+        internal_by_priority = {
+            session.priority: [session.txn] for session in sessions if session.state == SessionState.RUNNING
+        }
         for priority, txn in self._gateway.sequences.slow_txns():
             internal_by_priority.setdefault(priority, []).append(txn)
         if not internal_by_priority:
             return []
         sessions += [transaction.session for transaction in self._interactive.open.values()]
         return [
-            WaitEdge(GATEWAY, session.txn, session.priority, session.is_interactive, INTERNAL_TXN, txn)
+            WaitEdge(GATEWAY, session.txn, session.priority, session.is_interactive, WaitKind.INTERNAL_TXN, txn)
             for session in sessions
-            if session.state == OPEN
+            if session.state == SessionState.OPEN
             for txn in internal_by_priority.get(session.priority, [])
         ]
 
@@ -81,7 +83,7 @@ class DeadlockHandler:
             if transaction.held_locks and (transaction.is_busy or wait is not None):
                 edges += _claim_edges(transaction.held_locks, transaction.txn)
             if wait is not None:
-                kind = QUEUE if wait.is_queued else NAMED_LOCK
+                kind = WaitKind.QUEUE if wait.is_queued else WaitKind.NAMED_LOCK
                 name = wait.name[:MAX_NAME_CHARACTERS].encode()
                 for claim in _vertices(wait.holders):
                     edges.append(WaitEdge(GATEWAY, transaction.txn, transaction.priority, True, kind, claim, key=name))
@@ -101,7 +103,7 @@ class DeadlockHandler:
         victim = victim_edge.waiter
         if not message.restarts:
             self._trace(victim, message.cycle)
-        if victim_edge.kind == NAMED_LOCK:
+        if victim_edge.kind == WaitKind.NAMED_LOCK:
             if (waiter := self._interactive.open.get(victim)) is not None and waiter.lock_wait is not None:
                 waiter.session.abort_in_deadlock(victim_edge)
         elif (attempt := self._gateway.attempts.running.get(victim)) is not None:
@@ -116,7 +118,7 @@ class DeadlockHandler:
         """
         for edge in cycle:
             if ids.node_of(edge.waiter) == self._host.node:
-                if edge.kind == NAMED_LOCK:
+                if edge.kind == WaitKind.NAMED_LOCK:
                     lock = describe_named_lock(edge.key)
                     statement = ""
                 else:
@@ -124,7 +126,7 @@ class DeadlockHandler:
                     lock = "" if table is None else describe_lock(table, key_values(table, edge.key))
                     statement = self._statement_of(edge.waiter)
                 detail = edge.waiter, edge.blocker, lock, statement
-                self._host.trace.add_event(trace_events.DEADLOCK, victim, "", detail)
+                self._host.trace.add_event(TraceEvent.DEADLOCK, victim, "", detail)
 
     def _statement_of(self, txn: bytes) -> str:
         """Returns the text of the transaction's first running statements, or "COMMIT" if an interactive one runs none.
@@ -137,7 +139,7 @@ class DeadlockHandler:
 
 def _claim_edges(claims: list[str], txn: bytes) -> list[WaitEdge]:
     """Returns an edge from each claim to the transaction `txn`, in which their holder is blocked."""
-    return [WaitEdge(GATEWAY, claim, b"", False, CLAIM, txn) for claim in _vertices(claims)]
+    return [WaitEdge(GATEWAY, claim, b"", False, WaitKind.CLAIM, txn) for claim in _vertices(claims)]
 
 
 def _vertices(claims: list[str]) -> list[bytes]:

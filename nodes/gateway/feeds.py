@@ -32,7 +32,7 @@ from nodes.sql.databases import require_database
 from nodes.sql.feed import FeedPosition, MergeChanges, StreamChanges
 from nodes.sql.prepare import check_reserved_table
 from nodes.sql.privileges import privileges_for_past
-from nodes.sql.schema import CATALOG_TABLE, EntryKind, FeedPart, Fragment, Lock, TableDef
+from nodes.sql.schema import CATALOG_TABLE, EntryKind, FeedPart, Fragment, Lock, LockMode, TableDef
 from txstore.errors import BadRequest, Forbidden, NotFound, TooManyRequests, Unavailable
 from txstore.protocol import notifications
 from txstore.protocol.feed import MAX_PAGE_CHANGES, Changes
@@ -94,7 +94,7 @@ class FeedServer:
         """
         gateway = self._gateway
         scan = request.scan
-        locks = [Lock(id, b"", "S") for id in ([CATALOG_TABLE] if scan.shard == CATALOG_SHARD else scan.tables)]
+        locks = [Lock(id, b"", LockMode.S) for id in ([CATALOG_TABLE] if scan.shard == CATALOG_SHARD else scan.tables)]
         parts = {scan.shard: [Fragment(0, "", [], [], locks, writes=False, versions=scan)]}
         _, rows = await gateway.reads.read(parts, deadline, AsOf(ts=ts, is_recent=True), None, request.user)
         answer = decoded(rows[scan.shard])[0]

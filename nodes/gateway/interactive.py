@@ -26,7 +26,7 @@ from msgspec.structs import replace
 from nodes.core.replicated_log import TICK_MS
 from nodes.core.txn.entries import FENCED
 from nodes.core.txn.gateway.attempt import Aborted, Attempt, Committed, Unknown, Unreachable
-from nodes.core.txn.gateway.session import DONE, TxnSession
+from nodes.core.txn.gateway.session import SessionState, TxnSession
 from nodes.gateway.base.errors import IDLE, ROLLED_BACK, txn_timed_out
 from nodes.gateway.base.ownership import ownership_error
 from nodes.gateway.base.tasks import Future, Task, deadline_after
@@ -41,7 +41,7 @@ from nodes.gateway.execution.schema_changes import CATALOG_WAIT_TICKS, wait_for_
 from nodes.gateway.execution.services import Services
 from nodes.gateway.execution.transactional_ddl import TransactionalDdl
 from nodes.messages import CHANGED_NOTHING, GatewayStatusResponse
-from nodes.recorders import activity
+from nodes.recorders.activity import Tally
 from nodes.recorders.trace import STATEMENT_CHARACTERS, STATEMENTS_KEPT
 from nodes.sql.interruptions import missing_lock
 from nodes.sql.plan import BoundStatement, PlanKind
@@ -153,7 +153,7 @@ class InteractiveTxn:
     def may_roll_back(self) -> bool:
         """Returns True until a commit may have been proposed or, for a read-only transaction, reported."""
         attempt = self._registry.attempts.running.get(self.txn)
-        return self.session.state != DONE if attempt is None else attempt.may_be_withdrawn
+        return self.session.state != SessionState.DONE if attempt is None else attempt.may_be_withdrawn
 
     def call(self, message: TxnRequest, callback: Respond) -> None:
         """Runs a call, and passes its answer to `callback`. `InteractiveTxns.call` has checked that it may run."""
@@ -471,7 +471,7 @@ class InteractiveTxn:
     def _on_outcome(self, result: Committed | Aborted | Unknown | Unreachable) -> None:
         """Ends the transaction after its commit has ended, or after a shard has aborted it."""
         if isinstance(result, Committed):
-            self._host.counts.add(activity.COMMITTED)
+            self._host.counts.add(Tally.COMMITTED)
             self._end(Reply(self.id, COMMITTED, result.commit_ts, 1, self.record.shards, results=[], ts=result.seen_ts))
             return
         may_read = partial(self._registry.gateway.statements.authorizer.may_read, self.user, self._context)

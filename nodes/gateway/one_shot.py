@@ -26,19 +26,7 @@ from msgspec.structs import replace as replace_fields
 
 from nodes.core.txn import priorities
 from nodes.core.txn.gateway.attempt import Aborted, Attempt, Committed, KeyConflict, Unknown, Unreachable
-from nodes.core.txn.messages import (
-    DEADLOCK,
-    ENDED,
-    FAILED,
-    RETIRED,
-    STALE,
-    TXN_TOO_OLD,
-    WOUNDED,
-    KeyBinding,
-    KeyRecord,
-    KeyStatusResponse,
-    Refused,
-)
+from nodes.core.txn.messages import KeyBinding, KeyRecord, KeyStatusResponse, RefusalCause, Refused
 from nodes.gateway.base.errors import KEY_TAKEN, StalePlan, is_fenced
 from nodes.gateway.base.restarts import Reason, Restart, as_writes, in_pages, with_restarts
 from nodes.gateway.base.tasks import Future, Task, deadline_after
@@ -58,7 +46,7 @@ from nodes.gateway.execution.single_round import SingleRound, single_round
 from nodes.gateway.execution.statements import Rows, parts_of
 from nodes.gateway.execution.transactional_ddl import TransactionalDdl
 from nodes.messages import CHANGED_NOTHING
-from nodes.recorders import activity
+from nodes.recorders.activity import Tally
 from nodes.recorders.trace import AttemptRecord
 from nodes.sql.interruptions import SelectLocks, SelectWrites, missing_lock
 from nodes.sql.plan import BoundStatement, PlanKind
@@ -370,7 +358,7 @@ class OneShotRequest:
             raise
         self._refuse_older_schema(snapshot.ts)
         if not self.is_on_system_table():
-            self._host.counts.add(activity.READ)
+            self._host.counts.add(Tally.READ)
         if self._as_of is not None:
             rows = sum([bound.row_count for bound in self.bounds])
             gateway.snapshots.on_read(self.user, self._as_of.ts, request.statements[0].sql, rows, snapshot.bytes_read)
@@ -413,7 +401,7 @@ class OneShotRequest:
             return outcome.key_record
         if not isinstance(outcome, Aborted) or not self._may_retry(outcome.refusal):
             raise await self._error(outcome)
-        if outcome.refusal.cause in (STALE, RETIRED):
+        if outcome.refusal.cause in (RefusalCause.STALE, RefusalCause.RETIRED):
             raise StalePlan(outcome.refusal.version)
         raise Restart(Reason.LOST_CONFLICT)
 
@@ -501,7 +489,11 @@ class OneShotRequest:
 
     def _needs_steps(self, outcome: AttemptOutcome) -> bool:
         """Returns whether a single round has failed for a reason that steps may overcome."""
-        error = outcome.refusal.error if isinstance(outcome, Aborted) and outcome.refusal.cause == FAILED else None
+        error = (
+            outcome.refusal.error
+            if isinstance(outcome, Aborted) and outcome.refusal.cause == RefusalCause.FAILED
+            else None
+        )
         return self._round is not None and error is not None and self._round.needs_steps(error)
 
     def _on_planned(self, txn: bytes, bounds: list[BoundStatement]) -> None:
@@ -634,7 +626,7 @@ class OneShotRequest:
             if self._results is None:
                 self._results = await self._merge(rows)
         except StoreError as error:
-            return Refused(self._txn, ids.commit_group_of(self._txn), FAILED, error=error.info)
+            return Refused(self._txn, ids.commit_group_of(self._txn), RefusalCause.FAILED, error=error.info)
         return None if self._idempotency_key is None else self._idempotency_key.binding(sorted(rows), self._results)
 
     async def _merge(self, rows: Rows) -> Results:
@@ -647,7 +639,7 @@ class OneShotRequest:
         attempts = self._gateway.attempts
         host = self._host
         if isinstance(outcome, Committed):
-            host.counts.add(activity.COMMITTED)
+            host.counts.add(Tally.COMMITTED)
             host.trace.end(record, COMMITTED, outcome.commit_ts)
             if not outcome.commit_ts:
                 attempts.remember_outcome(record.txn, COMMITTED, CHANGED_NOTHING)
@@ -671,7 +663,14 @@ class OneShotRequest:
 
     def _may_retry(self, refusal: Refused) -> bool:
         """Returns whether the gateway itself makes another attempt after this refusal."""
-        is_transient = refusal.cause in (STALE, RETIRED, WOUNDED, DEADLOCK, TXN_TOO_OLD, ENDED)
+        is_transient = refusal.cause in (
+            RefusalCause.STALE,
+            RefusalCause.RETIRED,
+            RefusalCause.WOUNDED,
+            RefusalCause.DEADLOCK,
+            RefusalCause.TXN_TOO_OLD,
+            RefusalCause.ENDED,
+        )
         return is_transient and not is_fenced(refusal) and self._on_started is None and self._host.now < self._deadline
 
     async def _assign_priority(self, deadline: int) -> None:

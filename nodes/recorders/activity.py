@@ -11,6 +11,7 @@ from __future__ import annotations
 
 from collections import Counter, deque
 from collections.abc import Callable, Iterable
+from enum import IntEnum, StrEnum
 from typing import Any
 
 from txstore.protocol.samples import Histogram
@@ -19,20 +20,31 @@ SECONDS_KEPT = 180
 EVENTS_KEPT = 100
 SAME_EVENT_MS = 10_000  # equal events that different nodes saw within this time count as one
 
-COMMITTED, ABORTED, READ = range(3)  # the indexes into a list of counts
+
+class Tally(IntEnum):
+    """What a request counts as. The values index a list of counts, which the status has in this order."""
+
+    COMMITTED = 0
+    ABORTED = 1
+    READ = 2
+
+
 KINDS = ("read", "write", "interactive")  # the kinds of requests in the metrics
 
-# These are the kinds of events, as the status shows them.
-STARTED = "started"
-BECAME_LEADER = "leads"
-STEPPED_DOWN = "leads no more"
-REPLICA_STOPPED = "replica stopped"
-REPLICA_REBUILT = "replica renewed"
-PEER_CONNECTED = "reached"
-PEER_LOST = "lost"
-DISK_LOW = "disk low"
-DISK_OK = "disk ok"
-CLOCK_SET = "clock set"
+
+class EventKind(StrEnum):
+    """The kind of an event, as the status shows it."""
+
+    STARTED = "started"
+    BECAME_LEADER = "leads"
+    STEPPED_DOWN = "leads no more"
+    REPLICA_STOPPED = "replica stopped"
+    REPLICA_REBUILT = "replica renewed"
+    PEER_CONNECTED = "reached"
+    PEER_LOST = "lost"
+    DISK_LOW = "disk low"
+    DISK_OK = "disk ok"
+    CLOCK_SET = "clock set"
 
 
 class RequestCounters:
@@ -55,13 +67,13 @@ class RequestCounters:
         if outcome == "committed" and seconds >= 0:  # The clock may have been set back.
             self.durations[kind].observe(seconds)
 
-    def add(self, kind: int) -> None:
-        """Counts a request in the current second. `kind` is COMMITTED, ABORTED or READ."""
+    def add(self, kind: Tally) -> None:
+        """Counts a request in the current second."""
         self._current[kind] += 1
 
     def abort(self, cause: str) -> None:
         """Counts an abort. nodes/gateway/base/errors.py lists the causes."""
-        self.add(ABORTED)
+        self.add(Tally.ABORTED)
         self.causes[cause] += 1
 
     def roll(self, monotonic_ms: int) -> None:
@@ -87,9 +99,9 @@ class EventLog:
     def __init__(self, node: int, boot: int, monotonic_ms: Callable[[], int]) -> None:
         self._monotonic_ms = monotonic_ms
         self._events: deque[dict[str, Any]] = deque(maxlen=EVENTS_KEPT)
-        self.record(STARTED, node, message=f"boot {boot}")
+        self.record(EventKind.STARTED, node, message=f"boot {boot}")
 
-    def record(self, kind: str, node: int, group: str = "", message: str = "") -> None:
+    def record(self, kind: EventKind, node: int, group: str = "", message: str = "") -> None:
         event = {"at_ms": self._monotonic_ms(), "kind": kind, "node": node, "group": group, "words": message}
         self._events.append(event)
 

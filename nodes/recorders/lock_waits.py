@@ -9,10 +9,10 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from nodes.core.host import GATEWAY, Host, StateMachine
-from nodes.core.txn import trace_events
-from nodes.core.txn.participant.active_txn import LOCKING
+from nodes.core.txn.participant.active_txn import ActiveState
 from nodes.core.txn.participant.execution import Participant
 from nodes.core.txn.participant.state_machine import Shard
+from nodes.core.txn.trace_events import TraceEvent
 from nodes.messages import LockWaited
 from txstore.protocol import ids
 from txstore.protocol.samples import Histogram
@@ -39,7 +39,7 @@ class LockWaits:
 
     def on_step(self, machine: StateMachine, step: str, txn: bytes, detail: object) -> None:
         """Starts or ends a wait when the state machine traces a step of `txn`."""
-        if step == trace_events.LOCK_WAIT:
+        if step == TraceEvent.LOCK_WAIT:
             now_ms = self._monotonic_ms()
             self.waiters.setdefault(txn, now_ms)
             # The detail is (blocker, wanted resource), or only (blocker,) in a wait for a prepared transaction.
@@ -60,7 +60,7 @@ class LockWaits:
         participant = participant_of(machine)
         for txn in list(self.waiters):
             active = participant.active.get(txn) if participant is not None else None
-            if active is None or active.state != LOCKING:
+            if active is None or active.state != ActiveState.LOCKING:
                 self._end(txn)
         for txn in list(self._blockers):
             if participant is None or not participant.locks.held_by(txn):

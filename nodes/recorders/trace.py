@@ -20,7 +20,9 @@ from operator import itemgetter
 from typing import Any
 
 from nodes.core.paxos.ballots import node_of
-from nodes.core.txn import messages, trace_events
+from nodes.core.txn import trace_events
+from nodes.core.txn.messages import RefusalCause
+from nodes.core.txn.trace_events import TraceEvent
 from nodes.sql.plan import BoundStatement
 from nodes.sql.schema import Fragment
 from txstore.protocol import ids
@@ -47,22 +49,22 @@ NOTABLE_AFTER_US = 1_000_000  # this long after its end, the shards have finishe
 
 # This says in words why a shard has refused an attempt.
 CAUSES = {
-    messages.NOT_LEADER: "it does not lead",
-    messages.WOUNDED: "wounded by an older transaction",
-    messages.DEADLOCK: "deadlock",
-    messages.TIMED_OUT: "waited too long for a lock",
-    messages.STALE: "planned with other versions of the tables",
-    messages.FAILED: "the statement failed",
-    messages.ENDED: "aborted",
-    messages.BUSY: "too many transactions, or no room on its disk",
-    messages.TXN_TOO_OLD: "its id is too old for this shard",
+    RefusalCause.NOT_LEADER: "it does not lead",
+    RefusalCause.WOUNDED: "wounded by an older transaction",
+    RefusalCause.DEADLOCK: "deadlock",
+    RefusalCause.TIMED_OUT: "waited too long for a lock",
+    RefusalCause.STALE: "planned with other versions of the tables",
+    RefusalCause.FAILED: "the statement failed",
+    RefusalCause.ENDED: "aborted",
+    RefusalCause.BUSY: "too many transactions, or no room on its disk",
+    RefusalCause.TXN_TOO_OLD: "its id is too old for this shard",
 }
 TYPES: dict[type, str] = {
     int: "integer", str: "text", bool: "boolean", float: "number", bytes: "bytes", type(None): "null",
     list: "list", dict: "object",
 }  # fmt: skip
 
-Event = tuple[int, str, bytes, str, Any]  # at_us, step, txn, group, detail
+Event = tuple[int, TraceEvent, bytes, str, Any]  # at_us, step, txn, group, detail
 Rank = tuple[int, bytes]  # an attempt's position in a list: (sort value, id)
 
 
@@ -169,11 +171,11 @@ class TraceRecorder:
 
     # -- recording
 
-    def add_event(self, step: str, txn: bytes, group: str, detail: Any = None) -> None:
+    def add_event(self, step: TraceEvent, txn: bytes, group: str, detail: Any = None) -> None:
         """Records a step of the local replica of `group`."""
         self._events.append((self._clock_us(), step, txn, group, detail))
 
-    def record_gateway_event(self, step: str, txn: bytes, group: str, detail: Any = None) -> None:
+    def record_gateway_event(self, step: TraceEvent, txn: bytes, group: str, detail: Any = None) -> None:
         """Records a step of an attempt at this node's gateway."""
         record = self._records.get(txn)
         if record is not None and len(record.steps) < STEPS_KEPT:
@@ -199,7 +201,7 @@ class TraceRecorder:
         record = self._records[txn] = AttemptRecord(txn, attempt, shards, self._clock_us())
         newest.append(record)
         record.add_statements(statements)
-        record.steps.append((record.begun_us, trace_events.BEGUN, txn, "", (attempt, ids.commit_group_of(txn))))
+        record.steps.append((record.begun_us, TraceEvent.BEGUN, txn, "", (attempt, ids.commit_group_of(txn))))
         if before is not None:
             before.retried_as = txn
         return record
@@ -227,7 +229,7 @@ class TraceRecorder:
         record.commit_ts = commit_ts
         record.code = code
         record.cause = cause
-        record.steps.append((now, trace_events.ANSWERED, record.txn, "", state))
+        record.steps.append((now, TraceEvent.ANSWERED, record.txn, "", state))
         is_routine = now - record.begun_us < NOTABLE_AFTER_US and record in self._routine
         is_slow = not is_routine and self._slow.offer(now, now - record.begun_us, record)
         if state == ABORTED:
@@ -280,7 +282,7 @@ class TraceRecorder:
         wanted = set(txns)
         positions = dict[bytes, tuple[str, int]]()
         for _, step, txn, _, detail in self._events:
-            if step == trace_events.DECISION and txn in wanted:
+            if step == TraceEvent.DECISION and txn in wanted:
                 positions[txn] = (ballot_text(detail[0]), detail[1])  # the detail begins with the epoch and the slot
         return positions
 

@@ -10,6 +10,7 @@ from typing import Any
 
 from nodes.core.host import GATEWAY
 from nodes.core.txn import messages
+from nodes.core.txn.messages import Finish, RefusalCause
 from nodes.replicas.interfaces import LocalNode
 from txstore.protocol import ids
 from txstore.protocol.requests import ABORTED, EXPIRED
@@ -30,14 +31,14 @@ def answer(node: LocalNode, shard: str, split_ts: int, sender: int, message: Any
 def _response(shard: str, split_ts: int, message: Any) -> Any:
     """Returns the answer for the sender's gateway, or None if the message needs none."""
     if isinstance(message, messages.Execute):
-        may_have_committed = message.finish == messages.COMMIT and ids.time_of(message.txn) <= split_ts
-        return messages.Refused(message.txn, shard, messages.RETIRED, expired=may_have_committed)
+        may_have_committed = message.finish == Finish.COMMIT and ids.time_of(message.txn) <= split_ts
+        return messages.Refused(message.txn, shard, RefusalCause.RETIRED, expired=may_have_committed)
     if isinstance(message, messages.TxnStatusRequest):
         if ids.time_of(message.txn) <= split_ts:
             return messages.TxnStatusResponse(message.request_id, message.txn, EXPIRED, 0, "", known_since=split_ts)
         return messages.TxnStatusResponse(message.request_id, message.txn, ABORTED, 0, f"{shard} had split")
     if isinstance(message, messages.SnapshotRead):
-        return messages.SnapshotRefused(message.request_id, shard, messages.RETIRED)
+        return messages.SnapshotRefused(message.request_id, shard, RefusalCause.RETIRED)
     if isinstance(message, messages.SequenceRequest):
         return messages.SequenceResponse(message.request_id, None)
     return messages.TableChanged(message.request_id) if isinstance(message, messages.WatchTable) else None

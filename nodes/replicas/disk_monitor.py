@@ -7,7 +7,7 @@ Reads continue, and started transactions still end. The node accepts writes agai
 from __future__ import annotations
 
 from nodes.core.replicated_log import TICK_MS
-from nodes.recorders.activity import DISK_LOW, DISK_OK
+from nodes.recorders.activity import EventKind
 from nodes.replicas.interfaces import LocalNode
 from txstore.errors import ErrorInfo, Unavailable
 
@@ -43,7 +43,7 @@ class DiskMonitor:
         )
         if bool(error) != bool(self.write_error):
             self._since = driver.now
-            driver.events.record(DISK_LOW if error else DISK_OK, driver.node)
+            driver.events.record(EventKind.DISK_LOW if error else EventKind.DISK_OK, driver.node)
             driver.log.warning("n%d %s", driver.node, f"refuses writes: {error}" if error else "takes writes again")
             if error:
                 driver.transfer_leadership()

@@ -53,6 +53,7 @@ from nodes.core.txn.coordinator.state_machine import Coordinator
 from nodes.core.txn.entries import is_spill
 from nodes.core.txn.messages import ClosedTimestampResponse, ReadIndexResponse
 from nodes.core.txn.participant.state_machine import Shard
+from nodes.core.txn.trace_events import TraceEvent
 from nodes.core.work import CorruptionDetected, Work, WorkCallback
 from nodes.environment import Environment, JournalWriter, Network
 from nodes.gateway.base.catalog import Catalog
@@ -75,15 +76,7 @@ from nodes.messages import (
     SplitRequest,
     encode_record,
 )
-from nodes.recorders.activity import (
-    BECAME_LEADER,
-    CLOCK_SET,
-    REPLICA_REBUILT,
-    REPLICA_STOPPED,
-    STEPPED_DOWN,
-    EventLog,
-    RequestCounters,
-)
+from nodes.recorders.activity import EventKind, EventLog, RequestCounters
 from nodes.recorders.lock_waits import LockWaits
 from nodes.recorders.trace import TraceRecorder
 from nodes.replicas import deleted_shards
@@ -265,7 +258,7 @@ class Group:
 
         return self.driver.env.work(store, work, user, timeout_ms, on_result)
 
-    def trace_event(self, step: str, txn: bytes, detail: Any = None) -> None:
+    def trace_event(self, step: TraceEvent, txn: bytes, detail: Any = None) -> None:
         """Notes a step, except while entries are replayed after a restart, which would give it the wrong time."""
         if self.applied_slot >= self._recovered_slot:
             self.driver.trace.add_event(step, txn, self.group, detail)
@@ -373,7 +366,7 @@ class Group:
         assert not self.served_epoch, "a serving leader must not replace its store"
         assert store.applied > self.delivered_slot, "the new store must have applied more entries"
         if self.failure:
-            self.driver.events.record(REPLICA_REBUILT, self.node, self.group)
+            self.driver.events.record(EventKind.REPLICA_REBUILT, self.node, self.group)
         self.store = store
         self.applied_slot = self.synced_slot = store.applied
         # the new store already contains these entries
@@ -503,7 +496,7 @@ class Group:
 
     def _stop_serving(self) -> None:
         self.served_epoch = self._ready_epoch = 0
-        self.driver.events.record(STEPPED_DOWN, self.node, self.group)
+        self.driver.events.record(EventKind.STEPPED_DOWN, self.node, self.group)
         self.machine.step_down()
 
     @property
@@ -527,7 +520,7 @@ class Group:
             return
         self.stop(str(error))
         self.driver.log.critical("replica of %s stopped: %s", self.group, error)
-        self.driver.events.record(REPLICA_STOPPED, self.node, self.group, str(error))
+        self.driver.events.record(EventKind.REPLICA_STOPPED, self.node, self.group, str(error))
         if isinstance(error, StoreDamaged):
             self.driver.loader.rebuild(self)
 
@@ -633,7 +626,7 @@ class Group:
             self.rebalancer.begin(self.log.was_transferred)
             self.machine.become_leader()
             self.elections_won += 0 if self.log.was_transferred else 1
-            self.driver.events.record(BECAME_LEADER, self.node, self.group)
+            self.driver.events.record(EventKind.BECAME_LEADER, self.node, self.group)
 
 
 def with_child_base(records: list[Any]) -> list[Any]:
@@ -886,7 +879,7 @@ class Driver:
     def clock_ms(self) -> int:
         return self.env.clock_ms()
 
-    def trace_event(self, step: str, txn: bytes, group: str, detail: Any = None) -> None:
+    def trace_event(self, step: TraceEvent, txn: bytes, group: str, detail: Any = None) -> None:
         self.trace.record_gateway_event(step, txn, group, detail)
 
     def timestamp(self, callback: Callable[[int], None]) -> None:
@@ -968,7 +961,7 @@ class Driver:
 
     def _on_clock_jump(self, jump_ms: int) -> None:
         self.log.warning("the clock of n%d was set by %+.1f s", self.node, jump_ms / 1_000)
-        self.events.record(CLOCK_SET, self.node, message=f"by {jump_ms / 1_000:+,.1f} s")
+        self.events.record(EventKind.CLOCK_SET, self.node, message=f"by {jump_ms / 1_000:+,.1f} s")
 
     def persist(self, record: bytes, callback: Callable[[], None] | None = None) -> None:
         """Journals a record in the next turn, and calls `callback` once it is durable."""

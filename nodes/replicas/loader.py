@@ -15,7 +15,7 @@ from typing import Any, cast
 from nodes.constants import SYSTEM_SHARD
 from nodes.core.engine import Engine, Store, StoreBlocked
 from nodes.messages import LogReset, encode_record
-from nodes.recorders.activity import REPLICA_REBUILT, REPLICA_STOPPED
+from nodes.recorders.activity import EventKind
 from nodes.replicas.interfaces import LocalNode, Replica
 from nodes.sql.schema import SYSTEM_TABLE, CreateTable
 from txstore.errors import ReplicaStopped, StoreDamaged
@@ -44,7 +44,7 @@ class ReplicaLoader:
             self._build(name, records, damage)
         except StoreDamaged as error:
             self.driver.log.critical("replica of %s cannot use its store: %s", name, error)
-            self.driver.events.record(REPLICA_STOPPED, self.driver.node, name, str(error))
+            self.driver.events.record(EventKind.REPLICA_STOPPED, self.driver.node, name, str(error))
             self.driver.stores.quarantine(name)
             self._build(name, records, str(error))
 
@@ -85,7 +85,7 @@ class ReplicaLoader:
                 restarted = driver.groups[group.code]
                 driver.log.info("%s: the local replica has restarted", name)
                 if not restarted.log.needs_snapshot:  # the log is complete
-                    driver.events.record(REPLICA_REBUILT, driver.node, name)
+                    driver.events.record(EventKind.REPLICA_REBUILT, driver.node, name)
 
         def quarantine() -> None:
             if driver.groups.get(group.code) is group:  # otherwise the store may be that of a later replica

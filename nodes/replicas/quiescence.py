@@ -18,6 +18,7 @@ claims, so the next one makes up for a lost, late or doubled one.
 from __future__ import annotations
 
 from collections import defaultdict
+from enum import IntEnum
 from typing import NamedTuple, cast
 
 from nodes.constants import SYSTEM_SHARD
@@ -27,12 +28,16 @@ from nodes.messages import NodeHeartbeat
 from nodes.replicas.interfaces import LocalNode, Replica
 
 QUIET_TICKS = 20  # a replica makes no claim for this long after an entry
-# These are the roles in a claim.
-LEADS = 0
-FOLLOWS = 1
 
 
-def claim_bit(code: int, role: int) -> int:
+class ClaimedRole(IntEnum):
+    """The role that a replica claims in a heartbeat. The value selects one of the shard's two bits."""
+
+    LEADS = 0
+    FOLLOWS = 1
+
+
+def claim_bit(code: int, role: ClaimedRole) -> int:
     """Returns the bit of a heartbeat that claims `role` in the shard with this code."""
     return 1 << (2 * code + role)
 
@@ -169,9 +174,11 @@ class Quiescence:
             self._set_claim(code, _NO_CLAIM)
             return
         if log.is_leader:
-            claim = _Claim(claim_bit(code, LEADS), claim_bit(code, FOLLOWS), log.members.others(log.me))
+            claim = _Claim(
+                claim_bit(code, ClaimedRole.LEADS), claim_bit(code, ClaimedRole.FOLLOWS), log.members.others(log.me)
+            )
         else:
-            claim = _Claim(claim_bit(code, FOLLOWS), claim_bit(code, LEADS), (group.leader,))
+            claim = _Claim(claim_bit(code, ClaimedRole.FOLLOWS), claim_bit(code, ClaimedRole.LEADS), (group.leader,))
         self._set_claim(code, claim)
         self._report_contacts(log, claim)
         live = [node for node in claim.partners if self._peers[node].is_live]

@@ -23,7 +23,7 @@ from msgspec.structs import replace
 from nodes.core.engine import ChildStore, Engine, StoreBlocked
 from nodes.core.membership import ChangeRefused, Split
 from nodes.core.replicated_log import TICK_MS, NotLeader
-from nodes.core.txn.participant.draining import CLOSED, DRAINED, Drain
+from nodes.core.txn.participant.draining import Drain, DrainState
 from nodes.core.txn.participant.state import Flush
 from nodes.core.txn.participant.state_machine import Shard
 from nodes.replicas.interfaces import Replica
@@ -138,7 +138,7 @@ class Splitter:
         build = self._build
         drain = self._drain
         self._build = self._drain = None
-        if drain is not None and drain.state != CLOSED:
+        if drain is not None and drain.state != DrainState.CLOSED:
             drain.reopen()
         if build is not None:
             build.shard.state.on_flush = None
@@ -280,7 +280,7 @@ class Splitter:
         """
         group = self._group
         members = self._group.configuration.members
-        if drain.state != DRAINED or pause != self._pauses or group.log.configuration != group.configuration:
+        if drain.state != DrainState.DRAINED or pause != self._pauses or group.log.configuration != group.configuration:
             return
         voters = (group.node, *[node for node in members.voters if node != group.node])
         try:

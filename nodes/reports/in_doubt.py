@@ -13,7 +13,6 @@ from collections import Counter
 from collections.abc import Iterable
 from typing import Any
 
-from nodes.core.locks import MODE_NAMES
 from nodes.core.replicated_log import TICK_MS
 from nodes.core.txn.coordinator.state_machine import Coordinator
 from nodes.core.txn.participant.state_machine import Shard, ShardLeadership
@@ -60,7 +59,7 @@ def _shard_report(
 ) -> InDoubtParticipant:
     """Describes a transaction in doubt at one shard. Its locks are counted by table and mode."""
     held = leadership.participant.locks.held_by(txn)
-    counts = Counter((_name(driver, table), MODE_NAMES[mode], bool(key)) for (table, key), mode in held.items())
+    counts = Counter((_name(driver, table), mode.name, bool(key)) for (table, key), mode in held.items())
     locks = [
         TableLockCount(table, mode, count if has_key else 0) for (table, mode, has_key), count in sorted(counts.items())
     ]

@@ -10,9 +10,9 @@ from functools import partial
 from itertools import islice
 
 from nodes.constants import ORACLE_GROUP
-from nodes.core.locks import MODE_NAMES, Resource
+from nodes.core.locks import Resource
 from nodes.core.replicated_log import TICK_MS
-from nodes.core.txn.gateway.attempt import DECIDING
+from nodes.core.txn.gateway.attempt import AttemptState
 from nodes.core.txn.participant.execution import Participant
 from nodes.gateway.base.errors import describe_lock, key_values
 from nodes.gateway.base.ownership import SYSTEM_USER
@@ -168,7 +168,7 @@ def _request(driver: Driver, request: OneShotRequest) -> ActiveRequest:
     state = READING if request.kind == "read" else PLANNING
     if request.id:
         attempt = attempts.running.get(ids.from_text(request.id))
-        state = COMMITTING if attempt is not None and attempt.state == DECIDING else EXECUTING
+        state = COMMITTING if attempt is not None and attempt.state == AttemptState.DECIDING else EXECUTING
     elif not request.read_id:
         request.read_id = f"r{ids.to_text(attempts.new_txn_id(ORACLE_GROUP, request.user))[1:]}"
     age_ms = (driver.now - request.begun_at) * TICK_MS
@@ -214,8 +214,7 @@ def _locks(group: Group, participant: Participant) -> list[TxnLocks]:
     for txn in dict.fromkeys(listed):
         held = lock_table.held_by(txn)
         shown = [
-            f"{MODE_NAMES[mode]} on {_describe(participant, resource)}"
-            for resource, mode in islice(held.items(), LOCKS_SHOWN)
+            f"{mode.name} on {_describe(participant, resource)}" for resource, mode in islice(held.items(), LOCKS_SHOWN)
         ]
         locks = TxnLocks(ids.to_text(txn), group.group, len(held), shown)
         if wait := waits.get(txn):

@@ -51,7 +51,7 @@ from nodes.messages import (
 from nodes.metrics.endpoint import MetricsEndpoint
 from nodes.network.known_nodes import KnownNodes
 from nodes.network.transport import Transport
-from nodes.recorders.activity import PEER_CONNECTED, PEER_LOST
+from nodes.recorders.activity import EventKind
 from nodes.replicas.compaction import read_records
 from nodes.replicas.driver import Driver
 from nodes.reports import status
@@ -354,12 +354,12 @@ class Node:
     def _on_peer_up(self, peer: int) -> None:
         self._fan_out.on_peer_up(peer)
         if self.driver is not None:
-            self.driver.events.record(PEER_CONNECTED, peer)
+            self.driver.events.record(EventKind.PEER_CONNECTED, peer)
 
     def _on_peer_lost(self, peer: int) -> None:
         self._fan_out.on_peer_lost(peer)
         if self.driver is not None:
-            self.driver.events.record(PEER_LOST, peer)
+            self.driver.events.record(EventKind.PEER_LOST, peer)
             self.driver.on_peer_lost(peer)
 
     def _tick(self, phase: int) -> None:

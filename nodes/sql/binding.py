@@ -32,7 +32,7 @@ from nodes.sql.plan import (
     SearchPlan,
     ShardSql,
 )
-from nodes.sql.schema import BIGINT, BYTEA, CATALOG_TABLE, INT, Fragment, Lock, RowLocks, TableDef, WaitPolicy
+from nodes.sql.schema import BIGINT, BYTEA, CATALOG_TABLE, INT, Fragment, Lock, LockMode, RowLocks, TableDef, WaitPolicy
 from nodes.sql.shard_map import ShardMap
 from nodes.sql.text import MAX_PARAMETERS
 from nodes.sql.time_budget import check_copies
@@ -146,7 +146,7 @@ class KeyLocator:
             shard_key = self.encode_shard([values[position] for position in self.shard_at])
         return path, shards.shard_of(keys.slot_of(shard_key))
 
-    def locks(self, table_lock: Lock, path: list[bytes], intention: str, mode: str) -> list[Lock]:
+    def locks(self, table_lock: Lock, path: list[bytes], intention: LockMode, mode: LockMode) -> list[Lock]:
         """Returns `table_lock`, `intention` locks along the path, and a `mode` lock on its last node."""
         if len(path) == 1:
             return [table_lock, Lock(self.table, path[0], mode)]
@@ -259,7 +259,7 @@ class SearchBinder:
         if table is not None and search.route is not None:
             is_catalog = table.id == CATALOG_TABLE
             self.route = (
-                FixedShardRouter(0, [Lock(table.id, b"", "S")]) if is_catalog else KeyRouter(table, search.route)
+                FixedShardRouter(0, [Lock(table.id, b"", LockMode.S)]) if is_catalog else KeyRouter(table, search.route)
             )
 
     def bind(self, statement: int, values: list[Value], shards: ShardMap, expect_rows: int) -> BoundStatement:
@@ -337,7 +337,7 @@ class InsertBinder:
         self._table = table = insert.table
         self._keys = KeyLocator(table, table.primary_key, len(table.primary_key))
         self._tables = [(table.id, table.version)]
-        self._table_lock = Lock(table.id, b"", "IX")
+        self._table_lock = Lock(table.id, b"", LockMode.IX)
         self._head = insert_head(table)
 
     def bind(self, statement: int, values: list[Value], shards: ShardMap, expect_rows: int) -> BoundStatement:
@@ -359,7 +359,7 @@ class InsertBinder:
             path, shard = self._keys.locate(self._key_of(row), shards)
             if len(path[-1]) > MAX_KEY_BYTES:
                 raise TooLarge("only PostgreSQL can judge a key of this length", detail={LONG_KEY: True})
-            locks = self._keys.locks(self._table_lock, path, "IX", "X")
+            locks = self._keys.locks(self._table_lock, path, LockMode.IX, LockMode.X)
             locks_of.setdefault(shard, {}).update([(lock.key, lock) for lock in locks])
             order.append((shard, len(values_of.setdefault(shard, [])) // width))
             values_of[shard] += row

@@ -18,7 +18,7 @@ from typing import Any, ClassVar, NamedTuple
 import msgspec
 
 from nodes.sql import schema
-from nodes.sql.schema import FeedPart, Lock, TableDef
+from nodes.sql.schema import FeedPart, Lock, LockMode, TableDef
 from nodes.sql.values.types import to_client
 from txstore.errors import BadRequest, SnapshotTooOld
 from txstore.protocol.feed import Changes, RowChange
@@ -194,7 +194,7 @@ def fragment_for(stream: FeedStream, position: FeedPosition, limit: int, max_byt
         ts, key, table.physical, keys, stream.values, limit, max_bytes, stream.part, stream.identity
     )
     entries = [(table.id, table.version)]
-    locks = [Lock(table.id, b"", "S")]
+    locks = [Lock(table.id, b"", LockMode.S)]
     return schema.Fragment(0, "", [], entries, locks, writes=False, is_narrow=True, since=since)
 
 

@@ -16,7 +16,7 @@ from typing import Any
 
 import msgspec
 
-from nodes.sql.schema import TEXT, ForeignKeyDef, Fragment, RowLocks, SequenceState, TableDef, WaitPolicy
+from nodes.sql.schema import TEXT, ForeignKeyDef, Fragment, LockMode, RowLocks, SequenceState, TableDef, WaitPolicy
 from txstore.errors import ErrorInfo
 from txstore.protocol.effects import Effect
 from txstore.protocol.requests import (
@@ -48,8 +48,8 @@ class KeyRoute(msgspec.Struct, array_like=True):
     key_columns: list[int]
     depth: int
     parts: list[list[int]]
-    intention: str
-    mode: str
+    intention: LockMode
+    mode: LockMode
 
 
 class ShardSql(msgspec.Struct, array_like=True):
@@ -163,7 +163,7 @@ class Scan(msgspec.Struct, array_like=True):
     writes: bool = False
     wait: WaitPolicy = WaitPolicy.WAIT
     first_by: list[SortKey] | None = None
-    row_mode: str = ""  # see `ReadContext`
+    row_mode: LockMode = LockMode.NONE  # see `ReadContext`
     first_count: int = 1
     planning: int = 0  # the number of its plan within a run of code, if a probe has counted these
     has_row_mark: bool = False  # FOR UPDATE or FOR SHARE locks its rows

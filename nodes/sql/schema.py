@@ -505,20 +505,35 @@ def as_change(ddl: Ddl) -> Change:
     return ddl if isinstance(ddl, Change) else Change(ddl.version, (ddl.table,))
 
 
+class LockMode(StrEnum):
+    """The mode of a lock in a plan. The first five are those of multiple granularity locking (nodes/core/locks.py)."""
+
+    IS = "IS"  # intention shared: there are shared locks further down
+    IX = "IX"  # intention exclusive
+    S = "S"  # shared
+    SIX = "SIX"  # S and IX together
+    X = "X"  # exclusive
+    KS = "KS"  # PostgreSQL's FOR KEY SHARE, which only a full key can have
+    NX = "NX"  # PostgreSQL's FOR NO KEY UPDATE, likewise
+    NONE = ""  # No lock has this mode. As a `row_mode`, it says that a row needs the full S or X.
+
+
+INTENTION_MODES = (LockMode.IS, LockMode.IX)
+
+
 class Lock(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """Names a lock on a table, a key prefix or a row of one shard (docs/architecture/5-shard-transactions.md).
 
     `table` is an id. `key` is an encoded key or key prefix (`keys.encode`), or b"" for the whole table on that shard.
-    The modes are those of multiple granularity locking. KS and NX are PostgreSQL's FOR KEY SHARE and FOR NO KEY UPDATE.
     """
 
     table: int
     key: bytes
-    mode: str  # IS IX S SIX X, or for a full key also KS NX
+    mode: LockMode
 
     @property
     def is_intention(self) -> bool:
-        return self.mode in ("IS", "IX")
+        return self.mode in INTENTION_MODES
 
 
 class WaitPolicy(IntEnum):
@@ -538,7 +553,7 @@ class RowLocks(msgspec.Struct, array_like=True, frozen=True):
     A peek that `is_page` returns its rows like any other page of a gathered read.
     """
 
-    mode: str
+    mode: LockMode
     wait: WaitPolicy
     keys: int
     limit: int = -1

@@ -11,7 +11,7 @@ from collections.abc import Sequence
 import msgspec
 
 from nodes.sql.binding import KeyLocator, placeholders
-from nodes.sql.schema import BIGINT, ColumnDef, Fragment, Lock, SequenceDef, SequenceState, TableDef
+from nodes.sql.schema import BIGINT, ColumnDef, Fragment, Lock, LockMode, SequenceDef, SequenceState, TableDef
 from nodes.sql.shard_map import ShardMap
 
 COLUMNS = tuple([ColumnDef(name, BIGINT, True) for name in ("one", "last_value", "is_called")])
@@ -109,7 +109,7 @@ def shard_of(sequence: TableDef, shards: ShardMap) -> str:
 def locks_of(sequence: TableDef) -> list[Lock]:
     """Returns the locks for writing the sequence's row."""
     keys = KeyLocator(sequence, (0,), 1)
-    return keys.locks(Lock(sequence.id, b"", "IX"), keys.path([sequence.id]), "IX", "X")
+    return keys.locks(Lock(sequence.id, b"", LockMode.IX), keys.path([sequence.id]), LockMode.IX, LockMode.X)
 
 
 def fragments_of(sequence: TableDef, update: SequenceUpdate) -> list[Fragment]:

@@ -24,8 +24,8 @@ from nodes.core.raft.replica import RaftReplica
 from nodes.core.snapshot_transfer import RESEND_TICKS, SnapshotChunk, SnapshotReceiver, SnapshotSender
 from nodes.core.txn.coordinator.idempotency import IdempotencyKeys
 from nodes.core.txn.coordinator.state_machine import Coordinator
-from nodes.core.txn.gateway.attempt import DECIDING, EXECUTING, Attempt
-from nodes.core.txn.messages import CONFIRM, WOUNDED, Execute
+from nodes.core.txn.gateway.attempt import Attempt, AttemptState
+from nodes.core.txn.messages import Execute, Finish, RefusalCause
 from nodes.core.txn.participant.draining import Drain
 from nodes.core.txn.participant.execution import EndTxnBatcher, Participant
 from nodes.core.txn.participant.recovery import FIRST_REQUEST_TICKS, InDoubtResolver
@@ -459,13 +459,13 @@ def _skips_locked(self: RowLocker, result: Any, active: Any, fragment: Any, rows
 
 @_before(Participant, "_end")
 def _ended(self: Participant, active: Any, cause: int, winner: bytes) -> Iterator[str]:
-    yield from _if(cause == WOUNDED, "wound at the shard")
+    yield from _if(cause == RefusalCause.WOUNDED, "wound at the shard")
 
 
 @_before(Attempt, "on_wound")
 def _wounded(self: Attempt, message: Any) -> Iterator[str]:
-    yield from _if(self.state == EXECUTING, "wound through the gateway")
-    yield from _if(self.state == DECIDING, "commit although wounded")
+    yield from _if(self.state == AttemptState.EXECUTING, "wound through the gateway")
+    yield from _if(self.state == AttemptState.DECIDING, "commit although wounded")
 
 
 @_before(Attempt, "_send_decide")
@@ -479,7 +479,7 @@ _before(Attempt, "withdraw")(lambda self: iter(["commit of a read-only transacti
 @_before(Attempt, "_send_execute")
 def _executes(self: Attempt, shard: str) -> Iterator[str]:
     yield from _if(
-        self._finish == CONFIRM and self._parts[shard].sent_at, "asked again to confirm a read-only transaction"
+        self._finish == Finish.CONFIRM and self._parts[shard].sent_at, "asked again to confirm a read-only transaction"
     )
 
 

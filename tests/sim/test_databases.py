@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from nodes.core.txn.messages import PREPARE, Outcome
+from nodes.core.txn.messages import Finish, Outcome
 from nodes.core.txn.participant.state import ShardState
 from nodes.postgres import worker
 from nodes.postgres.client import connection
@@ -95,7 +95,7 @@ def test_a_new_name_counts_from_its_prepare_on(commits: bool) -> None:
     shard.step(2, select(1))
     state = shard.machine.state
     assert not state.may_have_any(("new",), 99)
-    shard.step(3, finish=PREPARE)
+    shard.step(3, finish=Finish.PREPARE)
     assert [state.may_have_any((name,), 99) for name in ("new", "other")] == [True, False]
     shard.receive(Outcome(TXN, commits, 50 * commits, "c1"))
     shard.drain()

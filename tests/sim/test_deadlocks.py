@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
-from nodes.core.txn import trace_events
 from nodes.core.txn.participant import spilling
+from nodes.core.txn.trace_events import TraceEvent
 from nodes.gateway import interactive
 from nodes.sql import keys
 from tests.sim.env.timeline import SECOND
@@ -89,9 +89,7 @@ def test_a_cycle_across_nodes_aborts_its_youngest_member_within_a_second(stage: 
     steps = [
         step for each in stage.simulation.cluster.drivers() for step in each.trace.find(ids.from_text(members[2].id))[1]
     ]
-    statements = {
-        each.detail["waiter"]: each.detail["statement"] for each in steps if each.step == trace_events.DEADLOCK
-    }
+    statements = {each.detail["waiter"]: each.detail["statement"] for each in steps if each.step == TraceEvent.DEADLOCK}
     assert [statements[each.id][:6] for each in members] == ["DELETE", "SELECT", "UPDATE"]
 
 
@@ -326,7 +324,7 @@ def test_a_cycle_of_a_row_and_a_named_lock_aborts_the_holder_of_the_row(stage: S
     steps = [
         step for each in stage.simulation.cluster.drivers() for step in each.trace.find(ids.from_text(waiter.id))[1]
     ]
-    waits = {each.detail["waiter"]: each.detail for each in steps if each.step == trace_events.DEADLOCK}
+    waits = {each.detail["waiter"]: each.detail for each in steps if each.step == TraceEvent.DEADLOCK}
     assert (waits[waiter.id]["lock"], waits[waiter.id]["behind"]) == ("the lock advisory:7", holder.id)
     assert waits[holder.id]["statement"].startswith("UPDATE")
 

@@ -11,7 +11,7 @@ from functools import partial
 from unittest.mock import patch
 
 from nodes.core.raft.messages import Append
-from nodes.core.txn.messages import ENDED, Execute, Finished, Outcome, Refused
+from nodes.core.txn.messages import Execute, Finished, Outcome, RefusalCause, Refused
 from nodes.core.txn.participant import spilling
 from nodes.messages import GatewayStatusRequest
 from nodes.sql.keys import shard_slot
@@ -147,7 +147,9 @@ def test_a_read_goes_on_waiting_for_a_prepared_transaction_whose_anchor_gets_a_l
 def test_a_refusal_of_a_deposed_leader_does_not_hide_the_commit() -> None:
     with open_block() as block:
         block.begin_commit(Finished)
-        block.gateway.receive(1, Refused(block.txn, "s1", ENDED, error=ErrorInfo("aborted", "it is gone", "40001")))
+        block.gateway.receive(
+            1, Refused(block.txn, "s1", RefusalCause.ENDED, error=ErrorInfo("aborted", "it is gone", "40001"))
+        )
         assert (block.session.answers(), block.total()) == (["COMMIT"], 1)
 
 

@@ -15,8 +15,8 @@ import pytest
 from msgspec.structs import replace
 
 from nodes.core.engine import StoreBlocked
-from nodes.core.locks import X
-from nodes.core.txn.messages import PREPARE, Outcome, StepResponse, Voted
+from nodes.core.locks import Mode
+from nodes.core.txn.messages import Finish, Outcome, StepResponse, Voted
 from nodes.sql.schema import Change, ColumnDef, Fragment, Image, Lock, TableDef
 from nodes.storage.sqlite.engine import SqliteEngine
 from nodes.storage.sqlite.rewind import rewind_shard
@@ -61,7 +61,7 @@ def restarted(shard: SpillingShard) -> SpillingShard:
 
 def test_a_new_leader_locks_the_entries_until_it_has_undone_the_change() -> None:
     shard = restarted(migrating())
-    assert shard.locks.held_by(TXN) == {TABLE: X, (9, b""): X}
+    assert shard.locks.held_by(TXN) == {TABLE: Mode.X, (9, b""): Mode.X}
     assert_undone(shard)
     assert shard.engine.tables() == [ACCOUNTS]
     assert not has_uncommitted(shard.engine)
@@ -70,7 +70,7 @@ def test_a_new_leader_locks_the_entries_until_it_has_undone_the_change() -> None
 @pytest.mark.parametrize("commits", [False, True])
 def test_a_prepared_change_survives_a_restart(commits: bool) -> None:
     shard = migrating()
-    shard.step(4, finish=PREPARE)
+    shard.step(4, finish=Finish.PREPARE)
     shard = restarted(shard)
     shard.advance(3)
     assert shard.drain() == []

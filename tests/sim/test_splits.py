@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from nodes.core.engine import StoreBlocked
 from nodes.core.snapshot_transfer import SnapshotChunk
 from nodes.core.txn.messages import Decide
-from nodes.core.txn.participant.draining import CLOSED, DRAINING
+from nodes.core.txn.participant.draining import DrainState
 from nodes.replicas.placement import Placement
 from tests.sim.env.timeline import MS, SECOND
 from tests.sim.lockstep import Client, lockstep
@@ -108,7 +108,7 @@ def test_a_prepared_transaction_holds_up_the_split_but_not_other_writes() -> Non
         client.driver._send = lambda *to: None if type(to[2]) is Decide else send(*to)  # type: ignore[method-assign,assignment]
         responses = start(client, f"UPDATE t SET n = n + 1 WHERE id IN ({ids_on(1)[0]}, {ids_on(2)[0]})")
         cluster.request_split("s1")
-        cluster.run_until(lambda: leader.machine.leadership.drain.state == DRAINING)
+        cluster.run_until(lambda: leader.machine.leadership.drain.state == DrainState.DRAINING)
         assert client.rows(f"UPDATE t SET n = n + 1 WHERE id = {ids_on(1)[1]}", timeout_ms=1_000) == []
         assert not responses
         assert leader.machine.state.split is None
@@ -122,7 +122,7 @@ def test_a_leader_that_has_not_applied_its_split_reads_nothing_and_draws_no_valu
         client = Client(cluster, 1)
         leader = cluster.leader_of("s1")
         must_apply = leader._must_apply
-        leader._must_apply = lambda: leader.machine.leadership.drain.state != CLOSED
+        leader._must_apply = lambda: leader.machine.leadership.drain.state != DrainState.CLOSED
         leader.driver.placement.on_announcement = lambda code, message: None
         cluster.split("s1")
         client.rounds("UPDATE t SET n = 100 WHERE id = 1")
@@ -195,7 +195,7 @@ def test_a_handover_waits_for_open_transactions_and_holds_only_new_ones() -> Non
         cluster.run(1_200 * MS)
         short = begin(client, updates[1])
         assert isinstance(call(client, long, COMMIT), Reply)
-        cluster.run_until(lambda: leader.machine.leadership.drain.state == DRAINING)
+        cluster.run_until(lambda: leader.machine.leadership.drain.state == DrainState.DRAINING)
         assert client.rows(updates[2], timeout_ms=100) == []
         new = begin(client)
         responses = list[Any]()

@@ -9,7 +9,7 @@ from unittest.mock import Mock
 import pytest
 
 from nodes.constants import Constants
-from nodes.core.txn.messages import PREPARE
+from nodes.core.txn.messages import Finish
 from nodes.core.txn.participant.state import FLUSH_TICKS
 from nodes.core.txn.participant.state_machine import Shard
 from nodes.replicas.driver import Driver, Group
@@ -40,7 +40,7 @@ def receives_request(driver: Driver, group: Group, patch: pytest.MonkeyPatch) ->
     patch.setattr(group.store, "evaluate", fails)
     txn = ids.new_txn_id(1 << 60, 2, 1, 1, "c1", b"cluster")
     quick = Fragment(0, "SELECT 1", [], [], [], False, point=True)  # a worker evaluates anything else
-    driver.receive(2, [(group.code, execute(txn, quick, finish=PREPARE))])
+    driver.receive(2, [(group.code, execute(txn, quick, finish=Finish.PREPARE))])
 
 
 @pytest.mark.parametrize("trigger", [ticks, receives_request])

@@ -11,7 +11,7 @@ from monitoring.selfcheck.run import WORKLOADS
 from nodes.core import limits
 from nodes.core.txn import trace_events
 from nodes.gateway import gateway
-from nodes.recorders import activity
+from nodes.recorders.activity import EventKind
 from nodes.storage.sqlite import connection
 from tests.support.lint import ROOT, source_files
 from txstore import errors
@@ -43,7 +43,7 @@ def test_the_error_headings_match_the_codes_of_the_api() -> None:
 def test_each_transaction_step_and_each_kind_of_change_is_documented() -> None:
     rows = set(re.findall(r"^\| `([a-z ]+)` \|", (DOCS / "reference/admin.md").read_text(), re.MULTILINE))
     assert set(trace_events.DETAILS) == rows
-    kinds = {value for name, value in vars(activity).items() if name.isupper() and isinstance(value, str)}
+    kinds = set(EventKind)
     (documented,) = re.findall(r"Kinds: (.*?) \|", (DOCS / "reference/status.md").read_text())
     assert set(re.findall(r"`([a-z ]+)`", documented)) == kinds
 

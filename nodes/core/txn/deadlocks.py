@@ -17,22 +17,13 @@ reports repeat for as long as the waits last.
 from __future__ import annotations
 
 from collections.abc import Sequence
+from enum import IntEnum
 from graphlib import CycleError, TopologicalSorter
 
 from msgspec.structs import replace
 
 from nodes.core.host import GATEWAY, Host
-from nodes.core.txn.messages import (
-    CLAIM,
-    HOLDER,
-    NAMED_LOCK,
-    QUEUE,
-    Deadlock,
-    SkipQueue,
-    WaitEdge,
-    WaitGraph,
-    WaitGraphRequest,
-)
+from nodes.core.txn.messages import Deadlock, SkipQueue, WaitEdge, WaitGraph, WaitGraphRequest, WaitKind
 from txstore.protocol import ids
 
 DETECTOR_GROUP = "c1"
@@ -41,8 +32,16 @@ RETRY_TICKS = 4  # after this long, a request or a remedy counts as lost
 EAGER_EDGES = 200  # a larger graph is searched every RETRY_TICKS, and not after each report
 MAX_SEARCHED_EDGES = 5_000  # a search goes on to further cycles until it has looked at this many
 
-# These are the remedies, from the cheapest to the most expensive.
-SKIP_QUEUE, RESTART_STATEMENT, RETRY_REQUEST, ABORT, NO_REMEDY = range(5)
+
+class Remedy(IntEnum):
+    """A way to break a cycle. The members are ordered from the cheapest to the most expensive."""
+
+    SKIP_QUEUE = 0
+    RESTART_STATEMENT = 1
+    RETRY_REQUEST = 2
+    ABORT = 3
+    NONE = 4
+
 
 Cycle = list[WaitEdge]
 """Each edge leads to the waiter of the next one. The first waiter is the one that the remedy applies to."""
@@ -123,16 +122,16 @@ class DeadlockDetector:
         remedy = _remedy(cycle, 0)
         for _, edges in self._reports.values():
             self._remedied.update([(edge, host.now) for edge in edges if edge.waiter == cycle[0].waiter])
-        if remedy != ABORT:  # a member that gives way keeps its place in the queue, so the winner must pass it
-            winner = cycle[0] if remedy == SKIP_QUEUE else cycle[-1]
+        if remedy != Remedy.ABORT:  # a member that gives way keeps its place in the queue, so the winner must pass it
+            winner = cycle[0] if remedy == Remedy.SKIP_QUEUE else cycle[-1]
             if winner.source == GATEWAY:
                 host.send(ids.node_of(winner.waiter), GATEWAY, SkipQueue(winner.waiter, winner.statement))
             else:
                 host.to_leader(winner.source, SkipQueue(winner.waiter, winner.statement))
-        if remedy != SKIP_QUEUE:
+        if remedy != Remedy.SKIP_QUEUE:
             cycle = _without_claims(cycle)
             for node in sorted({ids.node_of(edge.waiter) for edge in cycle}):
-                host.send(node, GATEWAY, Deadlock(cycle, restarts=remedy == RESTART_STATEMENT))
+                host.send(node, GATEWAY, Deadlock(cycle, restarts=remedy == Remedy.RESTART_STATEMENT))
 
 
 def find_cycles(edges: Sequence[WaitEdge]) -> list[Cycle]:
@@ -157,9 +156,9 @@ def _without_claims(cycle: Cycle) -> Cycle:
     """Returns the cycle with only transactions as members: an edge to a named lock's claim leads on to the holder."""
     following = [*cycle[1:], cycle[0]]
     return [
-        replace(edge, blocker=next_edge.blocker) if next_edge.kind == CLAIM else edge
+        replace(edge, blocker=next_edge.blocker) if next_edge.kind == WaitKind.CLAIM else edge
         for edge, next_edge in zip(cycle, following, strict=True)
-        if edge.kind != CLAIM
+        if edge.kind != WaitKind.CLAIM
     ]
 
 
@@ -174,16 +173,16 @@ def _any_cycle(graph: dict[bytes, dict[bytes, WaitEdge]]) -> Cycle:
     return []
 
 
-def _remedy(cycle: Cycle, index: int) -> int:
+def _remedy(cycle: Cycle, index: int) -> Remedy:
     """Returns the cheapest way in which the waiter of the edge at `index` can break the cycle."""
     outgoing = cycle[index]
     incoming = cycle[index - 1]
-    if outgoing.kind == QUEUE:
-        return SKIP_QUEUE
-    if outgoing.kind == NAMED_LOCK:
-        return ABORT
-    if incoming.kind != HOLDER:
-        return NO_REMEDY
+    if outgoing.kind == WaitKind.QUEUE:
+        return Remedy.SKIP_QUEUE
+    if outgoing.kind == WaitKind.NAMED_LOCK:
+        return Remedy.ABORT
+    if incoming.kind != WaitKind.HOLDER:
+        return Remedy.NONE
     if outgoing.statement and incoming.blocker_statement == outgoing.statement:
-        return RESTART_STATEMENT
-    return ABORT if outgoing.is_interactive else RETRY_REQUEST
+        return Remedy.RESTART_STATEMENT
+    return Remedy.ABORT if outgoing.is_interactive else Remedy.RETRY_REQUEST

@@ -6,6 +6,7 @@ from typing import Any
 
 import msgspec
 
+from nodes.core.locks import Mode
 from nodes.core.txn.messages import KeyBinding
 from nodes.sql.schema import Change, Ddl, Image, ShardRows
 from txstore.errors import ErrorInfo
@@ -28,7 +29,7 @@ class PrepareTxn(msgspec.Struct, array_like=True, tag=40):
     priority: bytes
     gateway: int
     images: list[Image]
-    locks: list[tuple[int, bytes, int]]
+    locks: list[tuple[int, bytes, Mode]]
     rows: list[ShardRows]
     min_commit_ts: int
     ddl: Ddl | None = None
@@ -47,7 +48,7 @@ class CommitTxn(msgspec.Struct, array_like=True, tag=41):
 
     txn: bytes
     images: list[Image]
-    locks: list[tuple[int, bytes, int]]
+    locks: list[tuple[int, bytes, Mode]]
     rows: list[ShardRows]
     commit_ts: int
 

@@ -30,39 +30,51 @@ replicated logs 100 and up.
 
 from __future__ import annotations
 
+from enum import IntEnum
 from typing import Any
 
 import msgspec
 
+from nodes.core.locks import Mode
 from nodes.core.oracle import TimestampRequest, TimestampResponse
 from nodes.sql.schema import Fragment, SequenceState, ShardRows
 from txstore.errors import Conflict, ErrorInfo
 from txstore.protocol import ids
 
-# `Execute.finish` takes these values. They say what the shard does after it has evaluated the fragments.
-COMMIT = 1  # commits on its own, because it is the transaction's only shard
-PREPARE = 2  # prepares and votes in a two-phase commit
-KEEP_OPEN = 3  # keeps the locks and row images in memory for the next step
-CONFIRM = 4  # ends, without a log entry, a transaction that wrote on no shard
 
-# `Execute.restart` takes these values. RELEASE gives up the locks of the statement. AWAIT then requests the locks that
-# it was waiting for, so that a real deadlock stays visible, and the statement does not run into the same wait again.
-RELEASE = 1
-AWAIT = 2
+class Finish(IntEnum):
+    """What a shard does after it has evaluated the fragments of an Execute."""
 
-# `Refused.cause` takes these values. Only after NOT_LEADER may a duplicate of the Execute still run elsewhere.
-#   NOT_LEADER   This replica does not lead the shard.
-#   WOUNDED      An older transaction has aborted this one to get its lock.
-#   TIMED_OUT    The deadline has passed at the shard.
-#   STALE        The plan does not fit the shard's schema.
-#   FAILED       A statement has failed with `error`.
-#   ENDED        The transaction was aborted for the reason in `error`.
-#   BUSY         The shard has too many transactions, or its node refuses writes.
-#   TXN_TOO_OLD  The id is below the shard's `txn_horizon`.
-#   BEHIND       The replica has not applied the slot that a follower read needs.
-#   DEADLOCK     The transaction was aborted to break a deadlock.
-#   RETIRED      The shard has split.
-NOT_LEADER, WOUNDED, TIMED_OUT, STALE, FAILED, ENDED, BUSY, TXN_TOO_OLD, BEHIND, DEADLOCK, RETIRED = range(1, 12)
+    COMMIT = 1  # commits on its own, because it is the transaction's only shard
+    PREPARE = 2  # prepares and votes in a two-phase commit
+    KEEP_OPEN = 3  # keeps the locks and row images in memory for the next step
+    CONFIRM = 4  # ends, without a log entry, a transaction that wrote on no shard
+
+
+class RestartStep(IntEnum):
+    """The part that an Execute has in restarting a statement after a deadlock."""
+
+    NONE = 0
+    RELEASE = 1  # gives up the locks of the statement
+    # This step then requests the locks that the statement was waiting for, so that a real deadlock stays visible, and
+    # the statement does not run into the same wait again.
+    AWAIT = 2
+
+
+class RefusalCause(IntEnum):
+    """The reason why a shard has refused. Only after NOT_LEADER may a duplicate of the Execute still run elsewhere."""
+
+    NOT_LEADER = 1  # This replica does not lead the shard.
+    WOUNDED = 2  # An older transaction has aborted this one to get its lock.
+    TIMED_OUT = 3  # The deadline has passed at the shard.
+    STALE = 4  # The plan does not fit the shard's schema.
+    FAILED = 5  # A statement has failed with `error`.
+    ENDED = 6  # The transaction was aborted for the reason in `error`.
+    BUSY = 7  # The shard has too many transactions, or its node refuses writes.
+    TXN_TOO_OLD = 8  # The id is below the shard's `txn_horizon`.
+    BEHIND = 9  # The replica has not applied the slot that a follower read needs.
+    DEADLOCK = 10  # The transaction was aborted to break a deadlock.
+    RETIRED = 11  # The shard has split.
 
 
 class Execute(msgspec.Struct, array_like=True, tag=1):
@@ -85,7 +97,7 @@ class Execute(msgspec.Struct, array_like=True, tag=1):
     txn: bytes
     priority: bytes
     gateway: int
-    finish: int
+    finish: Finish
     fragments: list[Fragment]
     timeout_ms: int
     step: int = 0
@@ -94,7 +106,7 @@ class Execute(msgspec.Struct, array_like=True, tag=1):
     savepoints: tuple[int, ...] = ()
     lock_timeout_ms: int = 0
     statement: int = 0
-    restart: int = 0
+    restart: RestartStep = RestartStep.NONE
     is_interactive: bool = False
     prepares: bool = False
     probes: bool = False
@@ -154,7 +166,7 @@ class Refused(msgspec.Struct, array_like=True, tag=4):
 
     txn: bytes
     shard: str
-    cause: int
+    cause: RefusalCause
     leader: int = 0
     error: ErrorInfo | None = None
     version: int = 0
@@ -170,11 +182,13 @@ class Refused(msgspec.Struct, array_like=True, tag=4):
         """Returns the reason that is recorded with the transaction's status."""
         if self.error is not None:
             return self.error.message
-        if self.cause == DEADLOCK:
+        if self.cause == RefusalCause.DEADLOCK:
             return f"deadlock with {ids.to_text(self.winner)}"
         if not self.winner:
-            return "its time was up" if self.cause == TIMED_OUT else "refused"
-        return f"{'timed out behind' if self.cause == TIMED_OUT else 'wounded by'} {ids.to_text(self.winner)}"
+            return "its time was up" if self.cause == RefusalCause.TIMED_OUT else "refused"
+        return (
+            f"{'timed out behind' if self.cause == RefusalCause.TIMED_OUT else 'wounded by'} {ids.to_text(self.winner)}"
+        )
 
 
 class KeyBinding(msgspec.Struct, array_like=True, frozen=True):
@@ -264,12 +278,16 @@ class Wound(msgspec.Struct, array_like=True, tag=11):
     priority: bytes = b""  # the winner's priority, as the shard compares it
 
 
-# `WaitEdge.kind` takes these values. The blocker holds the lock (HOLDER), stands ahead in the lock's queue (QUEUE), or
-# is a transaction that the server runs for the waiter (INTERNAL_TXN).
-HOLDER, QUEUE, INTERNAL_TXN = range(3)
-# A named lock belongs to no transaction, so its claim stands in the graph between the waiter and the transaction that
-# the holder is blocked in. The waiter's edge has the lock's name as its key, and may also be of the kind QUEUE.
-NAMED_LOCK, CLAIM = range(3, 5)
+class WaitKind(IntEnum):
+    """The reason why the waiter of a WaitEdge waits for its blocker."""
+
+    HOLDER = 0  # The blocker holds the lock.
+    QUEUE = 1  # The blocker stands ahead in the lock's queue.
+    INTERNAL_TXN = 2  # The blocker is a transaction that the server runs for the waiter.
+    # A named lock belongs to no transaction, so its claim stands in the graph between the waiter and the transaction
+    # that the holder is blocked in. The waiter's edge has the lock's name as its key, and may also be a QUEUE.
+    NAMED_LOCK = 3
+    CLAIM = 4
 
 
 class WaitEdge(msgspec.Struct, array_like=True, frozen=True):
@@ -284,7 +302,7 @@ class WaitEdge(msgspec.Struct, array_like=True, frozen=True):
     waiter: bytes
     priority: bytes
     is_interactive: bool
-    kind: int
+    kind: WaitKind
     blocker: bytes
     table: int = 0
     key: bytes = b""
@@ -425,7 +443,7 @@ class SnapshotRefused(msgspec.Struct, array_like=True, tag=16):
 
     request_id: int
     shard: str
-    cause: int
+    cause: RefusalCause
     leader: int = 0
     error: ErrorInfo | None = None
     version: int = 0
@@ -514,7 +532,7 @@ class LeaderState(msgspec.Struct, array_like=True):
     ts: int
     slot: int
     epoch: int
-    locks: list[tuple[int, bytes, int]] | None
+    locks: list[tuple[int, bytes, Mode]] | None
     leader_epoch: int = 0
     voters: tuple[int, ...] = ()
 

@@ -10,18 +10,7 @@ from collections.abc import Callable, Sequence
 
 from nodes.core.host import GATEWAY
 from nodes.core.txn.entries import FENCED
-from nodes.core.txn.messages import (
-    BUSY,
-    DEADLOCK,
-    ENDED,
-    FAILED,
-    RETIRED,
-    STALE,
-    TIMED_OUT,
-    TXN_TOO_OLD,
-    WOUNDED,
-    Refused,
-)
+from nodes.core.txn.messages import RefusalCause, Refused
 from nodes.sql import keys
 from nodes.sql.gather import indexes
 from nodes.sql.schema import IndexDef, TableDef
@@ -45,9 +34,15 @@ MAX_CHARACTERS = 40  # a message quotes at most this much of a value
 
 # Maps the cause in a Refused to its name in the counters. FAILED is counted under the code of its error.
 CAUSES = {
-    WOUNDED: "wounded", TIMED_OUT: LOCK_TIMED_OUT, STALE: "table_changed",
-    ENDED: "ended", BUSY: "busy", TXN_TOO_OLD: "too_late", DEADLOCK: "deadlock", RETIRED: "split",
-}  # fmt: skip
+    RefusalCause.WOUNDED: "wounded",
+    RefusalCause.TIMED_OUT: LOCK_TIMED_OUT,
+    RefusalCause.STALE: "table_changed",
+    RefusalCause.ENDED: "ended",
+    RefusalCause.BUSY: "busy",
+    RefusalCause.TXN_TOO_OLD: "too_late",
+    RefusalCause.DEADLOCK: "deadlock",
+    RefusalCause.RETIRED: "split",
+}
 # These causes of aborts arise in the gateway, and not in a refusal.
 UNANSWERED = "unanswered"  # the deadline passed before the commit was proposed
 KEY_TAKEN = "key_taken"  # an earlier request has the idempotency key
@@ -61,14 +56,14 @@ def is_fenced(refusal: Refused) -> bool:
 
     A fenced transaction is never retried under a new id, because the fence promised that it will not happen.
     """
-    return refusal.cause == ENDED and refusal.error is not None and refusal.error.message == FENCED
+    return refusal.cause == RefusalCause.ENDED and refusal.error is not None and refusal.error.message == FENCED
 
 
 def cause_of(refusal: Refused) -> str:
     """Returns the name under which the counters record this abort."""
     if is_fenced(refusal):
         return FENCED
-    if refusal.cause == FAILED and refusal.error is not None:
+    if refusal.cause == RefusalCause.FAILED and refusal.error is not None:
         return refusal.error.code
     return CAUSES.get(refusal.cause, "ended")
 
@@ -80,21 +75,21 @@ def error_of(refusal: Refused, table_of: TableOf, may_read: Callable[[TableDef],
     its table.
     """
     cause = refusal.cause
-    if cause == FAILED and refusal.error is not None:
+    if cause == RefusalCause.FAILED and refusal.error is not None:
         return StoreError.of(refusal.error)
-    if cause == ENDED:
+    if cause == RefusalCause.ENDED:
         reason = refusal.error.message if refusal.error is not None else "aborted"
         if is_fenced(refusal):
             return TransactionAborted(f"the transaction was aborted for good: {reason}")
         return TransactionAborted(f"the transaction was aborted: {reason}; it can be tried again", retryable=True)
-    if cause == RETIRED:
+    if cause == RefusalCause.RETIRED:
         message = f"{refusal.shard} has split; it did not happen: try again, which takes the new route"
         return TransactionAborted(message, sqlstate="40001", retryable=True)
-    if cause == BUSY:
+    if cause == RefusalCause.BUSY:
         info = refusal.error or Unavailable("too many transactions are under way").info
         message = f"{refusal.shard} takes nothing new: {info.message}; it did not happen"
         return Unavailable(message, detail=dict(info.detail))
-    if cause == TXN_TOO_OLD:
+    if cause == RefusalCause.TXN_TOO_OLD:
         return Unavailable(f"the attempt came so late to {refusal.shard} that it was refused; it did not happen")
     table = table_of(refusal.table)
     shown_key = key_values(table, refusal.key) if table is not None and may_read(table) else []
@@ -103,7 +98,7 @@ def error_of(refusal: Refused, table_of: TableOf, may_read: Callable[[TableDef],
 
 def table_changed() -> Conflict:
     """Returns the error for a schema change that the gateway has noticed itself."""
-    info = ConflictInfo(cause=CAUSES[STALE], help=_PLAN_AGAIN)
+    info = ConflictInfo(cause=CAUSES[RefusalCause.STALE], help=_PLAN_AGAIN)
     return Conflict(f"another request has changed a table meanwhile; nothing happened: {info.help}", conflict=info)
 
 
@@ -121,7 +116,7 @@ def _conflict(refusal: Refused, table: TableDef | None, key: list[Value]) -> Con
     message, help = _explained(refusal, winner, where)
     name = "" if table is None else table.name
     info = ConflictInfo(winner, name, key, refusal.waited_ms, CAUSES[refusal.cause], help)
-    if refusal.cause == DEADLOCK:
+    if refusal.cause == RefusalCause.DEADLOCK:
         return Conflict(f"deadlock detected: {message}; it did not happen: {help}", conflict=info, sqlstate="40P01")
     return Conflict(f"aborted at {refusal.shard}: {message}; it did not happen: {help}", conflict=info)
 
@@ -131,14 +126,14 @@ def _explained(refusal: Refused, winner: str, where: str) -> tuple[str, str]:
 
     `winner` is the other transaction's id, or "", and `where` describes the lock.
     """
-    if refusal.cause == STALE:
+    if refusal.cause == RefusalCause.STALE:
         return f"{where} was altered or dropped while the transaction ran", _PLAN_AGAIN
-    if refusal.cause == DEADLOCK:
+    if refusal.cause == RefusalCause.DEADLOCK:
         message = f"the transaction waited for {where} behind {winner}, which in turn waited for it"
         if refusal.shard == GATEWAY:
             return message, "try again, and prevent it by taking advisory locks in one order, and before any row"
         return message, "try again, and prevent it by locking rows in one order, with FOR UPDATE if they will change"
-    if refusal.cause == WOUNDED:
+    if refusal.cause == RefusalCause.WOUNDED:
         message = f"the older transaction {winner} needs {where}, which this one had locked"
         message += "" if refusal.key else " (a REVOKE counts as older)"
         return message, "try again with the age in this error, which gives it priority over later transactions"

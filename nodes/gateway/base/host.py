@@ -11,6 +11,7 @@ import msgspec
 from nodes.constants import Constants
 from nodes.core.replicated_log import LogPosition
 from nodes.core.txn.messages import ReadIndexResponse
+from nodes.core.txn.trace_events import TraceEvent
 from nodes.core.work import Work, WorkCallback
 from nodes.environment import Environment
 from nodes.recorders.activity import RequestCounters
@@ -84,7 +85,7 @@ class GatewayHost(Protocol):
     def clock_ms(self) -> int:
         """Returns this node's wall-clock time, in milliseconds since 1970."""
 
-    def trace_event(self, step: str, txn: bytes, group: str, detail: Any = None) -> None:
+    def trace_event(self, step: TraceEvent, txn: bytes, group: str, detail: Any = None) -> None:
         """Adds a step to the trace of the transaction (nodes/core/txn/trace_events.py)."""
 
     def work(self, work: Work, user: int, deadline: int, callback: WorkCallback) -> Callable[[], None]:

@@ -18,7 +18,7 @@ from nodes.core.replicated_log import TICK_MS
 from nodes.gateway.base.errors import TableOf, key_values
 from nodes.messages import LockWaited
 from nodes.sql.plan import BoundStatement
-from nodes.sql.schema import Fragment, TableDef
+from nodes.sql.schema import INTENTION_MODES, Fragment, TableDef
 from txstore.protocol import ids
 from txstore.protocol.workload import (
     OTHER_STATEMENTS,
@@ -128,7 +128,7 @@ class StatementStatistics:
                 self._shards.setdefault(place, [0, 0])[fragment.writes] += 1
             for lock in fragment.locks[:MAX_SAMPLED_LOCKS]:
                 # An empty key stands for the whole table, and the intention modes IS and IX only lead to deeper keys.
-                if 0 < len(lock.key) <= KEY_BYTES and lock.mode[0] != "I":
+                if 0 < len(lock.key) <= KEY_BYTES and lock.mode not in INTENTION_MODES:
                     self._count_key((lock.table, lock.key))
 
     def _count_key(self, key: Resource) -> None:

@@ -19,17 +19,7 @@ from nodes.core.oracle import at_ms
 from nodes.core.replicated_log import TICK_MS
 from nodes.core.txn.gateway.attempt import Aborted, Attempt, Unknown, Unreachable
 from nodes.core.txn.gateway.session import TxnSession
-from nodes.core.txn.messages import (
-    NOT_LEADER,
-    RETIRED,
-    TXN_TOO_OLD,
-    Decided,
-    Finished,
-    LeaderRedirect,
-    Refused,
-    Voted,
-    Wound,
-)
+from nodes.core.txn.messages import Decided, Finished, LeaderRedirect, RefusalCause, Refused, Voted, Wound
 from nodes.core.txn.priorities import TIMESTAMP_AFTER_TICKS, has_timestamp, timestamp_priority
 from nodes.gateway.base.catalog import Catalog
 from nodes.gateway.base.errors import UNANSWERED, cause_of, error_of
@@ -165,7 +155,7 @@ class AttemptRegistry:
         horizon = self.newest_ts - at_ms(self._host.constants.txn_age_max_ms)
         if ids.time_of(txn) >= horizon or self._renewed.get(txn, 0) >= horizon:
             return None
-        return Refused(txn, ids.commit_group_of(txn), TXN_TOO_OLD)
+        return Refused(txn, ids.commit_group_of(txn), RefusalCause.TXN_TOO_OLD)
 
     def failure(
         self, outcome: Aborted | Unknown | Unreachable, may_read: Callable[[TableDef], bool]
@@ -197,10 +187,10 @@ class AttemptRegistry:
         if kind is Finished or kind is Decided:
             self.observe(message.commit_ts)
         elif kind is Refused:
-            if message.cause == NOT_LEADER:
+            if message.cause == RefusalCause.NOT_LEADER:
                 self._host.on_leader_hint(message.shard, sender, message.leader)
             self.observe(message.seen_ts)
-            if message.cause == RETIRED:
+            if message.cause == RefusalCause.RETIRED:
                 self._host.on_retired(message.shard)
         elif kind is LeaderRedirect:
             self._host.on_leader_hint(message.group, sender, message.leader)

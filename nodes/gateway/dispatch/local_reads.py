@@ -23,7 +23,7 @@ import msgspec
 
 from nodes.core.host import GATEWAY
 from nodes.core.limits import may_run_inline
-from nodes.core.locks import CONFLICT, JOIN, MODES, Resource
+from nodes.core.locks import CONFLICT, JOIN, MODES, Mode, Resource
 from nodes.core.replicated_log import LogPosition
 from nodes.core.txn.messages import LeaderState, ReadIndexRequest, ReadIndexResponse
 from nodes.gateway.base.host import GatewayHost
@@ -42,7 +42,7 @@ class ReadIndex(NamedTuple):
 
     ts: int
     chosen: LogPosition
-    locks: dict[Resource, int]
+    locks: dict[Resource, Mode]
 
     def conflicts_with(self, fragments: list[Fragment]) -> bool:
         """Returns whether a transaction in flight may write what the fragments read."""
@@ -153,7 +153,7 @@ class LocalReads:
         newest.
         """
         if state.locks is not None and self._index_for(shard, state.ts) is None:
-            locks: dict[Resource, int] = {}
+            locks: dict[Resource, Mode] = {}
             for table, key, mode in state.locks:
                 # Several transactions may hold the same lock, so their modes are combined.
                 locks[table, key] = JOIN[locks.get((table, key), mode)][mode]

@@ -23,15 +23,11 @@ from nodes.core.host import GATEWAY
 from nodes.core.limits import may_run_inline
 from nodes.core.replicated_log import TICK_MS
 from nodes.core.txn.messages import (
-    BUSY,
-    FAILED,
-    NOT_LEADER,
-    RETIRED,
-    STALE,
     CancelRead,
     ClosedTimestampResponse,
     ReadIndexRequest,
     ReadIndexResponse,
+    RefusalCause,
     SnapshotRead,
     SnapshotRefused,
     SnapshotRows,
@@ -152,16 +148,16 @@ class LeaderRead:
         part = self._parts.get(message.shard)
         if self.is_done or part is None or part.rows is not None:
             return
-        if message.cause == NOT_LEADER:
+        if message.cause == RefusalCause.NOT_LEADER:
             part.sent_to = 0  # the next tick resends it
-        elif message.cause == BUSY:
+        elif message.cause == RefusalCause.BUSY:
             # The leader could not serve the latest rows at once, so the read is repeated at a fresh timestamp.
             if self._is_latest:  # otherwise this is a duplicate
                 self._is_latest = False
                 self._host.timestamp(self._on_timestamp)
-        elif message.cause in (STALE, RETIRED):
+        elif message.cause in (RefusalCause.STALE, RefusalCause.RETIRED):
             self._end(None, message.version)
-        elif message.cause == FAILED and message.error is not None:
+        elif message.cause == RefusalCause.FAILED and message.error is not None:
             self._end(StoreError.of(message.error))
         else:
             self._end(Unavailable(f"{message.shard} could not serve the snapshot by the deadline; nothing was changed"))
@@ -450,9 +446,9 @@ class ReadRouter:
             read.on_rows(message)
 
     def _on_refused(self, sender: int, message: SnapshotRefused) -> None:
-        if message.cause == NOT_LEADER:
+        if message.cause == RefusalCause.NOT_LEADER:
             self._host.on_leader_hint(message.shard, sender, message.leader)
-        elif message.cause == RETIRED:
+        elif message.cause == RefusalCause.RETIRED:
             self._host.on_retired(message.shard)
         read = self.running.get(message.request_id)
         if read is not None:

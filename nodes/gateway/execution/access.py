@@ -22,8 +22,8 @@ from typing import NamedTuple, Protocol, TypeVar
 
 from msgspec.structs import replace
 
-from nodes.core.txn.gateway.session import DONE, OPEN, TxnSession
-from nodes.core.txn.messages import AWAIT, RELEASE, RESTART, WOULD_WAIT, StepResponse, concurrent_update
+from nodes.core.txn.gateway.session import SessionState, TxnSession
+from nodes.core.txn.messages import RESTART, WOULD_WAIT, RestartStep, StepResponse, concurrent_update
 from nodes.gateway.base.errors import StalePlan, table_changed
 from nodes.gateway.base.host import GatewayHost
 from nodes.gateway.base.private_catalog import PrivateCatalog
@@ -41,7 +41,7 @@ from nodes.sql.gather.constraints import ConstraintCheck, is_deferred, merge_che
 from nodes.sql.gather.reads import FragmentsByShard, ReadContext, together
 from nodes.sql.gather.rows import Row
 from nodes.sql.plan import BoundStatement, GatherStatement, TriggerEvent
-from nodes.sql.schema import ConstraintTiming, Fragment, Lock, SequenceState, WaitPolicy
+from nodes.sql.schema import ConstraintTiming, Fragment, Lock, LockMode, SequenceState, WaitPolicy
 from txstore.errors import BadRequest, ConstraintViolation, ExpectationFailed, StoreError, TooLarge
 from txstore.protocol.effects import Effect
 from txstore.protocol.requests import StatementContext
@@ -198,7 +198,7 @@ class LockingAccess:
         self.snapshot: SnapshotAccess | None = None  # the one that the running statement searches (isolation.py)
         self.repeatable_ts = 0  # the snapshot of the running call, under REPEATABLE READ
         # If the running statement has a `snapshot`, these are its locks on existing rows, as (table, key, mode).
-        self.statement_locks: set[tuple[int, bytes, str]] = set()
+        self.statement_locks: set[tuple[int, bytes, LockMode]] = set()
         # These are the states of the sequences that its schema changes have locked, by id and version (`TxnSequences`).
         self.sequences: dict[int, dict[int, SequenceState]] = {}
         self.returns_effects = False  # the effects go to an SQL session, which keeps them itself (effects.py)
@@ -286,7 +286,7 @@ class LockingAccess:
         self.statement_locks.clear()
         # After giving way, it first waits for the contested locks, so that the winner of the deadlock goes first.
         if self._awaited_shard:
-            await self._step({self._awaited_shard: [NO_OP]}, deadline, AWAIT)
+            await self._step({self._awaited_shard: [NO_OP]}, deadline, RestartStep.AWAIT)
         return await work()
 
     async def _prepare_restart(self, deadline: int, reason: Reason, failure: Exception) -> bool:
@@ -306,7 +306,7 @@ class LockingAccess:
         self.statement_locks.clear()
         self.own_rows.on_undone()
         if self.session.statement_shards:
-            await self._step({shard: [NO_OP] for shard in self.session.statement_shards}, deadline, RELEASE)
+            await self._step({shard: [NO_OP] for shard in self.session.statement_shards}, deadline, RestartStep.RELEASE)
 
     @property
     def preferred_shards(self) -> Collection[str]:
@@ -364,9 +364,11 @@ class LockingAccess:
         It also undoes that step and releases its locks, so that they cause no deadlock while its next try waits.
         """
         self.rollback_to(_STATEMENT_SAVEPOINT)
-        await self._step({shard: [NO_OP] for shard in self.session.shards}, deadline, RELEASE)
+        await self._step({shard: [NO_OP] for shard in self.session.shards}, deadline, RestartStep.RELEASE)
 
-    async def _step(self, parts: FragmentsByShard, deadline: int, restart: int = 0, prepares: bool = False) -> Rows:
+    async def _step(
+        self, parts: FragmentsByShard, deadline: int, restart: RestartStep = RestartStep.NONE, prepares: bool = False
+    ) -> Rows:
         """Sends one step, and keeps its changes if all shards succeed. Raises Restart, StalePlan or a StoreError.
 
         `restart` is 0, RELEASE or AWAIT. For that and `prepares`, see `Execute`.
@@ -376,7 +378,7 @@ class LockingAccess:
         response: Future[tuple[Rows, StepResponse | None]] = Future()
         response.cancellers.append(self.session.roll_back)
         # An ended transaction sends nothing. The task then waits here until its owner cancels it.
-        if self.session.state != DONE:
+        if self.session.state != SessionState.DONE:
             self.session.run(parts, deadline, lambda rows, error: response.resolve((rows, error)), restart, prepares)
         if self._record is not None:
             self._record.shards = sorted(self.session.shards)
@@ -430,7 +432,7 @@ class LockingAccess:
             return await work
         except (BadRequest, ConstraintViolation, ExpectationFailed) as error:
             failure: StoreError = error
-        if self.session.state == OPEN and self.session.shards:
+        if self.session.state == SessionState.OPEN and self.session.shards:
             with suppress(StalePlan):
                 await self.run({shard: [_LEADERSHIP_PROBE] for shard in self.session.shards}, deadline)
         raise failure
@@ -579,7 +581,7 @@ def _unchanged_since(fragment: Fragment, ts: int) -> Fragment:
     return replace(fragment, unchanged_since=ts) if ts and fragment.sql else fragment
 
 
-def _locks_on_existing(fragment: Fragment) -> list[tuple[int, bytes, str]]:
+def _locks_on_existing(fragment: Fragment) -> list[tuple[int, bytes, LockMode]]:
     """Returns the (table, key, mode) of the fragment's locks on rows that may exist already."""
     if fragment.is_insert:
         return []
@@ -622,7 +624,7 @@ class TxnSnapshotAccess:
         self._snapshot = snapshot
         self._locking = locking
         # These are the locks that its reads would have taken, by shard, as (table, key, mode). `refresh` needs them.
-        self._searched: dict[str, set[tuple[int, bytes, str]]] = {}
+        self._searched: dict[str, set[tuple[int, bytes, LockMode]]] = {}
 
     @property
     def catalog(self) -> PrivateCatalog | None:

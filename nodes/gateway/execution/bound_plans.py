@@ -14,7 +14,7 @@ from functools import partial
 
 import msgspec
 
-from nodes.core.txn.gateway.session import DONE
+from nodes.core.txn.gateway.session import SessionState
 from nodes.gateway.execution.access import LockingAccess
 from nodes.gateway.execution.sequences import SequenceRanges, SequenceSource
 from nodes.gateway.execution.services import Services
@@ -154,7 +154,7 @@ async def _try_run(reads: ShardReads, run: PlanRun) -> PlanRun | None:
                 raise NeedsPostgres("the event loop cannot evaluate it")
     except StoreError as error:
         sqlstate = error.info.sqlstate
-        has_ended = isinstance(access, LockingAccess) and access.session.state == DONE
+        has_ended = isinstance(access, LockingAccess) and access.session.state == SessionState.DONE
         # An index may be younger than the snapshot.
         may_succeed = isinstance(error, (NeedsPostgres, SnapshotTooOld)) or sqlstate.startswith(VALUE_ERRORS)
         if has_ended or sqlstate == UNIQUE_VIOLATION or not may_succeed:

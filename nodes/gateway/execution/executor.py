@@ -20,7 +20,7 @@ from typing import TypeVar
 import msgspec
 
 from nodes.core.limits import MAX_BYTES
-from nodes.core.txn.gateway.session import DONE
+from nodes.core.txn.gateway.session import SessionState
 from nodes.core.txn.messages import is_concurrent_update
 from nodes.gateway.base.errors import StalePlan, table_changed
 from nodes.gateway.base.restarts import Reason, Restart, as_writes, in_pages, with_restarts
@@ -79,7 +79,7 @@ class _LockingRun:
         """Returns whether the statements should run again in pages after this failure. After a Restart, they do."""
         if not isinstance(failure, StoreError):
             return True
-        return needs_pages(failure, self.statements, self.bounds) and self.access.session.state != DONE
+        return needs_pages(failure, self.statements, self.bounds) and self.access.session.state != SessionState.DONE
 
 
 class Executor:

@@ -65,7 +65,7 @@ from nodes.sql.gather.rows import PackedRows
 from nodes.sql.gather.steps import ComputeValues, PlanRead, RereadRows, SameRows
 from nodes.sql.interruptions import missing_lock
 from nodes.sql.plan import CLOCKS, BoundStatement, GatherStatement, IndexedTable, Scan, TopN
-from nodes.sql.schema import WaitPolicy
+from nodes.sql.schema import LockMode, WaitPolicy
 from txstore.errors import BadRequest, ConstraintViolation, ExpectationFailed, StoreError, TooLarge
 from txstore.protocol.effects import EFFECTS, Effect, compacted
 from txstore.protocol.limits import MAX_MESSAGE_BYTES
@@ -469,7 +469,7 @@ class GatherExecutor:
             parts = await self._reads.compute(RereadRows(context, table, packed))
             read_plans.append(ReadPlan(context, table, parts, "by key"))
         for read_plan, locked in zip(read_plans, await self._reads.fetch(read_plans), strict=True):
-            if read_plan.context.row_mode == "KS":  # its rows may have changed, but must still be there
+            if read_plan.context.row_mode == LockMode.KS:  # its rows may have changed, but must still be there
                 key_values = sum([len(fragment.params) for part in read_plan.parts.values() for fragment in part])
                 if sum([batch.row_count for batch in locked.batches]) < key_values // len(read_plan.table.primary_key):
                     raise concurrent_update()
@@ -486,7 +486,7 @@ class GatherExecutor:
         wait = WaitPolicy.NOWAIT if any(scan.wait == WaitPolicy.NOWAIT for scan in marks) else WaitPolicy.WAIT
         has_other_keys = any(detail_of(index).is_unique for index in self._plan.tables[table].indexes)
         if all(scan.is_key_share for scan in marks) and not has_other_keys:  # KS keeps only the primary key
-            return msgspec.structs.replace(self._context, wait=wait, row_mode="KS")
+            return msgspec.structs.replace(self._context, wait=wait, row_mode=LockMode.KS)
         return msgspec.structs.replace(self._context, writes=strongest.writes, wait=wait, row_mode=strongest.row_mode)
 
     async def _conclude(self, outcome: GatherResult, ranges: SequenceRanges) -> GatherResult:

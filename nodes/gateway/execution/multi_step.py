@@ -14,7 +14,7 @@ from typing import Any
 from nodes.core.txn import priorities
 from nodes.core.txn.gateway.attempt import Aborted, Attempt, Committed, FinalStep, Validator
 from nodes.core.txn.gateway.session import TxnSession
-from nodes.core.txn.messages import DEADLOCK, ENDED, FAILED, TXN_TOO_OLD, WOUNDED, Refused
+from nodes.core.txn.messages import RefusalCause, Refused
 from nodes.gateway.base.errors import StalePlan
 from nodes.gateway.base.tasks import Future, Task
 from nodes.gateway.dispatch.attempts import AttemptRegistry
@@ -63,7 +63,7 @@ async def attempt_in_steps(
             if not session.shards:  # a commit needs a participant
                 await across_splits(gateway.host, partial(_join_any_shard, gateway, access, deadline))
         except StoreError as error:
-            return Refused(txn, commit_group, FAILED, error=error.info)
+            return Refused(txn, commit_group, RefusalCause.FAILED, error=error.info)
         except StalePlan as stale:
             return stale
         return None
@@ -75,7 +75,7 @@ async def attempt_in_steps(
     try:
         failure = await steps_ended
     except StoreError as cancelled:
-        failure = Refused(txn, commit_group, ENDED, error=cancelled.info)
+        failure = Refused(txn, commit_group, RefusalCause.ENDED, error=cancelled.info)
     del attempts.sessions[txn]
     if failure is not None:
         session.roll_back()
@@ -120,7 +120,12 @@ async def run_internal_txn(gateway: Services, user: int, deadline: int, work: Tx
         if not isinstance(outcome, Aborted):
             raise Unavailable("a part of the schema change was not done by the deadline; nothing happened")
         is_cancelled = outcome.refusal.error is not None and outcome.refusal.error.sqlstate == CANCELLED
-        if is_cancelled or outcome.refusal.cause not in (WOUNDED, DEADLOCK, ENDED, TXN_TOO_OLD):
+        if is_cancelled or outcome.refusal.cause not in (
+            RefusalCause.WOUNDED,
+            RefusalCause.DEADLOCK,
+            RefusalCause.ENDED,
+            RefusalCause.TXN_TOO_OLD,
+        ):
             raise attempts.failure(outcome, may_read=lambda table: False)[0]
 
 

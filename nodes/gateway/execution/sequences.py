@@ -23,7 +23,7 @@ from typing import Any
 
 from nodes.core.txn import priorities
 from nodes.core.txn.gateway.attempt import Aborted, Attempt, Committed
-from nodes.core.txn.messages import FAILED, STALE
+from nodes.core.txn.messages import RefusalCause
 from nodes.gateway.base.errors import StalePlan
 from nodes.gateway.base.host import GatewayHost
 from nodes.gateway.base.tasks import Deadlines, Future, Task
@@ -220,9 +220,13 @@ class SequenceAllocator:
             if isinstance(outcome, Committed):
                 # The three fragments create the row if it is missing, read it, and update it.
                 return sequences.from_row(outcome.rows[shard][1].rows[0])
-            if isinstance(outcome, Aborted) and outcome.refusal.cause == STALE:
+            if isinstance(outcome, Aborted) and outcome.refusal.cause == RefusalCause.STALE:
                 return None
-            if isinstance(outcome, Aborted) and outcome.refusal.error is not None and outcome.refusal.cause == FAILED:
+            if (
+                isinstance(outcome, Aborted)
+                and outcome.refusal.error is not None
+                and outcome.refusal.cause == RefusalCause.FAILED
+            ):
                 raise StoreError.of(outcome.refusal.error)
             await attempts.fetch_timestamp(deadline)
         message = f"no value of {sequence.name} by the deadline: {host.explain_timeout(shard)}; nothing happened"

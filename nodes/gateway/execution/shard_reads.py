@@ -28,7 +28,7 @@ from nodes.sql.gather.reads import FragmentsByShard, ReadPlan
 from nodes.sql.gather.rows import PackedRows
 from nodes.sql.gather.steps import IndexLookup, PlanRead, TakeTopN
 from nodes.sql.plan import BoundStatement, IndexedTable
-from nodes.sql.schema import CATALOG_TABLE, NO_LAYER, Fragment, Lock, ShardRows, TableDef
+from nodes.sql.schema import CATALOG_TABLE, NO_LAYER, Fragment, Lock, LockMode, ShardRows, TableDef
 from nodes.sql.shard_map import ShardMap
 from txstore.errors import SnapshotTooOld, TooLarge
 
@@ -208,7 +208,7 @@ class ShardReads:
     async def _with_plan_check(self, parts: FragmentsByShard, shard: str) -> dict[str, list[ShardRows]]:
         """Runs a round with the plan check as the first fragment of `shard`. The check's empty answer is left out."""
         check = plan_check(self._unvalidated, self.absent)
-        check.locks += [Lock(table, b"", "IX") for table in sorted(self._written)]
+        check.locks += [Lock(table, b"", LockMode.IX) for table in sorted(self._written)]
         self._unvalidated = ()
         answers = await self._round(self._rounds, {**parts, shard: [check, *parts.get(shard, [])]})
         return {**answers, shard: answers[shard][1:]}
@@ -419,7 +419,7 @@ def plan_check(entries: Sequence[tuple[int, int]], absent: tuple[str, ...] = ())
     """Returns a fragment that a shard refuses unless the entries with these ids have these versions, and no entry has
     one of the `absent` names.
     """
-    locks = [Lock(id, b"", "IS") for id, _ in entries]
+    locks = [Lock(id, b"", LockMode.IS) for id, _ in entries]
     return Fragment(0, "", [], [], locks, writes=False, point=True, dependencies=tuple(entries), absent=absent)
 
 

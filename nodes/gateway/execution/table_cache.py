@@ -32,7 +32,7 @@ from nodes.sql.feed import PAGE_BYTES
 from nodes.sql.gather.reads import ReadContext
 from nodes.sql.gather.steps import PlanRead
 from nodes.sql.plan import BoundStatement, GatherPlan, IndexedTable, Scan
-from nodes.sql.schema import CATALOG_TABLE, FeedPart, FeedScan, Fragment, Lock, TableDef
+from nodes.sql.schema import CATALOG_TABLE, FeedPart, FeedScan, Fragment, Lock, LockMode, TableDef
 from txstore.errors import SnapshotTooOld, StoreError
 from txstore.protocol.feed import MAX_PAGE_CHANGES
 
@@ -247,5 +247,5 @@ def _changes_of(copy: TableCopy) -> Fragment:
     columns = [column.sql for column in table.columns]
     since = FeedScan(copy.ts, [], table.physical, keys, columns, MAX_PAGE_CHANGES, PAGE_BYTES, FeedPart.ALL_CHANGES, [])
     entries = [(table.id, table.version)]
-    locks = [Lock(table.id, b"", "S")]
+    locks = [Lock(table.id, b"", LockMode.S)]
     return Fragment(0, "", [], entries, locks, writes=False, is_narrow=True, since=since)

@@ -36,7 +36,7 @@ from nodes.sql.ddl.planner import CatalogCommit, DdlPlan, Fill, catalog_fragment
 from nodes.sql.gather.constraints import ConstraintCheck
 from nodes.sql.plan import BoundStatement
 from nodes.sql.prepare import refuse_locks_on_system_tables
-from nodes.sql.schema import Change, EntryKind, Fragment, Lock, OnCommit, SequenceState, TableDef, as_change
+from nodes.sql.schema import Change, EntryKind, Fragment, Lock, LockMode, OnCommit, SequenceState, TableDef, as_change
 from nodes.sql.sequences import shard_of
 from txstore.errors import BadRequest, ConstraintViolation, NotSupported, StoreError
 from txstore.protocol.classifier import is_truncate
@@ -285,7 +285,7 @@ class _TxnSchemaChanger(SchemaChanger):
         if other_locks := [lock for lock in locks if lock.table not in sequences]:
             await txn.on_user_shards(replace(step, locks=other_locks), self._deadline)
         for id, sequence in sequences.items():
-            locking = replace(step, locks=[Lock(id, b"", "X")])
+            locking = replace(step, locks=[Lock(id, b"", LockMode.X)])
             await txn.access.run({shard_of(sequence, self._context.shards): [locking]}, self._deadline)
             txn.sequences.adopt(sequence)
         await self._on_locked(locks)

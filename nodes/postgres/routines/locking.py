@@ -11,19 +11,19 @@ from collections.abc import Iterable
 
 import msgspec
 
-from nodes.sql.schema import Lock, TableDef
+from nodes.sql.schema import Lock, LockMode, TableDef
 
 ACCESS_SHARE = "access share"
 # Each of PostgreSQL's modes gets the weakest one of the shards that excludes at least as much.
 _SHARD_MODES = {
-    ACCESS_SHARE: "IS",
-    "row share": "IS",
-    "row exclusive": "IX",
-    "share update exclusive": "SIX",
-    "share": "S",
-    "share row exclusive": "SIX",
-    "exclusive": "X",
-    "access exclusive": "X",
+    ACCESS_SHARE: LockMode.IS,
+    "row share": LockMode.IS,
+    "row exclusive": LockMode.IX,
+    "share update exclusive": LockMode.SIX,
+    "share": LockMode.S,
+    "share row exclusive": LockMode.SIX,
+    "exclusive": LockMode.X,
+    "access exclusive": LockMode.X,
 }
 _TIMEOUT_CLAUSE = re.compile(r"^ SET lock_timeout TO '(.*)'$", re.M)
 _DURATION = re.compile(r"\s*(\d*\.?\d+)\s*(us|ms|s|min|h|d|)\s*")

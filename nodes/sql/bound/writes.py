@@ -26,7 +26,7 @@ from nodes.sql.gather.constraints import ConstraintCheck
 from nodes.sql.gather.reads import FragmentsByShard, ReadContext, by_keys, together
 from nodes.sql.gather.rows import Row
 from nodes.sql.plan import BoundChange, BoundInsert, BoundUpdate, GatherPlan, GatherStatement, ShardSql
-from nodes.sql.schema import Fragment, Lock, TableDef
+from nodes.sql.schema import Fragment, Lock, LockMode, TableDef
 from nodes.sql.time_budget import BudgetExceeded, length_of
 from txstore.protocol.requests import Value
 
@@ -186,7 +186,7 @@ class InsertRun(PlanRun):
         table = delta.table
         may_conflict = indexes.detail_of(table).is_unique if table.is_stored_index else not table.has_hidden_key
         keys = [rows.key_of(table, row) for row in delta.added] if may_conflict else []
-        context = ReadContext(self.context.statement, self.context.shards, writes=True, row_mode="NX")
+        context = ReadContext(self.context.statement, self.context.shards, writes=True, row_mode=LockMode.NX)
         return by_keys(context, table, keys, table.primary_key)
 
     def _drop_conflicts(self, deltas: list[TableDelta], lookups: list[FragmentsByShard], answers: Answers) -> None:

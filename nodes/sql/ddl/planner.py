@@ -41,6 +41,7 @@ from nodes.sql.schema import (
     EntryKind,
     Fragment,
     Lock,
+    LockMode,
     Revocation,
     SequenceState,
     TableDef,
@@ -60,7 +61,7 @@ MAX_CHANGE_BYTES = 1 << 20  # every shard applies a change in one turn of its ev
 BATCH_ENTRIES = 300  # of a change that copies or drops a part of a database
 MAX_QUICK_BYTES = 16 << 10  # see `_is_quick`
 THIS_VERSION = -1  # as `complete_at`, this stands for the version of the change
-_CATALOG_LOCK = [Lock(CATALOG_TABLE, b"", "X")]
+_CATALOG_LOCK = [Lock(CATALOG_TABLE, b"", LockMode.X)]
 
 
 class CatalogCommit(msgspec.Struct, array_like=True):
@@ -162,15 +163,15 @@ def _locks(catalog: Catalog, change: Change) -> list[Lock]:
         entry.kind == EntryKind.EXTENSION and namespace_of(entry.name) == catalog.namespace for entry in named
     )
     return [
-        *[Lock(id, b"", "X") for id in sorted(set(change.ids))],
-        *[Lock(id, b"", "IS") for id in sorted(needed)],
-        *([Lock(CATALOG_TABLE, b"", "IX")] if names else []),  # the locks of very many names are escalated
-        *[Lock(CATALOG_TABLE, keys.encode([TEXT], [name]), "X") for name in names],
-        *([_namespace_lock(catalog.namespace, "X" if adds_members else "S")] if names else []),
+        *[Lock(id, b"", LockMode.X) for id in sorted(set(change.ids))],
+        *[Lock(id, b"", LockMode.IS) for id in sorted(needed)],
+        *([Lock(CATALOG_TABLE, b"", LockMode.IX)] if names else []),  # the locks of very many names are escalated
+        *[Lock(CATALOG_TABLE, keys.encode([TEXT], [name]), LockMode.X) for name in names],
+        *([_namespace_lock(catalog.namespace, LockMode.X if adds_members else LockMode.S)] if names else []),
     ]
 
 
-def _namespace_lock(namespace: str, mode: str) -> Lock:
+def _namespace_lock(namespace: str, mode: LockMode) -> Lock:
     """Returns the lock on the set of all names in a database.
 
     A change that adds a name has S. One that must have seen all entries of the database has X.
@@ -181,7 +182,7 @@ def _namespace_lock(namespace: str, mode: str) -> Lock:
 def lock_namespace(commit: CatalogCommit, namespace: str) -> None:
     """Makes the commit exclude all changes that add a name to this database."""
     if commit.broadcast is not None:
-        commit.broadcast.locks += [Lock(CATALOG_TABLE, b"", "IX"), _namespace_lock(namespace, "X")]
+        commit.broadcast.locks += [Lock(CATALOG_TABLE, b"", LockMode.IX), _namespace_lock(namespace, LockMode.X)]
 
 
 def catalog_fragments(version: int, change: Change, existing: Sequence[TableDef]) -> list[Fragment]:

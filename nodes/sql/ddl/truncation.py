@@ -7,7 +7,7 @@ and every statement would have to be analysed again.
 from __future__ import annotations
 
 from nodes.sql.plan import IndexedTable
-from nodes.sql.schema import Fragment, Lock, TableDef
+from nodes.sql.schema import Fragment, Lock, LockMode, TableDef
 from nodes.sql.sizes import bytes_sql
 
 # These limits hold for all shards together. An index counts like a copy of its table.
@@ -32,4 +32,4 @@ def deletions(stored: IndexedTable) -> list[Fragment]:
 
 
 def _fragment(entry: TableDef, sql: str, writes: bool) -> Fragment:
-    return Fragment(0, sql, [], [(entry.id, entry.version)], [Lock(entry.id, b"", "X")], writes, needs_rows=True)
+    return Fragment(0, sql, [], [(entry.id, entry.version)], [Lock(entry.id, b"", LockMode.X)], writes, needs_rows=True)

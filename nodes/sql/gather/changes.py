@@ -19,7 +19,7 @@ from nodes.sql.gather.constraints import REMOVED_PARENTS, ConstraintCheck, Forei
 from nodes.sql.gather.reads import FragmentsByShard, ReadContext, ReadPlan, Tuples
 from nodes.sql.gather.rows import Row, key_of
 from nodes.sql.plan import ForeignKeyRef, GatherPlan, IndexedTable
-from nodes.sql.schema import ConstraintTiming, ForeignKeyDef, Fragment, Lock, TableDef
+from nodes.sql.schema import ConstraintTiming, ForeignKeyDef, Fragment, Lock, LockMode, TableDef
 from nodes.sql.shard_map import ShardMap
 from nodes.sql.time_budget import length_of
 
@@ -75,7 +75,7 @@ class TableWriter:
     def shard_of(self, row: Row, shards: ShardMap) -> str:
         return f"s{self._locator.locate(key_of(self.table, row), shards)[1]}"
 
-    def pieces(self, context: ReadContext, rows: list[Row], is_added: bool, mode: str) -> list[Piece]:
+    def pieces(self, context: ReadContext, rows: list[Row], is_added: bool, mode: LockMode) -> list[Piece]:
         """Returns the pieces that insert or delete the rows, with a lock of this `mode` on each."""
         table_id = self.table.id
         key_columns = self.table.primary_key
@@ -94,19 +94,19 @@ class TableWriter:
             for prefix in path:
                 if prefix not in piece.prefixes:
                     piece.prefixes.add(prefix)
-                    fragment.locks.append(Lock(table_id, prefix, "IX"))
+                    fragment.locks.append(Lock(table_id, prefix, LockMode.IX))
             fragment.locks.append(Lock(table_id, key, mode))
             fragment.batch.append(row if is_added else [row[position] for position in self._identity])
             piece.size += size
         return pieces
 
-    def _fragment(self, statement: int, is_added: bool, mode: str) -> Fragment:
-        locks = [Lock(self.table.id, b"", "IX")]
+    def _fragment(self, statement: int, is_added: bool, mode: LockMode) -> Fragment:
+        locks = [Lock(self.table.id, b"", LockMode.IX)]
         fragment = Fragment(statement, self._insert if is_added else self._delete, [], self._tables, locks, True)
         fragment.point = True
         if is_added:
             fragment.keeps_rows = True
-            fragment.is_ready = mode == "X"
+            fragment.is_ready = mode == LockMode.X
         else:
             fragment.condition = self._condition
         return fragment
@@ -122,7 +122,7 @@ def steps(
     for delta in changes:
         writer = TableWriter(delta.table) if writers is None else writers[delta.table.id]
         # With NX, the shard sees from its images which keys change, and takes X for those.
-        mode = "NX" if (delta.added and delta.removed) or delta.may_exist else "X"
+        mode = LockMode.NX if (delta.added and delta.removed) or delta.may_exist else LockMode.X
         if delta.removed:
             deletions += writer.pieces(context, delta.removed, False, mode)
         insertions += writer.pieces(context, delta.added, True, mode)
@@ -167,7 +167,9 @@ def conflict_reads(context: ReadContext, plan: GatherPlan, stored: IndexedTable,
     keys of an index are hashes.
     """
     table = stored.table
-    context = ReadContext(context.statement, context.shards, writes=True, max_rows=context.max_rows, row_mode="NX")
+    context = ReadContext(
+        context.statement, context.shards, writes=True, max_rows=context.max_rows, row_mode=LockMode.NX
+    )
     if plan.resolves_conflicts and not table.has_hidden_key:
         keys = [key_of(table, row) for row in changes[table.id].added]
         yield ReadPlan(context, table, reads.by_keys(context, table, keys), "by key")

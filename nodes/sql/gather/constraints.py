@@ -18,7 +18,7 @@ from nodes.sql.gather.reads import ReadContext, ReadPlan, RowFilter, Tuples
 from nodes.sql.gather.rows import PackedRows, Row
 from nodes.sql.keys import encoder
 from nodes.sql.plan import IndexedTable
-from nodes.sql.schema import ConstraintTiming, ForeignKeyDef, IndexDef, TableDef
+from nodes.sql.schema import ConstraintTiming, ForeignKeyDef, IndexDef, LockMode, TableDef
 from nodes.sql.values import foreign_keys, types
 from txstore.errors import ConstraintViolation
 from txstore.protocol.requests import Value
@@ -108,7 +108,7 @@ class ConstraintCheck(msgspec.Struct, array_like=True, tag="check"):
 
         KS keeps only the primary key. Any other key needs the locks on its own unique index, or else S.
         """
-        read_plan = parent.find(msgspec.structs.replace(self.context, row_mode="KS"), keys, projection=columns)
+        read_plan = parent.find(msgspec.structs.replace(self.context, row_mode=LockMode.KS), keys, projection=columns)
         protected_columns = set(self.parent.table.primary_key)
         if read_plan.index is not None:
             index = indexes.detail_of(read_plan.index)

@@ -22,7 +22,7 @@ from nodes.sql.binding import MAX_LOCKED_KEYS, KeyLocator, placeholders, snapsho
 from nodes.sql.gather import indexes, rows
 from nodes.sql.plan import IndexedTable, SortKey
 from nodes.sql.pushdown.expressions import joined, last_parameter
-from nodes.sql.schema import CATALOG_TABLE, NUMERIC, Fragment, Lock, RowLocks, TableDef, WaitPolicy
+from nodes.sql.schema import CATALOG_TABLE, NUMERIC, Fragment, Lock, LockMode, RowLocks, TableDef, WaitPolicy
 from nodes.sql.shard_map import ShardMap
 from nodes.sql.time_budget import check_copies
 from txstore.protocol.limits import MAX_MESSAGE_BYTES, MAX_ROW_BYTES
@@ -49,13 +49,13 @@ class ReadContext(msgspec.Struct, array_like=True, frozen=True):
     wait: WaitPolicy = WaitPolicy.WAIT
     peeks: bool = False  # see `RowLocks`
     max_rows: int = 0  # a fragment without a limit stops after one more row than this, unless it is 0
-    row_mode: str = ""  # KS or NX, if a row needs less than S or X
+    row_mode: LockMode = LockMode.NONE  # KS or NX, if a row needs less than S or X
     at_snapshot: bool = False  # a statement that locks other rows reads these without locks
 
     @property
-    def mode(self) -> str:
+    def mode(self) -> LockMode:
         """Returns the mode of a lock on a full key."""
-        return self.row_mode or ("X" if self.writes else "S")
+        return self.row_mode or (LockMode.X if self.writes else LockMode.S)
 
 
 class ReadPlan(msgspec.Struct, array_like=True):
@@ -281,7 +281,7 @@ def locks_of(context: ReadContext, table: TableDef, locator: KeyLocator, keys: T
 
     Without a prefix, or for too many, it locks the table.
     """
-    intention, range_mode = ("IX", "SIX") if context.writes else ("IS", "S")
+    intention, range_mode = (LockMode.IX, LockMode.SIX) if context.writes else (LockMode.IS, LockMode.S)
     if context.wait == WaitPolicy.SKIP_LOCKED:
         return [Lock(table.id, b"", intention)]
     if not keys[0] or len(keys) > MAX_LOCKED_KEYS:

@@ -31,7 +31,7 @@ from nodes.sql import tree
 from nodes.sql.plan import EqualityFilter, PagedScan, PlanKind, RangeFilter, Scan, SortKey, TopN
 from nodes.sql.pushdown import expressions
 from nodes.sql.pushdown.planner import FOR_KEY_SHARE, FOR_NO_KEY_UPDATE, KINDS, RELATION, WAITS, in_order
-from nodes.sql.schema import TEXT, TableDef, WaitPolicy
+from nodes.sql.schema import TEXT, LockMode, TableDef, WaitPolicy
 from nodes.sql.tree import Node
 from nodes.sql.values import collations, types
 from txstore.errors import NotSupported
@@ -202,12 +202,14 @@ class ScanCollector:
             return
         table_number, table = scanned
         scan = Scan(table_number, writes=int(rt_index) in tree.numbers(self.statement["resultRelations"]))
-        scan.row_mode = "NX" if scan.writes and KINDS[self.statement["commandType"]] != PlanKind.DELETE else ""
+        scan.row_mode = (
+            LockMode.NX if scan.writes and KINDS[self.statement["commandType"]] != PlanKind.DELETE else LockMode.NONE
+        )
         for mark in self.statement["rowMarks"] or ():
             if mark["rti"] == rt_index and mark["strength"] != tree.LCS_NONE:
                 scan.has_row_mark = True
                 scan.is_key_share = int(mark["strength"]) == FOR_KEY_SHARE and not scan.writes
-                scan.row_mode = "NX" if int(mark["strength"]) == FOR_NO_KEY_UPDATE else ""
+                scan.row_mode = LockMode.NX if int(mark["strength"]) == FOR_NO_KEY_UPDATE else LockMode.NONE
                 scan.writes = scan.writes or int(mark["strength"]) >= FOR_NO_KEY_UPDATE
                 scan.wait = WAITS[mark["waitPolicy"]]
         self._positions[id(node)] = len(self.scans)
@@ -591,7 +593,7 @@ def scan_by_keys(query: Node, table: TableDef, position: int, scope: expressions
     kind = KINDS.get(query["commandType"])
     if kind not in (PlanKind.UPDATE, PlanKind.DELETE) or len(query["rtable"]) > 1 or query["cteList"]:
         return None
-    scan = Scan(position, writes=True, row_mode="NX" if kind == PlanKind.UPDATE else "")
+    scan = Scan(position, writes=True, row_mode=LockMode.NX if kind == PlanKind.UPDATE else LockMode.NONE)
     try:
         equalities = [scope.equality(part) for part in expressions.conjuncts(query["jointree"]["quals"])]
         for operand, values in filter(None, equalities):

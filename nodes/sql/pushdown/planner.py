@@ -33,7 +33,7 @@ from nodes.sql.pushdown.expressions import (
     last_parameter,
     shard_sql,
 )
-from nodes.sql.schema import EntryKind, WaitPolicy
+from nodes.sql.schema import EntryKind, LockMode, WaitPolicy
 from nodes.sql.tree import Node
 from nodes.sql.values import types
 from nodes.sql.values.types import NATIVE
@@ -120,13 +120,13 @@ def route(
         with_shard = [*key_columns, *(column for column in table.shard_by if column not in key_columns)]
         key_columns = with_shard if _within_key_limit(with_shard, equalities) else key_columns
     parts = [[pool.position(source) for source in equalities[column]] for column in key_columns]
-    intention, range_mode = ("IX", "SIX") if writes else ("IS", "S")
+    intention, range_mode = (LockMode.IX, LockMode.SIX) if writes else (LockMode.IS, LockMode.S)
     if depth != len(key):
         mode = intention if skip_locked else range_mode
     elif changed:
-        mode = "NX"  # this UPDATE keeps the key, or else `depth` would be smaller
+        mode = LockMode.NX  # this UPDATE keeps the key, or else `depth` would be smaller
     else:
-        mode = "X" if writes else "S"
+        mode = LockMode.X if writes else LockMode.S
     return KeyRoute(key_columns, depth, parts, intention, mode)
 
 
@@ -297,13 +297,13 @@ def plan_select(scope: Scope, query: Node) -> SearchPlan:
         whole.snapshot = whole.current
         return SearchPlan(None, None, pool.constants, whole, whole, bounds=bounds)
     locking = _locking(query)
-    is_exclusive = bool(locking and locking.mode != "S")
+    is_exclusive = bool(locking and locking.mode != LockMode.S)
     skip_locked = bool(locking and locking.wait == WaitPolicy.SKIP_LOCKED)
     is_on_one_shard = all(len(equalities.get(position, ())) == 1 for position in table.shard_by)
     if skip_locked and bounds and (query["limitOffset"] or not is_on_one_shard):
         raise Untranslatable  # each shard would lock rows that the statement does not return
     key_route = route(table, equalities, pool, is_exclusive, skip_locked=skip_locked)
-    if locking and key_route.mode == "X":
+    if locking and key_route.mode == LockMode.X:
         key_route.mode = locking.mode
     keys = []  # the plan locks a full key in advance, and the shard locks other rows as it finds them
     if locking and (skip_locked or (is_exclusive and key_route.depth < len(table.primary_key))):
@@ -377,9 +377,9 @@ def _locking(query: Node) -> schema.RowLocks | None:
     for mark in query["rowMarks"] or ():
         strength = int(mark["strength"])  # FOR KEY SHARE returns other columns too, so it needs S
         if strength < FOR_NO_KEY_UPDATE:
-            mode = "S"
+            mode = LockMode.S
         else:
-            mode = "NX" if strength == FOR_NO_KEY_UPDATE else "X"
+            mode = LockMode.NX if strength == FOR_NO_KEY_UPDATE else LockMode.X
         return schema.RowLocks(mode, WAITS[mark["waitPolicy"]], 0, is_key_share=strength == FOR_KEY_SHARE)
     return None
 

@@ -10,7 +10,7 @@ import time
 from typing import Any
 
 from nodes.core.paxos.ballots import node_of
-from nodes.recorders.activity import BECAME_LEADER
+from nodes.recorders.activity import EventKind
 from tests.support.cluster import LocalCluster, NotReady, node_id_of
 
 Status = dict[str, Any]
@@ -48,7 +48,7 @@ def elected_at(status: Status, group: str, since: float) -> float | None:
     began = [
         change["at_ms"] / 1000
         for change in status["changes"]
-        if change["kind"] == BECAME_LEADER and change["group"] == group and change["at_ms"] / 1000 >= since
+        if change["kind"] == EventKind.BECAME_LEADER and change["group"] == group and change["at_ms"] / 1000 >= since
     ]
     return min(began, default=None)
 

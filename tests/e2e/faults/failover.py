@@ -28,7 +28,7 @@ from pathlib import Path
 from random import Random
 from typing import NamedTuple
 
-from nodes.core.txn.trace_events import ANSWERED
+from nodes.core.txn.trace_events import TraceEvent
 from tests.e2e.faults import elections, failover_clients
 from tests.e2e.faults.failover_clients import (
     KEYED,
@@ -183,7 +183,7 @@ class Failover:
         needed = {f"s{result.target.shard}"} | ({f"c{result.target.coordinator}"} if write.kind == TRANSFER else set())
         needed |= {"c1"} if elections.preferred(status)["c1"] == result.target.victim else set()  # the oracle
         elected = [elections.elected_at(status, group, fault.wall) for group in sorted(needed)]
-        replied = [step.at_us / 1e6 for step in steps if step.step == ANSWERED and not step.group]
+        replied = [step.at_us / 1e6 for step in steps if step.step == TraceEvent.ANSWERED and not step.group]
         times = [at for at in elected if at is not None]
         if replied and len(times) == len(elected):
             result.election_s = max(times) - fault.wall

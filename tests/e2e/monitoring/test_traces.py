@@ -7,7 +7,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from nodes.core.txn import trace_events
+from nodes.core.txn.trace_events import TraceEvent
 from tests.support.cluster import LocalCluster
 from tests.support.load import ACCOUNTS, CREDIT, DEBIT, open_bank, transfer
 from tests.support.waiting import eventually, from_all_nodes
@@ -48,9 +48,7 @@ def wait_for_trace(client: Cluster, id: str) -> Trace:
     def complete_trace() -> Trace | None:
         trace = client.trace(id)
         ended = [
-            step
-            for step in trace.steps
-            if step.step in (trace_events.ENDED, trace_events.COMMITTED, trace_events.ABORTED)
+            step for step in trace.steps if step.step in (TraceEvent.ENDED, TraceEvent.COMMITTED, TraceEvent.ABORTED)
         ]
         if is_complete(trace) and trace.transaction is not None and len(ended) >= len(trace.transaction.shards) > 0:
             return trace
@@ -71,15 +69,15 @@ def test_every_node_returns_all_steps_of_a_transfer_over_two_shards(bank: Cluste
         (CREDIT, ["integer", "integer"]),
     ]
     for shard in reply.shards:
-        shard_steps = [step.step for step in trace.steps if step.group == shard and step.step != trace_events.LOCK_WAIT]
-        assert shard_steps == [trace_events.ARRIVED, trace_events.EVALUATED, trace_events.PREPARED, trace_events.ENDED]
-    decisions = [step for step in trace.steps if step.step == trace_events.DECISION]
+        shard_steps = [step.step for step in trace.steps if step.group == shard and step.step != TraceEvent.LOCK_WAIT]
+        assert shard_steps == [TraceEvent.ARRIVED, TraceEvent.EVALUATED, TraceEvent.PREPARED, TraceEvent.ENDED]
+    decisions = [step for step in trace.steps if step.step == TraceEvent.DECISION]
     assert {(step.group, step.detail["slot"], step.detail["commit_ts"]) for step in decisions} == {
         (ids.commit_group_of(ids.from_text(reply.id)), decisions[0].detail["slot"], reply.commit_ts)
     }
     gateway = [step.step for step in trace.steps if step.group == ""]
-    assert gateway[0] == trace_events.BEGUN
-    assert gateway[-2:] == [trace_events.DECIDED, trace_events.ANSWERED]
+    assert gateway[0] == TraceEvent.BEGUN
+    assert gateway[-2:] == [TraceEvent.DECIDED, TraceEvent.ANSWERED]
     assert sorted(trace.since_us) == local_cluster.node_ids
     for node in local_cluster.node_ids:
         with local_cluster.client(node) as client:
@@ -122,11 +120,11 @@ def test_an_interactive_transaction_that_only_read_is_confirmed_and_released_by_
             assert (trace.transaction.state, trace.transaction.shards) == ("committed", txn.reply.shards)
             for shard in txn.reply.shards:
                 shard_steps = [
-                    step.step for step in trace.steps if step.group == shard and step.step != trace_events.LOCK_WAIT
+                    step.step for step in trace.steps if step.group == shard and step.step != TraceEvent.LOCK_WAIT
                 ]
-                assert shard_steps == [trace_events.ARRIVED, trace_events.EVALUATED, trace_events.RELEASED]
+                assert shard_steps == [TraceEvent.ARRIVED, TraceEvent.EVALUATED, TraceEvent.RELEASED]
             gateway = [step.step for step in trace.steps if step.group == ""]
-            assert gateway[-3:] == [trace_events.CONFIRMED, trace_events.CONFIRMED, trace_events.ANSWERED]
+            assert gateway[-3:] == [TraceEvent.CONFIRMED, TraceEvent.CONFIRMED, TraceEvent.ANSWERED]
 
 
 def test_an_interactive_transaction_is_listed_with_its_shards_even_after_a_rollback(
@@ -157,7 +155,7 @@ def test_a_refused_statement_is_listed_as_aborted_with_its_cause(bank: Cluster) 
     one = found[caught.value.info.transaction]
     assert (one.state, one.code, one.cause) == ("aborted", "constraint", str(caught.value))
     trace = wait_for_trace(bank, one.id)
-    assert trace_events.ABORTED in [step.step for step in trace.steps]
+    assert TraceEvent.ABORTED in [step.step for step in trace.steps]
 
 
 def test_the_lists_are_paged_without_a_gap(bank: Cluster) -> None:

@@ -15,20 +15,12 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
 from typing import Any, NamedTuple, Protocol
 
-from nodes.core.txn import trace_events
+from nodes.core.txn.trace_events import TraceEvent
 from tests.e2e.transactions.schedules import Run, Schedule, StepResult
 from tests.support.rest import PATH, ApiClient
 from tests.support.waiting import TIMEOUT_S
 from txstore.client import Cluster
-from txstore.errors import (
-    UNKNOWN,
-    Conflict,
-    ErrorInfo,
-    OutcomeUnknown,
-    StoreError,
-    TransactionAborted,
-    Unavailable,
-)
+from txstore.errors import UNKNOWN, Conflict, ErrorInfo, OutcomeUnknown, StoreError, TransactionAborted, Unavailable
 from txstore.protocol.requests import COMMITTED
 
 REQUEST_TIMEOUT_MS = 30_000
@@ -150,7 +142,7 @@ class Actor:
         if not self.id:
             return False
         last = {(step.node, step.group): step.step for step in self.observer.trace(self.id).steps if step.group}
-        return trace_events.LOCK_WAIT in last.values()
+        return TraceEvent.LOCK_WAIT in last.values()
 
     def close(self) -> None:
         """Rolls back an open transaction, and raises any error from the thread."""

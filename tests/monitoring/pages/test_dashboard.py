@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from monitoring.pages import dashboard
-from nodes.recorders import activity
+from nodes.recorders.activity import EventKind
 from tests.support.fake_admin import NOW_MS, FakeCluster, group, node, status
 from txstore.errors import Unavailable
 
@@ -103,7 +103,7 @@ def test_the_tiles_show_rates_and_in_doubt_transactions() -> None:
 
 
 def test_every_kind_of_change_has_a_description() -> None:
-    kinds = {value for name, value in vars(activity).items() if name.isupper() and isinstance(value, str)}
+    kinds = set(EventKind)
     assert kinds == set(dashboard.CHANGE_MESSAGES)
     assert set(dashboard.CHANGE_MESSAGES) >= dashboard.BAD_CHANGES
 

@@ -7,7 +7,7 @@ from itertools import combinations, product
 
 import pytest
 
-from nodes.core.locks import CONFLICT, IS, IX, JOIN, KS, MODE_NAMES, MODES, NX, SIX, LockTable, Resource, S, X
+from nodes.core.locks import CONFLICT, JOIN, MODES, LockTable, Mode, Resource
 
 # This is Gray's compatibility matrix, with rows and columns in the order IS IX S SIX X.
 COMPATIBLE = ("yyyyn", "yynnn", "ynynn", "ynnnn", "nnnnn")
@@ -44,22 +44,22 @@ def test_a_join_is_the_weakest_mode_that_forbids_what_both_forbid(a: int, b: int
 
 
 def test_modes_are_known_by_name() -> None:
-    assert [MODES[name] for name in MODE_NAMES] == [IS, IX, S, SIX, X, KS, NX]
+    assert [MODES[name] for name in ("IS", "IX", "S", "SIX", "X", "KS", "NX")] == list(range(7))
 
 
 def test_the_modes_of_a_row_conflict_as_in_postgresql() -> None:
-    modes = [KS, S, NX, X]
+    modes = [Mode.KS, Mode.S, Mode.NX, Mode.X]
     assert ["".join("yn"[CONFLICT[a][b]] for b in modes) for a in modes] == ["yyyn", "yynn", "ynnn", "nnnn"]
     assert all(JOIN[a][b] == max(a, b, key=modes.index) for a, b in product(modes, repeat=2))
 
 
 def test_intention_to_write_and_a_read_of_the_whole_table_join_to_six() -> None:
     locks = LockTable()
-    assert acquire(locks, b"a", (TABLE, IX), (ROW, X))
-    assert acquire(locks, b"a", (TABLE, S))
-    assert locks.held_by(b"a") == {TABLE: SIX, ROW: X}
-    assert acquire(locks, b"b", (TABLE, IS), (OTHER, S))
-    assert not acquire(locks, b"c", (TABLE, IX))
+    assert acquire(locks, b"a", (TABLE, Mode.IX), (ROW, Mode.X))
+    assert acquire(locks, b"a", (TABLE, Mode.S))
+    assert locks.held_by(b"a") == {TABLE: Mode.SIX, ROW: Mode.X}
+    assert acquire(locks, b"b", (TABLE, Mode.IS), (OTHER, Mode.S))
+    assert not acquire(locks, b"c", (TABLE, Mode.IX))
 
 
 # -- all or nothing
@@ -67,20 +67,20 @@ def test_intention_to_write_and_a_read_of_the_whole_table_join_to_six() -> None:
 
 def test_a_request_gets_all_its_locks_or_waits_and_keeps_its_earlier_ones() -> None:
     locks = LockTable()
-    acquire(locks, b"a", (ROW, X))
-    acquire(locks, b"b", (TABLE, IX))
-    assert not acquire(locks, b"b", (OTHER, X), (ROW, X))
-    assert locks.held_by(b"b") == {TABLE: IX}
+    acquire(locks, b"a", (ROW, Mode.X))
+    acquire(locks, b"b", (TABLE, Mode.IX))
+    assert not acquire(locks, b"b", (OTHER, Mode.X), (ROW, Mode.X))
+    assert locks.held_by(b"b") == {TABLE: Mode.IX}
     assert locks.release(b"a") == [b"b"]
-    assert locks.held_by(b"b") == {TABLE: IX, OTHER: X, ROW: X}
+    assert locks.held_by(b"b") == {TABLE: Mode.IX, OTHER: Mode.X, ROW: Mode.X}
 
 
 def test_a_held_lock_is_granted_again_despite_waiters() -> None:
     locks = LockTable()
-    acquire(locks, b"b", (ROW, X))
-    assert not acquire(locks, b"a", (ROW, X))
-    assert acquire(locks, b"b", (ROW, S))
-    assert locks.held_by(b"b") == {ROW: X}
+    acquire(locks, b"b", (ROW, Mode.X))
+    assert not acquire(locks, b"a", (ROW, Mode.X))
+    assert acquire(locks, b"b", (ROW, Mode.S))
+    assert locks.held_by(b"b") == {ROW: Mode.X}
 
 
 # -- waiting
@@ -88,47 +88,47 @@ def test_a_held_lock_is_granted_again_despite_waiters() -> None:
 
 def test_a_younger_request_queues_behind_an_older_conflicting_waiter() -> None:
     locks = LockTable()
-    acquire(locks, b"a", (ROW, S))
-    assert not acquire(locks, b"b", (ROW, X))
-    assert not acquire(locks, b"c", (ROW, S)), "an older writer waits"
+    acquire(locks, b"a", (ROW, Mode.S))
+    assert not acquire(locks, b"b", (ROW, Mode.X))
+    assert not acquire(locks, b"c", (ROW, Mode.S)), "an older writer waits"
     assert locks.release(b"a") == [b"b"]
     assert locks.release(b"b") == [b"c"]
 
 
 def test_an_older_request_passes_a_younger_waiter() -> None:
     locks = LockTable()
-    acquire(locks, b"b", (ROW, S))
-    assert not acquire(locks, b"c", (ROW, X))
-    assert acquire(locks, b"a", (ROW, S))
+    acquire(locks, b"b", (ROW, Mode.S))
+    assert not acquire(locks, b"c", (ROW, Mode.X))
+    assert acquire(locks, b"a", (ROW, Mode.S))
 
 
 def test_an_older_waiter_that_does_not_conflict_is_passed() -> None:
     locks = LockTable()
-    acquire(locks, b"a", (ROW, X))
-    assert not acquire(locks, b"b", (ROW, S), (OTHER, S))
-    assert acquire(locks, b"c", (OTHER, S))
-    assert not acquire(locks, b"d", (OTHER, X)), "b waits for both of its nodes"
+    acquire(locks, b"a", (ROW, Mode.X))
+    assert not acquire(locks, b"b", (ROW, Mode.S), (OTHER, Mode.S))
+    assert acquire(locks, b"c", (OTHER, Mode.S))
+    assert not acquire(locks, b"d", (OTHER, Mode.X)), "b waits for both of its nodes"
 
 
 def test_an_upgrade_queues_in_order_of_priority() -> None:
     locks = LockTable()
     for txn in (b"a", b"b", b"c"):
-        acquire(locks, txn, (ROW, S))
-    assert not acquire(locks, b"c", (ROW, X))
-    assert not acquire(locks, b"b", (ROW, X))
+        acquire(locks, txn, (ROW, Mode.S))
+    assert not acquire(locks, b"c", (ROW, Mode.X))
+    assert not acquire(locks, b"b", (ROW, Mode.X))
     assert locks.waiting() == [b"b", b"c"]
     assert list(locks.victims_of(b"b")) == [b"c"]
     assert locks.release(b"c") == []
     assert locks.release(b"a") == [b"b"]
-    assert locks.held_by(b"b") == {ROW: X}
+    assert locks.held_by(b"b") == {ROW: Mode.X}
 
 
 def test_an_upgrade_of_a_younger_one_waits_behind_an_older_newcomer() -> None:
     locks = LockTable()
-    acquire(locks, b"c", (TABLE, IS))
-    acquire(locks, b"d", (TABLE, IX))
-    assert not acquire(locks, b"b", (TABLE, S))
-    assert not acquire(locks, b"c", (TABLE, IX)), "b is older and waits for S"
+    acquire(locks, b"c", (TABLE, Mode.IS))
+    acquire(locks, b"d", (TABLE, Mode.IX))
+    assert not acquire(locks, b"b", (TABLE, Mode.S))
+    assert not acquire(locks, b"c", (TABLE, Mode.IX)), "b is older and waits for S"
     assert list(locks.victims_of(b"b")) == [b"d"]
     assert locks.release(b"d") == [b"b"]
     assert locks.is_waiting(b"c")
@@ -136,9 +136,9 @@ def test_an_upgrade_of_a_younger_one_waits_behind_an_older_newcomer() -> None:
 
 def test_a_holder_goes_before_an_older_transaction_that_waits_for_it() -> None:
     locks = LockTable()
-    acquire(locks, b"b", (ROW, S))
-    assert not acquire(locks, b"a", (ROW, X))
-    assert acquire(locks, b"b", (ROW, X))
+    acquire(locks, b"b", (ROW, Mode.S))
+    assert not acquire(locks, b"a", (ROW, Mode.X))
+    assert acquire(locks, b"b", (ROW, Mode.X))
 
 
 # -- wounds
@@ -147,33 +147,33 @@ def test_a_holder_goes_before_an_older_transaction_that_waits_for_it() -> None:
 def test_an_older_waiter_wounds_the_younger_holders_in_its_way_and_no_others() -> None:
     locks = LockTable()
     for txn in (b"a", b"c", b"d"):
-        acquire(locks, txn, (ROW, S))
-    acquire(locks, b"e", (OTHER, S))
-    assert not acquire(locks, b"b", (ROW, X))
+        acquire(locks, txn, (ROW, Mode.S))
+    acquire(locks, b"e", (OTHER, Mode.S))
+    assert not acquire(locks, b"b", (ROW, Mode.X))
     assert list(locks.victims_of(b"b")) == [b"c", b"d"]
 
 
 def test_a_younger_waiter_wounds_nobody() -> None:
     locks = LockTable()
-    acquire(locks, b"a", (ROW, X))
-    assert not acquire(locks, b"b", (ROW, X))
+    acquire(locks, b"a", (ROW, Mode.X))
+    assert not acquire(locks, b"b", (ROW, Mode.X))
     assert list(locks.victims_of(b"b")) == []
     assert locks.blocker_of(b"b") == (b"a", ROW)
 
 
 def test_the_priority_decides_and_not_the_id() -> None:
     locks = LockTable()
-    assert locks.request(b"first id", b"9", [(ROW, X)])
-    assert not locks.request(b"later id", b"1", [(ROW, X)])
+    assert locks.request(b"first id", b"9", [(ROW, Mode.X)])
+    assert not locks.request(b"later id", b"1", [(ROW, Mode.X)])
     assert locks.victims_of(b"later id") == {b"first id": ROW}
 
 
 def test_the_id_breaks_a_tie_of_priorities_so_there_is_no_deadlock() -> None:
     locks = LockTable()
-    assert locks.request(b"a", b"5", [(ROW, X)])
-    assert locks.request(b"b", b"5", [(OTHER, X)])
-    assert not locks.request(b"a", b"5", [(OTHER, X)])
-    assert not locks.request(b"b", b"5", [(ROW, X)])
+    assert locks.request(b"a", b"5", [(ROW, Mode.X)])
+    assert locks.request(b"b", b"5", [(OTHER, Mode.X)])
+    assert not locks.request(b"a", b"5", [(OTHER, Mode.X)])
+    assert not locks.request(b"b", b"5", [(ROW, Mode.X)])
     assert (locks.victims_of(b"a"), locks.victims_of(b"b")) == ({b"b": OTHER}, {})
 
 
@@ -182,43 +182,43 @@ def test_the_id_breaks_a_tie_of_priorities_so_there_is_no_deadlock() -> None:
 
 def test_a_release_grants_in_order_of_priority() -> None:
     locks = LockTable()
-    acquire(locks, b"a", (ROW, X))
+    acquire(locks, b"a", (ROW, Mode.X))
     for txn in (b"d", b"b", b"c"):
-        assert not acquire(locks, txn, (ROW, S))
+        assert not acquire(locks, txn, (ROW, Mode.S))
     assert locks.release(b"a") == [b"b", b"c", b"d"]
 
 
 def test_releasing_a_waiter_unblocks_the_waiters_behind_it() -> None:
     locks = LockTable()
-    acquire(locks, b"a", (ROW, S))
-    assert not acquire(locks, b"b", (ROW, X))
-    assert not acquire(locks, b"c", (ROW, S))
+    acquire(locks, b"a", (ROW, Mode.S))
+    assert not acquire(locks, b"b", (ROW, Mode.X))
+    assert not acquire(locks, b"c", (ROW, Mode.S))
     assert locks.release(b"b") == [b"c"]
 
 
 def test_a_released_transaction_leaves_nothing() -> None:
     locks = LockTable()
-    acquire(locks, b"a", (ROW, X), (TABLE, IX))
-    assert not acquire(locks, b"b", (ROW, X), (TABLE, IX))
+    acquire(locks, b"a", (ROW, Mode.X), (TABLE, Mode.IX))
+    assert not acquire(locks, b"b", (ROW, Mode.X), (TABLE, Mode.IX))
     locks.release(b"b")
     locks.release(b"a")
-    assert (len(locks), locks.waiting(), locks.conflicting([(ROW, X)])) == (0, [], {})
+    assert (len(locks), locks.waiting(), locks.conflicting([(ROW, Mode.X)])) == (0, [], {})
     assert locks.release(b"a") == []
 
 
 def test_one_transaction_waits_for_one_request_at_a_time() -> None:
     locks = LockTable()
-    acquire(locks, b"a", (ROW, X))
-    assert not acquire(locks, b"b", (ROW, X))
+    acquire(locks, b"a", (ROW, Mode.X))
+    assert not acquire(locks, b"b", (ROW, Mode.X))
     with pytest.raises(AssertionError):
-        acquire(locks, b"b", (OTHER, X))
+        acquire(locks, b"b", (OTHER, Mode.X))
 
 
 def test_prepares_that_conflict_cannot_be_rebuilt() -> None:
     locks = LockTable()
-    locks.rebuild(b"a", b"a", [(ROW, X)])
+    locks.rebuild(b"a", b"a", [(ROW, Mode.X)])
     with pytest.raises(AssertionError):
-        locks.rebuild(b"b", b"b", [(ROW, S)])
+        locks.rebuild(b"b", b"b", [(ROW, Mode.S)])
 
 
 # -- a model
@@ -285,10 +285,10 @@ def random_request(rng: random.Random) -> dict[Resource, int]:
     key = bytes([rng.randrange(97, 100)])
     return rng.choice(
         [
-            {TABLE: IS, (2, key): S},
-            {TABLE: IX, (2, key): X},
-            {TABLE: IX, (2, key): X, (2, b"a"): X},
-            {TABLE: rng.choice([S, SIX, X])},
+            {TABLE: Mode.IS, (2, key): Mode.S},
+            {TABLE: Mode.IX, (2, key): Mode.X},
+            {TABLE: Mode.IX, (2, key): Mode.X, (2, b"a"): Mode.X},
+            {TABLE: rng.choice([Mode.S, Mode.SIX, Mode.X])},
         ]
     )
 

@@ -10,10 +10,9 @@ from msgspec import Raw, msgpack
 
 from nodes.core.oracle import at_ms
 from nodes.core.txn.messages import (
-    BEHIND,
-    STALE,
     ClosedTimestampRequest,
     ClosedTimestampResponse,
+    RefusalCause,
     SnapshotRead,
     SnapshotRefused,
     SnapshotRows,
@@ -288,7 +287,7 @@ def test_the_leaders_read_the_same_timestamp_if_a_replica_refuses(host: FakeHost
     fixture = ReadHarness(host)
     fixture.begin(AsOf(ts=90))
     request_id = host.sent[0][2].request_id
-    fixture.reads.handlers[SnapshotRefused](1, SnapshotRefused(request_id, "s1", STALE, version=7))
+    fixture.reads.handlers[SnapshotRefused](1, SnapshotRefused(request_id, "s1", RefusalCause.STALE, version=7))
     assert [(shard, message.ts, message.slot) for shard, message in host.to_leaders] == [
         ("s1", 90, 0),
         ("s2", 90, 0),
@@ -342,7 +341,7 @@ def test_a_read_ends_with_the_rows_of_all_shards(host: FakeHost) -> None:
 
 def test_a_refused_or_unanswered_read_falls_back_to_the_leaders(host: FakeHost) -> None:
     run, results = read(host)
-    run.on_refused(SnapshotRefused(9, "s1", BEHIND))
+    run.on_refused(SnapshotRefused(9, "s1", RefusalCause.BEHIND))
     assert results == [None]
     del host.applied["s2"]
     run, results = read(host)

@@ -9,7 +9,7 @@ import pytest
 
 from nodes.constants import Constants
 from nodes.core.txn.gateway.attempt import Aborted, Committed, Unknown
-from nodes.core.txn.messages import ENDED, Refused
+from nodes.core.txn.messages import RefusalCause, Refused
 from nodes.gateway.base.catalog import Catalog
 from nodes.gateway.gateway import Gateway
 from nodes.gateway.one_shot import OneShotRequest
@@ -41,7 +41,7 @@ def new_gateway() -> Gateway:
         (Unknown("no answer by the deadline"), []),  # its commit was requested and may still happen
         (Committed(7, {}, 7), []),  # its commit group has the decision
         (Committed(0, {}, 7), [COMMITTED]),
-        (Aborted(Refused(TXN, "s1", ENDED)), [ABORTED]),
+        (Aborted(Refused(TXN, "s1", RefusalCause.ENDED)), [ABORTED]),
     ],
     ids=["the commit was asked for", "committed", "changed nothing", "aborted"],
 )

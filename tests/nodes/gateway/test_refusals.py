@@ -8,19 +8,7 @@ import msgspec
 import pytest
 
 from nodes.core.txn.entries import FENCED
-from nodes.core.txn.messages import (
-    BUSY,
-    DEADLOCK,
-    ENDED,
-    FAILED,
-    NOT_LEADER,
-    RETIRED,
-    STALE,
-    TIMED_OUT,
-    TXN_TOO_OLD,
-    WOUNDED,
-    Refused,
-)
+from nodes.core.txn.messages import RefusalCause, Refused
 from nodes.gateway.base.errors import CAUSES, MAX_CHARACTERS, cause_of, error_of
 from nodes.sql import keys
 from nodes.sql.gather import indexes
@@ -53,16 +41,16 @@ def error_for(
 
 @pytest.mark.parametrize("width", range(4))
 def test_a_key_is_reported_with_the_same_value_types_as_results(width: int) -> None:
-    conflict, _ = error_for(WOUNDED, width)
+    conflict, _ = error_for(RefusalCause.WOUNDED, width)
     assert (conflict.transaction, conflict.table, conflict.key) == (WINNER, "visits", CLIENT_VALUES[:width])
     wire = msgspec.msgpack.encode(conflict)
     assert msgspec.msgpack.decode(wire, type=ConflictInfo) == conflict
 
 
 def test_the_message_names_the_row_the_key_prefix_or_the_table() -> None:
-    assert "needs the row (place, at, tag) = (it, 2026-01-02 00:00:00+00:00," in error_for(WOUNDED, 3)[1]
-    assert "needs the key prefix (place) = (it) of visits" in error_for(WOUNDED, 1)[1]
-    assert "needs table visits," in error_for(WOUNDED)[1]
+    assert "needs the row (place, at, tag) = (it, 2026-01-02 00:00:00+00:00," in error_for(RefusalCause.WOUNDED, 3)[1]
+    assert "needs the key prefix (place) = (it) of visits" in error_for(RefusalCause.WOUNDED, 1)[1]
+    assert "needs table visits," in error_for(RefusalCause.WOUNDED)[1]
 
 
 def test_the_message_shows_the_values_of_an_index_key() -> None:
@@ -71,39 +59,41 @@ def test_the_message_shows_the_values_of_an_index_key() -> None:
     index = TableDef(5, "by_place", 5, 1, columns, (0, 1, 2, 3), (0,), kind=EntryKind.INDEX, detail=detail)
     key = keys.encode(["BYTEA"] * 4, indexes.entry(index, ["it", None, "1.5"], VALUES)[:4])
     error = error_of(
-        Refused(TXN, "s1", WOUNDED, winner=OTHER, table=5, key=key), {5: index}.get, may_read=lambda table: True
+        Refused(TXN, "s1", RefusalCause.WOUNDED, winner=OTHER, table=5, key=key),
+        {5: index}.get,
+        may_read=lambda table: True,
     )
     assert "needs the key (lower(place), n, n * 0.5) = (it, None, ?) of index by_place" in str(error)
 
 
 def test_a_table_that_this_node_does_not_know_has_no_name_and_no_key() -> None:
-    conflict, message = error_for(WOUNDED, 2, table=9)
+    conflict, message = error_for(RefusalCause.WOUNDED, 2, table=9)
     assert (conflict.table, conflict.key) == ("", [])
     assert "a table" in message
 
 
 def test_a_lock_timeout_reports_the_wait_the_blocker_and_a_remedy() -> None:
-    conflict, message = error_for(TIMED_OUT, 1, waited_ms=250)
+    conflict, message = error_for(RefusalCause.TIMED_OUT, 1, waited_ms=250)
     assert (conflict.cause, conflict.waited_ms, conflict.transaction) == ("timed_out", 250, WINNER)
     assert "waited 250 ms" in message
     assert "timeout_ms" in conflict.help
 
 
 def test_a_timeout_without_a_blocker_says_so() -> None:
-    conflict, message = error_for(TIMED_OUT, table=0, winner=b"")
+    conflict, message = error_for(RefusalCause.TIMED_OUT, table=0, winner=b"")
     assert (conflict.transaction, conflict.cause) == ("", "timed_out")
     assert "no other transaction was in its way" in message
 
 
 def test_a_stale_plan_names_the_changed_table() -> None:
-    conflict, message = error_for(STALE, winner=b"")
+    conflict, message = error_for(RefusalCause.STALE, winner=b"")
     assert (conflict.table, conflict.cause) == ("visits", "table_changed")
     assert "table visits was altered or dropped" in message
 
 
 def test_long_values_are_truncated_only_in_the_message() -> None:
     text = "x" * 1_000
-    refusal = Refused(TXN, "s1", WOUNDED, winner=OTHER, table=4, key=keys.encode(["TEXT"], [text]))
+    refusal = Refused(TXN, "s1", RefusalCause.WOUNDED, winner=OTHER, table=4, key=keys.encode(["TEXT"], [text]))
     info = error_of(refusal, {4: VISITS}.get, may_read=lambda table: True).info
     assert info.conflict is not None
     assert info.conflict.key == [text]
@@ -111,12 +101,19 @@ def test_long_values_are_truncated_only_in_the_message() -> None:
 
 
 def test_every_cause_has_a_name_for_the_counters() -> None:
-    assert set(CAUSES) == {WOUNDED, TIMED_OUT, STALE, ENDED, BUSY, TXN_TOO_OLD, DEADLOCK, RETIRED}, (
-        "CAUSES omits only NOT_LEADER and FAILED"
-    )
-    assert NOT_LEADER not in CAUSES
-    assert cause_of(Refused(TXN, "s1", WOUNDED)) == "wounded"
-    failed = Refused(TXN, "s1", FAILED, error=ErrorInfo("constraint", "a CHECK", "23514"))
+    assert set(CAUSES) == {
+        RefusalCause.WOUNDED,
+        RefusalCause.TIMED_OUT,
+        RefusalCause.STALE,
+        RefusalCause.ENDED,
+        RefusalCause.BUSY,
+        RefusalCause.TXN_TOO_OLD,
+        RefusalCause.DEADLOCK,
+        RefusalCause.RETIRED,
+    }, "CAUSES omits only NOT_LEADER and FAILED"
+    assert RefusalCause.NOT_LEADER not in CAUSES
+    assert cause_of(Refused(TXN, "s1", RefusalCause.WOUNDED)) == "wounded"
+    failed = Refused(TXN, "s1", RefusalCause.FAILED, error=ErrorInfo("constraint", "a CHECK", "23514"))
     assert (cause_of(failed), error_of(failed, {4: VISITS}.get, may_read=lambda table: True).info.code) == (
         "constraint",
         "constraint",
@@ -126,7 +123,7 @@ def test_every_cause_has_a_name_for_the_counters() -> None:
 @pytest.mark.parametrize(("reason", "retryable"), [(FENCED, False), ("in doubt: its gateway did not decide", True)])
 def test_an_abort_says_whether_another_try_can_help(reason: str, retryable: bool) -> None:
     """A caller who fenced a transaction relies on it never happening. Nobody relies on an abort by its commit group."""
-    refusal = Refused(b"", "s1", ENDED, error=ErrorInfo("aborted", reason, "40000"))
+    refusal = Refused(b"", "s1", RefusalCause.ENDED, error=ErrorInfo("aborted", reason, "40000"))
     info = error_of(refusal, {}.get, may_read=lambda table: True).info
     assert (info.code, info.outcome, info.retryable) == ("aborted", DID_NOT_HAPPEN, retryable)
     assert reason in info.message

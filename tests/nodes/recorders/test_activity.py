@@ -3,16 +3,12 @@
 from __future__ import annotations
 
 from nodes.recorders.activity import (
-    ABORTED,
-    BECAME_LEADER,
-    COMMITTED,
     EVENTS_KEPT,
-    PEER_LOST,
-    READ,
     SECONDS_KEPT,
-    STARTED,
+    EventKind,
     EventLog,
     RequestCounters,
+    Tally,
     merged_events,
     merged_series,
 )
@@ -21,12 +17,12 @@ from nodes.recorders.activity import (
 def test_a_second_is_reported_once_it_is_complete() -> None:
     counts = RequestCounters()
     counts.roll(10_000)
-    for kind in (COMMITTED, COMMITTED, READ, ABORTED):
+    for kind in (Tally.COMMITTED, Tally.COMMITTED, Tally.READ, Tally.ABORTED):
         counts.add(kind)
     counts.roll(10_950)
     assert counts.series(0) == []
     counts.roll(11_000)
-    counts.add(COMMITTED)
+    counts.add(Tally.COMMITTED)
     counts.roll(12_020)
     assert counts.series(0) == [[10, 2, 1, 1], [11, 1, 0, 0]]
     assert counts.totals == [3, 1, 1]
@@ -63,12 +59,12 @@ def test_a_node_without_counts_does_not_delay_the_merged_series() -> None:
 def test_changes_are_kept_with_their_time_and_bounded() -> None:
     clock = iter(range(1_000_000))
     changes = EventLog(2, 7, lambda: next(clock))
-    assert changes.report(0) == [{"at_ms": 0, "kind": STARTED, "node": 2, "group": "", "words": "boot 7"}]
+    assert changes.report(0) == [{"at_ms": 0, "kind": EventKind.STARTED, "node": 2, "group": "", "words": "boot 7"}]
     for number in range(1, EVENTS_KEPT + 5):
-        changes.record(BECAME_LEADER, 1, f"s{number}")
+        changes.record(EventKind.BECAME_LEADER, 1, f"s{number}")
     listed = changes.report(0)
     assert len(listed) == EVENTS_KEPT
-    assert listed[0] == {"at_ms": 5, "kind": BECAME_LEADER, "node": 1, "group": "s5", "words": ""}
+    assert listed[0] == {"at_ms": 5, "kind": EventKind.BECAME_LEADER, "node": 1, "group": "s5", "words": ""}
 
 
 def test_times_are_converted_with_the_current_wall_clock() -> None:
@@ -85,15 +81,21 @@ def change(at_ms: int, kind: str, node: int, group: str = "") -> dict[str, objec
 
 
 def test_a_change_that_several_nodes_saw_together_is_reported_once() -> None:
-    seen = {1: [change(100, PEER_LOST, 2)], 3: [change(90, PEER_LOST, 2), change(300, BECAME_LEADER, 3, "s1")]}
+    seen = {
+        1: [change(100, EventKind.PEER_LOST, 2)],
+        3: [change(90, EventKind.PEER_LOST, 2), change(300, EventKind.BECAME_LEADER, 3, "s1")],
+    }
     events = merged_events(seen)  # type: ignore[arg-type]
     assert [(one["at_ms"], one["kind"], one["seen_by"]) for one in events] == [
-        (300, BECAME_LEADER, [3]),
-        (90, PEER_LOST, [3, 1]),
+        (300, EventKind.BECAME_LEADER, [3]),
+        (90, EventKind.PEER_LOST, [3, 1]),
     ]
 
 
 def test_a_change_seen_later_or_twice_by_one_node_is_reported_again() -> None:
-    twice = {1: [change(100, PEER_LOST, 2), change(200, PEER_LOST, 2)], 3: [change(60_000, PEER_LOST, 2)]}
+    twice = {
+        1: [change(100, EventKind.PEER_LOST, 2), change(200, EventKind.PEER_LOST, 2)],
+        3: [change(60_000, EventKind.PEER_LOST, 2)],
+    }
     events = merged_events(twice)  # type: ignore[arg-type]
     assert [one["at_ms"] for one in events] == [60_000, 200, 100]

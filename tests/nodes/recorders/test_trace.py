@@ -8,7 +8,8 @@ import msgspec
 import pytest
 
 from nodes.core.txn import trace_events
-from nodes.core.txn.messages import WOUNDED
+from nodes.core.txn.messages import RefusalCause
+from nodes.core.txn.trace_events import TraceEvent
 from nodes.recorders import trace as traces
 from nodes.recorders.trace import AttemptRecord, TraceRecorder
 from nodes.reports.transactions import FIRST_PAGE, rank
@@ -113,7 +114,7 @@ def test_the_newest_are_bounded_and_an_evicted_attempt_can_still_end(node: Node)
     for counter in range(2, traces.NEWEST_KEPT + 2):
         node.attempt(counter)
     assert counters(node.listed(NEWEST)) == list(range(2, traces.NEWEST_KEPT + 2))
-    node.trace.record_gateway_event(trace_events.VOTED, active.txn, "s1")
+    node.trace.record_gateway_event(TraceEvent.VOTED, active.txn, "s1")
     node.clock.now += 10**6
     node.trace.end(active, COMMITTED)
     assert 1 in counters(node.listed(SLOW))
@@ -128,7 +129,7 @@ def test_the_slowest_are_kept_when_many_fast_ones_follow(node: Node) -> None:
     slow, found = node.trace.find(txn_of(7))
     assert slow is not None
     assert slow.duration_us > 50_000
-    assert [step.step for step in found] == [trace_events.BEGUN, trace_events.ANSWERED]
+    assert [step.step for step in found] == [TraceEvent.BEGUN, TraceEvent.ANSWERED]
 
 
 def test_old_slow_attempts_make_room_for_recent_ones(node: Node) -> None:
@@ -178,26 +179,26 @@ def test_steps_of_the_gateway_and_of_this_nodes_groups_are_found_by_id(node: Nod
     txn = txn_of(1)
     other = txn_of(2)
     node.attempt(1, state=ACTIVE)
-    node.trace.record_gateway_event(trace_events.SENT, txn, "s1", 3)
-    node.trace.add_event(trace_events.ARRIVED, other, "s1", 1)
-    node.trace.add_event(trace_events.LOCK_WAIT, txn, "s1", other)
-    node.trace.add_event(trace_events.PREPARED, txn, "s1", (4, 99))
-    node.trace.add_event(trace_events.DECISION, txn, "c1", (3 << 8 | 2, 12, True, 77, ""))
+    node.trace.record_gateway_event(TraceEvent.SENT, txn, "s1", 3)
+    node.trace.add_event(TraceEvent.ARRIVED, other, "s1", 1)
+    node.trace.add_event(TraceEvent.LOCK_WAIT, txn, "s1", other)
+    node.trace.add_event(TraceEvent.PREPARED, txn, "s1", (4, 99))
+    node.trace.add_event(TraceEvent.DECISION, txn, "c1", (3 << 8 | 2, 12, True, 77, ""))
     _, found = node.trace.find(txn)
     assert [(step.group, step.step, step.detail) for step in found] == [
-        ("", trace_events.BEGUN, {"attempt": 1, "home": "c1"}),
-        ("", trace_events.SENT, {"to_node": 3, "group": "s1"}),
-        ("s1", trace_events.LOCK_WAIT, {"behind": ids.to_text(other)}),
-        ("s1", trace_events.PREPARED, {"term": 4, "slot": 99}),
-        ("c1", trace_events.DECISION, {"ballot": "3.n2", "slot": 12, "commit": True, "commit_ts": 77, "reason": ""}),
+        ("", TraceEvent.BEGUN, {"attempt": 1, "home": "c1"}),
+        ("", TraceEvent.SENT, {"to_node": 3, "group": "s1"}),
+        ("s1", TraceEvent.LOCK_WAIT, {"behind": ids.to_text(other)}),
+        ("s1", TraceEvent.PREPARED, {"term": 4, "slot": 99}),
+        ("c1", TraceEvent.DECISION, {"ballot": "3.n2", "slot": 12, "commit": True, "commit_ts": 77, "reason": ""}),
     ]
     assert {step.node for step in found} == {NODE}
 
 
 def test_a_cause_is_reported_as_text_and_its_winner_as_an_id(node: Node) -> None:
-    node.trace.add_event(trace_events.REJECTED, txn_of(1), "s1", (WOUNDED, txn_of(2)))
+    node.trace.add_event(TraceEvent.REJECTED, txn_of(1), "s1", (RefusalCause.WOUNDED, txn_of(2)))
     _, (step,) = node.trace.find(txn_of(1))
-    assert step.detail == {"cause": traces.CAUSES[WOUNDED], "winner": ids.to_text(txn_of(2))}
+    assert step.detail == {"cause": traces.CAUSES[RefusalCause.WOUNDED], "winner": ids.to_text(txn_of(2))}
 
 
 @pytest.mark.parametrize("step", trace_events.DETAILS)
@@ -217,14 +218,14 @@ def test_the_ring_is_bounded_and_says_how_far_back_it_reaches(node: Node) -> Non
     started = node.trace.since_us
     assert started <= node.clock.now
     for number in range(traces.RING_EVENTS + 10):
-        node.trace.add_event(trace_events.ARRIVED, txn_of(number), "s1", 1)
+        node.trace.add_event(TraceEvent.ARRIVED, txn_of(number), "s1", 1)
     assert node.trace.find(txn_of(9)) == (None, [])
     _, (oldest,) = node.trace.find(txn_of(10))
     assert node.trace.since_us == oldest.at_us > started
 
 
 def test_annotations_of_programs_are_bounded_and_evict_no_events_of_the_node(node: Node) -> None:
-    node.trace.add_event(trace_events.ARRIVED, txn_of(1), "s1", 1)
+    node.trace.add_event(TraceEvent.ARRIVED, txn_of(1), "s1", 1)
     since_us = node.trace.since_us
     for number in range(traces.RING_ANNOTATIONS + 1):
         node.trace.annotate([(txn_of(number), TraceStep(5, 0, "billing", "prepared"))])
@@ -253,17 +254,17 @@ def test_aborted_and_slow_attempts_become_notable_a_second_after_their_end(node:
 
 def test_fetched_steps_outlast_the_ring_buffers(node: Node) -> None:
     record = node.attempt(1, state=ABORTED)
-    record.remote_steps = [TraceStep(1_000_005, 3, "s1", trace_events.PREPARED, {"term": 1, "slot": 9})]
+    record.remote_steps = [TraceStep(1_000_005, 3, "s1", TraceEvent.PREPARED, {"term": 1, "slot": 9})]
     for number in range(traces.RING_EVENTS):
-        node.trace.add_event(trace_events.ARRIVED, txn_of(number + 100), "s1", 1)
+        node.trace.add_event(TraceEvent.ARRIVED, txn_of(number + 100), "s1", 1)
     _, found = node.trace.find(txn_of(1))
-    assert [step.step for step in found] == [trace_events.BEGUN, trace_events.ANSWERED, trace_events.PREPARED]
+    assert [step.step for step in found] == [TraceEvent.BEGUN, TraceEvent.ANSWERED, TraceEvent.PREPARED]
 
 
 def test_the_steps_of_one_attempt_are_bounded(node: Node) -> None:
     node.attempt(1, state=ACTIVE)
     for _ in range(3 * traces.STEPS_KEPT):
-        node.trace.record_gateway_event(trace_events.SENT, txn_of(1), "s1", 3)
+        node.trace.record_gateway_event(TraceEvent.SENT, txn_of(1), "s1", 3)
     assert len(node.trace.find(txn_of(1))[1]) == traces.STEPS_KEPT
 
 

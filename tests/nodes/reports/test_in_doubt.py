@@ -5,7 +5,7 @@ from __future__ import annotations
 from types import SimpleNamespace
 from typing import Any
 
-from nodes.core.locks import IX, LockTable, X
+from nodes.core.locks import LockTable, Mode
 from nodes.core.replicated_log import TICK_MS
 from nodes.core.txn.coordinator.state_machine import Coordinator
 from nodes.core.txn.entries import DecideTxn
@@ -44,9 +44,9 @@ def driver(*groups: Any, shards: list[str] | None = None, slots: Any = None) -> 
 def test_a_leader_reports_locks_by_table_and_mode_with_their_waiters() -> None:
     locks = LockTable()
     keys = [(7, b"a"), (7, b"b")]
-    assert locks.request(HOLDER, HOLDER, [((7, b""), IX), *((key, X) for key in keys)])
-    assert not locks.request(YOUNGEST, YOUNGEST, [((7, b""), IX), (keys[0], X)])
-    assert not locks.request(WAITER, WAITER, [((7, b""), IX), (keys[1], X)])
+    assert locks.request(HOLDER, HOLDER, [((7, b""), Mode.IX), *((key, Mode.X) for key in keys)])
+    assert not locks.request(YOUNGEST, YOUNGEST, [((7, b""), Mode.IX), (keys[0], Mode.X)])
+    assert not locks.request(WAITER, WAITER, [((7, b""), Mode.IX), (keys[1], Mode.X)])
     (report,) = in_doubt.of_node(driver(shard({HOLDER: 4}, locks)))
     assert (report.id, report.in_doubt, report.begun_us) == (
         ids.to_text(HOLDER), {"s1": 4 * TICK_MS}, 9_000_000 - 4_000 * TICK_MS

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 
-from nodes.core.locks import IS, IX, JOIN, KS, NX, SIX, Resource, S, X
+from nodes.core.locks import JOIN, Mode, Resource
 from nodes.sql import keys
 from nodes.sql.schema import Image, TableDef
 
@@ -28,9 +28,9 @@ def may_write(held: HeldLocks, table: int, path: list[bytes], keeps_key: bool = 
     enough for a write that keeps its key."""
     for resource in path:
         mode = held.get((table, resource))
-        if mode == X or (mode == NX and keeps_key and resource == path[-1]):
+        if mode == Mode.X or (mode == Mode.NX and keeps_key and resource == path[-1]):
             return True
-        if mode is None or JOIN[mode][IX] != mode:
+        if mode is None or JOIN[mode][Mode.IX] != mode:
             return False
     return False
 
@@ -43,12 +43,16 @@ def holds(held: HeldLocks, wanted: Iterable[tuple[Resource, int]]) -> bool:
     return all(_is_held(held, resource, mode) for resource, mode in wanted)
 
 
-_COVERED_MODES = {S: (IS, S, KS), SIX: (IS, IX, S, SIX, KS), X: (IS, IX, S, SIX, X, KS, NX)}
+_COVERED_MODES = {
+    Mode.S: (Mode.IS, Mode.S, Mode.KS),
+    Mode.SIX: (Mode.IS, Mode.IX, Mode.S, Mode.SIX, Mode.KS),
+    Mode.X: (Mode.IS, Mode.IX, Mode.S, Mode.SIX, Mode.X, Mode.KS, Mode.NX),
+}
 
 
 def _is_held(held: HeldLocks, resource: Resource, mode: int) -> bool:
     table, key = resource
-    if any(mode in _COVERED_MODES.get(held.get((table, key[:width]), IS), ()) for width in range(len(key))):
+    if any(mode in _COVERED_MODES.get(held.get((table, key[:width]), Mode.IS), ()) for width in range(len(key))):
         return True
     return resource in held and JOIN[held[resource]][mode] == held[resource]
 

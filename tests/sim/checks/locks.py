@@ -17,11 +17,11 @@ from graphlib import CycleError, TopologicalSorter
 from typing import TYPE_CHECKING, Any
 
 from nodes.core.entry import Entry
-from nodes.core.locks import CONFLICT, JOIN, SIX, LockTable, Resource, S, Waiter, X
+from nodes.core.locks import CONFLICT, JOIN, LockTable, Mode, Resource, Waiter
 from nodes.core.membership import CONFIG_CHANGE_PREFIX
 from nodes.core.txn.entries import CommitTxn, EndTxn, PrepareTxn, decode_shard_entry
 from nodes.core.txn.messages import Wound
-from nodes.core.txn.participant.active_txn import ABORTING, LOCKING, STATE_NAMES, TIMESTAMPING, ActiveTxn
+from nodes.core.txn.participant.active_txn import ActiveState, ActiveTxn
 from nodes.core.txn.participant.execution import WOUND_AGAIN_TICKS, Participant
 from nodes.core.txn.participant.lock_planning import planned_locks
 from nodes.replicas.driver import Group
@@ -71,8 +71,8 @@ class LockMonitor:
 
         def watched(txn: bytes) -> list[bytes]:
             active = participant.active.get(txn)
-            state = "prepared" if txn in participant.state.prepared else STATE_NAMES[active.state] if active else ""
-            has_ended = state in ("", STATE_NAMES[ABORTING])
+            state = "prepared" if txn in participant.state.prepared else active.state.name.lower() if active else ""
+            has_ended = state in ("", "aborting")
             require(has_ended, LOCKS, f"{name}: locks of {txn.hex()} are released while it is {state}")
             return release(txn)
 
@@ -110,21 +110,21 @@ class LockMonitor:
         for change in [as_change(each.ddl) for each in active.fragments if each.ddl is not None]:
             old = {entry.name for id in change.ids if (entry := participant.state.engine.table(id))}
             new = [each.name for each in change.put if not each.job_id and each.name not in old]
-            wanted = [((CATALOG_TABLE, keys.encode([TEXT], [each])), X) for each in new]
+            wanted = [((CATALOG_TABLE, keys.encode([TEXT], [each])), Mode.X) for each in new]
             message = f"{name}: {active.txn.hex()} has not locked the names {new}"
             require(holds(participant.locks.held_by(active.txn), wanted), LOCKS, message)
 
     def _count(self, participant: Participant, active: ActiveTxn, table: TableDef, path: list[bytes]) -> None:
         """Counts lock escalations of this writer, and the prefix locks that others hold meanwhile."""
         held = participant.locks.held_by(active.txn)
-        escalated = [node for node in path[:-1] if held.get((table.id, node)) == X]
+        escalated = [node for node in path[:-1] if held.get((table.id, node)) == Mode.X]
         if escalated and table.id != CATALOG_TABLE:
             count("escalated to a prefix" if escalated[0] else "escalated to the table")
         for other, other_locks in participant.locks._held.items():
             for (table_id, key), mode in (
                 other_locks.items() if other != active.txn and len(table.primary_key) > 1 else ()
             ):
-                if table_id == table.id and mode in (S, SIX) and is_prefix(table, key):
+                if table_id == table.id and mode in (Mode.S, Mode.SIX) and is_prefix(table, key):
                     count("written beside a prefix that is locked")
 
     def _check_planned_locks(self, name: str, participant: Participant, active: ActiveTxn) -> None:
@@ -194,7 +194,7 @@ class LockMonitor:
         machine: Any = group.machine
         participant: Participant = machine.leadership.participant
         for txn, spilled in participant.state.spilled.items():
-            wanted = [((table, b""), X) for table in spilled.tables]
+            wanted = [((table, b""), Mode.X) for table in spilled.tables]
             require(holds(participant.locks.held_by(txn), wanted), LOCKS, f"{group.group}: spills are not locked")
         for waiter in participant.locks._waiters.values():
             blockers = dict(waits_for(participant.locks, waiter))
@@ -215,7 +215,9 @@ class LockMonitor:
             return
         label = f"{group.group}: {waiter.txn.hex()} waits behind the younger {younger.hex()}"
         require(
-            active is None or active.state not in (LOCKING, TIMESTAMPING), WAITS, f"{label}, which is not in flight"
+            active is None or active.state not in (ActiveState.LOCKING, ActiveState.TIMESTAMPING),
+            WAITS,
+            f"{label}, which is not in flight",
         )
         if active is not None or younger not in participant.state.prepared:
             return

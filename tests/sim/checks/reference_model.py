@@ -12,7 +12,7 @@ from typing import Any
 from nodes.constants import Constants
 from nodes.core.engine import Watermarks
 from nodes.core.entry import Entry
-from nodes.core.locks import CONFLICT, X
+from nodes.core.locks import CONFLICT, Mode
 from nodes.core.membership import CONFIG_CHANGE_PREFIX, Members, decode_members
 from nodes.core.txn.entries import (
     AbortTxn,
@@ -161,7 +161,7 @@ class ShardModel:
 
     def _spill(self, entry: Spill) -> None:
         """Installs the rows at the spill's timestamp. The clients' answers show whether they stay hidden."""
-        locks = [(table, b"", X) for table in tables_of(entry)]
+        locks = [(table, b"", Mode.X) for table in tables_of(entry)]
         label = f"{self.group}: {entry.txn.hex()}"
         require(entry.txn not in self.prepared, "4 atomicity", f"{label} spills after its prepare")
         self._check_locks(CommitTxn(entry.txn, entry.images, locks, [], entry.ts))

@@ -16,7 +16,7 @@ from nodes.core.membership import ClusterMembership
 from nodes.core.paxos.messages import Nack
 from nodes.messages import LOG_MESSAGES, MembersAnnouncement, NodeHeartbeat, peer_codec
 from nodes.network.known_nodes import KnownNodes
-from nodes.replicas.quiescence import FOLLOWS, LEADS, claim_bit
+from nodes.replicas.quiescence import ClaimedRole, claim_bit
 from tests.sim.env.timeline import MS, SECOND
 
 if TYPE_CHECKING:
@@ -126,7 +126,7 @@ class SimNetwork:
         claims = int.from_bytes(message.claims, "little")
         for sender, receiver, code in self._cluster.network_faults.cut_logs:
             if (sender, receiver) == (self._process.node.number, peer):
-                claims &= ~(claim_bit(code, LEADS) | claim_bit(code, FOLLOWS))
+                claims &= ~(claim_bit(code, ClaimedRole.LEADS) | claim_bit(code, ClaimedRole.FOLLOWS))
         return NodeHeartbeat(claims.to_bytes(len(message.claims), "little"))
 
     def _apply_targeted_faults(

@@ -20,7 +20,6 @@ from nodes.core.entry import Entry
 from nodes.core.host import GATEWAY, Host
 from nodes.core.oracle import Oracle, TimestampRequest, TimestampResponse
 from nodes.core.replicated_log import TICK_MS
-from nodes.core.txn import trace_events
 from nodes.core.txn.coordinator.idempotency import IdempotencyKeys, refuse_key
 from nodes.core.txn.coordinator.state import CoordinatorState
 from nodes.core.txn.deadlocks import DeadlockDetector
@@ -50,6 +49,7 @@ from nodes.core.txn.messages import (
     WaitGraph,
 )
 from nodes.core.txn.retention import RetentionClock
+from nodes.core.txn.trace_events import TraceEvent
 from txstore.protocol import ids
 from txstore.protocol.requests import ABORTED, COMMITTED, EXPIRED, UNDECIDED
 
@@ -116,7 +116,7 @@ class Coordinator:
             decoded = self.state.apply(entry)
             if (decided := self.state.decided) is not None:
                 detail = (entry.epoch, entry.slot, decided.commit, decided.commit_ts, decided.reason)
-                self.host.trace_event(trace_events.DECISION, decided.txn, detail)
+                self.host.trace_event(TraceEvent.DECISION, decided.txn, detail)
             if self.leadership is not None and decoded is not None:
                 self._on_applied(self.leadership, decoded)
 

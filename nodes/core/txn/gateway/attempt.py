@@ -18,21 +18,15 @@ The catalog shard is asked last, because all DDL needs one lock there, which mus
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from enum import IntEnum, auto
 from typing import Any, NamedTuple, Protocol
 
 from nodes.core.replicated_log import TICK_MS
-from nodes.core.txn import trace_events
 from nodes.core.txn.messages import (
-    COMMIT,
-    CONFIRM,
-    ENDED,
-    FAILED,
-    NOT_LEADER,
-    PREPARE,
-    WOUNDED,
     Decide,
     Decided,
     Execute,
+    Finish,
     Finished,
     GiveWay,
     InDoubt,
@@ -41,16 +35,26 @@ from nodes.core.txn.messages import (
     KeyRecord,
     LeaderRedirect,
     Outcome,
+    RefusalCause,
     Refused,
     UpdatePriority,
     Voted,
     Wound,
 )
+from nodes.core.txn.trace_events import TraceEvent
 from nodes.sql.schema import Fragment, ShardRows
 from txstore.errors import ErrorInfo
 from txstore.protocol import ids
 
-EXECUTING, DECIDING, DONE = range(3)
+
+class AttemptState(IntEnum):
+    """What an attempt waits for."""
+
+    EXECUTING = auto()  # It waits for the answers of its shards.
+    DECIDING = auto()  # It has all votes, and waits for the commit group.
+    DONE = auto()
+
+
 CATALOG = "s0"
 CLIENT_DISCONNECTED = "its client had gone"
 OUTCOME_EXPIRED = "its commit group has forgotten what became of it"
@@ -72,7 +76,7 @@ class Sender(Protocol):
 
     def send(self, node: int, target: str, message: Any) -> None: ...
 
-    def trace_event(self, step: str, txn: bytes, group: str, detail: Any = None) -> None:
+    def trace_event(self, step: TraceEvent, txn: bytes, group: str, detail: Any = None) -> None:
         """Adds a step to the trace of `txn` (nodes/core/txn/trace_events.py)."""
 
 
@@ -190,7 +194,7 @@ class Attempt:
         self.priority = priority
         self.commit_group = ids.anchor_of(txn) if at_anchor else ids.commit_group_of(txn)
         self.deadline = deadline
-        self.state = EXECUTING
+        self.state = AttemptState.EXECUTING
         self.begun_at = sender.now
         self._sender = sender
         self._validate = validate
@@ -200,11 +204,11 @@ class Attempt:
             shard: _ShardRequest(fragments, last.get(shard, FinalStep())) for shard, fragments in parts.items()
         }
         if self.commit_group in parts:
-            self._finish = COMMIT
+            self._finish = Finish.COMMIT
         elif read_only:
-            self._finish = CONFIRM
+            self._finish = Finish.CONFIRM
         else:
-            self._finish = PREPARE
+            self._finish = Finish.PREPARE
         self.orders_errors = False
         self.has_all_votes = False
         self._failures: dict[str, Refused] = {}  # by shard; each counts only once the earlier parts have voted
@@ -212,7 +216,9 @@ class Attempt:
         self._decide_sent_to = 0
         self._decide_sent_at = 0
         self._binding: KeyBinding | None = None
-        assert self._finish != COMMIT or len(parts) == 1, "a shard is the commit group of one-shard attempts only"
+        assert self._finish != Finish.COMMIT or len(parts) == 1, (
+            "a shard is the commit group of one-shard attempts only"
+        )
         assert len(last) == len(parts) or not read_only, "a shard can only confirm a transaction that it holds"
 
     def start(self) -> None:
@@ -232,10 +238,15 @@ class Attempt:
     def on_voted(self, message: Voted) -> None:
         """Counts a vote. After the last one, validates the rows and then asks for the decision."""
         part = self._parts.get(message.shard)
-        if self.state != EXECUTING or part is None or part.rows is not None or self._finish != PREPARE:
+        if (
+            self.state != AttemptState.EXECUTING
+            or part is None
+            or part.rows is not None
+            or self._finish != Finish.PREPARE
+        ):
             return
         part.rows = message.rows
-        self._sender.trace_event(trace_events.VOTED, self.txn, message.shard)
+        self._sender.trace_event(TraceEvent.VOTED, self.txn, message.shard)
         pending = self._pending_shards()
         if not pending:
             self._validate(self._rows(), self._on_validated)
@@ -247,30 +258,35 @@ class Attempt:
     def on_finished(self, message: Finished) -> None:
         """Handles the answer to COMMIT or CONFIRM. The attempt has committed when all its shards have sent one."""
         part = self._parts.get(message.shard)
-        if self.state != EXECUTING or part is None or part.rows is not None or self._finish == PREPARE:
+        if (
+            self.state != AttemptState.EXECUTING
+            or part is None
+            or part.rows is not None
+            or self._finish == Finish.PREPARE
+        ):
             return
         part.rows = message.rows
         self._seen_ts = max(self._seen_ts, message.seen_ts)
-        if self._finish == CONFIRM:
-            self._sender.trace_event(trace_events.CONFIRMED, self.txn, message.shard)
+        if self._finish == Finish.CONFIRM:
+            self._sender.trace_event(TraceEvent.CONFIRMED, self.txn, message.shard)
         else:
-            self._sender.trace_event(trace_events.FINISHED, self.txn, message.shard, message.commit_ts)
+            self._sender.trace_event(TraceEvent.FINISHED, self.txn, message.shard, message.commit_ts)
         if all(request.rows is not None for request in self._parts.values()):
             self._end(Committed(message.commit_ts, self._rows(), self._seen_ts))
 
     def on_refused(self, message: Refused) -> None:
         """Ends the attempt, unless the refusal only redirects it to another leader or must wait for an earlier part."""
         part = self._parts.get(message.shard)
-        if self.state != EXECUTING or part is None or part.rows is not None:
+        if self.state != AttemptState.EXECUTING or part is None or part.rows is not None:
             return
-        self._sender.trace_event(trace_events.REFUSED, self.txn, message.shard, (message.cause, message.winner))
+        self._sender.trace_event(TraceEvent.REFUSED, self.txn, message.shard, (message.cause, message.winner))
         if message.expired:
             self._end(Unknown(OUTCOME_EXPIRED))
             return
-        if message.cause == FAILED and self.orders_errors and message.shard != self._pending_shards()[0]:
+        if message.cause == RefusalCause.FAILED and self.orders_errors and message.shard != self._pending_shards()[0]:
             self._failures[message.shard] = message
             return
-        if message.cause != NOT_LEADER:
+        if message.cause != RefusalCause.NOT_LEADER:
             self._abort(message)
             return
         sent_to = part.sent_to
@@ -287,39 +303,44 @@ class Attempt:
         if any(part.last.step for part in self._parts.values()):
             return
         is_older = message.priority != b"" and self.priority + self.txn < message.priority
-        if self.state == EXECUTING and self._finish == PREPARE and not is_older:
-            self._sender.trace_event(trace_events.WOUNDED, self.txn, message.shard, message.winner)
+        if self.state == AttemptState.EXECUTING and self._finish == Finish.PREPARE and not is_older:
+            self._sender.trace_event(TraceEvent.WOUNDED, self.txn, message.shard, message.winner)
             refusal = Refused(
-                self.txn, message.shard, WOUNDED, winner=message.winner, table=message.table, key=message.key
+                self.txn,
+                message.shard,
+                RefusalCause.WOUNDED,
+                winner=message.winner,
+                table=message.table,
+                key=message.key,
             )
             self._abort(refusal)
 
     def give_way(self) -> None:
         """Breaks a deadlock: asks each shard to refuse the attempt if it still waits for a lock there."""
-        for shard in list(self._parts) if self.state == EXECUTING else []:
+        for shard in list(self._parts) if self.state == AttemptState.EXECUTING else []:
             self._sender.to_leader(shard, GiveWay(self.txn, step=0))
 
     def set_priority(self, priority: bytes) -> None:
         """Sets the attempt's priority, and sends it to the shards that have not answered yet (priorities.py)."""
         self.priority = priority
         for shard, part in self._parts.items():
-            if self.state == EXECUTING and part.rows is None and part.was_sent:
+            if self.state == AttemptState.EXECUTING and part.rows is None and part.was_sent:
                 self._sender.to_leader(shard, UpdatePriority(self.txn, priority))
 
     def on_in_doubt(self, message: InDoubt) -> None:
         """Tells a prepared shard whether the attempt still runs. If it does not, the shard asks the commit group."""
-        is_active = self.state != DONE and self._sender.now < self.deadline
+        is_active = self.state != AttemptState.DONE and self._sender.now < self.deadline
         self._sender.send(message.node, message.shard, InDoubtResponse(self.txn, message.shard, is_active))
 
     @property
     def may_be_withdrawn(self) -> bool:
         """Returns whether the attempt only read, so never proposes a commit, and has not reported its end yet."""
-        return self._finish == CONFIRM and self.state != DONE
+        return self._finish == Finish.CONFIRM and self.state != AttemptState.DONE
 
     def withdraw(self) -> None:
         """Aborts the attempt without calling `callback`, because the caller already knows the outcome."""
         assert self.may_be_withdrawn, "only the commit group can stop a commit that may have been proposed"
-        self.state = DONE
+        self.state = AttemptState.DONE
         self._send_outcome(False, 0)
 
     def cancel(self, is_awaited: bool) -> None:
@@ -328,41 +349,41 @@ class Attempt:
         `is_awaited` says whether its client still waits for the answer. A one-shard attempt is then left to the
         canceller's fence: only the shard knows the outcome, and a client retries after an unknown one.
         """
-        if self.state != EXECUTING or (is_awaited and self._finish == COMMIT):
+        if self.state != AttemptState.EXECUTING or (is_awaited and self._finish == Finish.COMMIT):
             return
         self._send_outcome(False, 0)
-        if self._finish == COMMIT:  # the shard may have appended the commit
+        if self._finish == Finish.COMMIT:  # the shard may have appended the commit
             self._end(Unknown(CLIENT_DISCONNECTED))
         else:
             error = ErrorInfo("aborted", CLIENT_DISCONNECTED, "57014")
-            self._end(Aborted(Refused(self.txn, self.commit_group, ENDED, error=error)))
+            self._end(Aborted(Refused(self.txn, self.commit_group, RefusalCause.ENDED, error=error)))
 
     # -- the decision
 
     def _on_validated(self, result: Refused | KeyBinding | None) -> None:
-        if self.state != EXECUTING:
+        if self.state != AttemptState.EXECUTING:
             return  # the attempt was wounded or timed out meanwhile
         if isinstance(result, Refused):
             self._abort(result)
             return
         self._binding = result
-        self.state = DECIDING
+        self.state = AttemptState.DECIDING
         self._send_decide()
 
     def on_redirect(self, message: LeaderRedirect) -> None:
         """Makes the next tick send Decide again, because its receiver does not lead the commit group."""
-        if self.state == DECIDING:
+        if self.state == AttemptState.DECIDING:
             self._decide_sent_to = 0
 
     def on_decided(self, message: Decided) -> None:
         """Passes the commit group's decision on to the shards, and ends the attempt."""
-        if self.state != DECIDING:
+        if self.state != AttemptState.DECIDING:
             return
         if message.expired:
             self._end(Unknown(OUTCOME_EXPIRED))
             return
         self._sender.trace_event(
-            trace_events.DECIDED, self.txn, self.commit_group, (message.commit, message.commit_ts, message.reason)
+            TraceEvent.DECIDED, self.txn, self.commit_group, (message.commit, message.commit_ts, message.reason)
         )
         self._send_outcome(message.commit, message.commit_ts)
         if message.commit:
@@ -371,7 +392,7 @@ class Attempt:
             self._end(KeyConflict(message.key_record))
         else:
             error = ErrorInfo("aborted", message.reason, "40000")
-            self._end(Aborted(Refused(self.txn, self.commit_group, ENDED, error=error)))
+            self._end(Aborted(Refused(self.txn, self.commit_group, RefusalCause.ENDED, error=error)))
 
     def _rows(self) -> dict[str, list[ShardRows]]:
         return {shard: part.rows or [] for shard, part in self._parts.items()}
@@ -380,13 +401,15 @@ class Attempt:
 
     def tick(self) -> None:
         """Ends the attempt at its deadline, and until then resends the messages that are due."""
-        if self.state != DONE and self._sender.now >= self.deadline:
+        if self.state != AttemptState.DONE and self._sender.now >= self.deadline:
             self._on_deadline()
-        elif self.state == EXECUTING:
+        elif self.state == AttemptState.EXECUTING:
             for shard in self._pending_shards():
                 if self._is_due(shard, self._parts[shard].sent_to, self._parts[shard].sent_at):
                     self._send_execute(shard)
-        elif self.state == DECIDING and self._is_due(self.commit_group, self._decide_sent_to, self._decide_sent_at):
+        elif self.state == AttemptState.DECIDING and self._is_due(
+            self.commit_group, self._decide_sent_to, self._decide_sent_at
+        ):
             self._send_decide()
 
     def _is_due(self, group: str, sent_to: int, sent_at: int) -> bool:
@@ -396,10 +419,12 @@ class Attempt:
 
     def _on_deadline(self) -> None:
         """Ends as Unknown if a commit may have been proposed, and otherwise as Unreachable."""
-        if self.state == DECIDING or (self._finish == COMMIT and any(part.was_sent for part in self._parts.values())):
+        if self.state == AttemptState.DECIDING or (
+            self._finish == Finish.COMMIT and any(part.was_sent for part in self._parts.values())
+        ):
             self._end(Unknown("no answer by the deadline"))
             return
-        if self._finish != COMMIT:
+        if self._finish != Finish.COMMIT:
             self._send_outcome(False, 0)
         self._end(Unreachable(self._pending_shards()))
 
@@ -415,17 +440,17 @@ class Attempt:
         part.sent_to = self._sender.to_leader(shard, message)
         part.sent_at = self._sender.now
         part.was_sent = part.was_sent or part.sent_to != 0
-        self._sender.trace_event(trace_events.SENT, self.txn, shard, part.sent_to)
+        self._sender.trace_event(TraceEvent.SENT, self.txn, shard, part.sent_to)
 
     def _send_decide(self) -> None:
         message = Decide(self.txn, self._sender.node, list(self._parts), self._binding)
         self._decide_sent_to = self._sender.to_leader(self.commit_group, message)
         self._decide_sent_at = self._sender.now
-        self._sender.trace_event(trace_events.DECISION_REQUESTED, self.txn, self.commit_group, self._decide_sent_to)
+        self._sender.trace_event(TraceEvent.DECISION_REQUESTED, self.txn, self.commit_group, self._decide_sent_to)
 
     def _abort(self, refusal: Refused) -> None:
         """Ends as aborted. For several shards this is certain, because the commit will never be proposed."""
-        if self._finish != COMMIT:
+        if self._finish != Finish.COMMIT:
             self._send_outcome(False, 0)
         self._end(Aborted(refusal))
 
@@ -435,6 +460,6 @@ class Attempt:
                 self._sender.to_leader(shard, Outcome(self.txn, commit, commit_ts, self.commit_group))
 
     def _end(self, result: Any) -> None:
-        assert self.state != DONE, "an attempt ends once"
-        self.state = DONE
+        assert self.state != AttemptState.DONE, "an attempt ends once"
+        self.state = AttemptState.DONE
         self._callback(result)

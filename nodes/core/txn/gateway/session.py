@@ -17,33 +17,38 @@ After DONE, the session sends only the abort. A commit is sent by its Attempt.
 from __future__ import annotations
 
 from collections.abc import Callable
+from enum import IntEnum, auto
 
 from nodes.core.replicated_log import TICK_MS
-from nodes.core.txn import trace_events
 from nodes.core.txn.gateway.attempt import RESEND_TICKS, SHARD_TIME_SHARE, Sender
 from nodes.core.txn.messages import (
-    DEADLOCK,
-    ENDED,
-    KEEP_OPEN,
-    NOT_LEADER,
-    RELEASE,
-    RETIRED,
     Deadlock,
     Execute,
+    Finish,
     GiveWay,
     InDoubt,
     InDoubtResponse,
     Outcome,
+    RefusalCause,
     Refused,
+    RestartStep,
     StepResponse,
     WaitEdge,
     is_concurrent_update,
 )
+from nodes.core.txn.trace_events import TraceEvent
 from nodes.sql.schema import Fragment, ShardRows
 from txstore.errors import ErrorInfo
 from txstore.protocol import ids
 
-OPEN, RUNNING, DONE = range(3)
+
+class SessionState(IntEnum):
+    """What an interactive transaction is doing at its gateway."""
+
+    OPEN = auto()  # It is between two steps.
+    RUNNING = auto()  # It waits for the shards to answer a step.
+    DONE = auto()
+
 
 Rows = dict[str, list[ShardRows]]
 StepCallback = Callable[[Rows, StepResponse | None], None]
@@ -77,14 +82,14 @@ class TxnSession:
     ) -> None:
         self.txn = txn
         self.priority = priority
-        self.state = OPEN
+        self.state = SessionState.OPEN
         self.lock_timeout_ms = 0  # applies to the next steps; see Execute
         self.is_interactive = False  # see Execute
         self.probes = False  # applies to the next steps; see Execute
         self.statement = 0  # the number of the current statement
         self.statement_shards: dict[str, None] = {}  # the shards that the current statement has asked
         self.blocked_at = ""  # the shard whose wait has last made a step give way
-        self._restart = 0
+        self._restart = RestartStep.NONE
         self._prepares = False
         self._is_giving_way = False  # the running step must fail wherever it waits, to break a deadlock
         self.may_have_written = False  # covers all shards, and stays set if the write is undone
@@ -109,7 +114,7 @@ class TxnSession:
         parts: dict[str, list[Fragment]],
         deadline: int,
         callback: StepCallback,
-        restart: int = 0,
+        restart: RestartStep = RestartStep.NONE,
         prepares: bool = False,
     ) -> None:
         """Runs a step that sends the fragments in `parts` to their shards. The transaction aborts if a shard has not
@@ -118,8 +123,8 @@ class TxnSession:
         Calls `callback(rows by shard, None)` if all shards succeed, or `callback({}, reply)` with a failed answer. The
         step's changes are discarded unless the caller then calls `keep`. Execute explains `restart` and `prepares`.
         """
-        assert self.state == OPEN, "the session must be open, with no step running"
-        self.state = RUNNING
+        assert self.state == SessionState.OPEN, "the session must be open, with no step running"
+        self.state = SessionState.RUNNING
         self._deadline = deadline
         self._step_shards = list(parts)
         self._callback = callback
@@ -156,7 +161,12 @@ class TxnSession:
     def on_step_response(self, sender: int, message: StepResponse) -> None:
         """Records a shard's answer, unless it is a duplicate or belongs to another step or incarnation."""
         progress = self.shards.get(message.shard)
-        if self.state == DONE or progress is None or message.step != progress.step or progress.response is not None:
+        if (
+            self.state == SessionState.DONE
+            or progress is None
+            or message.step != progress.step
+            or progress.response is not None
+        ):
             return
         if progress.incarnation not in (0, message.incarnation):
             return
@@ -164,16 +174,16 @@ class TxnSession:
         progress.holder = sender
         progress.response = message
         self._needs_two_phases |= message.may_spill
-        self._sender.trace_event(trace_events.STEP_DONE, self.txn, message.shard, message.step)
+        self._sender.trace_event(TraceEvent.STEP_DONE, self.txn, message.shard, message.step)
         self._on_answered()
 
     def _on_answered(self) -> None:
         responses = [self.shards[shard].response for shard in self._step_shards]
-        if self.state == RUNNING and all(response is not None for response in responses):
+        if self.state == SessionState.RUNNING and all(response is not None for response in responses):
             self._end_step([response for response in responses if response is not None])
 
     def _end_step(self, responses: list[StepResponse]) -> None:
-        self.state = OPEN
+        self.state = SessionState.OPEN
         callback = self._callback
         self._callback = None
         assert callback is not None, "a running step must have a callback"
@@ -191,20 +201,22 @@ class TxnSession:
     def on_refused(self, sender: int, message: Refused) -> None:
         """Aborts the transaction, unless the step can go to another leader or be planned again after a split."""
         progress = self.shards.get(message.shard)
-        if self.state == DONE or progress is None:
+        if self.state == SessionState.DONE or progress is None:
             return
-        self._sender.trace_event(trace_events.REFUSED, self.txn, message.shard, (message.cause, message.winner))
-        if message.cause == RETIRED and not progress.incarnation:
+        self._sender.trace_event(TraceEvent.REFUSED, self.txn, message.shard, (message.cause, message.winner))
+        if message.cause == RefusalCause.RETIRED and not progress.incarnation:
             # The transaction has nothing on that shard, so only the step fails, like one with a stale plan.
             progress.response = StepResponse(self.txn, message.shard, progress.step, 0, [], version=0)
             self._on_answered()
-        elif message.cause != NOT_LEADER:
+        elif message.cause != RefusalCause.NOT_LEADER:
             self._abort(message)
         elif progress.incarnation and sender not in (progress.holder, progress.sent_to):
             return  # the refusal comes from an earlier leader
         elif progress.incarnation and (sender == progress.holder or message.leader not in (0, progress.holder)):
             reason = f"its state at {message.shard} is gone because the leader changed"
-            self._abort(Refused(self.txn, message.shard, ENDED, error=ErrorInfo("aborted", reason, "40001")))
+            self._abort(
+                Refused(self.txn, message.shard, RefusalCause.ENDED, error=ErrorInfo("aborted", reason, "40001"))
+            )
         else:
             progress.sent_to = 0  # the next tick sends the step again
 
@@ -217,16 +229,18 @@ class TxnSession:
         if not retired:
             return
         for shard in self.shards:
-            if self.state == OPEN and ids.group_code(shard) in retired:
+            if self.state == SessionState.OPEN and ids.group_code(shard) in retired:
                 reason = f"its state at {shard} was lost, and that shard has split"
-                self._abort(Refused(self.txn, shard, ENDED, error=ErrorInfo("aborted", reason, "40001")))
+                self._abort(Refused(self.txn, shard, RefusalCause.ENDED, error=ErrorInfo("aborted", reason, "40001")))
 
     def on_deadlock(self, message: Deadlock) -> None:
         """Applies the detector's remedy to this transaction: makes the running step fail with RESTART, or aborts."""
         edge = message.cycle[0]
-        if self.state == DONE or (edge.statement and (edge.statement != self.statement or self.state != RUNNING)):
+        if self.state == SessionState.DONE or (
+            edge.statement and (edge.statement != self.statement or self.state != SessionState.RUNNING)
+        ):
             return  # that wait is over
-        if self._restart == RELEASE:
+        if self._restart == RestartStep.RELEASE:
             return  # the statement has given way already
         if message.restarts:
             self._is_giving_way = True
@@ -238,26 +252,28 @@ class TxnSession:
 
     def abort_in_deadlock(self, own: WaitEdge) -> None:
         """Aborts the transaction as the victim of a deadlock. `own` is the edge on which it waits."""
-        self._abort(Refused(self.txn, own.source, DEADLOCK, winner=own.blocker, table=own.table, key=own.key))
+        self._abort(
+            Refused(self.txn, own.source, RefusalCause.DEADLOCK, winner=own.blocker, table=own.table, key=own.key)
+        )
 
     def _give_way(self, shard: str) -> None:
         self._sender.to_leader(shard, GiveWay(self.txn, self.shards[shard].step))
 
     def on_in_doubt(self, message: InDoubt) -> None:
         """Tells a shard whether the transaction is still open there."""
-        is_active = self.state != DONE and message.shard in self.shards
+        is_active = self.state != SessionState.DONE and message.shard in self.shards
         self._sender.send(message.node, message.shard, InDoubtResponse(self.txn, message.shard, is_active))
 
     # -- time
 
     def tick(self) -> None:
         """Aborts at the deadline of the running step, and until then repeats its unanswered messages."""
-        if self.state != RUNNING:
+        if self.state != SessionState.RUNNING:
             return
         if self._sender.now >= self._deadline:
             unanswered = ", ".join(shard for shard in self._step_shards if self.shards[shard].response is None)
             error = ErrorInfo("aborted", f"{unanswered} did not answer by the deadline of a statement", "57014")
-            self._abort(Refused(self.txn, "", ENDED, error=error))
+            self._abort(Refused(self.txn, "", RefusalCause.ENDED, error=error))
             return
         for shard in self._step_shards:
             progress = self.shards[shard]
@@ -276,7 +292,7 @@ class TxnSession:
             self.txn,
             self.priority,
             gateway,
-            KEEP_OPEN,
+            Finish.KEEP_OPEN,
             progress.fragments,
             remaining_ms,
             progress.step,
@@ -292,7 +308,7 @@ class TxnSession:
         )
         progress.sent_to = self._sender.to_leader(shard, message)
         progress.sent_at = self._sender.now
-        self._sender.trace_event(trace_events.SENT, self.txn, shard, progress.sent_to)
+        self._sender.trace_event(TraceEvent.SENT, self.txn, shard, progress.sent_to)
 
     # -- ending
 
@@ -310,15 +326,15 @@ class TxnSession:
 
     def roll_back(self) -> None:
         """Aborts on all shards. This is final, because no commit was or will be proposed for the id."""
-        if self.state != DONE:
-            self.state = DONE
+        if self.state != SessionState.DONE:
+            self.state = SessionState.DONE
             for shard in self.shards:
                 self._sender.to_leader(shard, Outcome(self.txn, False, 0, self._commit_group))
 
     def end(self) -> dict[str, ShardSteps]:
         """Ends the session, and returns the state that an Attempt needs to commit it."""
-        assert self.state == OPEN, "the session must be open, with no step running"
-        self.state = DONE
+        assert self.state == SessionState.OPEN, "the session must be open, with no step running"
+        self.state = SessionState.DONE
         return self.shards
 
     def _abort(self, refusal: Refused) -> None:

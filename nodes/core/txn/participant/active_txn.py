@@ -1,14 +1,4 @@
-"""Lists the states of a transaction on a shard's leader (docs/architecture/5-shard-transactions.md).
-
-    LOCKING       It waits for locks.
-    EVALUATING    A worker process evaluates it. It blocks only transactions that need its locks.
-    TIMESTAMPING  It holds all locks and waits for the oracle's commit_ts (one-shard commit).
-    APPENDED      Its PrepareTxn or CommitTxn is proposed. Only applying that entry can end it.
-    IDLE          It is interactive, and waits for its next step.
-    SPILLING      Its next step waits until earlier images are spilled, or spills are undone (spilling.py).
-    CONFIRMING    Its answer needs no entry and waits for a read index, as at the end of a read-only transaction.
-    ABORTING      Its AbortTxn is proposed. The refusal is sent when that entry is applied.
-    DONE          It has ended or is prepared, so the leader has nothing left to execute.
+"""Holds the state of a transaction on a shard's leader (docs/architecture/5-shard-transactions.md).
 
 A prepared transaction moves to the shard's replicated state. *In flight* means TIMESTAMPING, APPENDED or prepared.
 """
@@ -16,36 +6,55 @@ A prepared transaction moves to the shard's replicated state. *In flight* means 
 from __future__ import annotations
 
 from collections.abc import Callable
+from enum import IntEnum, auto
 
-from nodes.core.locks import Resource
+from nodes.core.locks import Mode, Resource
 from nodes.core.replicated_log import TICK_MS
 from nodes.core.txn.messages import Execute, Refused, StepResponse
 from nodes.core.txn.participant.write_set import WriteSet
 from nodes.sql.schema import Ddl, Image, ShardRows
 
-LOCKING, TIMESTAMPING, APPENDED, CONFIRMING, ABORTING, DONE, IDLE, EVALUATING, SPILLING = range(9)
-STATE_NAMES = (
-    "locking",
-    "timestamping",
-    "appended",
-    "confirming",
-    "aborting",
-    "done",
-    "idle",
-    "evaluating",
-    "spilling",
-)
 
-TRANSITIONS: dict[int, tuple[int, ...]] = {
-    LOCKING: (EVALUATING, TIMESTAMPING, APPENDED, CONFIRMING, ABORTING, DONE, IDLE),
-    EVALUATING: (LOCKING, ABORTING, DONE),
-    TIMESTAMPING: (APPENDED, ABORTING, DONE),
-    APPENDED: (DONE, IDLE),
-    CONFIRMING: (DONE, IDLE),
-    ABORTING: (DONE,),
-    DONE: (),
-    IDLE: (LOCKING, TIMESTAMPING, APPENDED, CONFIRMING, DONE, SPILLING),
-    SPILLING: (IDLE, DONE),
+class ActiveState(IntEnum):
+    """The state of a transaction that a shard's leader is executing."""
+
+    LOCKING = auto()  # It waits for locks.
+    EVALUATING = auto()  # A worker process evaluates it. It blocks only transactions that need its locks.
+    TIMESTAMPING = auto()  # It holds all locks and waits for the oracle's commit_ts (one-shard commit).
+    APPENDED = auto()  # Its PrepareTxn or CommitTxn is proposed. Only applying that entry can end it.
+    IDLE = auto()  # It is interactive, and waits for its next step.
+    SPILLING = auto()  # Its next step waits until earlier images are spilled, or spills are undone (spilling.py).
+    # Its answer needs no entry and waits for a read index, as at the end of a read-only transaction.
+    CONFIRMING = auto()
+    ABORTING = auto()  # Its AbortTxn is proposed. The refusal is sent when that entry is applied.
+    DONE = auto()  # It has ended or is prepared, so the leader has nothing left to execute.
+
+
+TRANSITIONS: dict[ActiveState, tuple[ActiveState, ...]] = {
+    ActiveState.LOCKING: (
+        ActiveState.EVALUATING,
+        ActiveState.TIMESTAMPING,
+        ActiveState.APPENDED,
+        ActiveState.CONFIRMING,
+        ActiveState.ABORTING,
+        ActiveState.DONE,
+        ActiveState.IDLE,
+    ),
+    ActiveState.EVALUATING: (ActiveState.LOCKING, ActiveState.ABORTING, ActiveState.DONE),
+    ActiveState.TIMESTAMPING: (ActiveState.APPENDED, ActiveState.ABORTING, ActiveState.DONE),
+    ActiveState.APPENDED: (ActiveState.DONE, ActiveState.IDLE),
+    ActiveState.CONFIRMING: (ActiveState.DONE, ActiveState.IDLE),
+    ActiveState.ABORTING: (ActiveState.DONE,),
+    ActiveState.DONE: (),
+    ActiveState.IDLE: (
+        ActiveState.LOCKING,
+        ActiveState.TIMESTAMPING,
+        ActiveState.APPENDED,
+        ActiveState.CONFIRMING,
+        ActiveState.DONE,
+        ActiveState.SPILLING,
+    ),
+    ActiveState.SPILLING: (ActiveState.IDLE, ActiveState.DONE),
 }
 
 
@@ -71,10 +80,10 @@ class ActiveTxn:
         # The id makes the priority unique, whatever priority the client sent.
         self.priority = message.priority + message.txn
         self.gateway = message.gateway
-        self.state = LOCKING
+        self.state = ActiveState.LOCKING
         self.is_interactive = message.is_interactive
         self.is_woundable = not message.is_interactive
-        self.awaited: list[tuple[Resource, int]] = []  # the locks that it waited for when it gave way
+        self.awaited: list[tuple[Resource, Mode]] = []  # the locks that it waited for when it gave way
         self.statement = 0  # the current statement, at whose beginning its locks have their checkpoint
         self.step = 0  # the latest step of an interactive transaction
         self.incarnation = incarnation  # see StepResponse; 0 for a one-shot request
@@ -127,13 +136,13 @@ class ActiveTxn:
             self.waited_ticks += now - self.waits_since
             self.waits_since = -1
 
-    def transition(self, state: int) -> None:
+    def transition(self, state: ActiveState) -> None:
         """Moves to another state, and stops the worker if one is evaluating the transaction."""
-        assert state in TRANSITIONS[self.state], f"cannot move from {STATE_NAMES[self.state]} to {STATE_NAMES[state]}"
+        assert state in TRANSITIONS[self.state], f"cannot move from {self.state.name} to {state.name}"
         self.state = state
         if self.stop is not None:
             self.stop()
             self.stop = None
 
 
-LockList = list[tuple[Resource, int]]
+LockList = list[tuple[Resource, Mode]]

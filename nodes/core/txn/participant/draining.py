@@ -19,24 +19,27 @@ a sequence, and accepts no read.
 from __future__ import annotations
 
 from collections.abc import Callable
+from enum import IntEnum, auto
 from typing import Any
 
 from nodes.core.host import Host
-from nodes.core.locks import X
+from nodes.core.locks import Mode
 from nodes.core.replicated_log import TICK_MS
-from nodes.core.txn.messages import (
-    COMMIT,
-    ENDED,
-    ClosedTimestampRequest,
-    Execute,
-    Refused,
-    SnapshotRead,
-)
+from nodes.core.txn.messages import ClosedTimestampRequest, Execute, Finish, RefusalCause, Refused, SnapshotRead
 from nodes.core.txn.participant.execution import ABORTABLE, Participant
 from nodes.core.txn.participant.sequences import SequenceServer
 from txstore.errors import ErrorInfo
 
-OPEN, DRAINING, DRAINED, CLOSED = range(4)
+
+class DrainState(IntEnum):
+    """How far a shard has come in emptying itself for a split."""
+
+    OPEN = auto()
+    DRAINING = auto()  # New transactions wait, while the running ones end.
+    DRAINED = auto()  # No transaction is left.
+    CLOSED = auto()  # The shard stays empty.
+
+
 PAUSE_TICKS = 10  # the longest wait of a new transaction; one that runs for as long counts as long
 RETRY_TICKS = 60  # the time between two pauses
 _READS = (SnapshotRead, ClosedTimestampRequest)
@@ -52,7 +55,7 @@ class Drain:
     def __init__(
         self, participant: Participant, sequences: SequenceServer, host: Host, deliver: Callable[[int, Any], None]
     ) -> None:
-        self.state = OPEN
+        self.state = DrainState.OPEN
         self.held: list[Any] = []
         self._participant = participant
         self._sequences = sequences
@@ -66,7 +69,7 @@ class Drain:
 
     @property
     def is_requested(self) -> bool:
-        return self._callback is not None or self.state != OPEN
+        return self._callback is not None or self.state != DrainState.OPEN
 
     def request(self, callback: Callable[[], None]) -> None:
         """Calls `callback` whenever the shard becomes DRAINED, until `reopen`."""
@@ -84,8 +87,8 @@ class Drain:
 
     def keep_closed(self) -> None:
         """Keeps a drained shard closed beyond the end of the pause, until `reopen`."""
-        assert self.state == DRAINED, "only a drained shard closes"
-        self.state = CLOSED
+        assert self.state == DrainState.DRAINED, "only a drained shard closes"
+        self.state = DrainState.CLOSED
 
     def reopen(self) -> None:
         """Withdraws the request, and delivers the messages that have waited."""
@@ -100,7 +103,7 @@ class Drain:
             # Only a message that would begin a transaction waits. A handover lets one-shot requests (step 0) pass.
             must_wait = not is_known and message.step <= 1 and (message.step > 0 or not self._is_handover)
         else:
-            must_wait = self.state != DRAINING and type(message) in _READS
+            must_wait = self.state != DrainState.DRAINING and type(message) in _READS
         if must_wait:
             self.held.append(message)
         return must_wait
@@ -108,30 +111,30 @@ class Drain:
     def tick(self) -> None:
         """Begins and ends the pauses. After the timeout, aborts what is left in the second half of a pause."""
         now = self._host.now
-        if not self.is_requested or self.state == CLOSED:
+        if not self.is_requested or self.state == DrainState.CLOSED:
             return
         if self._callback is None:  # a handover has begun, and only the rest of its pause remains
             if now >= self._due_at:
                 self.reopen()
         elif now >= self._due_at:
-            if self.state == OPEN:
+            if self.state == DrainState.OPEN:
                 self._try_pause()
             else:
                 self._end_pause()
-        elif self.state == DRAINING and now >= self._due_at - PAUSE_TICKS // 2 and self._may_abort():
+        elif self.state == DrainState.DRAINING and now >= self._due_at - PAUSE_TICKS // 2 and self._may_abort():
             self._abort_all()
         self.check()
 
     def check(self) -> None:
         """Calls the callback if the last transaction has ended during a pause."""
-        if self.state != DRAINING or self._callback is None or self._txns():
+        if self.state != DrainState.DRAINING or self._callback is None or self._txns():
             return
         if self._is_handover:
             transfer = self._callback
             self._callback = None
             transfer()
         elif not self._sequences.waiting():
-            self.state = DRAINED
+            self.state = DrainState.DRAINED
             self._sequences.suspend()
             self._callback()
 
@@ -150,11 +153,11 @@ class Drain:
         self._earlier = self._txns()
         self._due_at = self._host.now + PAUSE_TICKS
         if set(earlier).isdisjoint(self._earlier) or self._may_abort():
-            self.state = DRAINING
+            self.state = DrainState.DRAINING
             self._participant.end_batcher.propose()
 
     def _end_pause(self) -> None:
-        self.state = OPEN
+        self.state = DrainState.OPEN
         self._due_at = self._host.now + RETRY_TICKS
         self._sequences.is_suspended = False
         held = self.held
@@ -167,7 +170,7 @@ class Drain:
 
     def _locks_table(self, txn: bytes) -> bool:
         """Returns whether `txn` holds X on a whole table."""
-        return any(mode == X and not key for (_, key), mode in self._participant.locks.held_by(txn).items())
+        return any(mode == Mode.X and not key for (_, key), mode in self._participant.locks.held_by(txn).items())
 
     def _abort_all(self) -> None:
         """Aborts all abortable transactions. Also refuses the held ones, because a prepared transaction may need the
@@ -177,11 +180,11 @@ class Drain:
         for active in [running for running in participant.active.values() if running.state in ABORTABLE]:
             participant.abort(active, self._refusal(active.txn))
         for message in self.held:
-            if message.finish != COMMIT and not participant.replay_response(message):
+            if message.finish != Finish.COMMIT and not participant.replay_response(message):
                 participant.cache_response(self._refusal(message.txn))
                 participant.replay_response(message)
         participant.run()
 
     def _refusal(self, txn: bytes) -> Refused:
         reason = f"{self._host.group} has waited too long for a moment to split or move (drain_timeout_ms)"
-        return Refused(txn, self._host.group, ENDED, error=ErrorInfo("aborted", reason, "40001"))
+        return Refused(txn, self._host.group, RefusalCause.ENDED, error=ErrorInfo("aborted", reason, "40001"))

@@ -26,66 +26,45 @@ from functools import partial
 from nodes.core import limits
 from nodes.core.engine import Evaluation, StoreBlocked
 from nodes.core.host import GATEWAY, Host
-from nodes.core.locks import IS, LockTable, Resource, X
+from nodes.core.locks import LockTable, Mode, Resource
 from nodes.core.replicated_log import TICK_MS
-from nodes.core.txn import trace_events
 from nodes.core.txn.entries import AbortTxn, CommitTxn, EndTxn, OutcomeRecord, PrepareTxn, UnprepareTxn, encode
 from nodes.core.txn.messages import (
-    AWAIT,
-    BUSY,
-    COMMIT,
-    CONFIRM,
-    DEADLOCK,
-    ENDED,
-    FAILED,
-    KEEP_OPEN,
-    NOT_LEADER,
-    PREPARE,
-    RELEASE,
     RESTART,
-    RETIRED,
-    STALE,
-    TIMED_OUT,
-    TXN_TOO_OLD,
     WOULD_WAIT,
-    WOUNDED,
     Execute,
+    Finish,
     Finished,
     GiveWay,
     InDoubt,
     InDoubtResponse,
+    RefusalCause,
     Refused,
+    RestartStep,
     SkipQueue,
     StepResponse,
     Voted,
     Wound,
 )
 from nodes.core.txn.participant import lock_planning, snapshot_isolation
-from nodes.core.txn.participant.active_txn import (
-    ABORTING,
-    APPENDED,
-    CONFIRMING,
-    DONE,
-    EVALUATING,
-    IDLE,
-    LOCKING,
-    SPILLING,
-    TIMESTAMPING,
-    ActiveTxn,
-    LockList,
-)
+from nodes.core.txn.participant.active_txn import ActiveState, ActiveTxn, LockList
 from nodes.core.txn.participant.row_locks import RowLocker
 from nodes.core.txn.participant.spilling import Spiller
 from nodes.core.txn.participant.state import ShardState
 from nodes.core.txn.participant.write_set import Write
 from nodes.core.txn.priorities import has_timestamp
+from nodes.core.txn.trace_events import TraceEvent
 from nodes.core.work import Evaluate
 from nodes.sql.schema import ALL_APPLICATIONS, Fragment, Image, has_only_ready_rows
 from nodes.sql.time_budget import BudgetExceeded
 from txstore.errors import ErrorInfo, SnapshotTooOld, StoreError
 from txstore.protocol import applications, ids
 
-_ENTRY_EXPECTED = (LOCKING, TIMESTAMPING, APPENDED)  # most transactions in these states soon cause an entry
+_ENTRY_EXPECTED = (
+    ActiveState.LOCKING,
+    ActiveState.TIMESTAMPING,
+    ActiveState.APPENDED,
+)  # most transactions in these states soon cause an entry
 
 
 PING_TICKS = 20  # after this much silence the shard asks the gateway whether it still knows the transaction
@@ -98,7 +77,13 @@ WOUND_AGAIN_TICKS = 4  # a transaction that still waits repeats its wounds this 
 PREEMPT_TICKS = 20  # a REVOKE lets the transactions of the role go on for a second
 PREEMPT_ALL_TICKS = 100  # and all others for five, because the role may be blocking them
 RESERVED_TICKS = 6  # a request that gives way keeps its place in the queue for this long, although it is aborted
-ABORTABLE = (LOCKING, EVALUATING, TIMESTAMPING, IDLE, SPILLING)  # a wound or the deadline can abort these states
+ABORTABLE = (
+    ActiveState.LOCKING,
+    ActiveState.EVALUATING,
+    ActiveState.TIMESTAMPING,
+    ActiveState.IDLE,
+    ActiveState.SPILLING,
+)  # a wound or the deadline can abort these states
 
 
 class Participant:
@@ -145,22 +130,24 @@ class Participant:
         if self.state.is_too_old(message.txn):
             # The oracle has reached at least this value.
             seen_ts = max(self.max_seen_ts, self.state.watermarks.txn_horizon + 1)
-            expired = message.finish == COMMIT and self.state.is_expired(message.txn)
-            refusal = Refused(message.txn, self.host.group, TXN_TOO_OLD, seen_ts=seen_ts, expired=expired)
+            expired = message.finish == Finish.COMMIT and self.state.is_expired(message.txn)
+            refusal = Refused(message.txn, self.host.group, RefusalCause.TXN_TOO_OLD, seen_ts=seen_ts, expired=expired)
             self.send(message.gateway, refusal)
             return
         if self.state.split is not None:  # every duplicate will meet this too, so it is final without an entry
-            self.send(message.gateway, Refused(message.txn, self.host.group, RETIRED))
+            self.send(message.gateway, Refused(message.txn, self.host.group, RefusalCause.RETIRED))
             return
-        self.host.trace_event(trace_events.ARRIVED, message.txn, message.gateway)
+        self.host.trace_event(TraceEvent.ARRIVED, message.txn, message.gateway)
         is_busy = len(self.active) >= MAX_ACTIVE or self.host.refusal is not None
-        if is_busy and message.finish != COMMIT:
-            self.send(message.gateway, Refused(message.txn, self.host.group, BUSY, error=self.host.refusal))
+        if is_busy and message.finish != Finish.COMMIT:
+            self.send(
+                message.gateway, Refused(message.txn, self.host.group, RefusalCause.BUSY, error=self.host.refusal)
+            )
             return
         incarnation = self.interactive.next_incarnation() if message.step else 0
         active = self.active[message.txn] = ActiveTxn(message, self.host.now, incarnation)
         if is_busy:  # a duplicate may arrive later, so at the commit group only an entry makes the refusal final
-            self._log_abort(active, Refused(message.txn, self.host.group, BUSY, error=self.host.refusal))
+            self._log_abort(active, Refused(message.txn, self.host.group, RefusalCause.BUSY, error=self.host.refusal))
             return
         self.enter_statement(active, message.statement)
         self.begin(active)
@@ -169,7 +156,7 @@ class Participant:
         """Requests the planned locks of a request or step, unless it must first wait for prepared transactions."""
         blocker = self.row_locker.wait_for_prepared(active, self.state.prepared, self.host.now)
         if blocker:
-            self.host.trace_event(trace_events.LOCK_WAIT, active.txn, (blocker,))
+            self.host.trace_event(TraceEvent.LOCK_WAIT, active.txn, (blocker,))
             self.end_batcher.propose()
         else:
             self._lock(active)
@@ -180,15 +167,15 @@ class Participant:
         new_ids = lock_planning.new_id_locks(active.fragments)
         if (error := self.row_locker.lock_nowait(active)) is not None:
             error = WOULD_WAIT if self._must_not_wait(active) else error
-            self.fail_statement(active, Refused(active.txn, self.host.group, FAILED, error=error))
+            self.fail_statement(active, Refused(active.txn, self.host.group, RefusalCause.FAILED, error=error))
         elif lock_planning.is_superseded(self.state.engine, active.fragments) or (new_ids and self._is_taken(new_ids)):
             version = self.state.engine.catalog_version
-            self.fail_statement(active, Refused(active.txn, self.host.group, STALE, version=version))
+            self.fail_statement(active, Refused(active.txn, self.host.group, RefusalCause.STALE, version=version))
         else:
             held = self.locks.held_by(active.txn)
             planned = lock_planning.planned_locks(active.fragments, held)
             if active.locks_rows and (stale := lock_planning.stale_version(self.state.engine, active)) is not None:
-                planned.setdefault((stale[0], b""), IS)  # even SKIP LOCKED waits for an uncommitted schema change
+                planned.setdefault((stale[0], b""), Mode.IS)  # even SKIP LOCKED waits for an uncommitted schema change
             required = lock_planning.locks_to_acquire(held, planned, self.locks.counts_of(active.txn))
             # A schema change locks its new ids last. Every other change wants the same ids, and must not be held up
             # while this one waits for the objects that it alters.
@@ -198,7 +185,7 @@ class Participant:
                 required = other_locks if active.lacks_new_ids else required
             self.acquire(active, required)
 
-    def _is_taken(self, new_ids: dict[Resource, int]) -> bool:
+    def _is_taken(self, new_ids: dict[Resource, Mode]) -> bool:
         """Returns whether an interactive transaction has locked one of the ids that a schema change wants. Such a
         transaction locks only ids that `s0` has given out, so waiting for it would be in vain.
         """
@@ -224,7 +211,7 @@ class Participant:
     def _answer_outcome(self, message: Execute, outcome: OutcomeRecord) -> None:
         if not outcome.commit:
             self.send(message.gateway, self._ended(message.txn))
-        elif message.finish == COMMIT:
+        elif message.finish == Finish.COMMIT:
             self.send(message.gateway, self._finished(message.txn, outcome))
 
     def _finished(self, txn: bytes, outcome: OutcomeRecord) -> Finished:
@@ -256,7 +243,7 @@ class Participant:
             self._fail_wait(active, WOULD_WAIT)
             return
         active.start_waiting(self.host.now)
-        self.host.trace_event(trace_events.LOCK_WAIT, active.txn, self.locks.blocker_of(active.txn))
+        self.host.trace_event(TraceEvent.LOCK_WAIT, active.txn, self.locks.blocker_of(active.txn))
         self._wound_for(active.txn)
         self.end_batcher.propose()  # a delayed EndTxn may release the lock
         if active.step:
@@ -275,7 +262,7 @@ class Participant:
         try:
             while self._granted or self._lock_ready():
                 active = self.active.get(self._granted.popleft())
-                if active is not None and active.state == LOCKING and not self.locks.is_waiting(active.txn):
+                if active is not None and active.state == ActiveState.LOCKING and not self.locks.is_waiting(active.txn):
                     if active.lacks_new_ids:
                         self._lock(active)
                     else:
@@ -286,7 +273,7 @@ class Participant:
     def _lock_ready(self) -> bool:
         """Resumes transactions that waited for prepared ones. Returns whether any has got its locks."""
         for active in self.row_locker.ready(self.host.now, self.end_batcher.unapplied):
-            if active.state == LOCKING:  # otherwise an earlier one has just wounded it
+            if active.state == ActiveState.LOCKING:  # otherwise an earlier one has just wounded it
                 self._lock(active)
         return bool(self._granted)
 
@@ -303,8 +290,8 @@ class Participant:
             if active is not None and not active.is_woundable:
                 continue
             if active is not None and active.state in ABORTABLE:
-                self._end(active, WOUNDED, (txn, resource))
-            elif active is not None and active.state == CONFIRMING:
+                self._end(active, RefusalCause.WOUNDED, (txn, resource))
+            elif active is not None and active.state == ActiveState.CONFIRMING:
                 active.deferred_wounders.append(txn)
             elif active is None and victim in self.state.prepared:
                 wound = Wound(victim, self.host.group, txn, *resource, self.active[txn].priority)
@@ -328,7 +315,7 @@ class Participant:
         if revocation is None:
             return
         resources = [(id, b"") for id in revocation.entries]
-        holders = {txn: resource for resource in resources for txn in self.locks.conflicting([(resource, X)])}
+        holders = {txn: resource for resource in resources for txn in self.locks.conflicting([(resource, Mode.X)])}
         for txn, resource in holders.items():
             holder = self.active.get(txn)
             owner = ids.owner_of(txn)
@@ -337,8 +324,8 @@ class Participant:
             if holder is None or holder is waiter or self.host.now - waiter.waits_since < grace_ticks:
                 continue
             if holder.state in ABORTABLE:
-                self._end(holder, WOUNDED, (waiter.txn, resource))
-            elif holder.state == CONFIRMING:
+                self._end(holder, RefusalCause.WOUNDED, (waiter.txn, resource))
+            elif holder.state == ActiveState.CONFIRMING:
                 holder.deferred_wounders.append(waiter.txn)
 
     def raise_priority(self, active: ActiveTxn, priority: bytes) -> None:
@@ -391,7 +378,7 @@ class Participant:
                 active.awaited = self.locks.requested_by(active.txn)
                 self._fail_wait(active, RESTART)
             else:
-                self._end(active, DEADLOCK, self.locks.blocker_of(active.txn))
+                self._end(active, RefusalCause.DEADLOCK, self.locks.blocker_of(active.txn))
             self.run()
 
     # -- ending the execution
@@ -399,14 +386,14 @@ class Participant:
     def finish(self, active: ActiveTxn) -> None:
         """Goes on as `Execute.finish` says, once the transaction is evaluated and holds all its locks."""
         active.min_commit_ts = self.max_seen_ts
-        if active.finish == PREPARE or active.prepares:
+        if active.finish == Finish.PREPARE or active.prepares:
             if active.step:
                 active.images = active.writes.images()
             self._append(active, encode(lock_planning.prepare_entry(active, self._held_by(active))))
-        elif active.finish == KEEP_OPEN:
+        elif active.finish == Finish.KEEP_OPEN:
             self.interactive.done(active)
         elif active.images or active.ddl is not None or active.step:  # a fence must find the commit of steps
-            active.transition(TIMESTAMPING)
+            active.transition(ActiveState.TIMESTAMPING)
             self.host.timestamp(lambda ts: self._on_timestamp(active, ts))
         elif any(fragment.writes for fragment in active.fragments):
             # Nothing changed, but a late duplicate might find rows to change. Only a record prevents that.
@@ -414,26 +401,26 @@ class Participant:
         else:
             self._confirm(active, Finished(active.txn, self.host.group, 0, active.rows, self.state.largest_ts))
 
-    def _held_by(self, active: ActiveTxn) -> list[tuple[int, bytes, int]]:
+    def _held_by(self, active: ActiveTxn) -> list[tuple[int, bytes, Mode]]:
         """Returns the transaction's locks as log entries have them: (table, key, mode)."""
         return [(resource[0], resource[1], mode) for resource, mode in self.locks.held_by(active.txn).items()]
 
     def _on_timestamp(self, active: ActiveTxn, ts: int) -> None:
-        if self.active.get(active.txn) is not active or active.state != TIMESTAMPING:
+        if self.active.get(active.txn) is not active or active.state != ActiveState.TIMESTAMPING:
             return  # the transaction ended while it waited for the oracle
         self.max_seen_ts = max(self.max_seen_ts, ts)
         self._append(active, encode(CommitTxn(active.txn, active.images, self._held_by(active), active.rows, ts)))
 
     def _append(self, active: ActiveTxn, data: bytes) -> None:
         if error := limits.check_entry_size(data):
-            self.fail_statement(active, Refused(active.txn, self.host.group, FAILED, error=error))
+            self.fail_statement(active, Refused(active.txn, self.host.group, RefusalCause.FAILED, error=error))
             return
-        active.transition(APPENDED)
+        active.transition(ActiveState.APPENDED)
         self.end_batcher.propose(data)  # if this fails, the leadership is over and `step_down` informs the gateways
 
     def _confirm(self, active: ActiveTxn, response: Finished | Refused) -> None:
         """Sends the answer after a read index has confirmed this leadership, and holds the locks until then."""
-        active.transition(CONFIRMING)
+        active.transition(ActiveState.CONFIRMING)
 
         def callback(confirmed: bool) -> None:
             if confirmed and self.active.get(active.txn) is active:
@@ -449,33 +436,33 @@ class Participant:
         """Reports a failure. A one-shard commit logs an abort, an interactive transaction only fails its step, and any
         other transaction is refused after a read index.
         """
-        if active.finish == COMMIT:
+        if active.finish == Finish.COMMIT:
             self._log_abort(active, refusal)
-        elif active.finish == KEEP_OPEN:
+        elif active.finish == Finish.KEEP_OPEN:
             self.interactive.failed(active, refusal)
         else:
             self._confirm(active, refusal)
 
     def _log_abort(self, active: ActiveTxn, refusal: Refused) -> None:
         """Proposes AbortTxn. The refusal is sent when that entry is applied."""
-        active.transition(ABORTING)
+        active.transition(ActiveState.ABORTING)
         active.refusal = refusal
-        error = refusal.error if refusal.cause == FAILED else None
+        error = refusal.error if refusal.cause == RefusalCause.FAILED else None
         self.end_batcher.propose(encode(AbortTxn(active.txn, refusal.reason, error)))
 
-    def _end(self, active: ActiveTxn, cause: int, conflict: tuple[bytes, Resource] | None) -> None:
+    def _end(self, active: ActiveTxn, cause: RefusalCause, conflict: tuple[bytes, Resource] | None) -> None:
         """Aborts after a wound or timeout, and releases the locks at once. `conflict` names the winner and the lock."""
         active.stop_waiting(self.host.now)
         waited_ms = active.waited_ticks * TICK_MS
         winner, (table, key) = conflict or (b"", (0, b""))
         refusal = Refused(active.txn, self.host.group, cause, winner=winner, table=table, key=key, waited_ms=waited_ms)
-        if cause == TIMED_OUT and active.state == EVALUATING:
-            refusal = Refused(active.txn, self.host.group, FAILED, error=limits.STATEMENT_TIMEOUT)
+        if cause == RefusalCause.TIMED_OUT and active.state == ActiveState.EVALUATING:
+            refusal = Refused(active.txn, self.host.group, RefusalCause.FAILED, error=limits.STATEMENT_TIMEOUT)
         self.abort(active, refusal)
 
     def abort(self, active: ActiveTxn, refusal: Refused) -> None:
         """Ends a transaction whose state is ABORTABLE."""
-        if active.finish == COMMIT:
+        if active.finish == Finish.COMMIT:
             self._log_abort(active, refusal)
             self.release(active.txn)
         else:
@@ -489,7 +476,7 @@ class Participant:
 
     def complete(self, active: ActiveTxn, response: Finished | Refused | Voted) -> None:
         """Forgets an active transaction, releases its locks, and sends its final answer."""
-        active.transition(DONE)
+        active.transition(ActiveState.DONE)
         del self.active[active.txn]
         self.release(active.txn)
         self.end_batcher.propose_if_idle()
@@ -498,7 +485,7 @@ class Participant:
     def cache_response(self, response: Refused | Finished) -> None:
         """Remembers the answer of a transaction that ends without an entry, for duplicates of its Execute."""
         if isinstance(response, Refused):
-            self.host.trace_event(trace_events.REJECTED, response.txn, (response.cause, response.winner))
+            self.host.trace_event(TraceEvent.REJECTED, response.txn, (response.cause, response.winner))
         self._responses[response.txn] = response
         if len(self._responses) > MAX_CACHED_RESPONSES:
             del self._responses[next(iter(self._responses))]
@@ -525,7 +512,7 @@ class Participant:
         if entry.is_tentative:
             self.interactive.on_prepared(active)
         else:
-            active.transition(DONE)
+            active.transition(ActiveState.DONE)
             self.send(active.gateway, self._vote(entry))
         return active.early_outcome
 
@@ -541,11 +528,11 @@ class Participant:
     def on_aborted(self, entry: AbortTxn) -> None:
         """Answers the gateway after AbortTxn is applied, which may be the transaction's own abort or a fence."""
         active = self.active.get(entry.txn)
-        if active is None or active.state == APPENDED:
+        if active is None or active.state == ActiveState.APPENDED:
             return  # an appended transaction is answered when its own entry is applied
-        if active.state != ABORTING:
+        if active.state != ActiveState.ABORTING:
             active.refusal = self._ended(entry.txn)
-            if active.state == CONFIRMING:
+            if active.state == ActiveState.CONFIRMING:
                 return  # it is answered when its read index arrives
         assert active.refusal is not None, "an ending transaction must have a refusal"
         self.complete(active, active.refusal)
@@ -554,19 +541,26 @@ class Participant:
         """Returns the refusal of an aborted transaction, with the reason in its stored outcome."""
         outcome = self.state.outcome(txn)
         if outcome is not None and outcome.error is not None:
-            return Refused(txn, self.host.group, FAILED, error=outcome.error)
+            return Refused(txn, self.host.group, RefusalCause.FAILED, error=outcome.error)
         reason = outcome.reason if outcome is not None else "aborted"
-        return Refused(txn, self.host.group, ENDED, error=ErrorInfo("aborted", reason, "40000"))
+        return Refused(txn, self.host.group, RefusalCause.ENDED, error=ErrorInfo("aborted", reason, "40000"))
 
     def on_gateway_abort(self, txn: bytes) -> None:
         """Handles the gateway's abort of a transaction that is not prepared here, and remembers its id."""
         active = self.active.get(txn)
-        refusal = Refused(txn, self.host.group, ENDED, error=ErrorInfo("aborted", "aborted by its gateway", "40000"))
+        refusal = Refused(
+            txn, self.host.group, RefusalCause.ENDED, error=ErrorInfo("aborted", "aborted by its gateway", "40000")
+        )
         if not isinstance(self._responses.get(txn), Refused):  # an earlier refusal keeps its reason
             self.cache_response(refusal)
-        if active is not None and active.state in (LOCKING, EVALUATING, IDLE, SPILLING):
+        if active is not None and active.state in (
+            ActiveState.LOCKING,
+            ActiveState.EVALUATING,
+            ActiveState.IDLE,
+            ActiveState.SPILLING,
+        ):
             self.complete(active, refusal)
-        elif active is not None and (active.state == APPENDED or active.finish == KEEP_OPEN):
+        elif active is not None and (active.state == ActiveState.APPENDED or active.finish == Finish.KEEP_OPEN):
             active.early_outcome = False
 
     # -- time and the end of the leadership
@@ -584,9 +578,9 @@ class Participant:
             running for running in self.active.values() if running.deadline <= now and running.state in ABORTABLE
         ]:
             if self.active.get(active.txn) is active and active.state in ABORTABLE:
-                self._end(active, TIMED_OUT, self.locks.blocker_of(active.txn))
+                self._end(active, RefusalCause.TIMED_OUT, self.locks.blocker_of(active.txn))
         for active in [running for running in self.active.values() if running.has_waited_too_long(now)]:
-            blocker = self.locks.blocker_of(active.txn) if active.state == LOCKING else None
+            blocker = self.locks.blocker_of(active.txn) if active.state == ActiveState.LOCKING else None
             if blocker is not None and not self._waits_only_for_disks(active.txn):
                 self._fail_wait(active, self.row_locker.timed_out(active, blocker))
         if now % WOUND_AGAIN_TICKS == 0:
@@ -606,12 +600,14 @@ class Participant:
         """
         active.stop_waiting(self.host.now)
         self._granted.extend(self.locks.withdraw(active.txn))
-        self.fail_statement(active, Refused(active.txn, self.host.group, FAILED, error=error))
+        self.fail_statement(active, Refused(active.txn, self.host.group, RefusalCause.FAILED, error=error))
 
     def step_down(self) -> None:
         """Discards all running transactions. Their gateways ask the next leader under the same id."""
         for active in self.active.values():
-            self.send(active.gateway, Refused(active.txn, self.host.group, NOT_LEADER, leader=self.host.leader))
+            self.send(
+                active.gateway, Refused(active.txn, self.host.group, RefusalCause.NOT_LEADER, leader=self.host.leader)
+            )
             if active.stop is not None:
                 active.stop()
         self.active.clear()
@@ -643,7 +639,7 @@ class StatementRunner:
         stale = lock_planning.stale_version(self._state.engine, active)
         stale = stale or lock_planning.stale_names(self._state, active)
         if stale is not None:
-            refusal = Refused(active.txn, self._host.group, STALE, table=stale[0], version=stale[1])
+            refusal = Refused(active.txn, self._host.group, RefusalCause.STALE, table=stale[0], version=stale[1])
             self._participant.fail_statement(active, refusal)
             return
         restored = active.writes.visible_to(active.fragments)
@@ -671,11 +667,11 @@ class StatementRunner:
 
         def on_result(evaluation: Evaluation | None, error: StoreError | None) -> None:
             active.stop = None
-            active.transition(LOCKING)
+            active.transition(ActiveState.LOCKING)
             callback(evaluation or Evaluation([], [], error.info if error is not None else None))
             self._participant.run()
 
-        active.transition(EVALUATING)
+        active.transition(ActiveState.EVALUATING)
         remaining_ms = (active.deadline - self._host.now) * TICK_MS
         work = Evaluate(list(fragments), staged)
         active.stop = self._host.work(work, ids.owner_of(active.txn), remaining_ms, on_result)
@@ -715,13 +711,13 @@ class StatementRunner:
         if writes and active.step and evaluation.error is None:  # if the step fails, the next one undoes this
             active.writes.replace(restored, evaluation.images, self._state.engine)
         error = evaluation.error or self._check_limits(active, evaluation, active.writes.size - size_before)
-        if active.finish == KEEP_OPEN:
+        if active.finish == Finish.KEEP_OPEN:
             error = snapshot_isolation.check_step(self._state, active, has_failed=error is not None) or error
         self._host.trace_event(
-            trace_events.EVALUATED, active.txn, (len(evaluation.images), error.message if error else "")
+            TraceEvent.EVALUATED, active.txn, (len(evaluation.images), error.message if error else "")
         )
         if error is not None:
-            participant.fail_statement(active, Refused(active.txn, self._host.group, FAILED, error=error))
+            participant.fail_statement(active, Refused(active.txn, self._host.group, RefusalCause.FAILED, error=error))
             return
         active.rows = evaluation.rows
         active.images = evaluation.images
@@ -746,7 +742,7 @@ class StatementRunner:
         """Returns an error if the evaluation exceeds a limit, or its snapshot has expired. An interactive transaction
         has limits for each step, and none for their sum.
         """
-        if active.finish != KEEP_OPEN:
+        if active.finish != Finish.KEEP_OPEN:
             return limits.check_limits(evaluation.images, evaluation.rows)
         if active.fragments and 0 < active.fragments[0].read_ts < self._state.watermarks.horizon:
             return SnapshotTooOld("the statement's snapshot has expired while it ran; run it again").info
@@ -831,14 +827,14 @@ class StepRunner:
         elif message.step <= active.step:
             if message.step == active.step and active.last_response is not None:
                 participant.send(active.gateway, active.last_response)
-        elif active.state == APPENDED:
+        elif active.state == ActiveState.APPENDED:
             return  # only its entry may end it, and the gateway sends this step again
         elif message.txn in self._tentative:
             self._unprepare(message)
         elif message.incarnation != active.incarnation or not active.writes.has_savepoint(message.base_step):
             participant.drop(active, self.state_lost(message.txn))
             participant.run()
-        elif active.state == IDLE:
+        elif active.state == ActiveState.IDLE:
             self._run_step(active, message)
 
     def _open(self, message: Execute) -> None:
@@ -847,7 +843,7 @@ class StepRunner:
             return
         if (
             message.step == 1
-            and message.finish == KEEP_OPEN
+            and message.finish == Finish.KEEP_OPEN
             and not self._participant.spiller.is_busy_with(message.txn)
         ):
             self._participant.open(message)
@@ -865,21 +861,23 @@ class StepRunner:
 
     def _on_step_ready(self, active: ActiveTxn, message: Execute) -> None:
         """Runs the step, once the store has exactly the spills that it builds on."""
-        if message.restart == RELEASE:
+        if message.restart == RestartStep.RELEASE:
             self._participant.release_statement(active.txn)
-        if message.restart == AWAIT:
-            active.transition(LOCKING)
+        if message.restart == RestartStep.AWAIT:
+            active.transition(ActiveState.LOCKING)
             self._participant.acquire(active, active.awaited)
             self._participant.run()
-        elif active.finish == KEEP_OPEN:
-            active.transition(LOCKING)
+        elif active.finish == Finish.KEEP_OPEN:
+            active.transition(ActiveState.LOCKING)
             self._participant.begin(active)
-        elif active.finish == CONFIRM:
+        elif active.finish == Finish.CONFIRM:
             self._confirm(active)
         else:  # the final PREPARE or COMMIT has nothing to evaluate
-            assert active.finish == PREPARE or active.txn not in self._participant.state.spilled, "spills need EndTxn"
+            assert active.finish == Finish.PREPARE or active.txn not in self._participant.state.spilled, (
+                "spills need EndTxn"
+            )
             active.rows = []
-            active.images = active.writes.images() if active.finish == COMMIT else []
+            active.images = active.writes.images() if active.finish == Finish.COMMIT else []
             self._participant.finish(active)
 
     # -- tentative prepares
@@ -921,8 +919,8 @@ class StepRunner:
 
     def failed(self, active: ActiveTxn, refusal: Refused) -> None:
         """Reports a failed step, which changed nothing, once a read index has confirmed this leadership."""
-        active.transition(CONFIRMING)
-        version = refusal.version if refusal.cause == STALE else -1
+        active.transition(ActiveState.CONFIRMING)
+        version = refusal.version if refusal.cause == RefusalCause.STALE else -1
         response = StepResponse(
             active.txn, self._host.group, active.step, active.incarnation, [], refusal.error, version
         )
@@ -942,7 +940,7 @@ class StepRunner:
         self._host.read_index(callback)
 
     def _end_step(self, active: ActiveTxn, response: StepResponse) -> None:
-        active.transition(IDLE)
+        active.transition(ActiveState.IDLE)
         self._participant.end_batcher.propose_if_idle()
         active.last_response = response
         active.seen_ts = self._participant.state.largest_ts
@@ -964,13 +962,13 @@ class StepRunner:
             self._participant.drop(active, self._ended(active.txn, reason))
             self._participant.run()
             return
-        active.transition(CONFIRMING)
+        active.transition(ActiveState.CONFIRMING)
         response = Finished(active.txn, self._host.group, commit_ts=0, rows=[], seen_ts=active.seen_ts)
 
         def callback(confirmed: bool) -> None:
             participant = self._participant
             if confirmed and participant.active.get(active.txn) is active:
-                self._host.trace_event(trace_events.RELEASED, active.txn)
+                self._host.trace_event(TraceEvent.RELEASED, active.txn)
                 participant.cache_response(response)
                 participant.complete(active, response)
                 participant.run()
@@ -982,7 +980,7 @@ class StepRunner:
     def on_in_doubt_response(self, message: InDoubtResponse) -> None:
         """Keeps an idle transaction alive if its gateway still knows it, and otherwise aborts it."""
         active = self._participant.active.get(message.txn)
-        if active is None or active.state != IDLE:
+        if active is None or active.state != ActiveState.IDLE:
             return
         if message.is_active:
             self._extend_deadline(active)
@@ -993,7 +991,7 @@ class StepRunner:
     def tick(self) -> None:
         """Asks the gateways of idle transactions whether they still know them, and aborts those of silent gateways."""
         now = self._host.now
-        for active in [running for running in self._participant.active.values() if running.state == IDLE]:
+        for active in [running for running in self._participant.active.values() if running.state == ActiveState.IDLE]:
             if now - active.last_contact >= GATEWAY_TIMEOUT_TICKS:
                 self._participant.drop(active, self._ended(active.txn, "its gateway does not answer"))
             elif now - max(active.pinged_at, active.last_contact) >= PING_TICKS:
@@ -1001,7 +999,7 @@ class StepRunner:
                 self._participant.send(active.gateway, InDoubt(active.txn, self._host.group, self._host.node))
 
     def _ended(self, txn: bytes, reason: str) -> Refused:
-        return Refused(txn, self._host.group, ENDED, error=ErrorInfo("aborted", reason, "40001"))
+        return Refused(txn, self._host.group, RefusalCause.ENDED, error=ErrorInfo("aborted", reason, "40001"))
 
 
 class EndTxnBatcher:

@@ -13,7 +13,7 @@ from functools import reduce
 
 from nodes.core.engine import Engine, StoreBlocked
 from nodes.core.limits import INLINE_BUDGET_MS
-from nodes.core.locks import COARSE, IS, IX, JOIN, MODES, NX, Resource, X
+from nodes.core.locks import COARSE, JOIN, MODES, Mode, Resource
 from nodes.core.txn.entries import PrepareTxn
 from nodes.core.txn.participant.active_txn import ActiveTxn, LockList
 from nodes.core.txn.participant.state import ShardState
@@ -26,6 +26,7 @@ from nodes.sql.schema import (
     Image,
     IndexDef,
     Lock,
+    LockMode,
     TableDef,
     WaitPolicy,
     as_change,
@@ -36,17 +37,17 @@ MAX_LOCKS = 4_096  # limits a transaction's locks in one table on one shard
 MAX_PROBED_ROWS = 16  # the event loop looks up this many for a step that probes
 
 
-def planned_locks(fragments: Sequence[Fragment], held: Mapping[Resource, int]) -> dict[Resource, int]:
+def planned_locks(fragments: Sequence[Fragment], held: Mapping[Resource, Mode]) -> dict[Resource, Mode]:
     """Returns the locks to take before the evaluation. Leaves out those in a table on which X is `held`."""
-    required: dict[Resource, int] = {}
+    required: dict[Resource, Mode] = {}
     for fragment in fragments:
         if fragment.rows is not None and fragment.rows.wait == WaitPolicy.SKIP_LOCKED:
             continue  # SKIP LOCKED never waits for a lock
         locks = fragment.locks
         if fragment.read_ts:  # a snapshot read only keeps the definitions of its tables from being changed
-            locks = [Lock(lock.table, b"", "IS") for lock in locks if not lock.key]
+            locks = [Lock(lock.table, b"", LockMode.IS) for lock in locks if not lock.key]
         for lock in locks:
-            if held and held.get((lock.table, b"")) == X:
+            if held and held.get((lock.table, b"")) == Mode.X:
                 continue
             resource = (lock.table, lock.key)
             mode = MODES[lock.mode]
@@ -144,13 +145,13 @@ def is_superseded(engine: Engine, fragments: Sequence[Fragment]) -> bool:
     return any(entry is not None and entry.version > planned_versions.get(entry.id, 0) for entry in entries)
 
 
-def new_id_locks(fragments: Sequence[Fragment]) -> dict[Resource, int]:
+def new_id_locks(fragments: Sequence[Fragment]) -> dict[Resource, Mode]:
     """Returns the locks of the ids that a schema change takes without having reserved them. Every concurrent change
     wants the same ones."""
     if not fragments or fragments[0].ddl is None or fragments[0].catalog >= 0 or fragments[0].spills_ddl:
         return {}
     existing = dict(fragments[0].tables)
-    return {(id, b""): X for id in as_change(fragments[0].ddl).ids if id not in existing}
+    return {(id, b""): Mode.X for id in as_change(fragments[0].ddl).ids if id not in existing}
 
 
 def _is_stale_ddl(engine: Engine, fragment: Fragment) -> bool:
@@ -162,41 +163,41 @@ def _is_stale_ddl(engine: Engine, fragment: Fragment) -> bool:
     return fragment.ddl is not None and fragment.ddl.version <= engine.catalog_version
 
 
-def image_locks(engine: Engine, held: Mapping[Resource, int], images: Sequence[Image]) -> dict[Resource, int]:
+def image_locks(engine: Engine, held: Mapping[Resource, Mode], images: Sequence[Image]) -> dict[Resource, Mode]:
     """Returns X on each image's old and new key, or NX if they are the same, and IX on the nodes above them."""
-    required: dict[Resource, int] = {}
+    required: dict[Resource, Mode] = {}
     for image in images:
-        if held.get((image.table, b"")) == X:
+        if held.get((image.table, b"")) == Mode.X:
             continue
         table = engine.table(image.table)
         assert table is not None, "an image names a table that this shard does not have"
         path_of = keys.path_encoder(tuple([table.columns[position].type for position in table.primary_key]))
         new_key = None if image.row is None else [image.row[position] for position in table.primary_key]
-        required[image.table, b""] = IX
+        required[image.table, b""] = Mode.IX
         for key in (image.old_key, new_key) if image.old_key != new_key else (new_key,):
             if key is not None:
                 path = path_of(key)
-                required[image.table, path.pop()] = X if image.old_key != new_key else NX
+                required[image.table, path.pop()] = Mode.X if image.old_key != new_key else Mode.NX
                 for prefix in path:
-                    required[image.table, prefix] = IX
+                    required[image.table, prefix] = Mode.IX
     return required
 
 
 def locks_to_acquire(
-    held: Mapping[Resource, int], required: Mapping[Resource, int], counts: Mapping[int, int]
+    held: Mapping[Resource, Mode], required: Mapping[Resource, Mode], counts: Mapping[int, int]
 ) -> LockList:
     """Returns the locks that `required` adds to `held`. If a table would have more than MAX_LOCKS, escalates to the
     topmost prefixes, and to the whole table if these are still too many. `counts` counts `held` by table."""
     if len(held) + len(required) <= MAX_LOCKS:
         return _missing_locks(held, required)
-    escalated: dict[Resource, int] = {}
+    escalated: dict[Resource, Mode] = {}
     for table in dict.fromkeys(table for table, _ in required):
         in_table = {resource: mode for resource, mode in required.items() if resource[0] == table}
         escalated |= _escalated(held, in_table, table, counts.get(table, 0))
     return _missing_locks(held, escalated)
 
 
-def _missing_locks(held: Mapping[Resource, int], required: Mapping[Resource, int]) -> LockList:
+def _missing_locks(held: Mapping[Resource, Mode], required: Mapping[Resource, Mode]) -> LockList:
     return [
         (resource, mode)
         for resource, mode in required.items()
@@ -205,24 +206,24 @@ def _missing_locks(held: Mapping[Resource, int], required: Mapping[Resource, int
 
 
 def _escalated(
-    held: Mapping[Resource, int], required: dict[Resource, int], table: int, count: int
-) -> dict[Resource, int]:
+    held: Mapping[Resource, Mode], required: dict[Resource, Mode], table: int, count: int
+) -> dict[Resource, Mode]:
     """Returns the locks needed in one table, escalated if they are too many beside the `count` held ones."""
     if count + sum(resource not in held for resource in required) <= MAX_LOCKS:
         return required
     required = {resource: COARSE[mode] for resource, mode in required.items()}
     # Each lock is merged into the topmost required prefix above it. A prefix sorts directly before its keys.
-    by_prefix = dict[Resource, int]()
+    by_prefix = dict[Resource, Mode]()
     topmost = b""
     for resource in sorted(required):
         topmost = topmost if topmost and resource[1].startswith(topmost) else resource[1]
-        by_prefix[table, topmost] = JOIN[by_prefix.get((table, topmost), IS)][required[resource]]
+        by_prefix[table, topmost] = JOIN[by_prefix.get((table, topmost), Mode.IS)][required[resource]]
     if count + sum(resource not in held for resource in by_prefix) <= MAX_LOCKS:
         return by_prefix
     return {(table, b""): reduce(lambda joined, mode: JOIN[joined][mode], required.values())}
 
 
-def prepare_entry(active: ActiveTxn, locks: list[tuple[int, bytes, int]]) -> PrepareTxn:
+def prepare_entry(active: ActiveTxn, locks: list[tuple[int, bytes, Mode]]) -> PrepareTxn:
     """Returns the entry from which any leader of the shard can commit the transaction."""
     rows = [] if active.prepares else active.rows  # a step's answer has the rows
     entry = PrepareTxn(active.txn, active.priority, active.gateway, active.images, locks, rows, active.min_commit_ts)

@@ -11,9 +11,9 @@ id. See docs/architecture/6-two-phase-commit.md.
 from __future__ import annotations
 
 from nodes.core.host import GATEWAY, Host
-from nodes.core.txn import trace_events
 from nodes.core.txn.messages import InDoubt, InDoubtResponse
 from nodes.core.txn.participant.state import ShardState
+from nodes.core.txn.trace_events import TraceEvent
 from txstore.protocol import ids
 
 FIRST_REQUEST_TICKS = 10  # the time from the prepare to the first request
@@ -76,7 +76,7 @@ class InDoubtResolver:
         return len(self._in_doubt)
 
     def _request_outcome(self, txn: bytes, waiter: _InDoubtTxn) -> None:
-        self.host.trace_event(trace_events.IN_DOUBT, txn, "home" if waiter.is_escalated else "gateway")
+        self.host.trace_event(TraceEvent.IN_DOUBT, txn, "home" if waiter.is_escalated else "gateway")
         request = InDoubt(txn, self.host.group, self.host.node)
         if waiter.is_escalated:
             self.host.to_leader(ids.commit_group_of(txn), request)

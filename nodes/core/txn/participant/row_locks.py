@@ -26,7 +26,7 @@ from typing import Any
 import msgspec
 
 from nodes.core.engine import Evaluation
-from nodes.core.locks import COARSE, IS, IX, MODES, LockTable, Resource, X
+from nodes.core.locks import COARSE, MODES, LockTable, Mode, Resource
 from nodes.core.txn.participant import snapshot_isolation
 from nodes.core.txn.participant.active_txn import ActiveTxn, LockList
 from nodes.core.txn.participant.state import ShardState
@@ -102,7 +102,7 @@ class RowLocker:
         self._prepared_waits.pop(txn, None)
         self._scans.pop(txn, None)
         if self._scans:
-            written = [resource for resource, mode in self._locks.held_by(txn).items() if COARSE[mode] == X]
+            written = [resource for resource, mode in self._locks.held_by(txn).items() if COARSE[mode] == Mode.X]
             for changed in self._scans.values():
                 changed.update(written)
         self.stop_awaiting(txn)
@@ -221,7 +221,7 @@ class RowLocker:
         """
         if not fragment.unchanged_since or fragment.rows is None or fragment.rows.peeks:
             return None
-        rows = [resource for resource, mode in required if mode not in (IS, IX)]
+        rows = [resource for resource, mode in required if mode not in (Mode.IS, Mode.IX)]
         return snapshot_isolation.check_locked(self._state, active, fragment, rows)
 
     def _unlocked_rows(
@@ -249,7 +249,7 @@ class RowLocker:
         path_of = keys.path_encoder(tuple([table.columns[position].type for position in table.primary_key]))
         *prefixes, key = path_of(row[-rows.keys :])
         mode = MODES[rows.mode]
-        intention = IX if COARSE[mode] == X else IS
+        intention = Mode.IX if COARSE[mode] == Mode.X else Mode.IS
         return [*(((table_id, above), intention) for above in (b"", *prefixes)), ((table_id, key), mode)]
 
     # -- locks

@@ -18,11 +18,11 @@ from nodes.core.host import GATEWAY, Host
 from nodes.core.locks import MODES
 from nodes.core.replicated_log import TICK_MS
 from nodes.core.txn import priorities
-from nodes.core.txn.messages import COMMIT, Execute, SequenceRequest, SequenceResponse
-from nodes.core.txn.participant.active_txn import APPENDED, TIMESTAMPING
+from nodes.core.txn.messages import Execute, Finish, SequenceRequest, SequenceResponse
+from nodes.core.txn.participant.active_txn import ActiveState
 from nodes.core.txn.participant.execution import Participant
 from nodes.sql import sequences
-from nodes.sql.schema import Fragment, SequenceState, TableDef
+from nodes.sql.schema import Fragment, LockMode, SequenceState, TableDef
 from nodes.sql.sequences import SequenceUpdate
 
 RESERVED_VALUES = 32  # as in PostgreSQL; more are reserved in the background when half of them are left
@@ -98,7 +98,10 @@ class SequenceServer:
         """
         participant = self._participant
         users = [active for active in participant.active.values() if sequence.id in _locked_tables(active.fragments)]
-        is_brief = any(active.finish == COMMIT and active.state in (TIMESTAMPING, APPENDED) for active in users)
+        is_brief = any(
+            active.finish == Finish.COMMIT and active.state in (ActiveState.TIMESTAMPING, ActiveState.APPENDED)
+            for active in users
+        )
         if is_brief or any(sequence.id in _locked_tables(message.fragments) for message in self._delayed):
             self._requests.append(request)
         elif users or not self._is_unlocked(sequence):
@@ -174,7 +177,7 @@ class SequenceServer:
         reservation.added = added
         priority = priorities.provisional_priority(txn)
         fragments = sequences.fragments_of(reservation.sequence, update)
-        self._participant.on_execute(Execute(txn, priority, self._host.node, COMMIT, fragments, TIMEOUT_MS))
+        self._participant.on_execute(Execute(txn, priority, self._host.node, Finish.COMMIT, fragments, TIMEOUT_MS))
 
     def _new_txn_id(self) -> bytes:
         return self._host.new_txn_id(self._participant.max_seen_ts)
@@ -238,4 +241,4 @@ def _locked_tables(fragments: Sequence[Fragment]) -> dict[int, None]:
     """Returns the ids of the tables and sequences that the fragments lock. Leaves out IS, with which a statement only
     keeps the definition from changing.
     """
-    return {lock.table: None for fragment in fragments for lock in fragment.locks if lock.mode != "IS"}
+    return {lock.table: None for fragment in fragments for lock in fragment.locks if lock.mode != LockMode.IS}

@@ -21,7 +21,7 @@ from nodes.core.txn.messages import concurrent_update
 from nodes.core.txn.participant.active_txn import ActiveTxn
 from nodes.core.txn.participant.state import ShardState
 from nodes.sql import keys
-from nodes.sql.schema import CATALOG_TABLE, EntryKind, Fragment
+from nodes.sql.schema import CATALOG_TABLE, EntryKind, Fragment, LockMode
 from txstore.errors import ErrorInfo, SnapshotTooOld, StoreError
 
 
@@ -80,7 +80,7 @@ def check_searched(state: ShardState, fragment: Fragment) -> None:
 
 def _searched(fragment: Fragment) -> list[Resource]:
     """Returns the rows and ranges on whose versions the fragment relies. FOR KEY SHARE relies on none."""
-    return [(lock.table, lock.key) for lock in fragment.locks if not lock.is_intention and lock.mode != "KS"]
+    return [(lock.table, lock.key) for lock in fragment.locks if not lock.is_intention and lock.mode != LockMode.KS]
 
 
 def _by_table(resources: Sequence[Resource]) -> dict[int, list[bytes]]:

@@ -21,27 +21,21 @@ import msgspec
 from nodes.core.engine import StoreBlocked
 from nodes.core.host import GATEWAY, Host
 from nodes.core.limits import INLINE_BUDGET_MS, may_run_inline
-from nodes.core.locks import CONFLICT, MODES, S
+from nodes.core.locks import CONFLICT, MODES, Mode
 from nodes.core.replicated_log import TICK_MS
 from nodes.core.txn.messages import (
-    BEHIND,
-    BUSY,
-    FAILED,
-    NOT_LEADER,
-    RETIRED,
-    STALE,
-    TIMED_OUT,
     CatalogVersionRequest,
     CatalogVersionResponse,
     ClosedTimestampRequest,
     ClosedTimestampResponse,
     LeaderState,
+    RefusalCause,
     SnapshotRead,
     SnapshotRefused,
     SnapshotRows,
 )
 from nodes.core.txn.participant import snapshot_isolation
-from nodes.core.txn.participant.active_txn import APPENDED, TIMESTAMPING, LockList
+from nodes.core.txn.participant.active_txn import ActiveState, LockList
 from nodes.core.txn.participant.execution import Participant
 from nodes.core.txn.participant.state import ShardState
 from nodes.core.work import ReadRows
@@ -67,7 +61,7 @@ class WaitingRead:
         deadline: int,
         blockers: dict[bytes, None],
         run: Callable[[], None],
-        refuse: Callable[[int], None],
+        refuse: Callable[[RefusalCause], None],
         txn: bytes = b"",
     ) -> None:
         self.deadline = deadline
@@ -102,7 +96,7 @@ class LeaderReads:
     def on_read(self, message: SnapshotRead) -> None:
         """Serves a read once this leadership is confirmed, and the overlapping transactions in flight have ended."""
         if (message.ts or NO_TIMESTAMP) > self._last_ts:
-            self.reader.refuse(message, RETIRED)
+            self.reader.refuse(message, RefusalCause.RETIRED)
             return
         required = [
             ((lock.table, lock.key), MODES[lock.mode]) for fragment in message.fragments for lock in fragment.locks
@@ -143,7 +137,7 @@ class LeaderReads:
             is_contended = is_contended or state.may_have_any(fragment.absent, NO_TIMESTAMP)
         rows = None if is_contended or not ts else self.reader.try_inline(message.fragments, ts)
         if rows is None:
-            self.reader.refuse(message, BUSY)
+            self.reader.refuse(message, RefusalCause.BUSY)
         else:
             self.host.send(message.gateway, GATEWAY, SnapshotRows(message.request_id, self.host.group, rows, ts))
 
@@ -154,7 +148,7 @@ class LeaderReads:
         self.participant.max_seen_ts = max(self.participant.max_seen_ts, ts)
         return LeaderState(ts, state.applied, state.epoch, self._write_locks_below(ts))
 
-    def _write_locks_below(self, ts: int) -> list[tuple[int, bytes, int]] | None:
+    def _write_locks_below(self, ts: int) -> list[tuple[int, bytes, Mode]] | None:
         """Returns the write locks, as (table, key, mode), of the transactions in flight that may commit at or below
         `ts`. Returns None if they hold too many locks.
         """
@@ -163,7 +157,7 @@ class LeaderReads:
         held = [participant.locks.held_by(txn) for txn in txns]
         if sum(map(len, held)) > MAX_REPORTED_LOCKS:
             return None
-        return [(table, key, mode) for locks in held for (table, key), mode in locks.items() if CONFLICT[mode][S]]
+        return [(table, key, mode) for locks in held for (table, key), mode in locks.items() if CONFLICT[mode][Mode.S]]
 
     def on_catalog_version_request(self, message: CatalogVersionRequest) -> None:
         """Reports the catalog version. Like a snapshot, it waits for DDL in flight, which may already be committed."""
@@ -172,7 +166,7 @@ class LeaderReads:
             response = CatalogVersionResponse(message.request_id, self.participant.state.engine.catalog_version)
             self.host.send(message.gateway, GATEWAY, response)
 
-        blockers = self._in_flight_below([((CATALOG_TABLE, b""), S)], NO_TIMESTAMP)
+        blockers = self._in_flight_below([((CATALOG_TABLE, b""), Mode.S)], NO_TIMESTAMP)
         deadline = self.host.now + CATALOG_WAIT_TICKS
         self._enqueue((message.gateway, message.request_id), WaitingRead(deadline, blockers, run, lambda cause: None))
 
@@ -197,7 +191,7 @@ class LeaderReads:
         unprepared = [
             active.min_commit_ts
             for active in self.participant.active.values()
-            if active.state in (TIMESTAMPING, APPENDED)
+            if active.state in (ActiveState.TIMESTAMPING, ActiveState.APPENDED)
         ]
         return unprepared + [prepared.min_commit_ts for prepared in self.participant.state.prepared.values()]
 
@@ -243,13 +237,13 @@ class LeaderReads:
 
     def tick(self) -> None:
         for key in [key for key, read in self.waiting.items() if read.deadline <= self.host.now]:
-            self.waiting.pop(key).refuse(TIMED_OUT)
+            self.waiting.pop(key).refuse(RefusalCause.TIMED_OUT)
 
     def step_down(self) -> None:
         waiting = self.waiting
         self.waiting = {}
         for read in waiting.values():
-            read.refuse(NOT_LEADER)
+            read.refuse(RefusalCause.NOT_LEADER)
 
     def _in_flight_below(self, required: LockList, ts: int) -> dict[bytes, None]:
         """Returns the transactions in flight that conflict with `required`, and may commit at or below `ts`."""
@@ -261,7 +255,11 @@ class LeaderReads:
         if prepared is not None:
             return prepared.min_commit_ts < ts
         active = self.participant.active.get(txn)
-        return active is not None and active.state in (TIMESTAMPING, APPENDED) and active.min_commit_ts < ts
+        return (
+            active is not None
+            and active.state in (ActiveState.TIMESTAMPING, ActiveState.APPENDED)
+            and active.min_commit_ts < ts
+        )
 
     def _run_if_ready(self, key: tuple[int, int]) -> None:
         read = self.waiting.get(key)
@@ -293,7 +291,7 @@ class LocalReader:
     def read_closed(self, message: SnapshotRead) -> None:
         """Reads at a timestamp that is closed as of `message.slot`."""
         if self.state.applied < message.slot:
-            self.refuse(message, BEHIND)
+            self.refuse(message, RefusalCause.BEHIND)
         else:
             self.read(message)
 
@@ -312,7 +310,7 @@ class LocalReader:
             self._respond(message, None, error)
             return
         if stale is not None:
-            self.refuse(message, STALE, version=stale)
+            self.refuse(message, RefusalCause.STALE, version=stale)
             return
 
         work = ReadRows(message.fragments, message.ts)
@@ -371,14 +369,14 @@ class LocalReader:
 
     def _respond(self, message: SnapshotRead, rows: msgspec.Raw | None, error: StoreError | None) -> None:
         if rows is not None and message.slot and not self.is_file_current():
-            self.refuse(message, BEHIND)
+            self.refuse(message, RefusalCause.BEHIND)
             return
         response: SnapshotRows | SnapshotRefused
         if rows is not None:
             response = SnapshotRows(message.request_id, self.host.group, rows)
         else:
             assert error is not None, "an answer needs rows or an error"
-            response = SnapshotRefused(message.request_id, self.host.group, FAILED, error=error.info)
+            response = SnapshotRefused(message.request_id, self.host.group, RefusalCause.FAILED, error=error.info)
         self.host.send(message.gateway, GATEWAY, response)
 
     def is_file_current(self) -> bool:
@@ -395,6 +393,6 @@ class LocalReader:
             return False
         return True
 
-    def refuse(self, message: SnapshotRead, cause: int, version: int = 0) -> None:
+    def refuse(self, message: SnapshotRead, cause: RefusalCause, version: int = 0) -> None:
         refusal = SnapshotRefused(message.request_id, self.host.group, cause, leader=self.host.leader, version=version)
         self.host.send(message.gateway, GATEWAY, refusal)

@@ -22,9 +22,9 @@ from functools import partial
 
 from nodes.core.engine import StoreBlocked
 from nodes.core.host import Host
-from nodes.core.locks import HIGHEST_PRIORITY, LockTable, Resource, X
+from nodes.core.locks import HIGHEST_PRIORITY, LockTable, Mode, Resource
 from nodes.core.txn.entries import Spill, UndoSpill, encode
-from nodes.core.txn.participant.active_txn import IDLE, SPILLING, ActiveTxn, LockList
+from nodes.core.txn.participant.active_txn import ActiveState, ActiveTxn, LockList
 from nodes.core.txn.participant.state import ShardState
 from nodes.core.txn.participant.write_set import TableWrites, Write
 from nodes.sql.schema import Change, Image
@@ -69,7 +69,7 @@ class Spiller:
         self._jobs: dict[bytes, _SpillJob] = {}
         for txn, spilled in self._state.spilled.items():
             if txn not in self._state.prepared:
-                self._locks.rebuild(txn, HIGHEST_PRIORITY, [((table, b""), X) for table in sorted(spilled.tables)])
+                self._locks.rebuild(txn, HIGHEST_PRIORITY, [((table, b""), Mode.X) for table in sorted(spilled.tables)])
                 self.abandon(txn)
 
     @property
@@ -101,7 +101,7 @@ class Spiller:
         weights = sorted([(_weight([tables[table]]), table) for table in tables if not _holds_exclusive(held, table)])
         required: LockList = []
         while sum([weight for weight, _ in weights]) > MAX_BUFFERED_ROWS:
-            required.append(((weights.pop()[1], b""), X))
+            required.append(((weights.pop()[1], b""), Mode.X))
         return required
 
     # -- the beginning of a step
@@ -140,10 +140,10 @@ class Spiller:
         """Goes back to the first `spills` spills and adds the `batches`. The transaction is SPILLING meanwhile."""
 
         def ready() -> None:
-            active.transition(IDLE)
+            active.transition(ActiveState.IDLE)
             callback()
 
-        active.transition(SPILLING)
+        active.transition(ActiveState.SPILLING)
         self._start(active.txn, _SpillJob(spills, batches, ready))
 
     def _take_batches(self, active: ActiveTxn, kept_rows: int) -> list[Batch]:
@@ -170,7 +170,7 @@ class Spiller:
             self._start(txn, _SpillJob(0, [], None))
         else:
             return []
-        return [resource for resource, mode in self._locks.held_by(txn).items() if mode == X and not resource[1]]
+        return [resource for resource, mode in self._locks.held_by(txn).items() if mode == Mode.X and not resource[1]]
 
     def step_down(self) -> None:
         self._jobs.clear()
@@ -222,8 +222,8 @@ class Spiller:
             self._host.propose(encode(entry))
 
 
-def _holds_exclusive(held: Mapping[Resource, int], table: int) -> bool:
-    return held.get((table, b"")) == X
+def _holds_exclusive(held: Mapping[Resource, Mode], table: int) -> bool:
+    return held.get((table, b"")) == Mode.X
 
 
 def _weight(tables: Iterable[TableWrites]) -> int:

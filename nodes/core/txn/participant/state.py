@@ -22,7 +22,7 @@ import msgspec
 
 from nodes.core.engine import Engine, Evaluation, SpillInfo, StoreBlocked, Watermarks
 from nodes.core.entry import Entry
-from nodes.core.locks import CONFLICT, IX, Resource, S, X
+from nodes.core.locks import CONFLICT, Mode, Resource
 from nodes.core.membership import CONFIG_CHANGE_PREFIX, Configuration, Split, decode_members
 from nodes.core.txn.entries import (
     AbortTxn,
@@ -44,7 +44,7 @@ from nodes.core.txn.entries import (
 from nodes.core.txn.id_filter import IdFilter
 from nodes.core.txn.participant.watches import Watches
 from nodes.sql import keys
-from nodes.sql.schema import CATALOG_TABLE, TEXT, UNCOMMITTED, Ddl, Fragment, Image, as_change
+from nodes.sql.schema import CATALOG_TABLE, INTENTION_MODES, TEXT, UNCOMMITTED, Ddl, Fragment, Image, as_change
 from txstore.errors import ReplicaStopped, SnapshotTooOld
 from txstore.protocol import ids
 
@@ -188,7 +188,7 @@ class ShardState:
                 if self.may_have_any((name,), UNCOMMITTED - 1):
                     return False
             elif not self._is_last_committed(id, version) or [
-                change for change in changing if (id, b"", X) in change.locks
+                change for change in changing if (id, b"", Mode.X) in change.locks
             ]:
                 return False
         return True
@@ -418,14 +418,14 @@ class WriteBuffer:
         self.image_count = 0
 
     def change(
-        self, ddl: Ddl | None, images: Sequence[Image], locks: Sequence[tuple[int, bytes, int]], commit_ts: int
+        self, ddl: Ddl | None, images: Sequence[Image], locks: Sequence[tuple[int, bytes, Mode]], commit_ts: int
     ) -> None:
         """Adds the changes of a commit that held these locks."""
         self._changes.append((ddl, images, commit_ts))
         self.image_count += len(images)
         for table, key, mode in locks:
-            if CONFLICT[mode][S]:  # only a write takes such a lock
-                (self.ancestors if mode == IX else self.rows).add((table, key))
+            if CONFLICT[mode][Mode.S]:  # only a write takes such a lock
+                (self.ancestors if mode == Mode.IX else self.rows).add((table, key))
         self.has_ddl |= ddl is not None
 
     def spill(self, entry: Spill | UndoSpill, spilled: SpillInfo) -> None:
@@ -472,7 +472,7 @@ class WriteBuffer:
         """Returns whether a range that the fragment searches has unwritten changes. A statement that writes or locks
         the rows that it finds may look beyond its planned locks, so its whole tables count.
         """
-        ranges = [(lock.table, lock.key) for lock in fragment.locks if lock.mode not in ("IS", "IX")]
+        ranges = [(lock.table, lock.key) for lock in fragment.locks if lock.mode not in INTENTION_MODES]
         if not ranges or fragment.writes or fragment.rows is not None:
             ranges = [(table, b"") for table, _ in fragment.tables]
         return any(resource in self.ancestors or resource in self.rows for resource in ranges)
@@ -532,4 +532,4 @@ def _locks_name(prepared: PrepareTxn, name: str) -> bool:
     """Returns whether a prepared schema change may create `name`. Such a change locks its new names, or else all names
     (nodes/sql/ddl/planner.py).
     """
-    return any((CATALOG_TABLE, key, X) in prepared.locks for key in (keys.encode([TEXT], [name]), b""))
+    return any((CATALOG_TABLE, key, Mode.X) in prepared.locks for key in (keys.encode([TEXT], [name]), b""))

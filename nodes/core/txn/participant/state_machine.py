@@ -13,7 +13,6 @@ from nodes.core.engine import Engine
 from nodes.core.entry import Entry
 from nodes.core.host import GATEWAY, Host
 from nodes.core.replicated_log import TICK_MS
-from nodes.core.txn import trace_events
 from nodes.core.txn.entries import (
     FENCED,
     AbortTxn,
@@ -26,7 +25,6 @@ from nodes.core.txn.entries import (
     encode,
 )
 from nodes.core.txn.messages import (
-    NOT_LEADER,
     Acknowledge,
     CancelRead,
     CatalogVersionRequest,
@@ -37,6 +35,7 @@ from nodes.core.txn.messages import (
     LeaderRedirect,
     LeaderState,
     Outcome,
+    RefusalCause,
     Refused,
     SequenceRequest,
     SequenceResponse,
@@ -51,7 +50,7 @@ from nodes.core.txn.messages import (
     WaitGraphRequest,
     WatchTable,
 )
-from nodes.core.txn.participant.draining import DRAINING, OPEN, Drain
+from nodes.core.txn.participant.draining import Drain, DrainState
 from nodes.core.txn.participant.execution import Participant
 from nodes.core.txn.participant.recovery import InDoubtResolver
 from nodes.core.txn.participant.sequences import SequenceServer
@@ -59,6 +58,7 @@ from nodes.core.txn.participant.snapshot_reads import LeaderReads, LocalReader
 from nodes.core.txn.participant.state import ShardState
 from nodes.core.txn.participant.waits import WaitReporter
 from nodes.core.txn.retention import RetentionClock
+from nodes.core.txn.trace_events import TraceEvent
 from txstore.protocol import ids
 from txstore.protocol.requests import ABORTED, ACTIVE, COMMITTED, EXPIRED, UNDECIDED
 
@@ -172,7 +172,7 @@ class Shard:
         """Returns what another replica needs in order to read at `ts`, or None unless this one leads and serves reads.
         A shard that is about to split serves none.
         """
-        if self.leadership is None or self.leadership.drain.state not in (OPEN, DRAINING):
+        if self.leadership is None or self.leadership.drain.state not in (DrainState.OPEN, DrainState.DRAINING):
             return None
         return self.leadership.snapshots.state_for(ts)
 
@@ -191,7 +191,7 @@ class Shard:
             self.gc.retention.txns.add(message.ts, self.host.now)
         elif self.leadership is None:
             self._refuse(sender, message)
-        elif self.leadership.drain.state == OPEN or not self.leadership.drain.holds(message):
+        elif self.leadership.drain.state == DrainState.OPEN or not self.leadership.drain.holds(message):
             handler = self._handlers.get(type(message))
             if handler is not None:
                 handler(self.leadership, message)
@@ -228,9 +228,9 @@ class Shard:
         group = self.host.group
         leader = self.host.leader
         if isinstance(message, Execute):
-            self.host.send(message.gateway, GATEWAY, Refused(message.txn, group, NOT_LEADER, leader))
+            self.host.send(message.gateway, GATEWAY, Refused(message.txn, group, RefusalCause.NOT_LEADER, leader))
         elif isinstance(message, SnapshotRead):
-            self.reader.refuse(message, NOT_LEADER)
+            self.reader.refuse(message, RefusalCause.NOT_LEADER)
         elif isinstance(message, SequenceRequest):
             self.host.send(sender, GATEWAY, SequenceResponse(message.request_id, None, is_leader=False, leader=leader))
         elif isinstance(message, TxnStatusRequest):
@@ -276,15 +276,15 @@ class Shard:
     def _trace_entry(self, entry: Entry, decoded: ShardEntry) -> None:
         position = (entry.epoch, entry.slot)
         if isinstance(decoded, PrepareTxn):
-            self.host.trace_event(trace_events.PREPARED, decoded.txn, position)
+            self.host.trace_event(TraceEvent.PREPARED, decoded.txn, position)
         elif isinstance(decoded, UnprepareTxn):
-            self.host.trace_event(trace_events.UNPREPARED, decoded.txn, position)
+            self.host.trace_event(TraceEvent.UNPREPARED, decoded.txn, position)
         elif isinstance(decoded, EndTxn):
-            self.host.trace_event(trace_events.ENDED, decoded.txn, (*position, decoded.commit, decoded.commit_ts))
+            self.host.trace_event(TraceEvent.ENDED, decoded.txn, (*position, decoded.commit, decoded.commit_ts))
         elif isinstance(decoded, CommitTxn):
-            self.host.trace_event(trace_events.COMMITTED, decoded.txn, (*position, decoded.commit_ts))
+            self.host.trace_event(TraceEvent.COMMITTED, decoded.txn, (*position, decoded.commit_ts))
         elif isinstance(decoded, AbortTxn):
-            self.host.trace_event(trace_events.ABORTED, decoded.txn, (*position, decoded.reason))
+            self.host.trace_event(TraceEvent.ABORTED, decoded.txn, (*position, decoded.reason))
 
     def _on_applied(self, leadership: ShardLeadership, entry: ShardEntry) -> None:
         """Tells the parts of the leader that wait for this entry that it is applied."""

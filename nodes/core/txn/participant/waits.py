@@ -9,7 +9,7 @@ from __future__ import annotations
 from nodes.core.host import Host
 from nodes.core.locks import Resource
 from nodes.core.txn.deadlocks import DETECTOR_GROUP
-from nodes.core.txn.messages import HOLDER, QUEUE, WaitEdge, WaitGraph
+from nodes.core.txn.messages import WaitEdge, WaitGraph, WaitKind
 from nodes.core.txn.participant.active_txn import ActiveTxn
 from nodes.core.txn.participant.execution import Participant
 from nodes.core.txn.participant.snapshot_reads import LeaderReads
@@ -51,17 +51,20 @@ class WaitReporter:
         for read in self._reads.waiting.values():
             if read.txn:
                 priority = ids.priority_of(read.txn)
-                edges += [WaitEdge(host.group, read.txn, priority, True, HOLDER, blocker) for blocker in read.blockers]
+                edges += [
+                    WaitEdge(host.group, read.txn, priority, True, WaitKind.HOLDER, blocker)
+                    for blocker in read.blockers
+                ]
         if edges or round:
             host.to_leader(DETECTOR_GROUP, WaitGraph(host.node, host.group, edges, round))
 
     def _edges_of(self, active: ActiveTxn) -> list[WaitEdge]:
         holders = list(self._locks.holders_against(active.txn).items())[: 1 + MAX_EDGES // self._locks.waiter_count]
         if not holders and (ahead := self._locks.blocker_of(active.txn)) is not None:
-            return [self._edge(active, QUEUE, blocker=ahead[0], resource=ahead[1], is_new=False)]
-        return [self._edge(active, HOLDER, holder, resource, is_new) for holder, (resource, is_new) in holders]
+            return [self._edge(active, WaitKind.QUEUE, blocker=ahead[0], resource=ahead[1], is_new=False)]
+        return [self._edge(active, WaitKind.HOLDER, holder, resource, is_new) for holder, (resource, is_new) in holders]
 
-    def _edge(self, active: ActiveTxn, kind: int, blocker: bytes, resource: Resource, is_new: bool) -> WaitEdge:
+    def _edge(self, active: ActiveTxn, kind: WaitKind, blocker: bytes, resource: Resource, is_new: bool) -> WaitEdge:
         """Builds an edge. `is_new` means that the blocker took the contested lock in its current statement."""
         return WaitEdge(
             self._host.group,

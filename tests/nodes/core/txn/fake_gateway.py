@@ -4,14 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
-from nodes.core.txn.gateway.attempt import (
-    DONE,
-    Attempt,
-)
-from nodes.core.txn.messages import (
-    Refused,
-    Voted,
-)
+from nodes.core.txn.gateway.attempt import Attempt, AttemptState
+from nodes.core.txn.messages import Refused, Voted
 from nodes.sql.schema import ShardRows
 from tests.nodes.core.txn.fakes import GATEWAY_NODE, new_id, update
 
@@ -69,7 +63,7 @@ class FakeGateway:
     def advance(self, count: int) -> None:
         for _ in range(count):
             self.now += 1
-            if self.attempt.state != DONE:
+            if self.attempt.state != AttemptState.DONE:
                 self.attempt.tick()
 
     @property

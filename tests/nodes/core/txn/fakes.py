@@ -9,7 +9,7 @@ from nodes.constants import Constants
 from nodes.core.entry import Entry
 from nodes.core.txn.coordinator.state_machine import Coordinator
 from nodes.core.txn.entries import decode_coordinator_entry, decode_shard_entry
-from nodes.core.txn.messages import COMMIT, KEEP_OPEN, PREPARE, Execute
+from nodes.core.txn.messages import Execute, Finish
 from nodes.core.txn.participant.state_machine import Shard
 from nodes.core.work import Work, WorkCallback
 from nodes.sql import keys
@@ -281,13 +281,13 @@ def select(account: int, version: int = 1) -> Fragment:
 
 
 def execute(
-    txn: bytes, *fragments: Fragment, finish: int = PREPARE, priority: bytes = b"", timeout_ms: int = 10_000
+    txn: bytes, *fragments: Fragment, finish: int = Finish.PREPARE, priority: bytes = b"", timeout_ms: int = 10_000
 ) -> Any:
     return Execute(txn, priority or ids.priority_of(txn), GATEWAY_NODE, finish, list(fragments), timeout_ms)
 
 
 def one_shard(txn: bytes, *fragments: Fragment, timeout_ms: int = 10_000) -> Any:
-    return execute(txn, *fragments, finish=COMMIT, timeout_ms=timeout_ms)
+    return execute(txn, *fragments, finish=Finish.COMMIT, timeout_ms=timeout_ms)
 
 
 def step_of(
@@ -296,7 +296,7 @@ def step_of(
     *fragments: Fragment,
     keep: int = -1,
     incarnation: int = INCARNATION,
-    finish: int = KEEP_OPEN,
+    finish: int = Finish.KEEP_OPEN,
     saved: tuple[int, ...] = (),
 ) -> Execute:
     """Returns a step of an interactive transaction. By default it keeps the previous step."""

@@ -4,8 +4,7 @@ from __future__ import annotations
 
 from functools import lru_cache
 
-from nodes.core.locks import MODE_NAMES
-from nodes.core.txn.messages import PREPARE, Execute
+from nodes.core.txn.messages import Execute, Finish
 from nodes.sql import keys
 from nodes.sql.binding import Binder
 from nodes.sql.plan import Plan, PlanKind
@@ -46,7 +45,7 @@ class SqlShard(ShardReplica):
         assert plan.pushdown is not None, f"{sql} is gathered"
         return Binder(plan).bind(number, [], ShardMap(1)).fragments[1]
 
-    def run_sql(self, txn: bytes, *sql: str, finish: int = PREPARE, timeout_ms: int = 10_000) -> None:
+    def run_sql(self, txn: bytes, *sql: str, finish: int = Finish.PREPARE, timeout_ms: int = 10_000) -> None:
         """Runs these statements as one transaction, with locks."""
         fragments = [self.fragment(one, number=number) for number, one in enumerate(sql)]
         message: Execute = execute(txn, *fragments, finish=finish, timeout_ms=timeout_ms)
@@ -58,5 +57,5 @@ class SqlShard(ShardReplica):
         found = []
         for (table, key), mode in sorted(self.locks.held_by(txn).items()):
             values = [str(value) for value in keys.decode([TEXT] if table == CATALOG_TABLE else types, key)]
-            found.append(" ".join([MODE_NAMES[mode], *values]))
+            found.append(" ".join([mode.name, *values]))
         return ", ".join(found)

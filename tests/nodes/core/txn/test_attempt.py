@@ -5,31 +5,18 @@ from __future__ import annotations
 import pytest
 
 from nodes.core.replicated_log import TICK_MS
-from nodes.core.txn.gateway.attempt import (
-    DECIDING,
-    DONE,
-    EXECUTING,
-    RESEND_TICKS,
-    Aborted,
-    Committed,
-    Unknown,
-    Unreachable,
-)
+from nodes.core.txn.gateway.attempt import RESEND_TICKS, Aborted, AttemptState, Committed, Unknown, Unreachable
 from nodes.core.txn.messages import (
-    COMMIT,
-    ENDED,
-    FAILED,
-    NOT_LEADER,
-    PREPARE,
-    WOUNDED,
     Decide,
     Decided,
     Execute,
+    Finish,
     Finished,
     InDoubt,
     InDoubtResponse,
     LeaderRedirect,
     Outcome,
+    RefusalCause,
     Refused,
     Wound,
 )
@@ -49,7 +36,10 @@ def aborts(gateway: FakeGateway) -> list[str]:
 def test_every_shard_gets_its_part_with_less_time_than_the_gateway_has() -> None:
     gateway = FakeGateway()
     sent = gateway.take_sent(Execute)
-    assert [(shard, node, message.finish) for shard, node, message in sent] == [("s1", 1, PREPARE), ("s2", 2, PREPARE)]
+    assert [(shard, node, message.finish) for shard, node, message in sent] == [
+        ("s1", 1, Finish.PREPARE),
+        ("s2", 2, Finish.PREPARE),
+    ]
     assert all(0 < message.timeout_ms < DEADLINE * TICK_MS for _, _, message in sent)
 
 
@@ -59,7 +49,7 @@ def test_commit_is_proposed_with_all_votes_in_and_not_before() -> None:
     assert gateway.take_sent(Decide) == []
     gateway.vote("s2")
     assert gateway.take_sent(Decide) == [("c2", 3, Decide(TXN, GATEWAY_NODE, ["s1", "s2"]))]
-    assert (gateway.attempt.state, gateway.results) == (DECIDING, [])
+    assert (gateway.attempt.state, gateway.results) == (AttemptState.DECIDING, [])
 
 
 def test_c02_only_the_commit_groups_decision_commits() -> None:
@@ -78,28 +68,28 @@ def test_an_abort_decided_by_the_commit_group_is_sent_to_all_shards() -> None:
     gateway = FakeGateway()
     gateway.vote("s1", "s2")
     gateway.attempt.on_decided(Decided(TXN, False, 0, "in doubt"))
-    assert gateway.end.refusal.cause == ENDED
+    assert gateway.end.refusal.cause == RefusalCause.ENDED
     assert aborts(gateway) == ["s1", "s2"]
 
 
 def test_an_unrequested_decision_is_ignored() -> None:
     gateway = FakeGateway()
     gateway.attempt.on_decided(Decided(TXN, True, 50, ""))
-    assert (gateway.attempt.state, gateway.take_sent(Outcome)) == (EXECUTING, [])
+    assert (gateway.attempt.state, gateway.take_sent(Outcome)) == (AttemptState.EXECUTING, [])
 
 
 def test_c07_a_vote_after_the_abort_proposes_nothing() -> None:
     """C07: s2 refused, and the vote of s1 arrives after the abort was sent."""
     gateway = FakeGateway()
-    gateway.attempt.on_refused(Refused(TXN, "s2", FAILED))
+    gateway.attempt.on_refused(Refused(TXN, "s2", RefusalCause.FAILED))
     assert isinstance(gateway.end, Aborted)
     assert aborts(gateway) == ["s1", "s2"]
     gateway.vote("s1", "s2")
-    assert (gateway.take_sent(Decide), gateway.attempt.state) == ([], DONE)
+    assert (gateway.take_sent(Decide), gateway.attempt.state) == ([], AttemptState.DONE)
 
 
 def test_rows_that_are_not_accepted_abort_before_commit_is_proposed() -> None:
-    gateway = FakeGateway(refusal=Refused(TXN, "s1", FAILED))
+    gateway = FakeGateway(refusal=Refused(TXN, "s1", RefusalCause.FAILED))
     gateway.vote("s1", "s2")
     assert isinstance(gateway.end, Aborted)
     assert (gateway.take_sent(Decide), aborts(gateway)) == ([], ["s1", "s2"])
@@ -110,12 +100,12 @@ def test_c15_a_wounded_transaction_is_aborted_everywhere_unless_it_holds_all_vot
     gateway = FakeGateway()
     gateway.vote("s1")
     gateway.attempt.on_wound(Wound(TXN, "s1", OLD))
-    assert (gateway.end.refusal.cause, gateway.end.refusal.winner) == (WOUNDED, OLD)
+    assert (gateway.end.refusal.cause, gateway.end.refusal.winner) == (RefusalCause.WOUNDED, OLD)
     assert aborts(gateway) == ["s1", "s2"]
     deciding = FakeGateway()
     deciding.vote("s1", "s2")
     deciding.attempt.on_wound(Wound(TXN, "s1", OLD))
-    assert (deciding.attempt.state, deciding.results, deciding.take_sent(Outcome)) == (DECIDING, [], [])
+    assert (deciding.attempt.state, deciding.results, deciding.take_sent(Outcome)) == (AttemptState.DECIDING, [], [])
 
 
 def test_c09_duplicate_answers_end_the_attempt_once() -> None:
@@ -126,7 +116,7 @@ def test_c09_duplicate_answers_end_the_attempt_once() -> None:
         gateway.attempt.on_decided(Decided(TXN, commit, 50, ""))
     gateway.take_sent(Outcome)
     gateway.attempt.on_wound(Wound(TXN, "s1", OLD))
-    gateway.attempt.on_refused(Refused(TXN, "s1", ENDED))
+    gateway.attempt.on_refused(Refused(TXN, "s1", RefusalCause.ENDED))
     gateway.attempt.on_redirect(LeaderRedirect(TXN, "c2", 1))
     assert isinstance(gateway.end, Committed)
     assert gateway.take_sent(Outcome) == []
@@ -155,14 +145,14 @@ def test_the_attempt_follows_a_leader_hint_under_the_same_id() -> None:
     gateway = FakeGateway()
     gateway.take_sent(Execute)
     gateway.leaders["s1"] = 3
-    gateway.attempt.on_refused(Refused(TXN, "s1", NOT_LEADER, leader=3))
+    gateway.attempt.on_refused(Refused(TXN, "s1", RefusalCause.NOT_LEADER, leader=3))
     assert [(node, message.txn) for _, node, message in gateway.take_sent(Execute)] == [(3, TXN)]
 
 
 def test_a_leader_that_does_not_serve_yet_is_asked_again_only_at_the_next_tick() -> None:
     gateway = FakeGateway()
     gateway.take_sent(Execute)
-    gateway.attempt.on_refused(Refused(TXN, "s1", NOT_LEADER, leader=1))
+    gateway.attempt.on_refused(Refused(TXN, "s1", RefusalCause.NOT_LEADER, leader=1))
     assert gateway.take_sent(Execute) == []
     gateway.advance(1)
     assert [(shard, node) for shard, node, _ in gateway.take_sent(Execute)] == [("s1", 1)]
@@ -233,7 +223,7 @@ def test_a_shard_that_got_no_execute_gets_no_abort() -> None:
 
 def test_one_shard_commits_without_a_coordinator() -> None:
     gateway = FakeGateway(ONE_SHARD_TXN)
-    assert [message.finish for _, _, message in gateway.take_sent(Execute)] == [COMMIT]
+    assert [message.finish for _, _, message in gateway.take_sent(Execute)] == [Finish.COMMIT]
     gateway.attempt.on_finished(Finished(ONE_SHARD_TXN, "s1", 50, ROWS, 50))
     assert isinstance(gateway.end, Committed)
     assert (gateway.end.commit_ts, gateway.sent) == (50, [])
@@ -241,7 +231,7 @@ def test_one_shard_commits_without_a_coordinator() -> None:
 
 def test_a_refusal_by_the_committing_shard_is_final() -> None:
     gateway = FakeGateway(ONE_SHARD_TXN)
-    gateway.attempt.on_refused(Refused(ONE_SHARD_TXN, "s1", WOUNDED, winner=OLD))
+    gateway.attempt.on_refused(Refused(ONE_SHARD_TXN, "s1", RefusalCause.WOUNDED, winner=OLD))
     assert isinstance(gateway.end, Aborted)
     assert gateway.take_sent(Outcome) == []
 
@@ -252,7 +242,7 @@ def test_a_one_shard_timeout_is_unknown_once_a_message_was_sent(refused: bool) -
     gateway = FakeGateway(ONE_SHARD_TXN)
     if refused:
         gateway.leaders["s1"] = 0
-        gateway.attempt.on_refused(Refused(ONE_SHARD_TXN, "s1", NOT_LEADER))
+        gateway.attempt.on_refused(Refused(ONE_SHARD_TXN, "s1", RefusalCause.NOT_LEADER))
     gateway.advance(DEADLINE)
     assert isinstance(gateway.end, Unknown)
 

@@ -11,12 +11,11 @@ import pytest
 from nodes.core.engine import StoreBlocked
 from nodes.core.txn.entries import AdvanceWatermarks, CommitTxn, encode
 from nodes.core.txn.messages import (
-    BEHIND,
-    STALE,
     ClosedTimestampRequest,
     ClosedTimestampResponse,
     LeaderRedirect,
     Outcome,
+    RefusalCause,
     SnapshotRead,
     SnapshotRefused,
     SnapshotRows,
@@ -87,7 +86,7 @@ def test_o12_a_prepared_transaction_holds_the_closed_timestamp_at_its_min_commit
     assert (now_closed.ts, now_closed.slot) == (95, leader.slot)
     follower = follower_of(leader, behind)
     assert read(follower, 90, now_closed.slot) == []
-    assert causes(follower) == [BEHIND]
+    assert causes(follower) == [RefusalCause.BEHIND]
     follower.append(leader.log[-1].data)
     assert read(follower, 90, now_closed.slot) == [[[1, 90]]]
     assert read(follower, 84, now_closed.slot) == [[[1, 100]]]
@@ -155,7 +154,7 @@ def test_a_replica_that_has_not_applied_the_slot_refuses() -> None:
     leader = prepared(min_commit_ts=80)
     follower = follower_of(leader, leader.slot - 1)
     assert read(follower, 70, leader.slot) == []
-    assert causes(follower) == [BEHIND]
+    assert causes(follower) == [RefusalCause.BEHIND]
 
 
 def test_a_follower_reads_a_table_only_by_the_definition_that_held_then_or_a_newer_one() -> None:
@@ -176,13 +175,13 @@ def test_a_follower_reads_a_table_only_by_the_definition_that_held_then_or_a_new
     behind = follower_of(leader, before)
     assert read(behind, 90, before, older) == [[[1, 90]]]
     assert read(behind, 90, before, newer) == []
-    assert causes(behind) == [STALE]
+    assert causes(behind) == [RefusalCause.STALE]
 
     follower = follower_of(leader, slot)
     assert read(follower, 99, slot, older) == [[[1, 90]]]
     assert read(follower, 100, slot, newer) == [[[1, 90]]]
     assert read(follower, 100, slot, older) == []
-    assert causes(follower) == [STALE]
+    assert causes(follower) == [RefusalCause.STALE]
     assert read(follower, 99, slot, newer) == [[[1, 90]]]
 
 
@@ -216,4 +215,4 @@ def test_a_follower_refuses_rows_from_a_file_that_it_cannot_check(fault: str, mo
     error = apsw.CursorClosedError() if fault == "replaced" else StoreBlocked("no descriptor is left")
     monkeypatch.setattr(store, "check_applied", Mock(side_effect=error))
     follower.host.run_queued_work()
-    assert causes(follower) == [BEHIND]
+    assert causes(follower) == [RefusalCause.BEHIND]

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import msgspec
 
-from nodes.core.locks import X
-from nodes.core.txn.messages import STALE, Outcome, Refused, Voted
+from nodes.core.locks import Mode
+from nodes.core.txn.messages import Outcome, RefusalCause, Refused, Voted
 from nodes.sql.schema import AddColumns, ColumnDef, DropTable, Fragment, Lock
 from tests.nodes.core.txn.fakes import ShardReplica, execute, update
 from tests.nodes.core.txn.shard_cases import COMMITTED, OLD, TXN, YOUNG, prepared
@@ -34,7 +34,7 @@ def test_an_image_of_the_old_definition_cannot_follow_the_ddl() -> None:
     shard.apply()
     assert len(shard.engine.table(2).columns) == 4  # type: ignore[union-attr]
     shard.host.answer_confirm()
-    assert [(refusal.txn, refusal.cause) for refusal in shard.host.take_sent(Refused)] == [(YOUNG, STALE)]
+    assert [(refusal.txn, refusal.cause) for refusal in shard.host.take_sent(Refused)] == [(YOUNG, RefusalCause.STALE)]
     assert (shard.balance(1), shard.balance(2)) == (90, 200)
 
 
@@ -43,7 +43,9 @@ def test_a_definition_planned_with_another_catalog_is_refused() -> None:
         shard = ShardReplica()
         shard.receive(execute(TXN, fragment))
         shard.host.answer_confirm()
-        assert [(refusal.cause, refusal.version) for refusal in shard.host.take_sent(Refused)] == [(STALE, 1)]
+        assert [(refusal.cause, refusal.version) for refusal in shard.host.take_sent(Refused)] == [
+            (RefusalCause.STALE, 1)
+        ]
 
 
 def test_a_new_leader_applies_ddl_that_the_old_one_prepared() -> None:
@@ -51,7 +53,7 @@ def test_a_new_leader_applies_ddl_that_the_old_one_prepared() -> None:
     shard.receive(execute(TXN, add_column()))
     shard.apply()
     recovered = shard.restarted()
-    assert recovered.locks.held_by(TXN) == {(2, b""): X}
+    assert recovered.locks.held_by(TXN) == {(2, b""): Mode.X}
     recovered.receive(COMMITTED)
     recovered.apply()
     assert (recovered.engine.catalog_version, len(recovered.locks)) == (2, 0)

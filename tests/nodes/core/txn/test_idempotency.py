@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import pytest
 
-from nodes.core.txn import trace_events
 from nodes.core.txn.coordinator.state import FLUSH_TICKS
 from nodes.core.txn.entries import DecideTxn, DoneTxns, ExpireDecisions, FenceKey, encode
 from nodes.core.txn.messages import (
@@ -22,6 +21,7 @@ from nodes.core.txn.messages import (
     TxnStatusRequest,
     TxnStatusResponse,
 )
+from nodes.core.txn.trace_events import TraceEvent
 from tests.nodes.core.txn.fakes import GATEWAY_NODE, CoordinatorReplica, new_id
 from txstore.protocol import ids
 from txstore.protocol.requests import ABORTED, EXPIRED, UNDECIDED
@@ -341,5 +341,5 @@ def test_the_trace_shows_the_effective_decision_under_a_key() -> None:
     coordinator = CoordinatorReplica()
     decide(coordinator, TXN, 50)
     decide(coordinator, OTHER, 60)
-    decisions = [(txn, detail[2]) for step, txn, detail in coordinator.host.traced if step == trace_events.DECISION]
+    decisions = [(txn, detail[2]) for step, txn, detail in coordinator.host.traced if step == TraceEvent.DECISION]
     assert decisions == [(TXN, True), (OTHER, False)]

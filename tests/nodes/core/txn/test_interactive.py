@@ -12,17 +12,13 @@ from nodes.core.host import GATEWAY
 from nodes.core.replicated_log import TICK_MS
 from nodes.core.txn.entries import AdvanceWatermarks, encode
 from nodes.core.txn.messages import (
-    ENDED,
-    NOT_LEADER,
-    PREPARE,
-    STALE,
-    TXN_TOO_OLD,
     WOULD_WAIT,
-    WOUNDED,
     Execute,
+    Finish,
     InDoubt,
     InDoubtResponse,
     Outcome,
+    RefusalCause,
     Refused,
     StepResponse,
     Voted,
@@ -49,7 +45,7 @@ step = partial(step_of, TXN)
 
 
 def prepare(number: int, keep: int = -1, incarnation: int = INCARNATION) -> Execute:
-    return step(number, keep=keep, incarnation=incarnation, finish=PREPARE)
+    return step(number, keep=keep, incarnation=incarnation, finish=Finish.PREPARE)
 
 
 def step_results(shard: ShardReplica) -> list[tuple[int, list[Any]]]:
@@ -145,7 +141,7 @@ def test_a_stale_plan_is_reported_and_the_transaction_continues() -> None:
     shard.receive(step(2, update(1, -10), keep=0))
     commit(shard, 3, keep=2)
     assert shard.balance(1) == 90
-    assert STALE not in [refusal.cause for refusal in shard.host.take_sent(Refused)]
+    assert RefusalCause.STALE not in [refusal.cause for refusal in shard.host.take_sent(Refused)]
 
 
 # -- changes of leader
@@ -160,7 +156,7 @@ def test_a_new_leader_refuses_a_later_step(late: Execute) -> None:
     successor = shard.restarted()
     successor.receive(late)
     (refusal,) = successor.host.take_sent(Refused)
-    assert refusal.cause == ENDED
+    assert refusal.cause == RefusalCause.ENDED
     assert (successor.proposals, len(successor.locks)) == ([], 0)
 
 
@@ -170,10 +166,10 @@ def test_a_step_with_another_leaders_incarnation_aborts_the_transaction() -> Non
     shard.receive(step(1, update(1, -10)))
     shard.host.take_sent(StepResponse)
     shard.receive(step(2, select(1), incarnation=7))
-    assert [refusal.cause for refusal in shard.host.take_sent(Refused)] == [ENDED]
+    assert [refusal.cause for refusal in shard.host.take_sent(Refused)] == [RefusalCause.ENDED]
     assert len(shard.locks) == 0
     shard.receive(prepare(3))
-    assert [refusal.cause for refusal in shard.host.take_sent(Refused)] == [ENDED]
+    assert [refusal.cause for refusal in shard.host.take_sent(Refused)] == [RefusalCause.ENDED]
 
 
 def tentatively_prepared() -> ShardReplica:
@@ -198,7 +194,7 @@ def test_a_new_leader_commits_a_tentative_prepare_but_does_not_vote_for_it() -> 
     """A duplicate may have prepared it, and the gateway may have seen other rows, from a deposed leader."""
     successor = tentatively_prepared().restarted()
     successor.receive(prepare(3))
-    assert [refusal.cause for refusal in successor.host.take_sent(Refused)] == [ENDED]
+    assert [refusal.cause for refusal in successor.host.take_sent(Refused)] == [RefusalCause.ENDED]
     successor.receive(Outcome(TXN, True, 90, "c1"))
     successor.apply()
     assert (successor.balance(1), len(successor.locks)) == (90, 0)
@@ -226,7 +222,7 @@ def test_a_step_of_another_incarnation_releases_no_lock_of_a_prepare_in_flight()
     assert len(shard.locks) == 1
     shard.receive(later)
     shard.apply()
-    assert [refusal.cause for refusal in shard.host.take_sent(Refused)] == [ENDED]
+    assert [refusal.cause for refusal in shard.host.take_sent(Refused)] == [RefusalCause.ENDED]
     assert (shard.machine.state.prepared, len(shard.locks)) == ({}, 0)
 
 
@@ -235,7 +231,7 @@ def test_an_abort_beside_a_later_step_ends_a_tentative_prepare(order: int) -> No
     shard = tentatively_prepared()
     shard.receive(*[step(3, select(1)), Outcome(TXN, False, 0, "c1")][::order])
     shard.apply()
-    assert [refusal.cause for refusal in shard.host.take_sent(Refused)] == [ENDED]
+    assert [refusal.cause for refusal in shard.host.take_sent(Refused)] == [RefusalCause.ENDED]
     assert (shard.balance(1), len(shard.locks)) == (100, 0)
 
 
@@ -243,9 +239,9 @@ def test_a_deposed_leader_answers_not_leader() -> None:
     shard = ShardReplica()
     shard.receive(step(1, update(1, -10)))
     shard.machine.step_down()
-    assert [refusal.cause for refusal in shard.host.take_sent(Refused)] == [NOT_LEADER]
+    assert [refusal.cause for refusal in shard.host.take_sent(Refused)] == [RefusalCause.NOT_LEADER]
     shard.receive(step(2, select(1)))
-    assert [refusal.cause for refusal in shard.host.take_sent(Refused)] == [NOT_LEADER]
+    assert [refusal.cause for refusal in shard.host.take_sent(Refused)] == [RefusalCause.NOT_LEADER]
 
 
 def test_a_prepared_interactive_transaction_survives_a_change_of_leader() -> None:
@@ -266,7 +262,7 @@ def test_a_first_step_that_is_late_is_refused() -> None:
     shard = ShardReplica()
     shard.append(encode(AdvanceWatermarks(ids.time_of(TXN), 0, 0)))
     shard.receive(step(1, update(1, -10)))
-    assert [refusal.cause for refusal in shard.host.take_sent(Refused)] == [TXN_TOO_OLD]
+    assert [refusal.cause for refusal in shard.host.take_sent(Refused)] == [RefusalCause.TXN_TOO_OLD]
 
 
 # -- aborts
@@ -277,10 +273,12 @@ def test_an_older_waiter_aborts_a_transaction_between_its_steps() -> None:
     shard.receive(step(1, update(1, -10)))
     shard.host.take_sent(StepResponse)
     shard.receive(execute(OLDER, update(1, 1)))
-    assert [(each.txn, each.cause, each.winner) for each in shard.host.take_sent(Refused)] == [(TXN, WOUNDED, OLDER)]
+    assert [(each.txn, each.cause, each.winner) for each in shard.host.take_sent(Refused)] == [
+        (TXN, RefusalCause.WOUNDED, OLDER)
+    ]
     assert [proposal.txn for proposal in shard.proposals] == [OLDER]
     shard.receive(step(2, select(1)))
-    assert [each.cause for each in shard.host.take_sent(Refused)] == [WOUNDED]
+    assert [each.cause for each in shard.host.take_sent(Refused)] == [RefusalCause.WOUNDED]
 
 
 def test_an_older_waiter_that_came_during_the_confirmation_of_an_error_wins_afterwards() -> None:
@@ -288,7 +286,9 @@ def test_an_older_waiter_that_came_during_the_confirmation_of_an_error_wins_afte
     shard.receive(step(1, update(1, -1_000)), execute(OLDER, update(1, 1)))
     assert shard.locks.is_waiting(OLDER)
     shard.host.answer_confirm()
-    assert [(each.txn, each.cause, each.winner) for each in shard.host.take_sent(Refused)] == [(TXN, WOUNDED, OLDER)]
+    assert [(each.txn, each.cause, each.winner) for each in shard.host.take_sent(Refused)] == [
+        (TXN, RefusalCause.WOUNDED, OLDER)
+    ]
     assert [proposal.txn for proposal in shard.proposals] == [OLDER]
 
 
@@ -299,7 +299,9 @@ def test_a_younger_transaction_waits_until_the_interactive_one_ends() -> None:
     shard.receive(Outcome(TXN, False, 0, "c1"))
     assert not shard.locks.is_waiting(YOUNGER)
     shard.receive(step(1, update(1, -10)))
-    assert [(refusal.txn, refusal.cause) for refusal in shard.host.take_sent(Refused)] == 2 * [(TXN, ENDED)]
+    assert [(refusal.txn, refusal.cause) for refusal in shard.host.take_sent(Refused)] == 2 * [
+        (TXN, RefusalCause.ENDED)
+    ]
 
 
 def test_an_abort_during_the_confirmation_of_an_error_ends_the_transaction() -> None:
@@ -360,11 +362,11 @@ def test_later_steps_cannot_continue_a_transaction_reopened_by_a_late_duplicate(
     shard.receive(step(1, select(1)))
     assert [answer.incarnation for answer in shard.host.take_sent(StepResponse)] == [INCARNATION, INCARNATION + 1]
     shard.receive(step(2, update(1, 5)))
-    assert [refusal.cause for refusal in shard.host.take_sent(Refused)] == [ENDED]
+    assert [refusal.cause for refusal in shard.host.take_sent(Refused)] == [RefusalCause.ENDED]
     assert len(shard.locks) == 0
 
 
 def test_a_step_that_builds_on_a_discarded_step_aborts_the_transaction() -> None:
     shard = ShardReplica()
     shard.receive(*(step(number, update(1, -10)) for number in (1, 2, 3)), step(4, select(1), keep=1))
-    assert [refusal.cause for refusal in shard.host.take_sent(Refused)] == [ENDED]
+    assert [refusal.cause for refusal in shard.host.take_sent(Refused)] == [RefusalCause.ENDED]

@@ -7,7 +7,7 @@ from collections import Counter
 
 import pytest
 
-from nodes.core.locks import IS, IX, JOIN, SIX, Resource, S, X
+from nodes.core.locks import JOIN, Mode, Resource
 from nodes.core.txn.messages import Voted
 from nodes.core.txn.participant import lock_planning
 from tests.nodes.core.txn.fakes import execute, new_id
@@ -25,7 +25,7 @@ def _low_lock_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(lock_planning, "MAX_LOCKS", LIMIT)
 
 
-def keys(count: int, prefix: bytes = b"", mode: int = X) -> dict[Resource, int]:
+def keys(count: int, prefix: bytes = b"", mode: int = Mode.X) -> dict[Resource, int]:
     return {(2, prefix + b"%02d" % number): mode for number in range(count)}
 
 
@@ -34,30 +34,43 @@ def locks_to_acquire(held: dict[Resource, int], required: dict[Resource, int]) -
 
 
 def test_locks_within_the_limit_are_not_escalated_or_requested_twice() -> None:
-    request = {TABLE: IX} | keys(LIMIT - 1)
+    request = {TABLE: Mode.IX} | keys(LIMIT - 1)
     assert dict(locks_to_acquire({}, request)) == request
     assert locks_to_acquire(request, request) == []
-    assert dict(locks_to_acquire({TABLE: IS, (2, b"00"): S}, {TABLE: IX, (2, b"00"): X})) == {TABLE: IX, (2, b"00"): X}
+    assert dict(locks_to_acquire({TABLE: Mode.IS, (2, b"00"): Mode.S}, {TABLE: Mode.IX, (2, b"00"): Mode.X})) == {
+        TABLE: Mode.IX,
+        (2, b"00"): Mode.X,
+    }
 
 
-@pytest.mark.parametrize(("mode", "above", "whole"), [(X, IX, X), (S, IS, S)])
+@pytest.mark.parametrize(("mode", "above", "whole"), [(Mode.X, Mode.IX, Mode.X), (Mode.S, Mode.IS, Mode.S)])
 def test_one_lock_over_the_limit_escalates_to_the_table(mode: int, above: int, whole: int) -> None:
     assert locks_to_acquire({}, {TABLE: above} | keys(LIMIT, mode=mode)) == [(TABLE, whole)]
 
 
 def test_keys_escalate_to_their_prefixes_in_the_strongest_mode_of_each() -> None:
-    request = {TABLE: IX, (2, b"a"): IX, (2, b"b"): IS} | keys(5, b"a") | keys(5, b"b", S) | {(2, b"c"): SIX}
-    assert dict(locks_to_acquire({}, request)) == {TABLE: IX, (2, b"a"): X, (2, b"b"): S, (2, b"c"): SIX}
+    request = (
+        {TABLE: Mode.IX, (2, b"a"): Mode.IX, (2, b"b"): Mode.IS}
+        | keys(5, b"a")
+        | keys(5, b"b", Mode.S)
+        | {(2, b"c"): Mode.SIX}
+    )
+    assert dict(locks_to_acquire({}, request)) == {
+        TABLE: Mode.IX,
+        (2, b"a"): Mode.X,
+        (2, b"b"): Mode.S,
+        (2, b"c"): Mode.SIX,
+    }
 
 
 def test_held_locks_count_towards_the_limit() -> None:
-    held = {TABLE: IX} | keys(LIMIT - 1)
-    assert locks_to_acquire(held, {TABLE: IX, (2, b"z"): X}) == [(TABLE, X)]
+    held = {TABLE: Mode.IX} | keys(LIMIT - 1)
+    assert locks_to_acquire(held, {TABLE: Mode.IX, (2, b"z"): Mode.X}) == [(TABLE, Mode.X)]
 
 
 def test_escalation_does_not_affect_other_tables() -> None:
-    request = {TABLE: IX} | keys(LIMIT) | {(3, b""): IX, (3, b"z"): X}
-    assert dict(locks_to_acquire({}, request)) == {TABLE: X, (3, b""): IX, (3, b"z"): X}
+    request = {TABLE: Mode.IX} | keys(LIMIT) | {(3, b""): Mode.IX, (3, b"z"): Mode.X}
+    assert dict(locks_to_acquire({}, request)) == {TABLE: Mode.X, (3, b""): Mode.IX, (3, b"z"): Mode.X}
 
 
 @pytest.mark.fuzz
@@ -68,7 +81,7 @@ def test_all_requested_locks_are_covered_within_the_limit(seed: int, offset: int
     for _ in range(12):
         request: dict[Resource, int] = {}
         for _ in range(rng.randint(1, 5)):
-            intention, mode = rng.choice(((IX, X), (IS, S), (IX, SIX)))
+            intention, mode = rng.choice(((Mode.IX, Mode.X), (Mode.IS, Mode.S), (Mode.IX, Mode.SIX)))
             path = [b"", *(b"%d" % rng.randint(0, 3) for _ in range(rng.randint(1, 3)))]
             for width in range(1, len(path) + 1):
                 resource = (2, b"".join(path[:width]))

@@ -6,19 +6,7 @@ import pytest
 
 from nodes.core import limits
 from nodes.core.txn.entries import AbortTxn, CommitTxn, PrepareTxn, encode
-from nodes.core.txn.messages import (
-    BUSY,
-    ENDED,
-    FAILED,
-    NOT_LEADER,
-    STALE,
-    TIMED_OUT,
-    WOUNDED,
-    Finished,
-    Refused,
-    TxnStatusRequest,
-    TxnStatusResponse,
-)
+from nodes.core.txn.messages import Finished, RefusalCause, Refused, TxnStatusRequest, TxnStatusResponse
 from tests.nodes.core.txn.fakes import GATEWAY_NODE, ShardReplica, execute, new_id, one_shard, select, update
 from txstore.errors import ReplicaStopped, Unavailable
 from txstore.protocol.requests import ABORTED, ACTIVE, COMMITTED, UNDECIDED
@@ -72,7 +60,7 @@ def test_an_entry_that_would_be_too_long_is_never_proposed(monkeypatch: pytest.M
     shard.apply()
     (refusal,) = shard.host.take_sent(Refused)
     assert refusal.error is not None
-    assert (refusal.cause, refusal.error.code) == (FAILED, "too_large")
+    assert (refusal.cause, refusal.error.code) == (RefusalCause.FAILED, "too_large")
     assert (shard.balance(1), len(shard.locks)) == (100, 0)
 
 
@@ -148,7 +136,7 @@ def test_a_duplicate_of_a_failed_request_gets_the_same_error(restarted: bool) ->
         shard.apply()
         (refusal,) = shard.host.take_sent(Refused)
         assert refusal.error is not None
-        assert (refusal.cause, refusal.error.sqlstate) == (FAILED, "23514")
+        assert (refusal.cause, refusal.error.sqlstate) == (RefusalCause.FAILED, "23514")
         shard = shard.restarted() if restarted and not number else shard
 
 
@@ -199,7 +187,10 @@ def test_a_read_without_a_confirmed_round_is_not_answered() -> None:
     shard.receive(one_shard(TXN, select(1)))
     shard.host.answer_confirm(False)
     shard.machine.step_down()
-    assert (shard.host.take_sent(Finished), [r.cause for r in shard.host.take_sent(Refused)]) == ([], [NOT_LEADER])
+    assert (shard.host.take_sent(Finished), [r.cause for r in shard.host.take_sent(Refused)]) == (
+        [],
+        [RefusalCause.NOT_LEADER],
+    )
 
 
 # -- aborts before the entry is appended
@@ -211,7 +202,7 @@ def test_a_wound_while_waiting_for_the_oracle_is_logged_before_it_is_reported() 
     assert shard.host.take_sent(Refused) == []
     assert len(shard.host.timestamp_waiters) == 2, "the older transaction now has the locks and asks the oracle"
     shard.apply()
-    assert [(r.txn, r.cause, r.winner) for r in shard.host.take_sent(Refused)] == [(TXN, WOUNDED, OLD)]
+    assert [(r.txn, r.cause, r.winner) for r in shard.host.take_sent(Refused)] == [(TXN, RefusalCause.WOUNDED, OLD)]
 
 
 def test_a_timestamp_that_comes_after_the_wound_is_thrown_away() -> None:
@@ -231,7 +222,7 @@ def test_a_wounded_transaction_stays_aborted_under_later_leaders() -> None:
     shard.apply()
     shard = shard.restarted()
     shard.receive(one_shard(TXN, update(1, -10)))
-    assert [refused.cause for refused in shard.host.take_sent(Refused)] == [ENDED]
+    assert [refused.cause for refused in shard.host.take_sent(Refused)] == [RefusalCause.ENDED]
     assert (shard.host.timestamp_waiters, shard.balance(1)) == ([], 100)
 
 
@@ -251,12 +242,14 @@ def test_a_timeout_while_waiting_for_the_oracle_is_logged_before_it_is_reported(
     shard.advance(4)
     assert (shard.host.take_sent(Refused), len(shard.locks)) == ([], 0)
     shard.apply()
-    assert [refused.cause for refused in shard.host.take_sent(Refused)] == [TIMED_OUT]
+    assert [refused.cause for refused in shard.host.take_sent(Refused)] == [RefusalCause.TIMED_OUT]
     shard.host.answer_timestamp(50)
     assert shard.proposals == []
 
 
-@pytest.mark.parametrize(("fragment", "cause"), [(update(1, -1000), FAILED), (update(1, 1, version=9), STALE)])
+@pytest.mark.parametrize(
+    ("fragment", "cause"), [(update(1, -1000), RefusalCause.FAILED), (update(1, 1, version=9), RefusalCause.STALE)]
+)
 def test_a_failure_is_logged_before_it_is_reported(fragment: object, cause: int) -> None:
     shard = ShardReplica()
     shard.receive(one_shard(TXN, fragment))  # type: ignore[arg-type]
@@ -273,10 +266,10 @@ def test_a_full_shard_logs_the_abort_so_that_a_later_copy_cannot_commit() -> Non
     shard.receive(one_shard(TXN, update(1, -10)))
     assert shard.host.is_silent
     shard.apply()
-    assert [refused.cause for refused in shard.host.take_sent(Refused)] == [BUSY]
+    assert [refused.cause for refused in shard.host.take_sent(Refused)] == [RefusalCause.BUSY]
     shard.host.refusal = None
     shard.receive(one_shard(TXN, update(1, -10)))
-    assert [refused.cause for refused in shard.host.take_sent(Refused)] == [ENDED]
+    assert [refused.cause for refused in shard.host.take_sent(Refused)] == [RefusalCause.ENDED]
     assert (shard.host.timestamp_waiters, shard.proposals, shard.balance(1)) == ([], [], 100)
 
 
@@ -285,7 +278,7 @@ def test_a_full_shard_refuses_a_prepare_without_an_entry() -> None:
     shard = ShardReplica()
     shard.host.refusal = Unavailable("no room").info
     shard.receive(execute(TXN, update(1, -10)))
-    assert [refused.cause for refused in shard.host.take_sent(Refused)] == [BUSY]
+    assert [refused.cause for refused in shard.host.take_sent(Refused)] == [RefusalCause.BUSY]
     assert (shard.proposals, len(shard.locks)) == ([], 0)
 
 
@@ -321,7 +314,7 @@ def test_a_fence_goes_through_the_log_before_it_is_answered() -> None:
     assert [type(entry) for entry in shard.apply()] == [AbortTxn]
     assert shard.host.take_sent(TxnStatusResponse) == [TxnStatusResponse(1, TXN, ABORTED, 0, "fenced")]
     shard.receive(one_shard(TXN, update(1, -10)))
-    assert [refused.cause for refused in shard.host.take_sent(Refused)] == [ENDED]
+    assert [refused.cause for refused in shard.host.take_sent(Refused)] == [RefusalCause.ENDED]
     assert len(shard.locks) == 0
 
 
@@ -329,7 +322,7 @@ def test_a_fence_aborts_a_transaction_that_waits_for_the_oracle() -> None:
     shard = awaiting_timestamp()
     txn_status(shard, fence=True)
     shard.apply()
-    assert [refused.cause for refused in shard.host.take_sent(Refused)] == [ENDED]
+    assert [refused.cause for refused in shard.host.take_sent(Refused)] == [RefusalCause.ENDED]
     shard.host.answer_timestamp(50)
     assert (shard.proposals, len(shard.locks), shard.balance(1)) == ([], 0, 100)
 

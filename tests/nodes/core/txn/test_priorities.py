@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 
 from nodes.core.txn import priorities
-from nodes.core.txn.messages import WOUNDED, Execute, Refused, UpdatePriority, Voted, Wound
+from nodes.core.txn.messages import Execute, RefusalCause, Refused, UpdatePriority, Voted, Wound
 from tests.nodes.core.txn.fake_gateway import FakeGateway
 from tests.nodes.core.txn.fakes import ShardReplica, execute, new_id, row, update
 from txstore.protocol import ids
@@ -104,4 +104,4 @@ def test_the_gateway_ignores_a_wound_from_a_younger_transaction() -> None:
     )
     refusal = gateway.end.refusal
     assert isinstance(refusal, Refused)
-    assert (refusal.cause, refusal.winner) == (WOUNDED, FIRST)
+    assert (refusal.cause, refusal.winner) == (RefusalCause.WOUNDED, FIRST)

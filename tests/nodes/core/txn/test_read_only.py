@@ -8,22 +8,11 @@ from typing import Any
 import pytest
 
 from nodes.core.replicated_log import TICK_MS
-from nodes.core.txn import trace_events
 from nodes.core.txn.entries import AdvanceWatermarks, EndTxn, PrepareTxn, encode
 from nodes.core.txn.gateway.attempt import RESEND_TICKS, Aborted, Attempt, Committed, FinalStep, Unreachable
 from nodes.core.txn.gateway.session import TxnSession
-from nodes.core.txn.messages import (
-    CONFIRM,
-    ENDED,
-    NOT_LEADER,
-    WOUNDED,
-    Decide,
-    Execute,
-    Finished,
-    Outcome,
-    Refused,
-    StepResponse,
-)
+from nodes.core.txn.messages import Decide, Execute, Finish, Finished, Outcome, RefusalCause, Refused, StepResponse
+from nodes.core.txn.trace_events import TraceEvent
 from nodes.sql.schema import Fragment
 from tests.nodes.core.txn.fakes import (
     GATEWAY_NODE,
@@ -48,7 +37,7 @@ step = partial(step_of, TXN)
 
 
 def confirm(number: int = 2, keep: int = -1, incarnation: int = INCARNATION) -> Execute:
-    return step(number, finish=CONFIRM, keep=keep, incarnation=incarnation)
+    return step(number, finish=Finish.CONFIRM, keep=keep, incarnation=incarnation)
 
 
 def reading(*fragments: Fragment) -> ShardReplica:
@@ -69,7 +58,7 @@ def test_a_new_round_confirms_the_held_locks_without_an_entry() -> None:
     shard.host.answer_confirm()
     assert shard.host.take_sent(Finished) == [Finished(TXN, "s1", 0, [], shard.machine.state.largest_ts)]
     assert (len(shard.locks), shard.proposals) == (0, [])
-    assert (trace_events.RELEASED, TXN, None) in shard.host.traced
+    assert (TraceEvent.RELEASED, TXN, None) in shard.host.traced
 
 
 def test_the_session_token_dates_from_the_last_step() -> None:
@@ -111,7 +100,7 @@ def test_a_duplicate_confirm_is_refused_once_the_answer_is_forgotten() -> None:
     shard.machine.leadership.participant._responses.clear()
     shard.receive(confirm())
     assert [(each.cause, each.error.sqlstate) for each in shard.host.take_sent(Refused) if each.error] == [
-        (ENDED, "40001")
+        (RefusalCause.ENDED, "40001")
     ]
 
 
@@ -126,13 +115,13 @@ def test_a_deposed_leader_confirms_nothing(round_fails_first: bool) -> None:
     if not round_fails_first:
         shard.host.answer_confirm(True)
     assert shard.host.take_sent(Finished) == []
-    assert [each.cause for each in shard.host.take_sent(Refused)] == [NOT_LEADER]
+    assert [each.cause for each in shard.host.take_sent(Refused)] == [RefusalCause.NOT_LEADER]
 
 
 def test_a_new_leader_refuses_to_confirm() -> None:
     successor = reading().restarted()
     successor.receive(confirm())
-    assert [each.cause for each in successor.host.take_sent(Refused)] == [ENDED]
+    assert [each.cause for each in successor.host.take_sent(Refused)] == [RefusalCause.ENDED]
     assert successor.host.confirms == []
 
 
@@ -140,23 +129,23 @@ def test_a_new_leader_refuses_to_confirm() -> None:
 def test_a_confirm_for_another_incarnation_or_step_is_refused(message: Execute) -> None:
     shard = reading()
     shard.receive(message)
-    assert [each.cause for each in shard.host.take_sent(Refused)] == [ENDED]
+    assert [each.cause for each in shard.host.take_sent(Refused)] == [RefusalCause.ENDED]
     assert (shard.host.confirms, len(shard.locks)) == ([], 0)
 
 
 def test_a_transaction_that_wrote_cannot_end_as_read_only() -> None:
     shard = reading(update(1, -10))
     shard.receive(confirm())
-    assert [each.cause for each in shard.host.take_sent(Refused)] == [ENDED]
+    assert [each.cause for each in shard.host.take_sent(Refused)] == [RefusalCause.ENDED]
     assert (shard.host.confirms, shard.proposals) == ([], [])
 
 
 def test_an_older_transaction_wounds_before_the_confirm_and_waits_after_it() -> None:
     shard = reading()
     shard.receive(execute(OLDER, update(1, 1)))
-    assert [each.cause for each in shard.host.take_sent(Refused)] == [WOUNDED]
+    assert [each.cause for each in shard.host.take_sent(Refused)] == [RefusalCause.WOUNDED]
     shard.receive(confirm())
-    assert [each.cause for each in shard.host.take_sent(Refused)] == [WOUNDED]
+    assert [each.cause for each in shard.host.take_sent(Refused)] == [RefusalCause.WOUNDED]
     shard = reading()
     shard.receive(confirm(), execute(OLDER, update(1, 1)))
     assert shard.locks.is_waiting(OLDER)
@@ -180,7 +169,7 @@ def test_an_id_below_the_watermark_has_nothing_to_confirm() -> None:
     shard = ShardReplica()
     shard.append(encode(AdvanceWatermarks(ids.time_of(TXN), 0, 0)))
     shard.receive(confirm())
-    assert [each.cause for each in shard.host.take_sent(Refused)] == [ENDED]
+    assert [each.cause for each in shard.host.take_sent(Refused)] == [RefusalCause.ENDED]
 
 
 # -- at the gateway
@@ -222,7 +211,7 @@ def test_every_shard_is_asked_to_confirm_its_last_step_and_the_commit_group_is_a
     sent = [
         (shard, each.finish, each.step, each.base_step, each.incarnation) for shard, each in gateway.take_sent(Execute)
     ]
-    assert sent == [("s1", CONFIRM, 3, 2, 7), ("s2", CONFIRM, 2, 1, 8)]
+    assert sent == [("s1", Finish.CONFIRM, 3, 2, 7), ("s2", Finish.CONFIRM, 2, 1, 8)]
     gateway.finish("s1", 40)
     gateway.finish("s1", 90)
     assert gateway.results == []
@@ -231,13 +220,13 @@ def test_every_shard_is_asked_to_confirm_its_last_step_and_the_commit_group_is_a
     assert isinstance(end, Committed)
     assert (end.commit_ts, end.seen_ts) == (0, 40)
     assert (gateway.take_sent(Decide), gateway.take_sent(Outcome)) == ([], [])
-    assert [shard for trace_event, shard in gateway.traced if trace_event == trace_events.CONFIRMED] == ["s1", "s2"]
+    assert [shard for trace_event, shard in gateway.traced if trace_event == TraceEvent.CONFIRMED] == ["s1", "s2"]
 
 
 def test_one_shards_refusal_aborts_the_transaction_everywhere() -> None:
     gateway = Gateway()
     gateway.finish("s1", 40)
-    gateway.attempt.on_refused(Refused(TXN, "s2", ENDED))
+    gateway.attempt.on_refused(Refused(TXN, "s2", RefusalCause.ENDED))
     assert isinstance(gateway.results[0], Aborted)
     assert gateway.take_sent(Outcome) == ABORTS
     gateway.finish("s2", 30)
@@ -251,7 +240,7 @@ def test_a_confirm_is_resent_until_the_deadline_and_then_aborts_for_certain() ->
     gateway.advance(RESEND_TICKS)
     assert [shard for shard, _ in gateway.take_sent(Execute)] == ["s1"]
     gateway.leaders["s1"] = 3
-    gateway.attempt.on_refused(Refused(TXN, "s1", NOT_LEADER, leader=3))
+    gateway.attempt.on_refused(Refused(TXN, "s1", RefusalCause.NOT_LEADER, leader=3))
     assert [(shard, each.incarnation) for shard, each in gateway.take_sent(Execute)] == [("s1", 7)]
     gateway.advance(100)
     (end,) = gateway.results

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from nodes.core.txn.entries import PrepareTxn
-from nodes.core.txn.messages import KEEP_OPEN, PREPARE, Execute, Finished, Outcome, Refused, StepResponse, Voted, Wound
+from nodes.core.txn.messages import Execute, Finish, Finished, Outcome, Refused, StepResponse, Voted, Wound
 from nodes.core.txn.participant.row_locks import PREPARED_WAIT_TICKS, SPARE_ROWS
 from nodes.sql.schema import Fragment, Lock, RowLocks, WaitPolicy
 from tests.nodes.core.txn.fakes import GATEWAY_NODE, ShardReplica, new_id, one_shard, row, update
@@ -43,7 +43,17 @@ def run_step(
     keep = number - 1 if keep < 0 else keep
     incarnation = 0 if number == 1 else shard.machine.leadership.participant.active[txn].incarnation  # type: ignore[union-attr]
     shard.receive(
-        Execute(txn, ids.priority_of(txn), GATEWAY_NODE, KEEP_OPEN, list(fragments), 10_000, number, keep, incarnation)
+        Execute(
+            txn,
+            ids.priority_of(txn),
+            GATEWAY_NODE,
+            Finish.KEEP_OPEN,
+            list(fragments),
+            10_000,
+            number,
+            keep,
+            incarnation,
+        )
     )
     return one_result(shard)
 
@@ -79,7 +89,7 @@ def test_found_rows_stay_locked_until_the_end(shard: ShardReplica) -> None:
     assert run_step(shard, FIRST, lock(WaitPolicy.WAIT, above=150)) == [[[200]]]
     assert shard.locks.held_by(FIRST)[2, row(2)] == 4
     assert run_step(shard, SECOND, point(2, WaitPolicy.WAIT)) is None
-    shard.receive(Execute(FIRST, ids.priority_of(FIRST), GATEWAY_NODE, PREPARE, [], 10_000, 2, 1, 1 << 32 | 1))
+    shard.receive(Execute(FIRST, ids.priority_of(FIRST), GATEWAY_NODE, Finish.PREPARE, [], 10_000, 2, 1, 1 << 32 | 1))
     (prepared,) = shard.proposals
     assert isinstance(prepared, PrepareTxn)
     assert (2, row(2), 4) in prepared.locks
@@ -130,7 +140,7 @@ def commit(shard: ShardReplica, txn: bytes, number: int) -> None:
     """Prepares the transaction. From now on its client may already have learned of the commit."""
     incarnation = shard.machine.leadership.participant.active[txn].incarnation  # type: ignore[union-attr]
     shard.receive(
-        Execute(txn, ids.priority_of(txn), GATEWAY_NODE, PREPARE, [], 10_000, number, number - 1, incarnation)
+        Execute(txn, ids.priority_of(txn), GATEWAY_NODE, Finish.PREPARE, [], 10_000, number, number - 1, incarnation)
     )
     shard.apply()
     shard.host.take_sent(Voted)
@@ -168,7 +178,9 @@ def test_only_an_undecided_holder_causes_a_lock_timeout(shard: ShardReplica, is_
         shard.receive(Outcome(SECOND, True, 90, "c1"))
     priority = ids.priority_of(THIRD)
     shard.receive(
-        Execute(THIRD, priority, GATEWAY_NODE, KEEP_OPEN, [point(1, WaitPolicy.WAIT)], 10_000, 1, lock_timeout_ms=100)
+        Execute(
+            THIRD, priority, GATEWAY_NODE, Finish.KEEP_OPEN, [point(1, WaitPolicy.WAIT)], 10_000, 1, lock_timeout_ms=100
+        )
     )
     shard.advance(PREPARED_WAIT_TICKS)
     shard.apply()

@@ -7,16 +7,14 @@ from typing import Any
 import pytest
 
 from nodes.core.txn.gateway.attempt import RESEND_TICKS
-from nodes.core.txn.gateway.session import DONE, OPEN, RUNNING, Rows, TxnSession
+from nodes.core.txn.gateway.session import Rows, SessionState, TxnSession
 from nodes.core.txn.messages import (
-    ENDED,
-    KEEP_OPEN,
-    NOT_LEADER,
-    WOUNDED,
     Execute,
+    Finish,
     InDoubt,
     InDoubtResponse,
     Outcome,
+    RefusalCause,
     Refused,
     StepResponse,
 )
@@ -48,7 +46,7 @@ class Gateway(FakeSender):
             for shard, each in self.sent
             if isinstance(each, Execute)
         ]
-        assert all(each.finish == KEEP_OPEN for _, each in self.sent if isinstance(each, Execute))
+        assert all(each.finish == Finish.KEEP_OPEN for _, each in self.sent if isinstance(each, Execute))
         self.sent = [each for each in self.sent if not isinstance(each[1], Execute)]
         return found
 
@@ -72,10 +70,10 @@ def test_a_step_completes_when_all_its_shards_have_answered(gateway: Gateway) ->
     gateway.run("s1", "s2")
     assert gateway.sent_steps() == [("s1", 1, 0, 0), ("s2", 1, 0, 0)]
     gateway.respond("s1", 1)
-    assert (gateway.results, gateway.session.state) == ([], RUNNING)
+    assert (gateway.results, gateway.session.state) == ([], SessionState.RUNNING)
     gateway.respond("s2", 1)
     ((rows, failure),) = gateway.results
-    assert (sorted(rows), failure, gateway.session.state) == (["s1", "s2"], None, OPEN)
+    assert (sorted(rows), failure, gateway.session.state) == (["s1", "s2"], None, SessionState.OPEN)
 
 
 def test_the_next_step_names_the_step_that_each_shard_must_keep(gateway: Gateway) -> None:
@@ -126,7 +124,7 @@ def test_an_unanswered_step_is_resent_to_the_current_leader(gateway: Gateway) ->
     gateway.leaders["s1"] = 3
     gateway.advance(1)
     assert gateway.sent_steps() == [("s1", 1, 0, 0)]
-    gateway.session.on_refused(1, Refused(TXN, "s1", NOT_LEADER))
+    gateway.session.on_refused(1, Refused(TXN, "s1", RefusalCause.NOT_LEADER))
     gateway.advance(1)
     assert gateway.sent_steps() == [("s1", 1, 0, 0)]
     assert gateway.aborts == []
@@ -142,10 +140,10 @@ def test_the_first_answer_fixes_the_incarnation(gateway: Gateway) -> None:
     gateway.run("s1")
     assert gateway.sent_steps() == [("s1", 2, 1, 5)]
     gateway.respond("s1", 2, incarnation=6)
-    assert gateway.session.state == RUNNING
+    assert gateway.session.state == SessionState.RUNNING
 
 
-@pytest.mark.parametrize("cause", [WOUNDED, ENDED, NOT_LEADER])
+@pytest.mark.parametrize("cause", [RefusalCause.WOUNDED, RefusalCause.ENDED, RefusalCause.NOT_LEADER])
 def test_a_shard_that_loses_the_transaction_aborts_it_everywhere(gateway: Gateway, cause: int) -> None:
     gateway.run("s1", "s2")
     gateway.respond("s1", 1)
@@ -154,7 +152,7 @@ def test_a_shard_that_loses_the_transaction_aborts_it_everywhere(gateway: Gatewa
     gateway.session.on_refused(1, Refused(TXN, "s1", cause))
     assert [refusal.shard for refusal in gateway.aborts] == ["s1"]
     assert gateway.sent == [(shard, Outcome(TXN, False, 0, "c1")) for shard in ("s1", "s2")]
-    assert gateway.session.state == DONE
+    assert gateway.session.state == SessionState.DONE
     gateway.session.on_refused(2, Refused(TXN, "s2", cause))
     assert len(gateway.aborts) == 1
 
@@ -185,10 +183,10 @@ def test_a_refusal_from_an_earlier_leader_is_ignored() -> None:
     gateway.leaders["s1"] = 3
     gateway.advance(1)
     gateway.respond("s1", 1)
-    gateway.session.on_refused(1, Refused(TXN, "s1", NOT_LEADER))
+    gateway.session.on_refused(1, Refused(TXN, "s1", RefusalCause.NOT_LEADER))
     assert gateway.aborts == []
-    gateway.session.on_refused(3, Refused(TXN, "s1", NOT_LEADER))
-    assert [refusal.cause for refusal in gateway.aborts] == [ENDED]
+    gateway.session.on_refused(3, Refused(TXN, "s1", RefusalCause.NOT_LEADER))
+    assert [refusal.cause for refusal in gateway.aborts] == [RefusalCause.ENDED]
 
 
 def test_each_step_lists_the_steps_of_the_savepoints() -> None:

@@ -6,23 +6,9 @@ import pytest
 
 from nodes.core import limits
 from nodes.core.host import GATEWAY
-from nodes.core.locks import IS, IX, S, X
+from nodes.core.locks import Mode
 from nodes.core.txn.entries import EndTxn, PrepareTxn, encode
-from nodes.core.txn.messages import (
-    ENDED,
-    FAILED,
-    NOT_LEADER,
-    PREPARE,
-    STALE,
-    TIMED_OUT,
-    WOUNDED,
-    Acknowledge,
-    InDoubt,
-    Outcome,
-    Refused,
-    Voted,
-    Wound,
-)
+from nodes.core.txn.messages import Acknowledge, Finish, InDoubt, Outcome, RefusalCause, Refused, Voted, Wound
 from nodes.core.txn.participant.recovery import FIRST_REQUEST_TICKS
 from tests.nodes.core.txn.fakes import GATEWAY_NODE, ShardReplica, execute, new_id, row, select, update
 from tests.nodes.core.txn.shard_cases import ABORTED, COMMITTED, OLD, TXN, YOUNG, prepared
@@ -43,7 +29,7 @@ def test_a_participant_whose_entry_would_be_too_long_votes_no(monkeypatch: pytes
     shard.host.answer_confirm()
     (refusal,) = shard.host.take_sent(Refused)
     assert refusal.error is not None
-    assert (refusal.cause, refusal.error.code, len(shard.locks)) == (FAILED, "too_large", 0)
+    assert (refusal.cause, refusal.error.code, len(shard.locks)) == (RefusalCause.FAILED, "too_large", 0)
 
 
 def test_c01_the_vote_is_sent_only_when_the_prepare_is_applied() -> None:
@@ -60,7 +46,7 @@ def test_c01_the_vote_is_sent_only_when_the_prepare_is_applied() -> None:
 def test_c01_a_restarted_participant_is_in_doubt_holds_its_locks_and_asks() -> None:
     """C01: a conflicting transaction waits, and can wound it only through its gateway."""
     shard = prepared().restarted()
-    assert shard.locks.held_by(TXN) == {(2, b""): IX, (2, row(1)): X}
+    assert shard.locks.held_by(TXN) == {(2, b""): Mode.IX, (2, row(1)): Mode.X}
     shard.receive(execute(OLD, update(1, 1)))
     assert shard.host.take_sent(Wound) == [WOUND]
     shard.advance(FIRST_REQUEST_TICKS)
@@ -86,7 +72,7 @@ def test_c11_a_reading_participant_logs_its_prepare_and_keeps_its_locks_until_th
     shard = ShardReplica()
     shard.receive(execute(TXN, select(1)))
     (entry,) = shard.apply()
-    assert (entry.images, sorted(entry.locks)) == ([], [(2, b"", IS), (2, row(1), S)])
+    assert (entry.images, sorted(entry.locks)) == ([], [(2, b"", Mode.IS), (2, row(1), Mode.S)])
     assert [vote.wrote for vote in shard.host.take_sent(Voted)] == [False]
     shard.receive(execute(YOUNG, update(1, 5)))
     assert shard.locks.is_waiting(YOUNG)
@@ -99,7 +85,7 @@ def test_a_leader_serves_only_after_applying_an_entry_of_its_own() -> None:
     shard = ShardReplica(become_leader=False)
     shard.host.leader = 3
     shard.receive(execute(TXN, update(1, -10)))
-    assert shard.host.take_sent(Refused) == [Refused(TXN, "s1", NOT_LEADER, leader=3)]
+    assert shard.host.take_sent(Refused) == [Refused(TXN, "s1", RefusalCause.NOT_LEADER, leader=3)]
     assert shard.proposals == []
     shard.become_leader()
     shard.receive(execute(TXN, update(1, -10)))
@@ -110,7 +96,7 @@ def test_a_transaction_lost_with_the_leadership_can_be_resent() -> None:
     shard = ShardReplica()
     shard.receive(execute(TXN, update(1, -10)))
     shard.machine.step_down()
-    assert [refused.cause for refused in shard.host.take_sent(Refused)] == [NOT_LEADER]
+    assert [refused.cause for refused in shard.host.take_sent(Refused)] == [RefusalCause.NOT_LEADER]
     shard.host.proposed.clear()
     shard.become_leader()
     shard.receive(execute(TXN, update(1, -10)))
@@ -185,7 +171,7 @@ def test_c08_an_abort_before_its_prepare_leaves_a_tombstone() -> None:
     """C08: the late prepare must not take locks that nothing would release."""
     shard = ShardReplica()
     shard.receive(ABORTED, execute(TXN, update(1, -10)))
-    assert [refused.cause for refused in shard.host.take_sent(Refused)] == [ENDED]
+    assert [refused.cause for refused in shard.host.take_sent(Refused)] == [RefusalCause.ENDED]
     assert (shard.proposals, len(shard.locks)) == ([], 0)
 
 
@@ -196,7 +182,7 @@ def test_c08_a_late_execute_after_a_logged_abort_is_refused() -> None:
     shard.apply()
     for replica in (shard, shard.restarted()):
         replica.receive(execute(TXN, update(1, -10)))
-        assert [refused.cause for refused in replica.host.take_sent(Refused)] == [ENDED]
+        assert [refused.cause for refused in replica.host.take_sent(Refused)] == [RefusalCause.ENDED]
         assert (replica.proposals, len(replica.locks)) == ([], 0)
 
 
@@ -299,7 +285,7 @@ def test_c15_a_younger_one_that_holds_locks_and_waits_for_more_is_wounded_at_onc
     assert shard.locks.is_waiting(YOUNG)
     shard.receive(execute(TXN, update(1, 1)))
     (refused,) = shard.host.take_sent(Refused)
-    assert (refused.txn, refused.cause, refused.winner) == (YOUNG, WOUNDED, TXN)
+    assert (refused.txn, refused.cause, refused.winner) == (YOUNG, RefusalCause.WOUNDED, TXN)
     assert (refused.table, refused.key) == (2, row(1)), "the refusal names the lock that the winner needs"
     assert [entry.txn for entry in shard.proposals] == [OLD, TXN]
 
@@ -309,7 +295,7 @@ def test_a_waiter_past_its_deadline_is_refused_and_stays_refused() -> None:
     shard.receive(execute(YOUNG, update(1, 1), timeout_ms=200))
     shard.advance(4)
     (refused,) = shard.host.take_sent(Refused)
-    assert (refused.cause, refused.winner, refused.table, refused.waited_ms) == (TIMED_OUT, TXN, 2, 200)
+    assert (refused.cause, refused.winner, refused.table, refused.waited_ms) == (RefusalCause.TIMED_OUT, TXN, 2, 200)
     shard.receive(execute(YOUNG, update(1, 1)))
     assert shard.host.take_sent(Refused) == [refused]
 
@@ -333,7 +319,11 @@ def test_a_failed_statement_is_refused_after_a_read_index_with_its_locks_held() 
     assert shard.locks.held_by(TXN)
     shard.host.answer_confirm()
     (refused,) = shard.host.take_sent(Refused)
-    assert (refused.cause, refused.error and refused.error.sqlstate, len(shard.locks)) == (FAILED, "23514", 0)
+    assert (refused.cause, refused.error and refused.error.sqlstate, len(shard.locks)) == (
+        RefusalCause.FAILED,
+        "23514",
+        0,
+    )
 
 
 def test_a_deposed_leader_does_not_say_that_a_statement_failed() -> None:
@@ -341,12 +331,12 @@ def test_a_deposed_leader_does_not_say_that_a_statement_failed() -> None:
     shard.receive(execute(TXN, update(1, -1000)))
     shard.host.answer_confirm(False)
     shard.machine.step_down()
-    assert [refused.cause for refused in shard.host.take_sent(Refused)] == [NOT_LEADER]
+    assert [refused.cause for refused in shard.host.take_sent(Refused)] == [RefusalCause.NOT_LEADER]
 
 
 def test_a_plan_for_another_version_of_a_table_is_stale() -> None:
     shard = ShardReplica()
-    shard.receive(execute(TXN, update(1, 1, version=9), finish=PREPARE))
+    shard.receive(execute(TXN, update(1, 1, version=9), finish=Finish.PREPARE))
     shard.host.answer_confirm()
-    assert shard.host.take_sent(Refused) == [Refused(TXN, "s1", STALE, table=2, version=1)]
+    assert shard.host.take_sent(Refused) == [Refused(TXN, "s1", RefusalCause.STALE, table=2, version=1)]
     assert (shard.proposals, len(shard.locks)) == ([], 0)

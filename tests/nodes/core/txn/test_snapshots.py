@@ -7,13 +7,10 @@ import pytest
 
 from nodes.core.txn.entries import AdvanceWatermarks, encode
 from nodes.core.txn.messages import (
-    BUSY,
-    NOT_LEADER,
-    STALE,
-    TIMED_OUT,
     CatalogVersionRequest,
     CatalogVersionResponse,
     Outcome,
+    RefusalCause,
     SnapshotRead,
     SnapshotRefused,
     SnapshotRows,
@@ -160,13 +157,13 @@ def test_o10_a_read_is_answered_only_after_a_round_begun_after_it_came() -> None
     shard.machine.step_down()
     assert results(shard) == []
     (refused,) = shard.host.take_sent(SnapshotRefused)
-    assert (refused.cause, refused.leader) == (NOT_LEADER, 3)
+    assert (refused.cause, refused.leader) == (RefusalCause.NOT_LEADER, 3)
 
 
 def test_a_follower_refuses_the_read() -> None:
     shard = ShardReplica(become_leader=False)
     send_read(shard, 100)
-    assert [refused.cause for refused in shard.host.take_sent(SnapshotRefused)] == [NOT_LEADER]
+    assert [refused.cause for refused in shard.host.take_sent(SnapshotRefused)] == [RefusalCause.NOT_LEADER]
 
 
 def test_a_duplicate_read_runs_once() -> None:
@@ -182,7 +179,7 @@ def test_a_read_waits_no_longer_than_its_deadline() -> None:
     send_read(shard, 100, timeout_ms=200)
     shard.host.answer_confirm()
     shard.advance(4)
-    assert [refused.cause for refused in shard.host.take_sent(SnapshotRefused)] == [TIMED_OUT]
+    assert [refused.cause for refused in shard.host.take_sent(SnapshotRefused)] == [RefusalCause.TIMED_OUT]
     end(shard, True, 80)
     assert results(shard) == []
 
@@ -190,7 +187,7 @@ def test_a_read_waits_no_longer_than_its_deadline() -> None:
 def test_a_plan_for_another_version_of_a_table_is_stale() -> None:
     shard = ShardReplica()
     assert read(shard, 100, select(1, version=9)) == []
-    assert shard.host.take_sent(SnapshotRefused) == [SnapshotRefused(1, "s1", STALE, version=1)]
+    assert shard.host.take_sent(SnapshotRefused) == [SnapshotRefused(1, "s1", RefusalCause.STALE, version=1)]
 
 
 def test_the_catalog_version_is_reported_after_a_round() -> None:
@@ -210,7 +207,7 @@ def test_an_old_plan_reads_only_below_a_ddl_and_a_new_plan_at_any_time() -> None
     assert read(shard, 100) == []
     end(shard, True, 80)
     assert results(shard) == []
-    assert [refusal.cause for refusal in shard.host.take_sent(SnapshotRefused)] == [STALE]
+    assert [refusal.cause for refusal in shard.host.take_sent(SnapshotRefused)] == [RefusalCause.STALE]
     assert read(shard, 79) == [[[1, 100]]]
     newer = msgspec.structs.replace(select(1), tables=[(2, 2)])
     assert read(shard, 80, newer) == [[[1, 100]]]
@@ -268,7 +265,7 @@ def test_the_latest_rows_are_refused_if_another_writer_is_in_flight_by_then() ->
     shard.receive(execute(NEXT, update(1, 5)))
     end(shard, True, 80)
     shard.host.answer_confirm()
-    assert [each.cause for each in shard.host.take_sent(SnapshotRefused)] == [BUSY]
+    assert [each.cause for each in shard.host.take_sent(SnapshotRefused)] == [RefusalCause.BUSY]
 
 
 def test_a_read_index_says_when_the_locks_are_too_many(monkeypatch: pytest.MonkeyPatch) -> None:

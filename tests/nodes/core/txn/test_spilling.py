@@ -10,9 +10,9 @@ import pytest
 from nodes.core import limits
 from nodes.core.engine import SpillInfo, StoreBlocked
 from nodes.core.entry import Entry
-from nodes.core.locks import X
+from nodes.core.locks import Mode
 from nodes.core.txn.entries import AdvanceWatermarks, EndTxn, PrepareTxn, Spill, UndoSpill, encode
-from nodes.core.txn.messages import CONFIRM, ENDED, PREPARE, TIMED_OUT, WOUNDED, Outcome, Refused, StepResponse, Voted
+from nodes.core.txn.messages import Finish, Outcome, RefusalCause, Refused, StepResponse, Voted
 from nodes.core.txn.participant import spilling
 from nodes.core.txn.participant.state import WriteBuffer
 from nodes.sql.schema import Fragment, Image, Lock
@@ -47,7 +47,7 @@ def shard() -> SpillingShard:
 
 
 def commit(shard: SpillingShard, number: int, commit_ts: int = 50) -> PrepareTxn:
-    *_, prepare = shard.step(number, finish=PREPARE)
+    *_, prepare = shard.step(number, finish=Finish.PREPARE)
     shard.receive(Outcome(TXN, True, commit_ts, "c1"))
     assert shard.apply() == [EndTxn(TXN, True, commit_ts)]
     shard.machine.flush()
@@ -57,7 +57,7 @@ def commit(shard: SpillingShard, number: int, commit_ts: int = 50) -> PrepareTxn
 def test_a_small_transaction_spills_nothing_and_locks_no_table() -> None:
     shard = SpillingShard()
     assert shard.step(1, update(1, 1), update(2, 2)) + shard.step(2, select(1)) == []
-    assert shard.locks.held_by(TXN)[TABLE] != X
+    assert shard.locks.held_by(TXN)[TABLE] != Mode.X
     assert len(commit(shard, 3).images) == 2
 
 
@@ -94,7 +94,7 @@ def test_a_step_that_is_not_kept_is_never_spilled(shard: SpillingShard) -> None:
 
 
 def test_a_prepare_first_undoes_the_spills_that_it_does_not_keep(shard: SpillingShard) -> None:
-    assert [type(entry) for entry in shard.step(3, keep=0, finish=PREPARE)] == [UndoSpill, UndoSpill, PrepareTxn]
+    assert [type(entry) for entry in shard.step(3, keep=0, finish=Finish.PREPARE)] == [UndoSpill, UndoSpill, PrepareTxn]
 
 
 def test_rows_can_exchange_their_keys_across_spills(shard: SpillingShard) -> None:
@@ -105,8 +105,8 @@ def test_rows_can_exchange_their_keys_across_spills(shard: SpillingShard) -> Non
 
 def test_a_wound_undoes_one_spill_a_tick_while_the_older_transaction_waits(shard: SpillingShard) -> None:
     shard.receive(execute(OLDER, select(1)))
-    assert [refusal.cause for refusal in shard.host.take_sent(Refused)] == [WOUNDED]
-    assert (shard.apply(), shard.locks.held_by(TXN)) == ([UndoSpill(TXN, 2)], {TABLE: X})
+    assert [refusal.cause for refusal in shard.host.take_sent(Refused)] == [RefusalCause.WOUNDED]
+    assert (shard.apply(), shard.locks.held_by(TXN)) == ([UndoSpill(TXN, 2)], {TABLE: Mode.X})
     shard.advance(1)
     assert [type(entry) for entry in shard.apply()] == [UndoSpill, PrepareTxn]
     assert shard.host.take_sent(Voted)[0].rows[0].rows == [[1, 100]]
@@ -115,7 +115,7 @@ def test_a_wound_undoes_one_spill_a_tick_while_the_older_transaction_waits(shard
 @pytest.mark.parametrize("is_prepared", [False, True])
 def test_an_abort_undoes_the_spills(shard: SpillingShard, is_prepared: bool) -> None:
     if is_prepared:
-        shard.step(3, finish=PREPARE)
+        shard.step(3, finish=Finish.PREPARE)
     shard.receive(Outcome(TXN, False, 0, "c1"))
     assert_undone(shard)
 
@@ -126,8 +126,8 @@ def test_a_spill_that_is_in_flight_at_the_deadline_keeps_its_lock_and_is_undone(
     shard.receive(step_of(TXN, 2, select(1)))
     shard.advance(200)
     assert ([each.cause for each in shard.host.take_sent(Refused)], shard.locks.held_by(TXN)) == (
-        [TIMED_OUT],
-        {TABLE: X},
+        [RefusalCause.TIMED_OUT],
+        {TABLE: Mode.X},
     )
     shard.drain()
     assert_undone(shard)
@@ -145,13 +145,13 @@ def test_a_former_leader_proposes_no_spill() -> None:
 def test_a_new_leader_locks_the_table_refuses_the_id_and_undoes_the_spills(shard: SpillingShard) -> None:
     successor = shard.successor()
     successor.receive(step_of(TXN, 1, select(1)), execute(YOUNGER, select(1)))
-    assert [refusal.cause for refusal in successor.host.take_sent(Refused)] == [ENDED]
+    assert [refusal.cause for refusal in successor.host.take_sent(Refused)] == [RefusalCause.ENDED]
     assert successor.locks.is_waiting(YOUNGER)
     assert_undone(successor)
 
 
 def test_a_new_leader_keeps_the_spills_of_a_prepared_transaction(shard: SpillingShard) -> None:
-    shard.step(3, finish=PREPARE)
+    shard.step(3, finish=Finish.PREPARE)
     successor = shard.successor()
     successor.advance(3)
     successor.receive(Outcome(TXN, True, 50, "c1"))
@@ -160,8 +160,8 @@ def test_a_new_leader_keeps_the_spills_of_a_prepared_transaction(shard: Spilling
 
 
 def test_a_transaction_with_spills_cannot_end_as_one_that_only_read(shard: SpillingShard) -> None:
-    shard.step(3, finish=CONFIRM)
-    assert [refusal.cause for refusal in shard.host.take_sent(Refused)] == [ENDED]
+    shard.step(3, finish=Finish.CONFIRM)
+    assert [refusal.cause for refusal in shard.host.take_sent(Refused)] == [RefusalCause.ENDED]
 
 
 @pytest.mark.parametrize(

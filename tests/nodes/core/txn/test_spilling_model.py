@@ -9,7 +9,7 @@ from unittest.mock import patch
 import pytest
 
 from nodes.core.engine import TableRange
-from nodes.core.txn.messages import PREPARE, Outcome, StepResponse
+from nodes.core.txn.messages import Finish, Outcome, StepResponse
 from nodes.core.txn.participant import spilling
 from tests.nodes.core.txn.fakes import new_id, step_of
 from tests.nodes.core.txn.sql_shard import SqlShard
@@ -63,7 +63,7 @@ class ShardPair:
             elif self.rng.random() < 0.2:
                 del saved[self.rng.randint(1, len(saved)) :]
                 keep = saved[-1]
-        self.send(step_of(txn, count, keep=keep, incarnation=incarnation, finish=PREPARE))
+        self.send(step_of(txn, count, keep=keep, incarnation=incarnation, finish=Finish.PREPARE))
         self.end(txn, commit=self.rng.random() < 0.7)
 
     def end(self, txn: bytes, commit: bool) -> None:

@@ -10,7 +10,7 @@ import pytest
 
 from nodes.core.engine import Evaluation, StoreBlocked
 from nodes.core.entry import Entry
-from nodes.core.locks import X
+from nodes.core.locks import Mode
 from nodes.core.txn.entries import AbortTxn, AdvanceWatermarks, CommitTxn, EndTxn, PrepareTxn, encode
 from nodes.core.txn.messages import SnapshotRead, SnapshotRefused, SnapshotRows
 from nodes.core.txn.participant import state
@@ -81,7 +81,7 @@ def test_an_evaluation_finds_what_was_applied(seed: int, tables: int) -> None:
 
 
 def committed(replica: ShardReplica) -> None:
-    replica.append(encode(PrepareTxn(new_id(9), b"priority", 1, TRANSFER, [(2, b"", 2), (2, b"k", X)], [], 0)))
+    replica.append(encode(PrepareTxn(new_id(9), b"priority", 1, TRANSFER, [(2, b"", 2), (2, b"k", Mode.X)], [], 0)))
     replica.append(encode(EndTxn(new_id(9), True, 50)))
 
 

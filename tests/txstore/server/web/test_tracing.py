@@ -9,7 +9,7 @@ from opentelemetry.sdk.trace import TracerProvider
 from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 
-from nodes.core.txn import trace_events
+from nodes.core.txn.trace_events import TraceEvent
 from txstore.errors import Unavailable
 from txstore.protocol.requests import Trace, TraceStep
 from txstore.server.tracing import transactions
@@ -17,13 +17,13 @@ from txstore.server.tracing.middleware import is_configured
 
 ON = {"OTEL_EXPORTER_OTLP_ENDPOINT": "http://collector:4318"}
 STEPS = [
-    TraceStep(1, 1, "", trace_events.BEGUN),
-    TraceStep(2, 2, "s1", trace_events.PREPARED),
-    TraceStep(3, 1, "", trace_events.DECISION_REQUESTED, {"group": "c1"}),
-    TraceStep(4, 3, "c1", trace_events.DECISION),
-    TraceStep(5, 1, "", trace_events.ANSWERED, {"answer": "committed"}),
-    TraceStep(6, 2, "s1", trace_events.IN_DOUBT),
-    TraceStep(7, 2, "s1", trace_events.ENDED, {"commit": True}),
+    TraceStep(1, 1, "", TraceEvent.BEGUN),
+    TraceStep(2, 2, "s1", TraceEvent.PREPARED),
+    TraceStep(3, 1, "", TraceEvent.DECISION_REQUESTED, {"group": "c1"}),
+    TraceStep(4, 3, "c1", TraceEvent.DECISION),
+    TraceStep(5, 1, "", TraceEvent.ANSWERED, {"answer": "committed"}),
+    TraceStep(6, 2, "s1", TraceEvent.IN_DOUBT),
+    TraceStep(7, 2, "s1", TraceEvent.ENDED, {"commit": True}),
 ]
 
 
