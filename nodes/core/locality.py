@@ -19,6 +19,18 @@ class Locality(msgspec.Struct, array_like=True, frozen=True):
     zone: str = ""
 
 
+def count_neighbors(
+    hosts: Mapping[int, str], zones: Mapping[int, str], others: Sequence[int], node: int
+) -> tuple[int, int]:
+    """Counts how many of the `others` share a host with `node`, and how many share a zone.
+
+    A node that is missing from `hosts` or `zones` shares none.
+    """
+    other_hosts = [hosts.get(other) for other in others]
+    other_zones = [zones.get(other) for other in others]
+    return other_hosts.count(hosts.get(node, "")), other_zones.count(zones.get(node, ""))
+
+
 def initial_placement(
     nodes: int, shards: int, replicas: int, localities: Mapping[int, Locality] | None = None
 ) -> dict[str, tuple[int, ...]]:
@@ -33,13 +45,9 @@ def initial_placement(
     """
     planned = max(nodes, replicas)
     locality_of = {node: (localities or {}).get(node, Locality(node_name(node))) for node in range(1, planned + 1)}
-
-    def crowding(others: Sequence[int], node: int) -> tuple[int, int]:
-        """Counts how many of the `others` share a host with `node`, and how many share a zone."""
-        hosts = [locality_of[other].host for other in others]
-        zones = [locality_of[other].zone for other in others]
-        return hosts.count(locality_of[node].host), zones.count(locality_of[node].zone) if locality_of[node].zone else 0
-
+    hosts = {node: locality.host for node, locality in locality_of.items()}
+    zones = {node: locality.zone for node, locality in locality_of.items() if locality.zone}
+    crowding = partial(count_neighbors, hosts, zones)
     order = sorted(locality_of, key=lambda node: crowding(range(1, node), node))  # hosts and zones take turns
 
     def ring(start: int, count: int) -> tuple[int, ...]:
@@ -53,7 +61,7 @@ def initial_placement(
 
     stride = max(1, nodes // 3)  # keeps the coordinator groups apart
     groups = {f"c{i + 1}": ring(i * stride, replicas) for i in range(min(3, planned))}
-    host_count = len({locality.host for locality in locality_of.values()})  # on one machine, each node counts as a host
+    host_count = len(set(hosts.values()))  # on one machine, each node counts as a host
     groups["s0"] = ring(0, max(replicas, min(5, host_count if host_count > 1 else nodes)))
     groups.update({f"s{i}": ring(i, replicas) for i in range(1, shards + 1)})
     return groups

@@ -11,7 +11,7 @@ from collections.abc import Iterable
 import msgspec
 
 from nodes.constants import SYSTEM_SHARD
-from nodes.core.locality import Locality
+from nodes.core.locality import Locality, count_neighbors
 from nodes.core.membership import ClusterMembership, Members
 from nodes.sql.shard_map import ShardMap
 from txstore.protocol.ids import node_name
@@ -151,12 +151,7 @@ class Constraints:
 
     def crowding(self, group: GroupState, source: int, node: int) -> tuple[int, int]:
         """Counts the voters besides `source` that share a host with `node`, and those that share a zone."""
-        others = [voter for voter in group.voters if voter != source]
-        host = self._hosts.get(node, "")
-        zone = self._zones.get(node, "")
-        hosts = [self._hosts.get(voter) for voter in others]
-        zones = [self._zones.get(voter) for voter in others]
-        return hosts.count(host), zones.count(zone)
+        return count_neighbors(self._hosts, self._zones, [voter for voter in group.voters if voter != source], node)
 
     def places(self, group: GroupState, source: int, nodes: Iterable[int]) -> list[int]:
         """Returns those of the `nodes` whose host may get the replica of `source`, or a new one if `source` is 0. A
