@@ -38,9 +38,8 @@ from nodes.constants import Constants, read_constants
 from nodes.core.locality import Locality
 from txstore.protocol.credentials import FILES, NODE, Credential, load_credential
 from txstore.protocol.ids import MAX_NODE, node_name
-from txstore.protocol.placement import MAX_REPLICAS
+from txstore.protocol.placement import MAX_INITIAL_SHARDS, MAX_REPLICAS
 
-MAX_SHARDS = 999
 NUMBERS = ("node", "shards", "replicas")  # the settings that are integers
 # This maps each required setting to its variable in the environment.
 VARIABLES = {
@@ -155,7 +154,7 @@ def _validate(path: str, raw: dict[str, Any]) -> Config:
         data=Path(_text(path, raw, "data")),
         secrets=Path(_text(path, raw, "secrets")),
         credential=_credential(Path(_text(path, raw, "secrets"))),
-        shards=_number(path, raw, "shards", MAX_SHARDS),
+        shards=_number(path, raw, "shards", MAX_INITIAL_SHARDS),
         replicas=_number(path, raw, "replicas", MAX_REPLICAS),
         engine=_engine(path, raw["engine"]),
         nodes=nodes,

@@ -27,6 +27,7 @@ DONE = "done"
 CANCELLED = "cancelled"
 
 MAX_REPLICAS = 7  # of one group
+MAX_INITIAL_SHARDS = 999  # of a new cluster
 
 
 class BalancerSettings(msgspec.Struct, array_like=True, frozen=True):

@@ -26,11 +26,12 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from txstore.protocol.ids import MAX_NODE
+
 if TYPE_CHECKING:
     from txstore.server.config.authority import Authority
 
 FORMAT = 1  # of home.toml
-MAX_NODE = 255
 MAX_NODES_PER_HOST = 32
 PROJECT = Path(__file__).resolve().parents[3]
 # In a wheel, documentation and templates are inside the package. In a checkout, they are next to it.

@@ -15,7 +15,8 @@ from dataclasses import replace
 from typing import Any
 
 from txstore.client import Cluster, Transaction
-from txstore.server.config.data_dir import MAX_NODE, DataDirError, Host
+from txstore.protocol.ids import MAX_NODE
+from txstore.server.config.data_dir import DataDirError, Host
 
 TIMEOUT_S = 20.0
 _SCHEMA = (

@@ -29,12 +29,12 @@ from urllib.request import HTTPSHandler, ProxyHandler, build_opener
 import msgspec
 
 from nodes.constants import read_constants
-from txstore.protocol.placement import MAX_REPLICAS
+from txstore.protocol.ids import MAX_NODE
+from txstore.protocol.placement import MAX_INITIAL_SHARDS, MAX_REPLICAS
 from txstore.server.config import environment as secret_files
 from txstore.server.config import tls
 from txstore.server.config.data_dir import (
     MANAGE,
-    MAX_NODE,
     DataDir,
     DataDirError,
     Host,
@@ -47,7 +47,6 @@ from txstore.server.launcher.progress import ProgressDisplay
 from txstore.server.launcher.supervisor import Program, ProgramState
 
 ENGINES = ("sqlite",)
-MAX_SHARDS = 999
 MAX_PORT = 65_535
 FIRST_NODE_PORT = 7101
 METRICS_PORT_OFFSET = 2000  # by default, a node's metrics port is this far above its own port
@@ -123,7 +122,7 @@ def options_from(environment: Mapping[str, str], data_dir: DataDir) -> UpOptions
     nodes = _integer(environment, "TXSTORE_NODES", stored.nodes, 1, MAX_NODE)
     topology = Topology(
         nodes=nodes,
-        shards=_integer(environment, "TXSTORE_SHARDS", stored.shards, 1, MAX_SHARDS),
+        shards=_integer(environment, "TXSTORE_SHARDS", stored.shards, 1, MAX_INITIAL_SHARDS),
         replicas=_integer(environment, "TXSTORE_REPLICAS", stored.replicas, 1, MAX_REPLICAS),
         engine=environment.get("TXSTORE_ENGINE") or stored.engine,
     )
@@ -169,7 +168,7 @@ def topology_of_hosts(environment: Mapping[str, str]) -> Topology:
 
     It begins with one node, and the hosts that join get the other replicas.
     """
-    shards = _integer(environment, "TXSTORE_SHARDS", Topology.shards, 1, MAX_SHARDS)
+    shards = _integer(environment, "TXSTORE_SHARDS", Topology.shards, 1, MAX_INITIAL_SHARDS)
     return Topology(1, shards, _integer(environment, "TXSTORE_REPLICAS", Topology.replicas, 1, MAX_REPLICAS))
 
 

@@ -21,7 +21,6 @@ from txstore.protocol.roles import STATE_TABLE
 from txstore.server import store
 from txstore.server.state.tables import Changes, Rows
 
-TABLE = STATE_TABLE
 QUICK_TIMEOUT_S = 1.0
 TIMEOUT_S = 5.0
 CREATE_TIMEOUT_S = 30.0
@@ -29,14 +28,14 @@ ROW_TIMEOUT_S = 0.005  # a write gets this much more for each row
 PAGE_ROWS = 2_000
 NOT_EMPTY = "55000"  # the SQLSTATE with which a database that has tables refuses another locale
 
-_CREATE = f"""CREATE TABLE IF NOT EXISTS {TABLE} (kind TEXT, key TEXT, data TEXT NOT NULL, PRIMARY KEY (kind, key))
-    SHARD BY (kind)"""
-_READ_HEAD = f"SELECT data FROM {TABLE} WHERE kind = 'head' AND key = ''"
-_INSERT_HEAD = f"INSERT INTO {TABLE} VALUES ('head', '', $1)"
-_REPLACE_HEAD = f"UPDATE {TABLE} SET data = $1 WHERE kind = 'head' AND key = '' AND data = $2"
-_READ = f"SELECT key, data FROM {TABLE} WHERE kind = $1 AND key > $2 ORDER BY key LIMIT {PAGE_ROWS}"
-_DELETE = f"DELETE FROM {TABLE} WHERE kind = $1 AND key = ANY($2::text[])"
-_INSERT = f"INSERT INTO {TABLE} SELECT * FROM unnest($1::text[], $2::text[], $3::text[])"
+_CREATE = f"""CREATE TABLE IF NOT EXISTS {STATE_TABLE}
+    (kind TEXT, key TEXT, data TEXT NOT NULL, PRIMARY KEY (kind, key)) SHARD BY (kind)"""
+_READ_HEAD = f"SELECT data FROM {STATE_TABLE} WHERE kind = 'head' AND key = ''"
+_INSERT_HEAD = f"INSERT INTO {STATE_TABLE} VALUES ('head', '', $1)"
+_REPLACE_HEAD = f"UPDATE {STATE_TABLE} SET data = $1 WHERE kind = 'head' AND key = '' AND data = $2"
+_READ = f"SELECT key, data FROM {STATE_TABLE} WHERE kind = $1 AND key > $2 ORDER BY key LIMIT {PAGE_ROWS}"
+_DELETE = f"DELETE FROM {STATE_TABLE} WHERE kind = $1 AND key = ANY($2::text[])"
+_INSERT = f"INSERT INTO {STATE_TABLE} SELECT * FROM unnest($1::text[], $2::text[], $3::text[])"
 
 is_silent = False
 """The store has not answered this process's last attempt to follow it."""
