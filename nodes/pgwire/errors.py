@@ -37,6 +37,11 @@ def sql_error(sqlstate: str, message: str, hint: str = "") -> errors.BadRequest:
     return errors.BadRequest(message, sqlstate=sqlstate, detail={"hint": hint})
 
 
+def not_in_block(command: str) -> errors.BadRequest:
+    """Returns the error of a command that must be a transaction of its own."""
+    return sql_error("25001", f"{command} cannot run inside a transaction block")
+
+
 def cancelled(reason: str = "user request") -> errors.BadRequest:
     """Returns the error of a statement that was cancelled."""
     return sql_error(QUERY_CANCELED, f"canceling statement due to {reason}")

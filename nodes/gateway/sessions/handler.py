@@ -27,7 +27,7 @@ from nodes.pgwire import messages, types
 from nodes.pgwire import settings as guc
 from nodes.pgwire.commands import SqlCommand
 from nodes.pgwire.conversions import CELL_WORK, DecodeParameters, EncodeRows, ValueTypes
-from nodes.pgwire.errors import FatalError, error_fields, sql_error
+from nodes.pgwire.errors import FatalError, error_fields, not_in_block, sql_error
 from nodes.pgwire.messages import (
     BIND,
     CLOSE,
@@ -215,8 +215,7 @@ class ProtocolHandler:
                 return
             if len(parsed) > 1 and (command.tag == "VACUUM" or command.is_concurrent):
                 session.check_not_failed(command)
-                name = f"{command.tag} CONCURRENTLY" if command.is_concurrent else command.tag
-                raise sql_error("25001", f"{name} cannot run inside a transaction block")
+                raise not_in_block(f"{command.tag} CONCURRENTLY" if command.is_concurrent else command.tag)
             if len(parsed) > 1 and command.manages_roles:
                 raise utility.not_alone(command.tag)
             if command.placeholders:

@@ -58,9 +58,9 @@ _NOT_TABLES = {"v": "view", "S": "sequence"}  # by `pg_class.relkind`
 _COLUMNS = """SELECT attname::text, quote_ident(attname), coalesce(format_type(pg_basetype(e.oid), -1) || '[]',
     format_type(pg_basetype(atttypid), -1)), pg_basetype(atttypid)::bigint, attgenerated::text,
     (SELECT relkind::text FROM pg_class WHERE oid = attrelid),
-    (SELECT min(tgname::text) FROM pg_trigger WHERE tgrelid = attrelid AND tgtype & 7 IN (4, 5, 6)
+    EXISTS (SELECT FROM pg_trigger WHERE tgrelid = attrelid AND tgtype & 7 IN (4, 5, 6)
         AND tgenabled IN ('O', 'A') AND NOT tgisinternal),
-    (SELECT min(tgname::text) FROM pg_trigger WHERE tgrelid = attrelid AND tgtype & 68 = 68)
+    EXISTS (SELECT FROM pg_trigger WHERE tgrelid = attrelid AND tgtype & 68 = 68)
 FROM pg_attribute LEFT JOIN pg_type AS e ON e.typarray = pg_basetype(atttypid)
 WHERE attrelid = $1::text::regclass AND attnum > 0 AND NOT attisdropped ORDER BY attnum"""
 
@@ -78,8 +78,8 @@ class CopyColumn(NamedTuple):
     oid: str
     generated: str  # how it is generated, or ""
     relkind: str
-    trigger: str | None  # the name of one that may fire at the beginning or the end of an INSERT
-    instead_trigger: str | None  # the name of one that fires INSTEAD OF an INSERT
+    has_trigger: str  # "t" if one may fire at the beginning or the end of an INSERT
+    has_instead_trigger: str  # "t" if one fires INSTEAD OF an INSERT
 
 
 async def copy(session: SqlSession, tokens: TokenStream, is_autocommit: bool) -> int:
@@ -114,7 +114,7 @@ async def copy(session: SqlSession, tokens: TokenStream, is_autocommit: bool) ->
     if direction == "to stdout" and is_autocommit and not session.transactions.has_begun:
         session.transactions.set_read_only(True)  # the columns and the rows come from one snapshot
     targets = await _targets(session, table, column_names)
-    fills_view = direction == "from stdin" and targets and targets[0].instead_trigger
+    fills_view = direction == "from stdin" and targets and targets[0].has_instead_trigger == "t"
     if targets and not fills_view and (kind := _NOT_TABLES.get(targets[0].relkind)):
         if direction == "from stdin":
             raise sql_error("42809", f'cannot copy to {kind} "{table}"')
@@ -242,7 +242,7 @@ async def _copy_in(session: SqlSession, table: str, targets: list[CopyColumn], o
     await session.retries.begin_copy(messages.copy_response(b"G", options.format == "binary", len(targets)))
     batches = _batches(session, layout, start, table, targets)
     count = 0
-    if targets and targets[0].trigger:
+    if targets and targets[0].has_trigger == "t":
         return await _insert_at_once(session, batches, head, table, targets)
     async for batch, where in batches:
         with session.user.holding(BATCH_BYTES + len(batch.json)):
@@ -260,7 +260,7 @@ def _counts_skipped_rows(targets: list[CopyColumn]) -> bool:
 
     Unlike INSERT, it ignores what the trigger of a view returns.
     """
-    return bool(targets and targets[0].instead_trigger)
+    return bool(targets and targets[0].has_instead_trigger == "t")
 
 
 async def _insert_at_once(

@@ -17,7 +17,7 @@ from nodes.gateway.sessions.statements import copy, cursors
 from nodes.gateway.sessions.store.result_sets import ResultSet
 from nodes.pgwire import commands, types
 from nodes.pgwire import settings as guc
-from nodes.pgwire.errors import sql_error
+from nodes.pgwire.errors import not_in_block, sql_error
 from nodes.pgwire.tokens import CONSTANT, TokenStream
 from txstore.errors import NotSupported, StoreError
 from txstore.protocol import temporary
@@ -217,7 +217,7 @@ async def _discard(session: SqlSession, tokens: TokenStream, portal: Portal) -> 
     tokens.end()
     if what == "all":
         if session.transactions.has_begun:
-            raise sql_error("25001", "DISCARD ALL cannot run inside a transaction block")
+            raise not_in_block("DISCARD ALL")
         session.settings.restore(({}, {}))
         session.statements.clear()
         session.portals.clear()
@@ -237,7 +237,7 @@ async def _discard(session: SqlSession, tokens: TokenStream, portal: Portal) -> 
 async def _vacuum(session: SqlSession, tokens: TokenStream, _: Portal) -> ResultSet:
     """Runs VACUUM or ANALYZE. The store needs no maintenance, so this only checks the names of tables and columns."""
     if tokens.command.tag == "VACUUM" and session.transactions.has_begun:
-        raise sql_error("25001", "VACUUM cannot run inside a transaction block")
+        raise not_in_block("VACUUM")
     if tokens.take("("):
         tokens.skip_parentheses()
     while tokens.take("full", "freeze", "verbose", "analyze", "analyse"):

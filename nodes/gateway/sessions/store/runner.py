@@ -33,7 +33,7 @@ from nodes.gateway.sessions.store.temporary import TempSchema
 from nodes.gateway.sessions.store.transactions import COMMIT_COMMAND, ReadScope, TransactionBlock, Transactions
 from nodes.pgwire import settings as guc
 from nodes.pgwire.commands import SqlCommand, split
-from nodes.pgwire.errors import sql_error
+from nodes.pgwire.errors import not_in_block, sql_error
 from nodes.sql.interruptions import SelectLocks, SelectWrites, missing_lock
 from txstore.errors import BadRequest, KeyReused, NotFound, NotSupported, ResultsLost, StoreError
 from txstore.protocol import effects
@@ -276,7 +276,7 @@ class SessionRunner:
 
     async def _change_schema(self, block: TransactionBlock | None, command: SqlCommand, params: Params) -> ResultSet:
         if command.is_concurrent and self._transactions.has_begun:
-            raise sql_error("25001", f"{command.tag} CONCURRENTLY cannot run inside a transaction block")
+            raise not_in_block(f"{command.tag} CONCURRENTLY")
         if block is None or command.is_concurrent:
             return (await self.run_batch([command], params))[0]
         await self._claim_temp_schema([command])
