@@ -386,7 +386,6 @@ class CodeExecutor(ExternalExecutor):
         """
         self._has_new_rows = False
         if run.chosen and not await self._lock_peeked(run.chosen):
-            self._discovery.known = self._known
             return True
         for planning in sorted({scan.planning for scan in self._plan.scans}):
             try:
@@ -428,7 +427,8 @@ class CodeExecutor(ExternalExecutor):
     async def _lock_peeked(self, plans: list[ReadPlan]) -> bool:
         """Locks the rows that SKIP LOCKED has chosen. Returns whether it has got any row, and none has changed.
 
-        A changed row may have other partners in a join, so all scans must then be read again.
+        Otherwise the scans of this run stay unread, and so do not count as known. A changed row may have other partners
+        in a join, so all scans must then be read again.
         """
         total = 0
         has_changed = False
@@ -438,9 +438,13 @@ class CodeExecutor(ExternalExecutor):
             if (table := self._position(plan.table.id)) in self._wanted:
                 self._wanted[table] -= count
             if fetched is None or await self._reads.compute(NewRows(plan.table, self._peeked[table], fetched.packed)):
-                self._known = set()
                 has_changed = True
-        return total > 0 and not has_changed
+        if has_changed:
+            self._known = set()
+        elif total > 0:
+            return True
+        self._discovery.known = self._known
+        return False
 
     def _add_peeked(self, number: int, fetched: Fetched) -> None:
         """Offers the next run the free rows that a scan with SKIP LOCKED has peeked at."""
