@@ -12,16 +12,18 @@ from typing import Any
 
 VARIABLE = "TXSTORE_TEST_LONG_TIMEOUTS"  # passes the choice on to the servers that a test starts
 FACTOR = 10
-_CONSTANTS = (
+_CLIENT_CONSTANTS = (
     ("txstore.client.exchange", "PROBE_INTERVAL_S"),
     ("txstore.client.transaction", "RESEND_TIMEOUT_S"),
     ("txstore.client.transaction", "ROLLBACK_TIMEOUT_S"),
+)
+_SERVER_CONSTANTS = (
     ("txstore.server.config.api_settings", "REDIS_TIMEOUT_S"),
     ("txstore.server.pgwire.links", "GIVE_UP_BEATS"),
     ("txstore.server.state.remote", "QUICK_TIMEOUT_S"),
     ("txstore.server.state.remote", "TIMEOUT_S"),
 )
-_DEFAULTS = {(module, name): getattr(import_module(module), name) for module, name in _CONSTANTS}
+_defaults: dict[tuple[str, str], Any] = {}  # the product's values, by module and name
 
 
 def are_long() -> bool:
@@ -40,8 +42,7 @@ def load_pause_s() -> float:
 def use_long_timeouts(lengthens: bool) -> None:
     """Sets the timeouts of this process, and of the web and SQL servers that it starts from now on."""
     os.environ[VARIABLE] = "1" if lengthens else ""
-    for (module, name), default in _DEFAULTS.items():
-        setattr(import_module(module), name, scaled(default))
+    _scale(*_CLIENT_CONSTANTS, *_SERVER_CONSTANTS)
 
 
 def lengthen_in_application() -> None:
@@ -49,5 +50,13 @@ def lengthen_in_application() -> None:
     thread then does not abort a transaction that is only slow."""
     from txstore.atomic import recovery
 
-    use_long_timeouts(are_long())
-    recovery.settle.__defaults__ = (scaled(recovery.GRACE_S),)  # only that thread omits the argument
+    _scale(*_CLIENT_CONSTANTS)
+    # Only that thread omits the argument. GRACE_S itself must stay, because tests wait for `settle_prepared`.
+    recovery.settle.__defaults__ = (scaled(recovery.GRACE_S),)
+
+
+def _scale(*constants: tuple[str, str]) -> None:
+    for module_name, name in constants:
+        module = import_module(module_name)
+        default = _defaults.setdefault((module_name, name), getattr(module, name))
+        setattr(module, name, scaled(default))
