@@ -10,7 +10,7 @@ import psycopg
 
 from tests.support.admin import AdminClient
 from tests.support.postgres import PostgresServer
-from tests.support.rest import PATH, ApiClient, ApiResponse
+from tests.support.rest import LONGEST_TIMEOUT_MS, PATH, ApiClient, ApiResponse
 from tests.support.web import WebServer
 
 NAMES = ("billing", "shipping")
@@ -95,7 +95,7 @@ class DatabaseTestbed:
 def send(api: ApiClient, *statements: dict[str, Any], key: str = "", **fields: Any) -> ApiResponse:
     """Sends a one-shot transaction. The statements are already in JSON form."""
     headers = {"Idempotency_Key": key} if key else {}
-    fields.setdefault("timeout_ms", 60_000)
+    fields.setdefault("timeout_ms", LONGEST_TIMEOUT_MS)
     return api.request("POST", PATH, json.dumps({"statements": statements, **fields}).encode(), **headers)
 
 

@@ -11,6 +11,7 @@ from tests.support.waiting import TIMEOUT_S
 
 PATH = "/api/v1/transactions"
 PROBLEM = "application/problem+json"
+LONGEST_TIMEOUT_MS = 60_000  # REST allows no more
 
 Step = tuple[str, list[Any]] | tuple[str, list[Any], int]
 
@@ -48,7 +49,7 @@ class ApiClient:
 
     def transact(self, *steps: Step, **fields: Any) -> ApiResponse:
         """Sends a one-shot request. Each step is (sql, params) or (sql, params, expect_rows)."""
-        fields.setdefault("timeout_ms", 60_000)  # REST allows no more
+        fields.setdefault("timeout_ms", LONGEST_TIMEOUT_MS)
         return self.request(
             "POST", PATH, json.dumps({"statements": [statement(*step) for step in steps], **fields}).encode()
         )

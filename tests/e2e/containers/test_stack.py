@@ -17,6 +17,7 @@ from tests.e2e.containers.stack import TABLE, TIMEOUT_WITH_BUILD_S, Stack, runni
 from tests.support.admin import AdminClient
 from tests.support.cluster import HOST, ROOT
 from tests.support.docs import examples
+from tests.support.rest import LONGEST_TIMEOUT_MS
 from tests.support.waiting import eventually
 from txstore.version import VERSION
 
@@ -84,7 +85,7 @@ def test_a_django_project_migrates(sql_variables):
 def test_rest_and_the_python_client_see_the_same_rows(stack):
     for sql in (TABLE, "INSERT INTO accounts VALUES (1, 10), (2, 20), (3, 30)"):
         status, text = stack.request(
-            "POST", "/api/v1/transactions", {"statements": [{"sql": sql}], "timeout_ms": 60_000}
+            "POST", "/api/v1/transactions", {"statements": [{"sql": sql}], "timeout_ms": LONGEST_TIMEOUT_MS}
         )
         assert status == 200, text
     with stack.client("n1", "n2", "n3") as cluster:

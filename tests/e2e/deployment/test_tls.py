@@ -13,6 +13,7 @@ import psycopg
 import pytest
 
 from tests.support.cluster import HOST, running_cluster
+from tests.support.rest import LONGEST_TIMEOUT_MS
 from tests.support.sql_server import SqlServer
 from tests.support.waiting import TIMEOUT_S
 from tests.support.web import WebServer
@@ -53,7 +54,7 @@ def test_a_large_request_and_its_answer_pass_through_https(servers: Servers) -> 
     data_dir, web, _ = servers
     verify = ssl.create_default_context(cafile=data_dir.ca_file)
     verify.verify_flags |= ssl.VERIFY_X509_STRICT
-    body = {"statements": [{"sql": "SELECT $1::text", "params": ["x" * 500_000]}], "timeout_ms": 60_000}
+    body = {"statements": [{"sql": "SELECT $1::text", "params": ["x" * 500_000]}], "timeout_ms": LONGEST_TIMEOUT_MS}
     with httpx.Client(base_url=f"https://{web.address}", verify=verify, timeout=TIMEOUT_S, trust_env=False) as client:
         response = client.post("/api/v1/transactions", json=body, headers={"Authorization": f"Bearer {web.token}"})
         assert response.json()["results"][0]["rows"] == [["x" * 500_000]]

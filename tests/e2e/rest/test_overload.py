@@ -16,7 +16,7 @@ import pytest
 from tests.e2e.faults.soak import pss_mb
 from tests.support.cluster import LocalCluster
 from tests.support.logs import log_errors
-from tests.support.rest import PATH, ApiClient, check_problem
+from tests.support.rest import LONGEST_TIMEOUT_MS, PATH, ApiClient, check_problem
 from tests.support.tiers import long, sampled
 from tests.support.waiting import TIMEOUT_S, eventually
 from tests.support.web import WebServer
@@ -113,7 +113,7 @@ def increment(row: int) -> dict[str, Any]:
 
 def waiter(token: str, row: int) -> bytes:
     """Returns a request that will wait for a locked row."""
-    return post(token, json.dumps({"statements": [increment(row)], "timeout_ms": 60_000}).encode())
+    return post(token, json.dumps({"statements": [increment(row)], "timeout_ms": LONGEST_TIMEOUT_MS}).encode())
 
 
 def check_others_are_served(server: WebServer, bystander: ApiClient) -> None:
@@ -251,7 +251,7 @@ def test_a_disconnect_after_pipelined_requests_is_noticed(
 
 def test_a_request_ends_at_the_servers_timeout(strict: WebServer, tokens: dict[str, str], locked_row: int) -> None:
     update = ("UPDATE rows SET v = v + 1 WHERE id = $1", [locked_row])
-    response = ApiClient(strict.address, tokens["bystander"]).transact(update, timeout_ms=60_000)
+    response = ApiClient(strict.address, tokens["bystander"]).transact(update)
     check_problem(response, 504, "outcome_unknown")
 
 

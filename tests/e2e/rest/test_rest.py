@@ -12,7 +12,7 @@ import pytest
 
 from monitoring.checks.rules import TITLES
 from tests.support.cluster import LocalCluster
-from tests.support.rest import PATH, ApiClient, ApiResponse, check_problem, transfer
+from tests.support.rest import LONGEST_TIMEOUT_MS, PATH, ApiClient, ApiResponse, check_problem, transfer
 from tests.support.waiting import eventually
 from tests.support.web import WebServer
 from txstore.protocol import ids
@@ -101,7 +101,7 @@ def test_a_fence_does_not_affect_a_committed_transaction(bank: ApiClient) -> Non
 def with_key(api: ApiClient, key: str, *statements: tuple[Any, ...]) -> ApiResponse:
     listed = [dict(zip(("sql", "params", "expect_rows"), each, strict=False)) for each in statements]
     return api.request(
-        "POST", PATH, json.dumps({"statements": listed, "timeout_ms": 60_000}).encode(), Idempotency_Key=key
+        "POST", PATH, json.dumps({"statements": listed, "timeout_ms": LONGEST_TIMEOUT_MS}).encode(), Idempotency_Key=key
     )
 
 
