@@ -2,15 +2,12 @@
 
 from __future__ import annotations
 
-import importlib
 from typing import Any
 
 import pytest
 
 from nodes.constants import Constants
 from nodes.core.membership import without
-from nodes.core.paxos.replica import PaxosReplica
-from nodes.core.raft.replica import RaftReplica
 from nodes.messages import MembersAnnouncement
 from nodes.replicas.driver import Group
 from tests.sim import coverage
@@ -20,17 +17,6 @@ from tests.sim.scripting import until
 from tests.sim.simulation import Simulation
 from tests.support.tiers import sampled
 from txstore.protocol import ids
-
-
-def contract(test: str) -> None:
-    """Runs a test of the logs alone, as the script of a mutant."""
-    for core in (RaftReplica, PaxosReplica):
-        getattr(importlib.import_module("tests.nodes.core.contract.test_returning_members"), test)(core)
-
-
-def election(test: str) -> None:
-    """Works like `contract`, for the tests of Raft's elections."""
-    getattr(importlib.import_module("tests.nodes.core.contract.test_longest_log"), test)()
 
 
 def leaders(simulation: Simulation) -> dict[str, Group]:
