@@ -75,8 +75,12 @@ def show_message(message: Any) -> str:
     for name in ("granted", "transfer"):
         if name in fields:
             fields[name] = "yes" if fields[name] else "no"
-    for name in ("clock_ms", "deliverable_slot", "wants_entries", "missing"):
+    for name in ("clock_ms", "deliverable_slot"):
         fields.pop(name, None)
+    if fields.pop("wants_entries", False):
+        fields["wants_entries"] = "yes"
+    if missing := fields.pop("missing", None):
+        fields["missing"] = show_entries(missing.entries)
     if "vote" in fields:
         fields["vote"] = show_node(fields["vote"] or None)
     tokens = " ".join(f"{name}={value}" for name, value in fields.items())
