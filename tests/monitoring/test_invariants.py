@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from unittest.mock import Mock
 
 import pytest
 from hypothesis import given
@@ -11,6 +12,9 @@ from hypothesis import strategies as st
 from monitoring.invariants import expectation
 from monitoring.invariants.checking import conclusion
 from monitoring.invariants.search import search
+from monitoring.invariants.snapshots import SnapshotReader
+from txstore.errors import NotFound
+from txstore.protocol.requests import CommitsPage
 
 LAST_OK = 1_000
 NOW = 10**9
@@ -89,3 +93,10 @@ def test_results_are_compared_exactly(expected, rows, is_match):
 def test_a_wrong_expectation_is_refused_with_the_forms_that_work(text):
     with pytest.raises(ValueError, match="Write one value"):
         expectation.parse(text)
+
+
+def test_the_commits_of_other_groups_are_listed_if_a_retired_shard_is_deleted_meanwhile() -> None:
+    cluster = Mock()
+    cluster.status.return_value = {"groups": [{"group": "s1"}, {"group": "s2"}]}
+    cluster.commits.side_effect = [NotFound("s1 does not exist"), CommitsPage({7: "a"})]
+    assert SnapshotReader(cluster, "SELECT 1", "1").commits(5, 9, limit=10) == [7]

@@ -13,7 +13,9 @@ from rest_framework.response import Response
 from rest_framework.test import APIRequestFactory
 from rest_framework.views import APIView
 
+from txstore.atomic import distributed_atomic, distributed_snapshot, retrying_atomic
 from txstore.errors import Conflict, ExpectationFailed, OutcomeUnknown, StoreError
+from txstore.locks import locked
 from txstore.transactions import current_transaction, on_commit, transactional
 
 
@@ -261,9 +263,20 @@ def test_coroutines_and_generators_are_refused() -> None:
             transactional(function)
 
 
-def test_a_decorator_above_that_of_a_task_is_refused() -> None:
+@pytest.mark.parametrize(
+    "decorator",
+    [
+        transactional,
+        locked("report"),
+        retrying_atomic,
+        distributed_atomic(["default"]),
+        distributed_snapshot(["default"]),
+    ],
+    ids=["transactional", "locked", "retrying_atomic", "distributed_atomic", "distributed_snapshot"],
+)
+def test_a_decorator_above_that_of_a_task_is_refused(decorator: Any) -> None:
     with pytest.raises(TypeError, match="below"):
-        transactional(Celery(set_as_current=False).task(lambda: None, shared=False))
+        decorator(Celery(set_as_current=False).task(lambda: None, shared=False))
 
 
 class View(APIView):
