@@ -8,6 +8,7 @@ from contextlib import closing
 from functools import partial
 from typing import Any
 
+import msgspec
 import pytest
 from msgspec.structs import replace
 
@@ -74,6 +75,15 @@ def store() -> Iterator[SchemaTestbed]:
         store = SchemaTestbed(simulation)
         store.execute(*TABLES, *ROWS)
         yield store
+
+
+def test_an_upgrade_accepts_an_identity_sequence_only_if_it_names_its_table_first(store: SchemaTestbed) -> None:
+    store.execute("CREATE SCHEMA shop", "CREATE TABLE shop.orders (id int GENERATED ALWAYS AS IDENTITY PRIMARY KEY)")
+    system = store.cluster.drivers()[-1].groups[ids.group_code("s0")].store
+    until(store.simulation, lambda: any(entry.sql_name == "shop.orders_id_seq" for entry in system.tables()))
+    (sequence,) = [entry for entry in system.tables() if entry.sql_name == "shop.orders_id_seq"]
+    assert not has_obsolete_form(sequence)
+    assert has_obsolete_form(msgspec.structs.replace(sequence, depends_on=sequence.depends_on[::-1]))
 
 
 def test_an_upgrade_accepts_a_table_that_is_being_copied(store: SchemaTestbed) -> None:
