@@ -86,13 +86,8 @@ def test_the_commands_that_up_prints_work(up: Up) -> None:
 
 def test_a_node_is_killed_and_comes_back_and_the_proof_holds(up: Up) -> None:
     before = {node: node_pid(up.data_dir, node) for node in (1, 2, 3)}
-    with start_demo(up.data_dir.path, "--accounts", "700", "--seconds", "15", "--clients", "1", "--yes") as demo:
-        output = ""
-        while "has started n" not in output and (line := demo.stdout.readline()):
-            output += line
-        demo.send_signal(signal.SIGINT)  # only a slow machine needs the rest of the time
-        output += demo.stdout.read()
-    assert demo.returncode == 0, output
+    status, output = run(up.data_dir.path, "--accounts", "700", "--seconds", "15", "--clients", "4", "--yes")
+    assert status == 0, output
     assert "kill -9 of n" in output
     assert "has started n" in output
     assert "Before the kill" in output
