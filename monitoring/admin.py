@@ -37,22 +37,22 @@ LINE = (
 def time_column(name: str) -> Callable[[Any], str]:
     """Returns a column that shows the time in field `name` with seconds, which Django's default omits."""
 
-    @display(description=name.replace("_", " "), ordering=name)
     def column(row: Any) -> str:
         at = getattr(row, name)
         return f"{at:%Y-%m-%d %H:%M:%S}" if at else "-"
 
-    return column
+    described: Callable[[Any], str] = display(column, description=name.replace("_", " "), ordering=name)
+    return described
 
 
 def state_column(name: str) -> Callable[[Any], str]:
     """Returns a column that shows the state in field `name` as a coloured label."""
 
-    @display(description=name, ordering=name, label=COLOURS)
     def column(row: Any) -> str:
         return str(getattr(row, name))
 
-    return column
+    labelled: Callable[[Any], str] = display(column, description=name, ordering=name, label=COLOURS)
+    return labelled
 
 
 class ReadOnlyAdmin(GuardedAdmin):
@@ -197,7 +197,8 @@ class SelfCheckAdmin(ReadOnlyAdmin):
         time_column("at"), "workload", state_column("state"), "message", "happened", "did_not_happen", "unknown",
     )  # fmt: skip
     list_filter = (WorkloadFilter, "state")
-    fields = (
+    # Django's stubs do not know that a read-only field may be a function.
+    fields: ClassVar[tuple[Any, ...]] = (
         time_column("at"), "took_ms", "workload", "state", "message",
         "happened", "did_not_happen", "unknown", "cycles",
     )  # fmt: skip

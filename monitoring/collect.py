@@ -19,9 +19,10 @@ from django.conf import settings
 from django.utils.module_loading import import_string
 
 from monitoring import scrapes
+from monitoring.checks.base import StatusPoll
 from monitoring.checks.canary import Canary
 from monitoring.checks.metric_rules import MetricFacts
-from monitoring.checks.rules import BackupStatus, CanaryResult, CertificateFacts, ProbeResult, StatusPoll
+from monitoring.checks.rules import BackupStatus, CanaryResult, CertificateFacts, ProbeResult
 from monitoring.checks.states import FAIL
 from txstore.atomic.checks import DatabaseHealth
 from txstore.client import Cluster

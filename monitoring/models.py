@@ -16,7 +16,8 @@ from django.core.validators import MaxValueValidator, MinValueValidator
 from django.db import models
 
 from monitoring.checks import states
-from monitoring.checks.rules import ADVICE, ALERT_TITLES, CLUSTER, TITLES
+from monitoring.checks.base import CLUSTER
+from monitoring.checks.rules import ADVICE, ALERT_TITLES, TITLES
 
 IDS_PER_HOST = 10**7  # the ids of a host's alerts and events begin at its node's number times this
 STATE_CHOICES = [(state, state) for state in states.STATES]
@@ -137,7 +138,7 @@ FIRING = "firing"
 RESOLVED = "resolved"
 
 
-class AlertQuerySet(models.QuerySet):
+class AlertQuerySet(models.QuerySet["Alert"]):
     """The filters on alerts that many modules need."""
 
     def internal(self) -> AlertQuerySet:

@@ -183,7 +183,9 @@ class Expression:
 
         def evaluate(windows: Windows) -> Values:
             left = self.evaluate(windows)
-            right = other.evaluate(windows) if left and isinstance(other, Expression) else dict.fromkeys(left, other)
+            if not left:
+                return {}
+            right = other.evaluate(windows) if isinstance(other, Expression) else dict.fromkeys(left, other)
             joined = {key: join(left[key], right[key]) for key in left if key in right}
             return {key: value for key, value in joined.items() if value is not None}
 

@@ -1,5 +1,7 @@
 """Defines the Celery tasks of monitoring. They only call other modules."""
 
+from __future__ import annotations
+
 import logging
 import threading
 from collections.abc import Iterable
@@ -36,9 +38,9 @@ REDELIVERY_WINDOW = timedelta(days=1)
 
 
 @shared_task(name=CHECK_TASK, bind=True)
-def run_check(self: Task, name: str, **thresholds: Any) -> None:
+def run_check(self: Task[..., None], name: str, **thresholds: Any) -> None:
     """Runs a check and reports its events."""
-    _queue_notifications(runs.run_check(self.request.id, name, thresholds))
+    _queue_notifications(runs.run_check(_id_of(self), name, thresholds))
 
 
 @shared_task(name="monitoring.run_invariants")
@@ -81,7 +83,7 @@ def prune() -> None:
 
 
 @shared_task(name=SELFCHECK_TASK, bind=True)
-def selfcheck(self: Task, **options: Any) -> None:
+def selfcheck(self: Task[..., None], **options: Any) -> None:
     """Runs a self-check, stores its verdicts and reports its events. Only one runs at a time, so that threads remain
     for the checks."""
     if not results.has_turn():
@@ -90,7 +92,7 @@ def selfcheck(self: Task, **options: Any) -> None:
         logger.warning("a self-check was skipped, because another one is running")
         return
     try:
-        _queue_notifications(results.run_selfcheck(self.request.id, options))
+        _queue_notifications(results.run_selfcheck(_id_of(self), options))
     finally:
         _checking.release()
 
@@ -133,12 +135,18 @@ def notify_undelivered(**_: Any) -> None:
     _queue_notifications(HealthEvent.objects.filter(notified_at=None, at__gt=since).order_by("id"))
 
 
+def _id_of(task: Task[..., None]) -> str:
+    """Returns the id of the task's current run, which is the same if the broker delivers it twice."""
+    assert task.request.id is not None, "Celery runs the task"
+    return task.request.id
+
+
 def notify_via_worker(events: Iterable[HealthEvent]) -> bool:
     """Queues notifications from a process that may not know the webhook's address. Returns False if the broker is
     unreachable; the next worker then sends them when it starts."""
     try:
         for event in filter(_should_notify, events):
-            notify.apply_async(args=[event.pk], retry=False)
+            notify.apply_async(args=(event.pk,), retry=False)
     except (OperationalError, OSError):
         return False
     return True

@@ -36,10 +36,14 @@ def library_cluster() -> Cluster:
     if factory_path := getattr(settings, "STORE_CLIENT", ""):
         cluster: Cluster = import_string(factory_path)()
         return cluster
-    for name in ("TXSTORE_NODES_AT", "TXSTORE_SECRET"):
-        if not getattr(settings, name, ""):
-            raise ImproperlyConfigured(f"{name} is missing in the settings: txstore's client needs it.")
-    return _connect(settings.TXSTORE_NODES_AT, settings.TXSTORE_SECRET)
+    return _connect(_required_setting("TXSTORE_NODES_AT"), _required_setting("TXSTORE_SECRET"))
+
+
+def _required_setting(name: str) -> str:
+    value: str = getattr(settings, name, "")
+    if not value:
+        raise ImproperlyConfigured(f"{name} is missing in the settings: txstore's client needs it.")
+    return value
 
 
 @once

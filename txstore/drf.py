@@ -79,7 +79,7 @@ def _of_api_exception(error: exceptions.APIException, context: dict[str, Any]) -
         assert response is not None, "DRF handles each APIException"
         return response
     if isinstance(error, exceptions.Throttled):
-        seconds = math.ceil(error.wait or RETRY_AFTER_S)
+        seconds = math.ceil(getattr(error, "wait", None) or RETRY_AFTER_S)
         message = f"The caller has used up its requests. The next one is allowed in {seconds} s."
         return _response(ErrorInfo(code, message, retryable=True), {"Retry-After": str(seconds)})
     auth_header = getattr(error, "auth_header", None)

@@ -29,6 +29,7 @@ class DeadlineConnection(HTTPConnection):
     """An HTTP connection whose `timeout` limits all of `getresponse`, and not only each read."""
 
     def getresponse(self) -> HTTPResponse:
+        assert self.timeout is not None, "every caller gives a timeout"
         with shut_down_after(self.timeout, self.sock):
             return super().getresponse()
 
@@ -70,6 +71,8 @@ class _HttpHandler(HTTPHandler):
 
 class _HttpsHandler(HTTPSHandler):
     """Opens `https:` URLs with a `DeadlineTlsConnection`."""
+
+    _context: ssl.SSLContext | None  # the constructor of HTTPSHandler sets it
 
     def https_open(self, request: Request) -> Any:
         return self.do_open(DeadlineTlsConnection, request, context=self._context)

@@ -10,12 +10,12 @@ import gc
 import os
 
 from txstore.protocol.limits import MAX_MESSAGE_BYTES
-from txstore.server.config import environment, http
+from txstore.server.config import data_dir, environment, http
 from txstore.server.config.api_settings import CACHES as CACHES
 from txstore.server.config.api_settings import REST_FRAMEWORK as REST_FRAMEWORK
 from txstore.server.config.api_settings import REST_KNOX as REST_KNOX
 from txstore.server.config.api_settings import SPECTACULAR_SETTINGS as SPECTACULAR_SETTINGS
-from txstore.server.config.data_dir import PROJECT, TEMPLATES, DataDir
+from txstore.server.config.data_dir import PROJECT, DataDir
 from txstore.server.config.environment import web_limits, with_secret_files
 from txstore.server.config.theme import UNFOLD as UNFOLD
 
@@ -78,7 +78,7 @@ WSGI_APPLICATION = "txstore.server.wsgi.application"
 TEMPLATES = [
     {
         "BACKEND": "django.template.backends.django.DjangoTemplates",
-        "DIRS": [TEMPLATES],
+        "DIRS": [data_dir.TEMPLATES],
         "APP_DIRS": True,
         "OPTIONS": {
             "context_processors": [
@@ -132,6 +132,7 @@ SERVERS = [HOST.web_url, HOST.sql_url] if HOST else environment.servers(ENVIRONM
 NOTIFY_URL = environment.notify_url(ENVIRONMENT)
 ALERTMANAGER_URL = environment.alertmanager_url(ENVIRONMENT)
 ALERTMANAGER_PASSWORD = environment.alertmanager_password(ENVIRONMENT)
+MAIL_TO: list[str]
 globals().update(environment.mail(ENVIRONMENT))
 
 # Tasks store no results, and the admin sets their intervals.

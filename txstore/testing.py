@@ -38,6 +38,7 @@ def temporary_cluster() -> Iterator[tuple[Path, str]]:
         # The callbacks run in reverse order: the process is told to end, and is then waited for.
         stack.callback(up.communicate)
         stack.callback(up.terminate)
+        assert up.stdout is not None
         _wait_until_ready(up.stdout)
         yield data_dir, ports["TXSTORE_SQL_PORT"]
 

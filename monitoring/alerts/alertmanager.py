@@ -15,7 +15,7 @@ from msgspec import Meta, Struct
 from monitoring.alerts import lifecycle, webhooks
 from monitoring.alerts.catalog import SEVERITIES, alert_name, links
 from monitoring.alerts.muting import Muter
-from monitoring.checks.rules import CLUSTER
+from monitoring.checks.base import CLUSTER
 from monitoring.checks.states import FAIL, WARN
 from monitoring.models import FIRING, RESOLVED, Alert
 

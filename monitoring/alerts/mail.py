@@ -41,7 +41,7 @@ def due(muter: Muter, now: datetime) -> list[Alert]:
 
 def _needs_mail(alert: Alert, now: datetime) -> bool:
     """Returns whether a firing alert is new, has changed its severity, or is due for a reminder."""
-    if alert.mailed != alert.severity:
+    if alert.mailed != alert.severity or alert.mailed_at is None:
         return True
     if alert.acknowledged_until and alert.acknowledged_until > alert.mailed_at:
         return now >= alert.acknowledged_until

@@ -36,7 +36,7 @@ def _names(args: str) -> list[str]:
 def stale_at(at: datetime, row: PeriodicTask) -> datetime | None:
     """Returns when a result from `at` becomes stale, or None for solar and one-off schedules."""
     if row.interval:
-        due = at + STALE_RUNS * row.interval.schedule.run_every
+        due: datetime = at + STALE_RUNS * row.interval.schedule.run_every
     elif row.crontab:
         due = at
         for _ in range(STALE_RUNS):

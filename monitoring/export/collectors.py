@@ -17,7 +17,8 @@ from django.utils import timezone
 
 from monitoring import collect
 from monitoring.alerts.catalog import SEVERITIES
-from monitoring.checks.rules import CLUSTER, StatusPoll, must_keep_up
+from monitoring.checks.base import CLUSTER, StatusPoll
+from monitoring.checks.rules import must_keep_up
 from monitoring.checks.states import SEVERITY
 from monitoring.health import overall
 from monitoring.models import FIRING, MINUTE, Alert, Heartbeat

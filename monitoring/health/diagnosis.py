@@ -16,7 +16,8 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 
-from monitoring.checks.rules import ADVICE, CHECKS, CLUSTER, HEARTBEAT_TIMEOUT_S, OVERDUE, TITLES, WATCHDOG, is_anomaly
+from monitoring.checks.base import CLUSTER
+from monitoring.checks.rules import ADVICE, CHECKS, HEARTBEAT_TIMEOUT_S, OVERDUE, TITLES, WATCHDOG, is_anomaly
 from monitoring.checks.states import FAIL, OK, SEVERITY, UNKNOWN, CheckSample, SubjectState, worst
 
 LEADER = "group_leader"  # a missing leader counts even if this check is disabled

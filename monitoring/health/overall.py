@@ -25,6 +25,7 @@ from django_celery_beat.models import PeriodicTask
 
 from monitoring import collect
 from monitoring.checks import rules
+from monitoring.checks.base import CLUSTER, StatusPoll, SubjectStates
 from monitoring.checks.schedule import STALE_MIN, schedules, stale_at
 from monitoring.checks.states import FAIL, OK, SEVERITY, CheckSample
 from monitoring.health import record
@@ -67,12 +68,12 @@ ages = AgeTracker()
 _served_at = float("-inf")  # the monotonic time at which `is_ready` last saw the store serve
 
 
-def verdict(poll: rules.StatusPoll | None = None) -> HealthVerdict:
+def verdict(poll: StatusPoll | None = None) -> HealthVerdict:
     """Evaluates the recorded results together with the cluster's current status, or with `poll`."""
     return _diagnose(poll or collect.status(), timezone.now(), schedules(), _last_results())
 
 
-def is_ready(health_verdict: HealthVerdict, poll: rules.StatusPoll) -> bool:
+def is_ready(health_verdict: HealthVerdict, poll: StatusPoll) -> bool:
     """Returns whether a load balancer should use this host. It stays ready during an election that it can take part in,
     because otherwise the death of one host would take all of them out of service."""
     global _served_at
@@ -104,7 +105,7 @@ def health() -> dict[str, Any]:
 
 
 def _diagnose(
-    poll: rules.StatusPoll, now: datetime, tasks: Mapping[str, PeriodicTask], last_results: Mapping[str, CheckResult]
+    poll: StatusPoll, now: datetime, tasks: Mapping[str, PeriodicTask], last_results: Mapping[str, CheckResult]
 ) -> HealthVerdict:
     """Gathers the arguments of `diagnose` from the status, the periodic tasks and the recorded results."""
     subject_states = record.load_all_states()
@@ -115,7 +116,7 @@ def _diagnose(
     ]
     live = {stored.check: list(_live_samples(stored, poll)) for stored in records if stored.check in LIVE_CHECKS}
     live[rules.WATCHDOG] = list(_heartbeat_samples(subject_states.get(rules.WATCHDOG, {}), now))
-    outage = LiveSample(CheckSample(rules.CLUSTER, FAIL, poll.error), poll.silent_s) if poll.status is None else None
+    outage = LiveSample(CheckSample(CLUSTER, FAIL, poll.error), poll.silent_s) if poll.status is None else None
     retired = {group["group"] for group in poll.status["groups"] if group.get("retired")} if poll.status else set()
     return diagnose(records, live, outage, now, retired)
 
@@ -125,7 +126,7 @@ def _last_results() -> dict[str, CheckResult]:
 
 
 def _check_record(
-    name: str, task: PeriodicTask | None, last: CheckResult | None, subject_states: rules.SubjectStates, now: datetime
+    name: str, task: PeriodicTask | None, last: CheckResult | None, subject_states: SubjectStates, now: datetime
 ) -> CheckRecord:
     """Describes one check by its periodic `task` (None if it is disabled) and its `last` result."""
     age_s = limit_s = None
@@ -144,7 +145,7 @@ def _check_record(
     return replace(stored, late_s=late_s) if is_late else stored
 
 
-def _live_samples(stored: CheckRecord, poll: rules.StatusPoll) -> Iterator[LiveSample]:
+def _live_samples(stored: CheckRecord, poll: StatusPoll) -> Iterator[LiveSample]:
     """Yields the current samples of a check's subjects from the status."""
     duration_s: dict[str, float] = {}
     if poll.status is not None:
@@ -155,7 +156,7 @@ def _live_samples(stored: CheckRecord, poll: rules.StatusPoll) -> Iterator[LiveS
         yield LiveSample(sample, max(wall_s, ages.age_s((stored.check, sample.subject), sample.state, wall_s)))
 
 
-def _heartbeat_samples(states: rules.SubjectStates, now: datetime) -> Iterator[LiveSample]:
+def _heartbeat_samples(states: SubjectStates, now: datetime) -> Iterator[LiveSample]:
     """Yields the current samples of the worker and beat. `states` has their recorded states."""
     heartbeats = dict(Heartbeat.objects.values_list("program", "at"))
     for program in rules.PROGRAMS:

@@ -8,7 +8,8 @@ from typing import Any
 from django.utils import timezone
 
 from monitoring import collect
-from monitoring.checks.rules import CHECKS, SubjectStates, build_check, uniform_samples
+from monitoring.checks.base import SubjectStates, uniform_samples
+from monitoring.checks.rules import CHECKS, build_check
 from monitoring.checks.states import UNKNOWN, CheckSample
 from monitoring.health import record
 from monitoring.invariants import checking

@@ -70,7 +70,7 @@ def _save_snapshot(now_s: int, cluster_page: Callable[[], dict[str, Any]], sever
     """
     data = b""
     for width_s in (MINUTE, HOUR):
-        period = {"width_s": width_s, "start_s": now_s // width_s * width_s}
+        period: dict[str, Any] = {"width_s": width_s, "start_s": now_s // width_s * width_s}
         if not ClusterSnapshot.objects.filter(**period, severity__gte=severity).exists():
             data = data or store.pack(cluster_page() | {"series": None})
             ClusterSnapshot.objects.update_or_create(**period, defaults={"severity": severity, "data": data})

@@ -15,7 +15,7 @@ P50 = "p50"
 P99 = "p99"
 MAX = "largest"
 SUM = "sum"
-UNITS = {
+UNITS: dict[str, list[tuple[float, str]]] = {
     "rate": [(1, "/s")],
     "seconds": [(1, " s"), (0.001, " ms")],
     "bytes": [(1 << 30, " GiB"), (1 << 20, " MiB")],

@@ -175,7 +175,7 @@ def samples() -> list[CheckSample]:
 def sample(invariant: Invariant) -> CheckSample:
     """Evaluates one of `invariants()`. A violation counts even while the query cannot run."""
     name = invariant.name
-    if invariant.is_broken:
+    if invariant.is_broken:  # type: ignore[attr-defined]  # `invariants` has annotated the row
         return CheckSample(name, FAIL, "its query does not return the expected result", conclusive=True)
     if invariant.checked_at is None:
         return CheckSample(name, UNKNOWN, f"{name} has not been checked yet")

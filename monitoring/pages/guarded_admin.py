@@ -5,10 +5,16 @@ Python. One such request can block the web server for minutes. Also, a third-par
 permission.
 """
 
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from django.http import HttpRequest
-from unfold.admin import ModelAdmin
+
+if TYPE_CHECKING:  # the theme's annotations contradict Django's, so subclasses are checked against Django's own class
+    from django.contrib import admin
+
+    ModelAdmin = admin.ModelAdmin[Any]
+else:
+    from unfold.admin import ModelAdmin
 
 COMPARISONS = {"id", "exact", "in", "isnull", "lt", "lte", "gt", "gte", "year", "month", "day"}
 

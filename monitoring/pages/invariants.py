@@ -27,7 +27,7 @@ VALIDATION_TIMEOUT_MS = 500  # the admin holds a transaction of Django's databas
 STATES = {OK: "holds", UNKNOWN: "new", WARN: "not checked", FAIL: "broken"}
 
 
-class InvariantForm(forms.ModelForm):
+class InvariantForm(forms.ModelForm):  # type: ignore[type-arg]  # generic only in the stubs
     """Validates the declaration of an invariant."""
 
     def clean_expected(self) -> str:
@@ -77,8 +77,8 @@ class InvariantAdmin(GuardedAdmin):
     def get_queryset(self, request: HttpRequest) -> Any:
         return checking.invariants()
 
-    def get_ordering(self, request: HttpRequest) -> list[str]:
-        return ["-enabled", "-is_broken", "name"]
+    def get_ordering(self, request: HttpRequest) -> tuple[str, ...]:
+        return ("-enabled", "-is_broken", "name")
 
     def get_readonly_fields(self, request: HttpRequest, obj: Any = None) -> tuple[str, ...]:
         return ("last_check", "result", "error") if obj else ()
@@ -105,10 +105,12 @@ class InvariantAdmin(GuardedAdmin):
         shown = [_violation_context(violation) for violation in current[:VIOLATIONS_SHOWN]]
         return super().changelist_view(request, {**(extra_context or {}), "violations": shown})
 
-    def render_change_form(self, request: HttpRequest, context: dict[str, Any], **options: Any) -> HttpResponse:
+    def render_change_form(
+        self, request: HttpRequest, context: dict[str, Any], *args: Any, **options: Any
+    ) -> HttpResponse:
         if invariant := options.get("obj"):
             context["violations"] = [_violation_context(violation) for violation in invariant.violations.all()]
-        return super().render_change_form(request, context, **options)
+        return super().render_change_form(request, context, *args, **options)
 
 
 def _violation_context(violation: Violation) -> dict[str, Any]:

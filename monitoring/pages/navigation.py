@@ -55,7 +55,7 @@ def sidebar(request: HttpRequest) -> list[dict[str, Any]]:
         items = [
             {"title": title, "icon": icon, "link": reverse(name)}
             for title, icon, name in entries
-            if not name.startswith("admin:") or lists.pop(reverse(name), None)
+            if not name.startswith("admin:") or lists.pop(reverse(name), "") != ""
         ]
         groups.append({"title": heading if groups else "", "separator": bool(groups), "items": items})
     groups[-1]["items"] += [{"title": title, "icon": ICON, "link": link} for link, title in lists.items()]

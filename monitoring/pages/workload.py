@@ -21,7 +21,11 @@ class PeriodForm(forms.Form):
     """Chooses the period of the statistics, and the column by which they are ordered."""
 
     minutes = forms.IntegerField(
-        label="Period", required=False, min_value=1, max_value=max(MINUTES), widget=forms.Select(choices=MINUTES)
+        label="Period",
+        required=False,
+        min_value=1,
+        max_value=max(MINUTES),
+        widget=forms.Select(choices=MINUTES.items()),
     )
     until = forms.DateTimeField(
         label="until (UTC)", required=False, validators=DATE_LIMITS, widget=forms.TextInput({"type": "datetime-local"})

@@ -19,7 +19,8 @@ from django.db import transaction
 from django.utils import timezone
 
 from monitoring import collect, peers
-from monitoring.checks.rules import SELF_CHECK, SubjectStates
+from monitoring.checks.base import SubjectStates
+from monitoring.checks.rules import SELF_CHECK
 from monitoring.checks.schedule import STALE_MIN, schedules, stale_at
 from monitoring.checks.states import FAIL, OK, UNKNOWN, WARN, CheckSample
 from monitoring.health import record

@@ -239,12 +239,13 @@ class UniqueWorkload(SetWorkload):
         table = self.scratch.name("claims")
         claim = MicroOp(INSERT, key, id)
         insert = self.scratch.statement(claim)
+        _, *other_params = insert.params
         # The last variant inserts the row with NULL as its unique value, and then updates it.
         variants = [
             [insert],
             [Statement(f"{insert.sql} ON CONFLICT (grp) DO NOTHING", insert.params, 1)],
             [
-                Statement(insert.sql, [None, *insert.params[1:]], 1),
+                Statement(insert.sql, [None, *other_params], 1),
                 Statement(f"UPDATE {table} SET grp = $1 WHERE id = $2", [key_set, id], 1),
             ],
         ]

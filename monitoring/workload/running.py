@@ -84,7 +84,8 @@ def trees(response: Workload) -> list[list[WaitNode]]:
         stack = [(root.id, list[WaitNode]())]
         while stack:
             id, ancestors = stack.pop()
-            if (work := remaining.pop(id, None)) is not None:
+            if id in remaining:
+                work = remaining.pop(id)
                 work.depth = len(ancestors)
                 for blocker in ancestors:
                     blocker.blocks += 1

@@ -8,7 +8,7 @@ Each node counts in short, numbered periods. The worker adds each of these to th
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from datetime import UTC, datetime, timedelta
 from hashlib import blake2b
 from operator import add
@@ -20,15 +20,16 @@ from django.db.models.functions import Greatest
 from django.utils import timezone
 from msgspec.structs import asdict
 
-from monitoring.models import HOUR, MINUTE, USAGE_RETENTION, KeyUsage, ShardUsage, StatementUsage, UsageCursor, UsageRow
+from monitoring.models import HOUR, MINUTE, USAGE_RETENTION, KeyUsage, ShardUsage, StatementUsage, UsageCursor
 from txstore.client import Cluster
 from txstore.protocol.workload import OTHER_STATEMENTS, StatisticsPeriod, TableSize
 
 MAX_ROWS = 500
+UsageModel = type[StatementUsage | ShardUsage | KeyUsage]
 # The field of a StatisticsPeriod that fills each table.
-PARTS = {StatementUsage: "statements", ShardUsage: "shards", KeyUsage: "keys"}
+PARTS: dict[UsageModel, str] = {StatementUsage: "statements", ShardUsage: "shards", KeyUsage: "keys"}
 # A full bucket keeps the rows with the highest weights. The row that sums up the other statements always stays.
-WEIGHTS = {
+WEIGHTS: dict[UsageModel, Callable[[Any], float]] = {
     StatementUsage: lambda row: float("inf") if row.text == OTHER_STATEMENTS else row.total_s,
     ShardUsage: lambda row: row.reads + row.writes,
     KeyUsage: lambda row: row.calls,
@@ -40,7 +41,8 @@ ORDERS = {
 }  # fmt: skip
 STATEMENTS = 100  # the default length of the ranking
 KEYS = 5  # the hottest keys that are listed for each table
-MERGES = {"longest_s": max, "plan": lambda before, after: after or before}  # the other fields add up
+# The fields that are not listed add up.
+MERGES: dict[str, Callable[[Any, Any], Any]] = {"longest_s": max, "plan": lambda before, after: after or before}
 
 
 def copy(cluster: Cluster, now: datetime) -> None:
@@ -81,12 +83,12 @@ def start_of(time: datetime, span_s: int) -> datetime:
     return datetime.fromtimestamp(time.timestamp() // span_s * span_s, UTC)
 
 
-def _add(model: type[UsageRow], span_s: int, at: datetime, counted: Iterable[dict[str, Any]]) -> None:
+def _add(model: UsageModel, span_s: int, at: datetime, counted: Iterable[dict[str, Any]]) -> None:
     """Adds the counts to the bucket that begins at `at`, and writes all its rows anew. If it is full, the lightest rows
     go.
     """
     stored = model.objects.filter(span_s=span_s, at=at)
-    rows = {tuple(getattr(row, field) for field in model.KEY_FIELDS): row for row in stored}
+    rows: dict[tuple[str, ...], Any] = {tuple(getattr(row, field) for field in model.KEY_FIELDS): row for row in stored}
     for counts in counted:
         names = {field: counts.pop(field) for field in model.KEY_FIELDS}
         row = rows.setdefault(tuple(names.values()), model(span_s=span_s, at=at, **names))
@@ -112,10 +114,11 @@ class Interval(NamedTuple):
         end = until + timedelta(seconds=span_s, microseconds=-1)
         return cls(start_of(since, span_s), start_of(end, span_s), span_s)
 
-    def of(self, model: type[UsageRow]) -> QuerySet[Any]:
+    def of(self, model: UsageModel) -> QuerySet[Any, dict[str, Any]]:
         """Returns the model's rows in this interval, grouped by its KEY_FIELDS for a following `annotate`."""
         rows = model.objects.filter(span_s=self.span_s, at__gte=self.since, at__lt=self.until)
-        return rows.values(*model.KEY_FIELDS)
+        grouped: QuerySet[Any, dict[str, Any]] = rows.values(*model.KEY_FIELDS)
+        return grouped
 
 
 def statements(interval: Interval, order: str = "total_s", limit: int = STATEMENTS) -> list[dict[str, Any]]:
@@ -132,9 +135,9 @@ def plans(interval: Interval, texts: list[str]) -> dict[str, str]:
     return {row["text"]: row["plan"] for row in rows.annotate(last=Max("at")).order_by("last")}
 
 
-def shard_loads(interval: Interval) -> QuerySet[Any]:
+def shard_loads(interval: Interval) -> list[dict[str, Any]]:
     """Returns the load of each table on each shard, as dicts with `table`, `shard`, `reads` and `writes`."""
-    return interval.of(ShardUsage).annotate(reads=Sum("reads"), writes=Sum("writes"))
+    return list(interval.of(ShardUsage).annotate(reads=Sum("reads"), writes=Sum("writes")))
 
 
 def tables(interval: Interval, sizes: list[TableSize]) -> list[dict[str, Any]]:
@@ -150,7 +153,7 @@ def tables(interval: Interval, sizes: list[TableSize]) -> list[dict[str, Any]]:
     keys = defaultdict[str, list[dict[str, Any]]](list)
     for key in interval.of(KeyUsage).annotate(calls=Sum("calls")).order_by("-calls", "key")[:1_000]:
         keys[key["table"]].append(key)
-    summaries = [
+    summaries: list[dict[str, Any]] = [
         {
             "name": name,
             "shards": sorted(by_shard.items(), key=lambda pair: int(pair[0][1:])),  # s2 comes before s10

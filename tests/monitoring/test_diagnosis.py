@@ -9,7 +9,8 @@ from typing import Any
 
 import pytest
 
-from monitoring.checks.rules import CLUSTER, HEARTBEAT_TIMEOUT_S, TITLES, WATCHDOG, heartbeat_sample
+from monitoring.checks.base import CLUSTER
+from monitoring.checks.rules import HEARTBEAT_TIMEOUT_S, TITLES, WATCHDOG, heartbeat_sample
 from monitoring.checks.states import FAIL, OK, UNKNOWN, WARN, CheckSample, SubjectState
 from monitoring.health.diagnosis import CheckRecord, HealthVerdict, LiveSample, diagnose
 

@@ -2,7 +2,7 @@
 
 from types import SimpleNamespace
 
-from monitoring.checks.rules import StatusPoll
+from monitoring.checks.base import StatusPoll
 from monitoring.health import overall
 
 

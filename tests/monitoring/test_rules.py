@@ -7,7 +7,8 @@ from typing import Any
 
 import pytest
 
-from monitoring.checks.rules import CHECKS, MIB, CanaryResult, Check, StatusPoll, build_check
+from monitoring.checks.base import StatusPoll
+from monitoring.checks.rules import CHECKS, MIB, CanaryResult, Check, build_check
 from monitoring.checks.states import FAIL, OK, UNKNOWN, WARN, CheckSample, SubjectState
 from monitoring.health.runs import SOURCES
 from tests.support.statuses import group, node, status

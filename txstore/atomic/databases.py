@@ -38,7 +38,7 @@ def is_postgresql(alias: str) -> bool:
 def is_within_test(alias: str) -> bool:
     """Returns whether the innermost atomic block belongs to Django's TestCase, which never commits."""
     blocks = connections[alias].atomic_blocks
-    return bool(blocks) and blocks[-1]._from_testcase
+    return bool(blocks) and blocks[-1]._from_testcase  # type: ignore[attr-defined]  # private in Django
 
 
 def check_can_participate(alias: str, caller: str) -> None:

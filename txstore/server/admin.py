@@ -20,7 +20,7 @@ admin.site.unregister(Group)
 
 
 @admin.register(User)
-class Users(UserAdmin, GuardedAdmin):
+class Users(UserAdmin, GuardedAdmin):  # type: ignore[type-arg]  # generic only in the stubs
     """Edits the users, with the theme's forms."""
 
     form = UserChangeForm

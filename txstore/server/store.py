@@ -56,6 +56,7 @@ def cluster() -> Cluster:
 def own_node() -> Cluster:
     """Returns a client that uses only this host's nodes. The data directory must be that of a host."""
     host = settings.DATA_DIR.host()
+    assert host is not None
     loopback = "[::1]" if ":" in host.address else "127.0.0.1"  # this works without a network and without DNS
     addresses = ",".join(f"{loopback}:{port}" for port in host.node_ports.values())
     return Cluster.connect(addresses, secret=settings.DATA_DIR.cluster_secret_file, discover=False)

@@ -21,7 +21,8 @@ from typing import TYPE_CHECKING, Any
 import django
 from django.conf import settings
 
-from monitoring.checks.rules import GroupLeader, ReplicaLag, StatusPoll
+from monitoring.checks.base import StatusPoll
+from monitoring.checks.rules import GroupLeader, ReplicaLag
 from monitoring.checks.states import is_bad
 from tests.e2e.grow.workloads import Backup, Counters, Feed, Histories, repeating
 from tests.support.cluster import LocalCluster, keep_on_failure

@@ -8,7 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from monitoring.checks.rules import GroupLeader, ReplicaLag, StatusPoll
+from monitoring.checks.base import StatusPoll
+from monitoring.checks.rules import GroupLeader, ReplicaLag
 from monitoring.checks.states import OK
 from tests.support.cluster import ROOT, running_cluster
 from tests.support.waiting import eventually

@@ -149,7 +149,7 @@ def test_a_change_that_a_command_found_is_handed_to_the_worker(
     sent: list[Any] = []
     monkeypatch.setattr(tasks.notify, "apply_async", lambda args, retry: sent.append((args, retry)))
     assert tasks.notify_via_worker(rows)
-    assert sent == [([rows[0].pk], False)]
+    assert sent == [((rows[0].pk,), False)]
 
     def no_broker(**_: Any) -> None:
         raise tasks.OperationalError("refused")

@@ -1,14 +1,16 @@
 """Serves the admin's pages for logging in and for changing one's own password."""
 
-from typing import Any
+from typing import Any, TypeVar
 
 from django.contrib import admin
 from django.contrib.auth.views import PasswordChangeView
-from django.http import HttpRequest, HttpResponse
+from django.http import HttpRequest, HttpResponse, HttpResponseBase
 from django.urls import reverse
 from django.views.decorators.debug import sensitive_post_parameters
 
 from txstore.server.accounts.password_forms import COOKIE, COOKIE_S, OwnPasswordForm, browser_cookie
+
+Response = TypeVar("Response", bound=HttpResponseBase)
 
 
 class OwnPassword(PasswordChangeView):
@@ -18,6 +20,7 @@ class OwnPassword(PasswordChangeView):
 
     def get_form(self, form_class: Any = None) -> Any:
         form = super().get_form(form_class)
+        assert isinstance(form, OwnPasswordForm)
         form.request = self.request
         return form
 
@@ -33,13 +36,13 @@ def login(request: HttpRequest) -> HttpResponse:
 
 
 @admin.site.admin_view
-def change_password(request: HttpRequest) -> HttpResponse:
+def change_password(request: HttpRequest) -> HttpResponseBase:
     success_url = reverse("admin:password_change_done")
     context = admin.site.each_context(request)
     return _with_status(request, OwnPassword.as_view(success_url=success_url, extra_context=context)(request))
 
 
-def _with_status(request: HttpRequest, response: HttpResponse) -> HttpResponse:
+def _with_status(request: HttpRequest, response: Response) -> Response:
     """Sets status 429 if the form refused to check the password after too many wrong ones."""
     if wait_s := getattr(request, "retry_after_s", 0):
         response.status_code = 429

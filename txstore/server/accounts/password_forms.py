@@ -50,6 +50,8 @@ def lockout_error(request: HttpRequest, wait_s: float) -> ValidationError:
 class LoginForm(AuthenticationForm):
     """Adds the limit on wrong passwords to the theme's form."""
 
+    request: HttpRequest
+
     def clean(self) -> dict[str, Any]:
         name = self.cleaned_data.get("username")
         if not name or not self.cleaned_data.get("password"):

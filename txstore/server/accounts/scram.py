@@ -108,7 +108,7 @@ def set_password(user: User, hashed: str, verifier: Verifier | None) -> None:
 
 def _on_saved(instance: User, update_fields: frozenset[str] | None, **_: Any) -> None:
     """Stores the verifier whenever a user is saved. A log-in only adds a missing one, and works without the store."""
-    if update_fields != {"last_login"}:
+    if update_fields != frozenset({"last_login"}):
         save_verifier(instance)
     elif verifier_of(instance) is None:
         with suppress(StoreError):

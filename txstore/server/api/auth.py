@@ -21,7 +21,7 @@ from threading import Lock, Thread
 from typing import Any, NamedTuple
 
 from django.conf import settings
-from django.contrib.auth.models import AbstractUser, Group, User
+from django.contrib.auth.models import Group, User
 from django.db import DatabaseError, connection, transaction
 from django.db.models.signals import m2m_changed, post_delete, post_save
 from django.utils import timezone
@@ -52,7 +52,7 @@ class CachedToken(NamedTuple):
     at `expires_at`, both in seconds of the monotonic clock.
     """
 
-    user: AbstractUser
+    user: User
     row: AuthToken | None
     refresh_at: float
     expires_at: float
@@ -123,7 +123,7 @@ class KnoxTokens(TokenAuthentication):
 class BearerToken(BaseAuthentication):
     """Authenticates a request for DRF. `request.auth` becomes knox's row, or None for the data directory's token."""
 
-    def authenticate(self, request: Request) -> tuple[AbstractUser, AuthToken | None] | None:
+    def authenticate(self, request: Request) -> tuple[User, AuthToken | None] | None:
         """Returns the user and knox's row, or None without the header.
 
         Raises AuthenticationFailed, Throttled or Unavailable.
@@ -211,9 +211,9 @@ def _refresh(key: bytes, token: str, is_from_file: bool) -> None:
         connection.close()
 
 
-def _admin() -> AbstractUser:
+def _admin() -> User:
     """Returns the user of the data directory's token. Raises AuthenticationFailed if it is missing or inactive."""
-    user: AbstractUser | None = User.objects.filter(username=ADMIN, is_active=True).first()
+    user: User | None = User.objects.filter(username=ADMIN, is_active=True).first()
     if user is None:
         raise AuthenticationFailed
     return user
@@ -239,7 +239,7 @@ def _on_shared_change(sender: Any, **_: Any) -> None:
 
 def _invalidate(instance: Any, update_fields: frozenset[str] | None = None, **_: Any) -> None:
     """Clears the cache now and after the commit, because other threads read the old rows until then."""
-    if update_fields == {"last_login"}:
+    if update_fields == frozenset({"last_login"}):
         return  # or else repeated log-ins of one user would keep the cache empty for all
     # Every user may create and delete tokens, so that must not clear the entries of others.
     user = instance.user_id if isinstance(instance, AuthToken) else None

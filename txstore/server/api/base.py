@@ -2,7 +2,7 @@
 
     class SavepointsView(StoreView):
         @endpoint("savepoint", "Make a savepoint", errors=(409,))
-        def post(self, request: Request, id: TransactionId, body: Savepoint) -> Open: ...
+        def post(self, request: ApiRequest, id: TransactionId, body: Savepoint) -> Open: ...
 
 `body` and `query` are subclasses of `fields.Input`, `key` is the header Idempotency-Key, and every other argument is a
 part of the path. The method returns a msgspec Struct (status 200), a `fields.Created` (201) or None (204). A body or a
@@ -17,6 +17,7 @@ import functools
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, ClassVar, NamedTuple, get_type_hints
 
+from django.contrib.auth.models import User
 from django.http import HttpResponse
 from rest_framework.request import Request
 from rest_framework.response import Response
@@ -28,6 +29,12 @@ from txstore.server.api.fields import Created, File, Input
 from txstore.server.api.permissions import DEFAULT_PERMISSIONS, RequiredPermissions
 
 Method = Callable[..., Any]
+
+
+class ApiRequest(Request):
+    """The type of an endpoint's request. It has a user, because `HasPermission` has refused any other."""
+
+    user: User
 
 
 class StoreView(APIView):
@@ -106,7 +113,7 @@ def endpoint(
                 return Response(reply, status=201, headers={"Location": f"{request.path}/{reply.id}"})
             return Response(reply, status=204 if reply is None else 200)
 
-        serve.endpoint = spec
+        serve.endpoint = spec  # type: ignore[attr-defined]  # openapi.py reads it
         return serve
 
     return decorate

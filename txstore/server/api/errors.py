@@ -7,11 +7,10 @@ from django.views import defaults
 from django.views.decorators.csrf import csrf_exempt
 from msgspec import UNSET, Meta, Struct, UnsetType
 
-from txstore.errors import DID_NOT_HAPPEN, HAPPENED, UNKNOWN, ErrorInfo
-from txstore.problems import MALFORMED, PROBLEM_TYPES, internal_error_info, problem_response
+from txstore.errors import ErrorInfo
+from txstore.problems import MALFORMED, internal_error_info, problem_response
+from txstore.server.api import choices
 from txstore.server.api.fields import Age, Count, KnownSince, Value, doc, matching
-
-STATUSES = tuple(sorted({row.status for row in PROBLEM_TYPES.values()}))
 
 
 class Conflict(Struct):
@@ -30,10 +29,10 @@ class Problem(Struct, omit_defaults=True, forbid_unknown_fields=True):
 
     type: str
     title: str
-    status: Literal[STATUSES]
+    status: choices.ErrorStatus
     detail: Annotated[str, Meta(min_length=1)]
-    code: Literal[tuple(PROBLEM_TYPES)]
-    outcome: Literal[HAPPENED, DID_NOT_HAPPEN, UNKNOWN]
+    code: choices.ErrorCode
+    outcome: choices.Outcome
     retryable: bool
     sqlstate: Annotated[str, matching("[0-9A-Z]{5}")] = ""
     transaction: str = ""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Callable, Sequence
-from typing import Annotated, Any, ClassVar, Generic, Self, TypeVar, get_args, get_type_hints
+from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Generic, Self, TypeVar, get_args, get_type_hints
 from urllib.parse import urlencode
 
 from msgspec import Meta, Struct
@@ -87,6 +87,9 @@ class Timeout(Input):
 class Created(Struct):
     """A reply with status 201. Its `Location` is the request's path, followed by the reply's field `id`."""
 
+    if TYPE_CHECKING:  # a real field would keep a subclass from extending a second Struct
+        id: str
+
 
 class File(Struct):
     """A body or a reply that is not JSON, but one of the `media_types`. A reply may have the `described_headers`."""
@@ -108,11 +111,13 @@ class DatabaseQuery(Input):
     dbname: DatabaseName = DEFAULT_DATABASE
 
 
-class PageQuery(Input):
-    """Asks for one page. Lists are sorted by a key that never changes, so pages neither repeat nor skip entries."""
+class Paging(Input):
+    """The base of the queries for one page. A subclass adds the field `after`, with the type of its list's key.
+
+    Lists are sorted by a key that never changes, so pages neither repeat nor skip entries.
+    """
 
     limit: Annotated[int, Meta(ge=1, le=1_000)] = 100
-    after: Annotated[Name, doc("The name or id that ended the previous page.")] = ""
 
     def next_path(self, path: str, after: object) -> str:
         """Returns the address of the page that starts behind `after`."""
@@ -122,6 +127,12 @@ class PageQuery(Input):
         return f"{path}?{urlencode({**filters, 'limit': self.limit, 'after': after})}"
 
 
+class PageQuery(Paging):
+    """Asks for one page of a list whose key is a text."""
+
+    after: Annotated[Name, doc("The name or id that ended the previous page.")] = ""
+
+
 class Page(Struct, Generic[Entry]):
     """One page of a list."""
 
@@ -129,7 +140,7 @@ class Page(Struct, Generic[Entry]):
     next: Annotated[str | None, doc("The path of the next page; null on the last one.")]
 
     @classmethod
-    def of(cls, path: str, query: PageQuery, fetched: Sequence[Entry], key: Callable[[Entry], object]) -> Self:
+    def of(cls, path: str, query: Paging, fetched: Sequence[Entry], key: Callable[[Entry], object]) -> Self:
         """Returns the page with the first `query.limit` entries. `key` gives the value of `after` for an entry.
 
         Fetch `query.limit + 1` entries: the extra one shows that another page follows.
@@ -152,7 +163,8 @@ def time_of(ts: int) -> str:
 def copy_fields(source: object, kind: type[Entry], /, **values: Any) -> Entry:
     """Builds a reply from the attributes of `source` that have the same names, except for those in `values`. The store
     writes 0 or "" for a missing value, which becomes null in the fields that allow null."""
-    for name, is_nullable in _nullable(kind).items():
+    struct: type = kind
+    for name, is_nullable in _nullable(struct).items():
         if name not in values:
             value = getattr(source, name)
             values[name] = (value or None) if is_nullable else value

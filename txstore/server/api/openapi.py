@@ -18,6 +18,7 @@ from txstore import problems
 from txstore.once import once
 from txstore.server.api import errors
 from txstore.server.api.base import Endpoint
+from txstore.server.api.choices import ERROR_STATUSES
 from txstore.server.api.examples import PROBLEMS
 from txstore.server.api.fields import Created, File
 
@@ -68,7 +69,7 @@ def document() -> Schema:
     openapi: Schema = SchemaGenerator().get_schema(request=None, public=True)
     openapi["paths"].update(PUBLIC_PATHS)
     openapi["components"] = {
-        "responses": {f"Error{status}": _error(status) for status in errors.STATUSES},
+        "responses": {f"Error{status}": _error(status) for status in ERROR_STATUSES},
         "schemas": dict(sorted(_components.items())),
         "securitySchemes": {"bearer": {"type": "http", "scheme": "bearer"}},
     }
@@ -87,7 +88,7 @@ def _operation(spec: Endpoint) -> Schema:
     """Returns the OpenAPI operation of an endpoint, with the errors that follow from its arguments."""
     replies = dict(_reply(kind, spec.summary) for kind in get_args(spec.reply) or [spec.reply])
     failures = {*COMMON_ERRORS, *spec.errors, *([404] if spec.path else [])}
-    operation = {"operationId": spec.name, "summary": spec.summary, "parameters": _parameters(spec)}
+    operation: Schema = {"operationId": spec.name, "summary": spec.summary, "parameters": _parameters(spec)}
     failures |= {413, 415} if spec.body else set()
     if spec.body and issubclass(spec.body, File):
         operation["requestBody"] = {"content": _files(spec.body), "required": True}
@@ -103,7 +104,9 @@ def _operation(spec: Endpoint) -> Schema:
 def _parameters(spec: Endpoint) -> list[Schema]:
     """Returns the endpoint's parameters in the path, the query string and the headers."""
     path = spec.path.items()
-    parameters = [{"name": name, "in": "path", "required": True, "schema": _schema(kind)} for name, kind in path]
+    parameters: list[Schema] = [
+        {"name": name, "in": "path", "required": True, "schema": _schema(kind)} for name, kind in path
+    ]
     # Each field of the query's Struct becomes a parameter, so the Struct itself is taken out of the components.
     _schema(spec.query)
     query = _components.pop(spec.query.__name__)
@@ -151,6 +154,7 @@ def _schema(kind: Any) -> Schema:
         return {"$ref": REF.format(name=kind.__name__)}
     text = msgspec.json.encode(msgspec.json.schema_components([kind], ref_template=REF))
     # The regular expressions of JSON Schema know neither `\Z` nor lone surrogates.
+    schema: Schema
     (schema,), components = msgspec.json.decode(text.replace(rb"\\Z", b"$").replace(rb"\\ud800-\\udfff", b""))
     if hasattr(kind, "rules"):
         components[kind.__name__] |= kind.rules

@@ -10,7 +10,7 @@ READ_SOME and WRITE_SOME are weaker than READ and WRITE: a privilege on a single
 
 from typing import Any
 
-from django.contrib.auth.models import AbstractUser
+from django.contrib.auth.models import User
 from rest_framework.exceptions import PermissionDenied
 from rest_framework.permissions import BasePermission
 from rest_framework.request import Request
@@ -36,7 +36,7 @@ class HasPermission(BasePermission):
     """Enforces a view's `required_permissions`. It returns False without a user, so that DRF asks for a token."""
 
     def has_permission(self, request: Request, view: Any) -> bool:
-        if request.user is None:
+        if not isinstance(request.user, User):
             return False
         by_method = getattr(view, "required_permissions", DEFAULT_PERMISSIONS)
         needed = by_method.get("GET" if request.method == "HEAD" else request.method)
@@ -46,7 +46,7 @@ class HasPermission(BasePermission):
         return True
 
 
-def has_any(user: AbstractUser, needed: tuple[str, ...]) -> bool:
+def has_any(user: User, needed: tuple[str, ...]) -> bool:
     """Returns whether the user has one of these permissions. It may ask the nodes for the user's privileges."""
     return any(
         is_admitted(user, permission) if permission in PERMISSIONS else user.has_perm(permission)
@@ -54,7 +54,7 @@ def has_any(user: AbstractUser, needed: tuple[str, ...]) -> bool:
     )
 
 
-def ends_as_operator(user: AbstractUser, id: str) -> bool:
+def ends_as_operator(user: User, id: str) -> bool:
     """Returns whether the user is an operator, and `id` names another user's transaction.
 
     An idempotency key always belongs to the caller.

@@ -28,12 +28,11 @@ class CallerThrottle(ScopedRateThrottle):
 
     def allow_request(self, request: Request, view: Any) -> bool:
         self.scope = READS if request.method in SAFE_METHODS else getattr(view, "throttle_scope", TRANSACTIONS)
-        rate = self.get_rate()
-        if rate is None:
+        count, period = self.parse_rate(self.get_rate())
+        if count is None or period is None or (key := self.get_cache_key(request, view)) is None:  # there is no limit
             return True
-        count, period = self.parse_rate(rate)
         try:
-            self._wait = self._take(self.get_cache_key(request, view), period / count, period)
+            self._wait = self._take(key, period / count, period)
         except Exception as error:
             logger.warning("the throttles' cache failed, so no rate is limited: %s", error)
             return True

@@ -9,7 +9,7 @@ import math
 import re
 import threading
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import nullcontext
 from decimal import Decimal
 from typing import Any, NoReturn
@@ -88,9 +88,10 @@ def _body_of(stream: Any) -> bytes:
     if length > settings.MAX_BODY_BYTES:
         raise TooLarge(f"The body has {length} bytes; the limit is {settings.MAX_BODY_BYTES}.")
     try:
-        return stream.read()
+        body: bytes = stream.read()
     except UnreadablePostError as error:
         raise BadRequest("The body ended too early.") from error
+    return body
 
 
 class JSONRenderer(BaseRenderer):
@@ -107,13 +108,15 @@ class JSONRenderer(BaseRenderer):
 class AlwaysJSON(BaseContentNegotiation):
     """Accepts only JSON in UTF-8, and answers in JSON whatever the Accept header says."""
 
-    def select_parser(self, request: Request, parsers: list[BaseParser]) -> BaseParser | None:
+    def select_parser(self, request: Request, parsers: Iterable[BaseParser]) -> BaseParser | None:
         kind, parameters = parse_header_parameters(request.content_type or "")
         charset = parameters.get("charset", "utf-8").lower()
-        return parsers[0] if kind == parsers[0].media_type and charset in ("utf-8", "utf8") else None
+        parser, *_ = parsers
+        return parser if kind == parser.media_type and charset in ("utf-8", "utf8") else None
 
-    def select_renderer(self, request: Request, renderers: list[BaseRenderer], format_suffix: Any = None) -> Any:
-        return renderers[0], renderers[0].media_type
+    def select_renderer(self, request: Request, renderers: Iterable[BaseRenderer], format_suffix: Any = None) -> Any:
+        renderer, *_ = renderers
+        return renderer, renderer.media_type
 
 
 def read_body(data: Any, kind: Any) -> Any:
@@ -208,7 +211,9 @@ def _explain(data: Any, kind: Any, what: str, statement: int = -1) -> None:
         if isinstance(value, str) and not must_be:
             check_text(value, f'"{name}"', statement)
         if name == "statements" and isinstance(value, list):
-            if len(value) > expected.max_length:
+            assert isinstance(expected, inspect.ListType)
+            assert isinstance(expected.item_type, inspect.StructType)
+            if expected.max_length is not None and len(value) > expected.max_length:
                 raise TooLarge(f"The request has {len(value)} statements; the limit is {expected.max_length}.")
             for index, item in enumerate(value):
                 if not _is_valid(item, expected.item_type.cls):

@@ -216,7 +216,7 @@ class Archiver:
         while leadership.is_held:
             writes = self._archive.writes
             time.sleep(STALL_S)
-            if leadership.is_held and self._archive.writes == writes:
+            if self._archive.writes == writes and leadership.is_held:
                 logger.error("this archiver has written nothing for %g s, so it lets another one try", STALL_S)
                 with suppress(StoreError):
                     leadership.release()

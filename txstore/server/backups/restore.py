@@ -28,6 +28,7 @@ from txstore.errors import StoreError, TooLarge
 from txstore.protocol.namespaces import BUILT_IN, namespace_of
 from txstore.protocol.requests import DEFAULT_DATABASE, MAX_TIMEOUT_MS, Request, SchemaObject, Statement
 from txstore.protocol.versions import RESTORE_ROWS, SavedRows
+from txstore.protocol.workload import SYSTEM_PREFIX
 from txstore.server.backups import dump, renaming, schema
 from txstore.server.backups.archive import BackupError
 from txstore.server.backups.databases import Database, by_database
@@ -278,7 +279,7 @@ def _change_schema(cluster: Cluster, requests: schema.Requests) -> None:
             ddl = [Statement(sql, is_restore=True) for sql in statements]
             cluster.submit(Request(ddl, SCHEMA_CHANGE_MS, key=str(uuid4())))
         except StoreError as error:
-            if error.info.sqlstate == DUPLICATE_TABLE and schema.SYSTEM_PREFIX in statements[0].partition("(")[0]:
+            if error.info.sqlstate == DUPLICATE_TABLE and SYSTEM_PREFIX in statements[0].partition("(")[0]:
                 continue  # a server has just created it
             raise BackupError(f"{error}, in: {statements[max(0, error.info.statement)][:200]}") from error
 

@@ -43,10 +43,10 @@ def read_status() -> tuple[BackupStatus, Head | None]:
         head = own_head()
     except (BackupError, OSError) as error:
         return BackupStatus(error=f"the archive cannot be read: {error}"), None
-    error = f"the archiver reports: {head.error}" if head and head.error else ""
+    problem = f"the archiver reports: {head.error}" if head and head.error else ""
     if head is None or not head.ranges:
-        return BackupStatus(error=error), head
-    return BackupStatus(lag_s=_age_s(head.ranges[-1].last), age_s=_age_s(head.full_backups[-1]), error=error), head
+        return BackupStatus(error=problem), head
+    return BackupStatus(lag_s=_age_s(head.ranges[-1].last), age_s=_age_s(head.full_backups[-1]), error=problem), head
 
 
 def backup_status() -> BackupStatus:

@@ -157,7 +157,7 @@ class TargetFinder:
 
 def _check_end(inventory: Inventory) -> None:
     """Raises BackupError if the head is missing, because only the head shows whether the last segments are there."""
-    if inventory.idle is None and (inventory.log or inventory.timeline.find(ID, str)):
+    if inventory.idle is None and (inventory.log or bool(inventory.timeline.find(ID, str))):
         problem = f"the archive is incomplete, because {inventory.timeline}/{HEAD} is missing"
         raise BackupError(f"{problem}. With --time, it can restore {inventory.describe()}")
 

@@ -61,7 +61,8 @@ REST_FRAMEWORK = {
     "UNAUTHENTICATED_USER": None,
 }
 
-REST_KNOX = {"TOKEN_TTL": timedelta(days=30), "AUTH_HEADER_PREFIX": "Bearer"}
+_TOKEN_TTL = timedelta(days=30)
+REST_KNOX = {"TOKEN_TTL": _TOKEN_TTL, "AUTH_HEADER_PREFIX": "Bearer"}
 
 SPECTACULAR_SETTINGS = {
     "TITLE": "txstore",
@@ -84,5 +85,5 @@ SPECTACULAR_SETTINGS = {
 }
 
 # These are the default and the longest lifetime of an API token.
-DEFAULT_LIFETIME_S = int(REST_KNOX["TOKEN_TTL"].total_seconds())
+DEFAULT_LIFETIME_S = int(_TOKEN_TTL.total_seconds())
 MAX_LIFETIME_S = 366 * 86_400

@@ -546,8 +546,8 @@ def default_path() -> Path:
 
 def python_path_variables(inherited: Mapping[str, str]) -> dict[str, str]:
     """Returns the variables that make `python -m nodes` import this project, whatever the current folder holds."""
-    paths = filter(None, inherited.get("PYTHONPATH", "").split(os.pathsep))
-    paths = [*([] if IS_INSTALLED else [str(PROJECT)]), *map(os.path.abspath, paths)]
+    inherited_paths = filter(None, inherited.get("PYTHONPATH", "").split(os.pathsep))
+    paths = [*([] if IS_INSTALLED else [str(PROJECT)]), *map(os.path.abspath, inherited_paths)]
     return {"PYTHONPATH": os.pathsep.join(paths), "PYTHONSAFEPATH": "1"}
 
 

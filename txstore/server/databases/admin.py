@@ -15,7 +15,7 @@ from txstore.server.databases.models import Database
 PASSWORD_HELP = "Leave it empty to keep the password that is registered."
 
 
-class DatabaseForm(forms.ModelForm):
+class DatabaseForm(forms.ModelForm):  # type: ignore[type-arg]  # generic only in the stubs
     """Edits a registered database. Its password can be replaced, but is never shown."""
 
     password = forms.CharField(

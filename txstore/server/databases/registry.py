@@ -13,7 +13,7 @@ import threading
 import time
 from collections.abc import Collection, Iterable
 
-from django.contrib.auth.models import AbstractUser
+from django.contrib.auth.models import User
 from django.db import DatabaseError, InterfaceError, close_old_connections, connections
 from django.db.models import Q
 
@@ -36,7 +36,7 @@ def alias_of(name: str) -> str:
     return REGISTERED + name
 
 
-def usable(user: AbstractUser, names: Collection[str]) -> set[str]:
+def usable(user: User, names: Collection[str]) -> set[str]:
     """Returns the registered databases among `names` that the user may use, and loads their settings."""
     rows = Database.objects.filter(name__in=names)
     if not user.is_superuser:
@@ -101,4 +101,5 @@ def _settings(row: Database) -> dict[str, object]:
     address = {"HOST": row.host, "PORT": str(row.port), "NAME": row.database, "USER": row.user, "PASSWORD": password}
     database = {"ENGINE": "django.db.backends.postgresql", "OPTIONS": options, **address}
     # Django fills in the defaults only for a whole DATABASES, which must have the alias "default".
-    return connections.configure_settings({"default": {}, "registered": database})["registered"]
+    completed: dict[str, object] = connections.configure_settings({"default": {}, "registered": database})["registered"]
+    return completed

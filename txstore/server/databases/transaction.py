@@ -22,7 +22,7 @@ from typing import Any
 from uuid import UUID, uuid4
 
 import msgspec
-from django.contrib.auth.models import AbstractUser
+from django.contrib.auth.models import User
 from django.db import Error, connections
 from msgspec.structs import replace
 
@@ -169,9 +169,7 @@ PAUSE_S = 0.01
 MAX_PAUSE_S = 0.5
 
 
-def transact(
-    user: AbstractUser, requested: Request, databases: Sequence[str], dbname: str = DEFAULT_DATABASE
-) -> RequestBranch:
+def transact(user: User, requested: Request, databases: Sequence[str], dbname: str = DEFAULT_DATABASE) -> RequestBranch:
     """Runs the request, and returns the branch with the reply and the results. Raises StoreError.
 
     `databases` names the registered database of each statement, with "" for txstore's own tables. `dbname` is the
@@ -195,7 +193,7 @@ class _DistributedTransaction:
     """
 
     def __init__(
-        self, user: AbstractUser, requested: Request, databases: Sequence[str], names: Sequence[str], dbname: str
+        self, user: User, requested: Request, databases: Sequence[str], names: Sequence[str], dbname: str
     ) -> None:
         self._request = requested
         self._names = names
@@ -272,6 +270,7 @@ class _DistributedTransaction:
         detail: dict[str, Any] = {"statement": index, "detail": {"database": name}}
         if left_s <= 0:
             raise Unavailable("the time was up before this statement; nothing happened", sqlstate="57014", **detail)
+        assert isinstance(statement.params, list), "the API refuses named parameters for a database"
         try:
             with tracing.statement(name, statement.sql) as sql:
                 result = commands.run(registry.alias_of(name), sql, statement.params, left_s)

@@ -81,7 +81,7 @@ def _supervisor(data_dir: DataDir) -> int:
 
 def _environment(pid: int) -> dict[str, str]:
     try:
-        return psutil.Process(pid).environ()
+        return dict(psutil.Process(pid).environ())
     except psutil.Error:
         return {}
 

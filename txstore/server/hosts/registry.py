@@ -33,7 +33,10 @@ def register(cluster: Cluster, host: Host, variables: Mapping[str, str]) -> None
     """Lists a host whose node is a member. The `variables` of the first one become the shared settings."""
     for sql in _SCHEMA:
         cluster.execute(sql, timeout=TIMEOUT_S)
-    steps = [(_REGISTER, [host.node, host.as_json()]), (_SEED, [json.dumps(variables)])]
+    steps: list[tuple[str, list[int | str]]] = [
+        (_REGISTER, [host.node, host.as_json()]),
+        (_SEED, [json.dumps(variables)]),
+    ]
     cluster.execute_many(steps, timeout=TIMEOUT_S)
 
 
@@ -75,7 +78,7 @@ def admit(cluster: Cluster, host: Host) -> Host:
     ]
 
     def reserve(txn: Transaction) -> int:
-        node = max(used + [row[0] for row in txn.query(_HOSTS)]) + 1
+        node: int = max(used + [row[0] for row in txn.query(_HOSTS)]) + 1
         if node + host.nodes - 1 > MAX_NODE:
             raise DataDirError(f"The cluster has used all {MAX_NODE} node numbers: restore a backup into a new one.")
         for number in range(node, node + host.nodes):

@@ -78,7 +78,7 @@ def of_host(data_dir: DataDir, host: Host | None, program: str = "") -> HostRepo
 
 def of_all(data_dir: DataDir) -> list[tuple[Host | None, HostReport]]:
     """Asks all hosts at once. A cluster on one machine has the single host None."""
-    hosts = data_dir.hosts() or [None]
+    hosts: list[Host | None] = [*data_dir.hosts()] or [None]
     with ThreadPoolExecutor(len(hosts)) as threads:
         return list(zip(hosts, threads.map(partial(of_host, data_dir), hosts), strict=True))
 

@@ -93,6 +93,6 @@ def own_address(agent: str) -> str:
         family, kind, _, _, target = socket.getaddrinfo(name.strip("[]"), port, type=socket.SOCK_DGRAM)[0]
         with socket.socket(family, kind) as probe:
             probe.connect(target)
-            return probe.getsockname()[0]
+            return str(probe.getsockname()[0])
     except (OSError, UnicodeError) as error:
         raise DataDirError(f"{agent} cannot be reached from this host: {error}.") from error

@@ -124,7 +124,7 @@ def _host_facts() -> CertificateFacts:
     data_dir = settings.DATA_DIR
     days = {}
     subject = f"n{host.node}" if (host := data_dir.host()) else CLUSTER
-    operators_files = [Path(files[0]) for server in tls.VARIABLES if (files := tls.own_files(server, os.environ))]
+    operators_files = [Path(own[0]) for server in tls.VARIABLES if (own := tls.own_files(server, os.environ))]
     files = [
         data_dir.ca_file,
         *map(data_dir.credential_file, FILES),

@@ -88,7 +88,7 @@ def _wait(row: QueuedCommand, seconds: float) -> None:
     """Sends the command, and waits until it is finished or the time is up."""
     deadline = time.monotonic() + seconds
     with suppress(OperationalError, OSError):  # if the broker is down, the command stays untaken
-        run_admin_command.apply_async([row.pk], retry=False)
+        run_admin_command.apply_async((row.pk,), retry=False)
         while row.state in (QueuedCommand.PENDING, QueuedCommand.BEGUN) and time.monotonic() < deadline:
             row.refresh_from_db()
             time.sleep(POLL_INTERVAL_S)

@@ -34,6 +34,7 @@ from txstore.protocol.requests import (
     Statement,
 )
 from txstore.server import store
+from txstore.server.accounts.callers import logged_in_user
 from txstore.server.roles.admission import WRITE_SOME, is_admitted
 
 TIMEOUT_S = 30
@@ -72,12 +73,14 @@ def console(request: HttpRequest) -> HttpResponse:
     if not may_read(request):
         return render_page(request, "txstore/console", "SQL console", {}, 403)
     sql = (request.POST or request.GET).get("sql", "").replace("\r\n", "\n")
-    context = {"sql": sql, "nonce": uuid4(), "timeout_s": TIMEOUT_S, "max_rows": MAX_ROWS}
+    context: dict[str, Any] = {"sql": sql, "nonce": uuid4(), "timeout_s": TIMEOUT_S, "max_rows": MAX_ROWS}
     context |= database_context(request)
     if request.method == "POST":
         context["form"] = form = ConsoleForm(request.POST)
         if form.is_valid():
-            context |= run(request.user, context["dbname"], sql, MAX_ROWS, TIMEOUT_S, form.cleaned_data["nonce"])
+            context |= run(
+                logged_in_user(request), context["dbname"], sql, MAX_ROWS, TIMEOUT_S, form.cleaned_data["nonce"]
+            )
             if "failure" in context:  # it may have committed, so the next try needs the same idempotency key
                 context["nonce"] = form.cleaned_data["nonce"]
     return render_page(request, "txstore/console", "SQL console", context)
@@ -199,6 +202,6 @@ def _place(sql: str, at: int) -> dict[str, Any]:
     """Returns the line and column of the offset `at`, with the word there and the text around it."""
     before = sql[:at].rpartition("\n")[2]
     rest = sql[at:].partition("\n")[0][:EXCERPT_CHARACTERS]
-    word = re.match(r"\w+|.?", rest)[0]
+    word = match[0] if (match := re.match(r"\w+", rest)) else rest[:1]
     excerpt = {"before": before[-EXCERPT_CHARACTERS:], "word": word or " ", "after": rest[len(word) :]}
     return excerpt | {"at": at, "line": sql.count("\n", 0, at) + 1, "column": len(before) + 1}

@@ -36,10 +36,11 @@ def log(request: HttpRequest, node: int, program: str) -> HttpResponse:
     hosts = {0: None} | {host.node: host for host in settings.DATA_DIR.hosts()}
     if node not in hosts:
         raise Http404("there is no such host")
-    report = reports.of_host(settings.DATA_DIR, hosts[node], program)
+    host = hosts[node]
+    report = reports.of_host(settings.DATA_DIR, host, program)
     if not report.error and all(state.name != program for state in report.programs):
         raise Http404("there is no such program")
-    title = f"Log of {program} on {hosts[node].address if node else 'this machine'}"
+    title = f"Log of {program} on {host.address if host else 'this machine'}"
     context = {"report": report, "node": node, "program": program, "lines": reports.LOG_LINES}
     return render_page(request, "txstore/host_log", title, context, 503 if report.error else 200)
 

@@ -22,6 +22,7 @@ from txstore.errors import StoreError
 from txstore.protocol.namespaces import local_name, namespace_of
 from txstore.protocol.requests import SchemaObject, TableInfo
 from txstore.server import store
+from txstore.server.accounts.callers import logged_in_user
 from txstore.server.pages import console
 
 TIMEOUT_S = 5
@@ -80,7 +81,7 @@ def index_live(request: HttpRequest) -> HttpResponse:
     """
     context = _context(request)
     wanted = request.GET.get("q", "").strip().lower()
-    order = request.GET.get("by") if request.GET.get("by") in ORDERS else ""
+    order = request.GET["by"] if request.GET.get("by") in ORDERS else ""
     rows = []
     for name, table in context["tables"].items():
         is_named = wanted in name.lower()
@@ -123,7 +124,8 @@ def first_rows(request: HttpRequest) -> HttpResponse:
         table = _tables(console.dbname_of(request)).get(request.GET.get("name", ""))
     except StoreError:
         table = None  # the other part of the page says why
-    context = console.run(request.user, console.dbname_of(request), table.query, FIRST_ROWS, TIMEOUT_S) if table else {}
+    user = logged_in_user(request)
+    context = console.run(user, console.dbname_of(request), table.query, FIRST_ROWS, TIMEOUT_S) if table else {}
     return render(request, "txstore/_results.html", context)
 
 

@@ -9,6 +9,7 @@ import asyncio
 import os
 import socket
 from concurrent.futures import ThreadPoolExecutor
+from typing import Any
 
 import msgspec
 import psycopg
@@ -120,7 +121,12 @@ def _send_to_all(action: str, id: str) -> bool:
 
 
 def _connect(server: str) -> psycopg.Connection:
-    options = {"dbname": "txstore", "user": ADMIN_USER, "password": admin_password(), "connect_timeout": TIMEOUT_S}
+    options: dict[str, Any] = {
+        "dbname": "txstore",
+        "user": ADMIN_USER,
+        "password": admin_password(),
+        "connect_timeout": TIMEOUT_S,
+    }
     options |= tls.libpq_options(settings.DATA_DIR, os.environ)
     try:
         return psycopg.connect(server, autocommit=True, **options)

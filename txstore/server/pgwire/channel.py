@@ -23,6 +23,8 @@ class FrontendChannel(asyncio.Protocol):
     message of more than `max_bytes` raises FatalError.
     """
 
+    _transport: asyncio.Transport  # from `connection_made` on
+
     def __init__(self, on_opened: Callable[[FrontendChannel], None]) -> None:
         self.is_closed = False
         self.is_encrypted = False
@@ -132,9 +134,12 @@ class FrontendChannel(asyncio.Protocol):
             raise FatalError("received unencrypted data after the request for TLS")
         self._transport.write(b"S")
         try:
-            self._transport = await self._loop.start_tls(self._transport, self, context, server_side=True)
+            transport = await self._loop.start_tls(self._transport, self, context, server_side=True)
         except OSError as error:
             raise ClientDisconnected from error
+        if transport is None:  # the connection was lost right after the handshake
+            raise ClientDisconnected
+        self._transport = transport
         self.is_encrypted = True
 
     # -- events of the loop

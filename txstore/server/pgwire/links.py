@@ -155,6 +155,8 @@ class Link:
             case relay.Withdraw(number) if number in self._calls:
                 self._calls.pop(number).cancel()
             case relay.Detach():  # the node will send nothing more on the old connection
+                assert self.connection is not None
+                assert self._successor is not None, "a node detaches a link only for its successor"
                 self.connection.transport.abort()
                 self._use(self._successor)
 

@@ -14,6 +14,7 @@ from nodes.pgwire import messages
 from nodes.pgwire.errors import ClientDisconnected, FatalError, error_fields
 from txstore.errors import OutcomeUnknown
 from txstore.protocol import relay
+from txstore.protocol.handshake import Introduction
 from txstore.protocol.relay import ACKNOWLEDGE_BYTES, WINDOW_BYTES, Input, Output, Phase
 from txstore.server.pgwire.channel import FrontendChannel
 
@@ -21,11 +22,14 @@ _CLOSED = Phase.CLOSED
 
 
 class NodeLink(Protocol):
-    """What a relay needs of the link to its node. `Link` in links.py implements it."""
+    """The link to a session's node, as the users of a relay see it. `Link` in links.py implements it."""
 
     relays: dict[int, Relay]
+    node: Introduction
 
     def send(self, item: relay.ToNode, size: int = 0) -> None: ...
+
+    def list_sessions(self) -> asyncio.Future[dict[int, relay.SessionState]]: ...
 
 
 class Relay(asyncio.Protocol):

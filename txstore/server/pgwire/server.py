@@ -117,7 +117,7 @@ class PgwireServer:
             channel.address = await startup.client_address(channel)
             if channel in self._unauthenticated:
                 self._unauthenticated[channel] = normalize_address(channel.address)
-            tls = self._certificate and self._certificate.read()
+            tls = self._certificate.read() if self._certificate else None
             parameters = await startup.negotiate(channel, tls, self._requires_tls)
             if isinstance(parameters, startup.CancelRequest):
                 await self._cancel(parameters.key, normalize_address(channel.address))

@@ -5,12 +5,12 @@ has neither cannot even read the schema, and one who may only read takes no lock
 """
 
 from django.contrib.auth.models import User
-from django.db import connection
 
 from txstore.protocol.roles import FIRST_USER, READ_ALL, WRITE_ALL, memberships
 from txstore.server import store
 from txstore.server.models import CONNECT, READ, WRITE
 from txstore.server.state import remote, roles
+from txstore.server.state.base import connection
 
 READ_SOME = "read some"
 WRITE_SOME = "write some"
@@ -28,7 +28,7 @@ def is_admitted(user: User, action: str, asks: bool = True) -> bool:
     if user.has_perm(PERMISSIONS[action]):
         return True
     if asks and action not in getattr(user, "admitted_actions", ()):
-        user.admitted_actions = _by_privileges(user)
+        user.admitted_actions = _by_privileges(user)  # type: ignore[attr-defined]
     return action in getattr(user, "admitted_actions", ())
 
 

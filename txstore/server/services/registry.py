@@ -9,7 +9,7 @@ registrations, and each probes by itself.
 
 from typing import Any, NamedTuple
 
-from django.contrib.auth.models import AbstractUser
+from django.contrib.auth.models import User
 from django.utils import timezone
 
 from monitoring import collect
@@ -29,7 +29,7 @@ class InstanceHealth(NamedTuple):
     failure: str
 
 
-def register(user: AbstractUser, service: str, name: str, **fields: Any) -> InstanceHealth:
+def register(user: User, service: str, name: str, **fields: Any) -> InstanceHealth:
     """Adds or replaces an instance. For a TTL check, this is also its heartbeat.
 
     `fields` has the `address`, `kind`, `path` and `ttl_s` of a ServiceInstance. Raises Forbidden or TooLarge, and
@@ -49,7 +49,7 @@ def register(user: AbstractUser, service: str, name: str, **fields: Any) -> Inst
         return _health(unchanged.get())
 
 
-def _save(user: AbstractUser, service: str, name: str, fields: dict[str, Any]) -> ServiceInstance:
+def _save(user: User, service: str, name: str, fields: dict[str, Any]) -> ServiceInstance:
     """Creates or updates the instance's row. A heartbeat or a changed registration resets the result of its check."""
     fields = dict(fields)
     now = timezone.now()
@@ -67,12 +67,12 @@ def _save(user: AbstractUser, service: str, name: str, fields: dict[str, Any]) -
     return row
 
 
-def remove(user: AbstractUser, service: str, name: str) -> None:
+def remove(user: User, service: str, name: str) -> None:
     """Removes an instance. Raises NotFound, or Forbidden unless the user is its owner or an operator."""
     follower.change(lambda: _delete(user, service, name))
 
 
-def _delete(user: AbstractUser, service: str, name: str) -> None:
+def _delete(user: User, service: str, name: str) -> None:
     if (row := ServiceInstance.objects.filter(service=service, name=name).first()) is None:
         raise NotFound(f"The service {service} has no instance {name}.")
     _require_owner(user, row)
@@ -108,6 +108,6 @@ def _health(row: ServiceInstance) -> InstanceHealth:
     return InstanceHealth(row.name, row.address, problem)
 
 
-def _require_owner(user: AbstractUser, row: ServiceInstance) -> None:
+def _require_owner(user: User, row: ServiceInstance) -> None:
     if row.owner_id != user.pk and not user.has_perm(OPERATE):
         raise Forbidden(f"Another user has registered the instance {row}.")

@@ -6,8 +6,9 @@ host's SQLite file is a replica of it (docs/architecture/20-shared-state.md).
 
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
-from typing import Any
+from typing import Any, cast
 
+from django import db
 from django.db.backends.sqlite3 import base, operations
 
 from txstore.errors import StoreError
@@ -52,9 +53,9 @@ class DatabaseWrapper(base.DatabaseWrapper):
 
     def get_new_connection(self, conn_params: dict[str, Any]) -> Any:
         self.rows_before = {}
-        connection = super().get_new_connection(conn_params)
-        connection.create_function("txstore_decrypted", 1, decrypted)
-        return connection
+        sqlite = super().get_new_connection(conn_params)
+        sqlite.create_function("txstore_decrypted", 1, decrypted)
+        return sqlite
 
     def commit(self) -> None:
         """Sends the changed shared rows to the store, and then commits in SQLite. Raises StoreError if the store
@@ -78,6 +79,10 @@ class DatabaseWrapper(base.DatabaseWrapper):
     def rollback(self) -> None:
         self.rows_before = {}
         super().rollback()
+
+
+# This is `django.db.connection`, for the callers that need the additions above.
+connection = cast("DatabaseWrapper", db.connection)
 
 
 def _publish_roles() -> None:

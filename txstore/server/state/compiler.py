@@ -13,14 +13,18 @@ from django.db.models.sql import compiler
 from django.db.models.sql.compiler import SQLAggregateCompiler as SQLAggregateCompiler
 from django.db.models.sql.compiler import SQLCompiler as SQLCompiler
 
+from txstore.server.state.base import DatabaseWrapper
 from txstore.server.state.tables import SharedTable, shared_tables
 
 
 class WriteTracker(SQLCompiler):
     """A compiler that remembers all rows of a shared table before a transaction first writes it."""
 
+    connection: DatabaseWrapper
+
     def execute_sql(self, *args: Any, **kwargs: Any) -> Any:
         model = self.query.get_meta().concrete_model
+        assert model is not None, "a query has a model that is not abstract"
         table = shared_tables().get(model._meta.db_table)
         # The historical model of a migration has the same table, but is another class.
         if table is None or table.model is not model or not self.connection.is_replica or self.is_local(table):
@@ -48,4 +52,5 @@ class SQLUpdateCompiler(WriteTracker, compiler.SQLUpdateCompiler):
     """Compiles an UPDATE, and tracks it unless it sets only columns that each host has for itself."""
 
     def is_local(self, table: SharedTable) -> bool:
-        return all(field.column in table.local for field, _, _ in self.query.values)
+        assignments = self.query.values  # type: ignore[attr-defined]  # the stubs leave it out
+        return all(field.column in table.local for field, _, _ in assignments)

@@ -13,11 +13,12 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import TypeVar
 
-from django.db import DatabaseError, connection, transaction
+from django.db import DatabaseError, transaction
 from django.dispatch import Signal
 
 from txstore.errors import Conflict, StoreError, Unavailable
 from txstore.server.state import remote, replica, roles
+from txstore.server.state.base import connection
 from txstore.server.state.tables import shared_tables
 
 POLL_INTERVAL_S = 1.0

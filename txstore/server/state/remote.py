@@ -110,7 +110,7 @@ class Snapshot:
             # Each page begins after the last key that was read.
             read = Statement(_READ, [name, next(reversed(rows), "")])
             page = store.cluster().submit(Request([read], round(TIMEOUT_S * 1000), as_of=str(self._ts))).results[0].rows
-            rows.update(page)
+            rows.update((key, row) for key, row in page)
             if len(page) < PAGE_ROWS:
                 break
         return rows

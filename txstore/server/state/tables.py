@@ -65,11 +65,11 @@ class SharedTable:
 
     @property
     def _key(self) -> str:
-        return self.model._meta.pk.column
+        return str(self.model._meta.pk.column)
 
     @property
     def _columns(self) -> list[str]:
-        return [field.column for field in self.model._meta.concrete_fields]
+        return [field.column for field in self.model._meta.concrete_fields if field.column]
 
     def rows(self) -> Rows:
         """Returns all rows as the store has them: without local columns, with the secret decrypted, and permissions by
@@ -135,7 +135,7 @@ class SharedTable:
 
 def last_id(table: str) -> int:
     """Returns the highest id that SQLite has ever given out in the table, or 0."""
-    return execute("SELECT coalesce(max(seq), 0) FROM sqlite_sequence WHERE name = %s", table)[0][0]
+    return int(execute("SELECT coalesce(max(seq), 0) FROM sqlite_sequence WHERE name = %s", table)[0][0])
 
 
 def skip_ids(table: str, up_to: int) -> None:
@@ -149,7 +149,8 @@ def skip_ids(table: str, up_to: int) -> None:
 def shared_tables() -> dict[str, SharedTable]:
     """Returns the shared tables by their names in SQLite."""
     tables = [SharedTable(apps.get_model(label), **options) for label, options in SHARED_MODELS.items()]
-    tables += [SharedTable(field.remote_field.through) for table in tables for field in table.model._meta.many_to_many]
+    links = [field.remote_field.through for table in tables for field in table.model._meta.many_to_many]
+    tables += [SharedTable(link) for link in links if link]
     return {table.name: table for table in tables}
 
 
@@ -169,4 +170,4 @@ def decrypted(text: str) -> str:
 def execute(sql: str, *params: Any) -> list[Any]:
     """Runs raw SQL in SQLite, and returns its rows. Its writes are not sent to the store."""
     with connection.cursor() as cursor:
-        return cursor.execute(sql, params).fetchall()
+        return list(cursor.execute(sql, params).fetchall())

@@ -17,7 +17,8 @@ from opentelemetry import trace
 from txstore.server.tracing import callers_context, traceparent, tracer
 
 PHASE = re.compile("PREPARE TRANSACTION|COMMIT PREPARED|ROLLBACK PREPARED")
-WITHOUT_MESSAGES = {"record_exception": False, "set_status_on_exception": False}  # errors may quote values
+# Spans record no messages of errors, because those may quote values.
+WITHOUT_MESSAGES: dict[str, Any] = {"record_exception": False, "set_status_on_exception": False}
 
 
 def in_callers_trace(meta: Mapping[str, Any]) -> Any:

@@ -10,6 +10,7 @@ from collections.abc import Callable
 from typing import Any
 
 from django.http import HttpRequest, HttpResponse
+from django.urls import ResolverMatch
 from opentelemetry import trace
 from opentelemetry.exporter.otlp.proto.http.trace_exporter import OTLPSpanExporter
 from opentelemetry.sdk.resources import OTELResourceDetector, Resource
@@ -51,7 +52,7 @@ class RequestSpans:
         queued_s = time.monotonic() - arrived
         start_ns = time.time_ns() - int(queued_s * 1e9)
         caller = callers_context(request.META)
-        span = tracer.start_span(request.method, caller, trace.SpanKind.SERVER, start_time=start_ns)
+        span = tracer.start_span(request.method or "", caller, trace.SpanKind.SERVER, start_time=start_ns)
         response = None
         # The client adds the id of each transaction attempt to this list.
         attempts = list[str]()
@@ -78,7 +79,7 @@ class RequestSpans:
         attributes = _attributes(request, response)
         status = getattr(response, "status_code", 0)
         reply = getattr(response, "data", None)
-        id = request.resolver_match.kwargs.get("id", "")
+        id = _match_of(request).kwargs.get("id", "")
         may_have_ended = status in (409, 504) or getattr(reply, "state", "") in ("committed", "aborted")
         # The steps of an interactive transaction belong to the request that ends it.
         if id and request.method == "POST" and may_have_ended and not request.path.endswith("/fence"):
@@ -95,9 +96,15 @@ class RequestSpans:
         span.end()
 
 
+def _match_of(request: HttpRequest) -> ResolverMatch:
+    """Returns the URL pattern of a request that has a user."""
+    assert request.resolver_match is not None, "only a view sets the user"
+    return request.resolver_match
+
+
 def _attributes(request: HttpRequest, response: Any) -> dict[str, Any]:
     """Returns the attributes of a request's span, some of which may be None."""
-    match = request.resolver_match
+    match = _match_of(request)
     reply = getattr(response, "data", None)
     attributes = {
         "http.request.method": request.method,

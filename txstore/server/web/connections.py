@@ -89,7 +89,7 @@ class HttpConnection(HttpToolsProtocol):
         vars(self).update(cycle=None, scope=None)  # breaks the reference cycles, which would prolong collections
 
     def data_received(self, data: bytes) -> None:
-        if self.is_paused and self.cycle is None:
+        if self.is_paused and not self.cycle:
             # The event loop starts to read a new connection even if it is paused, so pause it again.
             self._early += data
             self.flow.resume_reading()

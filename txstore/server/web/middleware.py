@@ -94,7 +94,7 @@ class SharedState:
         if request.method != "POST" or not request.path_info.startswith("/admin/") or not isinstance(error, StoreError):
             return None
         # The admin announces its success before it commits, so that message must be dropped.
-        request._messages = default_storage(request)
+        request._messages = default_storage(request)  # type: ignore[attr-defined]  # private in Django
         return HttpResponse(f"{error}\n", status=error.status, content_type="text/plain; charset=utf-8")
 
 

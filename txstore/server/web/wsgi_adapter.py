@@ -54,7 +54,8 @@ def authenticate(job: HttpJob, environ: dict[str, Any]) -> RawResponse:
         BearerToken().authenticate(request)
     except (APIException, StoreError) as error:
         if isinstance(error, APIException):
-            error.auth_header = BearerToken().authenticate_header(request)
+            # DRF's views set this attribute too, but its stubs do not declare it.
+            error.auth_header = BearerToken().authenticate_header(request)  # type: ignore[attr-defined]
         response = drf.exception_handler(error, {"request": request})
         del response.headers["Content-Type"]  # DRF sets the right one later
         return as_problem(response.data, response.headers)

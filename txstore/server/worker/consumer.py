@@ -57,5 +57,6 @@ class Consumer(consumer.Consumer):
     def on_connection_error_after_connected(self, exc: Exception) -> None:
         """Leaves the broken connection attached to its transport. Celery 5.7 still uses its channel to return or
         acknowledge those tasks, and on a detached one that raises an AttributeError, which ends the worker."""
-        self.connection._do_close_transport = lambda: None
+        assert self.connection is not None
+        self.connection._do_close_transport = lambda: None  # type: ignore[method-assign]
         super().on_connection_error_after_connected(exc)

@@ -13,7 +13,7 @@ import logging
 import os
 import time
 import uuid
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from queue import Empty
@@ -35,7 +35,9 @@ class Channel(filesystem.Channel):
     A file is called `TIME_UUID.QUEUE.msg`, so the names sort in the order of sending.
     """
 
-    def _put(self, queue: str, payload: Any, **_: Any) -> None:
+    _exchange_file: Callable[[str], Path]  # a method of kombu that its stubs leave out
+
+    def _put(self, queue: str, payload: Any, **_: Any) -> None:  # type: ignore[override]  # as in kombu
         folder = Path(self.data_folder_out)
         self._evict_oldest(folder)
         # A message that expires, such as a check, needs no fsync: it would expire before its host has restarted.
@@ -43,7 +45,7 @@ class Channel(filesystem.Channel):
         path = folder / f"{time.time_ns():020d}_{uuid.uuid4()}.{queue}.msg"
         write_atomically(path, _with_checksum(dumps(payload)), is_durable=is_lasting)
 
-    def _get(self, queue: str) -> Any:
+    def _get(self, queue: str) -> Any:  # type: ignore[override]  # as in kombu
         """Removes and returns the queue's oldest message, or raises Empty."""
         folder = Path(self.data_folder_in)
         for name in sorted(os.listdir(folder)):
@@ -66,7 +68,7 @@ class Channel(filesystem.Channel):
         """Returns the queues of an exchange. A damaged list is rebuilt from this program's declarations."""
         table = self._table(exchange)
         if table is None:
-            for binding in self.state.exchanges.get(exchange, {}).get("table", []):
+            for binding in (self.state.exchanges or {}).get(exchange, {}).get("table", []):
                 self._queue_bind(exchange, *binding)
             table = self._table(exchange)
         return table or []
@@ -80,7 +82,7 @@ class Channel(filesystem.Channel):
             _quarantine(file, file.with_name(f"{file.name}.damaged"), error)
             return None
 
-    def _queue_bind(self, exchange: str, routing_key: str, pattern: str, queue: str) -> None:
+    def _queue_bind(self, exchange: str, routing_key: str, pattern: str | None, queue: str) -> None:
         with _locked(self.control_folder):
             table = self._table(exchange) or []
             binding = (routing_key or "", pattern or "", queue or "")

@@ -13,6 +13,7 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from functools import partial
+from typing import Any
 from urllib.parse import urlsplit
 
 import psycopg
@@ -61,7 +62,7 @@ def _create_user(secret: str, password: str) -> None:
         return  # another host was faster
     user, _ = User.objects.update_or_create(username=USER, defaults={"password": password})
     user.groups.set(Group.objects.filter(name="readers"))
-    user.auth_token_set.all().delete()
+    AuthToken.objects.filter(user=user).delete()
     AuthToken(digest=hash_token(secret), token_key=secret[: CONSTANTS.TOKEN_KEY_LENGTH], user=user).save()
 
 
@@ -95,7 +96,7 @@ def _probe_rest(server: str, token: str) -> None:
 
 
 def _probe_sql(server: str, password: str) -> None:
-    options = tls.libpq_options(settings.DATA_DIR, os.environ)
+    options: dict[str, Any] = tls.libpq_options(settings.DATA_DIR, os.environ)
     connection = psycopg.connect(
         server, dbname="txstore", user=USER, password=password, connect_timeout=TIMEOUT_S, autocommit=True, **options
     )

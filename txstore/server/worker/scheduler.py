@@ -11,7 +11,7 @@ import os
 import signal
 import time
 from contextlib import suppress
-from datetime import timedelta
+from datetime import datetime, timedelta
 from typing import Any, TextIO
 
 from celery.beat import Service
@@ -49,6 +49,8 @@ def _stop_on_signals(sender: Service, **_: Any) -> None:
 
 class Entry(ModelEntry):
     """One periodic task in beat's schedule. It works without the store, although its row is shared between hosts."""
+
+    last_run_at: datetime
 
     def is_due(self) -> Any:
         """Returns whether the task is due, and the seconds until beat should ask again.

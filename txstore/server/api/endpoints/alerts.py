@@ -11,18 +11,16 @@ from django.utils import timezone
 from django.views.decorators.csrf import csrf_exempt
 from django.views.decorators.http import require_POST
 from msgspec import Meta, Struct
-from rest_framework.request import Request
 
 from monitoring import models
 from monitoring.alerts import alertmanager
 from monitoring.alerts.muting import Muter
 from monitoring.pages import alert_pages
 from txstore.server.api import fields
-from txstore.server.api.base import StoreView, endpoint
+from txstore.server.api.base import ApiRequest, StoreView, endpoint
+from txstore.server.api.choices import AlertState
 from txstore.server.api.endpoints.health import AwareDatetime
-from txstore.server.api.fields import Page, PageQuery, doc
-
-State = Literal["pending", "firing", "resolved"]
+from txstore.server.api.fields import Page, Paging, doc
 
 
 class Alert(Struct):
@@ -32,7 +30,7 @@ class Alert(Struct):
     check: str
     subject: str
     source: Literal["txstore", "alertmanager"]
-    state: State
+    state: AlertState
     severity: Literal["warn", "fail"]
     message: Annotated[str, doc("Says what is wrong.")] = msgspec.field(name="words")
     advice: Annotated[str, doc("Says what to do.")]
@@ -59,18 +57,18 @@ class Alerts(Page[Alert]):
     """One page of alerts, newest first."""
 
 
-class AlertQuery(PageQuery):
+class AlertQuery(Paging):
     """Asks for one page of alerts."""
 
     after: Annotated[int, Meta(ge=1, le=fields.MAX_BIGINT), doc("The id that ended the previous page.")] = 0
-    state: Annotated[State, doc("Without it, the list has the pending and the firing alerts.")] = ""
+    state: Annotated[AlertState, doc("Without it, the list has the pending and the firing alerts.")] = ""
 
 
 class AlertsView(StoreView):
     """Lists the alerts, newest first."""
 
     @endpoint("alerts", "List the alerts")
-    def get(self, request: Request, query: AlertQuery) -> Alerts:
+    def get(self, request: ApiRequest, query: AlertQuery) -> Alerts:
         rows = models.Alert.objects.filter(state=query.state) if query.state else models.Alert.objects.open()
         rows = rows.filter(id__lt=query.after or fields.MAX_BIGINT)
         muter = Muter(timezone.now())

@@ -4,12 +4,11 @@ stream."""
 from typing import Annotated, Any
 
 from msgspec import Meta, Struct
-from rest_framework.request import Request
 
 from txstore.protocol.feed import PAGE_CHANGES, page_to_json
 from txstore.server import store
 from txstore.server.api import fields
-from txstore.server.api.base import StoreView, endpoint
+from txstore.server.api.base import ApiRequest, StoreView, endpoint
 from txstore.server.api.endpoints.rows import TableName
 from txstore.server.api.endpoints.transactions import PAST
 from txstore.server.api.fields import Timestamp, doc, matching
@@ -54,7 +53,7 @@ class ChangesView(StoreView):
     required_permissions = TABLE_PERMISSIONS
 
     @endpoint("changes", "Read one page of a table's changes", errors=(409,))
-    def get(self, request: Request, name: TableName, query: ChangesQuery) -> Changes:
+    def get(self, request: ApiRequest, name: TableName, query: ChangesQuery) -> Changes:
         cluster = store.on_behalf_of(request.user, query.dbname)
         page: Any = page_to_json(cluster.changes(name, query.after, query.until, query.limit, query.wait_ms / 1000))
         # A user who may read every table may also get the pages that sse.py has read for other users.

@@ -1,13 +1,12 @@
 """Shows the cluster's status and its shards, and moves the leader of a group."""
 
-from typing import Annotated, Any, Literal
+from typing import Annotated, Any, Literal, cast
 
 from msgspec import Struct
-from rest_framework.request import Request
 
 from txstore.server import store
 from txstore.server.api import fields
-from txstore.server.api.base import StoreView, endpoint
+from txstore.server.api.base import ApiRequest, StoreView, endpoint
 from txstore.server.api.fields import Count, NodeNumber, Page, PageQuery, doc, matching
 from txstore.server.models import OPERATE
 from txstore.server.operations import audit
@@ -121,15 +120,16 @@ class ClusterView(StoreView):
     """Shows the status of the whole cluster."""
 
     @endpoint("cluster", "Show nodes, groups, leaders, lag and in-doubt transactions")
-    def get(self, request: Request) -> Cluster:
-        return store.on_behalf_of(request.user).status(wide=True)
+    def get(self, request: ApiRequest) -> Cluster:
+        # `Cluster` only documents the status, which is passed on as the nodes have sent it.
+        return cast("Cluster", store.on_behalf_of(request.user).status(wide=True))
 
 
 class ShardsView(StoreView):
     """Lists the shards."""
 
     @endpoint("shards", "List the shards in the order of their numbers")
-    def get(self, request: Request, query: ShardQuery) -> Shards:
+    def get(self, request: ApiRequest, query: ShardQuery) -> Shards:
         # The names are compared by their numbers, so that s10 comes after s9.
         shards = [
             fields.copy_fields(
@@ -147,7 +147,7 @@ class LeaderView(StoreView):
     required_permissions = {"PUT": OPERATE}
 
     @endpoint("transfer_leader", "Make a node the leader of a group", errors=(504,))
-    def put(self, request: Request, group: GroupName, body: Leader) -> Leadership:
+    def put(self, request: ApiRequest, group: GroupName, body: Leader) -> Leadership:
         user = request.user.get_username()
         timeout = body.timeout_ms / 1000
         leadership = run_in_worker(audit.transfer_leader, [group, body.node], user, "REST", timeout)

@@ -1,7 +1,7 @@
 """Reports health: the state of every check, the history of state changes, `/healthz` and `/readyz`."""
 
 from datetime import datetime
-from typing import Annotated, Literal
+from typing import Annotated
 
 import msgspec
 from django.db import DatabaseError, InterfaceError
@@ -9,19 +9,16 @@ from django.http import HttpRequest, HttpResponse
 from django.views.decorators.csrf import csrf_exempt
 from django.views.decorators.http import require_safe
 from msgspec import Meta, Struct
-from rest_framework.request import Request
 
 from monitoring import collect
-from monitoring.checks.rules import TITLES
-from monitoring.checks.states import FAIL, STATES
+from monitoring.checks.states import FAIL
 from monitoring.health.overall import health, is_ready, list_events, verdict
 from txstore.server.api import fields
-from txstore.server.api.base import StoreView, endpoint
-from txstore.server.api.fields import Page, PageQuery, doc
+from txstore.server.api.base import ApiRequest, StoreView, endpoint
+from txstore.server.api.choices import CheckName, HealthState
+from txstore.server.api.fields import Page, Paging, doc
 from txstore.server.state import follower, replica
 
-State = Literal[tuple(STATES)]
-CheckName = Literal[tuple(TITLES)]
 Since = Annotated[datetime, Meta(tz=True), doc("The time at which the state began.")]
 AwareDatetime = Annotated[datetime, Meta(tz=True)]
 
@@ -30,7 +27,7 @@ class Finding(Struct):
     """What a health check has found about one subject."""
 
     subject: Annotated[str, doc("A node, a group, the cluster, or a program that monitors it.")]
-    state: State
+    state: HealthState
     since: Since
     message: Annotated[str, doc("Describes the latest sample.")] = msgspec.field(name="words")
 
@@ -55,7 +52,7 @@ class CheckForm(Struct):
     title: str
     enabled: bool
     every_s: Annotated[float | None, doc("Null if the check is off, or if its schedule is not an interval.")]
-    state: State
+    state: HealthState
     at: AwareDatetime | None
     took_ms: int | None
     message: str = msgspec.field(name="words")
@@ -66,7 +63,7 @@ class CheckForm(Struct):
 class HealthForm(Struct):
     """The overall verdict, which has the state of its worst reason."""
 
-    state: State
+    state: HealthState
     since: Since
     is_serving: Annotated[bool, doc("The store answers, and every group has a leader.")] = msgspec.field(name="serves")
     reasons: Annotated[list[ReasonForm], doc("The worst reason comes first. The list is empty while all is ok.")]
@@ -81,8 +78,8 @@ class HealthEventReply(Struct):
     check: str
     subject: str
     at: AwareDatetime
-    before: State
-    after: State
+    before: HealthState
+    after: HealthState
     cause: str
     told_at: Annotated[AwareDatetime | None, doc("The time at which the webhook accepted the change.")]
 
@@ -92,7 +89,7 @@ class HealthEventPage(Page[HealthEventReply]):
     """One page of state changes, newest first."""
 
 
-class HealthEventQuery(PageQuery):
+class HealthEventQuery(Paging):
     """Asks for one page of state changes, optionally of one check or one subject."""
 
     limit: Annotated[int, Meta(ge=1, le=500)] = 50
@@ -105,7 +102,7 @@ class HealthView(StoreView):
     """Shows the overall health, and the state of each check."""
 
     @endpoint("health", "Show the state of every health check")
-    def get(self, request: Request) -> HealthForm:
+    def get(self, request: ApiRequest) -> HealthForm:
         return msgspec.convert(health(), HealthForm)
 
 
@@ -113,7 +110,7 @@ class HealthEventsView(StoreView):
     """Lists the state changes of the health checks, newest first."""
 
     @endpoint("health_flips", "List the state changes of the health checks")
-    def get(self, request: Request, query: HealthEventQuery) -> HealthEventPage:
+    def get(self, request: ApiRequest, query: HealthEventQuery) -> HealthEventPage:
         rows = list_events(query.limit + 1, query.after or None, query.check, query.subject)
         events = [HealthEventReply(**event) for event in rows]
         return HealthEventPage.of(request.path, query, events, lambda event: event.id)

@@ -4,17 +4,16 @@ The transaction lives on a node, so any web server can take any of these request
 the web server does not repeat one whose answer was lost. It reports the loss to the caller.
 """
 
-from typing import Annotated, Literal
+from typing import Annotated
 
 from msgspec import Meta, Struct
-from rest_framework.request import Request
 
 from txstore.errors import BadRequest
 from txstore.protocol.json_values import result_to_json
 from txstore.protocol.requests import ABORTED, ACTIVE
 from txstore.server import store
-from txstore.server.api import examples, fields
-from txstore.server.api.base import StoreView, endpoint
+from txstore.server.api import choices, examples, fields
+from txstore.server.api.base import ApiRequest, StoreView, endpoint
 from txstore.server.api.endpoints.transactions import Reply, Result, Statements
 from txstore.server.api.endpoints.txn_status import read_id
 from txstore.server.api.fields import Input, TransactionId, matching
@@ -43,7 +42,7 @@ class Open(Struct):
     links = dict.fromkeys(("run_statements", "commit", "rollback"), "/id")
 
     id: TransactionId
-    state: Literal[ACTIVE]
+    state: choices.Active
 
 
 @fields.schema_name("Ran")
@@ -59,7 +58,7 @@ class RolledBack(Struct):
     links = {"fate": "/id"}
 
     id: TransactionId
-    state: Literal[ABORTED]
+    state: choices.Aborted
 
 
 class StatementsView(StoreView):
@@ -69,7 +68,7 @@ class StatementsView(StoreView):
 
     @endpoint("run_statements", "Run statements in an open transaction", errors=(409,), examples=examples.STATEMENTS)
     def post(
-        self, request: Request, id: TransactionId, query: fields.DatabaseQuery, body: Statements
+        self, request: ApiRequest, id: TransactionId, query: fields.DatabaseQuery, body: Statements
     ) -> StatementsReply:
         statements = body.checked()
         if any(body.databases()):
@@ -84,7 +83,7 @@ class CommitView(StoreView):
     required_permissions = TABLE_PERMISSIONS
 
     @endpoint("commit", "Commit an open transaction", errors=(409, 504))
-    def post(self, request: Request, id: TransactionId, body: Commit) -> Reply:
+    def post(self, request: ApiRequest, id: TransactionId, body: Commit) -> Reply:
         return Reply.of(store.on_behalf_of(request.user).attach(id, body.timeout_ms / 1000, body.fence).commit())
 
 
@@ -94,7 +93,7 @@ class RollbackView(StoreView):
     required_permissions = {"POST": ABORT_PERMISSIONS}
 
     @endpoint("rollback", "Roll an open transaction back", errors=(409,))
-    def post(self, request: Request, id: TransactionId, body: fields.Nothing) -> RolledBack:
+    def post(self, request: ApiRequest, id: TransactionId, body: fields.Nothing) -> RolledBack:
         if ends_as_operator(request.user, read_id(id)):
             audit.roll_back(id, request.user.get_username(), "REST")
         else:
@@ -108,7 +107,7 @@ class SavepointsView(StoreView):
     required_permissions = TABLE_PERMISSIONS
 
     @endpoint("savepoint", "Make a savepoint in an open transaction", errors=(409,), examples=examples.SAVEPOINTS)
-    def post(self, request: Request, id: TransactionId, body: Savepoint) -> Open:
+    def post(self, request: ApiRequest, id: TransactionId, body: Savepoint) -> Open:
         store.on_behalf_of(request.user).attach(id).savepoint(body.name)
         return Open(id, ACTIVE)
 
@@ -119,6 +118,6 @@ class RollbackToView(StoreView):
     required_permissions = TABLE_PERMISSIONS
 
     @endpoint("rollback_to_savepoint", "Undo everything after a savepoint", errors=(409,))
-    def post(self, request: Request, id: TransactionId, name: SavepointName, body: fields.Nothing) -> Open:
+    def post(self, request: ApiRequest, id: TransactionId, name: SavepointName, body: fields.Nothing) -> Open:
         store.on_behalf_of(request.user).attach(id).rollback_to(name)
         return Open(id, ACTIVE)

@@ -7,7 +7,6 @@ from contextlib import contextmanager, nullcontext
 from typing import Annotated
 
 from msgspec import Meta, Struct
-from rest_framework.request import Request
 
 from txstore.errors import NotFound, TooManyRequests
 from txstore.protocol.json_values import time_to_json
@@ -15,7 +14,7 @@ from txstore.protocol.leases import MAX_TTL_S, MIN_TTL_S
 from txstore.protocol.lock_table import MAX_NAME_BYTES
 from txstore.server import store
 from txstore.server.api import examples, fields
-from txstore.server.api.base import StoreView, endpoint
+from txstore.server.api.base import ApiRequest, StoreView, endpoint
 from txstore.server.api.fields import Input, LeaseId, doc, matching
 from txstore.server.models import WRITE
 
@@ -82,7 +81,7 @@ class LocksView(StoreView):
     """Lists the named locks, and takes one."""
 
     @endpoint("locks", "List who holds named locks, and who waits for them")
-    def get(self, request: Request, query: LockQuery) -> Claims:
+    def get(self, request: ApiRequest, query: LockQuery) -> Claims:
         fetched = store.on_behalf_of(request.user).locks(query.name, query.limit + 1)
         claims = [
             fields.copy_fields(claim, Claim, expires_at=time_to_json(claim.expires_at))
@@ -91,7 +90,7 @@ class LocksView(StoreView):
         return Claims(claims, len(fetched) > query.limit)
 
     @endpoint("take_lease", "Take a named lock", errors=(409,), examples=examples.LOCKS)
-    def post(self, request: Request, body: LockRequest) -> Lease:
+    def post(self, request: ApiRequest, body: LockRequest) -> Lease:
         cluster = store.on_behalf_of(request.user)
         holder = body.holder or request.user.get_username()[:70]
         with _waiting(request.user.pk) if body.wait_ms else nullcontext():
@@ -105,7 +104,7 @@ class LeaseView(StoreView):
     required_permissions = {"DELETE": WRITE}
 
     @endpoint("release_lease", "Release a named lock", errors=(504,))
-    def delete(self, request: Request, id: LeaseId) -> None:
+    def delete(self, request: ApiRequest, id: LeaseId) -> None:
         if not store.on_behalf_of(request.user).release_lease(id):
             raise NotFound("You have no such lease: it has expired or was released.")
 
@@ -114,7 +113,7 @@ class RenewView(StoreView):
     """Renews the lease of a named lock."""
 
     @endpoint("renew_lease", "Make the lease of a named lock last longer", errors=(409, 504))
-    def post(self, request: Request, id: LeaseId, body: Renewal) -> None:
+    def post(self, request: ApiRequest, id: LeaseId, body: Renewal) -> None:
         store.on_behalf_of(request.user).renew_lease(id, body.ttl_ms / 1000)
 
 

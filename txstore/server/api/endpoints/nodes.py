@@ -4,15 +4,14 @@ The cluster has recorded a command by the time it answers. The groups then move 
 progress. Repeating a command changes nothing.
 """
 
-from typing import Annotated, Literal, Self
+from typing import Annotated, Self
 
 from msgspec import Struct
-from rest_framework.request import Request
 
 from txstore.protocol import requests
 from txstore.server import store
-from txstore.server.api import fields
-from txstore.server.api.base import StoreView, endpoint
+from txstore.server.api import choices, fields
+from txstore.server.api.base import ApiRequest, StoreView, endpoint
 from txstore.server.api.fields import Input, NodeNumber, doc
 from txstore.server.models import OPERATE
 from txstore.server.operations import audit, members
@@ -24,7 +23,7 @@ class MembershipReply(Struct):
     """The state that the cluster has recorded for the node. Its groups move in the background."""
 
     node: NodeNumber
-    state: Annotated[Literal[members.STATES], doc("A waiting node has asked to join.")]
+    state: Annotated[choices.NodeState, doc("A waiting node has asked to join.")]
     successor: Annotated[NodeNumber | None, doc("The replacement of a leaving node; null for any node with room.")]
 
     @classmethod
@@ -69,7 +68,7 @@ class NodesView(StoreView):
     """Lists the nodes."""
 
     @endpoint("nodes", "List the members, and the nodes that are joining, leaving or gone")
-    def get(self, request: Request) -> Nodes:
+    def get(self, request: ApiRequest) -> Nodes:
         status = store.on_behalf_of(request.user).status(wide=True)
         return Nodes([fields.copy_fields(member, Member) for member in members.members(status)])
 
@@ -80,12 +79,12 @@ class NodeView(StoreView):
     required_permissions = {"PUT": OPERATE, "DELETE": OPERATE}
 
     @endpoint("add_node", "Add a node that has asked to join", errors=(504,))
-    def put(self, request: Request, node: NodeNumber, body: fields.Timeout) -> MembershipReply:
+    def put(self, request: ApiRequest, node: NodeNumber, body: fields.Timeout) -> MembershipReply:
         nodes = run_in_worker(audit.add_node, [node], request.user.get_username(), "REST", body.timeout_ms / 1000)
         return MembershipReply.of(nodes, node)
 
     @endpoint("remove_node", "Remove a node; other nodes take over its replicas", errors=(504,))
-    def delete(self, request: Request, node: NodeNumber, query: Removal) -> MembershipReply:
+    def delete(self, request: ApiRequest, node: NodeNumber, query: Removal) -> MembershipReply:
         nodes = run_in_worker(audit.remove_node, [node, query.fewer_replicas], request.user.get_username(), "REST")
         return MembershipReply.of(nodes, node)
 
@@ -96,7 +95,7 @@ class SuccessorView(StoreView):
     required_permissions = {"PUT": OPERATE}
 
     @endpoint("replace_node", "Replace a node, dead or alive, with another member", errors=(504,))
-    def put(self, request: Request, node: NodeNumber, body: Successor) -> MembershipReply:
+    def put(self, request: ApiRequest, node: NodeNumber, body: Successor) -> MembershipReply:
         user = request.user.get_username()
         nodes = run_in_worker(audit.replace_node, [node, body.node], user, "REST", body.timeout_ms / 1000)
         return MembershipReply.of(nodes, node)

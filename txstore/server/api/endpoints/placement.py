@@ -7,12 +7,11 @@ from typing import Annotated, Literal, Self
 
 from msgspec import Meta, Struct
 from msgspec.structs import asdict
-from rest_framework.request import Request
 
 from txstore.protocol import placement
 from txstore.server import store
 from txstore.server.api import fields
-from txstore.server.api.base import StoreView, endpoint
+from txstore.server.api.base import ApiRequest, StoreView, endpoint
 from txstore.server.api.endpoints.cluster import GroupName, Slots
 from txstore.server.api.fields import Count, NodeNumber, copy_fields, doc
 from txstore.server.models import OPERATE, READ
@@ -133,7 +132,7 @@ class PlacementView(StoreView):
     """Shows the placement of the replicas."""
 
     @endpoint("placement", "Show the replicas on each node, their sizes and loads, and the moves")
-    def get(self, request: Request) -> Placement:
+    def get(self, request: ApiRequest) -> Placement:
         return Placement.of(store.on_behalf_of(request.user).placement())
 
 
@@ -143,7 +142,7 @@ class SplitView(StoreView):
     required_permissions = {"PUT": OPERATE}
 
     @endpoint("split_shard", "Split a shard into two", errors=(504,))
-    def put(self, request: Request, shard: fields.ShardName, body: fields.Timeout) -> Placement:
+    def put(self, request: ApiRequest, shard: fields.ShardName, body: fields.Timeout) -> Placement:
         user = request.user.get_username()
         return Placement.of(run_in_worker(audit.split_shard, [shard], user, "REST", body.timeout_ms / 1000))
 
@@ -154,7 +153,7 @@ class MovesView(StoreView):
     required_permissions = {"POST": OPERATE}
 
     @endpoint("move_replica", "Move a replica to another node", errors=(504,))
-    def post(self, request: Request, group: GroupName, body: MoveOrder) -> Placement:
+    def post(self, request: ApiRequest, group: GroupName, body: MoveOrder) -> Placement:
         user = request.user.get_username()
         arguments = [group, body.source, body.target]
         return Placement.of(run_in_worker(audit.move_replica, arguments, user, "REST", body.timeout_ms / 1000))
@@ -166,11 +165,11 @@ class BalancerView(StoreView):
     required_permissions = {"GET": READ, "POST": OPERATE}
 
     @endpoint("balancer", "Show the balancer's settings")
-    def get(self, request: Request) -> BalancerSettings:
+    def get(self, request: ApiRequest) -> BalancerSettings:
         return copy_fields(store.on_behalf_of(request.user).placement().settings, BalancerSettings)
 
     @endpoint("configure_balancer", "Change the balancer's settings, or pause or resume it", errors=(504,))
-    def post(self, request: Request, body: BalancerChanges) -> BalancerSettings:
+    def post(self, request: ApiRequest, body: BalancerChanges) -> BalancerSettings:
         changes = {name: value for name, value in asdict(body).items() if value is not None}
         user = request.user.get_username()
         timeout = changes.pop("timeout_ms") / 1000

@@ -8,24 +8,23 @@ import io
 import threading
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
-from typing import Annotated, Literal
+from typing import Annotated
 from urllib.parse import urlencode
 from weakref import WeakValueDictionary
 
 from msgspec import Meta, Struct
-from rest_framework.request import Request
 
 from txstore.client import pages
 from txstore.client.arguments import NOW
 from txstore.client.bulk import formats, sandbox
-from txstore.client.bulk.layout import CSV, DESCRIBE, FORMATS, JSON_LINES, PAGE_ROWS, PARQUET, TableLayout
+from txstore.client.bulk.layout import CSV, DESCRIBE, JSON_LINES, PAGE_ROWS, PARQUET, TableLayout
 from txstore.client.bulk.records import Record
 from txstore.errors import TooManyRequests
 from txstore.protocol import requests
 from txstore.protocol.json_values import result_to_json
 from txstore.server import store
-from txstore.server.api import examples, fields
-from txstore.server.api.base import StoreView, endpoint
+from txstore.server.api import choices, examples, fields
+from txstore.server.api.base import ApiRequest, StoreView, endpoint
 from txstore.server.api.endpoints.transactions import AsOf, Params, Result, Sql, Statement
 from txstore.server.api.fields import Count, File, Input, Timestamp, doc, matching
 from txstore.server.api.permissions import TABLE_PERMISSIONS
@@ -71,7 +70,7 @@ class QueriesView(StoreView):
     required_permissions = {"POST": READ_SOME}
 
     @endpoint("query", "Read one page of a SELECT's result", errors=(409,), examples=examples.QUERIES)
-    def post(self, request: Request, query: fields.DatabaseQuery, body: Query) -> ResultPage:
+    def post(self, request: ApiRequest, query: fields.DatabaseQuery, body: Query) -> ResultPage:
         read = requests.Request([Statement(body.sql, body.params).checked(0)], body.timeout_ms, as_of=body.as_of)
         cluster = store.on_behalf_of(request.user, query.dbname)
         reply = cluster.submit(pages.page_request(read, body.page_rows, body.cursor or ""))
@@ -93,7 +92,7 @@ class Rows(File):
 class UnloadQuery(fields.DatabaseQuery):
     """Asks for one page of a table's rows, in one of the file formats."""
 
-    format: Literal[FORMATS] = CSV
+    format: choices.FileFormat = CSV
     page_rows: Annotated[int, Meta(ge=1, le=PAGE_ROWS)] = PAGE_ROWS
     cursor: Cursor = ""
     as_of: AsOf = ""
@@ -118,7 +117,7 @@ class RowsView(StoreView):
     required_permissions = TABLE_PERMISSIONS
 
     @endpoint("unload", "Get one page of a table's rows as a file", errors=(409, 413))
-    def get(self, request: Request, name: TableName, query: UnloadQuery) -> Rows:
+    def get(self, request: ApiRequest, name: TableName, query: UnloadQuery) -> Rows:
         cluster = store.on_behalf_of(request.user, query.dbname)
         seconds = query.timeout_ms / 1000
         file = io.BytesIO()
@@ -138,7 +137,7 @@ class RowsView(StoreView):
         return Rows(TYPES[query.format], file.getvalue(), headers)
 
     @endpoint("load", "Insert the rows of a file in one transaction", errors=(409, 422, 504))
-    def post(self, request: Request, name: TableName, query: LoadQuery, body: Rows, key: str) -> Loaded:
+    def post(self, request: ApiRequest, name: TableName, query: LoadQuery, body: Rows, key: str) -> Loaded:
         records = _records(request.user.pk, FORMAT_OF[body.media_type], body.data)
         cluster = store.on_behalf_of(request.user, query.dbname)
         seconds = query.timeout_ms / 1000

@@ -3,12 +3,11 @@
 from typing import Annotated, Self
 
 from msgspec import Struct
-from rest_framework.request import Request
 
 from monitoring.workload import running
 from txstore.protocol.ids import node_name
 from txstore.server.api import fields
-from txstore.server.api.base import StoreView, endpoint
+from txstore.server.api.base import ApiRequest, StoreView, endpoint
 from txstore.server.api.endpoints.traces import UnreachableNodes
 from txstore.server.api.endpoints.txn_status import RunningId
 from txstore.server.api.fields import Count, TransactionId, doc
@@ -58,7 +57,7 @@ class RunningView(StoreView):
     """Lists the transactions and reads in progress."""
 
     @endpoint("running", "List the transactions and reads in progress")
-    def get(self, request: Request) -> Running:
+    def get(self, request: ApiRequest) -> Running:
         trees, answer = running.wait_trees()
         results = [RunningWork.of(work) for tree in trees for work in tree]
         return Running(results, answer.omitted, [node_name(node) for node in answer.unreachable])

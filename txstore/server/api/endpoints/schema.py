@@ -12,7 +12,9 @@ from txstore.server.api.validation import JSONRenderer
 class DocumentView(APIView):
     """Serves the OpenAPI document."""
 
-    authentication_classes = permission_classes = throttle_classes = []
+    authentication_classes = ()
+    permission_classes = ()
+    throttle_classes = ()
 
     def get(self, request: Request) -> Response:
         return Response(document())

@@ -3,10 +3,9 @@
 from typing import Annotated, Literal, Self
 
 from msgspec import Meta, Struct
-from rest_framework.request import Request
 
 from txstore.server.api import examples
-from txstore.server.api.base import StoreView, endpoint
+from txstore.server.api.base import ApiRequest, StoreView, endpoint
 from txstore.server.api.fields import Input, Page, PageQuery, doc, matching
 from txstore.server.models import OPERATE, WRITE
 from txstore.server.services import registry
@@ -59,7 +58,7 @@ class ServicesView(StoreView):
     """Lists the registered services."""
 
     @endpoint("services", "List the names of the registered services")
-    def get(self, request: Request, query: PageQuery) -> Services:
+    def get(self, request: ApiRequest, query: PageQuery) -> Services:
         return Services.of(request.path, query, registry.names(query.after, query.limit + 1), str)
 
 
@@ -67,7 +66,7 @@ class ServiceView(StoreView):
     """Lists the instances of one service."""
 
     @endpoint("service", "List the healthy instances of a service")
-    def get(self, request: Request, service: ServiceName, query: InstanceQuery) -> Instances:
+    def get(self, request: ApiRequest, service: ServiceName, query: InstanceQuery) -> Instances:
         instances = registry.instances(service)
         return Instances([Instance.of(health) for health in instances if query.show == "all" or not health.failure])
 
@@ -78,10 +77,10 @@ class InstanceView(StoreView):
     required_permissions = dict.fromkeys(("PUT", "DELETE"), (WRITE, OPERATE))
 
     @endpoint("register_instance", "Register an instance of a service", examples=examples.SERVICES)
-    def put(self, request: Request, service: ServiceName, name: InstanceName, body: Registration) -> Instance:
+    def put(self, request: ApiRequest, service: ServiceName, name: InstanceName, body: Registration) -> Instance:
         fields = {"address": body.address, "kind": body.check, "path": body.path, "ttl_s": body.ttl_s}
         return Instance.of(registry.register(request.user, service, name, **fields))
 
     @endpoint("remove_instance", "Remove an instance of a service")
-    def delete(self, request: Request, service: ServiceName, name: InstanceName) -> None:
+    def delete(self, request: ApiRequest, service: ServiceName, name: InstanceName) -> None:
         registry.remove(request.user, service, name)

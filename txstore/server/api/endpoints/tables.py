@@ -3,13 +3,12 @@
 from typing import Annotated, Self
 
 from msgspec import Meta, Struct
-from rest_framework.request import Request
 
 from txstore.protocol import requests
 from txstore.protocol.json_values import value_to_json
 from txstore.server import store
 from txstore.server.api import fields
-from txstore.server.api.base import StoreView, endpoint
+from txstore.server.api.base import ApiRequest, StoreView, endpoint
 from txstore.server.api.fields import Page, PageQuery, doc
 from txstore.server.api.permissions import TABLE_PERMISSIONS
 
@@ -63,7 +62,7 @@ class TablesView(StoreView):
     required_permissions = TABLE_PERMISSIONS
 
     @endpoint("tables", "List the tables in bytewise order of their names")
-    def get(self, request: Request, query: TablesQuery) -> Tables:
+    def get(self, request: ApiRequest, query: TablesQuery) -> Tables:
         tables = store.on_behalf_of(request.user, query.dbname).tables(query.after, query.limit + 1)
         return Tables.of(request.path, query, [Table.of(table) for table in tables], lambda table: table.name)
 
@@ -75,6 +74,6 @@ class TableView(StoreView):
 
     @endpoint("table", "Show a table's definition")
     def get(
-        self, request: Request, name: Annotated[fields.Name, Meta(title="table")], query: fields.DatabaseQuery
+        self, request: ApiRequest, name: Annotated[fields.Name, Meta(title="table")], query: fields.DatabaseQuery
     ) -> Table:
         return Table.of(store.on_behalf_of(request.user, query.dbname).table(name))

@@ -8,18 +8,17 @@ needed, because the clock may be ahead.
 from datetime import timedelta
 from typing import Annotated, Self
 
-from django.contrib.auth.models import AbstractUser, User
+from django.contrib.auth.models import User
 from django.db.models import QuerySet
 from django.utils import timezone
 from knox.models import AuthToken
 from knox.settings import CONSTANTS
 from msgspec import Meta, Struct
-from rest_framework.request import Request
 
 from txstore.errors import Forbidden, NotFound, TooLarge
 from txstore.protocol.json_values import time_to_json
 from txstore.server.api import examples, fields, throttles
-from txstore.server.api.base import StoreView, endpoint
+from txstore.server.api.base import ApiRequest, StoreView, endpoint
 from txstore.server.api.fields import Input, Page, PageQuery, Time, doc, matching
 from txstore.server.config.api_settings import DEFAULT_LIFETIME_S, MAX_LIFETIME_S
 from txstore.server.state import follower
@@ -68,13 +67,13 @@ class TokensView(StoreView):
     throttle_scope = throttles.TOKENS
 
     @endpoint("tokens", "List your tokens that have not expired; a superuser sees everybody's")
-    def get(self, request: Request, query: PageQuery) -> Tokens:
+    def get(self, request: ApiRequest, query: PageQuery) -> Tokens:
         follower.catch_up()
         rows = _visible(request.user).filter(token_key__gt=query.after).order_by("token_key")[: query.limit + 1]
         return Tokens.of(request.path, query, [Token.of(row) for row in rows], lambda token: token.id)
 
     @endpoint("make_token", "Create a token", errors=(404, 409), examples=examples.TOKENS)
-    def post(self, request: Request, body: TokenRequest) -> NewToken:
+    def post(self, request: ApiRequest, body: TokenRequest) -> NewToken:
         return follower.change(lambda: _create(_owner(request.user, body.user), body.lifetime_s))
 
 
@@ -85,16 +84,16 @@ class TokenView(StoreView):
     throttle_scope = throttles.TOKENS
 
     @endpoint("token", "Show a token without its secret")
-    def get(self, request: Request, id: TokenId) -> Token:
+    def get(self, request: ApiRequest, id: TokenId) -> Token:
         follower.catch_up()
         return Token.of(_find(request.user, id))
 
     @endpoint("revoke_token", "Revoke a token", errors=(409,))
-    def delete(self, request: Request, id: TokenId) -> None:
+    def delete(self, request: ApiRequest, id: TokenId) -> None:
         follower.change(lambda: _find(request.user, id).delete())
 
 
-def _create(user: AbstractUser, lifetime_s: int) -> NewToken:
+def _create(user: User, lifetime_s: int) -> NewToken:
     """Creates a token for the user. Raises TooLarge if the user has MAX_TOKENS that have not expired."""
     owned = AuthToken.objects.filter(user=user)
     if owned.count() >= MAX_TOKENS:
@@ -105,13 +104,13 @@ def _create(user: AbstractUser, lifetime_s: int) -> NewToken:
     return NewToken.of(row, token=token)
 
 
-def _visible(caller: AbstractUser) -> QuerySet[AuthToken]:
+def _visible(caller: User) -> QuerySet[AuthToken]:
     """Returns the tokens that the caller may see and revoke, without the expired ones."""
-    rows = AuthToken.objects.select_related("user").exclude(expiry__lt=timezone.now())
+    rows: QuerySet[AuthToken] = AuthToken.objects.select_related("user").exclude(expiry__lt=timezone.now())
     return rows if caller.is_superuser else rows.filter(user=caller)
 
 
-def _find(caller: AbstractUser, id: str) -> AuthToken:
+def _find(caller: User, id: str) -> AuthToken:
     """Returns the token with this id, or raises NotFound.
 
     Another user's token is not found either, so that the caller cannot learn that it exists.
@@ -121,7 +120,7 @@ def _find(caller: AbstractUser, id: str) -> AuthToken:
     return row
 
 
-def _owner(caller: AbstractUser, name: str) -> AbstractUser:
+def _owner(caller: User, name: str) -> User:
     """Returns the user for whom the caller asks for a token; "" means the caller. Raises Forbidden or NotFound."""
     if name in ("", caller.get_username()):
         return caller

@@ -4,18 +4,16 @@ transactions.py has the view that lists the summaries, because it shares its pat
 """
 
 from datetime import UTC, datetime, timedelta
-from typing import Annotated, Any, Literal, Self
+from typing import Annotated, Any, Self
 
 from msgspec import Meta, Struct, field
-from rest_framework.request import Request
 
 from txstore.protocol import requests
 from txstore.protocol.ids import node_name
 from txstore.protocol.json_values import time_to_json
-from txstore.protocol.requests import ABORTED, ACTIVE, COMMITTED, UNDECIDED
 from txstore.server import store
-from txstore.server.api import fields
-from txstore.server.api.base import StoreView, endpoint
+from txstore.server.api import choices, fields
+from txstore.server.api.base import ApiRequest, StoreView, endpoint
 from txstore.server.api.endpoints.txn_status import IdOrKey, TxnStatusReply, read_id
 from txstore.server.api.fields import Count, Page, PageQuery, Time, Timestamp, TransactionId, doc, matching, timestamp
 
@@ -29,7 +27,7 @@ class TransactionQuery(PageQuery):
 
     limit: Annotated[int, Meta(ge=1, le=requests.MAX_TRANSACTIONS)] = 50
     after: Annotated[str, matching("-?[0-9]{1,30}[.]" + fields.ID_PATTERN, "the value in a page's `next`")] = ""
-    filter: Literal[requests.FILTERS] = requests.NEWEST
+    filter: choices.TxnFilter = requests.NEWEST
     statement: Annotated[str, Meta(max_length=200), doc("Text that a statement contains.")] = ""
     table: Annotated[str, Meta(max_length=200), doc("A table that the transaction used.")] = ""
     key: Annotated[str, Meta(max_length=200), doc("A primary key in `table`, with commas between columns.")] = ""
@@ -93,7 +91,7 @@ class RecentTransaction(Struct):
 
     id: TransactionId
     gateway: str
-    state: Literal[ACTIVE, UNDECIDED, COMMITTED, ABORTED]
+    state: choices.RecentTxnState
     begun_at: Time | None
     ended_at: Time | None
     duration_ms: Annotated[float, Meta(ge=0)] | None
@@ -135,7 +133,7 @@ class Transactions(Page[RecentTransaction]):
     silent: UnreachableNodes
 
     @classmethod
-    def of(cls, path: str, query: TransactionQuery, page: requests.TxnSummaryPage) -> Self:
+    def of_summaries(cls, path: str, query: TransactionQuery, page: requests.TxnSummaryPage) -> Self:
         results = [RecentTransaction.of(txn) for txn in page.transactions]
         return cls(results, query.next_path(path, page.next) if page.next else None, **_coverage(page))
 
@@ -172,11 +170,11 @@ class TraceView(StoreView):
     """Shows the steps of one transaction."""
 
     @endpoint("trace", "Show the steps of a transaction", errors=(504,))
-    def get(self, request: Request, id: IdOrKey) -> Trace:
+    def get(self, request: ApiRequest, id: IdOrKey) -> Trace:
         trace = store.on_behalf_of(request.user).trace(read_id(id))
-        status = trace.status and TxnStatusReply.of(trace.status)
+        status = TxnStatusReply.of(trace.status) if trace.status else None
         steps = [Step.of(step) for step in trace.steps]
-        transaction = trace.transaction and RecentTransaction.of(trace.transaction)
+        transaction = RecentTransaction.of(trace.transaction) if trace.transaction else None
         return Trace(trace.id, status, transaction, steps, **_coverage(trace))
 
 

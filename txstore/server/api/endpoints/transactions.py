@@ -5,23 +5,22 @@ A *one-shot* transaction has all its statements in one request. An *interactive*
 """
 
 from datetime import UTC, datetime, timedelta
-from typing import Annotated, Any, Literal, Self
+from typing import Annotated, Any, Final, Literal, Self
 
 import msgspec
 from msgspec import UNSET, Meta, Struct, UnsetType
 from rest_framework.exceptions import PermissionDenied
-from rest_framework.request import Request
 
 from txstore.client import Cluster
 from txstore.errors import BadRequest, Forbidden
 from txstore.protocol import requests
 from txstore.protocol.json_values import result_to_json, time_to_json
 from txstore.protocol.lock_table import conditions_of
-from txstore.protocol.requests import ACTIVE, COMMITTED
+from txstore.protocol.requests import ACTIVE
 from txstore.protocol.workload import TxnSearch
 from txstore.server import store
-from txstore.server.api import examples, fields
-from txstore.server.api.base import StoreView, endpoint
+from txstore.server.api import choices, examples, fields
+from txstore.server.api.base import ApiRequest, StoreView, endpoint
 from txstore.server.api.endpoints.traces import TransactionQuery, Transactions
 from txstore.server.api.fields import Count, Input, Time, Timestamp, TransactionId, doc, matching, timestamp
 from txstore.server.api.permissions import denial_message
@@ -33,8 +32,8 @@ from txstore.server.roles.admission import READ_SOME, WRITE_SOME, is_admitted
 from txstore.server.tracing.databases import in_callers_trace
 
 MAX_STATEMENTS = 1_000
-ONE_SHOT = "one-shot"
-INTERACTIVE = "interactive"
+ONE_SHOT: Final = "one-shot"
+INTERACTIVE: Final = "interactive"
 # These pieces of JSON Schema document the rules that span several fields. The methods below enforce them.
 WITHOUT_DATABASE = {"properties": {"statements": {"items": {"not": {"required": ["database"]}}}}}
 WITH_LISTED_PARAMS = {"dependentSchemas": {"database": {"properties": {"params": {"type": "array"}}}}}
@@ -99,7 +98,7 @@ class OneShot(Statements):
         "dependentSchemas": dict.fromkeys(("as_of", "max_staleness_ms", "fence"), WITHOUT_DATABASE),
     }
 
-    mode: Literal[ONE_SHOT] = ONE_SHOT
+    mode: Literal["one-shot"] = ONE_SHOT
     read_only: Annotated[bool | None, doc("true allows only SELECT. A request of SELECTs is read-only anyway.")] = None
     as_of: AsOf = ""
     max_staleness_ms: Annotated[int, Meta(ge=1, le=requests.MAX_STALENESS_MS)] = 0
@@ -115,14 +114,21 @@ class OneShot(Statements):
             raise BadRequest('"as_of" and "max_staleness_ms" are for txstore\'s own tables, not for a "database".')
         if self.fence and any(self.databases()):
             raise BadRequest('"fence" is for txstore\'s own tables, not for a "database".')
-        past = {"as_of": self.as_of, "max_staleness_ms": self.max_staleness_ms}
-        return requests.Request(self.checked(), self.timeout_ms, self.read_only, key, session_token=token, **past)
+        return requests.Request(
+            self.checked(),
+            self.timeout_ms,
+            self.read_only,
+            key,
+            session_token=token,
+            as_of=self.as_of,
+            max_staleness_ms=self.max_staleness_ms,
+        )
 
 
 class Begin(Input):
     """Begins an interactive transaction, whose statements follow in separate requests."""
 
-    mode: Literal[INTERACTIVE]
+    mode: Literal["interactive"]
     age: Annotated[fields.Age, doc("The age from an aborted attempt's error. The retry keeps its priority.")] = ""
     timeout_ms: fields.TimeoutMs = fields.DEFAULT_TIMEOUT_MS
 
@@ -155,7 +161,7 @@ class Reply(Struct):
     links = dict.fromkeys(("fate", "fence"), "/id")
 
     id: Annotated[str, matching(f"({fields.ID_PATTERN})?")]
-    state: Literal[COMMITTED]
+    state: choices.Committed
     commit_ts: Timestamp | None
     ts: Timestamp | None
     session_token: Timestamp | None
@@ -187,7 +193,7 @@ class Begun(fields.Created):
     links = dict.fromkeys(("run_statements", "savepoint", "commit", "rollback", "fate"), "/id")
 
     id: TransactionId
-    state: Literal[ACTIVE]
+    state: choices.Active
     expires_at: Annotated[Time, doc("The transaction is rolled back then, unless a request arrives first.")]
     idle_ms: Annotated[Count, doc("The transaction is rolled back when it has been idle for this long.")]
     lives_ms: Annotated[Count, doc("The transaction is rolled back this long after it began.")]
@@ -199,10 +205,10 @@ class TransactionsView(StoreView):
     required_permissions = {"GET": READ, "POST": READ_SOME}
 
     @endpoint("transactions", "List the transactions that the nodes remember")
-    def get(self, request: Request, query: TransactionQuery) -> Transactions:
+    def get(self, request: ApiRequest, query: TransactionQuery) -> Transactions:
         search = TxnSearch(query.statement, query.table, query.key)
         page = store.on_behalf_of(request.user).transactions(query.filter, query.limit, query.after, search=search)
-        return Transactions.of(request.path, query, page)
+        return Transactions.of_summaries(request.path, query, page)
 
     @endpoint(
         "transact",
@@ -210,13 +216,16 @@ class TransactionsView(StoreView):
         errors=(409, 422, 504),
         examples=examples.TRANSACTIONS,
     )
-    def post(self, request: Request, query: fields.DatabaseQuery, body: Transaction, key: str) -> Reply | Begun:
-        if isinstance(body, Begin) and query.dbname != requests.DEFAULT_DATABASE:
+    def post(self, request: ApiRequest, query: fields.DatabaseQuery, body: Transaction, key: str) -> Reply | Begun:
+        if isinstance(body, OneShot):
+            return _run(request, body, key, query.dbname)
+        assert isinstance(body, Begin), "the body is one of the variants"
+        if query.dbname != requests.DEFAULT_DATABASE:
             raise BadRequest('Give "dbname" to each request that runs statements in the transaction.', sqlstate="3D000")
-        return _begin(request, body, key) if isinstance(body, Begin) else _run(request, body, key, query.dbname)
+        return _begin(request, body, key)
 
 
-def _run(request: Request, body: OneShot, key: str, dbname: str) -> Reply:
+def _run(request: ApiRequest, body: OneShot, key: str, dbname: str) -> Reply:
     """Runs a one-shot transaction. It is read-only if the user may not write."""
     store_request = body.request(key)
     databases = body.databases()
@@ -259,7 +268,7 @@ def _read(cluster: Cluster, store_request: requests.Request) -> requests.Reply:
     return cluster.submit(store_request)
 
 
-def _begin(request: Request, body: Begin, key: str) -> Begun:
+def _begin(request: ApiRequest, body: Begin, key: str) -> Begun:
     """Begins an interactive transaction. That needs a right to write, because even its reads take locks."""
     if key:
         raise BadRequest("An interactive transaction takes no Idempotency-Key. Ask for its outcome by its id.")

@@ -3,18 +3,16 @@
 A *fence* aborts a transaction unless it has committed, so its outcome is final afterwards.
 """
 
-from typing import Annotated, Literal, Self
+from typing import Annotated, Self
 
 from msgspec import Meta, Struct
-from rest_framework.request import Request
 
-from txstore.errors import DID_NOT_HAPPEN, HAPPENED, UNKNOWN, Forbidden, NotFound
+from txstore.errors import Forbidden, NotFound
 from txstore.protocol import ids, requests
-from txstore.protocol.requests import ABORTED, ACTIVE, COMMITTED, EXPIRED, UNDECIDED
 from txstore.protocol.workload import is_transaction
 from txstore.server import store
-from txstore.server.api import fields
-from txstore.server.api.base import StoreView, endpoint
+from txstore.server.api import choices, fields
+from txstore.server.api.base import ApiRequest, StoreView, endpoint
 from txstore.server.api.fields import Timestamp, doc, matching, timestamp
 from txstore.server.api.permissions import (
     ABORT_PERMISSIONS,
@@ -53,8 +51,8 @@ class TxnStatusReply(Struct):
     """What became of a transaction, or of the request with an idempotency key."""
 
     id: IdOrKey
-    state: Literal[ACTIVE, UNDECIDED, COMMITTED, ABORTED, EXPIRED]
-    outcome: Literal[HAPPENED, DID_NOT_HAPPEN, UNKNOWN]
+    state: choices.TxnState
+    outcome: choices.Outcome
     commit_ts: Timestamp | None
     reason: str | None
     transaction: Annotated[str | None, doc("The id that was committed under a key.")]
@@ -72,7 +70,7 @@ class TxnStatusView(StoreView):
     required_permissions = {"GET": READ_SOME, "DELETE": (READ, *ABORT_PERMISSIONS, READ_SOME)}
 
     @endpoint("end", "End a transaction or a read in progress", errors=(504,))
-    def delete(self, request: Request, id: RunningId) -> Ended:
+    def delete(self, request: ApiRequest, id: RunningId) -> Ended:
         # Ending a transaction fences it, which writes to a replicated log. So a mere reader may end only reads.
         if is_transaction(id) and not has_any(request.user, ABORT_PERMISSIONS):
             raise Forbidden(denial_message(request, WRITE))
@@ -81,7 +79,7 @@ class TxnStatusView(StoreView):
         return Ended(id, store.on_behalf_of(request.user).cancel(id))
 
     @endpoint("fate", "Show whether a transaction committed", errors=(504,))
-    def get(self, request: Request, id: IdOrKey) -> TxnStatusReply:
+    def get(self, request: ApiRequest, id: IdOrKey) -> TxnStatusReply:
         return TxnStatusReply.of(store.on_behalf_of(request.user).txn_status(read_id(id)))
 
 
@@ -91,7 +89,7 @@ class FenceView(StoreView):
     required_permissions = {"POST": ABORT_PERMISSIONS}
 
     @endpoint("fence", "Make sure that a transaction is committed or will never be", errors=(504,))
-    def post(self, request: Request, id: IdOrKey, body: fields.Nothing) -> TxnStatusReply:
+    def post(self, request: ApiRequest, id: IdOrKey, body: fields.Nothing) -> TxnStatusReply:
         id = read_id(id)
         if ends_as_operator(request.user, id):
             return TxnStatusReply.of(audit.resolve(id, request.user.get_username(), "REST"))

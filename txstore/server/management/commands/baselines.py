@@ -11,6 +11,7 @@ from rich.console import Console
 from monitoring.history import backtest, series, store
 from monitoring.history.backtest import DOUBLED_MINUTES, Score
 from monitoring.history.baseline import DAY
+from txstore.server.management.output import as_file
 
 
 class Command(BaseCommand):
@@ -38,4 +39,4 @@ class Command(BaseCommand):
                 trials = evaluated[::DOUBLED_MINUTES]
                 scores[chart.title] += backtest.score(values, evaluated, chart.min_change, trials=trials)
         self.stdout.write(f"The first {learning_days} days are for learning. Real incidents count as alarms, too.")
-        Console(file=self.stdout, width=110).print(backtest.table(scores))
+        Console(file=as_file(self.stdout), width=110).print(backtest.table(scores))

@@ -11,6 +11,7 @@ from rich.console import Console
 
 from txstore.errors import StoreError
 from txstore.server.config.data_dir import DataDirError
+from txstore.server.management.output import as_file
 from txstore.server.operations import subcommands
 
 
@@ -32,7 +33,7 @@ class Command(BaseCommand):
     def handle(self, *, subcommand: str, **arguments: Any) -> None:
         self.stdout.ending = ""  # rich ends its lines itself
         try:
-            _module(subcommand.replace("-", "_")).run(Console(file=self.stdout), **arguments)
+            _module(subcommand.replace("-", "_")).run(Console(file=as_file(self.stdout)), **arguments)
         except (StoreError, DataDirError) as error:
             raise CommandError(str(error)) from error
 

@@ -23,7 +23,9 @@ class Command(HostCommand):
         super().add_arguments(parser)
         parser.add_argument("--authority", type=Path, help="a PEM file with the key and certificate of your own CA")
 
-    def set_up(self, data_dir: DataDir, *, address: str, authority: Path | None, **options: Any) -> None:
+    def set_up(self, data_dir: DataDir, **options: Any) -> None:
+        address: str = options["address"]
+        authority: Path | None = options["authority"]
         if not address:
             raise DataDirError("--address is missing: give the name or IP address at which other hosts reach this one.")
         host = up.new_host(os.environ, address, options["name"], options["nodes"], options["zone"])

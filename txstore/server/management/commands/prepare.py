@@ -6,11 +6,11 @@ from django.conf import settings
 from django.contrib.auth import get_user_model
 from django.core.management import call_command
 from django.core.management.base import BaseCommand
-from django.db import connection
 
 from monitoring.models import IDS_PER_HOST, Alert, HealthEvent
 from txstore.server.launcher import database
 from txstore.server.state import replica
+from txstore.server.state.base import connection
 from txstore.server.state.tables import skip_ids
 
 

@@ -19,6 +19,7 @@ from txstore.celery import app
 from txstore.errors import StoreError
 from txstore.server import store
 from txstore.server.config.data_dir import UP
+from txstore.server.management.output import as_file
 
 COLOURS = {OK: "green", FAIL: "red"}
 INTERRUPTED = 130
@@ -42,7 +43,7 @@ class Command(BaseCommand):
 
     def handle(self, *, seconds: float, clients: int, workloads: str, **_: Any) -> None:
         self.stdout.ending = ""  # rich ends its lines itself
-        console = Console(file=self.stdout)
+        console = Console(file=as_file(self.stdout))
         try:
             options = SelfCheckOptions(seconds, clients, workloads.split(","))
             # Without a cluster, fail here instead of storing a run that could not be made.

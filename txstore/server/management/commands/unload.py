@@ -26,7 +26,7 @@ class Command(BaseCommand):
         parser.add_argument("--as-of", default="", help="a timestamp, a time with its offset, or an age: --as-of=-5m")
         parser.add_argument("--shard", default="", help="only the rows on this shard, such as s1")
 
-    def handle(self, *, pairs: list[str], format: str, as_of: str, shard: str, database: str, **_: Any) -> None:
+    def handle(self, *, pairs: list[str], format: str, as_of: str | int, shard: str, database: str, **_: Any) -> None:
         if len(pairs) % 2:
             raise CommandError("Name a file after each table. Nothing was written.", returncode=2)
         for table, file in zip(pairs[::2], pairs[1::2], strict=True):

@@ -18,6 +18,7 @@ from txstore.server.launcher import compiler, up
 from txstore.server.launcher.progress import ProgressDisplay
 from txstore.server.launcher.renewal import CertificateRenewer
 from txstore.server.launcher.supervisor import Program, Supervisor, die_with_parent
+from txstore.server.management.output import as_file
 
 
 class Command(BaseCommand):
@@ -51,7 +52,7 @@ class Command(BaseCommand):
             raise CommandError(str(error), returncode=2) from error
         with lock_file:
             self.stdout.ending = ""
-            steps = ProgressDisplay(self.stdout)
+            steps = ProgressDisplay(as_file(self.stdout))
             steps.print_line(f"Starting txstore on {data_dir.path}")
             data_dir.create(options.topology, options.addresses(), options.metrics_port)
             # A new data directory had no secret key yet when the settings were loaded.
