@@ -47,7 +47,7 @@ def group(request: HttpRequest, name: str) -> HttpResponse:
 
 def _transfer(request: HttpRequest, name: str) -> HttpResponse:
     text = request.POST.get("node", "")
-    if not text.isdecimal():
+    if not (text.isascii() and text.isdecimal() and len(text) <= 3):
         raise Http404("there is no such node")
     try:
         result = run_in_worker(audit.transfer_leader, [name, int(text)], request.user.get_username(), "admin")

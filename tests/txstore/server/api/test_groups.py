@@ -116,3 +116,4 @@ def test_an_unknown_group_or_malformed_node_is_not_found(client: Any, cluster: F
     client.force_login(user("operators", is_staff=True))
     assert client.get("/admin/cluster/groups/s99/").status_code == 404
     assert client.post("/admin/cluster/groups/s1/", {"node": "n2"}).status_code == 404
+    assert client.post("/admin/cluster/groups/s1/", {"node": "9" * 5_000}).status_code == 404
