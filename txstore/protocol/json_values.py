@@ -49,9 +49,12 @@ def result_to_json(result: Result) -> Any:
 
 
 def large_as_text(result: Result) -> Result:
-    """Converts a large result to JSON text, and returns a small one unchanged."""
-    text = msgspec.json.encode(result_to_json(result))
-    return Result(json=text, next=result.next) if len(text) > LARGE_BYTES else result
+    """Converts a large result to JSON text, and returns a small one unchanged.
+
+    The notices stay outside the text, because the gateway may add more.
+    """
+    text = msgspec.json.encode(result_to_json(msgspec.structs.replace(result, notices=[])))
+    return Result(json=text, next=result.next, notices=result.notices) if len(text) > LARGE_BYTES else result
 
 
 def value_to_json(value: Value, type: str) -> Value:

@@ -10,7 +10,7 @@ import msgspec
 from nodes.sql.plan import BoundStatement, MergePlan, PlanKind
 from nodes.sql.schema import Fragment, ShardRows
 from nodes.workers.tasks import MergeRows
-from txstore.protocol.json_values import LARGE_BYTES, result_to_json
+from txstore.protocol.json_values import LARGE_BYTES, large_as_text, result_to_json
 from txstore.protocol.requests import Column, Result
 
 ROW = [2**60, 1.5, float("inf"), b"\x00\xff", datetime(2026, 1, 2, tzinfo=UTC), 'it\'s "\u00e9"', True, None, "1.10"]
@@ -53,3 +53,11 @@ def test_a_large_result_is_written_as_the_api_shows_it() -> None:
 def test_a_small_result_is_not_converted() -> None:
     """It may be stored for a repeat of the request, which may come from a client that does not use JSON."""
     assert merged(10, from_json=True) == merged(10, from_json=False)
+
+
+def test_a_large_result_has_the_notices_of_both_the_worker_and_the_gateway() -> None:
+    result = large_as_text(Result([Column("text", "TEXT")], [["x" * LARGE_BYTES]], 1, notices=[{"message": "worker"}]))
+    assert result.json
+    result.notices = [*result.notices, {"message": "gateway"}]
+    sent = msgspec.json.decode(msgspec.json.encode(result_to_json(result)))
+    assert sent["notices"] == [{"message": "worker"}, {"message": "gateway"}]
