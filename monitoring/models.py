@@ -19,7 +19,8 @@ from monitoring.checks import states
 from monitoring.checks.base import CLUSTER
 from monitoring.checks.rules import ADVICE, ALERT_TITLES, TITLES
 
-IDS_PER_HOST = 10**7  # the ids of a host's alerts and events begin at its node's number times this
+# The ids of a host's alerts and events begin at its node's number times this, so an id tells which host has the row.
+IDS_PER_HOST = 10**7
 STATE_CHOICES = [(state, state) for state in states.STATES]
 
 
@@ -268,7 +269,8 @@ class Rollup(PeriodRow):
 
 
 class ClusterSnapshot(PeriodRow):
-    """The cluster page at the worst moment of a period. `severity` is that of its health."""
+    """The cluster page at the worst moment of a period. `severity` ranks the state of the worst health check at that
+    moment, and higher is worse."""
 
     severity = models.PositiveSmallIntegerField()
 

@@ -1,6 +1,7 @@
-"""Defines the Celery app. The admin sets the intervals of its periodic tasks.
+"""Defines the Celery app. The intervals of its periodic tasks are rows in the database, edited on Django's admin site.
 
-The worker and beat wait until Django's database is migrated, so the programs can start in any order.
+The programs can start in any order, because the worker and beat wait until Django's database is migrated (consumer.py
+and scheduler.py in txstore/server/worker/).
 """
 
 from __future__ import annotations

@@ -1,7 +1,8 @@
 """Defines the checks on metrics. Each has one condition, which Celery evaluates and Prometheus gets as PromQL.
 
-Most conditions look only at the time since the previous scrape. Their samples are then independent of each other, so
-one outlier cannot change a check's state.
+A state changes only after `patience` samples in a row (base.py). Most conditions look only at the time since the
+previous scrape, so that one outlier usually spoils only one sample. Two windows overlap if the check runs less than
+half an interval after a scrape, because `scrapes.window` then goes back to the scrape before that.
 """
 
 from dataclasses import dataclass
@@ -130,8 +131,8 @@ class Aborts(MetricCheck):
     attempt.
 
     The share is high from `warn_share` on, with at least `min_per_s` aborts a second. It has jumped if it is at least
-    `jump_share` and `jump_factor` times its recent average, with at least `jump_per_s` aborts a second. A client's own
-    ROLLBACK does not count.
+    `jump_share`, and also at least `jump_factor` times its recent average, with at least `jump_per_s` aborts a second.
+    A client's own ROLLBACK does not count.
     """
 
     name = "aborts"

@@ -87,7 +87,7 @@ def of_node(driver: Driver, category: str, limit: int, after: str, search: TxnSe
         return _page(in_doubt.of_node(driver), category, limit + 1, rank_of_cursor(after))
     try:
         matches = None if search is None else matcher(driver, category, search)
-    except StoreError:  # the node that was asked has a newer or an older catalog
+    except StoreError:  # the node that merges the pages has accepted this search, so its catalog differs from ours
         return []
     return driver.trace.transactions(category, limit + 1, rank_of_cursor(after), matches)
 

@@ -14,6 +14,7 @@ from nodes.sql.binding import KeyLocator, placeholders
 from nodes.sql.schema import BIGINT, ColumnDef, Fragment, Lock, LockMode, SequenceDef, SequenceState, TableDef
 from nodes.sql.shard_map import ShardMap
 
+# Despite its name, the key column "one" holds the sequence's id.
 COLUMNS = tuple([ColumnDef(name, BIGINT, True) for name in ("one", "last_value", "is_called")])
 
 
@@ -44,7 +45,10 @@ def after(sequence: TableDef, state: SequenceState, count: int) -> SequenceState
 
 
 def arbitrary_value(sequence: TableDef, fraction: float = 0.0) -> int:
-    """Returns a value that rows are unlikely to have. Each `fraction` from 0 to 1 gives another one."""
+    """Returns a value that rows are unlikely to have. Each `fraction` from 0 to 1 gives another one.
+
+    A trial run starts the sequence there, to learn how many real values a statement needs.
+    """
     definition = definition_of(sequence)
     span = definition.max_value - definition.min_value
     # The values lie between four and five sevenths of the range.
@@ -89,7 +93,8 @@ def update_to_advance(sequence: TableDef, count: int) -> SequenceUpdate:
     limit.
     """
     increment = definition_of(sequence).increment
-    steps = "max(0, min(?2 - 1 + is_called, (?4 - last_value) / ?3))"  # an overflow gives a large float, which loses
+    # If `?4 - last_value` overflows, SQLite computes it as a large float, and `min` takes the count.
+    steps = "max(0, min(?2 - 1 + is_called, (?4 - last_value) / ?3))"
     assignments = f"last_value = last_value + ?3 * {steps}, is_called = 1"
     return SequenceUpdate(assignments, [count, increment, _end(sequence)], "?2 > 0")
 

@@ -101,8 +101,10 @@ class Connection:
             raise self._fail(str(error)) from error
 
     async def receive(self, seconds: float, min_bytes: int = 1) -> bytes:
-        """Returns the next message. Raises TimeoutError after `seconds`, and EndOfStream at the end of the stream. The
-        caller need not be woken before `min_bytes` bytes have arrived or the time is up."""
+        """Returns the next message. Raises TimeoutError after `seconds`, and EndOfStream at the end of the stream.
+
+        `min_bytes` is a hint that saves wake-ups (SO_RCVLOWAT): fewer bytes may go unnoticed until the time is up.
+        """
         if not self._bodies:
             deadline = Deadline(self._env, seconds)
             # The socket counts encrypted bytes. The rest of a message that has begun to arrive may be of any length.
@@ -121,7 +123,7 @@ class Connection:
         self._socket.close()
 
     def abandon(self) -> None:
-        """Drops the connection without notifying the node."""
+        """Drops the connection without notifying the node, after a fork or after its event loop has ended."""
         self._socket.abandon()
 
     async def _run_handshake(self, deadline: Deadline, grace_s: float) -> None:
@@ -133,7 +135,7 @@ class Connection:
                     await self._socket.send(output, deadline.left())
                 self._feed(await self._receive_chunk(deadline.left()))
             peer_certificate(self._tls, is_dialler=True)
-            deadline = deadline.minus(-grace_s)
+            deadline = deadline.minus(-grace_s)  # the node is alive, so the deadline moves later
             await self._socket.send(self._tls.output(), deadline.left())
             node = read_introduction(await self.receive(deadline.left()))
         except FrameError as error:

@@ -23,13 +23,16 @@ LOCK_CREATE = """CREATE TABLE IF NOT EXISTS txstore_locks (
 ) SHARD BY (name)"""
 # This deletes the caller's own claim $2, and all expired claims.
 LOCK_CLEAR = "DELETE FROM txstore_locks WHERE name = $1 AND (claim = $2 OR expires <= $3)"
-# This finds the claims that conflict with the claim $2, and are granted or have an earlier ticket.
+# This finds up to 50 claims that conflict with the claim $2, and are granted or have a ticket before its ticket $3.
+# $4 says whether the claim $2 is shared.
 LOCK_AHEAD = """SELECT claim FROM txstore_locks WHERE name = $1 AND claim <> $2 AND (lease <> '' OR ticket < $3)
     AND NOT (is_shared AND $4) AND expires > $5 LIMIT 50"""
+# $1 to $7 are the columns from `name` to `ticket`. $8 is the claim's lifetime, as a difference of timestamps.
 LOCK_INSERT = "INSERT INTO txstore_locks VALUES ($1, $2, $3, $4, $5, $6, $7, $8::bigint + $9::bigint)"
 _HELD = "name = $1 AND claim = $2 AND lease = $3"
 _IS_OWNER = "(owner = $4::bigint OR $4::bigint = 0)"  # user 0 may act on any lease
 LOCK_FENCE = f"SELECT 1 FROM txstore_locks WHERE {_HELD} AND expires > $4"
+# $5 is the lease's new lifetime, as a difference of timestamps.
 LOCK_RENEW = f"""UPDATE txstore_locks SET expires = $5::bigint + $6::bigint
     WHERE {_HELD} AND {_IS_OWNER} AND expires > $6"""
 LOCK_RELEASE = f"DELETE FROM txstore_locks WHERE {_HELD} AND {_IS_OWNER}"
@@ -65,6 +68,7 @@ MAP_WRITES = (MAP_CREATE, MAP_DELETE_OLD, MAP_INSERT, MAP_DELETE, MAP_BEGIN, MAP
 # -- distributed transactions, for txstore/atomic/decisions.py
 
 MAX_PARAMETERS = 6_000  # of `decision_insert` and `decision_delete`
+# The CHECK refuses a decision that arrives so late that recovery may already have aborted the transaction.
 DECISION_CREATE = """CREATE TABLE IF NOT EXISTS txstore_decisions (
     id TEXT, part INT, database TEXT NOT NULL, alias TEXT NOT NULL, prepared TIMESTAMPTZ NOT NULL,
     decided TIMESTAMPTZ NOT NULL DEFAULT now(), expires TIMESTAMPTZ NOT NULL,

@@ -10,7 +10,8 @@
     hand over   TakeOver(ballot)           ───>   starts phase 1 at once
 
 Ballots are integers (ballots.py), and slots count from 1. See Lamport, Paxos Made Simple, sections 2.2 and 3.
-A *case* such as P04 names a tested scenario. Most of them are transcripts in tests/scripts/paxos/.
+The other modules of this folder cite tested scenarios as *cases*, such as P04. Most of them are transcripts in
+tests/nodes/core/paxos/scripts/.
 """
 
 from __future__ import annotations
@@ -38,8 +39,8 @@ class PreVoteRequest(msgspec.Struct, array_like=True, frozen=True, tag=150):
 
 
 class PreVoteResponse(msgspec.Struct, array_like=True, frozen=True, tag=151):
-    """Answers a pre-vote. It is `granted` if the sender has heard no leader within the leader timeout, and
-    still has all entries that the candidate would ask for in phase 1."""
+    """Answers a pre-vote. It is `granted` if the sender does not lead, has heard no leader but the candidate within the
+    leader timeout, and still has all entries that the candidate would ask for in phase 1."""
 
     attempt: int
     granted: bool
@@ -97,7 +98,7 @@ class HeartbeatReply(msgspec.Struct, array_like=True, frozen=True, tag=157):
     round: int
     clock_ms: int
     chosen: int
-    deliverable_slot: int = 0  # see `has_usable_store`
+    deliverable_slot: int = 0  # equals `chosen`, or NO_STORE if the sender needs a snapshot (replicated_log.py)
 
 
 class Nack(msgspec.Struct, array_like=True, frozen=True, tag=158):

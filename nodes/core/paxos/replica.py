@@ -4,12 +4,16 @@ A follower that hears no leader for a random timeout starts a pre-vote. If a maj
 slots not known to be chosen. It then proposes the entries that it found, appends a no-op, and leads.
 nodes/core/replicated_log.py defines the terms, and messages.py has a chart of the protocol.
 
-*Invariants*: a message with a ballot below the promised one changes nothing. A leader steps down when it learns of a
-higher ballot. A node sends its ballot only after it has durably promised it. A node cannot lead if it lacks entries
-that a member of its majority has trimmed. A membership change takes effect at the following slot, and a new voter may
-stand for election once it has delivered that change. The reported epoch is the highest durably promised ballot, so a
-restart cannot lower it. The chosen slot is journalled together with other records, or on its own at most once per
-heartbeat.
+*Invariants*:
+
+- A Prepare, Accept or Heartbeat with a ballot below the promised one gets a Nack and changes nothing.
+- A leader steps down when one of these three has a higher ballot, or when its own ballot gets a Nack.
+- A node sends its ballot only after it has durably promised it.
+- A node cannot lead if it lacks entries that a member of its majority has trimmed.
+- A membership change takes effect at the following slot. A new voter may stand for election once it has delivered it.
+- The reported epoch is the highest durably promised ballot, so a restart cannot lower it.
+- The chosen slot is journalled together with other records. It gets a write of its own only when a membership change
+  is chosen, or at a heartbeat tick if the journal lags by MAX_UNRECORDED_CHOSEN slots.
 *Left out*: leases. See Lamport, Paxos Made Simple, and Chandra et al., Paxos Made Live.
 """
 
@@ -79,15 +83,15 @@ class PaxosReplica(ReplicatedLog):
         self._learner = Learner(self._acceptor, timing.retransmit, applied, config)
         self._role: PreVoteRound | PrepareRound | Leader | None = None
         self._leader: int | None = None
-        self._reads: list[tuple[int, bool]] = []
-        # This is the highest ballot seen; this node's next ballot must exceed it.
+        self._reads: list[tuple[int, bool]] = []  # (token, confirmed) of the reads that the next drain reports
+        # The highest promise that a Nack or a pre-vote has reported. The next ballot exceeds it and the own promise.
         self._highest_ballot = self._acceptor.promised
         self._now_ticks = 0
         self._leader_idle_ticks = NEVER  # the time since the last message from a leader
         self._was_transferred = False
         self._wait_ticks = rng.randint(1, 3) if preferred else self._timeout()  # the time until the next pre-vote
         self._resend_ticks = 0  # the time since a candidate last sent its requests
-        self._clocks_ms = {me: 0}
+        self._clocks_ms = {me: 0}  # the latest wall clock that each node has reported, for `majority_clock_ms`
         self._pending_heartbeat: Heartbeat | None = None  # its answer waits for this node's heartbeat tick
         self._last_acked = (0, 0)  # (ballot, round) of the last answered heartbeat
         self._handlers: dict[type, Callable[[int, Any], None]] = {
@@ -350,10 +354,10 @@ class PaxosReplica(ReplicatedLog):
         self._prepare_if_granted(role)
 
     def _on_pre_vote_request(self, sender: int, message: PreVoteRequest) -> None:
+        # A leader that starts a pre-vote has stepped down, so its followers need not wait for the timeout.
         misses_leader = self._leader_idle_ticks >= self._timing.leader_timeout or sender == self._leader
         # The candidate would ask for entries that this acceptor has trimmed.
         is_behind = message.chosen < self._acceptor.first_slot - 1
-        # A leader that starts a pre-vote has stepped down, so its followers may grant it.
         granted = misses_leader and not is_behind and not isinstance(self._role, Leader)
         self._send(sender, PreVoteResponse(message.attempt, granted, self._acceptor.promised))
 
@@ -513,7 +517,7 @@ class PaxosReplica(ReplicatedLog):
         self._pending_heartbeat = None
         self._last_acked = (heartbeat.ballot, heartbeat.round)
         clock_ms = self._clocks_ms[self._me]
-        chosen = self._learner.deliverable()
+        chosen = self._learner.deliverable()  # the reply counts only the chosen entries that are durable here
         deliverable_slot = NO_STORE if self.needs_snapshot else chosen
         self._send(node_of(heartbeat.ballot), HeartbeatReply(*self._last_acked, clock_ms, chosen, deliverable_slot))
 

@@ -13,7 +13,7 @@
 `term` is the sender's current term, except in `RequestPreVote`, which names the term that it would start. An entry's
 `epoch` is the term in which it was first proposed. "The Raft paper" is Ongaro and Ousterhout, In Search of an
 Understandable Consensus Algorithm. "The dissertation" is Ongaro, Consensus: Bridging Theory and Practice. A *case* such
-as R05 names a tested scenario. Most of them are transcripts in tests/scripts/raft/.
+as R05 names a tested scenario. Most of them are transcripts in tests/nodes/core/raft/scripts/.
 
 *Invariants*: messages have the tags 100..129, records have 130..149, and no tag is reused.
 A follower that needs compacted entries gets a copy of the store instead (nodes/core/snapshot_transfer.py).

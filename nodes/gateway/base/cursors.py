@@ -13,8 +13,8 @@ from cryptography.hazmat.primitives.ciphers.aead import AESSIV
 
 from nodes.sql.gather.pages import invalid_cursor
 
-_SEALED = b"\2"  # this first byte tells a sealed cursor from END_OF_SHARD and SPOOLED
-_PURPOSE = b"txstore: the cursor of a page"  # derives a key from the secret that serves nothing else
+_SEALED = b"\2"  # this first byte tells a sealed cursor from END_OF_SHARD and SPOOLED (txstore/protocol/requests.py)
+_PURPOSE = b"txstore: the cursor of a page"  # the secret has other uses, so cursors get a key of their own
 
 
 def seal(secret: bytes, cursor: bytes) -> bytes:

@@ -5,6 +5,8 @@ A table becomes two STRICT, WITHOUT ROWID tables. `t{id}_{shape}` holds the curr
 version has, and an UPDATE keeps the old `_ts`. `_ts` comes first, so that an added column is always the last one.
 
 `_ts` is the commit timestamp at which a version began, and `_end` the one at which it was replaced or deleted.
+An *evaluation* runs a user's statements and rolls them back. It leaves an *image* of each changed row, which every
+replica *installs* at the commit (images.py).
 
 If ADD COLUMN is rolled back after rows were written, their records still have a value for the column. So it stays as an
 unused column, a *gap*. For each gap, `TableDef.gaps` has the position of the column that follows it.
@@ -34,8 +36,10 @@ BOOL = "bool"
 REAL = "real"
 CHECK = "check"
 
-COMMITTED = "_ts <> 0"  # only queries with this condition use the index of `_ts`, and no evaluation writes to it
-_GAP = "gap".ljust(64, "_")  # no user's column has so long a name that ends in a digit
+# The condition of the partial index on `_ts`. A query must repeat it to use the index. The rows that an evaluation
+# inserts have `_ts` 0, so they stay out of the index.
+COMMITTED = "_ts <> 0"
+_GAP = "gap".ljust(64, "_")  # a gap's name is this and its number; no user's column has so long a name with that ending
 BATCH_VALUES = 100  # measured: one INSERT with this many values takes half as long as one INSERT for each row
 
 # A layout takes a few times the bytes of its definition. So definitions over SMALL_BYTES have a cache of their own,

@@ -27,7 +27,10 @@ class OwnPassword(PasswordChangeView):
 
 @sensitive_post_parameters()
 def login(request: HttpRequest) -> HttpResponse:
-    """Shows the theme's log-in page, and marks the browser with a cookie after a successful log-in."""
+    """Shows the admin's log-in page, and marks the browser with a cookie after a successful log-in.
+
+    A marked browser has its own count of wrong passwords, so attackers cannot lock it out (password_forms.py).
+    """
     response = _with_status(request, admin.site.login(request))
     if request.method == "POST" and response.status_code == 302:  # Only a successful log-in redirects.
         cookie = browser_cookie(request.user.get_username())

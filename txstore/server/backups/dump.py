@@ -44,7 +44,7 @@ def back_up(cluster: Cluster, archive: Archive, jobs: ParallelJobs, keep: int = 
     BackupError, StoreError or OSError.
     """
     timeline = Timeline(archive, cluster_id(cluster))
-    timeline.find(ID, str)  # this refuses another key than the archiver's
+    timeline.find(ID, str)  # raises BackupError if the archiver has written this file with another encryption key
     try:
         ts, definitions = read_definitions(cluster, 0, 0)
         segment = Segment(definitions)
@@ -55,6 +55,7 @@ def back_up(cluster: Cluster, archive: Archive, jobs: ParallelJobs, keep: int = 
     timeline.write(Span(0, ts).file, segment)
     if keep:
         timeline.delete_before(min(ts, *timeline.full_backups()[-keep:]))
+    # In a full backup, every row has the backup's own timestamp.
     return ts, sum(written for written, _ in segment.counts.get(ts, {}).values())
 
 
@@ -72,8 +73,8 @@ def pages(cluster: Cluster, scan: VersionScan) -> Iterator[VersionsPage]:
 def _page(cluster: Cluster, scan: VersionScan, timeout: float = TIMEOUT_S) -> VersionsPage:
     """Reads one page within `timeout` seconds, after up to two shorter attempts.
 
-    The short attempts are for the first page of an urgent scan, so that a node that is cut off does not hold up the
-    log.
+    The short attempts are for the first page of a scan that the archive's log may be waiting for (`is_urgent`), so that
+    a node that is cut off does not hold up the log.
     """
     short_timeouts = [limit for limit in FIRST_TIMEOUTS_S if limit < timeout and scan.is_urgent and not scan.cursor]
     for seconds in short_timeouts:

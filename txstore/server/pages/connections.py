@@ -48,7 +48,7 @@ def stop(request: HttpRequest, id: str, action: str) -> HttpResponse:
     """GET asks for confirmation, and POST cancels the statement or ends the connection."""
     if not request.user.has_perm(OPERATE):
         raise PermissionDenied
-    if not re.fullmatch("[0-9]{1,10}-[0-9]{1,10}", id):
+    if not re.fullmatch("[0-9]{1,10}-[0-9]{1,10}", id):  # the id of the user, and the pid
         raise Http404("there is no such connection")
     if request.method != "POST":
         context = _listed(request)

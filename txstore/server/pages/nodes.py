@@ -28,7 +28,10 @@ from txstore.server.operations.tasks import run_in_worker
 
 
 def _context(status: ClusterStatus) -> dict[str, Any]:
-    """Returns the page's context for a wide status."""
+    """Returns the page's context, from a status that covers all nodes.
+
+    `done` counts the groups that have no replica on a leaving node, including those that never had one.
+    """
     all_nodes = members(status)
     group_count = len(status["groups"])
     current = [node for node in all_nodes if node.state in (MEMBER, LEAVING)]

@@ -26,10 +26,12 @@ def run(console: Console, assignments: list[str], **_: Any) -> None:
     settings.DATA_DIR.require_host()
     if changes := dict(map(_parse, assignments)):
         _validate(changes)
-        _check_backup_key(registry.read(store.cluster())[1], changes)
+        _hosts, current = registry.read(store.cluster())
+        _check_backup_key(current, changes)
         registry.configure(store.cluster(), changes)
         console.print("Each host uses the new settings from its next start: restart one at a time.", soft_wrap=True)
-    console.print(f"These are set: {', '.join(sorted(registry.read(store.cluster())[1])) or 'none'}", soft_wrap=True)
+    _hosts, current = registry.read(store.cluster())
+    console.print(f"These are set: {', '.join(sorted(current)) or 'none'}", soft_wrap=True)
 
 
 def _parse(assignment: str) -> tuple[str, str]:
