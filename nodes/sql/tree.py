@@ -17,6 +17,7 @@ import struct
 import uuid
 from array import array
 from collections.abc import Iterator, Sequence
+from enum import StrEnum
 from typing import Any
 
 import msgspec
@@ -28,22 +29,6 @@ from txstore.protocol.requests import Value
 
 Node = dict[str, Any]
 
-# A tree has the values of PostgreSQL's enums as numbers. These constants have PostgreSQL's names.
-# ParamKind, in `paramkind`
-PARAM_EXTERN = "0"  # a parameter of the client, such as $1
-PARAM_EXEC = "1"  # a value that another node of the plan sets
-# CoercionForm, in `funcformat`
-COERCE_EXPLICIT_CALL = "0"
-COERCE_EXPLICIT_CAST = "1"
-COERCE_IMPLICIT_CAST = "2"
-# LockClauseStrength, in the `strength` of a row mark: the statement has no FOR UPDATE or FOR SHARE for that table
-LCS_NONE = "0"
-# OnConflictAction, in `onConflictAction`
-ONCONFLICT_NONE = "0"
-# LimitOption, in `limitOption`
-LIMIT_OPTION_WITH_TIES = "1"
-# NullTestType, in `nulltesttype`
-IS_NULL = "0"
 # InvalidOid, in any field that may name an object
 INVALID_OID = "0"
 
@@ -54,6 +39,122 @@ _CUT_WORD = re.compile(r"^[^ \n]{78}\n", re.M)
 _SINCE_2000 = 946_684_800_000_000  # PostgreSQL counts microseconds from this moment
 # The widths in bytes of the types that are integers in PostgreSQL's memory.
 _BY_VALUE = {**dict.fromkeys((*types.STORED_AS_INTEGERS, BOOLEAN), 8), DATE: 4, REAL: 4, SMALLINT: 2, INT: 4}
+
+
+# -- PostgreSQL's enums, under its own names. A tree has their numbers as plain strings, which equal these members.
+# Members that nothing here uses may be missing, so no value of a tree is converted.
+
+
+class CmdType(StrEnum):
+    """The kind of a statement, in `commandType` and `operation`."""
+
+    CMD_SELECT = "1"
+    CMD_UPDATE = "2"
+    CMD_INSERT = "3"
+    CMD_DELETE = "4"
+    CMD_MERGE = "5"
+
+
+class RTEKind(StrEnum):
+    """The kind of an entry in a range table, in `rtekind`."""
+
+    RTE_RELATION = "0"
+    RTE_SUBQUERY = "1"
+    RTE_JOIN = "2"
+    RTE_FUNCTION = "3"
+    RTE_VALUES = "5"
+    RTE_GROUP = "9"
+
+
+class JoinType(StrEnum):
+    """The kind of a join, in `jointype`."""
+
+    JOIN_INNER = "0"
+    JOIN_LEFT = "1"
+    JOIN_FULL = "2"
+    JOIN_RIGHT = "3"
+    JOIN_SEMI = "4"
+    JOIN_ANTI = "5"
+    JOIN_RIGHT_SEMI = "6"
+    JOIN_RIGHT_ANTI = "7"
+
+
+class SubLinkType(StrEnum):
+    """The kind of a subquery within an expression, in `subLinkType`."""
+
+    EXISTS_SUBLINK = "0"
+    ROWCOMPARE_SUBLINK = "3"  # gives a row
+    EXPR_SUBLINK = "4"  # gives a scalar
+    ARRAY_SUBLINK = "6"
+
+
+class ParamKind(StrEnum):
+    """Says where a parameter gets its value, in `paramkind`."""
+
+    PARAM_EXTERN = "0"  # a parameter of the client, such as $1
+    PARAM_EXEC = "1"  # a value that another node of the plan sets
+
+
+class CoercionForm(StrEnum):
+    """Says how the call of a function was written, in `funcformat`."""
+
+    COERCE_EXPLICIT_CALL = "0"
+    COERCE_EXPLICIT_CAST = "1"
+    COERCE_IMPLICIT_CAST = "2"
+
+
+class LockClauseStrength(StrEnum):
+    """The locking clause of a row mark, in `strength`."""
+
+    LCS_NONE = "0"  # the statement has no FOR UPDATE or FOR SHARE for that table
+    LCS_FORKEYSHARE = "1"
+    LCS_FORSHARE = "2"
+    LCS_FORNOKEYUPDATE = "3"
+    LCS_FORUPDATE = "4"
+
+
+class LockWaitPolicy(StrEnum):
+    """Says what a row mark does about a locked row, in `waitPolicy`."""
+
+    LockWaitBlock = "0"
+    LockWaitSkip = "1"  # SKIP LOCKED
+    LockWaitError = "2"  # NOWAIT
+
+
+class OnConflictAction(StrEnum):
+    """The ON CONFLICT clause of an INSERT, in `onConflictAction` and `action`."""
+
+    ONCONFLICT_NONE = "0"
+    ONCONFLICT_NOTHING = "1"
+    ONCONFLICT_UPDATE = "2"
+
+
+class LimitOption(StrEnum):
+    """Says whether a limit includes ties, in `limitOption`."""
+
+    LIMIT_OPTION_COUNT = "0"
+    LIMIT_OPTION_WITH_TIES = "1"
+
+
+class NullTestType(StrEnum):
+    """The kind of a test for NULL, in `nulltesttype`."""
+
+    IS_NULL = "0"
+    IS_NOT_NULL = "1"
+
+
+class BoolTestType(StrEnum):
+    """The kind of a test of a boolean, in `booltesttype`."""
+
+    IS_TRUE = "0"
+    IS_NOT_TRUE = "1"
+    IS_FALSE = "2"
+    IS_NOT_FALSE = "3"
+    IS_UNKNOWN = "4"
+    IS_NOT_UNKNOWN = "5"
+
+
+# -- parsing
 
 
 def parse(text: str, is_wrapped: bool = True) -> Any:

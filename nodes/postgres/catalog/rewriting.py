@@ -19,7 +19,7 @@ from nodes.postgres.client.connection import FIRST_USER_ID, PostgresConnection, 
 from nodes.sql import text, tree
 from nodes.sql.catalog import Catalog
 from nodes.sql.text import TextKind
-from nodes.sql.tree import Node
+from nodes.sql.tree import CoercionForm, Node
 from nodes.sql.values.types import is_built_in
 from txstore.errors import BadRequest, StoreError
 from txstore.protocol.lexer import Token, tokenize
@@ -274,7 +274,11 @@ def date_parameters(sql: str, query: Node, function: Callable[[str], str]) -> li
     """
     starts = set()
     for node in tree.walk(query):
-        if node.get("funcresulttype") == _DATE and node["funcformat"] == "0" and function(node["funcid"]) == "date":
+        if (
+            node.get("funcresulttype") == _DATE
+            and node["funcformat"] == CoercionForm.COERCE_EXPLICIT_CALL
+            and function(node["funcid"]) == "date"
+        ):
             (argument,) = node["args"]
             if argument.get("paramtype") == _TEXT:
                 starts.add(len(sql.encode()[: max(0, int(argument["location"]))].decode()))

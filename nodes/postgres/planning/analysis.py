@@ -40,17 +40,17 @@ from nodes.postgres.session.context import enter_sql, set_role_sql
 from nodes.sql import routines, text, tree
 from nodes.sql.bound.planner import BoundPlanner, IndexedColumns
 from nodes.sql.catalog import Catalog, closure
-from nodes.sql.gather.planner import DELETE, INSERT, UPDATE, GatherPlanner, certain_draws, uses_index, without_ddl
+from nodes.sql.gather.planner import GatherPlanner, certain_draws, uses_index, without_ddl
 from nodes.sql.gather.scans import scan_by_keys
 from nodes.sql.normalize import normalized
 from nodes.sql.outline import outline
 from nodes.sql.plan import GatherPlan, IndexedTable, InsertPlan, Plan, PlanKind, SearchPlan
 from nodes.sql.prepare import PlanKey
 from nodes.sql.pushdown.expressions import Scope, Untranslatable
-from nodes.sql.pushdown.planner import KINDS, RELATION, is_checked_by_postgres, may_exceed_page, plan_pushdown
+from nodes.sql.pushdown.planner import KINDS, is_checked_by_postgres, may_exceed_page, plan_pushdown
 from nodes.sql.schema import BYTEA, CATALOG_TABLE, EntryKind, ForeignKeyDef, IndexDef, MaterializedViewDef, TableDef
 from nodes.sql.text import ParameterStyle, TextKind
-from nodes.sql.tree import Node
+from nodes.sql.tree import CmdType, Node, ParamKind, RTEKind
 from nodes.sql.values.types import is_built_in
 from txstore.errors import BadRequest, NotSupported, StoreError, TooLarge
 from txstore.protocol.lexer import tokenize
@@ -292,7 +292,7 @@ def _certain_draws(database: EmbeddedDatabase, query: Node) -> list[tuple[TableD
 
     This serves only the administrator, because other roles need a run that checks their privileges.
     """
-    if query["commandType"] != INSERT or not database.is_admin:
+    if query["commandType"] != CmdType.CMD_INSERT or not database.is_admin:
         return []
     if query["jointree"]["fromlist"] or query["jointree"]["quals"]:
         return []
@@ -412,7 +412,7 @@ def _plan_pushdown(database: EmbeddedDatabase, plan: Plan, query: Node) -> Table
     they could use.
     """
     first = (query["rtable"] or [{}])[0]
-    table = database.entry_of(first["relid"]) if first.get("rtekind") == RELATION else None
+    table = database.entry_of(first["relid"]) if first.get("rtekind") == RTEKind.RTE_RELATION else None
     changes = plan.kind != PlanKind.SELECT or bool(query["rowMarks"])
     refuse_other_sessions([table] if table else [], database.context)
     if table is not None and table.is_materialized_view and (changes or table.detail == MaterializedViewDef(False)):
@@ -648,11 +648,11 @@ def _allowed_uses(database: EmbeddedDatabase, query: Node, nodes: list[Node]) ->
     """Returns the uses whose answers are right: `tableoid::regclass`, the `xmax = 0` that tells which rows an upsert
     has inserted, and a `ctid` that an UPDATE or a DELETE only compares with another one."""
     allowed = [node["arg"] for node in nodes if node[""] == "RELABELTYPE" and node["resulttype"] == _REGCLASS]
-    for node in tree.walk(query["returningList"]) if query["commandType"] == INSERT else ():
+    for node in tree.walk(query["returningList"]) if query["commandType"] == CmdType.CMD_INSERT else ():
         # The last operand must be a constant whose bytes are all zero.
         if node[""] == "OPEXPR" and not any(node["args"][-1].get("datum", b"\1")):
             allowed += [operand for operand in node["args"] if _system_column(operand) == "xmax"]
-    if query["commandType"] in (UPDATE, DELETE) and not any(map(_converts_tid, nodes)):
+    if query["commandType"] in (CmdType.CMD_UPDATE, CmdType.CMD_DELETE) and not any(map(_converts_tid, nodes)):
         outputs = tree.walk([[node["targetList"], node["returningList"]] for node in nodes if _is_write(node)])
         if all(_type(output) not in (*_TIDS, _RECORD) for output in outputs) and not _has_stored_tids(database, nodes):
             allowed += [node for node in nodes if _system_column(node) == "ctid"]
@@ -672,7 +672,8 @@ def _is_write(node: Node) -> bool:
 def _converts_tid(node: Node) -> bool:
     """Returns whether the node makes a tid of something else, or something else of a tid."""
     if _type(node) in _TIDS:
-        return node[""] not in ("VAR", "AGGREF", "WINDOWFUNC") and node.get("paramkind", "0") == "0"  # 0 is a client's
+        is_set_by_plan = node.get("paramkind", ParamKind.PARAM_EXTERN) != ParamKind.PARAM_EXTERN
+        return node[""] not in ("VAR", "AGGREF", "WINDOWFUNC") and not is_set_by_plan
     children = [child for value in node.values() for child in (value if type(value) is list else [value])]
     return node[""] not in _COMPARING and any(type(child) is dict and _type(child) in _TIDS for child in children)
 

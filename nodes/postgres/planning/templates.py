@@ -30,16 +30,14 @@ from nodes.postgres.catalog.rewriting import with_calls, with_type_names
 from nodes.postgres.planning.analysis import analyse, describe
 from nodes.sql import text, tree
 from nodes.sql.gather.indexes import detail_of
-from nodes.sql.gather.planner import INSERT, UPDATE
 from nodes.sql.literals import INET, INTERVAL, STRING, SplitText, has_plain_form
 from nodes.sql.plan import Plan, PlanKind, Scan, SearchPlan, Template
 from nodes.sql.prepare import PlanKey
 from nodes.sql.pushdown.expressions import CLOCK_POSITIONS, LISTED_TYPES, Scope, TypedExpr, Untranslatable, shard_sql
 from nodes.sql.pushdown.operators import COMPARISONS
-from nodes.sql.pushdown.planner import RELATION
 from nodes.sql.schema import DOUBLE, NUMERIC, EntryKind
 from nodes.sql.text import ParameterStyle
-from nodes.sql.tree import Node
+from nodes.sql.tree import CmdType, CoercionForm, Node, ParamKind, RTEKind
 from nodes.sql.values.types import NATIVE, NATIVE_ARRAYS, NORMALIZED_ARRAYS
 from txstore.errors import BadRequest
 from txstore.protocol.requests import DEFAULT_TIMES
@@ -47,7 +45,6 @@ from txstore.protocol.requests import DEFAULT_TIMES
 # A literal may become a parameter of these types, which are keyed by PostgreSQL's ids.
 _TYPES = NATIVE | {id: f"{type}[]" for id, type in (NATIVE_ARRAYS | NORMALIZED_ARRAYS).items()}
 _TYPES |= {114: "JSON", 3802: "JSONB", 869: INET, 1186: INTERVAL}
-_IMPLICIT_CAST = "2"  # PostgreSQL's CoercionForm
 # PostgreSQL matches the expressions in these fields against others (rule 2).
 _MATCHED_FIELDS = ("groupexprs", "arbiterElems", "arbiterWhere")
 _MATCHING_CLAUSES = ("groupClause", "sortClause", "distinctClause", "windowClause")  # they search the result list
@@ -186,7 +183,7 @@ class _CandidateFinder:
                 query = item if item[""] == "QUERY" else query
                 yield from self.among(_assigned(item), is_assigned=True)
                 yield from self.among(self._operands(item, query))
-                if item[""] == "RANGETBLFUNCTION" and statement["commandType"] == INSERT:
+                if item[""] == "RANGETBLFUNCTION" and statement["commandType"] == CmdType.CMD_INSERT:
                     yield from self.among(self._unnested(item["funcexpr"]))
                 is_matched = any(item.get(clause) for clause in _MATCHING_CLAUSES)
                 skipped = (*_MATCHED_FIELDS, "targetList") if is_matched else _MATCHED_FIELDS
@@ -219,7 +216,7 @@ class _CandidateFinder:
             return None  # `_translated` does not know the zone
         if type.startswith(INTERVAL) and (self._times.interval_style or node["consttypmod"] != "-1"):
             return None  # both change how PostgreSQL reads the literal
-        is_widened = self._split.kinds[at] != STRING and parent.get("funcformat") == _IMPLICIT_CAST
+        is_widened = self._split.kinds[at] != STRING and parent.get("funcformat") == CoercionForm.COERCE_IMPLICIT_CAST
         if is_widened and len(parent["args"]) == 1 and _TYPES.get(int(parent["funcresulttype"])) in (NUMERIC, DOUBLE):
             # The parameter replaces the cast too, because only a bare parameter can name a key.
             node = parent
@@ -230,7 +227,7 @@ class _CandidateFinder:
         """Returns the argument of a cast, or of the calls with which Django ignores case."""
         argument: Node | None = node["arg"] if node[""] in ("RELABELTYPE", "ARRAYCOERCEEXPR") else None
         if node[""] == "FUNCEXPR" and node["args"]:
-            is_cast = node["funcformat"] in ("1", _IMPLICIT_CAST)
+            is_cast = node["funcformat"] in (CoercionForm.COERCE_EXPLICIT_CAST, CoercionForm.COERCE_IMPLICIT_CAST)
             if is_cast or self._database.function(node["funcid"]) in ("lower", "upper"):
                 argument = node["args"][0]
         return argument
@@ -274,7 +271,7 @@ class _CandidateFinder:
         sources = query["rtable"] or []
         number = int(variable["varattno"])
         source = dict(enumerate(sources, 1)).get(int(variable["varno"]), {}) if variable["varlevelsup"] == "0" else {}
-        table = self._database.entry_of(source["relid"]) if source.get("rtekind") == RELATION else None
+        table = self._database.entry_of(source["relid"]) if source.get("rtekind") == RTEKind.RTE_RELATION else None
         if table is None or table.kind != EntryKind.TABLE or not 0 < number <= len(table.visible):
             return any(indexed.values())  # a column of a view or a subquery may stand for any other
         return table.columns[table.visible[number - 1]].sql in indexed.get(table.name, "")
@@ -287,8 +284,12 @@ def _is_null_test(conjunct: str) -> bool:
 def _assigned(node: Node) -> list[Node]:
     """Returns the new values of columns, if the node is a write."""
     command = node.get("commandType") if node[""] == "QUERY" else None
-    targets = node["targetList"] if command in (INSERT, UPDATE) else node.get("onConflictSet")
-    rows = [row for source in node["rtable"] for row in source.get("values_lists") or ()] if command == INSERT else []
+    targets = node["targetList"] if command in (CmdType.CMD_INSERT, CmdType.CMD_UPDATE) else node.get("onConflictSet")
+    rows = (
+        [row for source in node["rtable"] for row in source.get("values_lists") or ()]
+        if command == CmdType.CMD_INSERT
+        else []
+    )
     return [target["expr"] for target in targets or ()] + [value for row in rows for value in row]
 
 
@@ -320,7 +321,7 @@ def _with_parameters(
     def compare_parameter(old: Node, new: Node) -> bool | None:
         if id(old) not in expected:
             return None
-        is_parameter = new.get("paramkind") == "0"
+        is_parameter = new.get("paramkind") == ParamKind.PARAM_EXTERN
         return is_parameter and expected[id(old)] == (new["paramid"], _TYPES.get(int(new["paramtype"])))
 
     if not _is_same_tree(query, _typed_tree(database, key, sql), compare_parameter):

@@ -48,13 +48,13 @@ from nodes.sql.gather import changes, rows
 from nodes.sql.gather.constraints import is_deferred, sides_of
 from nodes.sql.gather.indexes import detail_of
 from nodes.sql.gather.nested import Executions, NestedPlanner
-from nodes.sql.gather.planner import INSERT, SEQUENCE_STATES, without_ddl
+from nodes.sql.gather.planner import SEQUENCE_STATES, without_ddl
 from nodes.sql.gather.reads import ReadPlan
 from nodes.sql.gather.rows import PackedRows
 from nodes.sql.plan import ForeignKeyRef, GatherPlan, Scan, TriggerEvent
 from nodes.sql.prepare import RESERVED_PREFIX
 from nodes.sql.schema import ROUTINES, ConstraintTiming, EntryKind, SequenceState, TableDef
-from nodes.sql.tree import Node
+from nodes.sql.tree import CmdType, Node
 from txstore.errors import BadRequest, NotSupported, StoreError, TooLarge
 from txstore.protocol.effects import SET, SET_LOCAL
 from txstore.protocol.limits import MAX_ROW_BYTES
@@ -624,7 +624,9 @@ class _Dependencies:
     def _conflicting_tables(self) -> list[int]:
         """Returns the written tables for which it is not enough that the engine refuses duplicates at the end."""
         resolves = self._catches or self._planner.has_upserts
-        return [at for at, operations in self._planner.operations.items() if resolves or operations != {INSERT}]
+        return [
+            at for at, operations in self._planner.operations.items() if resolves or operations != {CmdType.CMD_INSERT}
+        ]
 
     def _statements(self) -> list[tuple[Node, Executions]]:
         """Returns the reported plans as trees, each with its executions.

@@ -13,9 +13,8 @@ from nodes.postgres.catalog.database import EmbeddedDatabase
 from nodes.postgres.client.connection import quote_literal
 from nodes.postgres.routines.recorder import Recorder
 from nodes.sql import tree
-from nodes.sql.gather.planner import INSERT
 from nodes.sql.schema import EntryKind
-from nodes.sql.tree import Node
+from nodes.sql.tree import CmdType, Node
 
 
 class NestedPrivileges:
@@ -74,7 +73,7 @@ class NestedPrivileges:
         if self._tables([ranges[int(node["scanrelid"]) - 1] for node in nodes if node.get("scanrelid", "0") != "0"]):
             return "" not in self._roles[at]
         return all(
-            id in self._recorder.inserted if node["operation"] == INSERT else "" not in self._roles[at]
+            id in self._recorder.inserted if node["operation"] == CmdType.CMD_INSERT else "" not in self._roles[at]
             for node in nodes
             if node[""] == "MODIFYTABLE"
             for id in self._tables([ranges[int(node["nominalRelation"]) - 1]])

@@ -29,19 +29,14 @@ from nodes.sql.plan import (
 from nodes.sql.pushdown import planner as pushdown
 from nodes.sql.pushdown.expressions import OidResolver, Scope, TypedExpr, Untranslatable, joined, shard_sql
 from nodes.sql.schema import BIGINT, CATALOG_TABLE, ConstraintTiming, TableDef
-from nodes.sql.tree import Node
+from nodes.sql.tree import JoinType, Node, OnConflictAction, RTEKind
 from nodes.sql.values import types
 
 MAX_TABLES = 12
 MAX_CHARACTERS = 10_000  # SQLite cannot be interrupted while it prepares a text
 
-# These are RTE_SUBQUERY, RTE_JOIN and RTE_FUNCTION of PostgreSQL's RTEKind, the kinds of entries in a range table.
-_SUBQUERY = "1"
-_JOIN = "2"
-_FUNCTION = "3"
-_JOIN_TYPES = {"0": "JOIN", "1": "LEFT JOIN"}  # JOIN_INNER and JOIN_LEFT of PostgreSQL's JoinType
+_JOIN_TYPES = {JoinType.JOIN_INNER: "JOIN", JoinType.JOIN_LEFT: "LEFT JOIN"}
 _ROW_CHANGING_CLAUSES = ("groupClause", "havingQual", "distinctClause", "sortClause", "limitCount", "limitOffset")
-_DO_NOTHING = "1"  # ONCONFLICT_NOTHING of PostgreSQL's OnConflictAction
 _ELEMENT_TYPES = types.NATIVE_ARRAYS | types.NORMALIZED_ARRAYS
 
 
@@ -116,9 +111,9 @@ class BoundPlanner:
         scratch_tables = {}
         tables = [stored.table for stored in self._plan.tables]
         for number, source in enumerate(self._query["rtable"] or (), 1):
-            if source["rtekind"] in (_JOIN, pushdown.GROUP):
+            if source["rtekind"] in (RTEKind.RTE_JOIN, RTEKind.RTE_GROUP):
                 continue
-            if source["rtekind"] != pushdown.RELATION or source["tablesample"]:
+            if source["rtekind"] != RTEKind.RTE_RELATION or source["tablesample"]:
                 raise Untranslatable
             table_position = self._position(source["relid"], tables)
             scratch_tables[str(number)] = scratch_table(table_position, tables[table_position])
@@ -161,12 +156,14 @@ class BoundPlanner:
         conflict = query["onConflict"]
         sources = query["rtable"][1:]
         if conflict and (
-            conflict["action"] != _DO_NOTHING or conflict["arbiterElems"] or conflict["constraint"] != tree.INVALID_OID
+            conflict["action"] != OnConflictAction.ONCONFLICT_NOTHING
+            or conflict["arbiterElems"]
+            or conflict["constraint"] != tree.INVALID_OID
         ):
             raise Untranslatable
         if opaque or not all(map(_is_plain, stored.indexes)) or len(sources) > 1:
             raise Untranslatable
-        is_values = not sources or sources[0]["rtekind"] == pushdown.VALUES
+        is_values = not sources or sources[0]["rtekind"] == RTEKind.RTE_VALUES
         if not is_values:
             value_lists = [self._unnested(sources[0])]
         else:
@@ -199,10 +196,11 @@ class BoundPlanner:
 
     def _unnested(self, source: Node) -> list[Node]:
         """Returns the arrays of a subquery that does nothing but unnest them."""
-        query = source["subquery"] if source["rtekind"] == _SUBQUERY else None
+        query = source["subquery"] if source["rtekind"] == RTEKind.RTE_SUBQUERY else None
         if query is None or not pushdown.is_plain(query) or any(query[name] for name in _ROW_CHANGING_CLAUSES):
             raise Untranslatable
-        if [entry["rtekind"] for entry in query["rtable"] or ()] != [_FUNCTION] or query["jointree"]["quals"]:
+        source_kinds = [entry["rtekind"] for entry in query["rtable"] or ()]
+        if source_kinds != [RTEKind.RTE_FUNCTION] or query["jointree"]["quals"]:
             raise Untranslatable
         calls = [function["funcexpr"] for function in query["rtable"][0]["functions"]]
         columns = [(target["expr"][""], target["expr"].get("varattno")) for target in query["targetList"] or ()]

@@ -21,7 +21,7 @@ from msgspec.structs import replace
 from nodes.sql import tree
 from nodes.sql.catalog import Catalog
 from nodes.sql.gather import indexes, reads
-from nodes.sql.gather.planner import DELETE, INSERT, MERGE, UPDATE, GatherPlanner, rounds_of, unique_keys, without_ddl
+from nodes.sql.gather.planner import GatherPlanner, rounds_of, unique_keys, without_ddl
 from nodes.sql.gather.rows import Row
 from nodes.sql.gather.scans import ScanCollector
 from nodes.sql.gather.steps import ComputeValues
@@ -29,14 +29,13 @@ from nodes.sql.plan import EqualityFilter, ForeignKeyRef, GatherPlan, Scan, TopN
 from nodes.sql.pushdown import operators
 from nodes.sql.pushdown.expressions import OidResolver, conjuncts
 from nodes.sql.schema import EntryKind, TableDef, WaitPolicy
-from nodes.sql.tree import Node
+from nodes.sql.tree import CmdType, Node, OnConflictAction, ParamKind
 from txstore.errors import NotSupported
 
 MAX_SEPARATE = 8  # more lookups of one kind are merged into one
 MAX_SCANS = 400  # the tables of further ones are read whole
 MAX_FIRST_ROWS = 1_000  # a larger LIMIT does not restrict its scan
 _TIMES = {"1082", "1114", "1184"}  # the ids of DATE, TIMESTAMP and TIMESTAMPTZ, whose functions may depend on settings
-_UPSERT = "2"  # ONCONFLICT_UPDATE of PostgreSQL's OnConflictAction; the CmdType UPDATE has the same number
 
 # Maps the printed constants of each execution of a plan to its `Scan.planning`. It is None if they are not known.
 Executions = Mapping[tuple[str, ...], int] | None
@@ -76,11 +75,10 @@ class NestedPlanner(GatherPlanner):
                     table = self._entry_of(statement["rtable"][int(node["nominalRelation"]) - 1]["relid"])
                     if table is not None and table.kind == EntryKind.TABLE:
                         operations = self.operations.setdefault(self._table_index(table), set())
-                        operations |= {
-                            node["operation"],
-                            _UPSERT if node["onConflictAction"] == _UPSERT else node["operation"],
-                        }
-                        self.has_upserts = self.has_upserts or node["onConflictAction"] != tree.ONCONFLICT_NONE
+                        operations.add(node["operation"])
+                        if node["onConflictAction"] == OnConflictAction.ONCONFLICT_UPDATE:
+                            operations.add(CmdType.CMD_UPDATE)
+                        self.has_upserts |= node["onConflictAction"] != OnConflictAction.ONCONFLICT_NONE
                         self._add_assigned(table, node)
         self.write_to([self.plan.tables[position].table for position in [*self.plan.written, *self.operations]])
 
@@ -94,7 +92,7 @@ class NestedPlanner(GatherPlanner):
             number for column_numbers in node["updateColnosLists"] or () for number in tree.numbers(column_numbers)
         ]
         for number, column in enumerate(table.visible, 1):
-            if number in numbers or node["operation"] == MERGE:
+            if number in numbers or node["operation"] == CmdType.CMD_MERGE:
                 self._assigned.add((self._table_index(table), column))
 
     def may_mend(self, key: ForeignKeyRef) -> bool:
@@ -106,10 +104,14 @@ class NestedPlanner(GatherPlanner):
             return bool(written)
         table, operation = written[0]
         # A single written row cannot both violate the key and mend it.
-        if operation in (INSERT, UPDATE) and self.versions is not None and len(self.versions.get(table, ())) < 2:
+        if (
+            operation in (CmdType.CMD_INSERT, CmdType.CMD_UPDATE)
+            and self.versions is not None
+            and len(self.versions.get(table, ())) < 2
+        ):
             return False
         # Inserts alone or deletes alone can only do both if the table refers to itself.
-        if operation in (INSERT, DELETE):
+        if operation in (CmdType.CMD_INSERT, CmdType.CMD_DELETE):
             return key.child == key.parent
         columns = [(key.child, column) for column in key.detail.columns]
         return not self._assigned.isdisjoint(columns + [(key.parent, column) for column in key.detail.parent_columns])
@@ -147,8 +149,9 @@ class NestedPlanner(GatherPlanner):
         if is_plain and len(scans) == 1:
             self._limit(collector, statement["planTree"])
         # The first rows are not enough if the run updates or deletes rows of the table.
-        for scan in [candidate for candidate in scans if self.operations.get(candidate.table, {INSERT}) != {INSERT}]:
-            scan.first_by = None
+        for scan in scans:
+            if self.operations.get(scan.table, {CmdType.CMD_INSERT}) != {CmdType.CMD_INSERT}:
+                scan.first_by = None
         self._skip_locked(collector, nodes if is_plain else [])
         for scan in scans:
             scan.equal = [widened for equal in scan.equal if (widened := self._with_written(scans, equal))]
@@ -194,7 +197,7 @@ class NestedPlanner(GatherPlanner):
         """Gives a node the form that scans.py knows. Returns False if that loses an order or a condition."""
         kind = str(node[""])
         conditions = [*(node.get("qual") or ()), *(node.get("indexqualorig") or ())]
-        if kind == "PARAM" and node["paramkind"] == tree.PARAM_EXTERN:
+        if kind == "PARAM" and node["paramkind"] == ParamKind.PARAM_EXTERN:
             # This is a variable of the code, and no parameter of the client.
             node[""] = "VARIABLE"
             node["paramkind"] = ""

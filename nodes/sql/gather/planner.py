@@ -21,16 +21,11 @@ from nodes.sql.plan import ForeignKeyRef, GatherPlan, IndexedTable, Scan, SortKe
 from nodes.sql.privileges import ROLES_ENTRY, Roles
 from nodes.sql.pushdown.expressions import OidResolver
 from nodes.sql.schema import CATALOG_TABLE, ConstraintTiming, EntryKind, TableDef, WaitPolicy
-from nodes.sql.tree import Node
+from nodes.sql.tree import CmdType, CoercionForm, LockClauseStrength, Node, OnConflictAction
 from nodes.sql.values import types
 from txstore.errors import BadRequest, NotSupported
 from txstore.protocol.roles import ADMIN, NO_GRANTS
 
-# These are CMD_UPDATE, CMD_INSERT, CMD_DELETE and CMD_MERGE of PostgreSQL's CmdType.
-UPDATE = "2"
-INSERT = "3"
-DELETE = "4"
-MERGE = "5"
 _FIRST_ATTRIBUTE = -7  # PostgreSQL's sets of columns begin at this number (FirstLowInvalidHeapAttributeNumber)
 SEQUENCE_STATES = ("pg_get_sequence_data", "pg_sequence_last_value")  # these may look at any sequence
 _VOLATILE = ("random", "random_normal", "gen_random_uuid", "uuidv4", "uuidv7", "nextval", "clock_timestamp",
@@ -69,12 +64,12 @@ class GatherPlanner:
         self.write_to(
             [self._written(statement["rtable"][int(node["nominalRelation"]) - 1]["relid"]) for node in writes]
         )
-        plan.resolves_conflicts = any(node["onConflictAction"] != tree.ONCONFLICT_NONE for node in writes)
-        plan.may_replace_rows = len(writes) > 1 or any(node["operation"] == MERGE for node in writes)
+        plan.resolves_conflicts = any(node["onConflictAction"] != OnConflictAction.ONCONFLICT_NONE for node in writes)
+        plan.may_replace_rows = len(writes) > 1 or any(node["operation"] == CmdType.CMD_MERGE for node in writes)
         self._add_sequences(statement["planTree"], nodes, loaded)
-        if writes == [statement["planTree"]] and writes[0]["operation"] == INSERT:
+        if writes == [statement["planTree"]] and writes[0]["operation"] == CmdType.CMD_INSERT:
             self._count_draws(writes[0]["lefttree"])
-        row_marks = [mark for mark in statement["rowMarks"] or () if mark["strength"] != tree.LCS_NONE]
+        row_marks = [mark for mark in statement["rowMarks"] or () if mark["strength"] != LockClauseStrength.LCS_NONE]
         self.locked = [self._written(statement["rtable"][int(mark["rti"]) - 1]["relid"]).name for mark in row_marks]
         # Find out whether the first rows are enough, and whether the statement can run page by page.
         if plan.skip_locked_scans:
@@ -269,7 +264,7 @@ class GatherPlanner:
             or (plan.references and any(_is_circular(plan, reference) for reference in plan.references))
         ):
             return -1
-        if write["operation"] == INSERT:
+        if write["operation"] == CmdType.CMD_INSERT:
             return drivers[0] if drivers and not target_scans else -1
         changed = {
             target.visible[number - 1]
@@ -282,7 +277,11 @@ class GatherPlanner:
         ]
         # Under a unique index with hashed keys, a row may conflict with those of other pages.
         may_conflict = any(index.is_unique and changed.intersection(index.columns) for index in hashed)
-        is_usable = write["operation"] in (UPDATE, DELETE) and len(target_scans) == 1 and target_scans[0] in drivers
+        is_usable = (
+            write["operation"] in (CmdType.CMD_UPDATE, CmdType.CMD_DELETE)
+            and len(target_scans) == 1
+            and target_scans[0] in drivers
+        )
         return target_scans[0] if is_usable and not is_moved and not may_conflict else -1
 
 
@@ -320,7 +319,8 @@ def certain_draws(expressions: list[Node], names: OidResolver) -> list[str]:
     """Returns the id of a sequence for each expression that is its next value, perhaps with a cast."""
     ids = []
     for node in expressions:
-        while node[""] == "FUNCEXPR" and node["funcformat"] != tree.COERCE_EXPLICIT_CALL and node["args"]:  # a cast
+        # This skips the casts.
+        while node[""] == "FUNCEXPR" and node["funcformat"] != CoercionForm.COERCE_EXPLICIT_CALL and node["args"]:
             node = node["args"][0]
         ids.append(sequence_in(node, names))
     return [id for id in ids if id]

@@ -30,9 +30,9 @@ from dataclasses import dataclass, field
 from nodes.sql import tree
 from nodes.sql.plan import EqualityFilter, PagedScan, PlanKind, RangeFilter, Scan, SortKey, TopN
 from nodes.sql.pushdown import expressions
-from nodes.sql.pushdown.planner import FOR_KEY_SHARE, FOR_NO_KEY_UPDATE, KINDS, RELATION, WAITS, in_order
+from nodes.sql.pushdown.planner import EXCLUSIVE_STRENGTHS, KINDS, WAITS, in_order
 from nodes.sql.schema import TEXT, LockMode, TableDef, WaitPolicy
-from nodes.sql.tree import Node
+from nodes.sql.tree import CmdType, JoinType, LimitOption, LockClauseStrength, Node, ParamKind, RTEKind, SubLinkType
 from nodes.sql.values import collations, types
 from txstore.errors import NotSupported
 
@@ -41,11 +41,28 @@ OUTER = "-2"
 INNER = "-1"
 SIDES = {OUTER: "lefttree", INNER: "righttree"}
 JOINS = ("NESTLOOP", "HASHJOIN", "MERGEJOIN")
-# These tables are keyed by PostgreSQL's JoinType: inner, left, full, right, semi, anti, right semi and right anti.
 # A join discards the rows of these sides that match nothing.
-_DISCARDED = [(OUTER, INNER), (INNER,), (), (OUTER,), (OUTER, INNER), (INNER,), (OUTER, INNER), (OUTER,)]
-_DRIVING = [(OUTER, INNER), (OUTER,), (), (INNER,), (OUTER,), (OUTER,), (INNER,), (INNER,)]
-"""The rows of a driving side give their results one by one, independent of each other."""
+_DISCARDED: dict[JoinType, tuple[str, ...]] = {
+    JoinType.JOIN_INNER: (OUTER, INNER),
+    JoinType.JOIN_LEFT: (INNER,),
+    JoinType.JOIN_FULL: (),
+    JoinType.JOIN_RIGHT: (OUTER,),
+    JoinType.JOIN_SEMI: (OUTER, INNER),
+    JoinType.JOIN_ANTI: (INNER,),
+    JoinType.JOIN_RIGHT_SEMI: (OUTER, INNER),
+    JoinType.JOIN_RIGHT_ANTI: (OUTER,),
+}
+# The rows of a driving side give their results one by one, independent of each other.
+_DRIVING: dict[JoinType, tuple[str, ...]] = {
+    JoinType.JOIN_INNER: (OUTER, INNER),
+    JoinType.JOIN_LEFT: (OUTER,),
+    JoinType.JOIN_FULL: (),
+    JoinType.JOIN_RIGHT: (INNER,),
+    JoinType.JOIN_SEMI: (OUTER,),
+    JoinType.JOIN_ANTI: (OUTER,),
+    JoinType.JOIN_RIGHT_SEMI: (INNER,),
+    JoinType.JOIN_RIGHT_ANTI: (INNER,),
+}
 # These nodes treat each row of their inputs by itself, so a row that is left out changes no other one.
 _ROW_BY_ROW = ("HASH", "MATERIAL", "MEMOIZE", "SORT", "INCREMENTALSORT", "RESULT", "LOCKROWS", "SUBQUERYSCAN", *JOINS)
 _PASS_THROUGH = (*_ROW_BY_ROW, "AGG", "GROUP", "UNIQUE", "LIMIT", "WINDOWAGG", "CTESCAN")  # they show their inputs
@@ -56,12 +73,7 @@ _MAY_HAVE_EFFECTS = re.compile(r"\.|(nextval|setval|set_config|pg_notify)$|pg_(t
 # These are the ids of the type TEXT and of its operator `=`.
 _TEXT = "25"
 _TEXT_EQUALS = "98"
-# These belong to PostgreSQL's SubLinkType, which tells the kinds of subqueries apart.
-_EXISTS = "0"  # EXISTS_SUBLINK
-_ROWCOMPARE_SUBLINK = "3"
-_EXPR_SUBLINK = "4"
-_ARRAY_SUBLINK = "6"
-_VALUE_SUBLINKS = (_ROWCOMPARE_SUBLINK, _EXPR_SUBLINK, _ARRAY_SUBLINK)  # these give a row, a scalar or an array
+_VALUE_SUBLINKS = (SubLinkType.ROWCOMPARE_SUBLINK, SubLinkType.EXPR_SUBLINK, SubLinkType.ARRAY_SUBLINK)
 
 
 @dataclass(frozen=True)
@@ -110,7 +122,7 @@ class ScanCollector:
         # An initial plan is a subquery that does not depend on the node's rows. It passes its result on in parameters.
         for initial in node["initPlan"] or ():
             plan = self._visit_subplan(initial, params)
-            if initial["subLinkType"] == _EXISTS and self._is_unfiltered(plan):
+            if initial["subLinkType"] == SubLinkType.EXISTS_SUBLINK and self._is_unfiltered(plan):
                 self.scans[self._positions[id(plan)]].first_by = []
             if initial["subLinkType"] in _VALUE_SUBLINKS:
                 origins = [self._origin(plan, target["expr"]) for target in plan["targetlist"]]
@@ -197,20 +209,22 @@ class ScanCollector:
         """Adds a scan with its locks and its filters, if the node reads a table of the store."""
         rt_index = node.get("scanrelid", "0")  # "0" means that the node scans no relation
         source = self.statement["rtable"][int(rt_index) - 1] if rt_index != "0" else {}
-        scanned = self.table_of(source["relid"]) if source.get("rtekind") == RELATION else None
+        scanned = self.table_of(source["relid"]) if source.get("rtekind") == RTEKind.RTE_RELATION else None
         if scanned is None:
             return
         table_number, table = scanned
         scan = Scan(table_number, writes=int(rt_index) in tree.numbers(self.statement["resultRelations"]))
         scan.row_mode = (
-            LockMode.NX if scan.writes and KINDS[self.statement["commandType"]] != PlanKind.DELETE else LockMode.NONE
+            LockMode.NX if scan.writes and self.statement["commandType"] != CmdType.CMD_DELETE else LockMode.NONE
         )
         for mark in self.statement["rowMarks"] or ():
-            if mark["rti"] == rt_index and mark["strength"] != tree.LCS_NONE:
+            if mark["rti"] == rt_index and mark["strength"] != LockClauseStrength.LCS_NONE:
                 scan.has_row_mark = True
-                scan.is_key_share = int(mark["strength"]) == FOR_KEY_SHARE and not scan.writes
-                scan.row_mode = LockMode.NX if int(mark["strength"]) == FOR_NO_KEY_UPDATE else LockMode.NONE
-                scan.writes = scan.writes or int(mark["strength"]) >= FOR_NO_KEY_UPDATE
+                scan.is_key_share = mark["strength"] == LockClauseStrength.LCS_FORKEYSHARE and not scan.writes
+                scan.row_mode = (
+                    LockMode.NX if mark["strength"] == LockClauseStrength.LCS_FORNOKEYUPDATE else LockMode.NONE
+                )
+                scan.writes = scan.writes or mark["strength"] in EXCLUSIVE_STRENGTHS
                 scan.wait = WAITS[mark["waitPolicy"]]
         self._positions[id(node)] = len(self.scans)
         self.scans.append(scan)
@@ -235,12 +249,12 @@ class ScanCollector:
             )
             if operand[""] == "PARAM" and part[""] == "SCALARARRAYOPEXPR" and value_side is part["args"][1]:
                 item = scope.translate(row_side)
-                if operand["paramkind"] == tree.PARAM_EXTERN and item.uses_row and not item.may_fail:
+                if operand["paramkind"] == ParamKind.PARAM_EXTERN and item.uses_row and not item.may_fail:
                     parameter = int(operand["paramid"]) - 1
                     scan.equal.append(EqualityFilter(item.compared, item.type, item.column, array=parameter))
-                elif operand["paramkind"] == tree.PARAM_EXEC:
+                elif operand["paramkind"] == ParamKind.PARAM_EXEC:
                     self._link(scan, item, params.get(operand["paramid"]))
-            elif operand[""] == "PARAM" and operand["paramkind"] == tree.PARAM_EXEC and part[""] == "OPEXPR":
+            elif operand[""] == "PARAM" and operand["paramkind"] == ParamKind.PARAM_EXEC and part[""] == "OPEXPR":
                 self._link(scan, scope.translate(row_side), params.get(operand["paramid"]))
 
     def _add_filter(self, scan: Scan, scope: expressions.Scope, part: Node) -> None:
@@ -288,9 +302,7 @@ class ScanCollector:
             for operand, partner in (part["args"], part["args"][::-1]) if folding or self._is_equality(part) else ():
                 side = _strip_relabel(operand).get("varno")
                 target = self._origin(node, operand)
-                is_discarded = side in _DISCARDED[int(node["jointype"])] and side != _strip_relabel(partner).get(
-                    "varno"
-                )
+                is_discarded = side in _DISCARDED[node["jointype"]] and side != _strip_relabel(partner).get("varno")
                 if not is_discarded or target is None or not target.may_restrict:
                     continue
                 if folding:
@@ -339,11 +351,11 @@ class ScanCollector:
         column, value = (column, value) if is_list or column[""] == "VAR" else (value, column)
         if (target := self._origin(node, column)) is None:
             return
-        if value.get("paramkind") == tree.PARAM_EXEC:
+        if value.get("paramkind") == ParamKind.PARAM_EXEC:
             self._link_folded(target, folding, params.get(value["paramid"]))
             return
         equal = self._folded_filter(target, folding)
-        if is_list and value.get("paramkind") == tree.PARAM_EXTERN:
+        if is_list and value.get("paramkind") == ParamKind.PARAM_EXTERN:
             equal.array = int(value["paramid"]) - 1
         elif is_list and "datum" in value:
             equal.constants = tree.elements(TEXT, value["datum"])
@@ -443,7 +455,7 @@ class ScanCollector:
             candidate for candidate in nodes if candidate[""] == "LIMIT" and candidate["lefttree"][""] == "LOCKROWS"
         ]:
             below = [inner for inner in tree.walk(node) if inner is not node["lefttree"]]
-            if not any(inner[""] == "LOCKROWS" or inner.get("paramkind") == tree.PARAM_EXEC for inner in below):
+            if not any(inner[""] == "LOCKROWS" or inner.get("paramkind") == ParamKind.PARAM_EXEC for inner in below):
                 top_n = self.top_n(node)
                 if top_n is not None and self.scans[top_n.scan].wait == WaitPolicy.SKIP_LOCKED:
                     return top_n
@@ -451,7 +463,7 @@ class ScanCollector:
 
     def top_n(self, top: Node) -> TopN | None:
         """Returns how the first rows of one scan can answer the `ORDER BY … LIMIT` of `top`, or None if they cannot."""
-        if top[""] != "LIMIT" or not top["limitCount"] or top["limitOption"] == tree.LIMIT_OPTION_WITH_TIES:
+        if top[""] != "LIMIT" or not top["limitCount"] or top["limitOption"] == LimitOption.LIMIT_OPTION_WITH_TIES:
             return None
         try:
             scope = expressions.Scope(self.names, None, self.parameters)
@@ -534,7 +546,7 @@ class ScanCollector:
             }
             return [number] if scans_of_table - self.covered == {number} else []
         if node[""] in JOINS:
-            return [driver for side in _DRIVING[int(node["jointype"])] for driver in self.drivers(node[SIDES[side]])]
+            return [driver for side in _DRIVING[node["jointype"]] for driver in self.drivers(node[SIDES[side]])]
         below = node.get("subplan") or node["lefttree"]
         return self.drivers(below) if below and node[""] in _ROW_BY_ROW and "SORT" not in node[""] else []
 

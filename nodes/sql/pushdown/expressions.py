@@ -21,7 +21,7 @@ from nodes.sql.literals import MAX_ELEMENTS
 from nodes.sql.plan import ShardSql
 from nodes.sql.pushdown import operators
 from nodes.sql.schema import BOOLEAN, NUMERIC, TEXT, TIMESTAMPTZ, UUID, TableDef, literal
-from nodes.sql.tree import Node
+from nodes.sql.tree import BoolTestType, CoercionForm, Node, NullTestType, ParamKind
 from nodes.sql.values import collations, datetimes, numerics, types
 from nodes.sql.values.collations import Collation
 from nodes.sql.values.functions import evaluate
@@ -43,8 +43,14 @@ _RESULT_COLLATIONS = (
     "varcollid", "constcollid", "paramcollid", "resultcollid", "funccollid", "opcollid", "casecollid",
     "coalescecollid", "aggcollid", "collOid", "collation",
 )  # fmt: skip
-# These are in the order of PostgreSQL's BoolTestType: IS TRUE, IS FALSE and IS UNKNOWN, each followed by its negation.
-_BOOLEAN_TESTS = ("IS 1", "IS NOT 1", "IS 0", "IS NOT 0", "IS NULL", "IS NOT NULL")
+_BOOLEAN_TESTS = {
+    BoolTestType.IS_TRUE: "IS 1",
+    BoolTestType.IS_NOT_TRUE: "IS NOT 1",
+    BoolTestType.IS_FALSE: "IS 0",
+    BoolTestType.IS_NOT_FALSE: "IS NOT 0",
+    BoolTestType.IS_UNKNOWN: "IS NULL",
+    BoolTestType.IS_NOT_UNKNOWN: "IS NOT NULL",
+}
 
 
 class Untranslatable(Exception):
@@ -194,9 +200,9 @@ class Scope:
     def translate(self, node: Node) -> TypedExpr:
         """Returns the engine's expression for a node. Raises Untranslatable."""
         rule = _RULES.get(node[""])
-        is_cast = node.get("funcformat", tree.COERCE_EXPLICIT_CALL) in (
-            tree.COERCE_EXPLICIT_CAST,
-            tree.COERCE_IMPLICIT_CAST,
+        is_cast = node.get("funcformat", CoercionForm.COERCE_EXPLICIT_CALL) in (
+            CoercionForm.COERCE_EXPLICIT_CAST,
+            CoercionForm.COERCE_IMPLICIT_CAST,
         )
         if self._depth > MAX_DEPTH or not (is_cast or self.input_collation(node).is_deterministic):
             raise Untranslatable
@@ -285,7 +291,7 @@ class Scope:
             type = "opaque"
         return (
             TypedExpr(type, f"?{number}", parameter=number - 1)
-            if type and node["paramkind"] == tree.PARAM_EXTERN
+            if type and node["paramkind"] == ParamKind.PARAM_EXTERN
             else None
         )
 
@@ -331,7 +337,7 @@ class Scope:
             return TypedExpr(TIMESTAMPTZ, f"?{position + 1}", parameter=position)
         if name in ("lower", "upper"):
             return self._with_case(name, node, node["args"][0])
-        if name in ("numeric", "varchar") and node["funcformat"] == tree.COERCE_EXPLICIT_CALL:
+        if name in ("numeric", "varchar") and node["funcformat"] == CoercionForm.COERCE_EXPLICIT_CALL:
             return None  # only a cast certainly passes a valid length
         return self._call(name, node["funcresulttype"], node["args"] or [])
 
@@ -371,7 +377,7 @@ class Scope:
 
         A client's own parameter may have a form that only PostgreSQL reads.
         """
-        is_interval = node.get("paramtype") == _INTERVAL and node["paramkind"] == tree.PARAM_EXTERN
+        is_interval = node.get("paramtype") == _INTERVAL and node["paramkind"] == ParamKind.PARAM_EXTERN
         if not is_interval or int(node["paramid"]) not in self.names.literals:
             return None
         return TypedExpr(operators.LITERAL_INTERVAL, f"?{node['paramid']}")
@@ -399,7 +405,7 @@ class Scope:
 
         A client's own array may be too long, or have several dimensions.
         """
-        if node.get("paramkind") != tree.PARAM_EXTERN or int(node["paramid"]) not in self.names.literals:
+        if node.get("paramkind") != ParamKind.PARAM_EXTERN or int(node["paramid"]) not in self.names.literals:
             return None
         type = types.NATIVE_ARRAYS.get(int(node["paramtype"]))
         if type not in LISTED_TYPES:
@@ -438,8 +444,8 @@ class Scope:
         """Translates IS NULL, IS TRUE and the like."""
         item = self.translate(node["arg"])
         if node[""] == "BOOLEANTEST":
-            return derived(BOOLEAN, f"({item.sql} {_BOOLEAN_TESTS[int(node['booltesttype'])]})", item)
-        test = "IS NULL" if node["nulltesttype"] == tree.IS_NULL else "IS NOT NULL"
+            return derived(BOOLEAN, f"({item.sql} {_BOOLEAN_TESTS[node['booltesttype']]})", item)
+        test = "IS NULL" if node["nulltesttype"] == NullTestType.IS_NULL else "IS NOT NULL"
         return derived(BOOLEAN, f"({item.sql} {test})", item) if node["argisrow"] == "false" else None
 
     def _case(self, node: Node) -> TypedExpr | None:

@@ -16,7 +16,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from math import prod
 
-from nodes.sql import schema, tree
+from nodes.sql import schema
 from nodes.sql.binding import MAX_KEY_BYTES, MAX_KEY_COMBINATIONS, MAX_LOCKED_KEYS, snapshot_of
 from nodes.sql.catalog import Catalog
 from nodes.sql.plan import CLOCKS, InsertPlan, KeyRoute, PlanKind, SearchPlan, ShardSql
@@ -34,7 +34,7 @@ from nodes.sql.pushdown.expressions import (
     shard_sql,
 )
 from nodes.sql.schema import EntryKind, LockMode, WaitPolicy
-from nodes.sql.tree import Node
+from nodes.sql.tree import CmdType, LimitOption, LockClauseStrength, LockWaitPolicy, Node, RTEKind
 from nodes.sql.values import types
 from nodes.sql.values.types import NATIVE
 from txstore.protocol.requests import Value
@@ -143,11 +143,12 @@ def _within_key_limit(key_columns: Sequence[int], equalities: Equalities) -> boo
 # -- SELECT
 
 GATHERED = "gathered"  # the table in which the gateway merges the shards' rows
-# The keys are LockWaitBlock, LockWaitSkip and LockWaitError of PostgreSQL's LockWaitPolicy.
-WAITS = {"0": WaitPolicy.WAIT, "1": WaitPolicy.SKIP_LOCKED, "2": WaitPolicy.NOWAIT}
-# These are LCS_FORKEYSHARE and LCS_FORNOKEYUPDATE of PostgreSQL's LockClauseStrength. FOR SHARE is 2, FOR UPDATE 4.
-FOR_KEY_SHARE = 1
-FOR_NO_KEY_UPDATE = 3  # from this strength on, a lock is exclusive
+WAITS = {
+    LockWaitPolicy.LockWaitBlock: WaitPolicy.WAIT,
+    LockWaitPolicy.LockWaitSkip: WaitPolicy.SKIP_LOCKED,
+    LockWaitPolicy.LockWaitError: WaitPolicy.NOWAIT,
+}
+EXCLUSIVE_STRENGTHS = (LockClauseStrength.LCS_FORNOKEYUPDATE, LockClauseStrength.LCS_FORUPDATE)
 
 
 class Select:
@@ -375,29 +376,26 @@ def _bounds(scope: Scope, query: Node, pool: ConstantPool) -> tuple[int, int] | 
 def _locking(query: Node) -> schema.RowLocks | None:
     """Returns the row locks for FOR UPDATE and the like, or None if the query has no such clause."""
     for mark in query["rowMarks"] or ():
-        strength = int(mark["strength"])  # FOR KEY SHARE returns other columns too, so it needs S
-        if strength < FOR_NO_KEY_UPDATE:
+        strength = mark["strength"]  # FOR KEY SHARE returns other columns too, so it needs S
+        if strength not in EXCLUSIVE_STRENGTHS:
             mode = LockMode.S
         else:
-            mode = LockMode.NX if strength == FOR_NO_KEY_UPDATE else LockMode.X
-        return schema.RowLocks(mode, WAITS[mark["waitPolicy"]], 0, is_key_share=strength == FOR_KEY_SHARE)
+            mode = LockMode.NX if strength == LockClauseStrength.LCS_FORNOKEYUPDATE else LockMode.X
+        return schema.RowLocks(
+            mode, WAITS[mark["waitPolicy"]], 0, is_key_share=strength == LockClauseStrength.LCS_FORKEYSHARE
+        )
     return None
 
 
 # -- whole statements, and writes
 
-# PostgreSQL's CmdType.
 KINDS = {
-    "1": PlanKind.SELECT,
-    "2": PlanKind.UPDATE,
-    "3": PlanKind.INSERT,
-    "4": PlanKind.DELETE,
-    "5": PlanKind.MERGE,
+    CmdType.CMD_SELECT: PlanKind.SELECT,
+    CmdType.CMD_UPDATE: PlanKind.UPDATE,
+    CmdType.CMD_INSERT: PlanKind.INSERT,
+    CmdType.CMD_DELETE: PlanKind.DELETE,
+    CmdType.CMD_MERGE: PlanKind.MERGE,
 }
-# These are RTE_RELATION, RTE_VALUES and RTE_GROUP of PostgreSQL's RTEKind, the kinds of entries in a range table.
-RELATION = "0"
-VALUES = "5"
-GROUP = "9"
 EXPRESSIONS_PER_QUERY = 500  # of an INSERT, which the gateway evaluates together
 PAGE_BYTES = 8_000  # a page of PostgreSQL has this much room for the values of one row
 
@@ -416,7 +414,8 @@ def plan_pushdown(
     """
     kind = KINDS[query["commandType"]]
     sources = query["rtable"] or []
-    other_kinds = {source["rtekind"] for source in sources[1:]} - {VALUES if kind == PlanKind.INSERT else GROUP}
+    allowed_kind = RTEKind.RTE_VALUES if kind == PlanKind.INSERT else RTEKind.RTE_GROUP
+    other_kinds = {source["rtekind"] for source in sources[1:]} - {allowed_kind}
     if not is_plain(query) or other_kinds:
         raise Untranslatable
     if sources and (table is None or table.kind != EntryKind.TABLE or sources[0]["tablesample"]):
@@ -441,7 +440,7 @@ def plan_pushdown(
 def is_plain(query: Node) -> bool:
     """Returns whether the query has only clauses that can be translated."""
     has_others = any(query[flag] == "true" for flag in _FLAGS) or any(query[name] for name in _CLAUSES)
-    return not has_others and query["limitOption"] != tree.LIMIT_OPTION_WITH_TIES
+    return not has_others and query["limitOption"] != LimitOption.LIMIT_OPTION_WITH_TIES
 
 
 def is_checked_by_postgres(table: schema.TableDef, zone: str) -> bool:
@@ -499,7 +498,7 @@ def _change(scope: Scope, query: Node, table: schema.TableDef, entries: Catalog,
     """Plans an UPDATE or a DELETE. Raises Untranslatable."""
     condition, equalities = where(scope, query["jointree"]["quals"])
     changes = targets_of(scope, query, table)
-    if KINDS[query["commandType"]] == PlanKind.DELETE:
+    if query["commandType"] == CmdType.CMD_DELETE:
         _refuse_dependents(entries, table, list(range(len(table.columns))), as_child=False)
         head = f"DELETE FROM {table.physical}"
     else:
