@@ -29,7 +29,7 @@ from nodes.gateway.execution.services import Services
 from nodes.gateway.execution.statements import decoded
 from nodes.sql import feed
 from nodes.sql.databases import require_database
-from nodes.sql.feed import FeedPosition, MergeChanges, StreamChanges
+from nodes.sql.feed import FeedPhase, FeedPosition, MergeChanges, StreamChanges
 from nodes.sql.prepare import check_reserved_table
 from nodes.sql.privileges import privileges_for_past
 from nodes.sql.schema import CATALOG_TABLE, EntryKind, FeedPart, Fragment, Lock, LockMode, TableDef
@@ -227,7 +227,7 @@ class FeedServer:
             is_full = count >= MAX_STREAMS or merge.size >= feed.PAGE_BYTES
             # The page cannot end before a stream of UPSERTS, because the merge joins them with the DELETES before.
             if stream.part != FeedPart.UPSERTS and (is_full or stream.columns != merge.columns):
-                merge.unread = FeedPosition(stream.after, stream.table.id, feed.FIRST_PHASE)
+                merge.unread = FeedPosition(stream.after, stream.table.id, FeedPhase.FIRST)
                 break
             fragment = feed.fragment_for(stream, position, request.limit, feed.PAGE_BYTES // len(shards))
             parts = {shard: [fragment] for shard in shards}

@@ -27,7 +27,7 @@ from nodes.core.replicated_log import TICK_MS
 from nodes.core.txn.entries import FENCED
 from nodes.core.txn.gateway.attempt import Aborted, Attempt, Committed, Unknown, Unreachable
 from nodes.core.txn.gateway.session import SessionState, TxnSession
-from nodes.gateway.base.errors import IDLE, ROLLED_BACK, txn_timed_out
+from nodes.gateway.base.errors import GatewayCause, txn_timed_out
 from nodes.gateway.base.ownership import ownership_error
 from nodes.gateway.base.tasks import Future, Task, deadline_after
 from nodes.gateway.dispatch.forwarding import Forwarder
@@ -211,7 +211,7 @@ class InteractiveTxn:
             self.session.lock_timeout_ms = message.lock_timeout_ms
             self._check_and_commit(message.statements, deadline)
         elif message.op == ROLLBACK:
-            self._roll_back(TransactionAborted("it was rolled back"), ROLLED_BACK, response=[])
+            self._roll_back(TransactionAborted("it was rolled back"), GatewayCause.ROLLED_BACK, response=[])
         elif message.op == SAVEPOINT:
             self._savepoint(message.name)
         elif message.op == ROLLBACK_TO:
@@ -397,7 +397,7 @@ class InteractiveTxn:
         """Runs what must precede the commit, such as deferred checks and the client's `conditions`, and commits."""
         if self._is_failed:
             reason = "a statement of the transaction failed, so it was rolled back"
-            self._roll_back(TransactionAborted(reason, sqlstate="25P02"), ROLLED_BACK)
+            self._roll_back(TransactionAborted(reason, sqlstate="25P02"), GatewayCause.ROLLED_BACK)
             return
         self.session.abort_if_split(self._host.shards.retired)
         if self.is_done:
@@ -422,7 +422,7 @@ class InteractiveTxn:
             if error is None:
                 self._commit(deadline)
             else:
-                self._roll_back(error, ROLLED_BACK)
+                self._roll_back(error, GatewayCause.ROLLED_BACK)
 
     def _commit(self, deadline: int) -> None:
         """Starts the attempt that commits: in one phase if the transaction has stayed on its anchor shard, and
@@ -483,7 +483,7 @@ class InteractiveTxn:
     def expire(self, error: StoreError) -> None:
         """Rolls back a transaction that has been idle or open for too long."""
         assert self.may_roll_back, "a commit has a deadline of its own"
-        self._roll_back(error, IDLE)
+        self._roll_back(error, GatewayCause.IDLE)
 
     def end_fenced(self) -> None:
         """Rolls back a transaction that somebody has fenced."""

@@ -27,13 +27,13 @@ from msgspec.structs import replace as replace_fields
 from nodes.core.txn import priorities
 from nodes.core.txn.gateway.attempt import Aborted, Attempt, Committed, KeyConflict, Unknown, Unreachable
 from nodes.core.txn.messages import KeyBinding, KeyRecord, KeyStatusResponse, RefusalCause, Refused
-from nodes.gateway.base.errors import KEY_TAKEN, StalePlan, is_fenced
+from nodes.gateway.base.errors import GatewayCause, StalePlan, is_fenced
 from nodes.gateway.base.restarts import Reason, Restart, as_writes, in_pages, with_restarts
 from nodes.gateway.base.tasks import Future, Task, deadline_after
 from nodes.gateway.dispatch.as_of import AsOf, parse_request
 from nodes.gateway.dispatch.follower_reads import StalenessBound
 from nodes.gateway.dispatch.idempotency import IdempotencyKey, idempotency_key_of
-from nodes.gateway.dispatch.reads import LATEST
+from nodes.gateway.dispatch.reads import ReadMode
 from nodes.gateway.execution import isolation
 from nodes.gateway.execution.access import LockingAccess, SnapshotAccess
 from nodes.gateway.execution.effects import add_sequence_effects, extended
@@ -350,7 +350,7 @@ class OneShotRequest:
             snapshot.txn = gateway.attempts.new_txn_id(gateway.attempts.choose_coordinator(), self.user)
         snapshot.is_single_statement = len(self.bounds) == 1
         if not (request.needs_snapshot_ts or request.session_token or request.max_staleness_ms):
-            snapshot.mode = LATEST
+            snapshot.mode = ReadMode.LATEST
         try:
             results = await Executor(gateway, snapshot, self.user, self._deadline, catalog_ts).run(self.bounds)
         except StoreError:
@@ -651,7 +651,7 @@ class OneShotRequest:
         else:
             code = "aborted"
             message = "an earlier request under the same key has its outcome"
-            cause = KEY_TAKEN
+            cause: str = GatewayCause.KEY_TAKEN
             if not isinstance(outcome, KeyConflict):
                 error, cause = attempts.failure(outcome, self._may_read)
                 code = error.info.code

@@ -26,7 +26,7 @@ from nodes.pgwire import messages, types
 from nodes.pgwire.encodings import Encoding
 from nodes.pgwire.errors import sql_error
 from nodes.pgwire.messages import MessageReader
-from nodes.pgwire.types import UserType
+from nodes.pgwire.types import TypeKind, UserType
 from txstore.errors import NotSupported, TooLarge
 from txstore.protocol.limits import MAX_ROW_BYTES
 from txstore.protocol.requests import FIRST_TYPE_ID
@@ -485,11 +485,11 @@ class BinaryCodecs:
 
     def _user_codec(self, type: UserType, depth: int) -> BinaryCodec:
         parts = [(part, self._codec(part, depth + 1)) for part in type.parts]
-        if type.kind == types.COMPOSITE:
+        if type.kind == TypeKind.COMPOSITE:
             return BinaryCodec(partial(_pack_record, parts), partial(_unpack_record, parts))
-        if type.kind == types.BASE:
+        if type.kind == TypeKind.BASE:
             return _of_extension(type.sql.rpartition(".")[2], self.encoding)
-        if type.kind == types.ARRAY:
+        if type.kind == TypeKind.ARRAY:
             return _array(*parts[0])
         # A domain has the layout of its base type, and an enum is sent as its label.
-        return parts[0][1] if type.kind == types.DOMAIN else _built_in(types.TEXT, self.encoding)
+        return parts[0][1] if type.kind == TypeKind.DOMAIN else _built_in(types.TEXT, self.encoding)

@@ -16,7 +16,7 @@ import msgspec
 from nodes.pgwire import commands, messages
 from nodes.pgwire.binary import BinaryCodecs
 from nodes.pgwire.commands import SqlCommand
-from nodes.pgwire.copy_formats import BinaryFormat, CopyFormat, CopyOptions, CsvFormat, TextFormat
+from nodes.pgwire.copy_formats import BinaryFormat, CopyFormat, CopyFormatName, CopyOptions, CsvFormat, TextFormat
 from nodes.pgwire.encodings import Encoding
 from nodes.pgwire.messages import Row
 from nodes.pgwire.types import UserType
@@ -102,9 +102,9 @@ class CopyLayout(msgspec.Struct, array_like=True):
 
     def format(self) -> CopyFormat:
         """Returns a new reader and writer for this layout."""
-        if self.options.format == "binary":
+        if self.options.format == CopyFormatName.BINARY:
             return BinaryFormat(self.types.oids, self.types.codecs())
-        return CsvFormat(self.options) if self.options.format == "csv" else TextFormat(self.options)
+        return CsvFormat(self.options) if self.options.format == CopyFormatName.CSV else TextFormat(self.options)
 
 
 class WriteCopyData(msgspec.Struct, array_like=True, tag="write copy"):

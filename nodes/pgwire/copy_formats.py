@@ -11,6 +11,7 @@ import re
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
 from dataclasses import dataclass
+from enum import StrEnum
 from itertools import islice
 from typing import AnyStr
 
@@ -32,12 +33,20 @@ _BYTES = {letter.encode(): character.encode() for character, letter in _LETTERS.
 _ESCAPE = re.compile(rb"\\(?:([0-7]{1,3})|x([0-9a-fA-F]{1,2})|(.))", re.S)
 
 
+class CopyFormatName(StrEnum):
+    """The FORMAT option of COPY."""
+
+    TEXT = "text"
+    CSV = "csv"
+    BINARY = "binary"
+
+
 @dataclass
 class CopyOptions:
     """The options of a COPY statement. An empty `delimiter`, and a `null` of None, stand for the format's default."""
 
     encoding: Encoding
-    format: str = "text"
+    format: CopyFormatName = CopyFormatName.TEXT
     delimiter: str = ""
     null: str | None = None
     quote: str = '"'
@@ -90,7 +99,11 @@ class _LineFormat(CopyFormat):
         self._line = re.compile(line, re.S)
         self.expects_header = options.has_header
         self._encoding = options.encoding
-        self._special_bytes = [b"\\", b"\r", *([options.quote.encode()] if options.format == "csv" else [])]
+        self._special_bytes = [
+            b"\\",
+            b"\r",
+            *([options.quote.encode()] if options.format == CopyFormatName.CSV else []),
+        ]
 
     def _plain_fields(self, line: str) -> Row:
         """Splits a line that has no special characters."""

@@ -4,6 +4,7 @@ psycopg lists the ids of the built-in types. The ids of users' own types, and of
 each result.
 """
 
+from enum import StrEnum
 from functools import lru_cache
 from typing import NamedTuple
 
@@ -15,12 +16,6 @@ TEXT = 25
 TEXTS = 1009  # text[]
 VOID = 2278
 MAX_DEPTH = 8  # of types within types, for the binary format
-# These are the kinds of a `UserType`. Except for ARRAY, they are the letters of `pg_type.typtype`.
-ARRAY = "a"
-BASE = "b"  # only extensions have base types
-COMPOSITE = "c"
-DOMAIN = "d"
-ENUM = "e"
 # This has the size in bytes of the built-in types with a fixed length, by oid, as RowDescription reports it.
 SIZES = {
     16: 1, 18: 1, 19: 64, 20: 8, 21: 2, 23: 4, 26: 4, 700: 4, 701: 8, 1082: 4, 1083: 8, 1114: 8, 1184: 8, 1186: 16,
@@ -34,6 +29,19 @@ _ALIASES = {"int": "int4"}
 _UNLISTED = {"VOID": VOID, "ANYARRAY": 2277}  # psycopg does not list these
 
 
+class TypeKind(StrEnum):
+    """The kind of a `UserType`. Except for ARRAY, the values are the letters of `pg_type.typtype`."""
+
+    ARRAY = "a"
+    BASE = "b"  # only extensions have base types
+    COMPOSITE = "c"
+    DOMAIN = "d"
+    ENUM = "e"
+    MULTIRANGE = "m"
+    PSEUDO = "p"
+    RANGE = "r"
+
+
 class UserType(NamedTuple):
     """The definition of a type that is not built in, as far as casts and the binary format need it.
 
@@ -42,7 +50,7 @@ class UserType(NamedTuple):
     """
 
     sql: str
-    kind: str
+    kind: TypeKind
     parts: list[int]
     may_change: bool
 

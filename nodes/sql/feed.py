@@ -13,6 +13,7 @@ from __future__ import annotations
 import base64
 import re
 from bisect import bisect_right
+from enum import StrEnum
 from typing import Any, ClassVar, NamedTuple
 
 import msgspec
@@ -25,13 +26,18 @@ from txstore.protocol.feed import Changes, RowChange
 from txstore.protocol.requests import Column, Value
 
 PAGE_BYTES = 2 << 20
-# The phases order the streams that an entry has within one commit.
-FIRST_PHASE = "a"
-UPSERT_PHASE = "b"
 
 _POSITION = re.compile(r"([1-9][0-9]{0,18})_([0-9]{1,18})(?:_([ab])_([A-Za-z0-9_-]+))?", re.ASCII)
 _decode_page = msgspec.msgpack.Decoder(tuple[msgspec.Raw, msgspec.Raw, int, str, bool]).decode
 _decode_rows = msgspec.msgpack.Decoder(list[schema.ShardRows]).decode
+
+
+class FeedPhase(StrEnum):
+    """Orders the streams that an entry has within one commit. The values are part of the positions that clients get."""
+
+    NONE = ""  # the position is between two commits
+    FIRST = "a"
+    UPSERT = "b"
 
 
 class FeedPosition(msgspec.Struct, array_like=True, frozen=True):
@@ -43,7 +49,7 @@ class FeedPosition(msgspec.Struct, array_like=True, frozen=True):
 
     ts: int
     table: int
-    phase: str = ""
+    phase: FeedPhase = FeedPhase.NONE
     key: list[Any] = []
 
     @property
@@ -65,7 +71,7 @@ def read_position(text: str) -> FeedPosition | None:
         raise invalid_position() from None
     if not all(type(value) in (str, bytes, float) or (type(value) is int and value < 1 << 63) for value in key):
         raise invalid_position()
-    return FeedPosition(int(match[1]), int(match[2]), match[3] or "", key)
+    return FeedPosition(int(match[1]), int(match[2]), FeedPhase(match[3] or ""), key)
 
 
 def after_empty(page: msgspec.Raw) -> FeedPosition | None:
@@ -99,8 +105,8 @@ class FeedStream(NamedTuple):
         return self.after if self.part == FeedPart.LAST_ROWS else self.until
 
     @property
-    def phase(self) -> str:
-        return UPSERT_PHASE if self.part == FeedPart.UPSERTS else FIRST_PHASE
+    def phase(self) -> FeedPhase:
+        return FeedPhase.UPSERT if self.part == FeedPart.UPSERTS else FeedPhase.FIRST
 
 
 class Lineage:
@@ -160,7 +166,7 @@ class Lineage:
             key = self._primary_keys.get((entry.name, lifetime.end), ())
             identity = [positions.index(column) for column in key] if all(column in positions for column in key) else []
             # A position within a commit has already passed that commit's streams of older entries.
-            read_until = position.ts + int(position.phase != "" and entry.id < position.table)
+            read_until = position.ts + int(position.phase != FeedPhase.NONE and entry.id < position.table)
             for part, after, until in parts:
                 if max(after, read_until) < until <= ts:
                     streams.append(FeedStream(entry, part, after, until, columns_of(shown), values, identity))
@@ -187,7 +193,7 @@ def fragment_for(stream: FeedStream, position: FeedPosition, limit: int, max_byt
     reached = (position.table, position.phase)
     # A position within the commit `ts + 1` has passed all of that commit in earlier streams, and up to its key in its
     # own.
-    ts = max(stream.after, position.ts + int(position.phase != "" and source < reached))
+    ts = max(stream.after, position.ts + int(position.phase != FeedPhase.NONE and source < reached))
     key = position.key if source == reached and ts == position.ts else []
     keys = [table.columns[position].sql for position in table.primary_key]
     since = schema.FeedScan(
@@ -207,7 +213,7 @@ class StreamChanges(msgspec.Struct, array_like=True):
     """Holds what each shard has of one stream. `table` and `phase` are as in `FeedPosition`."""
 
     table: int
-    phase: str
+    phase: FeedPhase
     identity: list[int]
     rows: list[msgspec.Raw]
 

@@ -25,7 +25,7 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from nodes.constants import Constants
-from nodes.gateway.base.errors import IDLE
+from nodes.gateway.base.errors import GatewayCause
 from nodes.runtime.node import EXIT_NOT_A_MEMBER
 from tests.support import logs
 from tests.support.processes import die_with_parent, is_alive, is_stopped
@@ -378,9 +378,9 @@ class LocalCluster:
         It fails if a transaction is still open, whose locks only the idle timeout would release.
         """
         with self.operator() as operator:
-            expired = self.complete_status()["aborts"].get(IDLE, 0)
+            expired = self.complete_status()["aborts"].get(GatewayCause.IDLE, 0)
             eventually(lambda: not from_all_nodes(operator.running).locks)
-            assert self.complete_status()["aborts"].get(IDLE, 0) == expired, "a transaction was left open"
+            assert self.complete_status()["aborts"].get(GatewayCause.IDLE, 0) == expired, "a transaction was left open"
 
     def clear(self) -> None:
         """Deletes what tests have left: open transactions, tables, Django's database, its logs and Celery's tasks."""

@@ -12,6 +12,8 @@ the privileges here.
 
 from __future__ import annotations
 
+from enum import IntEnum, auto
+
 from msgspec.structs import replace
 
 from nodes.gateway.base.catalog import Catalog
@@ -37,8 +39,14 @@ from txstore.protocol.roles import (
 )
 
 MAX_CONTEXTS = 4_096  # the cache of resolved contexts is emptied when it has more
-# The access levels: a role may use only what is granted, or read all tables, or also write them.
-GRANTED, READS_ALL, WRITES_ALL = range(3)
+
+
+class AccessLevel(IntEnum):
+    """Says what a role may use without a grant. A higher level allows more."""
+
+    GRANTED = auto()  # it may use only what is granted
+    READS_ALL = auto()  # it may read all tables
+    WRITES_ALL = auto()  # it may also write them
 
 
 class Authorizer:
@@ -49,7 +57,7 @@ class Authorizer:
         self._version = -1  # the catalog version from which the following were derived
         self._roles = Roles(None)
         # Maps a user and the context that it has sent to the completed context and its access level.
-        self._contexts: dict[tuple[int, StatementContext], tuple[StatementContext, int]] = {}
+        self._contexts: dict[tuple[int, StatementContext], tuple[StatementContext, AccessLevel]] = {}
         self._used: dict[int, tuple[bool, str]] | None = None  # the result of `_uses`, once `summary` has needed it
 
     def _follow(self) -> None:
@@ -60,13 +68,13 @@ class Authorizer:
             self._contexts = {}
             self._used = None
 
-    def assign_roles(self, statements: list[Statement], user: int) -> int:
+    def assign_roles(self, statements: list[Statement], user: int) -> AccessLevel:
         """Puts the ids of the roles into each statement's context, and returns the lowest access level of these roles.
 
         Raises BadRequest if the user may not connect to the database, or may not take the role that it asks for.
         """
         self._follow()
-        lowest_level = WRITES_ALL
+        lowest_level = AccessLevel.WRITES_ALL
         for statement in statements:
             # An internal statement is the calling program's own, so it runs as user 0.
             key = (0 if statement.is_internal else user), statement.context
@@ -77,7 +85,7 @@ class Authorizer:
             lowest_level = min(lowest_level, level)
         return lowest_level
 
-    def _resolve(self, user: int, context: StatementContext) -> tuple[StatementContext, int]:
+    def _resolve(self, user: int, context: StatementContext) -> tuple[StatementContext, AccessLevel]:
         """Returns the context with the ids of its current role and its login role, and the former's access level."""
         roles = self._roles
         role = login = self.connect(user, context.session_role_id, context.database)
@@ -90,11 +98,11 @@ class Authorizer:
             if not roles.is_member(login, role):
                 raise denied(f'to set role "{context.role}"')
         if READ_ALL not in roles.of(role):
-            level = GRANTED
+            level = AccessLevel.GRANTED
         elif WRITE_ALL in roles.of(role):
-            level = WRITES_ALL
+            level = AccessLevel.WRITES_ALL
         else:
-            level = READS_ALL
+            level = AccessLevel.READS_ALL
         return replace(context, role_id=role, session_role_id=login), level
 
     def _login(self, user: int, certified: int) -> int:

@@ -7,6 +7,7 @@ has a *cause*, under which the metrics count the abort.
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from enum import StrEnum
 
 from nodes.core.host import GATEWAY
 from nodes.core.txn.entries import FENCED
@@ -43,12 +44,16 @@ CAUSES = {
     RefusalCause.DEADLOCK: "deadlock",
     RefusalCause.RETIRED: "split",
 }
-# These causes of aborts arise in the gateway, and not in a refusal.
-UNANSWERED = "unanswered"  # the deadline passed before the commit was proposed
-KEY_TAKEN = "key_taken"  # an earlier request has the idempotency key
-ROLLED_BACK = "rolled_back"
-IDLE = "idle"  # an interactive transaction was idle or open for too long
 _PLAN_AGAIN = "try again, which plans it afresh"
+
+
+class GatewayCause(StrEnum):
+    """A cause of an abort that arises in the gateway, and not in a refusal. The values are labels of a metric."""
+
+    UNANSWERED = "unanswered"  # the deadline passed before the commit was proposed
+    KEY_TAKEN = "key_taken"  # an earlier request has the idempotency key
+    ROLLED_BACK = "rolled_back"
+    IDLE = "idle"  # an interactive transaction was idle or open for too long
 
 
 def is_fenced(refusal: Refused) -> bool:

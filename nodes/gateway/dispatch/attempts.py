@@ -22,7 +22,7 @@ from nodes.core.txn.gateway.session import TxnSession
 from nodes.core.txn.messages import Decided, Finished, LeaderRedirect, RefusalCause, Refused, Voted, Wound
 from nodes.core.txn.priorities import TIMESTAMP_AFTER_TICKS, has_timestamp, timestamp_priority
 from nodes.gateway.base.catalog import Catalog
-from nodes.gateway.base.errors import UNANSWERED, cause_of, error_of
+from nodes.gateway.base.errors import GatewayCause, cause_of, error_of
 from nodes.gateway.base.host import GatewayHost
 from nodes.gateway.base.tasks import Deadlines, Future
 from nodes.sql.schema import TableDef
@@ -169,7 +169,7 @@ class AttemptRegistry:
         if outcome.unanswered:
             message = "not all shards had answered by the deadline: "
             message += "; ".join(map(self._host.explain_timeout, outcome.unanswered))
-        return Unavailable(f"{message}; it did not happen"), UNANSWERED
+        return Unavailable(f"{message}; it did not happen"), GatewayCause.UNANSWERED
 
     def remember_outcome(self, txn: bytes, state: str, reason: str) -> None:
         """Remembers a final outcome that no log may have: an abort, or a commit that changed nothing."""

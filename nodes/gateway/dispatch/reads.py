@@ -14,6 +14,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable
 from contextlib import suppress
+from enum import Enum, auto
 from functools import partial
 from typing import Any
 
@@ -42,13 +43,18 @@ from nodes.sql.schema import Fragment
 from txstore.errors import BadRequest, NotFound, StoreError, Unavailable
 
 RESEND_TICKS = 20
-# The `mode` of a fresh read says what will follow it. SNAPSHOT promises nothing. After MULTI_ROUND, more rounds are
-# likely. After LATEST, nobody may read at its timestamp again, because that may be outdated for other shards.
-SNAPSHOT, MULTI_ROUND, LATEST = range(3)
 Rows = dict[str, msgspec.Raw]  # each shard's rows, encoded as in SnapshotRows
 AddCanceller = Callable[[Canceller], None]  # receives the function that stops a read
 Parts = dict[str, list[Fragment]]  # the fragments that each shard runs
 ReadCallback = Callable[[int, Rows, StoreError | None, int], None]  # see `LeaderRead`
+
+
+class ReadMode(Enum):
+    """Says what will follow a fresh read."""
+
+    SNAPSHOT = auto()  # promises nothing
+    MULTI_ROUND = auto()  # more rounds are likely
+    LATEST = auto()  # nobody may read at its timestamp again, because that may be outdated for other shards
 
 
 class _ShardRead:
@@ -95,13 +101,13 @@ class LeaderRead:
         user: int = 0,
         *,
         local: LocalReads | None = None,
-        mode: int = SNAPSHOT,
+        mode: ReadMode = ReadMode.SNAPSHOT,
         txn: bytes = b"",
     ) -> None:
         self.is_done = False
         self._local = local
         self._txn = txn
-        self._mode = mode if as_of is None else SNAPSHOT
+        self._mode = mode if as_of is None else ReadMode.SNAPSHOT
         self._is_latest = False  # whether the leader is being asked without a timestamp
         self._host = host
         self._request_id = request_id
@@ -123,7 +129,7 @@ class LeaderRead:
         """Starts the read. `newest_ts` is the newest timestamp that this gateway has seen."""
         if self._as_of is not None and 0 < self._as_of.ts <= newest_ts:
             self._on_timestamp(newest_ts)  # the oracle is known to have passed that time
-        elif self._mode == LATEST and self._is_short():
+        elif self._mode == ReadMode.LATEST and self._is_short():
             self._is_latest = True
             self._read_from_leaders()
         else:
@@ -202,7 +208,7 @@ class LeaderRead:
             and not self._as_of.is_recent
             and self._try_followers(self._ts, self._on_follower_rows)
         )
-        if self._local is not None and self._mode == MULTI_ROUND:
+        if self._local is not None and self._mode == ReadMode.MULTI_ROUND:
             self._local.prefetch(self._ts)
         if not self._is_at_followers:
             for shard in self._parts:
@@ -294,7 +300,7 @@ class ReadRouter:
         as_of: AsOf | None,
         staleness: StalenessBound | None,
         user: int,
-        mode: int = SNAPSHOT,
+        mode: ReadMode = ReadMode.SNAPSHOT,
         txn: bytes = b"",
     ) -> tuple[int, Rows]:
         """Reads the `parts` in one round. Returns a timestamp, and each shard's rows at that timestamp.
@@ -346,7 +352,7 @@ class ReadRouter:
         add_canceller: AddCanceller,
         staleness: StalenessBound | None = None,
         user: int = 0,
-        mode: int = SNAPSHOT,
+        mode: ReadMode = ReadMode.SNAPSHOT,
         txn: bytes = b"",
     ) -> None:
         """Starts a read like `read`, which ends with `callback` (see `LeaderRead`).
@@ -401,7 +407,7 @@ class ReadRouter:
         callback: ReadCallback,
         add_canceller: AddCanceller,
         user: int,
-        mode: int = SNAPSHOT,
+        mode: ReadMode = ReadMode.SNAPSHOT,
         txn: bytes = b"",
     ) -> None:
         """Starts a LeaderRead. It still tries replicas first for a past time that all shards have closed."""

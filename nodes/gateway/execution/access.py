@@ -31,7 +31,7 @@ from nodes.gateway.base.restarts import Reason, Restart, with_restarts
 from nodes.gateway.base.tasks import Future
 from nodes.gateway.dispatch.as_of import AsOf
 from nodes.gateway.dispatch.follower_reads import StalenessBound
-from nodes.gateway.dispatch.reads import LATEST, SNAPSHOT, ReadRouter
+from nodes.gateway.dispatch.reads import ReadMode, ReadRouter
 from nodes.gateway.execution.own_rows import OwnRows
 from nodes.gateway.execution.statements import Rows, decoded
 from nodes.recorders.trace import AttemptRecord
@@ -123,7 +123,7 @@ class SnapshotAccess:
         self, reads: ReadRouter, user: int, as_of: AsOf | None = None, staleness: StalenessBound | None = None
     ) -> None:
         self.ts = 0
-        self.mode = SNAPSHOT  # see nodes/gateway/dispatch/reads.py
+        self.mode = ReadMode.SNAPSHOT
         self.is_single_statement = False
         self.bytes_read = 0
         self.effects: list[Effect] = []  # of its statements so far
@@ -140,7 +140,7 @@ class SnapshotAccess:
         staleness = self._staleness
         # Every later round names the timestamp of the first one.
         if self.ts:
-            assert self.mode != LATEST, "the timestamp of the latest rows serves only one round"
+            assert self.mode != ReadMode.LATEST, "the timestamp of the latest rows serves only one round"
             as_of = AsOf(ts=self.ts, is_recent=as_of is None and staleness is None)
             staleness = None
         self._rounds += 1

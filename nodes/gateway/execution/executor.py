@@ -24,7 +24,7 @@ from nodes.core.txn.gateway.session import SessionState
 from nodes.core.txn.messages import is_concurrent_update
 from nodes.gateway.base.errors import StalePlan, table_changed
 from nodes.gateway.base.restarts import Reason, Restart, as_writes, in_pages, with_restarts
-from nodes.gateway.dispatch.reads import LATEST, MULTI_ROUND
+from nodes.gateway.dispatch.reads import ReadMode
 from nodes.gateway.execution import explain, isolation
 from nodes.gateway.execution.access import (
     LockingAccess,
@@ -104,7 +104,7 @@ class Executor:
         if all(bound.is_direct for bound in bounds):
             return await self._direct(bounds)
         if isinstance(self._access, SnapshotAccess):
-            self._access.mode = MULTI_ROUND
+            self._access.mode = ReadMode.MULTI_ROUND
         for later in bounds[1:]:  # if the batch runs again, an earlier statement may set their sequences back
             if later.gathered is not None:
                 later.gathered.drawn = []
@@ -398,7 +398,7 @@ class Executor:
             access = TxnSnapshotAccess(snapshot, locking)
         elif not snapshot.ts:
             snapshot.is_single_statement = len(bounds) == 1
-            snapshot.mode = LATEST
+            snapshot.mode = ReadMode.LATEST
         try:
             return await Executor(self._gateway, access, self._user, self._deadline).run(bounds)
         finally:

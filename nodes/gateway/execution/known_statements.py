@@ -18,7 +18,7 @@ from typing import Any
 from nodes.core.limits import may_run_inline
 from nodes.gateway.base.errors import StalePlan
 from nodes.gateway.base.tasks import Future, Task
-from nodes.gateway.dispatch.reads import LATEST, MULTI_ROUND, Rows
+from nodes.gateway.dispatch.reads import ReadMode, Rows
 from nodes.gateway.execution import isolation
 from nodes.gateway.execution.access import SnapshotAccess
 from nodes.gateway.execution.bound_plans import MAX_FALLBACKS, RETRY_EVERY, select_rows
@@ -262,7 +262,7 @@ class ReadRun:
         """Sends the read. The future ends without an error when it has its rows or has declined."""
         if (gathered := self.bound.gathered) is None:
             parts = parts_of([self.bound])
-            self._gateway.reads.begin(parts, deadline, None, self._on_rows, _ignore, None, self._user, LATEST)
+            self._gateway.reads.begin(parts, deadline, None, self._on_rows, _ignore, None, self._user, ReadMode.LATEST)
         else:
             Task(self._select(gathered, deadline), self._done.resolve)
         return self._done
@@ -276,7 +276,7 @@ class ReadRun:
         """Runs the bound plan. A large read declines, so that the general way can tell the table cache of it."""
         gateway = self._gateway
         access = SnapshotAccess(gateway.reads, self._user)
-        access.mode = MULTI_ROUND
+        access.mode = ReadMode.MULTI_ROUND
         reads = ShardReads(gateway.statements, access, self._user, deadline)
         reads.rely_on_plan(self.bound)
         context = ReadContext(0, gateway.host.shards, max_rows=gateway.host.constants.gather_rows)

@@ -23,7 +23,7 @@ from nodes.gateway.execution.access import LatestAccess, LockingAccess, ShardAcc
 from nodes.gateway.execution.statements import StatementProcessor, decoded, try_inline
 from nodes.postgres.execution.exclusion import CheckExclusion
 from nodes.sql.gather import reads, rows
-from nodes.sql.gather.constraints import NEW_CHILDREN, ConstraintCheck
+from nodes.sql.gather.constraints import CheckReason, ConstraintCheck
 from nodes.sql.gather.reads import FragmentsByShard, ReadPlan
 from nodes.sql.gather.rows import PackedRows
 from nodes.sql.gather.steps import IndexLookup, PlanRead, TakeTopN
@@ -361,7 +361,7 @@ class ShardReads:
         StoreError.
         """
         is_large = sum([len(given.keys) for given in checks]) > ONE_ROUND_BYTES
-        if is_large or any(given.reason != NEW_CHILDREN for given in checks):
+        if is_large or any(given.reason != CheckReason.NEW_CHILDREN for given in checks):
             return False
         steps = [step for step in [await self.compute(self._routed(given)) for given in checks] if step is not None]
         if any(plan.index is not None or not all(map(may_run_inline, plan.parts.values())) for _, plan in steps):

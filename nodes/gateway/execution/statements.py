@@ -18,7 +18,7 @@ from msgspec.structs import replace
 
 from nodes.core.limits import MAX_BYTES, bytes_of
 from nodes.core.work import Work
-from nodes.gateway.base.authorizer import GRANTED, READS_ALL, Authorizer
+from nodes.gateway.base.authorizer import AccessLevel, Authorizer
 from nodes.gateway.base.catalog import Catalog
 from nodes.gateway.base.host import GatewayHost
 from nodes.gateway.base.ownership import missing_right
@@ -111,7 +111,7 @@ class StatementProcessor:
         while True:
             prepared = None if catalog_ts else self._bind_inline(statements, now_us, private)
             # A role that relies on grants gets a new plan only from a current catalog.
-            if prepared is None and (is_current or level != GRANTED):
+            if prepared is None and (is_current or level != AccessLevel.GRANTED):
                 prepared = await self._plan_in_worker(statements, now_us, user, deadline, catalog_ts, private)
             if prepared is not None and prepared.error is not None and LONG_KEY in prepared.error.detail:
                 # Only PostgreSQL can validate a long key, so all statements with this text are gathered.
@@ -171,8 +171,8 @@ class StatementProcessor:
         if shard and not fragment.tables:
             bound.fragments = {ids.group_code(self.any_shard()): fragment}
 
-    def _access_level(self, statements: list[Statement], user: int) -> int | None:
-        """Assigns the statements' roles. Returns their lowest access level (authorizer.py), or None on an error."""
+    def _access_level(self, statements: list[Statement], user: int) -> AccessLevel | None:
+        """Assigns the statements' roles. Returns their lowest access level, or None on an error."""
         try:
             return self.authorizer.assign_roles(statements, user)
         except StoreError:
@@ -352,7 +352,7 @@ class StatementProcessor:
         return prepare(statements, binders.__getitem__, self._host.shards, now_us)
 
 
-def _leave_to_shards(prepared: PreparedRequest, level: int | None, may_check_grants: bool) -> bool:
+def _leave_to_shards(prepared: PreparedRequest, level: AccessLevel | None, may_check_grants: bool) -> bool:
     """Has the shards check all that the plans rely on. Returns False if only `s0` can tell that they are current.
 
     For an error, it returns whether that stands even with a newer catalog.
@@ -368,9 +368,9 @@ def _leave_to_shards(prepared: PreparedRequest, level: int | None, may_check_gra
     return True
 
 
-def must_check_grants(level: int | None, bound: BoundStatement) -> bool:
+def must_check_grants(level: AccessLevel | None, bound: BoundStatement) -> bool:
     """Returns whether a role with this access level may run the statement only because of GRANTs."""
-    return level == GRANTED or (level == READS_ALL and not bound.reads_only)
+    return level == AccessLevel.GRANTED or (level == AccessLevel.READS_ALL and not bound.reads_only)
 
 
 def _characters(statements: Sequence[Statement]) -> int:

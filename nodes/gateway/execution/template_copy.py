@@ -12,7 +12,7 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 
 from nodes.gateway.base.errors import StalePlan
-from nodes.gateway.dispatch.reads import MULTI_ROUND
+from nodes.gateway.dispatch.reads import ReadMode
 from nodes.gateway.execution.access import LockingAccess, SnapshotAccess, across_splits
 from nodes.gateway.execution.multi_step import TxnBody
 from nodes.gateway.execution.services import Services
@@ -42,7 +42,7 @@ class TemplateCopier:
         self._gateway = gateway
         self._commit = commit
         self._snapshot = SnapshotAccess(gateway.reads, user)
-        self._snapshot.mode = MULTI_ROUND
+        self._snapshot.mode = ReadMode.MULTI_ROUND
         self._reads = ShardReads(gateway.statements, self._snapshot, user, deadline)
         self._steps: list[TxnBody] = []  # the writes that wait for the next transaction
         self._bytes = 0

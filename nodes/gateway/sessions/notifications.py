@@ -30,7 +30,7 @@ from nodes.gateway.sessions.base.channel import Channel
 from nodes.gateway.sessions.base.scheduler import Semaphore
 from nodes.gateway.sessions.base.users import MAX_USER_MEMORY_BYTES, SMALL_BYTES, UserState
 from nodes.gateway.sessions.store.requests import TIMEOUT_MS, Requester
-from nodes.gateway.sessions.store.transactions import NotifyAction, TransactionBlock, Transactions
+from nodes.gateway.sessions.store.transactions import NotifyAction, NotifyCommand, TransactionBlock, Transactions
 from nodes.pgwire import messages
 from nodes.pgwire import settings as guc
 from nodes.pgwire.errors import FatalError, sql_error
@@ -49,10 +49,6 @@ from txstore.protocol.notifications import (
 )
 from txstore.protocol.relay import RECHECK_INTERVAL_S
 from txstore.protocol.requests import Request, Statement
-
-LISTEN = "LISTEN"
-UNLISTEN = "UNLISTEN"
-NOTIFY = "NOTIFY"
 
 # The longest name of a channel and the longest payload are those of PostgreSQL.
 NAME_BYTES = 63
@@ -291,24 +287,24 @@ class SessionNotifications:
 
     # -- commands
 
-    async def queue_action(self, command: str, channel: str, payload: str = "") -> None:
+    async def queue_action(self, command: NotifyCommand, channel: str, payload: str = "") -> None:
         """Adds a LISTEN, UNLISTEN or NOTIFY to the transaction, to take effect at the commit. UNLISTEN takes "" for all
         channels.
         """
-        if command != UNLISTEN and not 0 < len(channel.encode()) <= NAME_BYTES:
+        if command != NotifyCommand.UNLISTEN and not 0 < len(channel.encode()) <= NAME_BYTES:
             raise sql_error("22023", "channel name too long" if channel else "channel name cannot be empty")
         if len(payload.encode()) > PAYLOAD_BYTES:
             raise sql_error("22023", "payload string too long")
-        if command == NOTIFY:
+        if command == NotifyCommand.NOTIFY:
             self._transactions.require_writer()
-        if command == NOTIFY and self._settings[guc.IDEMPOTENCY_KEY]:
+        if command == NotifyCommand.NOTIFY and self._settings[guc.IDEMPOTENCY_KEY]:
             raise sql_error("0A000", f"{guc.IDEMPOTENCY_KEY} does not apply to a transaction that notifies")
-        if command != UNLISTEN:
+        if command != NotifyCommand.UNLISTEN:
             await self._hub.create_table()
         actions = self._transactions.current_block().notify_actions
         size = (actions[-1].size if actions else 0) + bytes_of(channel, payload)
         check_size(size)
-        if command != UNLISTEN:
+        if command != NotifyCommand.UNLISTEN:
             self.user.reserve(size - self._action_bytes)
             self._action_bytes = size
         actions.append(NotifyAction(command, channel, payload, size))
@@ -321,7 +317,11 @@ class SessionNotifications:
         if block.is_failed or not block.notify_actions:
             return await transactions.commit()
         before = self._since
-        notifies = [(action.channel, action.payload) for action in block.notify_actions if action.command == NOTIFY]
+        notifies = [
+            (action.channel, action.payload)
+            for action in block.notify_actions
+            if action.command == NotifyCommand.NOTIFY
+        ]
         payloads = list(dict.fromkeys(notifies))  # as in PostgreSQL, a transaction sends duplicates only once
         try:
             after = await self._channels_after(block.notify_actions)
@@ -372,12 +372,12 @@ class SessionNotifications:
         since = dict(self._since)
         now = 0
         for command, channel, _, _ in actions:
-            if command == LISTEN:
+            if command == NotifyCommand.LISTEN:
                 now = now or await self._hub.now()
                 since[channel] = self._since.get(channel, now)
-            elif command == UNLISTEN and channel:
+            elif command == NotifyCommand.UNLISTEN and channel:
                 since.pop(channel, 0)
-            elif command == UNLISTEN:
+            elif command == NotifyCommand.UNLISTEN:
                 since.clear()
         if len(since) > MAX_CHANNELS:
             raise TooLarge(f"a session listens on at most {MAX_CHANNELS} channels")

@@ -17,14 +17,14 @@ from nodes.gateway.execution.statements import MAX_COMPUTED
 from nodes.gateway.sessions import databases, session_functions, session_views
 from nodes.gateway.sessions.base.channel import HEADER_BYTES, Channel
 from nodes.gateway.sessions.base.users import SMALL_BYTES, MeteredDict, UserState
-from nodes.gateway.sessions.notifications import NOTIFY, NotificationHub, SessionNotifications
+from nodes.gateway.sessions.notifications import NotificationHub, SessionNotifications
 from nodes.gateway.sessions.portals import Portal, PreparedStatement
 from nodes.gateway.sessions.retries import AutoRetry, RecordedMessages
 from nodes.gateway.sessions.session_functions import FunctionCall
 from nodes.gateway.sessions.store.result_sets import ResultSet, size_of_columns
 from nodes.gateway.sessions.store.runner import Params, SessionRunner
 from nodes.gateway.sessions.store.temporary import TempSchema
-from nodes.gateway.sessions.store.transactions import Transactions
+from nodes.gateway.sessions.store.transactions import NotifyCommand, Transactions
 from nodes.gateway.sessions.store.user_types import UserTypeCache
 from nodes.gateway.sessions.timeouts import SessionTimeouts
 from nodes.pgwire import commands, messages, types
@@ -166,7 +166,7 @@ class SqlSession:
     async def _apply(self, effect: effects.Effect) -> None:
         """Carries out a statement's call of pg_notify or set_config."""
         if effect.kind == effects.NOTIFY:
-            await self.notifications.queue_action(NOTIFY, effect.name, effect.value or "")
+            await self.notifications.queue_action(NotifyCommand.NOTIFY, effect.name, effect.value or "")
         else:
             self.set(effect.name, effect.value, effect.kind == effects.SET_LOCAL)
 

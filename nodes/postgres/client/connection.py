@@ -2,7 +2,7 @@
 
 Two sessions that fill the same row into one table would block each other. So each connection has a database of its own,
 which outlives it and serves the next one. A worker reserves a database by locking its *slot*, which is a file of the
-same name in the server's socket directory. The size of that file records the database's state (`_USED`, `_TAINTED`), so
+same name in the server's socket directory. The size of that file records the database's state (`_SlotState`), so
 the state survives a worker that is killed.
 
 A rollback does not undo everything, such as setval. So a database is *tainted*, and is dropped, if code has run there
@@ -24,6 +24,7 @@ import signal
 import time
 from collections.abc import Container, Iterator, Sequence
 from contextlib import contextmanager, suppress
+from enum import IntFlag
 from functools import lru_cache, partial
 from pathlib import Path
 from typing import IO
@@ -79,9 +80,6 @@ _SYSTEM = re.compile(r"permission denied for (table pg_(?!authid)\w+|schema pg_c
 _NOT_GRANTED = ("01006", "01007")  # the warnings privilege_not_revoked and privilege_not_granted
 _SLOT = re.compile(r"[a-z]+\d+_[0-9a-f]{16}")  # only the slots with a suffix, which `_drop_unused` may drop
 
-# These are bits in the size of a slot's file.
-_USED = 1  # its database may have rolled-back rows, and must be shrunk
-_TAINTED = 2  # its database must be dropped
 _DATABASE_ID = "SELECT oid FROM txstore_real_pg_database WHERE datname = txstore_real_current_database()"
 
 # These map our names to the fields of PostgreSQL's messages. An error has the `_RAISED` ones only if it comes from a
@@ -103,6 +101,13 @@ _NOTICE = {"severity": DiagnosticField.SEVERITY, "sqlstate": DiagnosticField.SQL
 
 
 _process = lru_cache(maxsize=1)(psutil.Process)  # creating one costs more than reading its memory
+
+
+class _SlotState(IntFlag):
+    """The state of a slot's database, which is stored as the size of the slot's file."""
+
+    USED = 1  # it may have rolled-back rows, and must be shrunk
+    TAINTED = 2  # it must be dropped
 
 
 class PostgresLost(Unavailable):
@@ -166,7 +171,7 @@ class PostgresConnection:
             path = Path(self._slot.name)
             try:
                 self._slot, _ = _slot(path.parent, path.name, fcntl.LOCK_NB)
-                if _state_of(self._slot) & _TAINTED:
+                if _state_of(self._slot) & _SlotState.TAINTED:
                     raise _lost()
                 path.touch()  # see `_drop_unused`
                 self.send("")  # `run` would leave the database tainted if the session has ended
@@ -313,7 +318,7 @@ class PostgresConnection:
         """Discards the results of an earlier `send`, and calls this function of libpq to start a request."""
         self._check_sandbox()
         if may_run_code:
-            self._mark(_USED | _TAINTED)  # in advance, because the worker may be killed
+            self._mark(_SlotState.USED | _SlotState.TAINTED)  # in advance, because the worker may be killed
         try:
             while self._connection.get_result() is not None:
                 pass
@@ -322,7 +327,7 @@ class PostgresConnection:
         except psycopg.OperationalError as error:
             raise _lost() from error
 
-    def _mark(self, state: int) -> None:
+    def _mark(self, state: _SlotState) -> None:
         """Records the database's state in its slot, if users' code may run there. After a refusal it stays tainted."""
         if self.is_watched and self.is_open and not self._refusal:
             self._slot.truncate(state)
@@ -344,7 +349,7 @@ class PostgresConnection:
                     yield result
         except psycopg.OperationalError as error:
             raise _lost() from error
-        self._mark(_USED)
+        self._mark(_SlotState.USED)
         if failure is not None:
             raise explained(_error_of(failure, self.routines), self.missing_extensions) if self.is_open else _lost()
 
@@ -473,7 +478,7 @@ def _open(socket_dir: Path, dbname: str, suffix: str, locale: Locale) -> tuple[I
         return io.StringIO(), _open_cache(socket_dir, suffix, locale)
     candidates = [_slot(socket_dir, dbname + suffix)] if dbname else _free_slots(socket_dir, suffix)
     for slot, database in candidates:
-        if _state_of(slot) & _TAINTED and not drop_database(socket_dir, database):
+        if _state_of(slot) & _SlotState.TAINTED and not drop_database(socket_dir, database):
             slot.close()
             continue
         connection = _connect(socket_dir, "txstore", database)
@@ -482,7 +487,7 @@ def _open(socket_dir: Path, dbname: str, suffix: str, locale: Locale) -> tuple[I
             connection = _connect(socket_dir, "txstore", database)
         claimed = _claim(connection)
         if claimed:
-            slot.truncate(_USED)
+            slot.truncate(_SlotState.USED)
             return slot, connection
         reason = connection.error_message.decode(errors="replace")
         connection.finish()
@@ -538,14 +543,14 @@ def shrink_abandoned(socket_dir: Path) -> None:
     A database that cannot be reached yet keeps its mark for the next call."""
     for path in socket_dir.glob("worker*"):
         with suppress(OSError, psycopg.OperationalError), path.open("a") as slot:
-            if _state_of(slot) & _USED:
+            if _state_of(slot) & _SlotState.USED:
                 fcntl.flock(slot, fcntl.LOCK_EX | fcntl.LOCK_NB)
                 if _shrink(socket_dir, path.name):
-                    slot.truncate(_state_of(slot) & _TAINTED)
+                    slot.truncate(_state_of(slot) & _SlotState.TAINTED)
 
 
-def _state_of(slot: IO[str]) -> int:
-    return os.fstat(slot.fileno()).st_size
+def _state_of(slot: IO[str]) -> _SlotState:
+    return _SlotState(os.fstat(slot.fileno()).st_size)
 
 
 def _shrink(socket_dir: Path, database: str) -> bool:

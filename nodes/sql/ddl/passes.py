@@ -25,7 +25,7 @@ import msgspec
 from nodes.sql.catalog import Catalog
 from nodes.sql.ddl.diff import SchemaDiff
 from nodes.sql.ddl.introspection import PgColumn
-from nodes.sql.gather.constraints import NEW_KEY, ConstraintCheck
+from nodes.sql.gather.constraints import CheckReason, ConstraintCheck
 from nodes.sql.gather.planner import without_ddl
 from nodes.sql.gather.reads import ReadContext
 from nodes.sql.plan import IndexedTable
@@ -225,7 +225,9 @@ class PassPlanner:
         detail = msgspec.structs.replace(key.detail, parent_columns=tuple([positions[number] for number in numbers]))
         stored = IndexedTable(without_ddl(old), [without_ddl(index) for index in self._entries.indexes(old)])
         new_key = msgspec.structs.replace(key, detail=detail)
-        return ConstraintCheck(ReadContext(0, self._shards), new_key, IndexedTable(child), stored, b"", NEW_KEY)
+        return ConstraintCheck(
+            ReadContext(0, self._shards), new_key, IndexedTable(child), stored, b"", CheckReason.NEW_KEY
+        )
 
 
 def _is_converted(old: PgColumn, new: PgColumn) -> bool:

@@ -15,7 +15,7 @@ from dataclasses import dataclass, field
 
 from nodes.sql.binding import KeyLocator, insert_head, placeholders
 from nodes.sql.gather import indexes, reads
-from nodes.sql.gather.constraints import REMOVED_PARENTS, ConstraintCheck, ForeignKeySide, sides_of
+from nodes.sql.gather.constraints import CheckReason, ConstraintCheck, ForeignKeySide, sides_of
 from nodes.sql.gather.reads import FragmentsByShard, ReadContext, ReadPlan, Tuples
 from nodes.sql.gather.rows import Row, key_of
 from nodes.sql.plan import ForeignKeyRef, GatherPlan, IndexedTable
@@ -231,7 +231,7 @@ def checks(context: ReadContext, plan: GatherPlan, changes: Deltas) -> list[Cons
             needed += new_children(check, children, reference.may_have_orphans)
         if (parents := changes.get(parent.table.id)) is not None:
             lost = _only_in(sides_of(key, child, parent)[1], parents.removed, parents.added)
-            check = ConstraintCheck(context, reference.key, child, parent, b"", REMOVED_PARENTS)
+            check = ConstraintCheck(context, reference.key, child, parent, b"", CheckReason.REMOVED_PARENTS)
             check.shows_key = reference.shows_parent_key
             needed += check.with_keys(lost)
     return needed

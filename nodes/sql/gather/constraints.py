@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Sequence, Set
+from enum import IntEnum
 from typing import Any, ClassVar, NamedTuple
 
 import msgspec
@@ -27,10 +28,16 @@ KEYS_PER_CHECK = 1_000
 # These two keep `merge_check` short enough for the event loop.
 MERGED_BYTES = 1_000
 MERGE_WINDOW = 200
-# A foreign key is checked because a statement has added children or removed parents, or because the key itself is new.
-NEW_CHILDREN, REMOVED_PARENTS, NEW_KEY = range(3)
 
 _decode_keys = msgspec.msgpack.Decoder(list[tuple[Any, ...]]).decode
+
+
+class CheckReason(IntEnum):
+    """Says why a foreign key is checked."""
+
+    NEW_CHILDREN = 0  # a statement has added children
+    REMOVED_PARENTS = 1  # a statement has removed parents
+    NEW_KEY = 2  # the foreign key itself is new
 
 
 class ConstraintCheck(msgspec.Struct, array_like=True, tag="check"):
@@ -47,7 +54,7 @@ class ConstraintCheck(msgspec.Struct, array_like=True, tag="check"):
     child: IndexedTable
     parent: IndexedTable
     keys: bytes
-    reason: int = NEW_CHILDREN
+    reason: CheckReason = CheckReason.NEW_CHILDREN
     step: int = 0
     read_rows: PackedRows = []
     is_recheck: bool = False
@@ -90,7 +97,7 @@ class ConstraintCheck(msgspec.Struct, array_like=True, tag="check"):
             if missing and not self.is_recheck and set(detail.parent_columns) != set(self.parent.table.primary_key):
                 # A change of the key may have reached the index and not yet the row, for which KS does not wait.
                 return msgspec.structs.replace(self, step=0, is_recheck=True).run()
-            if missing and self.reason == NEW_KEY:  # the caller has just read the children
+            if missing and self.reason == CheckReason.NEW_KEY:  # the caller has just read the children
                 raise self.violation(missing[0])
             limit = int(len(detail.columns) == 1)  # one child is enough
             return self._next(missing, child.find(self.context, missing, limit, detail.columns)) if missing else None
@@ -145,14 +152,16 @@ class ConstraintCheck(msgspec.Struct, array_like=True, tag="check"):
         child = self.child.table
         parent = self.parent.table
         assert isinstance(key, ForeignKeyDef), "only a foreign key has children"
-        table, columns = (parent, key.parent_columns) if self.reason == REMOVED_PARENTS else (child, key.columns)
+        table, columns = (
+            (parent, key.parent_columns) if self.reason == CheckReason.REMOVED_PARENTS else (child, key.columns)
+        )
         printers = [types.printer(child.columns[position].type) for position in key.columns]
         shown = ["null" if value is None else show(value) for show, value in zip(printers, values, strict=True)]
         named = f"Key ({', '.join([table.columns[position].name for position in columns])})=({', '.join(shown)})"
         named = named if self.shows_key else "Key"
         message = f'on table "{table.short_name or table.name}"'
         message += f' violates foreign key constraint "{self.constraint.short_name}"'
-        if self.reason == REMOVED_PARENTS:
+        if self.reason == CheckReason.REMOVED_PARENTS:
             message = f'update or delete {message} on table "{child.short_name}"'
             more = f'is still referenced from table "{child.short_name}"'
         else:

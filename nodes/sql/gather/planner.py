@@ -10,6 +10,7 @@ To *draw* is to take the next value of a sequence.
 from __future__ import annotations
 
 from collections.abc import Callable
+from enum import IntEnum, auto
 
 import msgspec
 
@@ -364,14 +365,18 @@ def rounds_of(plan: GatherPlan, covered: set[int]) -> list[list[int]]:
             for number in pending
             if any(equal.source and equal.source[0] in scheduled for equal in plan.scans[number].equal)
         ]
-        ready = [number for number in pending if ranks[number] == 0] or linked or [min(pending, key=ranks.__getitem__)]
+        ready = (
+            [number for number in pending if ranks[number] == _Rank.FEW_ROWS]
+            or linked
+            or [min(pending, key=ranks.__getitem__)]
+        )
         # If no key narrows the first read, the scan of an ORDER BY … LIMIT goes first, since it needs only few rows.
         if (
             ready is not linked
             and plan.top_n is not None
             and plan.top_n.scan not in ready
             and not scheduled
-            and ranks[ready[0]] > 2
+            and ranks[ready[0]] > _Rank.PAGED
         ):
             ready = [plan.top_n.scan]
         rounds.append(ready)
@@ -380,16 +385,19 @@ def rounds_of(plan: GatherPlan, covered: set[int]) -> list[list[int]]:
     return rounds
 
 
-def _rank(plan: GatherPlan, number: int) -> int:
-    """Estimates how many rows a scan finds by itself. A lower rank means fewer.
+class _Rank(IntEnum):
+    """An estimate of how many rows a scan finds by itself. A lower rank means fewer."""
 
-    - 0: it needs one row, or only its first rows.
-    - 1: it has values for the first column of the primary key or of an index.
-    - 2: it is read page by page.
-    - 3: it has another equality.
-    - 4: it has another condition.
-    - 5: it reads the whole table.
-    """
+    FEW_ROWS = auto()  # it needs one row, or only its first rows
+    KEY_PREFIX = auto()  # it has values for the first column of the primary key or of an index
+    PAGED = auto()  # it is read page by page
+    EQUALITY = auto()  # it has another equality
+    CONDITION = auto()  # it has another condition
+    WHOLE_TABLE = auto()
+
+
+def _rank(plan: GatherPlan, number: int) -> _Rank:
+    """Estimates how many rows a scan finds by itself."""
     scan = plan.scans[number]
     stored = plan.tables[scan.table]
     fixed = _fixed_exprs(scan)
@@ -399,15 +407,15 @@ def _rank(plan: GatherPlan, number: int) -> int:
         ([key.compared for key in index.keys], index.is_unique) for index in map(indexes.detail_of, stored.indexes)
     ]
     if scan.first_by is not None or any(is_unique and fixed.issuperset(compared) for compared, is_unique in keys):
-        return 0
+        return _Rank.FEW_ROWS
     if any(compared[0] in fixed for compared, _ in keys):
-        return 1
+        return _Rank.KEY_PREFIX
     is_paged = number == (plan.paged_scan if plan.stream is None else plan.stream.scan)
     if is_paged:
-        return 2
+        return _Rank.PAGED
     if fixed:
-        return 3
-    return 4 if scan.conjuncts else 5
+        return _Rank.EQUALITY
+    return _Rank.CONDITION if scan.conjuncts else _Rank.WHOLE_TABLE
 
 
 def _fixed_exprs(scan: Scan) -> set[str]:

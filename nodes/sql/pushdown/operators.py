@@ -25,7 +25,7 @@ from nodes.sql.schema import (
     UUID,
     literal,
 )
-from nodes.sql.values.collations import ASCII, SIMPLE
+from nodes.sql.values.collations import Casing
 from nodes.sql.values.datetimes import DAY, INFINITE
 from nodes.sql.values.types import BITS, DATETIMES, INTEGERS, family
 from txstore.protocol.requests import TimeSettings
@@ -123,11 +123,11 @@ def template(name: str, types: Sequence[str], constants: Sequence[Any], result: 
     return _TEMPLATES.get(key)
 
 
-def case_template(name: str, casing: str) -> str | None:
+def case_template(name: str, casing: Casing) -> str | None:
     """Returns the SQL of `lower` or `upper`, which cannot fail. The engine's own ones serve the texts in ASCII."""
-    if casing == SIMPLE:
+    if casing == Casing.SIMPLE:
         return f"(CASE WHEN length({{0}}) < octet_length({{0}}) THEN pg_{name}({{0}}) ELSE {name}({{0}}) END)"
-    return f"{name}({{0}})" if casing == ASCII else None
+    return f"{name}({{0}})" if casing == Casing.ASCII else None
 
 
 def _in_zone(key: tuple[str, ...], constants: Sequence[Any], zone: str) -> str | None:

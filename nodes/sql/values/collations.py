@@ -8,6 +8,7 @@ needs no catalog, so that plans and the engine's SQL can carry it.
 from __future__ import annotations
 
 from collections.abc import Callable
+from enum import Enum, auto
 from functools import lru_cache
 from typing import Any
 
@@ -20,9 +21,14 @@ from nodes.sql.values import cases
 DEFAULT = "100"  # the id of the database's collation (DEFAULT_COLLATION_OID)
 NONE = "0"  # stands for no collation or an indeterminate one (InvalidOid)
 CITEXT = "citext"
-# These are the case mappings that the engine has.
-ASCII = "ascii"
-SIMPLE = "simple"  # of Unicode (cases.py)
+
+
+class Casing(Enum):
+    """The mapping by which a collation changes the case of a text."""
+
+    ASCII = auto()
+    SIMPLE = auto()  # the simple mapping of Unicode (cases.py)
+    OTHER = auto()  # only PostgreSQL has it
 
 
 class Collation(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -41,11 +47,11 @@ class Collation(msgspec.Struct, frozen=True, omit_defaults=True):
         return self.provider == "builtin" or (self.provider == "libc" and self.locale in ("C", "POSIX"))
 
     @property
-    def casing(self) -> str:
-        """Returns ASCII, SIMPLE, or "" if only PostgreSQL can change the case of a text."""
+    def casing(self) -> Casing:
+        """Returns the mapping by which it changes the case of a text."""
         if self.provider != "icu" and (self.ctype or self.locale) in ("C", "POSIX"):
-            return ASCII
-        return SIMPLE if (self.provider, self.locale) == ("builtin", "C.UTF-8") else ""
+            return Casing.ASCII
+        return Casing.SIMPLE if (self.provider, self.locale) == ("builtin", "C.UTF-8") else Casing.OTHER
 
 
 C = Collation()
@@ -77,9 +83,9 @@ def _collation_in(folding: str) -> Collation:
 def fold(folding: str, text: str | None) -> str | None:
     """Returns the key of a text, or None for NULL. Raises BudgetExceeded on the event loop if it needs PostgreSQL."""
     collation = _collation_in(folding)
-    if text is None or collation.casing == SIMPLE:
+    if text is None or collation.casing == Casing.SIMPLE:
         return cases.lower(text)
-    if collation.casing == ASCII:
+    if collation.casing == Casing.ASCII:
         return text.encode().lower().decode()
     if LOOP_BUDGET.is_limited:
         raise BudgetExceeded

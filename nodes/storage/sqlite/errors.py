@@ -14,7 +14,7 @@ import apsw
 from nodes.core.engine import StoreBlocked
 from nodes.sql.schema import BIGINT, INT, EntryKind, TableDef
 from nodes.sql.values.types import display_name
-from nodes.storage.sqlite.layout import BOOL, CHECK, REAL, Layout
+from nodes.storage.sqlite.layout import CheckKind, Layout
 from txstore.errors import (
     BadRequest,
     ConstraintViolation,
@@ -144,10 +144,10 @@ def _check(layout: Layout, physical: str) -> StoreError:
     """Returns the error for the CHECK constraint with this physical name, which is a user's or enforces a type."""
     kind, name = layout.constraints[physical]
     table = layout.table
-    if kind == CHECK:
+    if kind == CheckKind.USER:
         message = f'new row for relation "{table.local_name}" violates check constraint "{name}"'
         return _violation(table, "23514", message, constraint=name)
-    if kind in (BOOL, REAL):
+    if kind in (CheckKind.BOOL, CheckKind.REAL):
         return _wrong_type(table, name, "INTEGER")
     return BadRequest("integer out of range", sqlstate="22003")
 

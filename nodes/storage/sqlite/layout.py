@@ -19,6 +19,7 @@ An index is a table of its own. See docs/architecture/4-engine.md.
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from enum import Enum, auto
 from functools import lru_cache
 from typing import Any
 
@@ -28,13 +29,6 @@ from nodes.sql.schema import BOOLEAN, BYTEA, DOUBLE, INT, ColumnDef, TableDef, l
 from nodes.sql.sizes import bytes_sql
 from nodes.sql.values.functions import TRUSTED
 from nodes.sql.values.types import FLOATS, STORED_AS_INTEGERS
-
-# These are the kinds of CHECK constraints. The first three enforce the types INT, BOOLEAN and DOUBLE PRECISION, which
-# SQLite lacks. The last one is a user's own constraint.
-RANGE = "range"
-BOOL = "bool"
-REAL = "real"
-CHECK = "check"
 
 # The condition of the partial index on `_ts`. A query must repeat it to use the index. The rows that an evaluation
 # inserts have `_ts` 0, so they stay out of the index.
@@ -50,6 +44,15 @@ LARGE_CACHE_SIZE = 50
 
 # A DOUBLE column has the type ANY, because NaN is stored as text (nodes/sql/values/doubles.py).
 _STORED_AS = {**dict.fromkeys((*STORED_AS_INTEGERS, BOOLEAN), "INTEGER"), **dict.fromkeys(FLOATS, "ANY"), BYTEA: "BLOB"}
+
+
+class CheckKind(Enum):
+    """The purpose of a CHECK constraint in SQLite. The first three enforce types that SQLite lacks."""
+
+    RANGE = auto()  # for INT
+    BOOL = auto()  # for BOOLEAN
+    REAL = auto()  # for DOUBLE PRECISION
+    USER = auto()  # a user's own constraint
 
 
 class Layout:
@@ -68,7 +71,7 @@ class Layout:
         self.table = table
         self.key_of = _key_reader(table.primary_key)
         self.stored_key_of = _key_reader(tuple(position + 1 for position in table.primary_key))
-        self.constraints: dict[str, tuple[str, str]] = {}
+        self.constraints: dict[str, tuple[CheckKind, str]] = {}
         self.create = self._current_ddl()
         self.create_history = self._history_ddl()
         history = quote(f"{table.physical}__history")
@@ -169,16 +172,20 @@ class Layout:
         for column in table.columns:
             name = column.sql
             if column.type == INT:
-                parts.append(self._constraint(RANGE, column.name, f"{name} BETWEEN {-(2**31)} AND {2**31 - 1}"))
+                parts.append(
+                    self._constraint(CheckKind.RANGE, column.name, f"{name} BETWEEN {-(2**31)} AND {2**31 - 1}")
+                )
             elif column.type == BOOLEAN:
-                parts.append(self._constraint(BOOL, column.name, f"{name} IN (0, 1)"))
+                parts.append(self._constraint(CheckKind.BOOL, column.name, f"{name} IN (0, 1)"))
             elif column.type == DOUBLE:
-                parts.append(self._constraint(REAL, column.name, f"typeof({name}) = 'real' OR {name} = 'NaN'"))
+                parts.append(
+                    self._constraint(CheckKind.REAL, column.name, f"typeof({name}) = 'real' OR {name} = 'NaN'")
+                )
         # PostgreSQL checks CHECK constraints in the order of their names.
         for check in sorted(
             (check for check in table.checks if check.expression), key=lambda check: check.name.encode()
         ):
-            parts.append(self._constraint(CHECK, check.name, _checked_once(check.expression)))
+            parts.append(self._constraint(CheckKind.USER, check.name, _checked_once(check.expression)))
         return f"CREATE TABLE {quote(table.physical)} ({', '.join(parts)}) STRICT, WITHOUT ROWID"
 
     def _history_ddl(self) -> str:
@@ -193,7 +200,7 @@ class Layout:
         parts.append(f"PRIMARY KEY ({self._key_names()}, _ts)")
         return f"CREATE TABLE {quote(table.physical + '__history')} ({', '.join(parts)}) STRICT, WITHOUT ROWID"
 
-    def _constraint(self, kind: str, name: str, expression: str) -> str:
+    def _constraint(self, kind: CheckKind, name: str, expression: str) -> str:
         """Returns the SQL of a CHECK constraint, and records its physical name in `constraints`."""
         physical = f"{self.table.physical}/{len(self.constraints)}"
         self.constraints[physical] = (kind, name)

@@ -32,6 +32,7 @@ from nodes.pgwire.conversions import (
 )
 from nodes.pgwire.copy_formats import (
     MALFORMED,
+    CopyFormatName,
     CopyOptions,
 )
 from nodes.pgwire.errors import FatalError, sql_error
@@ -49,7 +50,10 @@ _STAGED = 'pg_temp."rows of COPY"'
 _NO_RETURNING = "COPY of a statement without RETURNING"
 _EXTRA_DATA = "extra data after last expected column"
 # These are the options that each format refuses.
-_INVALID_OPTIONS = {"text": ("quote", "escape"), "binary": ("quote", "escape", "delimiter", "null", "header")}
+_INVALID_OPTIONS = {
+    CopyFormatName.TEXT: ("quote", "escape"),
+    CopyFormatName.BINARY: ("quote", "escape", "delimiter", "null", "header"),
+}
 _BOOLEANS = {"on": True, "true": True, "1": True, "off": False, "false": False, "0": False}
 _NOT_TABLES = {"v": "view", "S": "sequence"}  # by `pg_class.relkind`
 # This returns a `CopyColumn` for each column of the relation $1. The bits of `tgtype` are 1 for FOR EACH ROW, 2 for
@@ -146,8 +150,8 @@ def _options(tokens: TokenStream, options: CopyOptions) -> CopyOptions:
         # An option without a value is switched on.
         is_bare = tokens.peek() in (",", ")") if has_parens else name in ("csv", "binary", "header", "freeze")
         value = "on" if is_bare else tokens.value() or ""
-        if name in ("csv", "binary") or (name == "format" and value.lower() in ("text", "csv", "binary")):
-            options.format = value.lower() if name == "format" else name
+        if name in ("csv", "binary") or (name == "format" and value.lower() in list(CopyFormatName)):
+            options.format = CopyFormatName(value.lower() if name == "format" else name)
         elif (
             name in ("delimiter", "quote") and len(value.encode()) == 1 and not re.fullmatch(r"[\r\n\\.a-zN0-9]", value)
         ):
@@ -180,7 +184,8 @@ def _options(tokens: TokenStream, options: CopyOptions) -> CopyOptions:
 
 async def _layout(session: SqlSession, options: CopyOptions, oids: list[int]) -> CopyLayout:
     return CopyLayout(
-        options, await session.value_types(oids if options.format == "binary" else [types.TEXT] * len(oids))
+        options,
+        await session.value_types(oids if options.format == CopyFormatName.BINARY else [types.TEXT] * len(oids)),
     )
 
 
@@ -208,7 +213,7 @@ async def _copy_out(session: SqlSession, query: SqlCommand, options: CopyOptions
         raise NotSupported(_NO_RETURNING)
     layout = await _layout(session, options, [types.oid_of(column) for column in rows.columns])
     format = layout.format()
-    channel.send(messages.copy_response(b"H", options.format == "binary", len(rows.columns)))
+    channel.send(messages.copy_response(b"H", options.format == CopyFormatName.BINARY, len(rows.columns)))
     if options.has_header:
         channel.send(messages.framed(b"d", format.write([column.name for column in rows.columns])))
     # The header of the binary format goes with the first row, or with the trailer if there is no row.
@@ -239,7 +244,9 @@ async def _copy_in(session: SqlSession, table: str, targets: list[CopyColumn], o
     oids = [oid if oid >= FIRST_TYPE_ID or types.cast_to(oid) else types.TEXT for oid in column_oids]
     layout = await _layout(session, options, oids)
     start = CopyProgress(layout.format().expects_header)
-    await session.retries.begin_copy(messages.copy_response(b"G", options.format == "binary", len(targets)))
+    await session.retries.begin_copy(
+        messages.copy_response(b"G", options.format == CopyFormatName.BINARY, len(targets))
+    )
     batches = _batches(session, layout, start, table, targets)
     count = 0
     if targets and targets[0].has_trigger == "t":

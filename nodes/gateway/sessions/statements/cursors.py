@@ -12,6 +12,7 @@ from __future__ import annotations
 import re
 from collections import Counter
 from collections.abc import AsyncIterator
+from enum import Enum, auto
 from typing import NamedTuple
 
 from nodes.gateway.sessions.portals import Portal, PreparedStatement
@@ -40,10 +41,14 @@ _OTHER_ROWS = re.compile(r'\b(select|table|limit|offset|fetch)\b|(\b(?!(where|an
 (_MAY_READ_ROWS,) = split(
     "SELECT bool_and(relkind = 'r' AND has_table_privilege(oid, 'SELECT')) FROM pg_class WHERE oid = to_regclass($1)"
 )
-# These are the kinds of a `FetchDirection`.
-STEPS = "steps"
-RELATIVE = "relative"
-ABSOLUTE = "absolute"
+
+
+class FetchKind(Enum):
+    """Says how FETCH or MOVE counts the rows."""
+
+    STEPS = auto()  # as in FORWARD and BACKWARD
+    RELATIVE = auto()
+    ABSOLUTE = auto()
 
 
 class CursorDeclaration(NamedTuple):
@@ -62,14 +67,16 @@ class FetchDirection(NamedTuple):
     from the end if it is ABSOLUTE.
     """
 
-    kind: str
+    kind: FetchKind
     number: int
 
 
 _DIRECTIONS = {
-    "next": FetchDirection(STEPS, 1), "prior": FetchDirection(STEPS, -1), "first": FetchDirection(ABSOLUTE, 1),
-    "last": FetchDirection(ABSOLUTE, -1),
-}  # fmt: skip
+    "next": FetchDirection(FetchKind.STEPS, 1),
+    "prior": FetchDirection(FetchKind.STEPS, -1),
+    "first": FetchDirection(FetchKind.ABSOLUTE, 1),
+    "last": FetchDirection(FetchKind.ABSOLUTE, -1),
+}
 
 
 async def parse_declare(session: SqlSession, tokens: TokenStream) -> CursorDeclaration:
@@ -159,7 +166,7 @@ async def fetch(session: SqlSession, tokens: TokenStream, _: Portal) -> ResultSe
     rows = cursor.result
     is_move = tokens.command.tag == "MOVE"
     # MOVE 0 only tells whether the cursor is on a row, so it needs no SCROLL.
-    if is_move and direction == (RELATIVE, 0):
+    if is_move and direction == (FetchKind.RELATIVE, 0):
         return ResultSet(f"MOVE {int(rows.is_on_a_row)}")
     if rows.can_scroll:
         indexes = _scroll(rows, direction)
@@ -242,8 +249,8 @@ def parse_fetch(session: SqlSession, tokens: TokenStream) -> tuple[Portal, Fetch
 def _parse_direction(tokens: TokenStream) -> FetchDirection:
     if word := tokens.take(*_DIRECTIONS):
         return _DIRECTIONS[word]
-    if kind := tokens.take(RELATIVE, ABSOLUTE):
-        return FetchDirection(kind, _number(tokens))
+    if word := tokens.take("relative", "absolute"):
+        return FetchDirection(FetchKind[word.upper()], _number(tokens))
     sign = -1 if tokens.take("forward", "backward") == "backward" else 1
     has_number = tokens.peek() in ("-", "+") or tokens.peek().isdecimal()
     if has_number:
@@ -251,7 +258,7 @@ def _parse_direction(tokens: TokenStream) -> FetchDirection:
     else:
         count = ALL if tokens.take("all") else 1
     # A count of 0 fetches the current row again.
-    return FetchDirection(STEPS if count else RELATIVE, sign * count)
+    return FetchDirection(FetchKind.STEPS if count else FetchKind.RELATIVE, sign * count)
 
 
 def _number(tokens: TokenStream) -> int:
@@ -267,27 +274,27 @@ def _scroll(rows: ResultSet, direction: FetchDirection) -> range:
     (kind, count) = direction
     start = rows.position
     end = rows.total + 1
-    if kind != ABSOLUTE:
+    if kind != FetchKind.ABSOLUTE:
         target = start + count
     else:
         target = count if count >= 0 else end + count
     target = max(0, min(target, end))
     rows.seek(target)
     # The row at the position p has the index p - 1. The positions 0 and `end` have no row.
-    if kind != STEPS:
+    if kind != FetchKind.STEPS:
         return range(target - 1, target) if 0 < target < end else range(0)
     return range(start, min(target, end - 1)) if count > 0 else range(start - 2, max(target, 1) - 2, -1)
 
 
 async def _forward(session: SqlSession, rows: ResultSet, direction: FetchDirection) -> ResultSet:
     """Returns the rows that a cursor without SCROLL fetches. The cursor moves as they are read."""
-    steps = direction.number - (rows.position if direction.kind == ABSOLUTE else 0)
+    steps = direction.number - (rows.position if direction.kind == FetchKind.ABSOLUTE else 0)
     if steps < 0 or (steps == 0 and rows.position):
         if rows.can_scroll is None:
             raise NotSupported("going back in a cursor that was declared without SCROLL: declare it with SCROLL")
         hint = "Declare it with SCROLL option to enable backward scan."
         raise sql_error("55000", "cursor can only scan forward", hint)
-    if direction.kind != STEPS and steps > 1:
+    if direction.kind != FetchKind.STEPS and steps > 1:
         await _skip(session, rows.part(steps - 1))
         steps = 1
     return rows.part(steps)

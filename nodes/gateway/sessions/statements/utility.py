@@ -10,11 +10,12 @@ from __future__ import annotations
 import json
 from collections.abc import Awaitable, Callable
 
-from nodes.gateway.sessions.notifications import NAME_BYTES, NOTIFY, UNLISTEN
+from nodes.gateway.sessions.notifications import NAME_BYTES
 from nodes.gateway.sessions.portals import Portal, PreparedStatement
 from nodes.gateway.sessions.session import SqlSession
 from nodes.gateway.sessions.statements import copy, cursors
 from nodes.gateway.sessions.store.result_sets import ResultSet
+from nodes.gateway.sessions.store.transactions import NotifyCommand
 from nodes.pgwire import commands, types
 from nodes.pgwire import settings as guc
 from nodes.pgwire.errors import not_in_block, sql_error
@@ -222,7 +223,7 @@ async def _discard(session: SqlSession, tokens: TokenStream, portal: Portal) -> 
         session.statements.clear()
         session.portals.clear()
         await session.transactions.locks.release(is_xact=False)
-        await session.notifications.queue_action(UNLISTEN, "")
+        await session.notifications.queue_action(NotifyCommand.UNLISTEN, "")
     if what == "all" or (what == "temp" and portal.is_autocommit and not session.transactions.has_begun):
         await session.runner.temp_schema.discard()
     elif what == "temp" and (schema := session.settings.context.temp_schema):
@@ -261,13 +262,13 @@ async def _vacuum(session: SqlSession, tokens: TokenStream, _: Portal) -> Result
 
 async def _notification(session: SqlSession, tokens: TokenStream, _: Portal) -> ResultSet:
     """Runs LISTEN, UNLISTEN or NOTIFY."""
-    command = tokens.command.tag
+    command = NotifyCommand(tokens.command.tag)
     payload = ""
-    if command == UNLISTEN and tokens.take("*"):
+    if command == NotifyCommand.UNLISTEN and tokens.take("*"):
         channel = ""
     else:
         channel = tokens.name().encode()[:NAME_BYTES].decode(errors="ignore")
-    if command == NOTIFY and tokens.take(","):
+    if command == NotifyCommand.NOTIFY and tokens.take(","):
         if not tokens.peek().endswith("'"):
             raise tokens.syntax_error()
         payload = tokens.value() or ""

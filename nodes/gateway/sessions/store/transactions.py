@@ -12,6 +12,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
+from enum import StrEnum
 from functools import partial
 from sys import getsizeof
 from typing import Any, NamedTuple
@@ -55,10 +56,18 @@ LOCK_WAIT_GRACE_MS = 200
 COMMIT_COMMAND = SqlCommand("", 0, WRITE, "COMMIT")  # stands for the statements that a commit adds
 
 
+class NotifyCommand(StrEnum):
+    """A command about notifications. The values are the tags of these commands."""
+
+    LISTEN = "LISTEN"
+    UNLISTEN = "UNLISTEN"
+    NOTIFY = "NOTIFY"
+
+
 class NotifyAction(NamedTuple):
     """A LISTEN, UNLISTEN or NOTIFY that waits for the commit. `size` counts its bytes and those of all earlier ones."""
 
-    command: str
+    command: NotifyCommand
     channel: str
     payload: str
     size: int
