@@ -52,6 +52,7 @@ from nodes.messages import (
     LockWaited,
     SpoolRequest,
 )
+from nodes.recorders.activity import RequestKind
 from nodes.sql.interruptions import SelectWrites, missing_lock
 from txstore.errors import (
     BadRequest,
@@ -191,7 +192,7 @@ class Gateway(Services):
         # A request is not counted if it will come again, as a write or with an advisory lock.
         is_restarted = isinstance(result, SelectWrites) and not one_shot.request.read_only
         if isinstance(result, Reply) or not (is_restarted or missing_lock(result.info)):
-            if one_shot.kind != "read" or not one_shot.is_on_system_table():
+            if one_shot.kind != RequestKind.READ or not one_shot.is_on_system_table():
                 self.host.counts.finished(one_shot.kind, outcome, seconds)
             self.statistics.record_run(one_shot.bounds, one_shot.user, seconds, isinstance(result, StoreError))
         if (on_end := self.requests.pop(one_shot, None)) is not None:

@@ -41,7 +41,7 @@ from nodes.gateway.execution.schema_changes import CATALOG_WAIT_TICKS, wait_for_
 from nodes.gateway.execution.services import Services
 from nodes.gateway.execution.transactional_ddl import TransactionalDdl
 from nodes.messages import CHANGED_NOTHING, GatewayStatusResponse
-from nodes.recorders.activity import Tally
+from nodes.recorders.activity import RequestKind, Tally
 from nodes.recorders.trace import STATEMENT_CHARACTERS, STATEMENTS_KEPT
 from nodes.sql.interruptions import missing_lock
 from nodes.sql.plan import BoundStatement, PlanKind
@@ -518,7 +518,7 @@ class InteractiveTxn:
         if cause:
             self._host.counts.abort(cause)
         seconds = (self.record.ended_us - self.record.begun_us) / 1e6
-        self._host.counts.finished("interactive", self.record.code or COMMITTED, seconds)
+        self._host.counts.finished(RequestKind.INTERACTIVE, self.record.code or COMMITTED, seconds)
         self._registry.on_ended(self.txn, result)
         # After a schema change, the answer waits until this node's catalog has it, for the client's next statement.
         if isinstance(result, Reply) and self._access.catalog is not None:

@@ -46,7 +46,7 @@ from nodes.gateway.execution.single_round import SingleRound, single_round
 from nodes.gateway.execution.statements import Rows, parts_of
 from nodes.gateway.execution.transactional_ddl import TransactionalDdl
 from nodes.messages import CHANGED_NOTHING
-from nodes.recorders.activity import Tally
+from nodes.recorders.activity import RequestKind, Tally
 from nodes.recorders.trace import AttemptRecord
 from nodes.sql.interruptions import SelectLocks, SelectWrites, missing_lock
 from nodes.sql.plan import BoundStatement, PlanKind
@@ -101,7 +101,7 @@ class OneShotRequest:
         self.request = request
         self.user = user
         self.id = ""  # the id of the newest attempt
-        self.kind = "write"  # becomes "read" if it reads a snapshot
+        self.kind = RequestKind.WRITE  # becomes READ if it reads a snapshot
         self.begun_us = gateway.host.env.clock_us()
         self.read_id = ""  # the list of running work gives it this id if it has no attempt
         self.begun_at = gateway.host.now  # in ticks
@@ -230,7 +230,12 @@ class OneShotRequest:
             return True
         if isinstance(failure, StalePlan):
             await self._gateway.statements.catch_up(failure.version, self._deadline)
-        elif isinstance(failure, SelectWrites) and self.may_commit and not request.read_only and self.kind == "read":
+        elif (
+            isinstance(failure, SelectWrites)
+            and self.may_commit
+            and not request.read_only
+            and self.kind == RequestKind.READ
+        ):
             self._become_write(failure)
         elif isinstance(failure, TooLarge) and needs_pages(failure, request.statements, self.bounds):
             await self._use_pages()
@@ -243,7 +248,7 @@ class OneShotRequest:
 
     def _become_write(self, failure: SelectWrites) -> None:
         """Turns the request into a write, because one of its SELECTs has turned out to write or lock rows."""
-        self.kind = "write"
+        self.kind = RequestKind.WRITE
         self.snapshot = None
         self.request = replace_fields(self.request, statements=as_writes(self.request.statements, failure))
 
@@ -252,7 +257,7 @@ class OneShotRequest:
 
         A single attempt that writes raises a retryable error instead, and the client's retry runs in pages.
         """
-        if self._on_started is not None and self.kind != "read":  # only the client may begin another attempt
+        if self._on_started is not None and self.kind != RequestKind.READ:  # only the client may begin another attempt
             await self._assign_priority(self._deadline)
             self._gateway.large_writes.append(self._priority)
             raise TransactionAborted(
@@ -261,7 +266,7 @@ class OneShotRequest:
         self.request = replace_fields(self.request, statements=in_pages(self.request.statements))
         first = self.request.statements[0]
         # A session reads a large result from its snapshot page by page, so that a dump needs no temporary files.
-        if self.kind == "read" and len(self.bounds) == 1 and first.may_spool and first.page is None:
+        if self.kind == RequestKind.READ and len(self.bounds) == 1 and first.may_spool and first.page is None:
             first.page = PageRequest(PAGE_ROWS)
             self.request.read_only = True
             self.request.needs_snapshot_ts = True
@@ -299,7 +304,7 @@ class OneShotRequest:
 
     async def _fetch_spooled(self, page: PageRequest) -> Reply:
         """Answers with the next page of an earlier result, which some node keeps in temporary files."""
-        self.kind = "read"
+        self.kind = RequestKind.READ
         result: Results = await self._gateway.spool.fetch(page, self.user, self._deadline)
         ts = self.snapshot_ts
         if ts:  # the client may go on with its snapshot afterwards
@@ -341,7 +346,7 @@ class OneShotRequest:
         """Runs the statements at one snapshot, without locks. `catalog_ts` is the result of `_plan_as_of`, or 0."""
         request = self.request
         gateway = self._gateway
-        self.kind = "read"
+        self.kind = RequestKind.READ
         staleness = (
             StalenessBound(request.max_staleness_ms, request.session_token) if request.max_staleness_ms else None
         )

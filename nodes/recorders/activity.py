@@ -29,7 +29,12 @@ class Tally(IntEnum):
     READ = 2
 
 
-KINDS = ("read", "write", "interactive")  # the kinds of requests in the metrics
+class RequestKind(StrEnum):
+    """The kind of a request. The values are labels of metrics."""
+
+    READ = "read"  # a one-shot request that reads a snapshot
+    WRITE = "write"  # any other one-shot request
+    INTERACTIVE = "interactive"
 
 
 class EventKind(StrEnum):
@@ -56,12 +61,12 @@ class RequestCounters:
         self._second = 0
         self._seconds: deque[list[int]] = deque(maxlen=SECONDS_KEPT)
         self.causes: Counter[str] = Counter()  # aborts by cause
-        self.outcomes = {kind: {"committed": 0, "unavailable": 0} for kind in KINDS}
-        self.durations = {kind: Histogram() for kind in KINDS}
+        self.outcomes = {kind: {"committed": 0, "unavailable": 0} for kind in RequestKind}
+        self.durations = {kind: Histogram() for kind in RequestKind}
         self.lock_waits = Histogram()
 
-    def finished(self, kind: str, outcome: str, seconds: float) -> None:
-        """Counts a request for the metrics. `kind` is one of KINDS; `outcome` is "committed" or an error's code."""
+    def finished(self, kind: RequestKind, outcome: str, seconds: float) -> None:
+        """Counts a request for the metrics. `outcome` is "committed" or an error's code."""
         outcomes = self.outcomes[kind]
         outcomes[outcome] = outcomes.get(outcome, 0) + 1
         if outcome == "committed" and seconds >= 0:  # The clock may have been set back.

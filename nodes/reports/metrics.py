@@ -14,6 +14,7 @@ from prometheus_client import PROCESS_COLLECTOR
 
 from nodes import compiled
 from nodes.network.transport import Transport
+from nodes.recorders.activity import RequestKind
 from nodes.recorders.lock_waits import participant_of
 from nodes.replicas.driver import Driver, Group
 from nodes.reports.status import in_doubt_summary
@@ -92,9 +93,9 @@ def _of_gateway(driver: Driver) -> Iterator[Sample]:
             yield sample("txstore_transactions_total", count, kind=kind, outcome=outcome)
     for cause in sorted({*USUAL_CAUSES, *counts.causes}):
         yield sample("txstore_aborts_total", counts.causes[cause], cause=cause)
-    yield sample("txstore_transactions_open", len(gateway.reads.running), kind="read")
-    yield sample("txstore_transactions_open", len(gateway.attempts.running), kind="write")
-    yield sample("txstore_transactions_open", len(gateway.interactive.open), kind="interactive")
+    yield sample("txstore_transactions_open", len(gateway.reads.running), kind=RequestKind.READ)
+    yield sample("txstore_transactions_open", len(gateway.attempts.running), kind=RequestKind.WRITE)
+    yield sample("txstore_transactions_open", len(gateway.interactive.open), kind=RequestKind.INTERACTIVE)
     yield sample("txstore_sql_plans_total", gateway.statements.plans.misses)
     yield sample("txstore_sql_plans_cached", gateway.statements.plans.count())
     yield sample("txstore_disk_refuses_writes", int(bool(driver.disk.write_error)))

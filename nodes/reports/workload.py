@@ -19,6 +19,7 @@ from nodes.gateway.base.ownership import SYSTEM_USER
 from nodes.gateway.base.snapshots import SnapshotUsage
 from nodes.gateway.interactive import InteractiveTxn
 from nodes.gateway.one_shot import OneShotRequest
+from nodes.recorders.activity import RequestKind
 from nodes.recorders.lock_waits import participant_of
 from nodes.replicas.driver import Driver, Group
 from nodes.workers.tasks import MeasureTables
@@ -165,7 +166,7 @@ def _request(driver: Driver, request: OneShotRequest) -> ActiveRequest:
     it.
     """
     attempts = driver.gateway.attempts
-    state = READING if request.kind == "read" else PLANNING
+    state = READING if request.kind == RequestKind.READ else PLANNING
     if request.id:
         attempt = attempts.running.get(ids.from_text(request.id))
         state = COMMITTING if attempt is not None and attempt.state == AttemptState.DECIDING else EXECUTING

@@ -28,7 +28,7 @@ from nodes.gateway.execution.shard_reads import ShardReads
 from nodes.gateway.execution.statements import MAX_MERGED_BYTES, TIME_BUDGET_MS, must_check_grants, parts_of
 from nodes.pgwire import messages
 from nodes.pgwire.encodings import UTF8
-from nodes.recorders.activity import Tally
+from nodes.recorders.activity import RequestKind, Tally
 from nodes.sql.binding import Binder
 from nodes.sql.gather.reads import ReadContext
 from nodes.sql.literals import SplitText, as_parameter
@@ -303,7 +303,7 @@ class ReadRun:
             self.bound.row_count = len(rows)
             self._gateway.statistics.record_run([self.bound], self._user, seconds, False)
             host.counts.add(Tally.READ)
-            host.counts.finished("read", COMMITTED, seconds)
+            host.counts.finished(RequestKind.READ, COMMITTED, seconds)
         return rows
 
     def _rows(self) -> list[list[Value]] | None:

@@ -18,7 +18,7 @@ from functools import partial
 
 from nodes.gateway.execution.known_steps import StepRun
 from nodes.gateway.sessions.base.channel import HEADER_BYTES, Channel
-from nodes.gateway.sessions.portals import BINARY, Portal, PreparedStatement, formats_for, oids_in
+from nodes.gateway.sessions.portals import FormatCode, Portal, PreparedStatement, formats_for, oids_in
 from nodes.gateway.sessions.session import SqlSession
 from nodes.gateway.sessions.short_path import ShortPath
 from nodes.gateway.sessions.statements import cursors, utility
@@ -276,7 +276,7 @@ class ProtocolHandler:
         session = self._session
         formats = formats_for(codes or [], len(columns))
         binary_types: ValueTypes | None = None
-        if BINARY in formats:
+        if FormatCode.BINARY in formats:
             binary_types = await session.value_types(oids_in(formats, [types.oid_of(column) for column in columns]))
             EncodeRows(binary_types, [], 0).run()  # refuses a type without a binary format
         if codes is None:
@@ -346,7 +346,7 @@ class ProtocolHandler:
         if name and session.portals.get(name) is not None:
             raise sql_error("42P03", f'portal "{name:.80}" already exists')
         formats = formats_for(bind.parameter_formats, len(cells))
-        if BINARY in formats:
+        if FormatCode.BINARY in formats:
             # A binary value can be read only once its type is known.
             if 0 in oids_in(formats, statement.oids):
                 await utility.describe(session, statement)

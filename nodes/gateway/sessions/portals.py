@@ -7,6 +7,7 @@ with its rows. A cursor is a portal too, and so is each statement of a simple qu
 from __future__ import annotations
 
 import time
+from enum import IntEnum
 
 from nodes.gateway.sessions.store.result_sets import CELL_BYTES, ResultSet
 from nodes.pgwire import types
@@ -15,9 +16,12 @@ from nodes.pgwire.errors import sql_error
 from nodes.pgwire.messages import Row
 from txstore.protocol.requests import Column, StatementContext, TimeSettings
 
-# These are the protocol's codes for the format of a value.
-TEXT = 0
-BINARY = 1
+
+class FormatCode(IntEnum):
+    """The protocol's code for the format of a value. The codes that a client sends stay plain integers."""
+
+    TEXT = 0
+    BINARY = 1
 
 
 class PreparedStatement:
@@ -107,10 +111,10 @@ def formats_for(codes: list[int], count: int) -> list[int]:
     Bind has no `codes` if all values are text, or else one for all values, or one for each.
     """
     if not codes:
-        return [TEXT] * count
+        return [FormatCode.TEXT] * count
     if len(codes) not in (1, count):
         raise sql_error("08P01", f"bind message has {len(codes)} formats for {count} values")
-    if not {TEXT, BINARY}.issuperset(codes):
+    if not {FormatCode.TEXT, FormatCode.BINARY}.issuperset(codes):
         raise sql_error("22023", f"unsupported format code: {max(codes)}")
     return codes if len(codes) == count else [codes[0]] * count
 

@@ -18,7 +18,7 @@ from nodes.core.replicated_log import TICK_MS
 from nodes.gateway.execution.known_statements import ReadRun, is_single_write
 from nodes.gateway.execution.known_steps import StepRun
 from nodes.gateway.sessions.base.channel import HEADER_BYTES
-from nodes.gateway.sessions.portals import BINARY, Portal, PreparedStatement, formats_for, oids_in
+from nodes.gateway.sessions.portals import FormatCode, Portal, PreparedStatement, formats_for, oids_in
 from nodes.gateway.sessions.session import SqlSession
 from nodes.gateway.sessions.store.result_sets import ResultSet
 from nodes.pgwire import messages
@@ -119,7 +119,7 @@ class ShortPath:
         if command is None or command.kind != READ or len(command.sql) > CACHED_CHARACTERS:
             return None
         # Only the unnamed portal with rows in the text format is served here.
-        if bind.portal or bind.result_formats not in ([], [0]) or len(bind.cells) != len(statement.oids):
+        if bind.portal or bind.result_formats not in ([], [FormatCode.TEXT]) or len(bind.cells) != len(statement.oids):
             return None
         if (params := _parameters(bind, statement)) is None or (read := self._find(command.sql, params)) is None:
             return None
@@ -215,7 +215,7 @@ class ShortPath:
 def _parameters(bind: messages.Bind, statement: PreparedStatement) -> Row | None:
     """Returns the parameters of a Bind as texts, or None if the type of a binary value would have to be looked up."""
     formats = formats_for(bind.parameter_formats, len(bind.cells))
-    if BINARY not in formats:
+    if FormatCode.BINARY not in formats:
         return [None if cell is None else UTF8.decode(cell) for cell in bind.cells]
     oids = oids_in(formats, statement.oids)
     if 0 in oids or max(oids) >= FIRST_TYPE_ID:
