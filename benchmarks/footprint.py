@@ -22,7 +22,7 @@ import psutil
 
 from benchmarks import processes
 from benchmarks.store import NODES, fill
-from monitoring.checks.states import FAIL
+from monitoring.checks.states import HealthState
 from tests.support.cluster import ROOT, free_ports
 from txstore.client import Cluster
 from txstore.http_client import direct_opener
@@ -97,7 +97,7 @@ class LauncherProcess:
         url = f"http://127.0.0.1:{self.web_port}/api/v1/health/flips?check=node_answers&subject=n{node}"
         headers = {"Authorization": f"Bearer {self.data_dir.api_token_file.read_text().strip()}"}
         with direct_opener(None).open(Request(url, headers=headers), timeout=TIMEOUT_S) as response:
-            return sum(event["after"] == FAIL for event in json.load(response)["results"])
+            return sum(event["after"] == HealthState.FAIL for event in json.load(response)["results"])
 
     def stop(self) -> None:
         if self._process is not None and self._process.poll() is None:

@@ -19,6 +19,7 @@ from unfold.widgets import UnfoldAdminSelectWidget, UnfoldAdminTextInputWidget
 
 from monitoring.checks.rules import TITLES, build_check
 from monitoring.checks.schedule import CHECK_TASK, SELFCHECK_TASK
+from monitoring.checks.states import HealthState
 from monitoring.health import overall
 from monitoring.health.diagnosis import HealthVerdict
 from monitoring.models import STATE_CHOICES, CheckResult, CheckState, HealthEvent, SelfCheck
@@ -27,7 +28,12 @@ from monitoring.pages.guarded_admin import GuardedAdmin
 from monitoring.pages.invariants import InvariantAdmin as InvariantAdmin
 from monitoring.selfcheck.run import WORKLOADS, SelfCheckOptions
 
-COLOURS = {"ok": "success", "unknown": "info", "warn": "warning", "fail": "danger"}
+COLOURS: dict[str, str] = {
+    HealthState.OK: "success",
+    HealthState.UNKNOWN: "info",
+    HealthState.WARN: "warning",
+    HealthState.FAIL: "danger",
+}
 # The HTML of one line in the report of an anomaly. It takes the indentation in characters, and the text.
 LINE = (
     '<div style="min-height: 1lh; overflow-wrap: anywhere; padding-left: calc({}ch + 2ch); text-indent: -2ch">{}</div>'

@@ -23,7 +23,7 @@ from monitoring.checks.base import StatusPoll
 from monitoring.checks.canary import Canary
 from monitoring.checks.metric_rules import MetricFacts
 from monitoring.checks.rules import BackupStatus, CanaryResult, CertificateFacts, ProbeResult
-from monitoring.checks.states import FAIL
+from monitoring.checks.states import HealthState
 from txstore.atomic.checks import DatabaseHealth
 from txstore.client import Cluster
 from txstore.errors import StoreError
@@ -137,7 +137,7 @@ def canary() -> CanaryResult:
         result = prober.run()
         _pair = prober.pair
     except StoreError as error:
-        return CanaryResult(FAIL, _without_winner(error))
+        return CanaryResult(HealthState.FAIL, _without_winner(error))
     return result
 
 

@@ -11,6 +11,7 @@ workload. Where a model or field has been renamed, its table or column keeps the
 from __future__ import annotations
 
 from datetime import timedelta
+from enum import StrEnum
 
 from django.core.validators import MaxValueValidator, MinValueValidator
 from django.db import models
@@ -21,7 +22,7 @@ from monitoring.checks.rules import ADVICE, ALERT_TITLES, TITLES
 
 # The ids of a host's alerts and events begin at its node's number times this, so an id tells which host has the row.
 IDS_PER_HOST = 10**7
-STATE_CHOICES = [(state, state) for state in states.STATES]
+STATE_CHOICES = [(state.value, state.value) for state in states.HealthState]
 
 
 # -- health checks
@@ -134,9 +135,13 @@ class SelfCheck(models.Model):
 
 # -- alerts
 
-PENDING = "pending"
-FIRING = "firing"
-RESOLVED = "resolved"
+
+class AlertState(StrEnum):
+    """The stage that an alert has reached."""
+
+    PENDING = "pending"  # a sample was bad, but too few agree yet
+    FIRING = "firing"  # the subject is `warn` or `fail`
+    RESOLVED = "resolved"
 
 
 class AlertQuerySet(models.QuerySet["Alert"]):
@@ -148,7 +153,7 @@ class AlertQuerySet(models.QuerySet["Alert"]):
 
     def open(self) -> AlertQuerySet:
         """Leaves out the alerts that are resolved."""
-        return self.filter(state__in=(PENDING, FIRING))
+        return self.filter(state__in=(AlertState.PENDING, AlertState.FIRING))
 
 
 class Alert(models.Model):
@@ -182,7 +187,7 @@ class Alert(models.Model):
         constraints = [
             models.UniqueConstraint(
                 fields=["check_name", "subject", "fingerprint"],
-                condition=~models.Q(state=RESOLVED),
+                condition=~models.Q(state=AlertState.RESOLVED.value),
                 name="one_open_alert_per_subject",
             )
         ]
@@ -194,7 +199,7 @@ class Alert(models.Model):
     @property
     def status(self) -> str:
         """Returns the severity while the alert fires, and its state otherwise."""
-        return self.severity if self.state == FIRING else self.state
+        return self.severity if self.state == AlertState.FIRING else self.state
 
     @property
     def advice(self) -> str:

@@ -12,6 +12,7 @@ store's clock. A cluster that `init` has not created keeps no notes.
 import time
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
+from enum import StrEnum
 
 import msgspec
 from django.conf import settings
@@ -32,6 +33,14 @@ _CREATE = f"CREATE TABLE IF NOT EXISTS {TABLE} (name TEXT PRIMARY KEY, note TEXT
 _READ = f"SELECT note FROM {TABLE} WHERE name = $1"
 _INSERT = f"INSERT INTO {TABLE} VALUES ($1, $2)"
 _REPLACE = f"UPDATE {TABLE} SET note = $2 WHERE name = $1 AND note = $3"
+
+
+class Delivery(StrEnum):
+    """How far a host has come with a notification. It is the first word of the note about its topic."""
+
+    SENDING = "sending"
+    SENT = "sent"
+    FAILED = "failed"
 
 
 class Note:
@@ -136,10 +145,10 @@ def sending(news: Mapping[str, str]) -> Iterator[set[str]]:
                 claimed.append(topic)
             else:
                 ours.remove(topic)
-    outcome = "failed"
+    outcome = Delivery.FAILED
     try:
         yield ours
-        outcome = "sent"
+        outcome = Delivery.SENT
     finally:
         for topic in claimed:
             tell(topic, f"{outcome} {news[topic]}")
@@ -150,11 +159,11 @@ def _claim(topic: str, state: str, deadline: float) -> bool:
     while True:
         note = Note(topic)
         is_of_others = settings.HOST_NODE not in note.hosts and note.age_s < SAME_EVENT_S
-        if is_of_others and note.text == f"sent {state}":
+        if is_of_others and note.text == f"{Delivery.SENT} {state}":
             # The signature uses the delivery up, so it cannot cover a later notification of this host too.
             if note.sign():
                 return False
-        elif is_of_others and note.text.startswith("sending") and time.monotonic() < deadline:
+        elif is_of_others and note.text.startswith(Delivery.SENDING) and time.monotonic() < deadline:
             time.sleep(POLL_S)
-        elif note.replace(f"sending {state}"):
+        elif note.replace(f"{Delivery.SENDING} {state}"):
             return True

@@ -8,7 +8,7 @@ from datetime import datetime, timedelta
 import msgspec
 
 from monitoring import peers
-from monitoring.models import FIRING, Alert
+from monitoring.models import Alert, AlertState
 
 
 def acknowledge(alert: Alert, by: str, reason: str, until: datetime) -> None:
@@ -22,7 +22,7 @@ def acknowledge(alert: Alert, by: str, reason: str, until: datetime) -> None:
 
 def copy_from_peers(now: datetime) -> None:
     """Applies the acknowledgements that other hosts have noted to the alerts that fire on this host."""
-    for alert in Alert.objects.internal().filter(state=FIRING):
+    for alert in Alert.objects.internal().filter(state=AlertState.FIRING):
         # A note from before the alert began is about an earlier alert of the same subject.
         if (note := peers.read(_topic(alert))) and now - timedelta(seconds=note.age_s) > alert.since:
             by, reason, until = msgspec.json.decode(note.text, type=tuple[str, str, datetime])

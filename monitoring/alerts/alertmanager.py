@@ -16,8 +16,8 @@ from monitoring.alerts import lifecycle, webhooks
 from monitoring.alerts.catalog import SEVERITIES, alert_name, links
 from monitoring.alerts.muting import Muter
 from monitoring.checks.base import CLUSTER
-from monitoring.checks.states import FAIL, WARN
-from monitoring.models import FIRING, RESOLVED, Alert
+from monitoring.checks.states import HealthState
+from monitoring.models import Alert, AlertState
 
 ORIGIN = "txstore"
 ALERT_TTL = timedelta(minutes=2)  # Alertmanager resolves an alert that is not sent again within this time.
@@ -28,7 +28,9 @@ MAX_RECEIVED = 1_000
 def due(muter: Muter, now: datetime) -> list[Alert]:
     """Returns the alerts that fire or have just been resolved. Alertmanager expects them again and again."""
     alerts = Alert.objects.internal()
-    current = alerts.filter(state=FIRING) | alerts.filter(state=RESOLVED, changed_at__range=(now - ALERT_TTL, now))
+    current = alerts.filter(state=AlertState.FIRING) | alerts.filter(
+        state=AlertState.RESOLVED, changed_at__range=(now - ALERT_TTL, now)
+    )
     # A subject that recovered and failed again has two alerts. Only the newer one is sent.
     newest = {(alert.check_name, alert.subject): alert for alert in current.order_by("id")}
     return [alert for alert in newest.values() if not muter.reason_for(alert)]
@@ -44,7 +46,7 @@ def _payload(alert: Alert, now: datetime) -> dict[str, Any]:
     ends_at = alert.resolved_at or now + ALERT_TTL
     labels = {"alertname": alert_name(check), "check": check, "subject": alert.subject}
     return {
-        "labels": labels | {"severity": SEVERITIES[alert.severity], "origin": ORIGIN},
+        "labels": labels | {"severity": SEVERITIES[HealthState(alert.severity)], "origin": ORIGIN},
         "annotations": {"summary": alert.message, "description": alert.advice, **links(check, settings.PUBLIC_URL)},
         "startsAt": min(alert.since, ends_at),
         "endsAt": ends_at,
@@ -84,7 +86,7 @@ def _store(reported: WebhookAlert, now: datetime) -> None:
     existing = Alert.objects.open().filter(fingerprint=reported.fingerprint)
     labels = reported.labels
     message = _text(reported.annotations.get("summary") or reported.annotations.get("description", ""), 1_000)
-    if reported.status == RESOLVED:
+    if reported.status == "resolved":
         for alert in existing:
             lifecycle.resolve(alert, "Alertmanager has reported its end", now)
     elif not existing.update(message=message, changed_at=now):
@@ -92,8 +94,8 @@ def _store(reported: WebhookAlert, now: datetime) -> None:
             check_name=_text(labels.get("check") or labels.get("alertname") or "unnamed", 80),
             subject=_text(labels.get("subject") or labels.get("instance") or CLUSTER, 80),
             fingerprint=reported.fingerprint,
-            state=FIRING,
-            severity=FAIL if labels.get("severity") == SEVERITIES[FAIL] else WARN,
+            state=AlertState.FIRING,
+            severity=HealthState.FAIL if labels.get("severity") == SEVERITIES[HealthState.FAIL] else HealthState.WARN,
             message=message,
             since=min(now, max(reported.starts_at, now - lifecycle.RETENTION)),
             fired_at=now,

@@ -6,9 +6,12 @@ The built-in receivers and the files for Prometheus and Alertmanager both follow
 from typing import NamedTuple
 
 from monitoring.checks.rules import ALERT_TITLES
-from monitoring.checks.states import FAIL, WARN
+from monitoring.checks.states import HealthState
 
-SEVERITIES = {WARN: "warning", FAIL: "critical"}  # the label `severity` in Prometheus, by health state
+SEVERITIES = {
+    HealthState.WARN: "warning",
+    HealthState.FAIL: "critical",
+}  # the label `severity` in Prometheus, by health state
 # What these checks report is specific to the host that runs them, so no other host can report the same.
 ABOUT_OWN_HOST = ("watch", "server_answers")
 # The page of the admin that shows the details of each check's alerts. The default is the cluster page.

@@ -11,8 +11,8 @@ from collections.abc import Collection, Mapping
 from datetime import datetime, timedelta
 
 from monitoring.checks.rules import is_anomaly
-from monitoring.checks.states import FAIL, OK, SubjectState, is_bad
-from monitoring.models import FIRING, PENDING, RESOLVED, Alert, Silence
+from monitoring.checks.states import HealthState, SubjectState, is_bad
+from monitoring.models import Alert, AlertState, Silence
 
 RETENTION = timedelta(days=365)
 
@@ -24,11 +24,11 @@ def update(check: str, subject_states: Mapping[str, SubjectState], at: datetime)
         alert = alerts.pop(subject, None)
         latest = current.recent[-1]
         if is_bad(current.state):
-            _upsert(alert, check, subject, current, FIRING, at)
-        elif alert and alert.state == FIRING and current.state != OK:
+            _upsert(alert, check, subject, current, AlertState.FIRING, at)
+        elif alert and alert.state == AlertState.FIRING and current.state != HealthState.OK:
             continue  # The subject is `unknown`, which does not end an alert.
         elif is_bad(latest):
-            _upsert(alert, check, subject, current, PENDING, at)
+            _upsert(alert, check, subject, current, AlertState.PENDING, at)
         elif alert:
             resolve(alert, current.message, at)
     # The alerts that remain belong to subjects that the check has dropped.
@@ -36,19 +36,21 @@ def update(check: str, subject_states: Mapping[str, SubjectState], at: datetime)
         resolve(alert, f"{alert.subject} is not checked any more", at)
 
 
-def _upsert(alert: Alert | None, check: str, subject: str, current: SubjectState, state: str, at: datetime) -> None:
+def _upsert(
+    alert: Alert | None, check: str, subject: str, current: SubjectState, state: AlertState, at: datetime
+) -> None:
     """Creates the subject's alert, or updates its open `alert`. `state` is PENDING or FIRING."""
-    severity = current.state if state == FIRING else current.recent[-1]
+    severity = current.state if state == AlertState.FIRING else current.recent[-1]
     # An alert keeps the message of its last bad sample, so that it still describes the problem during the recovery.
     fields: dict[str, object] = {"message": current.message} if alert is None or is_bad(current.recent[-1]) else {}
     if alert is None or (alert.state, alert.severity) != (state, severity):
         fields |= {"state": state, "severity": severity, "changed_at": at}
-    if state == FIRING and (alert is None or alert.fired_at is None):
+    if state == AlertState.FIRING and (alert is None or alert.fired_at is None):
         fields["fired_at"] = at
     if alert is None:
         Alert.objects.bulk_create([Alert(check_name=check, subject=subject, since=at, **fields)], ignore_conflicts=True)
         return
-    if severity == FAIL != alert.severity:  # Nobody has acknowledged that it became worse.
+    if severity == HealthState.FAIL != alert.severity:  # Nobody has acknowledged that it became worse.
         fields["acknowledged_until"] = None
     Alert.objects.open().filter(pk=alert.pk).update(**fields)
 
@@ -56,10 +58,10 @@ def _upsert(alert: Alert | None, check: str, subject: str, current: SubjectState
 def resolve(alert: Alert, resolution: str, at: datetime) -> None:
     """Ends an open alert, or deletes it if it has never fired. `resolution` says why it ends."""
     row = Alert.objects.open().filter(pk=alert.pk)
-    if alert.state == PENDING:
+    if alert.state == AlertState.PENDING:
         row.delete()
     else:
-        row.update(state=RESOLVED, resolution=resolution, resolved_at=at, changed_at=at)
+        row.update(state=AlertState.RESOLVED, resolution=resolution, resolved_at=at, changed_at=at)
 
 
 def resolve_disabled(enabled: Collection[str], now: datetime) -> None:
@@ -71,5 +73,5 @@ def resolve_disabled(enabled: Collection[str], now: datetime) -> None:
 
 def prune(now: datetime) -> None:
     """Deletes the alerts and silences that ended more than a year ago."""
-    Alert.objects.filter(state=RESOLVED, changed_at__lt=now - RETENTION).delete()
+    Alert.objects.filter(state=AlertState.RESOLVED, changed_at__lt=now - RETENTION).delete()
     Silence.objects.filter(until__lt=now - RETENTION).delete()

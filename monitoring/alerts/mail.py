@@ -13,8 +13,8 @@ from monitoring import peers
 from monitoring.alerts.catalog import ABOUT_OWN_HOST, links
 from monitoring.alerts.muting import Muter
 from monitoring.alerts.webhooks import DeliveryError
-from monitoring.checks.states import FAIL
-from monitoring.models import FIRING, RESOLVED, Alert
+from monitoring.checks.states import HealthState
+from monitoring.models import Alert, AlertState
 
 GROUP_WAIT = timedelta(seconds=10)  # A mail waits this long, so that the alerts of one fault share it.
 GROUP_INTERVAL = timedelta(minutes=1)  # the least time between two mails
@@ -27,16 +27,22 @@ def due(muter: Muter, now: datetime) -> list[Alert]:
     """Returns the alerts for the next mail, the worst first, or [] if it is not time for one."""
     alerts = Alert.objects.internal()
     to_mail = [
-        alert for alert in alerts.filter(state=FIRING) if _needs_mail(alert, now) and not muter.reason_for(alert)
+        alert
+        for alert in alerts.filter(state=AlertState.FIRING)
+        if _needs_mail(alert, now) and not muter.reason_for(alert)
     ]
-    for alert in alerts.filter(state=RESOLVED, changed_at__gt=now - MAX_AGE).exclude(mailed=RESOLVED):
+    for alert in alerts.filter(state=AlertState.RESOLVED, changed_at__gt=now - MAX_AGE).exclude(
+        mailed=AlertState.RESOLVED
+    ):
         if alert.mailed or not muter.reason_for(alert):
             to_mail.append(alert)
         else:  # The alert is muted and nobody has heard of its beginning, so its end needs no mail either.
-            alerts.filter(pk=alert.pk).update(mailed=RESOLVED)
+            alerts.filter(pk=alert.pk).update(mailed=AlertState.RESOLVED)
     if all(abs(now - alert.changed_at) < GROUP_WAIT for alert in to_mail):
         return []
-    return sorted(to_mail, key=lambda alert: (alert.state == RESOLVED, alert.severity != FAIL, alert.pk))
+    return sorted(
+        to_mail, key=lambda alert: (alert.state == AlertState.RESOLVED, alert.severity != HealthState.FAIL, alert.pk)
+    )
 
 
 def _needs_mail(alert: Alert, now: datetime) -> bool:
@@ -79,7 +85,7 @@ def _send_mail(alerts: Sequence[Alert]) -> None:
 
 def _paragraph(alert: Alert) -> str:
     lines = [f"{alert.status.upper()} {alert}", f"Since {alert.since:%Y-%m-%d %H:%M:%S} UTC: {alert.message}"]
-    if alert.state == RESOLVED:
+    if alert.state == AlertState.RESOLVED:
         lines.append(f"Resolved at {alert.resolved_at:%H:%M:%S} UTC: {alert.resolution}")
     else:
         urls = links(alert.check_name, settings.PUBLIC_URL)

@@ -22,7 +22,7 @@ from monitoring.alerts.catalog import ABOUT_OWN_HOST, links
 from monitoring.alerts.muting import Muter
 from monitoring.checks.rules import ADVICE
 from monitoring.checks.states import is_bad
-from monitoring.models import FIRING, Alert, HealthEvent
+from monitoring.models import Alert, AlertState, HealthEvent
 from txstore.http_client import post_json
 
 TIMEOUT_S = 5.0
@@ -72,7 +72,9 @@ def _is_muted(event: HealthEvent, now: datetime) -> bool:
 
 def due(muter: Muter, now: datetime) -> list[HealthEvent]:
     """Returns the events that were kept back, of alerts that still fire and are not muted any more."""
-    firing = [alert for alert in Alert.objects.internal().filter(state=FIRING) if not muter.reason_for(alert)]
+    firing = [
+        alert for alert in Alert.objects.internal().filter(state=AlertState.FIRING) if not muter.reason_for(alert)
+    ]
     latest = [
         HealthEvent.objects.filter(check_name=alert.check_name, subject=alert.subject).first() for alert in firing
     ]

@@ -8,9 +8,10 @@ themselves are in rules.py and metric_rules.py.
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass, fields
+from enum import Enum, auto
 from typing import Any, ClassVar
 
-from monitoring.checks.states import OK, UNKNOWN, CheckSample, SubjectState
+from monitoring.checks.states import CheckSample, HealthState, SubjectState
 from txstore.protocol.ids import node_name
 
 CLUSTER = "cluster"  # the subject of a sample that is about the whole cluster
@@ -19,6 +20,19 @@ MAX_CONSECUTIVE = 100  # the largest `patience`
 
 SubjectStates = Mapping[str, SubjectState]
 Status = dict[str, Any]
+
+
+class Source(Enum):
+    """A kind of facts that checks evaluate. SOURCES in monitoring/health/runs.py has the function that gathers each."""
+
+    STATUS = auto()
+    METRICS = auto()
+    CANARY = auto()
+    DATABASES = auto()
+    INVARIANTS = auto()
+    BACKUPS = auto()
+    SERVERS = auto()
+    CERTIFICATES = auto()
 
 
 @dataclass(frozen=True)
@@ -39,14 +53,14 @@ class Check:
     `patience` is the number of samples in a row that change a state. The class variables describe the check:
 
     - `name` identifies it, `title` is shown to people, and `advice` tells them what to do about an alert.
-    - `source` says which facts `evaluate` gets. It is a key of SOURCES in monitoring/health/runs.py.
+    - `source` says which facts `evaluate` gets.
     - `every_s` is its interval in a new cluster.
     - `label` is the label that names the subject in the results of `promql`, or "" if the subject is the cluster.
     """
 
     name: ClassVar[str]
     title: ClassVar[str]
-    source: ClassVar[str]
+    source: ClassVar[Source]
     advice: ClassVar[str]
     every_s: ClassVar[int] = 5
     label: ClassVar[str] = ""
@@ -63,7 +77,7 @@ class Check:
     def thresholds(self) -> dict[str, Any]:
         return {field.name: getattr(self, field.name) for field in fields(self)}
 
-    def promql(self) -> dict[str, str]:
+    def promql(self) -> dict[HealthState, str]:
         """Returns the PromQL condition for `warn`, for `fail`, or both, by state. It is empty if only txstore can run
         the check.
         """
@@ -74,7 +88,7 @@ class Check:
         raise NotImplementedError
 
 
-def uniform_samples(previous: SubjectStates, state: str, error: str) -> list[CheckSample]:
+def uniform_samples(previous: SubjectStates, state: HealthState, error: str) -> list[CheckSample]:
     """Returns a sample with this state and message for each known subject, or for the cluster if there are none.
 
     Each sample repeats its subject's previous value.
@@ -86,7 +100,7 @@ def uniform_samples(previous: SubjectStates, state: str, error: str) -> list[Che
 def missing_node_sample(node: dict[str, Any]) -> CheckSample:
     """Returns the sample of a node whose facts are missing."""
     error = f"{node['name']} {node['error']}" if not node["up"] else f"{node['name']} did not say"
-    return CheckSample(node["name"], UNKNOWN, error)
+    return CheckSample(node["name"], HealthState.UNKNOWN, error)
 
 
 def removed_node_samples(status: Status, previous: SubjectStates) -> list[CheckSample]:
@@ -94,7 +108,7 @@ def removed_node_samples(status: Status, previous: SubjectStates) -> list[CheckS
     message = "{} was removed from the cluster"
     removed = map(node_name, status["gone"])
     return [
-        CheckSample(name, OK, message.format(name))
+        CheckSample(name, HealthState.OK, message.format(name))
         for name in removed
-        if name in previous and previous[name].state != OK
+        if name in previous and previous[name].state != HealthState.OK
     ]

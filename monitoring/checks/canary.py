@@ -13,7 +13,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from monitoring.checks.rules import CanaryResult
-from monitoring.checks.states import FAIL, OK
+from monitoring.checks.states import HealthState
 from txstore.client import Cluster
 from txstore.errors import UNDEFINED_TABLE, ConstraintViolation, ExpectationFailed, OutcomeUnknown, StoreError
 from txstore.protocol.requests import ABORTED, COMMITTED, Reply, Request, Statement
@@ -68,8 +68,8 @@ class Canary:
         took_ms = round((time.monotonic() - began) * 1000, 1)
         total = int(self._submit([(SUM, [], 1)]).results[0].rows[0][0])
         if total != 0:
-            return CanaryResult(FAIL, f"a snapshot of {TABLE} adds up to {total} instead of zero", took_ms)
-        return CanaryResult(OK, f"{message}, in {took_ms:.0f} ms", took_ms)
+            return CanaryResult(HealthState.FAIL, f"a snapshot of {TABLE} adds up to {total} instead of zero", took_ms)
+        return CanaryResult(HealthState.OK, f"{message}, in {took_ms:.0f} ms", took_ms)
 
     def _resolve(self, error: OutcomeUnknown) -> str:
         """Fences the transaction, which aborts it unless it has committed.

@@ -11,13 +11,14 @@ from monitoring.checks.base import (
     CLUSTER,
     MIB,
     Check,
+    Source,
     StatusPoll,
     SubjectStates,
     missing_node_sample,
     removed_node_samples,
     uniform_samples,
 )
-from monitoring.checks.states import OK, UNKNOWN, WARN, CheckSample
+from monitoring.checks.states import CheckSample, HealthState
 from monitoring.promql import LATEST, Expression, Windows, gauge, increase, quantile, rate
 
 RECOVERY = 0.8  # A subject that is `warn` stays so until its value is below this share of the threshold.
@@ -44,7 +45,7 @@ class MetricCheck(Check):
     it. Otherwise it is `ok`, with the message `healthy`.
     """
 
-    source = "metrics"
+    source = Source.METRICS
     healthy = ""
 
     def condition(self, scale: float) -> Expression:
@@ -55,18 +56,20 @@ class MetricCheck(Check):
         """Returns what is wrong with a subject, and the cause as far as the metrics show it."""
         raise NotImplementedError
 
-    def promql(self) -> dict[str, str]:
+    def promql(self) -> dict[HealthState, str]:
         # The slice removes the expression's outer parentheses.
-        return {WARN: self.condition(1).promql[1:-1]}
+        return {HealthState.WARN: self.condition(1).promql[1:-1]}
 
     def evaluate(self, facts: MetricFacts, previous: SubjectStates) -> list[CheckSample]:
         status = facts.poll.status
         windows = facts.windows
         measured_nodes = gauge("txstore_node_ready", "node").evaluate(windows)
         if status is None or not measured_nodes:
-            return uniform_samples(previous, UNKNOWN, facts.poll.error or "no node has sent its metrics")
+            return uniform_samples(previous, HealthState.UNKNOWN, facts.poll.error or "no node has sent its metrics")
         if windows(LATEST).seconds > SCRAPE_AGE_MAX_S:
-            return uniform_samples(previous, UNKNOWN, 'the periodic task "Collect metrics" has not run for a minute')
+            return uniform_samples(
+                previous, HealthState.UNKNOWN, 'the periodic task "Collect metrics" has not run for a minute'
+            )
         if not self.label:
             return [self._sample(CLUSTER, windows, previous)]
         nodes = status["nodes"]
@@ -79,11 +82,11 @@ class MetricCheck(Check):
         return [*samples, *removed_node_samples(status, previous)]
 
     def _sample(self, subject: str, windows: Windows, previous: SubjectStates) -> CheckSample:
-        scale = RECOVERY if subject in previous and previous[subject].state == WARN else 1
+        scale = RECOVERY if subject in previous and previous[subject].state == HealthState.WARN else 1
         value = self.condition(scale).evaluate(windows).get(subject if self.label else "")
         if value is None:
-            return CheckSample(subject, OK, self.healthy)
-        return CheckSample(subject, WARN, self.describe(subject, value, windows), value)
+            return CheckSample(subject, HealthState.OK, self.healthy)
+        return CheckSample(subject, HealthState.WARN, self.describe(subject, value, windows), value)
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -17,6 +17,7 @@ from monitoring.checks.base import (
     CLUSTER,
     MIB,
     Check,
+    Source,
     Status,
     StatusPoll,
     SubjectStates,
@@ -25,7 +26,7 @@ from monitoring.checks.base import (
     uniform_samples,
 )
 from monitoring.checks.metric_rules import METRIC_CHECKS
-from monitoring.checks.states import FAIL, OK, UNKNOWN, WARN, CheckSample, level, worst
+from monitoring.checks.states import CheckSample, HealthState, level, worst
 from txstore.atomic import checks as database_checks
 from txstore.atomic.checks import DatabaseHealth, find_problems
 
@@ -46,7 +47,7 @@ MAX_UNVERIFIED_S = 300
 class CanaryResult:
     """Holds the result of a canary transaction. `took_ms` is the time from request to reply."""
 
-    state: str
+    state: HealthState
     message: str
     took_ms: float | None = None
 
@@ -59,8 +60,8 @@ class StatusCheck(Check):
     and is then dropped.
     """
 
-    source = "status"
-    state_without_status: ClassVar[str] = UNKNOWN
+    source = Source.STATUS
+    state_without_status: ClassVar[HealthState] = HealthState.UNKNOWN
 
     def evaluate(self, facts: StatusPoll, previous: SubjectStates) -> list[CheckSample]:
         if facts.status is None:
@@ -84,13 +85,13 @@ class NodeAnswers(StatusCheck):
     label = "node"
     advice = "Read the log of the node. If it still runs, it is overloaded or cut off from the others."
 
-    state_without_status = FAIL
+    state_without_status = HealthState.FAIL
 
-    def promql(self) -> dict[str, str]:
+    def promql(self) -> dict[HealthState, str]:
         none_answers = 'label_replace(max(txstore_cluster_up) == 0, "node", "cluster", "", "")'
         return {
-            WARN: "max by (node) (changes(txstore_node_starts_total[1m])) > 0",
-            FAIL: f"max by (node) (txstore_node_up) == 0 or on () {none_answers}",
+            HealthState.WARN: "max by (node) (changes(txstore_node_starts_total[1m])) > 0",
+            HealthState.FAIL: f"max by (node) (txstore_node_up) == 0 or on () {none_answers}",
         }
 
     def samples(self, status: Status, previous: SubjectStates) -> Iterator[CheckSample]:
@@ -100,12 +101,12 @@ class NodeAnswers(StatusCheck):
             subject_state = previous.get(name)
             previous_boot = subject_state.value if subject_state else None
             if not node["up"]:
-                yield CheckSample(name, FAIL, f"{name} ({node['address']}) {node['error']}", previous_boot)
-            elif subject_state and previous_boot not in (None, boot) and subject_state.state != FAIL:
+                yield CheckSample(name, HealthState.FAIL, f"{name} ({node['address']}) {node['error']}", previous_boot)
+            elif subject_state and previous_boot not in (None, boot) and subject_state.state != HealthState.FAIL:
                 # The node restarted between two runs. After a recorded failure, a restart needs no warning.
-                yield CheckSample(name, WARN, f"{name} restarted (boot {boot})", boot, conclusive=True)
+                yield CheckSample(name, HealthState.WARN, f"{name} restarted (boot {boot})", boot, conclusive=True)
             else:
-                yield CheckSample(name, OK, f"{name} answers", boot)
+                yield CheckSample(name, HealthState.OK, f"{name} answers", boot)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -117,12 +118,14 @@ class GroupLeader(StatusCheck):
     label = "group"
     advice = "The group accepts no writes until a majority of its nodes is connected. See which do not answer."
 
-    def promql(self) -> dict[str, str]:
-        return {FAIL: "max by (group) (txstore_group_has_leader) == 0"}
+    def promql(self) -> dict[HealthState, str]:
+        return {HealthState.FAIL: "max by (group) (txstore_group_has_leader) == 0"}
 
     def samples(self, status: Status, previous: SubjectStates) -> Iterator[CheckSample]:
         if not status["groups"]:
-            yield CheckSample(CLUSTER, FAIL, "the cluster is not bootstrapped yet: its nodes have not all met")
+            yield CheckSample(
+                CLUSTER, HealthState.FAIL, "the cluster is not bootstrapped yet: its nodes have not all met"
+            )
         for group in status["groups"]:
             name = group["group"]
             leader = group["leader"]
@@ -133,9 +136,9 @@ class GroupLeader(StatusCheck):
                 )
                 error = "" if 2 * running > voters else f"; it lacks a quorum, with {running} of {voters} voters"
                 effect = "its outcomes and history are unavailable" if group.get("retired") else "it takes no writes"
-                yield CheckSample(name, FAIL, f"{name} has no leader: {effect}{error}")
+                yield CheckSample(name, HealthState.FAIL, f"{name} has no leader: {effect}{error}")
             else:
-                yield CheckSample(name, OK, f"n{leader} leads {name}")
+                yield CheckSample(name, HealthState.OK, f"n{leader} leads {name}")
 
 
 def must_keep_up(group: dict[str, Any], replica: dict[str, Any]) -> bool:
@@ -156,12 +159,12 @@ class ReplicaLag(StatusCheck):
     warn_entries: float = 1_000
     fail_entries: float = 10_000
 
-    def promql(self) -> dict[str, str]:
+    def promql(self) -> dict[HealthState, str]:
         lag = "max by (node) (txstore_replica_lag_entries)"
         overdue = f"txstore_replica_lag_entries and on (group) txstore_group_compared_seconds >= {MAX_UNVERIFIED_S}"
         return {
-            WARN: f"{lag} >= {self.warn_entries} or max by (node) ({overdue})",
-            FAIL: f"{lag} >= {self.fail_entries} or max by (node) (txstore_replica_is_stopped) == 1",
+            HealthState.WARN: f"{lag} >= {self.warn_entries} or max by (node) ({overdue})",
+            HealthState.FAIL: f"{lag} >= {self.fail_entries} or max by (node) (txstore_replica_is_stopped) == 1",
         }
 
     def samples(self, status: Status, previous: SubjectStates) -> Iterator[CheckSample]:
@@ -186,17 +189,17 @@ class ReplicaLag(StatusCheck):
         """
         name = node["name"]
         if not replicas:
-            return CheckSample(name, OK, f"{name} votes in no group", 0)
+            return CheckSample(name, HealthState.OK, f"{name} votes in no group", 0)
         stopped = [f"{group}: {replica['stopped']}" for group, replica in replicas if replica["stopped"]]
         group, slowest = max(replicas, key=lambda pair: int(pair[1]["lag"]))
         lag = slowest["lag"]
         if stopped:
-            return CheckSample(name, FAIL, f"a replica on {name} has stopped: {'; '.join(stopped)}", lag)
+            return CheckSample(name, HealthState.FAIL, f"a replica on {name} has stopped: {'; '.join(stopped)}", lag)
         state = level(lag, self.warn_entries, self.fail_entries)
         message = f"{name} is {lag} entries behind, in {group}" if lag else f"{name} has all entries"
         compared_ago_s = [ago_ms // 1000 for group, _ in replicas if (ago_ms := compared.get(group)) is not None]
         if compared_ago_s and max(compared_ago_s) >= MAX_UNVERIFIED_S:
-            state = WARN if state == OK else state
+            state = HealthState.WARN if state == HealthState.OK else state
         return CheckSample(
             name, state, f"{message}; replicas compared {max(compared_ago_s)} s ago" if compared_ago_s else message, lag
         )
@@ -213,9 +216,12 @@ class InDoubtAge(StatusCheck):
     warn_ms: float = 10_000
     fail_ms: float = 60_000
 
-    def promql(self) -> dict[str, str]:
+    def promql(self) -> dict[HealthState, str]:
         age = "max(txstore_in_doubt_oldest_seconds)"
-        return {WARN: f"{age} >= {self.warn_ms / 1_000}", FAIL: f"{age} >= {self.fail_ms / 1_000}"}
+        return {
+            HealthState.WARN: f"{age} >= {self.warn_ms / 1_000}",
+            HealthState.FAIL: f"{age} >= {self.fail_ms / 1_000}",
+        }
 
     def samples(self, status: Status, previous: SubjectStates) -> Iterator[CheckSample]:
         count = status["in_doubt"]["count"]
@@ -237,11 +243,11 @@ class DiskSpace(StatusCheck):
     warn_mib: float = 2_048
     fail_mib: float = 512
 
-    def promql(self) -> dict[str, str]:
+    def promql(self) -> dict[HealthState, str]:
         free = "min by (node) (txstore_disk_free_bytes)"
         return {
-            WARN: f"{free} < {self.warn_mib * MIB}",
-            FAIL: f"{free} < {self.fail_mib * MIB} or max by (node) (txstore_disk_refuses_writes) == 1",
+            HealthState.WARN: f"{free} < {self.warn_mib * MIB}",
+            HealthState.FAIL: f"{free} < {self.fail_mib * MIB} or max by (node) (txstore_disk_refuses_writes) == 1",
         }
 
     def samples(self, status: Status, previous: SubjectStates) -> Iterator[CheckSample]:
@@ -252,11 +258,11 @@ class DiskSpace(StatusCheck):
             free_mib = node["free_bytes"] / MIB
             refusal = node.get("refusal")
             if refusal or free_mib < self.fail_mib:
-                state = FAIL
+                state = HealthState.FAIL
             elif free_mib < self.warn_mib:
-                state = WARN
+                state = HealthState.WARN
             else:
-                state = OK
+                state = HealthState.OK
             message = f"refuses writes: {refusal}" if refusal else f"has {free_mib:,.0f} MiB free"
             yield CheckSample(node["name"], state, f"{node['name']} {message}", round(free_mib, 1))
 
@@ -274,9 +280,12 @@ class ClockDifference(StatusCheck):
     warn_ms: float = 500
     fail_ms: float = 10_000
 
-    def promql(self) -> dict[str, str]:
+    def promql(self) -> dict[HealthState, str]:
         offset = "max by (node) (abs(txstore_clock_offset_seconds))"
-        return {WARN: f"{offset} >= {self.warn_ms / 1_000}", FAIL: f"{offset} >= {self.fail_ms / 1_000}"}
+        return {
+            HealthState.WARN: f"{offset} >= {self.warn_ms / 1_000}",
+            HealthState.FAIL: f"{offset} >= {self.fail_ms / 1_000}",
+        }
 
     def samples(self, status: Status, previous: SubjectStates) -> Iterator[CheckSample]:
         clocks = [node["clock_ahead_ms"] for node in status["nodes"] if node["clock_ahead_ms"] is not None]
@@ -291,7 +300,7 @@ class ClockDifference(StatusCheck):
             state = level(abs(ahead_ms), self.warn_ms, self.fail_ms)
             jump = _clock_jump(status, node["node"])
             if jump:
-                state = FAIL if state == FAIL else WARN
+                state = HealthState.FAIL if state == HealthState.FAIL else HealthState.WARN
                 message = f"{message}; it was set {jump}"
             yield CheckSample(node["name"], state, message, ahead_ms)
 
@@ -323,20 +332,22 @@ class PostgresBuilds(StatusCheck):
         for provider in ("icu", "libc"):
             if len(versions := {build[provider] for build in builds.values()}) > 1:
                 listed = ", ".join(f"{name} has {build[provider]}" for name, build in builds.items())
-                state = FAIL if len(versions - {"none"}) > 1 else WARN
+                state = HealthState.FAIL if len(versions - {"none"}) > 1 else HealthState.WARN
                 problems.append((state, f"the versions of the {provider} collations differ: {listed}"))
         extensions = {extension for build in builds.values() for extension in build["extensions"].split()}
         for name, build in builds.items():
             if missing := sorted(extensions.difference(build["extensions"].split())):
-                problems.append((WARN, f"{name} lacks {', '.join(missing)}"))
+                problems.append((HealthState.WARN, f"{name} lacks {', '.join(missing)}"))
             if features := build.get("missing_confinement"):
-                problems.append((WARN, f"{name} cannot confine its PostgreSQL: use a kernel that offers {features}"))
+                problems.append(
+                    (HealthState.WARN, f"{name} cannot confine its PostgreSQL: use a kernel that offers {features}")
+                )
         if problems:
             yield CheckSample(CLUSTER, worst([state for state, _ in problems]), "; ".join(text for _, text in problems))
         elif builds:
-            yield CheckSample(CLUSTER, OK, "all nodes that answer have the same collations and extensions")
+            yield CheckSample(CLUSTER, HealthState.OK, "all nodes that answer have the same collations and extensions")
         else:
-            yield CheckSample(CLUSTER, UNKNOWN, "no node has started its PostgreSQL yet")
+            yield CheckSample(CLUSTER, HealthState.UNKNOWN, "no node has started its PostgreSQL yet")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -351,9 +362,11 @@ class Definitions(StatusCheck):
     def samples(self, status: Status, previous: SubjectStates) -> Iterator[CheckSample]:
         broken = sorted({text for node in status["nodes"] for text in node.get("broken_objects") or ()})
         if broken:
-            yield CheckSample(CLUSTER, FAIL, f"cannot load: {'; '.join(broken)}", len(broken))
+            yield CheckSample(CLUSTER, HealthState.FAIL, f"cannot load: {'; '.join(broken)}", len(broken))
         else:
-            yield CheckSample(CLUSTER, OK, "the nodes have loaded every definition that a statement needed", 0)
+            yield CheckSample(
+                CLUSTER, HealthState.OK, "the nodes have loaded every definition that a statement needed", 0
+            )
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -364,13 +377,13 @@ class CanaryCheck(Check):
     title = "Canary"
     advice = "Clients get the same error. If a snapshot does not add up, stop writing and keep data and logs."
     every_s = 10
-    source = "canary"
+    source = Source.CANARY
 
     warn_ms: float = 1_000
 
     def evaluate(self, facts: CanaryResult, previous: SubjectStates) -> list[CheckSample]:
-        is_slow = facts.state == OK and facts.took_ms is not None and facts.took_ms >= self.warn_ms
-        return [CheckSample(CLUSTER, WARN if is_slow else facts.state, facts.message, facts.took_ms)]
+        is_slow = facts.state == HealthState.OK and facts.took_ms is not None and facts.took_ms >= self.warn_ms
+        return [CheckSample(CLUSTER, HealthState.WARN if is_slow else facts.state, facts.message, facts.took_ms)]
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -384,7 +397,7 @@ class DatabasesCheck(Check):
     title = "Databases"
     advice = "The message says what to set or end. If the database is unreachable, read its own log."
     every_s = 10
-    source = "databases"
+    source = Source.DATABASES
 
     min_places: float = database_checks.MIN_SLOTS
     warn_s: float = database_checks.WARN_S
@@ -392,13 +405,17 @@ class DatabasesCheck(Check):
     warn_newer_millions: float = database_checks.WARN_XID_AGE_MILLIONS
 
     def evaluate(self, facts: Sequence[DatabaseHealth], previous: SubjectStates) -> list[CheckSample]:
-        return [self._sample(health) for health in facts] or [CheckSample(CLUSTER, OK, "no database is registered")]
+        return [self._sample(health) for health in facts] or [
+            CheckSample(CLUSTER, HealthState.OK, "no database is registered")
+        ]
 
     def _sample(self, database: DatabaseHealth) -> CheckSample:
         problems = list(find_problems(database, self.min_places, self.warn_s, self.fail_s, self.warn_newer_millions))
         message = "; ".join(message for _, message in problems) or f"{database.name} has no old prepared transaction"
         age_s = round(database.oldest.age_s, 1) if database.oldest else None
-        return CheckSample(database.name, worst([OK, *(state for state, _ in problems)]), message, age_s)
+        return CheckSample(
+            database.name, worst([HealthState.OK, *(HealthState(severity) for severity, _ in problems)]), message, age_s
+        )
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -410,10 +427,10 @@ class Invariants(Check):
     name = "invariants"
     title = "Invariants"
     advice = "The page Invariants shows the transaction that broke it, or why its query fails."
-    source = "invariants"
+    source = Source.INVARIANTS
 
     def evaluate(self, facts: Sequence[CheckSample], previous: SubjectStates) -> list[CheckSample]:
-        return list(facts) or [CheckSample(CLUSTER, OK, "no invariant is enabled")]
+        return list(facts) or [CheckSample(CLUSTER, HealthState.OK, "no invariant is enabled")]
 
 
 @dataclass(frozen=True)
@@ -439,7 +456,7 @@ class BackupAge(Check):
     title = "Backup age"
     advice = "Set TXSTORE_BACKUPS on every host. If it is set, the logs of the archivers say why they fail."
     every_s = 10
-    source = "backups"
+    source = Source.BACKUPS
 
     warn_lag_s: float = 10
     fail_lag_s: float = 300
@@ -448,17 +465,24 @@ class BackupAge(Check):
 
     def evaluate(self, facts: BackupStatus, previous: SubjectStates) -> list[CheckSample]:
         if not facts.is_enabled and facts.hosts > 1:
-            return [CheckSample(CLUSTER, WARN, f"this cluster on {facts.hosts} hosts has no backups")]
+            return [CheckSample(CLUSTER, HealthState.WARN, f"this cluster on {facts.hosts} hosts has no backups")]
         if not facts.is_enabled:
-            return [CheckSample(CLUSTER, OK, "continuous backups are off")]
+            return [CheckSample(CLUSTER, HealthState.OK, "continuous backups are off")]
         if facts.error:
-            return [CheckSample(CLUSTER, FAIL, facts.error)]
+            return [CheckSample(CLUSTER, HealthState.FAIL, facts.error)]
         if facts.lag_s is None:
-            return [CheckSample(CLUSTER, WARN, "there is no full backup yet")]
+            return [CheckSample(CLUSTER, HealthState.WARN, "there is no full backup yet")]
         hours = facts.age_s / 3_600
         states = level(facts.lag_s, self.warn_lag_s, self.fail_lag_s), level(hours, self.warn_hours, self.fail_hours)
         message = f"the archive is {facts.lag_s:.0f} s behind, and its newest full backup is {hours:.1f} hours old"
-        return [CheckSample(CLUSTER, max(states, key=(OK, WARN, FAIL).index), message, round(facts.lag_s, 1))]
+        return [
+            CheckSample(
+                CLUSTER,
+                max(states, key=(HealthState.OK, HealthState.WARN, HealthState.FAIL).index),
+                message,
+                round(facts.lag_s, 1),
+            )
+        ]
 
 
 @dataclass(frozen=True)
@@ -478,15 +502,17 @@ class ServerAnswers(Check):
     title = "Server answers"
     advice = "Users cannot work there. Read the log of that web server or SQL server, and restart it if it hangs."
     every_s = 10
-    source = "servers"
+    source = Source.SERVERS
 
     def evaluate(self, facts: Sequence[ProbeResult], previous: SubjectStates) -> list[CheckSample]:
-        return [self._sample(probe) for probe in facts] or [CheckSample(CLUSTER, OK, "TXSTORE_SERVERS lists no server")]
+        return [self._sample(probe) for probe in facts] or [
+            CheckSample(CLUSTER, HealthState.OK, "TXSTORE_SERVERS lists no server")
+        ]
 
     def _sample(self, probe: ProbeResult) -> CheckSample:
         if probe.error:
-            return CheckSample(probe.server, FAIL, f"{probe.server} does not answer a query: {probe.error}")
-        return CheckSample(probe.server, OK, f"{probe.server} answers", probe.took_ms)
+            return CheckSample(probe.server, HealthState.FAIL, f"{probe.server} does not answer a query: {probe.error}")
+        return CheckSample(probe.server, HealthState.OK, f"{probe.server} answers", probe.took_ms)
 
 
 @dataclass(frozen=True)
@@ -511,7 +537,7 @@ class Certificates(Check):
     title = "Certificates"
     advice = "Renew that certificate. For an application, issue a new credential, and then revoke the old one."
     every_s = 10
-    source = "certificates"
+    source = Source.CERTIFICATES
 
     warn_days: float = 30
     fail_days: float = 7
@@ -521,9 +547,11 @@ class Certificates(Check):
 
     def _sample(self, facts: CertificateFacts) -> CheckSample:
         if facts.error:
-            return CheckSample(facts.subject, FAIL if facts.is_damaged else UNKNOWN, facts.error)
+            return CheckSample(
+                facts.subject, HealthState.FAIL if facts.is_damaged else HealthState.UNKNOWN, facts.error
+            )
         if not facts.days:
-            return CheckSample(facts.subject, OK, "there is no certificate")
+            return CheckSample(facts.subject, HealthState.OK, "there is no certificate")
         first_to_expire, days = min(facts.days.items(), key=lambda item: item[1])
         message = f"the certificate {first_to_expire} " + (f"expires in {days:.0f} days" if days > 0 else "has expired")
         # Fewer days are worse, and `level` expects the opposite, so all three numbers are negated.
@@ -537,15 +565,15 @@ def heartbeat_sample(program: str, silent_s: float | None, uptime_s: float) -> C
     this process has not seen a heartbeat yet, the program may still be starting.
     """
     if silent_s is not None and silent_s <= HEARTBEAT_TIMEOUT_S:
-        return CheckSample(program, OK, f"{program} is running")
+        return CheckSample(program, HealthState.OK, f"{program} is running")
     has_begun = silent_s is not None and silent_s < uptime_s
-    state = FAIL if has_begun or uptime_s > STARTUP_GRACE_S else UNKNOWN
+    state = HealthState.FAIL if has_begun or uptime_s > STARTUP_GRACE_S else HealthState.UNKNOWN
     return CheckSample(program, state, f"{program} gives no sign of life")
 
 
 def is_anomaly(check: str, state: str) -> bool:
     """Returns whether a self-check has proved an anomaly, which only another self-check can clear."""
-    return (check, state) == (SELF_CHECK, FAIL)
+    return (check, state) == (SELF_CHECK, HealthState.FAIL)
 
 
 CHECKS: dict[str, type[Check]] = {

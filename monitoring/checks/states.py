@@ -19,13 +19,19 @@ unless it is conclusive and bad, which counts as a change from UNKNOWN.
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from datetime import datetime
+from enum import StrEnum
 
-OK = "ok"
-UNKNOWN = "unknown"
-WARN = "warn"
-FAIL = "fail"
-STATES = (OK, UNKNOWN, WARN, FAIL)  # from best to worst
-SEVERITY = {state: index for index, state in enumerate(STATES)}
+
+class HealthState(StrEnum):
+    """The health of a subject. The members are listed from best to worst."""
+
+    OK = "ok"
+    UNKNOWN = "unknown"  # facts are missing, or too few samples agree yet
+    WARN = "warn"
+    FAIL = "fail"
+
+
+SEVERITY = {state: index for index, state in enumerate(HealthState)}
 
 
 @dataclass(frozen=True)
@@ -33,7 +39,7 @@ class CheckSample:
     """Holds what one run of a check found for one subject. `value` is the measured number, if any."""
 
     subject: str
-    state: str
+    state: HealthState
     message: str
     value: float | None = None
     conclusive: bool = False
@@ -47,11 +53,11 @@ class SubjectState:
     last samples, oldest first.
     """
 
-    state: str
+    state: HealthState
     since: datetime
     message: str
     value: float | None
-    recent: tuple[str, ...]
+    recent: tuple[HealthState, ...]
 
 
 @dataclass(frozen=True)
@@ -59,8 +65,8 @@ class Transition:
     """Describes a change of one subject's state. `cause` is the message of the sample that triggered it."""
 
     subject: str
-    before: str
-    after: str
+    before: HealthState
+    after: HealthState
     cause: str
 
 
@@ -88,13 +94,13 @@ def _first(sample: CheckSample, now: datetime, consecutive: int) -> tuple[Subjec
     """Applies the first sample of a subject. A bad one gives UNKNOWN until later ones confirm it, unless it is
     conclusive.
     """
-    is_event = sample.conclusive and SEVERITY[sample.state] > SEVERITY[UNKNOWN]
-    state = sample.state if is_event or sample.state == OK or consecutive == 1 else UNKNOWN
-    change = Transition(sample.subject, UNKNOWN, state, sample.message) if is_event else None
+    is_event = sample.conclusive and SEVERITY[sample.state] > SEVERITY[HealthState.UNKNOWN]
+    state = sample.state if is_event or sample.state == HealthState.OK or consecutive == 1 else HealthState.UNKNOWN
+    change = Transition(sample.subject, HealthState.UNKNOWN, state, sample.message) if is_event else None
     return SubjectState(state, now, sample.message, sample.value, (sample.state,)), change
 
 
-def debounce(state: str, recent: Sequence[str], consecutive: int) -> str:
+def debounce(state: HealthState, recent: Sequence[HealthState], consecutive: int) -> HealthState:
     """Moves the state as far as the last `consecutive` samples agree, once there are that many."""
     if len(recent) < consecutive:
         return state
@@ -120,18 +126,18 @@ def apply_samples(
     return after, changes
 
 
-def level(value: float, warn: float, fail: float) -> str:
+def level(value: float, warn: float, fail: float) -> HealthState:
     """Returns the state of a value for which larger is worse."""
     if value >= fail:
-        return FAIL
-    return WARN if value >= warn else OK
+        return HealthState.FAIL
+    return HealthState.WARN if value >= warn else HealthState.OK
 
 
-def worst(states: Iterable[str]) -> str:
+def worst(states: Iterable[HealthState]) -> HealthState:
     """Returns the worst state, or UNKNOWN if there is none."""
-    return max(states, key=SEVERITY.__getitem__, default=UNKNOWN)
+    return max(states, key=SEVERITY.__getitem__, default=HealthState.UNKNOWN)
 
 
 def is_bad(state: str) -> bool:
-    """Returns whether a state raises an alert."""
-    return state in (WARN, FAIL)
+    """Returns whether a state, or its value from the database, raises an alert."""
+    return state in (HealthState.WARN, HealthState.FAIL)

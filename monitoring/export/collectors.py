@@ -21,7 +21,7 @@ from monitoring.checks.base import CLUSTER, StatusPoll
 from monitoring.checks.rules import must_keep_up
 from monitoring.checks.states import SEVERITY
 from monitoring.health import overall
-from monitoring.models import FIRING, MINUTE, Alert, Heartbeat
+from monitoring.models import MINUTE, Alert, AlertState, Heartbeat
 from monitoring.workload import usage
 from monitoring.workload.usage import start_of
 from txstore.protocol.ids import node_name
@@ -101,7 +101,7 @@ def _health_samples(poll: StatusPoll) -> Iterator[Sample]:
     for program, at in Heartbeat.objects.values_list("program", "at"):
         silent_s = overall.ages.age_s(program, at, (timezone.now() - at).total_seconds())
         yield sample("txstore_celery_silent_seconds", silent_s, program=program)
-    firing = list(Alert.objects.internal().filter(state=FIRING).values_list("severity", flat=True))
+    firing = list(Alert.objects.internal().filter(state=AlertState.FIRING).values_list("severity", flat=True))
     for state, severity in SEVERITIES.items():
         yield sample("txstore_alerts_firing", firing.count(state), severity=severity)
 

@@ -8,14 +8,14 @@ import yaml
 from monitoring.alerts.catalog import INHIBITIONS, SEVERITIES, alert_name, links
 from monitoring.checks.base import CLUSTER, Check
 from monitoring.checks.rules import ADVICE, ALERT_TITLES, SELF_CHECK, WATCHDOG
-from monitoring.checks.states import FAIL, SEVERITY
+from monitoring.checks.states import SEVERITY, HealthState
 
 BASE_URL = "{{ $externalLabels.txstore_url }}"  # Prometheus fills in this template from its own configuration.
 WEB_SERVER_DOWN = {
     "alert": "TxstoreWebServerDown",
     "expr": "absent(txstore_health_state)",
     "for": "1m",
-    "labels": {"check": WATCHDOG, "subject": "web", "severity": SEVERITIES[FAIL]},
+    "labels": {"check": WATCHDOG, "subject": "web", "severity": SEVERITIES[HealthState.FAIL]},
     "annotations": {
         "summary": "No web server of txstore reports the health of the cluster.",
         "description": "See whether the web server runs and reaches Django's database. Most other rules need it.",
@@ -51,7 +51,7 @@ def _passthrough_rules(check: str) -> Iterator[dict[str, Any]]:
         yield _rule(check, state, promql, "subject")
 
 
-def _rule(check: str, state: str, promql: str, label: str) -> dict[str, Any]:
+def _rule(check: str, state: HealthState, promql: str, label: str) -> dict[str, Any]:
     """Returns one alerting rule. `label` names the subject in the results of `promql`, or is "" for the cluster."""
     subject = f"{{{{ $labels.{label} }}}}" if label else CLUSTER
     summary = f"{ALERT_TITLES[check]}: {subject}" if label else ALERT_TITLES[check]

@@ -3,21 +3,27 @@
 *Invariant*: it uses only the present status, neither an earlier one nor the recorded checks.
 """
 
+from enum import StrEnum
 from typing import Any, NamedTuple
 
-# How much of the store serves. AT_RISK means all of it, but one more failure could stop a group.
-ALL = "all"
-AT_RISK = "at-risk"
-PARTLY = "partly"
-NOT_AT_ALL = "not-at-all"
+
+class Coverage(StrEnum):
+    """How much of the store serves."""
+
+    ALL = "all"
+    AT_RISK = "at-risk"  # all of it, but one more failure could stop a group
+    PARTLY = "partly"
+    NOT_AT_ALL = "not-at-all"
+
+
 ORACLE_GROUP = "c1"  # It has the timestamp oracle, so the store does not serve without it.
 MAX_NAMES = 8
 
 
 class Availability(NamedTuple):
-    """The content of the banner. `state` is ALL, AT_RISK, PARTLY or NOT_AT_ALL, and the other fields are sentences."""
+    """The content of the banner. `headline` and `detail` are sentences."""
 
-    state: str
+    state: Coverage
     headline: str
     detail: str
 
@@ -25,11 +31,11 @@ class Availability(NamedTuple):
 def availability(status: dict[str, Any] | None) -> Availability:
     """Returns the banner for a status (nodes/reports/status.py). `status` is None if no node answers."""
     if status is None:
-        return Availability(NOT_AT_ALL, "The store does not serve.", "No node answers this web server.")
+        return Availability(Coverage.NOT_AT_ALL, "The store does not serve.", "No node answers this web server.")
     groups = status["groups"]
     faults = _faults(status)
     if not groups:
-        return Availability(NOT_AT_ALL, "The store does not serve.", "The cluster is still starting.")
+        return Availability(Coverage.NOT_AT_ALL, "The store does not serve.", "The cluster is still starting.")
     spare = {group["group"]: _spare_replicas(group) for group in groups}
     if lost := [group["group"] for group in groups if not group["leader"] or spare[group["group"]] < 0]:
         missing = "majority" if all(spare[name] < 0 for name in lost) else "leader"
@@ -37,18 +43,24 @@ def availability(status: dict[str, Any] | None) -> Availability:
         detail = f"{faults}There is no {missing} in {which}."
         # The names of shards begin with "s".
         if ORACLE_GROUP in lost or all(name in lost for name in spare if name.startswith("s")):
-            return Availability(NOT_AT_ALL, "The store does not serve.", detail)
-        return Availability(PARTLY, "The store serves only in part.", f"{detail} Requests that need them fail.")
+            return Availability(Coverage.NOT_AT_ALL, "The store does not serve.", detail)
+        return Availability(
+            Coverage.PARTLY, "The store serves only in part.", f"{detail} Requests that need them fail."
+        )
     # These nodes refuse writes because of their disks.
     refusing = {node["node"] for node in status["nodes"] if node.get("refusal")}
     if read_only := [group["group"] for group in groups if group["leader"] in refusing]:
-        return Availability(PARTLY, "The store serves only in part.", f"{faults}Writes to {_listed(read_only)} fail.")
+        return Availability(
+            Coverage.PARTLY, "The store serves only in part.", f"{faults}Writes to {_listed(read_only)} fail."
+        )
     if (count := min(_spare_replicas(group, frozenset(refusing)) for group in groups)) > 0:
         nodes = "any one node" if count == 1 else f"any {count} nodes"
-        return Availability(ALL, "The store serves.", f"{faults}It tolerates the failure of {nodes}.")
+        return Availability(Coverage.ALL, "The store serves.", f"{faults}It tolerates the failure of {nodes}.")
     if faults:
-        return Availability(AT_RISK, "The store still serves, but tolerates no further failure.", faults.strip())
-    return Availability(AT_RISK, "The store serves, but tolerates no failure.", "That takes three replicas.")
+        return Availability(
+            Coverage.AT_RISK, "The store still serves, but tolerates no further failure.", faults.strip()
+        )
+    return Availability(Coverage.AT_RISK, "The store serves, but tolerates no failure.", "That takes three replicas.")
 
 
 def _spare_replicas(group: dict[str, Any], without: frozenset[int] = frozenset()) -> int:

@@ -16,19 +16,19 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 
-from monitoring.checks.base import CLUSTER
+from monitoring.checks.base import CLUSTER, Source
 from monitoring.checks.rules import ADVICE, CHECKS, HEARTBEAT_TIMEOUT_S, OVERDUE, TITLES, WATCHDOG, is_anomaly
-from monitoring.checks.states import FAIL, OK, SEVERITY, UNKNOWN, CheckSample, SubjectState, worst
+from monitoring.checks.states import SEVERITY, CheckSample, HealthState, SubjectState, worst
 
 LEADER = "group_leader"  # a missing leader counts even if this check is disabled
-FROM_NODES = ("status", "metrics")  # the sources of the checks that need an answer from the nodes
+FROM_NODES = (Source.STATUS, Source.METRICS)  # the sources of the checks that need an answer from the nodes
 HEADLINES = {
-    ("node_answers", FAIL): "{} has not answered",
-    ("server_answers", FAIL): "{} has not answered",
-    (LEADER, FAIL): "{} has had no leader",
-    ("invariants", FAIL): "The invariant {} has been broken",
-    (WATCHDOG, FAIL): "{} has been silent",
-    (WATCHDOG, UNKNOWN): "{} has been silent",
+    ("node_answers", HealthState.FAIL): "{} has not answered",
+    ("server_answers", HealthState.FAIL): "{} has not answered",
+    (LEADER, HealthState.FAIL): "{} has had no leader",
+    ("invariants", HealthState.FAIL): "The invariant {} has been broken",
+    (WATCHDOG, HealthState.FAIL): "{} has been silent",
+    (WATCHDOG, HealthState.UNKNOWN): "{} has been silent",
 }
 NAMES = {CLUSTER: "The cluster", "worker": "The worker", "beat": "Beat"}
 
@@ -67,7 +67,7 @@ class Finding:
 
     check: str
     subject: str
-    state: str
+    state: HealthState
     since: datetime
     message: str
     value: float | None = None
@@ -84,7 +84,11 @@ class Finding:
 
     @property
     def advice(self) -> str:
-        return ADVICE[self.check] if self.state != UNKNOWN or self.check == WATCHDOG else "Wait for the next results."
+        return (
+            ADVICE[self.check]
+            if self.state != HealthState.UNKNOWN or self.check == WATCHDOG
+            else "Wait for the next results."
+        )
 
 
 @dataclass(frozen=True)
@@ -98,12 +102,12 @@ class CheckHealth:
     @property
     def state(self) -> str:
         states = [finding.state for finding in self.findings]
-        return worst([*states, UNKNOWN] if self.is_stale else states)
+        return worst([*states, HealthState.UNKNOWN] if self.is_stale else states)
 
     def reasons(self) -> Iterator[Finding]:
         """Yields the findings that affect overall health. The check `watch` reports stale results once for all."""
         for finding in self.findings:
-            is_ignored = finding.state == OK or (self.is_stale and finding.state == UNKNOWN)
+            is_ignored = finding.state == HealthState.OK or (self.is_stale and finding.state == HealthState.UNKNOWN)
             if not is_ignored and (
                 self.is_enabled or finding.check == LEADER or is_anomaly(finding.check, finding.state)
             ):
@@ -118,7 +122,7 @@ class HealthVerdict:
     transactions anyway.
     """
 
-    state: str
+    state: HealthState
     since: datetime
     is_serving: bool
     reasons: Sequence[Finding]
@@ -146,12 +150,13 @@ def diagnose(
     programs = [_live_finding(WATCHDOG, sample, now) for sample in live[WATCHDOG]]
     checks[WATCHDOG] = CheckHealth(True, False, [*programs, _overdue_finding(records, programs, now)])
     counted = [check for check in checks if not (outage and check in CHECKS and CHECKS[check].source in FROM_NODES)]
-    silent = {reason.subject for reason in checks["node_answers"].reasons() if reason.state == FAIL}
+    silent = {reason.subject for reason in checks["node_answers"].reasons() if reason.state == HealthState.FAIL}
     reasons = [
         reason
         for check in counted
         for reason in checks[check].reasons()
-        if reason.state != UNKNOWN or reason.subject not in silent  # a silent node explains its own unknowns
+        if reason.state != HealthState.UNKNOWN
+        or reason.subject not in silent  # a silent node explains its own unknowns
     ]
     if outage:
         reasons.append(_live_finding("node_answers", outage, now))
@@ -159,9 +164,9 @@ def diagnose(
     changes = [finding.since for check in checks.values() for finding in check.findings if check.is_enabled]
     leaders = [leader for leader in live[LEADER] if leader.sample.subject not in retired]
     return HealthVerdict(
-        state=reasons[0].state if reasons else OK,
+        state=reasons[0].state if reasons else HealthState.OK,
         since=reasons[0].since if reasons else max(changes),
-        is_serving=outage is None and all(leader.sample.state == OK for leader in leaders),
+        is_serving=outage is None and all(leader.sample.state == HealthState.OK for leader in leaders),
         reasons=reasons,
         checks=checks,
     )
@@ -194,7 +199,7 @@ def _stored_finding(record: CheckRecord, subject: str, subject_state: SubjectSta
     since = min(subject_state.since, now)
     message = subject_state.message
     if record.is_stale and not is_anomaly(record.check, state):
-        state = UNKNOWN
+        state = HealthState.UNKNOWN
         since = now - timedelta(seconds=record.age_s or 0.0)
         message = f"it has not been checked since; it was {subject_state.state}: {message}"
     elif subject_state.recent and SEVERITY[subject_state.recent[-1]] < SEVERITY[state]:
@@ -208,11 +213,15 @@ def _overdue_finding(records: Sequence[CheckRecord], programs: Sequence[Finding]
     late = [record for record in records if record.is_enabled and record.is_stale]
     if not late:
         return Finding(
-            WATCHDOG, OVERDUE, OK, max(program.since for program in programs), "every check has a recent result"
+            WATCHDOG,
+            OVERDUE,
+            HealthState.OK,
+            max(program.since for program in programs),
+            "every check has a recent result",
         )
     recently = now - timedelta(seconds=HEARTBEAT_TIMEOUT_S)
-    are_running = all(program.state == OK and program.since < recently for program in programs)
+    are_running = all(program.state == HealthState.OK and program.since < recently for program in programs)
     is_broken = are_running and any(record.age_s is not None and record.late_s > HEARTBEAT_TIMEOUT_S for record in late)
     since = now - timedelta(seconds=max(record.age_s or 0.0 for record in late))
     message = f"no recent result of: {', '.join(TITLES[record.check] for record in late)}"
-    return Finding(WATCHDOG, OVERDUE, FAIL if is_broken else UNKNOWN, since, message)
+    return Finding(WATCHDOG, OVERDUE, HealthState.FAIL if is_broken else HealthState.UNKNOWN, since, message)

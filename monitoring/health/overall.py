@@ -27,7 +27,7 @@ from monitoring import collect
 from monitoring.checks import rules
 from monitoring.checks.base import CLUSTER, StatusPoll, SubjectStates
 from monitoring.checks.schedule import STALE_MIN, schedules, stale_at
-from monitoring.checks.states import FAIL, OK, SEVERITY, CheckSample
+from monitoring.checks.states import SEVERITY, CheckSample, HealthState
 from monitoring.health import record
 from monitoring.health.diagnosis import CheckRecord, Finding, HealthVerdict, LiveSample, diagnose
 from monitoring.models import CheckResult, HealthEvent, Heartbeat
@@ -116,7 +116,9 @@ def _diagnose(
     ]
     live = {stored.check: list(_live_samples(stored, poll)) for stored in records if stored.check in LIVE_CHECKS}
     live[rules.WATCHDOG] = list(_heartbeat_samples(subject_states.get(rules.WATCHDOG, {}), now))
-    outage = LiveSample(CheckSample(CLUSTER, FAIL, poll.error), poll.silent_s) if poll.status is None else None
+    outage = (
+        LiveSample(CheckSample(CLUSTER, HealthState.FAIL, poll.error), poll.silent_s) if poll.status is None else None
+    )
     retired = {group["group"] for group in poll.status["groups"] if group.get("retired")} if poll.status else set()
     return diagnose(records, live, outage, now, retired)
 
@@ -167,7 +169,7 @@ def _heartbeat_samples(states: SubjectStates, now: datetime) -> Iterator[LiveSam
         wall_s = (now - states[program].since).total_seconds() if is_recorded else 0.0
         in_state_s = ages.age_s((rules.WATCHDOG, program), sample.state, wall_s)
         # A fault dates from the last heartbeat, and not from the moment at which it was noticed.
-        yield LiveSample(sample, in_state_s if sample.state == OK or silent_s is None else silent_s)
+        yield LiveSample(sample, in_state_s if sample.state == HealthState.OK or silent_s is None else silent_s)
 
 
 def list_events(limit: int, after: int | None = None, check: str = "", subject: str = "") -> list[dict[str, Any]]:

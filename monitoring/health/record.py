@@ -18,7 +18,7 @@ from django.db import connection, transaction
 from monitoring.alerts import lifecycle
 from monitoring.checks import states
 from monitoring.checks.rules import SELF_CHECK
-from monitoring.checks.states import FAIL, OK, SEVERITY, CheckSample, Transition
+from monitoring.checks.states import SEVERITY, CheckSample, HealthState, Transition
 from monitoring.models import CheckResult, CheckState, HealthEvent
 
 RESULT_RETENTION = timedelta(days=1)
@@ -81,7 +81,8 @@ def load_all_states() -> dict[str, dict[str, states.SubjectState]]:
 
 
 def _from_row(row: CheckState) -> states.SubjectState:
-    return states.SubjectState(row.state, row.since, row.message, row.value, tuple(row.recent.split()))
+    recent = tuple(map(HealthState, row.recent.split()))
+    return states.SubjectState(HealthState(row.state), row.since, row.message, row.value, recent)
 
 
 def record(
@@ -99,7 +100,7 @@ def record(
             return []
         before = load_states(run.check)  # no other run can change them now, because SQLite has one writer
         if is_superseded:
-            samples = [sample for sample in samples if sample.conclusive and sample.state == FAIL]
+            samples = [sample for sample in samples if sample.conclusive and sample.state == HealthState.FAIL]
             is_partial = True
         after, changes = states.apply_samples(before, samples, run.at, consecutive)
         after = before | after if is_partial else after
@@ -119,7 +120,7 @@ def _save_result(run: CheckRun, samples: Sequence[CheckSample]) -> bool:
         "took_ms": run.took_ms,
         "state": worst.state,
         "message": worst.message,
-        "samples": [_as_json(sample) for sample in samples if sample.state != OK],
+        "samples": [_as_json(sample) for sample in samples if sample.state != HealthState.OK],
     }
     CheckResult.objects.create(run=run.id, **fields)
     return True
@@ -163,7 +164,9 @@ def prune(now: datetime) -> int:
     """Deletes expired rows, and reduces results older than a day to the worst of each check and hour. Returns the
     number of deleted rows."""
     old = CheckResult.objects.filter(at__lt=now - HOURLY_RESULT_RETENTION)
-    events = HealthEvent.objects.filter(at__lt=now - EVENT_RETENTION).exclude(check_name=SELF_CHECK, after=FAIL)
+    events = HealthEvent.objects.filter(at__lt=now - EVENT_RETENTION).exclude(
+        check_name=SELF_CHECK, after=HealthState.FAIL
+    )
     removed = old.delete()[0] + events.delete()[0]
     aged = CheckResult.objects.filter(at__lt=_hour(now - RESULT_RETENTION)).order_by("check_name", "at", "id")
     return removed + _delete(redundant_ids(aged.values_list("check_name", "at", "id", "state").iterator()))
@@ -175,7 +178,7 @@ def redundant_ids(rows: Iterable[tuple[str, datetime, int, str]]) -> list[int]:
     removed = []
     for check, at, id, state in rows:
         hour = (check, _hour(at))
-        severity = SEVERITY[state]
+        severity = SEVERITY[HealthState(state)]
         if hour in worst and worst[hour][0] >= severity:
             removed.append(id)
             continue

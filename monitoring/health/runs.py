@@ -8,23 +8,23 @@ from typing import Any
 from django.utils import timezone
 
 from monitoring import collect
-from monitoring.checks.base import SubjectStates, uniform_samples
+from monitoring.checks.base import Source, SubjectStates, uniform_samples
 from monitoring.checks.rules import CHECKS, build_check
-from monitoring.checks.states import UNKNOWN, CheckSample
+from monitoring.checks.states import CheckSample, HealthState
 from monitoring.health import record
 from monitoring.invariants import checking
 from monitoring.models import HealthEvent
 
-# The function that gathers the facts for each value of `Check.source`.
-SOURCES: dict[str, Any] = {
-    "status": collect.status,
-    "metrics": collect.metrics,
-    "canary": collect.canary,
-    "databases": collect.databases,
-    "invariants": checking.samples,
-    "backups": collect.backups,
-    "servers": collect.servers,
-    "certificates": collect.certificates,
+# The function that gathers the facts of each source.
+SOURCES: dict[Source, Any] = {
+    Source.STATUS: collect.status,
+    Source.METRICS: collect.metrics,
+    Source.CANARY: collect.canary,
+    Source.DATABASES: collect.databases,
+    Source.INVARIANTS: checking.samples,
+    Source.BACKUPS: collect.backups,
+    Source.SERVERS: collect.servers,
+    Source.CERTIFICATES: collect.certificates,
 }
 
 logger = logging.getLogger(__name__)
@@ -55,5 +55,5 @@ def _evaluate(name: str, thresholds: Mapping[str, Any], previous: SubjectStates)
         if name not in CHECKS:
             raise
         logger.error("the check %s cannot run: %s", name, error)
-        return uniform_samples(previous, UNKNOWN, str(error)), CHECKS[name]().patience
+        return uniform_samples(previous, HealthState.UNKNOWN, str(error)), CHECKS[name]().patience
     return check.evaluate(SOURCES[check.source](), previous), check.patience

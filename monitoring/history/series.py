@@ -2,19 +2,25 @@
 
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
+from enum import StrEnum
 from statistics import fmean
 
-from monitoring.checks.states import STATES
+from monitoring.checks.states import HealthState
 from monitoring.promql import Vector, Window
 
 Values = dict[str, float]  # by the name of the series
 
-# The statistics by which a chart turns its metric into numbers.
-RATE = "rate"
-P50 = "p50"
-P99 = "p99"
-MAX = "largest"
-SUM = "sum"
+
+class Statistic(StrEnum):
+    """How a chart turns its metric into numbers."""
+
+    RATE = "rate"
+    P50 = "p50"
+    P99 = "p99"
+    MAX = "largest"
+    SUM = "sum"
+
+
 UNITS: dict[str, list[tuple[float, str]]] = {
     "rate": [(1, "/s")],
     "seconds": [(1, " s"), (0.001, " ms")],
@@ -37,7 +43,7 @@ class Chart:
 
     title: str
     metric: str
-    statistic: str
+    statistic: Statistic
     unit: str
     by: str = ""
     min_change: float = 0.0
@@ -48,11 +54,11 @@ class Chart:
 
     def read(self, window: Window, by: Sequence[str]) -> Vector:
         """Returns the chart's statistic over the window, for each combination of the labels `by`."""
-        if self.statistic == RATE:
+        if self.statistic == Statistic.RATE:
             return window.rates(self.metric, by, self.where)
-        if self.statistic in (P50, P99):
-            return window.quantiles(0.5 if self.statistic == P50 else 0.99, self.metric, by, self.where)
-        return window.values(self.metric, by, self.where, merge=sum if self.statistic == SUM else max)
+        if self.statistic in (Statistic.P50, Statistic.P99):
+            return window.quantiles(0.5 if self.statistic == Statistic.P50 else 0.99, self.metric, by, self.where)
+        return window.values(self.metric, by, self.where, merge=sum if self.statistic == Statistic.SUM else max)
 
 
 DURATION = "txstore_transaction_duration_seconds"
@@ -60,47 +66,65 @@ CHARTS = {
     "commits": Chart(
         "Throughput",
         "txstore_transactions_total",
-        RATE,
+        Statistic.RATE,
         "rate",
         by="kind",
         min_change=0.5,
         where={"outcome": "committed"},
     ),
     "aborts": Chart(
-        "Aborts", "txstore_aborts_total", RATE, "rate", by="cause", min_change=0.1, has_total=True, is_sparse=True
+        "Aborts",
+        "txstore_aborts_total",
+        Statistic.RATE,
+        "rate",
+        by="cause",
+        min_change=0.1,
+        has_total=True,
+        is_sparse=True,
     ),
-    "p50": Chart("Latency p50", DURATION, P50, "seconds", by="node", min_change=0.002),
-    "p99": Chart("Latency p99", DURATION, P99, "seconds", by="node", min_change=0.01),
-    "lock_wait": Chart("Lock wait p99", "txstore_lock_wait_seconds", P99, "seconds", min_change=0.01),
+    "p50": Chart("Latency p50", DURATION, Statistic.P50, "seconds", by="node", min_change=0.002),
+    "p99": Chart("Latency p99", DURATION, Statistic.P99, "seconds", by="node", min_change=0.01),
+    "lock_wait": Chart("Lock wait p99", "txstore_lock_wait_seconds", Statistic.P99, "seconds", min_change=0.01),
     "blocking": Chart(
         "Lock waits",
         "txstore_lock_blocking_seconds",
-        MAX,
+        Statistic.MAX,
         "seconds",
         by="table",
         min_change=0.1,
         merge=max,
         is_sparse=True,
     ),
-    "in_doubt": Chart("Transactions in doubt", "txstore_in_doubt_transactions", SUM, "count", min_change=5, merge=max),
-    "in_doubt_age": Chart(
-        "Oldest transaction in doubt", "txstore_in_doubt_oldest_seconds", MAX, "seconds", min_change=0.5, merge=max
+    "in_doubt": Chart(
+        "Transactions in doubt", "txstore_in_doubt_transactions", Statistic.SUM, "count", min_change=5, merge=max
     ),
-    "lag": Chart("Replica lag", "txstore_replica_lag_entries", MAX, "count", by="node", min_change=100, merge=max),
+    "in_doubt_age": Chart(
+        "Oldest transaction in doubt",
+        "txstore_in_doubt_oldest_seconds",
+        Statistic.MAX,
+        "seconds",
+        min_change=0.5,
+        merge=max,
+    ),
+    "lag": Chart(
+        "Replica lag", "txstore_replica_lag_entries", Statistic.MAX, "count", by="node", min_change=100, merge=max
+    ),
     "fsync": Chart(
-        "Disk sync p99", "txstore_journal_sync_duration_seconds", P99, "seconds", by="node", min_change=0.01
+        "Disk sync p99", "txstore_journal_sync_duration_seconds", Statistic.P99, "seconds", by="node", min_change=0.01
     ),
     "loop": Chart(
-        "Event loop delay p99", "txstore_event_loop_delay_seconds", P99, "seconds", by="node", min_change=0.01
+        "Event loop delay p99", "txstore_event_loop_delay_seconds", Statistic.P99, "seconds", by="node", min_change=0.01
     ),
-    "cpu": Chart("CPU", "process_cpu_seconds_total", RATE, "cores", by="node", min_change=0.05),
-    "memory": Chart("Memory", "process_resident_memory_bytes", MAX, "bytes", by="node", min_change=32 << 20, merge=max),
+    "cpu": Chart("CPU", "process_cpu_seconds_total", Statistic.RATE, "cores", by="node", min_change=0.05),
+    "memory": Chart(
+        "Memory", "process_resident_memory_bytes", Statistic.MAX, "bytes", by="node", min_change=32 << 20, merge=max
+    ),
     "disk": Chart(
-        "Free disk space", "txstore_disk_free_bytes", MAX, "bytes", by="node", min_change=64 << 20, merge=min
+        "Free disk space", "txstore_disk_free_bytes", Statistic.MAX, "bytes", by="node", min_change=64 << 20, merge=min
     ),
-    "leaders": Chart("Groups led", "txstore_replica_is_leader", SUM, "count", by="node", merge=min),
-    "up": Chart("Nodes that answer", "txstore_node_up", SUM, "count", merge=min),
-    "health": Chart("Worst health check", "txstore_health_check_state", MAX, "state", merge=max),
+    "leaders": Chart("Groups led", "txstore_replica_is_leader", Statistic.SUM, "count", by="node", merge=min),
+    "up": Chart("Nodes that answer", "txstore_node_up", Statistic.SUM, "count", merge=min),
+    "health": Chart("Worst health check", "txstore_health_check_state", Statistic.MAX, "state", merge=max),
 }
 
 
@@ -158,7 +182,7 @@ def format_value(series: str, value: float) -> str:
     """Returns a value with its unit, such as "4.2 ms"."""
     unit = chart_of(series).unit
     if unit == "state":
-        return STATES[round(value)]
+        return list(HealthState)[round(value)]
     scale, suffix = next((scaling for scaling in UNITS[unit] if value >= scaling[0]), UNITS[unit][-1])
     # The inner format rounds to three significant digits, and the outer one avoids an exponent.
     return f"{float(f'{value / scale:.3g}'):,.10g}{suffix}"

@@ -20,7 +20,7 @@ from django.db.models import Exists, OuterRef, QuerySet
 from django.utils import timezone
 
 from monitoring import collect
-from monitoring.checks.states import FAIL, OK, UNKNOWN, WARN, CheckSample
+from monitoring.checks.states import CheckSample, HealthState
 from monitoring.invariants.search import SearchResult, search
 from monitoring.invariants.snapshots import QueryResult, SnapshotReader
 from monitoring.models import Invariant, Violation
@@ -176,11 +176,13 @@ def sample(invariant: Invariant) -> CheckSample:
     """Evaluates one of `invariants()`. A violation counts even while the query cannot run."""
     name = invariant.name
     if invariant.is_broken:  # type: ignore[attr-defined]  # `invariants` has annotated the row
-        return CheckSample(name, FAIL, "its query does not return the expected result", conclusive=True)
+        return CheckSample(name, HealthState.FAIL, "its query does not return the expected result", conclusive=True)
     if invariant.checked_at is None:
-        return CheckSample(name, UNKNOWN, f"{name} has not been checked yet")
+        return CheckSample(name, HealthState.UNKNOWN, f"{name} has not been checked yet")
     if invariant.error:
-        return CheckSample(name, WARN, f"the query of {name} failed; its page has the error")
+        return CheckSample(name, HealthState.WARN, f"the query of {name} failed; its page has the error")
     if (timezone.now() - invariant.checked_at).total_seconds() > 2 * invariant.every_s + OVERDUE_S:
-        return CheckSample(name, WARN, f'{name} is overdue; see whether the periodic task "Run invariants" is enabled')
-    return CheckSample(name, OK, f"{name} holds")
+        return CheckSample(
+            name, HealthState.WARN, f'{name} is overdue; see whether the periodic task "Run invariants" is enabled'
+        )
+    return CheckSample(name, HealthState.OK, f"{name} holds")

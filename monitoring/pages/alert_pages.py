@@ -8,13 +8,18 @@ from monitoring.alerts import dispatch
 from monitoring.alerts.catalog import links
 from monitoring.alerts.muting import Muter
 from monitoring.checks.rules import TITLES
-from monitoring.checks.states import FAIL, WARN
+from monitoring.checks.states import HealthState
 from monitoring.health import overall
 from monitoring.history import anomalies
-from monitoring.models import FIRING, PENDING, RESOLVED, Alert, Receiver
+from monitoring.models import Alert, AlertState, Receiver
 from monitoring.pages import dashboard
 
-CSS_CLASSES = {FAIL: "bad", WARN: "busy", PENDING: "none", RESOLVED: "good"}
+CSS_CLASSES: dict[str, str] = {
+    HealthState.FAIL: "bad",
+    HealthState.WARN: "busy",
+    AlertState.PENDING: "none",
+    AlertState.RESOLVED: "good",
+}
 MAX_OPEN = 200
 MAX_RESOLVED = 30
 # The page of an alert lists the unusual values from BEFORE_S before its beginning to AFTER_S after it.
@@ -28,10 +33,10 @@ def list_context() -> dict[str, Any]:
     # The severity "fail" sorts before "warn".
     active = Alert.objects.open().order_by("severity", "id")
     sections = {
-        "Firing": active.internal().filter(state=FIRING)[:MAX_OPEN],
-        "Pending": active.filter(state=PENDING)[:MAX_OPEN],
+        "Firing": active.internal().filter(state=AlertState.FIRING)[:MAX_OPEN],
+        "Pending": active.filter(state=AlertState.PENDING)[:MAX_OPEN],
         "Reported by Alertmanager": active.exclude(fingerprint="")[:MAX_OPEN],
-        "Recently resolved": Alert.objects.filter(state=RESOLVED).order_by("-changed_at")[:MAX_RESOLVED],
+        "Recently resolved": Alert.objects.filter(state=AlertState.RESOLVED).order_by("-changed_at")[:MAX_RESOLVED],
     }
     receivers = list(dispatch.configured())
     return {
@@ -52,7 +57,7 @@ def detail_context(alert: Alert) -> dict[str, Any]:
 
 def describe(alert: Alert, muter: Muter) -> dict[str, Any]:
     """Returns an alert with its links, and with sentences on its muting and acknowledgement, which may be ""."""
-    is_open = alert.state != RESOLVED
+    is_open = alert.state != AlertState.RESOLVED
     until = alert.acknowledged_until
     acknowledged = ""
     if is_open and until and until > timezone.now():

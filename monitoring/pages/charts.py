@@ -4,6 +4,7 @@ Positions are percentages of the width. They are strings, so that templates prin
 """
 
 import itertools
+from enum import StrEnum
 from typing import Any
 
 from txstore.protocol.ids import node_name
@@ -13,31 +14,36 @@ RATE_SECONDS = 10
 SHOWN_SECONDS = 120
 TICKS = 4  # the labels on the time axis of a timeline
 
-# A phase is what a lane does between two steps. Each has its own colour in the timeline.
-RUN = "run"
-LOCK = "lock"
-LOG = "log"
-WAIT = "wait"
-DECIDE = "decide"
+
+class Phase(StrEnum):
+    """What a lane does between two steps. Each phase has its own colour in the timeline."""
+
+    RUN = "run"
+    LOCK = "lock"
+    LOG = "log"
+    WAIT = "wait"
+    DECIDE = "decide"
+
+
 PHASES = {
-    RUN: "runs the statements",
-    LOCK: "waits for a lock",
-    LOG: "waits for its log",
-    WAIT: "waits for the decision",
-    DECIDE: "waits for the commit group",
+    Phase.RUN: "runs the statements",
+    Phase.LOCK: "waits for a lock",
+    Phase.LOG: "waits for its log",
+    Phase.WAIT: "waits for the decision",
+    Phase.DECIDE: "waits for the commit group",
 }
 # The phase that begins with each step of a trace. Nothing is drawn after the other steps.
 _PHASE_FROM = {
-    "begun": RUN,
-    "sent": RUN,
-    "voted": RUN,
-    "decision asked": DECIDE,
-    "arrived": RUN,
-    "waits for a lock": LOCK,
-    "evaluated": LOG,
-    "prepared": WAIT,
-    "unprepared": RUN,
-    "in doubt": WAIT,
+    "begun": Phase.RUN,
+    "sent": Phase.RUN,
+    "voted": Phase.RUN,
+    "decision asked": Phase.DECIDE,
+    "arrived": Phase.RUN,
+    "waits for a lock": Phase.LOCK,
+    "evaluated": Phase.LOG,
+    "prepared": Phase.WAIT,
+    "unprepared": Phase.RUN,
+    "in doubt": Phase.WAIT,
 }
 
 

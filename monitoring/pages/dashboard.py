@@ -17,7 +17,7 @@ from urllib.parse import urlencode
 from django.utils import timezone
 
 from monitoring import collect, scrapes
-from monitoring.checks.states import FAIL, OK, UNKNOWN, WARN
+from monitoring.checks.states import HealthState
 from monitoring.health import overall
 from monitoring.health.diagnosis import HealthVerdict
 from monitoring.history import series
@@ -30,7 +30,7 @@ from txstore.protocol.requests import FILTERS, NEWEST
 from txstore.protocol.workload import TxnSearch
 
 STATUS_TIMEOUT_S = 3.0
-CSS_CLASSES = {OK: "good", UNKNOWN: "none", WARN: "busy", FAIL: "bad"}
+CSS_CLASSES = {HealthState.OK: "good", HealthState.UNKNOWN: "none", HealthState.WARN: "busy", HealthState.FAIL: "bad"}
 LOAD_S = 60  # the window over which a node's latency and CPU are shown
 PAGE_SIZE = 25
 LAG_HIGHLIGHTED = 100  # log entries

@@ -10,7 +10,7 @@ from django.http import HttpRequest, HttpResponse
 from django.shortcuts import render
 from django.utils import timezone
 
-from monitoring.checks.states import STATES
+from monitoring.checks.states import HealthState
 from monitoring.history import anomalies, series, store
 from monitoring.history.store import DAY, HOUR, MINUTE, STEP, TEN_MINUTES, Period
 from monitoring.pages.views import render_page, staff_fragment, staff_page
@@ -49,7 +49,7 @@ def charts(span: str, until_s: int) -> dict[str, Any]:
             "range": [since_s, until_s],
             "times": list(periods),
             "units": series.UNITS,
-            "states": STATES,
+            "states": list(HealthState),
             "charts": [_chart(name, names, periods, anomalous) for name in series.CHARTS],
         },
     }

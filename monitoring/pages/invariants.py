@@ -13,7 +13,7 @@ from django.utils import timezone
 from unfold.decorators import display
 
 from monitoring import collect
-from monitoring.checks.states import FAIL, OK, UNKNOWN, WARN
+from monitoring.checks.states import HealthState
 from monitoring.invariants import checking, expectation
 from monitoring.invariants.snapshots import QUERY_ERRORS, SnapshotReader
 from monitoring.models import Invariant, Violation
@@ -24,7 +24,12 @@ from txstore.protocol import ids
 MAX_INVARIANTS = 100
 VIOLATIONS_SHOWN = 5
 VALIDATION_TIMEOUT_MS = 500  # the admin holds a transaction of Django's database meanwhile
-STATES = {OK: "holds", UNKNOWN: "new", WARN: "not checked", FAIL: "broken"}
+STATES = {
+    HealthState.OK: "holds",
+    HealthState.UNKNOWN: "new",
+    HealthState.WARN: "not checked",
+    HealthState.FAIL: "broken",
+}
 
 
 class InvariantForm(forms.ModelForm):  # type: ignore[type-arg]  # generic only in the stubs

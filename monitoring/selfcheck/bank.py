@@ -11,8 +11,8 @@ from collections.abc import Iterable, Sequence
 from random import Random
 from typing import NamedTuple
 
-from monitoring.selfcheck.checker.anomalies import BROKEN_INVARIANT, Anomaly
-from monitoring.selfcheck.checker.history import INSERT, SCAN, MicroOp
+from monitoring.selfcheck.checker.anomalies import Anomaly, AnomalyKind
+from monitoring.selfcheck.checker.history import MicroOp, OpKind
 from monitoring.selfcheck.scratch import Key, RowSeeder, ScratchTables
 from monitoring.selfcheck.session import RecordingSession
 from monitoring.selfcheck.workloads import Workload
@@ -109,13 +109,15 @@ class Bank(Workload):
         operations = [operation for operation, _ in steps if operation is not None]
 
         def to_operations(results: list[Result]) -> list[MicroOp]:
-            if operations[0].kind != SCAN:
+            if operations[0].kind != OpKind.SCAN:
                 return operations
             # The transaction began with the two statements of `_read`.
             balances = {row[0]: row[1] for row in results[0].rows}
             ledger = results[1].rows
             problems = audit_book(balances, ledger)
-            self.anomalies += [Anomaly(BROKEN_INVARIANT, f"{operations[0].key}: {problem}", ()) for problem in problems]
+            self.anomalies += [
+                Anomaly(AnomalyKind.BROKEN_INVARIANT, f"{operations[0].key}: {problem}", ()) for problem in problems
+            ]
             return [operations[0]._replace(value=frozenset(row[0] for row in ledger)), *operations[1:]]
 
         return session.one_shot(operations, [statement for _, statement in steps], to_operations)
@@ -126,7 +128,7 @@ class Bank(Workload):
         return [
             (None, Statement(f"SELECT id, balance FROM {accounts} WHERE book = $1", [book], ACCOUNTS)),
             (
-                MicroOp(SCAN, Key("ledger", book)),
+                MicroOp(OpKind.SCAN, Key("ledger", book)),
                 Statement(f"SELECT id, source, target, amount FROM {ledger} WHERE book = $1", [book]),
             ),
         ]
@@ -141,7 +143,7 @@ class Bank(Workload):
             (None, Statement(add, [-amount, book, source], 1)),
             (None, Statement(add, [amount, book, target], 1)),
             (
-                MicroOp(INSERT, Key("ledger", book), number),
+                MicroOp(OpKind.INSERT, Key("ledger", book), number),
                 Statement(record, [book, number, source, target, amount], 1),
             ),
         ]

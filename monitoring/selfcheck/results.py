@@ -22,7 +22,7 @@ from monitoring import collect, peers
 from monitoring.checks.base import SubjectStates
 from monitoring.checks.rules import SELF_CHECK
 from monitoring.checks.schedule import STALE_MIN, schedules, stale_at
-from monitoring.checks.states import FAIL, OK, UNKNOWN, WARN, CheckSample
+from monitoring.checks.states import CheckSample, HealthState
 from monitoring.health import record
 from monitoring.models import HealthEvent, SelfCheck
 from monitoring.selfcheck.run import WORKLOADS, Progress, SelfCheckOptions, WorkloadResult, no_progress, run
@@ -65,7 +65,7 @@ def run_and_save(
     begun = time.monotonic()
     results = _run_safely(cluster, options, progress)
     for result in results:
-        if result.state == FAIL:
+        if result.state == HealthState.FAIL:
             logger.error("self-check: %s: %s\n%s", result.workload, result.message, "\n".join(result.anomalies))
     # These are the arguments of `save`. The other hosts get them too, and store them in `copy_from_peers`.
     finished = results, started_at, round((time.monotonic() - begun) * 1000), run_id
@@ -113,7 +113,7 @@ def _run_safely(cluster: Callable[[], Cluster], options: SelfCheckOptions, progr
 
 
 def _unknown_results(workloads: Iterable[str], reason: Exception | str) -> list[WorkloadResult]:
-    return [WorkloadResult(name, UNKNOWN, f"was not carried out: {reason}") for name in workloads]
+    return [WorkloadResult(name, HealthState.UNKNOWN, f"was not carried out: {reason}") for name in workloads]
 
 
 def save(results: list[WorkloadResult], at: datetime, took_ms: int, run_id: str, after: int = 0) -> list[HealthEvent]:
@@ -142,7 +142,8 @@ def save(results: list[WorkloadResult], at: datetime, took_ms: int, run_id: str,
 def health_samples(results: Iterable[WorkloadResult], previous: SubjectStates) -> list[CheckSample]:
     """Returns one sample per workload. `previous` has the workloads' previous states."""
     return [
-        _sample(result, result.workload in previous and previous[result.workload].state == FAIL) for result in results
+        _sample(result, result.workload in previous and previous[result.workload].state == HealthState.FAIL)
+        for result in results
     ]
 
 
@@ -151,16 +152,18 @@ def _sample(result: WorkloadResult, has_failed: bool) -> CheckSample:
     stands.
     """
     name = result.workload
-    if result.state == FAIL:
+    if result.state == HealthState.FAIL:
         message = f"{name} was not strictly serializable: {result.message}; the proof is among the self-checks"
-        return CheckSample(name, FAIL, message, len(result.anomalies), conclusive=True)
-    if result.state == OK:
+        return CheckSample(name, HealthState.FAIL, message, len(result.anomalies), conclusive=True)
+    if result.state == HealthState.OK:
         remark = "; the anomaly that was found before stays among the self-checks" if has_failed else ""
-        return CheckSample(name, OK, f"{name}: {result.message}, {result.happened} transactions happened{remark}", 0)
+        return CheckSample(
+            name, HealthState.OK, f"{name}: {result.message}, {result.happened} transactions happened{remark}", 0
+        )
     remark = "; the anomaly that was found before still stands" if has_failed else ""
-    return CheckSample(name, WARN, f"{name}: {result.message}; nothing was judged{remark}", conclusive=True)
+    return CheckSample(name, HealthState.WARN, f"{name}: {result.message}; nothing was judged{remark}", conclusive=True)
 
 
 def prune(now: datetime) -> int:
     """Deletes old verdicts without an anomaly, and returns their number."""
-    return SelfCheck.objects.filter(at__lt=now - RETENTION).exclude(state=FAIL).delete()[0]
+    return SelfCheck.objects.filter(at__lt=now - RETENTION).exclude(state=HealthState.FAIL).delete()[0]

@@ -16,11 +16,10 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from random import Random
 
-from monitoring.checks.states import FAIL, OK, UNKNOWN, worst
+from monitoring.checks.states import HealthState, worst
 from monitoring.selfcheck.bank import Bank
 from monitoring.selfcheck.checker.anomalies import Anomaly
-from monitoring.selfcheck.checker.history import DID_NOT_HAPPEN, HAPPENED
-from monitoring.selfcheck.checker.history import UNKNOWN as MAY_HAVE_HAPPENED
+from monitoring.selfcheck.checker.history import TxnOutcome
 from monitoring.selfcheck.scratch import ScratchTables
 from monitoring.selfcheck.session import HistoryRecorder, RecordingSession, WorkloadBug
 from monitoring.selfcheck.workloads import (
@@ -51,7 +50,7 @@ WORKLOADS: dict[str, type[Workload]] = {
         ForeignKeyWorkload,
     )
 }
-OUTCOMES = (HAPPENED, DID_NOT_HAPPEN, MAY_HAVE_HAPPENED)
+OUTCOMES = (TxnOutcome.HAPPENED, TxnOutcome.DID_NOT_HAPPEN, TxnOutcome.UNKNOWN)
 FINAL_READ_TIMEOUT_S = 30.0
 PAUSE_S = 0.05
 PROGRESS_EVERY_S = 0.5
@@ -91,7 +90,7 @@ class WorkloadResult:
     """Holds one workload's result. `message` is one line, and each of the `anomalies` has several."""
 
     workload: str
-    state: str
+    state: HealthState
     message: str
     happened: int = 0
     did_not_happen: int = 0
@@ -144,19 +143,19 @@ class WorkloadRunner:
         history = self.recorder.history
         happened, did_not, unknown = (sum(txn.outcome == outcome for txn in history) for outcome in OUTCOMES)
 
-        def result_of(state: str, message: str, anomalies: Sequence[Anomaly] = ()) -> WorkloadResult:
+        def result_of(state: HealthState, message: str, anomalies: Sequence[Anomaly] = ()) -> WorkloadResult:
             texts = [str(anomaly) for anomaly in anomalies]
             return WorkloadResult(self.workload.name, state, message, happened, did_not, unknown, texts)
 
         if self.error is not None:
-            return result_of(UNKNOWN, f"was not carried out: {self.error}")
+            return result_of(HealthState.UNKNOWN, f"was not carried out: {self.error}")
         if not happened:
-            return result_of(UNKNOWN, "no transaction happened")
+            return result_of(HealthState.UNKNOWN, "no transaction happened")
         anomalies = [*check(history).anomalies, *self.workload.violations()]
         if anomalies:
             names = ", ".join(sorted({anomaly.name for anomaly in anomalies}))
-            return result_of(FAIL, names, anomalies[:MAX_ANOMALIES])
-        return result_of(OK, "no anomaly")
+            return result_of(HealthState.FAIL, names, anomalies[:MAX_ANOMALIES])
+        return result_of(HealthState.OK, "no anomaly")
 
 
 def run(cluster: Cluster, options: SelfCheckOptions, progress: Progress = no_progress) -> list[WorkloadResult]:

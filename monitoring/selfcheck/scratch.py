@@ -13,7 +13,7 @@ import time
 from typing import Any, NamedTuple
 from uuid import uuid4
 
-from monitoring.selfcheck.checker.history import APPEND, INSERT, LIST, SCAN, VALUE, WRITE, MicroOp
+from monitoring.selfcheck.checker.history import MicroOp, OpKind
 from txstore.client import Cluster
 from txstore.errors import StoreError
 from txstore.protocol.requests import Result, Statement
@@ -41,12 +41,12 @@ SHARDED_BY_ID = ("sets", "accounts", "ledger")  # sharded by the second key colu
 # The SQL of each kind of operation. A set is all rows with one `grp`. Every inserted `value` is a multiple of three, so
 # a scan has a predicate that all of them match.
 SQL = {
-    APPEND: "UPDATE {} SET items = items || $1 WHERE id = $2",
-    LIST: "SELECT items FROM {} WHERE id = $1",
-    WRITE: "UPDATE {} SET value = $1 WHERE id = $2",
-    VALUE: "SELECT value FROM {} WHERE id = $1",
-    INSERT: "INSERT INTO {} (grp, id, value) VALUES ($1, $2, $3)",
-    SCAN: "SELECT id FROM {} WHERE grp = $1 AND value % 3 = 0",
+    OpKind.APPEND: "UPDATE {} SET items = items || $1 WHERE id = $2",
+    OpKind.LIST: "SELECT items FROM {} WHERE id = $1",
+    OpKind.WRITE: "UPDATE {} SET value = $1 WHERE id = $2",
+    OpKind.VALUE: "SELECT value FROM {} WHERE id = $1",
+    OpKind.INSERT: "INSERT INTO {} (grp, id, value) VALUES ($1, $2, $3)",
+    OpKind.SCAN: "SELECT id FROM {} WHERE grp = $1 AND value % 3 = 0",
 }
 COMPARE_AND_SET = "UPDATE {} SET value = $1 WHERE id = $2 AND value = $3"
 
@@ -105,13 +105,13 @@ class ScratchTables:
         value = operation.value
         assert isinstance(key, Key), "the keys of workloads are places"
         sql = SQL[operation.kind].format(self.name(key.table))
-        if operation.kind == APPEND:
+        if operation.kind == OpKind.APPEND:
             return Statement(sql, [f" {value}", key.number], 1)
-        if operation.kind == WRITE:
+        if operation.kind == OpKind.WRITE:
             return Statement(sql, [value, key.number], 1)
-        if operation.kind == INSERT:
+        if operation.kind == OpKind.INSERT:
             return Statement(sql, [key.number, value, 3 * value], 1)
-        return Statement(sql, [key.number], -1 if operation.kind == SCAN else 1)
+        return Statement(sql, [key.number], -1 if operation.kind == OpKind.SCAN else 1)
 
     def compare_and_set(self, key: Key, old: int, new: int) -> Statement:
         """Returns a compare-and-set that writes the register only if its value is `old`."""
@@ -121,11 +121,11 @@ class ScratchTables:
 def with_result(operation: MicroOp, result: Result) -> MicroOp:
     """Fills in the value that a read returned. A write is returned unchanged."""
     rows: list[list[Any]] = result.rows
-    if operation.kind == LIST:
+    if operation.kind == OpKind.LIST:
         return operation._replace(value=tuple(map(int, rows[0][0].split())))
-    if operation.kind == VALUE:
+    if operation.kind == OpKind.VALUE:
         return operation._replace(value=rows[0][0])
-    if operation.kind == SCAN:
+    if operation.kind == OpKind.SCAN:
         return operation._replace(value=frozenset(row[0] for row in rows))
     return operation
 

@@ -14,10 +14,10 @@ from collections.abc import Callable, Sequence
 from random import Random
 from typing import Any
 
-from monitoring.selfcheck.checker.history import UNKNOWN_VALUE, WRITES, HistoryTxn, MicroOp
+from monitoring.selfcheck.checker.history import UNKNOWN_VALUE, WRITES, HistoryTxn, MicroOp, TxnOutcome
 from monitoring.selfcheck.scratch import ScratchTables, with_result
 from txstore.client import Cluster, Transaction
-from txstore.errors import DID_NOT_HAPPEN, HAPPENED, UNKNOWN, BadRequest, StoreError
+from txstore.errors import BadRequest, StoreError
 from txstore.protocol.requests import ABORTED, COMMITTED, Result, Statement
 
 TIMEOUT_S = 5.0
@@ -39,7 +39,7 @@ class HistoryRecorder:
         """Records a new transaction, whose outcome is unknown until it ends."""
         with self._lock:
             now = time.monotonic_ns()
-            self.history.append(HistoryTxn(len(self.history), process, operations, UNKNOWN, now, now))
+            self.history.append(HistoryTxn(len(self.history), process, operations, TxnOutcome.UNKNOWN, now, now))
             return self.history[-1]
 
     def value(self) -> int:
@@ -87,7 +87,7 @@ class RecordingSession:
         except StoreError as error:
             self._fail(recorded, error)
             return None
-        self._end(recorded, HAPPENED)
+        self._end(recorded, TxnOutcome.HAPPENED)
         if reply.results_lost:
             return None
         if to_operations is not None:
@@ -102,7 +102,7 @@ class RecordingSession:
 
         def attempt(txn: Transaction) -> None:
             if attempts:  # The client retries only after an attempt that did not happen.
-                self._end(attempts[-1].recorded, DID_NOT_HAPPEN)
+                self._end(attempts[-1].recorded, TxnOutcome.DID_NOT_HAPPEN)
             attempts.append(RecordingTxn(self, txn))
             work(attempts[-1])
             attempts[-1].commit_requested = True
@@ -114,33 +114,33 @@ class RecordingSession:
                 self._fail(attempts[-1].recorded, error)
             elif attempts:  # no commit was requested
                 self._raise_if_invalid(error)
-                self._end(attempts[-1].recorded, DID_NOT_HAPPEN)
+                self._end(attempts[-1].recorded, TxnOutcome.DID_NOT_HAPPEN)
         else:
-            self._end(attempts[-1].recorded, HAPPENED)
+            self._end(attempts[-1].recorded, TxnOutcome.HAPPENED)
 
     def _fail(self, recorded: HistoryTxn, error: StoreError) -> None:
         """Records the outcome that an error reports, after a fence if it is unknown. Raises WorkloadBug for a bad
         request.
         """
         self._raise_if_invalid(error)
-        outcome = error.info.outcome
-        if outcome == UNKNOWN and error.info.transaction:
+        outcome = TxnOutcome(error.info.outcome)
+        if outcome == TxnOutcome.UNKNOWN and error.info.transaction:
             outcome = self._fence(error.info.transaction)
-        if outcome != UNKNOWN:
+        if outcome != TxnOutcome.UNKNOWN:
             self._end(recorded, outcome)
 
-    def _fence(self, id: str) -> str:
+    def _fence(self, id: str) -> TxnOutcome:
         try:
             state = self.cluster.fence(id, timeout=TIMEOUT_S).state
         except StoreError:
-            return UNKNOWN
-        return {COMMITTED: HAPPENED, ABORTED: DID_NOT_HAPPEN}.get(state, UNKNOWN)
+            return TxnOutcome.UNKNOWN
+        return {COMMITTED: TxnOutcome.HAPPENED, ABORTED: TxnOutcome.DID_NOT_HAPPEN}.get(state, TxnOutcome.UNKNOWN)
 
     def _raise_if_invalid(self, error: StoreError) -> None:
         if isinstance(error, BadRequest):
             raise WorkloadBug(f"{self.process} got the error: {error}") from error
 
-    def _end(self, recorded: HistoryTxn, outcome: str) -> None:
+    def _end(self, recorded: HistoryTxn, outcome: TxnOutcome) -> None:
         recorded.ended = time.monotonic_ns()
         recorded.outcome = outcome
 

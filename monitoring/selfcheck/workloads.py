@@ -14,7 +14,7 @@ from abc import ABC, abstractmethod
 from itertools import count
 
 from monitoring.selfcheck.checker.anomalies import Anomaly
-from monitoring.selfcheck.checker.history import APPEND, INSERT, LIST, SCAN, VALUE, WRITE, MicroOp
+from monitoring.selfcheck.checker.history import MicroOp, OpKind
 from monitoring.selfcheck.scratch import Key, RowSeeder, ScratchTables
 from monitoring.selfcheck.session import RecordingSession, RecordingTxn
 from txstore.protocol.requests import Statement
@@ -69,8 +69,8 @@ class RowWorkload(Workload):
     size = 3
     columns = "id, value"
     initial_row = "({0}, NULL)"
-    READ = VALUE
-    WRITE = WRITE
+    READ = OpKind.VALUE
+    WRITE = OpKind.WRITE
 
     def __init__(self, scratch: ScratchTables) -> None:
         super().__init__(scratch)
@@ -97,7 +97,7 @@ class SetWorkload(Workload):
         return [Key(table, key_set) for table in self.tables]
 
     def final_read(self, session: RecordingSession, key_set: int) -> bool:
-        return session.one_shot([MicroOp(SCAN, key) for key in self.keys(key_set)]) is not None
+        return session.one_shot([MicroOp(OpKind.SCAN, key) for key in self.keys(key_set)]) is not None
 
 
 class ListAppend(RowWorkload):
@@ -107,8 +107,8 @@ class ListAppend(RowWorkload):
     tables = {"lists": "lists"}
     columns = "id, items"
     initial_row = "({0}, '')"
-    READ = LIST
-    WRITE = APPEND
+    READ = OpKind.LIST
+    WRITE = OpKind.APPEND
 
     def run_transaction(self, session: RecordingSession, key_set: int) -> None:
         # A fifth of the transactions only read. In the others, two of three operations write.
@@ -146,12 +146,12 @@ class Register(ListAppend):
             super().run_transaction(session, key_set)
             return
         key = session.rng.choice(self.keys(key_set))
-        results = session.one_shot([MicroOp(VALUE, key)])
+        results = session.one_shot([MicroOp(OpKind.VALUE, key)])
         old = results[0].rows[0][0] if results else None
         if old is not None:
             new = session.value()
             compare_and_set = [self.scratch.compare_and_set(key, old, new)]
-            session.one_shot([MicroOp(VALUE, key, old), MicroOp(WRITE, key, new)], compare_and_set)
+            session.one_shot([MicroOp(OpKind.VALUE, key, old), MicroOp(OpKind.WRITE, key, new)], compare_and_set)
 
 
 class LongFork(RowWorkload):
@@ -164,9 +164,9 @@ class LongFork(RowWorkload):
     def run_transaction(self, session: RecordingSession, key_set: int) -> None:
         keys = self.keys(key_set)
         if session.rng.random() < 0.4:
-            session.one_shot([MicroOp(WRITE, session.rng.choice(keys), session.value())])
+            session.one_shot([MicroOp(OpKind.WRITE, session.rng.choice(keys), session.value())])
         else:
-            session.one_shot([MicroOp(VALUE, key) for key in session.rng.sample(keys, len(keys))])
+            session.one_shot([MicroOp(OpKind.VALUE, key) for key in session.rng.sample(keys, len(keys))])
 
 
 class WriteSkew(RowWorkload):
@@ -181,8 +181,8 @@ class WriteSkew(RowWorkload):
         keys = self.keys(key_set)
 
         def both_then_one(txn: RecordingTxn) -> None:
-            txn.execute(*(MicroOp(VALUE, key) for key in keys))
-            txn.execute(MicroOp(WRITE, session.rng.choice(keys), session.value()))
+            txn.execute(*(MicroOp(OpKind.VALUE, key) for key in keys))
+            txn.execute(MicroOp(OpKind.WRITE, session.rng.choice(keys), session.value()))
 
         session.interactive(both_then_one)
 
@@ -197,9 +197,9 @@ class CausalReverse(SetWorkload):
     def run_transaction(self, session: RecordingSession, key_set: int) -> None:
         keys = self.keys(key_set)
         if session.rng.random() < 0.6:
-            session.one_shot([MicroOp(INSERT, session.rng.choice(keys), session.value())])
+            session.one_shot([MicroOp(OpKind.INSERT, session.rng.choice(keys), session.value())])
         else:
-            session.one_shot([MicroOp(SCAN, key) for key in keys])
+            session.one_shot([MicroOp(OpKind.SCAN, key) for key in keys])
 
 
 class Predicate(SetWorkload):
@@ -214,9 +214,9 @@ class Predicate(SetWorkload):
         keys = self.keys(key_set)
 
         def insert_if_none(txn: RecordingTxn) -> None:
-            scanned_sets = txn.execute(*(MicroOp(SCAN, key) for key in keys))
+            scanned_sets = txn.execute(*(MicroOp(OpKind.SCAN, key) for key in keys))
             if not any(scanned_sets):
-                txn.execute(MicroOp(INSERT, session.rng.choice(keys), session.value()))
+                txn.execute(MicroOp(OpKind.INSERT, session.rng.choice(keys), session.value()))
 
         session.interactive(insert_if_none)
 
@@ -237,7 +237,7 @@ class UniqueWorkload(SetWorkload):
         (key,) = self.keys(key_set)
         id = session.value()
         table = self.scratch.name("claims")
-        claim = MicroOp(INSERT, key, id)
+        claim = MicroOp(OpKind.INSERT, key, id)
         insert = self.scratch.statement(claim)
         _, *other_params = insert.params
         # The last variant inserts the row with NULL as its unique value, and then updates it.
@@ -279,10 +279,10 @@ class ForeignKeyWorkload(SetWorkload):
         if chance < 0.2:
             self.final_read(session, key_set)
         elif chance < 0.6:
-            insert_child = MicroOp(INSERT, session.rng.choice(children), session.value())
+            insert_child = MicroOp(OpKind.INSERT, session.rng.choice(children), session.value())
             session.one_shot([_empty_scan(tombstones), insert_child], [self.scratch.statement(insert_child)])
         else:
-            insert_tombstone = MicroOp(INSERT, tombstones, session.value())
+            insert_tombstone = MicroOp(OpKind.INSERT, tombstones, session.value())
             delete = Statement(f"DELETE FROM {self.scratch.name('parents')} WHERE id = $1", [key_set], 1)
             scans = [_empty_scan(key) for key in (tombstones, *children)]
             session.one_shot([*scans, insert_tombstone], [delete, self.scratch.statement(insert_tombstone)])
@@ -290,4 +290,4 @@ class ForeignKeyWorkload(SetWorkload):
 
 def _empty_scan(key: Key) -> MicroOp:
     """Returns the operation that records what a constraint has proved: the set had no rows."""
-    return MicroOp(SCAN, key, frozenset())
+    return MicroOp(OpKind.SCAN, key, frozenset())

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 from django.utils import timezone
 
-from monitoring.checks.states import OK, CheckSample
+from monitoring.checks.states import CheckSample, HealthState
 from monitoring.health.record import CheckRun, record
 from monitoring.models import CheckResult, CheckState
 
@@ -28,7 +28,7 @@ pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("responses")]
 def old() -> CheckState:
     """Records a good result from three hours ago."""
     at = timezone.now() - timedelta(hours=3)
-    record(CheckRun("1", "disk_space", at, 3), [CheckSample("n1", OK, "n1 has 9 MiB free", 9.0)], 1)
+    record(CheckRun("1", "disk_space", at, 3), [CheckSample("n1", HealthState.OK, "n1 has 9 MiB free", 9.0)], 1)
     return CheckState.objects.get()
 
 

@@ -12,7 +12,7 @@ from django_celery_beat.models import CrontabSchedule, IntervalSchedule, Periodi
 
 from monitoring.checks.rules import CHECKS
 from monitoring.checks.schedule import SELFCHECK_TASK, schedules, stale_at
-from monitoring.checks.states import OK, CheckSample
+from monitoring.checks.states import CheckSample, HealthState
 from monitoring.health import overall
 from monitoring.health.overall import AgeTracker, health
 from monitoring.health.record import CheckRun, record
@@ -44,7 +44,7 @@ def health_at(now: datetime, ages: AgeTracker | None = None) -> dict[str, Any]:
 @pytest.fixture
 def all_ok() -> None:
     for name in CHECKS:
-        run(name, OK, 0)
+        run(name, HealthState.OK, 0)
 
 
 def run(name: str, state: str, number: int) -> None:
@@ -122,10 +122,10 @@ def test_a_check_that_is_switched_on_again_has_time_for_its_first_run():
         PeriodicTask.objects.filter(pk=task("canary").pk).update(enabled=canary)
         passed_s[0] = float(seconds)
         for name in CHECKS.keys() - {"canary"}:
-            run(name, OK, seconds)
+            run(name, HealthState.OK, seconds)
         return str(health_at(NOW + seconds * SECOND, ages)["state"])
 
-    run("canary", OK, 0)
+    run("canary", HealthState.OK, 0)
     assert [state_after(0, True), state_after(60, False), state_after(120, False)] == ["ok", "ok", "ok"]
     assert [state_after(130, True), state_after(151, True)] == ["unknown", "fail"]
 

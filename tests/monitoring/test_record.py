@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from monitoring.checks.states import FAIL, OK, SEVERITY, STATES, UNKNOWN, WARN, CheckSample
+from monitoring.checks.states import SEVERITY, CheckSample, HealthState
 from monitoring.health.record import CheckRun, last_id, load_states, prune, record, redundant_ids
 from monitoring.models import CheckResult, CheckState, HealthEvent
 
@@ -30,51 +30,61 @@ def run(number: int, *states: str, check: str = "node_answers", seconds: int | N
 
 
 def test_a_result_has_its_worst_sample_and_lists_what_is_not_ok():
-    run(0, OK, FAIL, WARN)
+    run(0, HealthState.OK, HealthState.FAIL, HealthState.WARN)
     result = CheckResult.objects.get()
-    assert (result.check_name, result.state, result.message, result.took_ms) == ("node_answers", FAIL, "message 0", 7)
+    assert (result.check_name, result.state, result.message, result.took_ms) == (
+        "node_answers",
+        HealthState.FAIL,
+        "message 0",
+        7,
+    )
     assert result.samples == [
-        {"subject": "n2", "state": FAIL, "words": "message 0", "value": 2.0},
-        {"subject": "n3", "state": WARN, "words": "message 0", "value": 3.0},
+        {"subject": "n2", "state": HealthState.FAIL, "words": "message 0", "value": 2.0},
+        {"subject": "n3", "state": HealthState.WARN, "words": "message 0", "value": 3.0},
     ]
 
 
 def test_an_event_is_kept_with_its_cause_and_moves_the_state():
-    run(0, OK, OK)
-    assert run(1, OK, FAIL) == []
-    (event,) = run(2, OK, FAIL)
+    run(0, HealthState.OK, HealthState.OK)
+    assert run(1, HealthState.OK, HealthState.FAIL) == []
+    (event,) = run(2, HealthState.OK, HealthState.FAIL)
     assert event == HealthEvent.objects.get()
-    assert (event.check_name, event.subject, event.before, event.after) == ("node_answers", "n2", OK, FAIL)
+    assert (event.check_name, event.subject, event.before, event.after) == (
+        "node_answers",
+        "n2",
+        HealthState.OK,
+        HealthState.FAIL,
+    )
     assert (event.cause, event.at, event.notified_at) == ("message 2", NOW + 10 * SECOND, None)
     assert load_states("node_answers")["n2"].since == event.at
-    assert load_states("node_answers")["n1"].state == OK
+    assert load_states("node_answers")["n1"].state == HealthState.OK
 
 
 def test_a_run_that_is_delivered_twice_counts_once():
-    run(0, OK)
-    run(1, FAIL)
-    assert run(1, FAIL) == []
+    run(0, HealthState.OK)
+    run(1, HealthState.FAIL)
+    assert run(1, HealthState.FAIL) == []
     assert CheckResult.objects.count() == 2
-    assert load_states("node_answers")["n1"].state == OK
+    assert load_states("node_answers")["n1"].state == HealthState.OK
 
 
 def test_a_run_that_was_superseded_is_kept_and_moves_nothing():
-    run(0, OK)
-    run(2, OK)
-    run(1, FAIL)
-    run(3, FAIL)
-    assert load_states("node_answers")["n1"].state == OK
+    run(0, HealthState.OK)
+    run(2, HealthState.OK)
+    run(1, HealthState.FAIL)
+    run(3, HealthState.FAIL)
+    assert load_states("node_answers")["n1"].state == HealthState.OK
     assert CheckResult.objects.count() == 4
 
 
 def test_results_count_although_the_clock_was_set_back():
-    run(720, OK)  # an hour later
+    run(720, HealthState.OK)  # an hour later
     for number in (1, 2):
-        sample = CheckSample("n1", FAIL, "did not answer", 1.0)
+        sample = CheckSample("n1", HealthState.FAIL, "did not answer", 1.0)
         record(
             CheckRun(f"run-{number}", "node_answers", NOW + number * SECOND, 7, last_id("node_answers")), [sample], 2
         )
-    assert load_states("node_answers")["n1"].state == FAIL
+    assert load_states("node_answers")["n1"].state == HealthState.FAIL
 
 
 def test_a_failure_that_is_certain_counts_even_when_its_run_was_superseded():
@@ -82,24 +92,32 @@ def test_a_failure_that_is_certain_counts_even_when_its_run_was_superseded():
         sample = CheckSample("bank", state, f"message {number}", conclusive=conclusive)
         return record(CheckRun(f"run-{number}", "self_check", NOW + number * SECOND, 7), [sample], 1, is_partial=True)
 
-    evaluate(0, OK)
-    evaluate(5, OK)
-    assert evaluate(1, WARN, conclusive=True) == []
-    (event,) = evaluate(2, FAIL, conclusive=True)
-    assert (event.before, event.after, event.cause) == (OK, FAIL, "message 2")
-    assert evaluate(3, OK) == []  # it began before the one that is newest
-    assert [(each.before, each.after) for each in evaluate(6, OK)] == [(FAIL, OK)]
+    evaluate(0, HealthState.OK)
+    evaluate(5, HealthState.OK)
+    assert evaluate(1, HealthState.WARN, conclusive=True) == []
+    (event,) = evaluate(2, HealthState.FAIL, conclusive=True)
+    assert (event.before, event.after, event.cause) == (HealthState.OK, HealthState.FAIL, "message 2")
+    assert evaluate(3, HealthState.OK) == []  # it began before the one that is newest
+    assert [(each.before, each.after) for each in evaluate(6, HealthState.OK)] == [(HealthState.FAIL, HealthState.OK)]
 
 
 def test_a_partial_run_keeps_the_other_states():
-    run(0, OK, OK)
-    record(CheckRun("part", "node_answers", NOW + SECOND, 7), [CheckSample("n1", WARN, "new", 1.0)], 1, is_partial=True)
-    assert {name: each.state for name, each in load_states("node_answers").items()} == {"n1": WARN, "n2": OK}
+    run(0, HealthState.OK, HealthState.OK)
+    record(
+        CheckRun("part", "node_answers", NOW + SECOND, 7),
+        [CheckSample("n1", HealthState.WARN, "new", 1.0)],
+        1,
+        is_partial=True,
+    )
+    assert {name: each.state for name, each in load_states("node_answers").items()} == {
+        "n1": HealthState.WARN,
+        "n2": HealthState.OK,
+    }
 
 
 def test_an_unchanged_state_is_not_written_again(django_assert_max_num_queries):
     def writes(number: int, free: float) -> list[str]:
-        sample = CheckSample("n1", OK, f"{free:.0f} GiB free", free)
+        sample = CheckSample("n1", HealthState.OK, f"{free:.0f} GiB free", free)
         with django_assert_max_num_queries(20) as seen:
             record(CheckRun(f"run {number}", "disk_space", NOW + number * SECOND, 1), [sample], 2)
         sqls = [query["sql"] for query in seen.captured_queries]
@@ -109,18 +127,21 @@ def test_an_unchanged_state_is_not_written_again(django_assert_max_num_queries):
 
 
 def test_a_subject_that_is_gone_has_no_state():
-    run(0, OK, OK)
-    run(1, OK)
+    run(0, HealthState.OK, HealthState.OK)
+    run(1, HealthState.OK)
     assert list(CheckState.objects.values_list("subject", flat=True)) == ["n1"]
 
 
 def test_checks_have_separate_states():
-    run(0, FAIL, check="node_answers")
-    run(1, OK, check="disk_space")
-    assert (load_states("node_answers")["n1"].state, load_states("disk_space")["n1"].state) == (UNKNOWN, OK)
+    run(0, HealthState.FAIL, check="node_answers")
+    run(1, HealthState.OK, check="disk_space")
+    assert (load_states("node_answers")["n1"].state, load_states("disk_space")["n1"].state) == (
+        HealthState.UNKNOWN,
+        HealthState.OK,
+    )
 
 
-def add_result(at: datetime, state: str = OK, check: str = "canary") -> int:
+def add_result(at: datetime, state: str = HealthState.OK, check: str = "canary") -> int:
     number = CheckResult.objects.count()
     row = CheckResult.objects.create(check_name=check, at=at, took_ms=1, state=state, message="", run=f"run {number}")
     return row.pk
@@ -139,8 +160,8 @@ def test_all_results_of_a_day_are_kept():
 def test_an_old_hour_keeps_its_first_worst_result():
     hour = datetime(2026, 2, 20, 7, tzinfo=UTC)
     add_result(hour)
-    worst = add_result(hour + 59 * SECOND, WARN)
-    add_result(hour + 60 * SECOND, WARN)
+    worst = add_result(hour + 59 * SECOND, HealthState.WARN)
+    add_result(hour + 60 * SECOND, HealthState.WARN)
     add_result(hour + 3_599 * SECOND)
     next_hour = add_result(hour + HOUR)
     other_check = add_result(hour, check="disk_space")
@@ -160,7 +181,13 @@ def test_an_hour_is_pruned_when_all_of_it_is_a_day_old():
 def test_results_go_after_thirty_days_and_events_after_a_year():
     add_result(NOW - 30 * DAY - SECOND)
     young = add_result(NOW - 30 * DAY + SECOND)
-    event = {"check_name": "canary", "subject": "cluster", "before": OK, "after": FAIL, "cause": ""}
+    event = {
+        "check_name": "canary",
+        "subject": "cluster",
+        "before": HealthState.OK,
+        "after": HealthState.FAIL,
+        "cause": "",
+    }
     HealthEvent.objects.create(at=NOW - 365 * DAY - SECOND, **event)
     HealthEvent.objects.create(at=NOW - 365 * DAY + SECOND, **event)
     assert prune(NOW) == 2
@@ -170,15 +197,15 @@ def test_results_go_after_thirty_days_and_events_after_a_year():
 
 def test_the_event_of_an_anomaly_is_kept_for_ever():
     old = {"at": NOW - 9 * 365 * DAY, "check_name": "self_check", "subject": "bank", "cause": ""}
-    anomaly = HealthEvent.objects.create(before=OK, after=FAIL, **old)
-    HealthEvent.objects.create(before=OK, after=WARN, **old)
-    HealthEvent.objects.create(before=OK, after=FAIL, **{**old, "check_name": "canary"})
+    anomaly = HealthEvent.objects.create(before=HealthState.OK, after=HealthState.FAIL, **old)
+    HealthEvent.objects.create(before=HealthState.OK, after=HealthState.WARN, **old)
+    HealthEvent.objects.create(before=HealthState.OK, after=HealthState.FAIL, **{**old, "check_name": "canary"})
     assert prune(NOW) == 2
     assert list(HealthEvent.objects.all()) == [anomaly]
 
 
 rows = st.lists(
-    st.tuples(st.sampled_from(["a", "b"]), st.integers(0, 4 * 3600), st.sampled_from(STATES)), max_size=40
+    st.tuples(st.sampled_from(["a", "b"]), st.integers(0, 4 * 3600), st.sampled_from(HealthState)), max_size=40
 ).map(lambda found: [(check, NOW + at * SECOND, id, state) for id, (check, at, state) in enumerate(sorted(found))])
 
 

@@ -7,9 +7,9 @@ from typing import Any
 
 import pytest
 
-from monitoring.checks.base import StatusPoll
+from monitoring.checks.base import Source, StatusPoll
 from monitoring.checks.rules import CHECKS, MIB, CanaryResult, Check, build_check
-from monitoring.checks.states import FAIL, OK, UNKNOWN, WARN, CheckSample, SubjectState
+from monitoring.checks.states import CheckSample, HealthState, SubjectState
 from monitoring.health.runs import SOURCES
 from tests.support.statuses import group, node, status
 
@@ -32,11 +32,11 @@ def subject_state(state: str, value: float | None = None) -> SubjectState:
     return SubjectState(state, datetime(2026, 1, 1, tzinfo=UTC), "", value, (state,))
 
 
-@pytest.mark.parametrize("name", [name for name, check in CHECKS.items() if check.source == "status"])
+@pytest.mark.parametrize("name", [name for name, check in CHECKS.items() if check.source == Source.STATUS])
 def test_a_healthy_cluster_is_ok_and_no_subject_is_ok_without_a_status(name):
-    assert set(states(name, status()).values()) == {OK}
-    samples = evaluate(name, NO_STATUS, {"n1": subject_state(OK, 5.0), "n2": subject_state(OK)})
-    expected = FAIL if name == "node_answers" else UNKNOWN
+    assert set(states(name, status()).values()) == {HealthState.OK}
+    samples = evaluate(name, NO_STATUS, {"n1": subject_state(HealthState.OK, 5.0), "n2": subject_state(HealthState.OK)})
+    expected = HealthState.FAIL if name == "node_answers" else HealthState.UNKNOWN
     assert [(s.subject, s.state, s.message, s.value) for s in samples.values()] == [
         ("n1", expected, "no node answers", 5.0),
         ("n2", expected, "no node answers", None),
@@ -46,40 +46,60 @@ def test_a_healthy_cluster_is_ok_and_no_subject_is_ok_without_a_status(name):
 
 def test_a_silent_node_fails_alone_and_keeps_its_boot_number():
     cluster_status = status(nodes=[node(1), node(2, up=False), node(3)])
-    found = evaluate("node_answers", StatusPoll(cluster_status), {"n2": subject_state(OK, 3.0)})
-    assert [found[name].state for name in ("n1", "n2", "n3")] == [OK, FAIL, OK]
+    found = evaluate("node_answers", StatusPoll(cluster_status), {"n2": subject_state(HealthState.OK, 3.0)})
+    assert [found[name].state for name in ("n1", "n2", "n3")] == [HealthState.OK, HealthState.FAIL, HealthState.OK]
     assert found["n2"].message == "n2 (127.0.0.1:7102) did not answer"
     assert found["n2"].value == 3.0
 
 
 def test_a_quick_restart_is_detected_by_the_boot_number():
     cluster_status = status(nodes=[node(1, boot=4)])
-    found = evaluate("node_answers", StatusPoll(cluster_status), {"n1": subject_state(OK, 3.0)})["n1"]
-    assert found == CheckSample("n1", WARN, "n1 restarted (boot 4)", 4, conclusive=True)
-    assert evaluate("node_answers", StatusPoll(cluster_status), {"n1": subject_state(FAIL, 3.0)})["n1"].state == OK
-    assert evaluate("node_answers", StatusPoll(cluster_status), {"n1": subject_state(OK, 4.0)})["n1"].state == OK
-    assert evaluate("node_answers", StatusPoll(cluster_status), {"n1": subject_state(OK, None)})["n1"].state == OK
+    found = evaluate("node_answers", StatusPoll(cluster_status), {"n1": subject_state(HealthState.OK, 3.0)})["n1"]
+    assert found == CheckSample("n1", HealthState.WARN, "n1 restarted (boot 4)", 4, conclusive=True)
+    assert (
+        evaluate("node_answers", StatusPoll(cluster_status), {"n1": subject_state(HealthState.FAIL, 3.0)})["n1"].state
+        == HealthState.OK
+    )
+    assert (
+        evaluate("node_answers", StatusPoll(cluster_status), {"n1": subject_state(HealthState.OK, 4.0)})["n1"].state
+        == HealthState.OK
+    )
+    assert (
+        evaluate("node_answers", StatusPoll(cluster_status), {"n1": subject_state(HealthState.OK, None)})["n1"].state
+        == HealthState.OK
+    )
 
 
 def test_a_group_without_a_leader_fails():
     cluster_status = status(groups=[group("c1"), group("s0", leader=None)])
-    assert states("group_leader", cluster_status) == {"c1": OK, "s0": FAIL}
+    assert states("group_leader", cluster_status) == {"c1": HealthState.OK, "s0": HealthState.FAIL}
 
 
-@pytest.mark.parametrize(("lag", "state"), [(0, OK), (999, OK), (1_000, WARN), (9_999, WARN), (10_000, FAIL)])
+@pytest.mark.parametrize(
+    ("lag", "state"),
+    [
+        (0, HealthState.OK),
+        (999, HealthState.OK),
+        (1_000, HealthState.WARN),
+        (9_999, HealthState.WARN),
+        (10_000, HealthState.FAIL),
+    ],
+)
 def test_the_lag_of_a_node_is_that_of_its_worst_replica(lag, state):
     cluster_status = status(groups=[group("s0"), group("s1", lags={2: lag})])
-    assert states("replica_lag", cluster_status) == {"n1": OK, "n2": state, "n3": OK}
+    assert states("replica_lag", cluster_status) == {"n1": HealthState.OK, "n2": state, "n3": HealthState.OK}
 
 
 def test_a_stopped_replica_fails_whatever_its_lag():
     cluster_status = status(groups=[group("s1", stopped={3: "slot 7 names a version that is not there"})])
     found = evaluate("replica_lag", StatusPoll(cluster_status))["n3"]
-    assert (found.state, found.value) == (FAIL, 0)
+    assert (found.state, found.value) == (HealthState.FAIL, 0)
     assert found.message == "a replica on n3 has stopped: s1: slot 7 names a version that is not there"
 
 
-@pytest.mark.parametrize(("ago_ms", "state"), [(9_000, OK), (299_999, OK), (300_000, WARN)])
+@pytest.mark.parametrize(
+    ("ago_ms", "state"), [(9_000, HealthState.OK), (299_999, HealthState.OK), (300_000, HealthState.WARN)]
+)
 def test_it_says_when_the_replicas_compared_their_rows_and_warns_if_that_is_long_ago(ago_ms, state):
     cluster_status = status(
         groups=[group("c1"), group("s0") | {"compared_ago_ms": 0}, group("s1") | {"compared_ago_ms": ago_ms}]
@@ -91,68 +111,98 @@ def test_it_says_when_the_replicas_compared_their_rows_and_warns_if_that_is_long
 @pytest.mark.parametrize("name", ["replica_lag", "disk_space", "clock_difference"])
 def test_the_facts_of_a_silent_node_are_unknown(name):
     cluster_status = status(nodes=[node(1), node(2, up=False), node(3)], groups=[group("s0", nodes=(1, 3))])
-    assert states(name, cluster_status) == {"n1": OK, "n2": UNKNOWN, "n3": OK}
+    assert states(name, cluster_status) == {"n1": HealthState.OK, "n2": HealthState.UNKNOWN, "n3": HealthState.OK}
 
 
 def test_the_lag_of_a_learner_is_ignored():
     joined = [node(1), node(2), node(3), node(4)]
     groups = [group("s0", nodes=(1, 2, 3, 4), lags={4: 50_000, 2: 1_000}, learners=(4,))]
-    assert states("replica_lag", status(nodes=joined, groups=groups)) == {"n1": OK, "n2": WARN, "n3": OK, "n4": OK}
+    assert states("replica_lag", status(nodes=joined, groups=groups)) == {
+        "n1": HealthState.OK,
+        "n2": HealthState.WARN,
+        "n3": HealthState.OK,
+        "n4": HealthState.OK,
+    }
 
 
 def test_the_lag_of_a_replica_that_builds_its_store_or_has_moved_away_is_ignored():
     child = group("s7", lags={2: 50_000, 3: 50_000}) | {"members": [1, 2]}
     child["replicas"][1]["role"] = "building"
-    assert states("replica_lag", status(groups=[child])) == {"n1": OK, "n2": OK, "n3": OK}
+    assert states("replica_lag", status(groups=[child])) == {
+        "n1": HealthState.OK,
+        "n2": HealthState.OK,
+        "n3": HealthState.OK,
+    }
 
 
 def test_a_removed_node_becomes_ok_and_is_then_dropped():
     cluster_status = StatusPoll(status(nodes=[node(1), node(3)], gone=[2]))
     for name in ("node_answers", "replica_lag", "disk_space", "clock_difference"):
-        for state in (FAIL, UNKNOWN, WARN):
-            found = evaluate(name, cluster_status, {"n1": subject_state(OK), "n2": subject_state(state, 3.0)})
-            assert (found["n2"].state, found["n2"].message) == (OK, "n2 was removed from the cluster")
-        assert set(evaluate(name, cluster_status, {"n1": subject_state(OK), "n2": subject_state(OK, 3.0)})) == {
+        for state in (HealthState.FAIL, HealthState.UNKNOWN, HealthState.WARN):
+            found = evaluate(
+                name, cluster_status, {"n1": subject_state(HealthState.OK), "n2": subject_state(state, 3.0)}
+            )
+            assert (found["n2"].state, found["n2"].message) == (HealthState.OK, "n2 was removed from the cluster")
+        assert set(
+            evaluate(
+                name, cluster_status, {"n1": subject_state(HealthState.OK), "n2": subject_state(HealthState.OK, 3.0)}
+            )
+        ) == {
             "n1",
             "n3",
         }
         assert set(evaluate(name, cluster_status)) == {"n1", "n3"}
 
 
-@pytest.mark.parametrize(("oldest_ms", "state"), [(0, OK), (9_999, OK), (10_000, WARN), (60_000, FAIL)])
+@pytest.mark.parametrize(
+    ("oldest_ms", "state"),
+    [(0, HealthState.OK), (9_999, HealthState.OK), (10_000, HealthState.WARN), (60_000, HealthState.FAIL)],
+)
 def test_the_oldest_in_doubt_is_evaluated_by_its_age(oldest_ms, state):
     found = evaluate("in_doubt_age", StatusPoll(status(in_doubt={"count": 3, "oldest_ms": oldest_ms})))["cluster"]
     assert (found.state, found.value) == (state, oldest_ms)
     assert found.message.startswith("3 in doubt")
 
 
-@pytest.mark.parametrize(("free_mib", "state"), [(2_048, OK), (2_047, WARN), (512, WARN), (511, FAIL)])
+@pytest.mark.parametrize(
+    ("free_mib", "state"),
+    [(2_048, HealthState.OK), (2_047, HealthState.WARN), (512, HealthState.WARN), (511, HealthState.FAIL)],
+)
 def test_disk_space_is_evaluated_per_node(free_mib, state):
     cluster_status = status(nodes=[node(1), node(2, free_bytes=free_mib * MIB)])
-    assert states("disk_space", cluster_status) == {"n1": OK, "n2": state}
+    assert states("disk_space", cluster_status) == {"n1": HealthState.OK, "n2": state}
 
 
 def test_a_node_that_refuses_writes_fails_however_much_is_free():
     found = evaluate("disk_space", StatusPoll(status(nodes=[node(1), node(2, refusal="its disk is read-only")])))
-    assert (found["n1"].state, found["n2"].state) == (OK, FAIL)
+    assert (found["n1"].state, found["n2"].state) == (HealthState.OK, HealthState.FAIL)
     assert "its disk is read-only" in found["n2"].message
 
 
-@pytest.mark.parametrize(("ahead_ms", "state"), [(499, OK), (500, WARN), (-500, WARN), (10_000, FAIL), (-10_000, FAIL)])
+@pytest.mark.parametrize(
+    ("ahead_ms", "state"),
+    [
+        (499, HealthState.OK),
+        (500, HealthState.WARN),
+        (-500, HealthState.WARN),
+        (10_000, HealthState.FAIL),
+        (-10_000, HealthState.FAIL),
+    ],
+)
 def test_clocks_are_compared_with_the_median_whichever_node_answers(ahead_ms, state):
     from_skewed_node = status(nodes=[node(1), node(2, clock_ahead_ms=-ahead_ms), node(3, clock_ahead_ms=-ahead_ms)])
     from_other_node = status(nodes=[node(1, clock_ahead_ms=ahead_ms), node(2), node(3)])
     for cluster_status in (from_skewed_node, from_other_node):
-        assert states("clock_difference", cluster_status) == {"n1": state, "n2": OK, "n3": OK}
+        assert states("clock_difference", cluster_status) == {"n1": state, "n2": HealthState.OK, "n3": HealthState.OK}
 
 
 @pytest.mark.parametrize(
     ("change", "state", "message"),
     [
-        ({"icu": "153.120"}, FAIL, "icu collations differ: n1 has 153.128, n2 has 153.120"),
-        ({"libc": "none"}, WARN, "libc collations differ"),
-        ({"extensions": "citext"}, WARN, "n2 lacks pgcrypto"),
-        ({"missing_confinement": "Landlock"}, WARN, "n2 cannot confine its PostgreSQL"),
+        ({"icu": "153.120"}, HealthState.FAIL, "icu collations differ: n1 has 153.128, n2 has 153.120"),
+        ({"libc": "none"}, HealthState.WARN, "libc collations differ"),
+        ({"extensions": "citext"}, HealthState.WARN, "n2 lacks pgcrypto"),
+        ({"missing_confinement": "Landlock"}, HealthState.WARN, "n2 cannot confine its PostgreSQL"),
     ],
 )
 def test_a_node_with_another_build_of_postgresql_is_noticed(change, state, message):
@@ -168,7 +218,7 @@ def test_a_clock_jump_is_reported_for_a_minute_even_if_all_clocks_agree():
         return {
             name: sample.message
             for name, sample in evaluate("clock_difference", StatusPoll(cluster_status)).items()
-            if sample.state == WARN
+            if sample.state == HealthState.WARN
         }
 
     assert warnings_after(0.9) == {"n2": "n2 is 0 ms behind the median clock; it was set by +7,200.0 s"}
@@ -179,14 +229,16 @@ def test_the_canary_warns_when_it_is_slow_and_fails_when_it_fails():
     def canary(result: CanaryResult) -> str:
         return evaluate("canary", result)["cluster"].state
 
-    assert canary(CanaryResult(OK, "", 999.0)) == OK
-    assert canary(CanaryResult(OK, "", 1_000.0)) == WARN
-    assert canary(CanaryResult(FAIL, "no quorum", 5_000.0)) == FAIL
-    assert canary(CanaryResult(FAIL, "no quorum")) == FAIL
+    assert canary(CanaryResult(HealthState.OK, "", 999.0)) == HealthState.OK
+    assert canary(CanaryResult(HealthState.OK, "", 1_000.0)) == HealthState.WARN
+    assert canary(CanaryResult(HealthState.FAIL, "no quorum", 5_000.0)) == HealthState.FAIL
+    assert canary(CanaryResult(HealthState.FAIL, "no quorum")) == HealthState.FAIL
 
 
 def test_thresholds_are_taken_as_given():
-    assert states("disk_space", status(nodes=[node(1, free_bytes=5 * MIB)]), warn_mib=5, fail_mib=1.5) == {"n1": OK}
+    assert states("disk_space", status(nodes=[node(1, free_bytes=5 * MIB)]), warn_mib=5, fail_mib=1.5) == {
+        "n1": HealthState.OK
+    }
 
 
 @pytest.mark.parametrize(

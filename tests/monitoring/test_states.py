@@ -9,13 +9,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from monitoring.checks.states import (
-    FAIL,
-    OK,
     SEVERITY,
-    STATES,
-    UNKNOWN,
-    WARN,
     CheckSample,
+    HealthState,
     SubjectState,
     Transition,
     apply_sample,
@@ -24,7 +20,7 @@ from monitoring.checks.states import (
 )
 
 START = datetime(2026, 1, 1, tzinfo=UTC)
-states = st.sampled_from(STATES)
+states = st.sampled_from(HealthState)
 thresholds = st.integers(1, 5)
 
 
@@ -45,66 +41,95 @@ def transitions(samples: list[str | CheckSample], consecutive: int = 2) -> list[
 
 
 def test_one_bad_sample_causes_no_event():
-    assert transitions([OK, OK, FAIL, OK, OK, FAIL, OK]) == []
+    assert (
+        transitions(
+            [
+                HealthState.OK,
+                HealthState.OK,
+                HealthState.FAIL,
+                HealthState.OK,
+                HealthState.OK,
+                HealthState.FAIL,
+                HealthState.OK,
+            ]
+        )
+        == []
+    )
 
 
 def test_two_bad_samples_change_the_state_and_two_good_ones_restore_it():
-    assert transitions([OK, FAIL, FAIL, FAIL, OK, OK]) == [(OK, FAIL), (FAIL, OK)]
+    assert transitions(
+        [HealthState.OK, HealthState.FAIL, HealthState.FAIL, HealthState.FAIL, HealthState.OK, HealthState.OK]
+    ) == [(HealthState.OK, HealthState.FAIL), (HealthState.FAIL, HealthState.OK)]
 
 
 def test_an_event_has_the_time_and_the_message_of_the_sample_that_caused_it():
-    subject_state, changes = run([OK, FAIL, FAIL, FAIL])
-    assert changes == [Transition("n1", OK, FAIL, "2")]
+    subject_state, changes = run([HealthState.OK, HealthState.FAIL, HealthState.FAIL, HealthState.FAIL])
+    assert changes == [Transition("n1", HealthState.OK, HealthState.FAIL, "2")]
     assert subject_state.since == START + timedelta(seconds=10)
     assert subject_state.message == "3"
 
 
 def test_a_state_moves_only_as_far_as_the_samples_agree():
-    assert transitions([OK, FAIL, WARN]) == [(OK, WARN)]
-    assert transitions([FAIL, FAIL, OK, WARN]) == [(UNKNOWN, FAIL), (FAIL, WARN)]
+    assert transitions([HealthState.OK, HealthState.FAIL, HealthState.WARN]) == [(HealthState.OK, HealthState.WARN)]
+    assert transitions([HealthState.FAIL, HealthState.FAIL, HealthState.OK, HealthState.WARN]) == [
+        (HealthState.UNKNOWN, HealthState.FAIL),
+        (HealthState.FAIL, HealthState.WARN),
+    ]
 
 
 def test_a_bad_first_sample_is_unknown_until_it_is_confirmed():
-    assert run([FAIL])[0].state == UNKNOWN
-    assert transitions([FAIL, FAIL]) == [(UNKNOWN, FAIL)]
-    assert transitions([FAIL, OK, OK]) == [(UNKNOWN, OK)]
+    assert run([HealthState.FAIL])[0].state == HealthState.UNKNOWN
+    assert transitions([HealthState.FAIL, HealthState.FAIL]) == [(HealthState.UNKNOWN, HealthState.FAIL)]
+    assert transitions([HealthState.FAIL, HealthState.OK, HealthState.OK]) == [(HealthState.UNKNOWN, HealthState.OK)]
 
 
 def test_a_good_first_sample_is_no_event():
-    assert run([OK]) == (SubjectState(OK, START, "0", None, (OK,)), [])
+    assert run([HealthState.OK]) == (SubjectState(HealthState.OK, START, "0", None, (HealthState.OK,)), [])
 
 
 def test_a_certain_sample_needs_no_second_one_to_make_it_worse():
-    restarted = CheckSample("n1", WARN, "restarted (boot 2)", conclusive=True)
-    assert transitions([OK, OK, restarted, OK, OK]) == [(OK, WARN), (WARN, OK)]
+    restarted = CheckSample("n1", HealthState.WARN, "restarted (boot 2)", conclusive=True)
+    assert transitions([HealthState.OK, HealthState.OK, restarted, HealthState.OK, HealthState.OK]) == [
+        (HealthState.OK, HealthState.WARN),
+        (HealthState.WARN, HealthState.OK),
+    ]
 
 
 def test_a_certain_sample_makes_nothing_better():
-    assert transitions([FAIL, FAIL, CheckSample("n1", OK, "", conclusive=True), FAIL]) == [(UNKNOWN, FAIL)]
+    assert transitions(
+        [HealthState.FAIL, HealthState.FAIL, CheckSample("n1", HealthState.OK, "", conclusive=True), HealthState.FAIL]
+    ) == [(HealthState.UNKNOWN, HealthState.FAIL)]
 
 
 def test_a_certain_sample_that_is_less_bad_ends_no_failure():
-    unsure = CheckSample("n1", WARN, "nothing was judged", conclusive=True)
-    assert transitions([OK, FAIL, unsure, OK], consecutive=1) == [(OK, FAIL), (FAIL, OK)]
+    unsure = CheckSample("n1", HealthState.WARN, "nothing was judged", conclusive=True)
+    assert transitions([HealthState.OK, HealthState.FAIL, unsure, HealthState.OK], consecutive=1) == [
+        (HealthState.OK, HealthState.FAIL),
+        (HealthState.FAIL, HealthState.OK),
+    ]
 
 
 def test_a_certain_bad_first_sample_causes_an_event():
-    assert transitions([CheckSample("n1", FAIL, "an anomaly", conclusive=True), OK], 1) == [(UNKNOWN, FAIL), (FAIL, OK)]
+    assert transitions([CheckSample("n1", HealthState.FAIL, "an anomaly", conclusive=True), HealthState.OK], 1) == [
+        (HealthState.UNKNOWN, HealthState.FAIL),
+        (HealthState.FAIL, HealthState.OK),
+    ]
     assert (
-        transitions([CheckSample("n1", OK, "", conclusive=True)])
-        == transitions([CheckSample("n1", UNKNOWN, "", conclusive=True)])
+        transitions([CheckSample("n1", HealthState.OK, "", conclusive=True)])
+        == transitions([CheckSample("n1", HealthState.UNKNOWN, "", conclusive=True)])
         == []
     )
 
 
 def test_a_subject_without_a_sample_is_gone():
-    subject_state = SubjectState(FAIL, START, "", None, (FAIL, FAIL))
-    assert apply_samples({"n4": subject_state}, [CheckSample("n1", OK, "")], START, 2)[0].keys() == {"n1"}
+    subject_state = SubjectState(HealthState.FAIL, START, "", None, (HealthState.FAIL, HealthState.FAIL))
+    assert apply_samples({"n4": subject_state}, [CheckSample("n1", HealthState.OK, "")], START, 2)[0].keys() == {"n1"}
 
 
 def test_the_worst_of_nothing_is_unknown():
-    assert worst([]) == UNKNOWN
-    assert worst([OK, WARN, UNKNOWN]) == WARN
+    assert worst([]) == HealthState.UNKNOWN
+    assert worst([HealthState.OK, HealthState.WARN, HealthState.UNKNOWN]) == HealthState.WARN
 
 
 @given(st.lists(states, min_size=1), states, thresholds)
@@ -145,4 +170,4 @@ def test_an_event_goes_no_further_than_every_one_of_the_last_samples(samples, co
 
 @pytest.mark.parametrize("consecutive", [1, 3])
 def test_only_as_many_samples_are_kept_as_are_needed(consecutive):
-    assert len(run([OK] * 9, consecutive)[0].recent) == consecutive
+    assert len(run([HealthState.OK] * 9, consecutive)[0].recent) == consecutive

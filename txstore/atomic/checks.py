@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
+from enum import StrEnum
 from typing import Any
 
 from django.core import checks
@@ -16,9 +17,13 @@ from django.db import Error, connections
 from txstore.atomic.databases import is_postgresql
 from txstore.atomic.decisions import GID_PREFIX
 
-# These are the same states as those of health checks.
-WARN = "warn"
-FAIL = "fail"
+
+class Severity(StrEnum):
+    """How bad a problem is. The values are those of the states of health checks."""
+
+    WARN = "warn"
+    FAIL = "fail"
+
 
 # `manage.py check` passes these thresholds to `find_problems`.
 MIN_SLOTS = 25
@@ -62,31 +67,31 @@ class DatabaseHealth:
 
 def find_problems(
     database: DatabaseHealth, slots: float, warn_s: float, fail_s: float, xid_age_millions: float
-) -> Iterator[tuple[str, str]]:
-    """Yields a state (WARN or FAIL) and a message for each problem of the database.
+) -> Iterator[tuple[Severity, str]]:
+    """Yields the severity and a message for each problem of the database.
 
     The numbers are thresholds. The database should allow at least `slots` prepared transactions. Its oldest one causes
     a warning after `warn_s` seconds or `xid_age_millions` million transactions, and a failure after `fail_s` seconds.
     """
     if database.reason:
-        yield FAIL, f"{database.name} cannot be reached: {database.reason}"
+        yield Severity.FAIL, f"{database.name} cannot be reached: {database.reason}"
         return
     if database.slots < slots:
-        state = WARN if database.slots else FAIL
+        severity = Severity.WARN if database.slots else Severity.FAIL
         setting = "`max_prepared_transactions = 100`"
         message = f"{database.name} allows only {database.slots} prepared transactions"
-        yield state, f"{message}: set {setting} in its postgresql.conf, and restart it"
+        yield severity, f"{message}: set {setting} in its postgresql.conf, and restart it"
     oldest = database.oldest
     if oldest is None:
         return
     if oldest.age_s >= warn_s:
         message = f"{database.name} holds the prepared transaction {oldest.name!r} of {oldest.owner}"
-        state = FAIL if oldest.age_s >= fail_s else WARN
-        yield state, f"{message} for {oldest.age_s:.0f} s: {_advice(oldest.name)}"
+        severity = Severity.FAIL if oldest.age_s >= fail_s else Severity.WARN
+        yield severity, f"{message} for {oldest.age_s:.0f} s: {_advice(oldest.name)}"
     if oldest.xid_age >= xid_age_millions * 1_000_000:
         message = f"vacuum of {database.name} is held back by a prepared transaction (age {oldest.xid_age:,})"
         # The advice is given only once.
-        yield WARN, message if oldest.age_s >= warn_s else f"{message}: {_advice(oldest.name)}"
+        yield Severity.WARN, message if oldest.age_s >= warn_s else f"{message}: {_advice(oldest.name)}"
 
 
 def _advice(name: str) -> str:

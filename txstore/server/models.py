@@ -3,6 +3,8 @@
 It also defines the permissions on the store. txstore/server/state/tables.py says which tables all hosts share.
 """
 
+from enum import StrEnum
+
 from django.conf import settings
 from django.db import models
 
@@ -28,14 +30,20 @@ class Store(models.Model):
         ]
 
 
+class Via(StrEnum):
+    """The way by which an operator has asked for an action."""
+
+    COMMAND = "command"
+    REST = "REST"
+    ADMIN = "admin"
+
+
 class Operation(models.Model):
     """Logs one action of an operator. txstore/server/operations/audit.py writes the row before it asks the cluster."""
 
-    VIA = [(via, via) for via in ("command", "REST", "admin")]
-
     at = models.DateTimeField(auto_now_add=True)
     by = models.CharField(max_length=150, help_text="a user of Django's, or of the machine for a command")
-    via = models.CharField(max_length=8, choices=VIA)
+    via = models.CharField(max_length=8, choices=[(via.value, via.value) for via in Via])
     what = models.CharField(max_length=200)
     outcome = models.CharField(max_length=16, default="asked", help_text="asked: nothing was heard of it since")
     message = models.TextField(blank=True, db_column="words", help_text="what the cluster answered")
@@ -49,17 +57,21 @@ class Operation(models.Model):
         return f"{self.what} by {self.by}: {self.outcome}"
 
 
-class QueuedCommand(models.Model):
-    """An operator's command that the web server hands to the worker (txstore/server/operations/tasks.py)."""
+class CommandState(StrEnum):
+    """How far the worker has come with a `QueuedCommand`."""
 
-    PENDING = "waits"
+    PENDING = "waits"  # no worker has taken it yet
     BEGUN = "begun"
     DONE = "done"
     FAILED = "failed"
 
+
+class QueuedCommand(models.Model):
+    """An operator's command that the web server hands to the worker (txstore/server/operations/tasks.py)."""
+
     at = models.DateTimeField(auto_now_add=True)
     what = models.TextField(help_text="the command and its arguments, in JSON")
-    state = models.CharField(max_length=8, default=PENDING)
+    state = models.CharField(max_length=8, default=CommandState.PENDING.value)
     answer = models.TextField(blank=True, help_text="what the cluster answered, in JSON")
 
     class Meta:
@@ -143,16 +155,19 @@ class ReplicaState(models.Model):
         return "the state of the replica"
 
 
+class CheckKind(StrEnum):
+    """How the health of a `ServiceInstance` is checked."""
+
+    TTL = "ttl"  # the instance must register again within its `ttl_s`
+    HTTP = "http"  # the worker asks for its `path`
+    TCP = "tcp"  # the worker connects to its address
+
+
 class ServiceInstance(models.Model):
     """Registers one instance of a service (txstore/server/services/). `passed_at` is when its check last passed.
 
-    With the `kind` TTL, the instance must register again within `ttl_s`. With HTTP or TCP, the worker probes its
-    address.
+    `kind` is the value of a `CheckKind`.
     """
-
-    TTL = "ttl"
-    HTTP = "http"
-    TCP = "tcp"
 
     service = models.CharField(max_length=100)
     name = models.CharField(max_length=100)

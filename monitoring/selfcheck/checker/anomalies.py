@@ -4,57 +4,73 @@ The names that begin with G are Adya's (1999), and most others are Elle's. MEANI
 """
 
 from dataclasses import dataclass
+from enum import StrEnum
 
 from monitoring.selfcheck.checker.history import HistoryTxn
 
-G0 = "G0"
-G1A = "G1a"
-G1B = "G1b"
-G1C = "G1c"
-G_SINGLE = "G-single"
-G_NONADJACENT = "G-nonadjacent"
-G2_ITEM = "G2-item"
-G2 = "G2"
-INTERNAL = "internal"
-DUPLICATE = "duplicate-elements"
-INCOMPATIBLE = "incompatible-order"
-GARBAGE = "garbage-read"
-LOST_UPDATE = "lost-update"
-BROKEN_INVARIANT = "broken-invariant"  # a workload finds this one, not the checker
+
+class AnomalyKind(StrEnum):
+    """A way in which a history violates isolation. MEANINGS explains each, and those with a G have Adya's names."""
+
+    G0 = "G0"
+    G1A = "G1a"
+    G1B = "G1b"
+    G1C = "G1c"
+    G_SINGLE = "G-single"
+    G_NONADJACENT = "G-nonadjacent"
+    G2_ITEM = "G2-item"
+    G2 = "G2"
+    INTERNAL = "internal"
+    DUPLICATE = "duplicate-elements"
+    INCOMPATIBLE = "incompatible-order"
+    GARBAGE = "garbage-read"
+    LOST_UPDATE = "lost-update"
+    BROKEN_INVARIANT = "broken-invariant"  # a workload finds this one, not the checker
+
+
 # A name gets a suffix if its cycle needs the order of one client's transactions, or the order in real time.
 PROCESS_SUFFIX = "-process"
 REALTIME_SUFFIX = "-realtime"
 
 MEANINGS = {
-    G0: "transactions overwrote each other in turn",
-    G1A: "a transaction read an aborted write",
-    G1B: "a transaction read another one's intermediate write",
-    G1C: "information flowed in a circle",
-    G_SINGLE: "one read is older than something else that its transaction depends on",
-    G_NONADJACENT: "several reads are older than what others of the cycle saw, as in a long fork",
-    G2_ITEM: "transactions did not see each other's writes, as in write skew",
-    G2: "transactions did not see each other's rows when they looked for them by a predicate",
-    INTERNAL: "a transaction did not read what it had itself written or read",
-    DUPLICATE: "a list has an element twice",
-    INCOMPATIBLE: "a list was read in two orders",
-    GARBAGE: "a value was read but never written",
-    BROKEN_INVARIANT: "an invariant of all serial executions was broken",
-    LOST_UPDATE: "several transactions read the same version and all replaced it",
+    AnomalyKind.G0: "transactions overwrote each other in turn",
+    AnomalyKind.G1A: "a transaction read an aborted write",
+    AnomalyKind.G1B: "a transaction read another one's intermediate write",
+    AnomalyKind.G1C: "information flowed in a circle",
+    AnomalyKind.G_SINGLE: "one read is older than something else that its transaction depends on",
+    AnomalyKind.G_NONADJACENT: "several reads are older than what others of the cycle saw, as in a long fork",
+    AnomalyKind.G2_ITEM: "transactions did not see each other's writes, as in write skew",
+    AnomalyKind.G2: "transactions did not see each other's rows when they looked for them by a predicate",
+    AnomalyKind.INTERNAL: "a transaction did not read what it had itself written or read",
+    AnomalyKind.DUPLICATE: "a list has an element twice",
+    AnomalyKind.INCOMPATIBLE: "a list was read in two orders",
+    AnomalyKind.GARBAGE: "a value was read but never written",
+    AnomalyKind.BROKEN_INVARIANT: "an invariant of all serial executions was broken",
+    AnomalyKind.LOST_UPDATE: "several transactions read the same version and all replaced it",
 }
 RULES_OUT = {
-    G0: "read uncommitted", DUPLICATE: "read uncommitted", INCOMPATIBLE: "read uncommitted",
-    GARBAGE: "read uncommitted", INTERNAL: "read uncommitted", G1A: "read committed",
-    G1B: "read committed", G1C: "read committed", LOST_UPDATE: "snapshot isolation",
-    BROKEN_INVARIANT: "serializable", G_SINGLE: "snapshot isolation",
-    G_NONADJACENT: "snapshot isolation", G2_ITEM: "repeatable read", G2: "serializable",
-}  # fmt: skip
+    AnomalyKind.G0: "read uncommitted",
+    AnomalyKind.DUPLICATE: "read uncommitted",
+    AnomalyKind.INCOMPATIBLE: "read uncommitted",
+    AnomalyKind.GARBAGE: "read uncommitted",
+    AnomalyKind.INTERNAL: "read uncommitted",
+    AnomalyKind.G1A: "read committed",
+    AnomalyKind.G1B: "read committed",
+    AnomalyKind.G1C: "read committed",
+    AnomalyKind.LOST_UPDATE: "snapshot isolation",
+    AnomalyKind.BROKEN_INVARIANT: "serializable",
+    AnomalyKind.G_SINGLE: "snapshot isolation",
+    AnomalyKind.G_NONADJACENT: "snapshot isolation",
+    AnomalyKind.G2_ITEM: "repeatable read",
+    AnomalyKind.G2: "serializable",
+}
 
 
 @dataclass(frozen=True)
 class Anomaly:
     """One violation of strict serializability, with its proof.
 
-    `name` is one of MEANINGS, optionally with PROCESS_SUFFIX or REALTIME_SUFFIX. `message` is the evidence in several
+    `name` is an AnomalyKind, optionally with PROCESS_SUFFIX or REALTIME_SUFFIX. `message` is the evidence in several
     lines. `transactions` are those involved, in the order of the cycle if there is one.
     """
 
@@ -63,8 +79,8 @@ class Anomaly:
     transactions: tuple[HistoryTxn, ...]
 
     @property
-    def kind(self) -> str:
-        return self.name.removesuffix(PROCESS_SUFFIX).removesuffix(REALTIME_SUFFIX)
+    def kind(self) -> AnomalyKind:
+        return AnomalyKind(self.name.removesuffix(PROCESS_SUFFIX).removesuffix(REALTIME_SUFFIX))
 
     @property
     def rules_out(self) -> str:

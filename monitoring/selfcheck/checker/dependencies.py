@@ -22,14 +22,8 @@ from typing import Any, NamedTuple
 import networkx as nx
 
 from monitoring.selfcheck.checker.anomalies import (
-    DUPLICATE,
-    G1A,
-    G1B,
-    GARBAGE,
-    INCOMPATIBLE,
-    INTERNAL,
-    LOST_UPDATE,
     Anomaly,
+    AnomalyKind,
     anomaly,
 )
 from monitoring.selfcheck.checker.graph import (
@@ -44,16 +38,10 @@ from monitoring.selfcheck.checker.graph import (
     find_cycles,
 )
 from monitoring.selfcheck.checker.history import (
-    APPEND,
-    DID_NOT_HAPPEN,
-    HAPPENED,
-    INSERT,
-    LIST,
-    SCAN,
     UNKNOWN_VALUE,
-    VALUE,
-    WRITE,
     HistoryTxn,
+    OpKind,
+    TxnOutcome,
     WriteIndex,
     text,
 )
@@ -85,14 +73,16 @@ class Analyzer(ABC):
     result. Every value that is read from others must have a writer that may have committed."""
 
     # The kinds of MicroOp that write and read this kind of data.
-    write: str
-    read: str
+    write: OpKind
+    read: OpKind
 
     def __init__(self, history: list[HistoryTxn]) -> None:
         self.inferred = Inferences()
         self.history = history
         self.writers = WriteIndex(history, self.write)
-        self.reads = [read for txn in history if txn.outcome == HAPPENED for read in self._external_reads(txn)]
+        self.reads = [
+            read for txn in history if txn.outcome == TxnOutcome.HAPPENED for read in self._external_reads(txn)
+        ]
 
     # -- what differs between kinds
 
@@ -144,7 +134,7 @@ class Analyzer(ABC):
             yield ExternalRead(txn, key, before)
 
     def _report_internal(self, txn: HistoryTxn, message: str) -> None:
-        self.inferred.report(INTERNAL, f"{txn} read {message}:", txn)
+        self.inferred.report(AnomalyKind.INTERNAL, f"{txn} read {message}:", txn)
 
     # -- the writers of a read
 
@@ -153,16 +143,16 @@ class Analyzer(ABC):
         is_valid = True
         parts = self.parts(value)
         if len(set(parts)) < len(parts):
-            self.inferred.report(DUPLICATE, f"{txn} read {text(value)} of {key}:", txn)
+            self.inferred.report(AnomalyKind.DUPLICATE, f"{txn} read {text(value)} of {key}:", txn)
             is_valid = False
         for part in parts:
             writer = self.writers.of(key, part)
             if writer is None:
-                self.inferred.report(GARBAGE, f"{txn} read {text(part)} of {key}, which nobody wrote:", txn)
+                self.inferred.report(AnomalyKind.GARBAGE, f"{txn} read {text(part)} of {key}, which nobody wrote:", txn)
                 is_valid = False
-            elif writer.outcome == DID_NOT_HAPPEN:
+            elif writer.outcome == TxnOutcome.DID_NOT_HAPPEN:
                 message = f"{txn} read {text(part)} of {key}, and {writer} did not happen:"
-                self.inferred.report(G1A, message, txn, writer)
+                self.inferred.report(AnomalyKind.G1A, message, txn, writer)
                 is_valid = False
             self.writers.seen.add((key, part))
         return is_valid
@@ -176,7 +166,7 @@ class Analyzer(ABC):
         if writer is read.txn or last == part:
             return False
         message = f"{read.txn} read {text(part)} of {read.key}, and {writer} then wrote {text(last)} to it:"
-        self.inferred.report(G1B, message, read.txn, writer)
+        self.inferred.report(AnomalyKind.G1B, message, read.txn, writer)
         return True
 
     # -- lost updates
@@ -190,7 +180,9 @@ class Analyzer(ABC):
         for (key, value), replacing in versions.items():
             if len(replacing) > 1:
                 all_of = " and ".join(map(str, replacing))
-                self.inferred.report(LOST_UPDATE, f"{all_of} read {text(value)} of {key} and wrote it:", *replacing)
+                self.inferred.report(
+                    AnomalyKind.LOST_UPDATE, f"{all_of} read {text(value)} of {key} and wrote it:", *replacing
+                )
 
 
 class ListAnalyzer(Analyzer):
@@ -200,8 +192,8 @@ class ListAnalyzer(Analyzer):
     everything that was read.
     """
 
-    write = APPEND
-    read = LIST
+    write = OpKind.APPEND
+    read = OpKind.LIST
 
     def without_own_writes(self, value: Any, own_writes: list[Any]) -> Any:
         index = len(value) - len(own_writes)
@@ -239,7 +231,7 @@ class ListAnalyzer(Analyzer):
         message = (
             f"{read.key} was read as {text(read.value)} by {read.txn} and as {text(longest.value)} by {longest.txn}:"
         )
-        self.inferred.report(INCOMPATIBLE, message, read.txn, longest.txn)
+        self.inferred.report(AnomalyKind.INCOMPATIBLE, message, read.txn, longest.txn)
         return False
 
     def _unread(self) -> dict[Hashable, list[tuple[Any, HistoryTxn]]]:
@@ -302,8 +294,8 @@ class RegisterAnalyzer(Analyzer):
     B if a transaction that used A ended before one that used B began. A cycle that needs this is a real-time anomaly.
     """
 
-    write = WRITE
-    read = VALUE
+    write = OpKind.WRITE
+    read = OpKind.VALUE
 
     def without_own_writes(self, value: Any, own_writes: list[Any]) -> Any:
         if own_writes and value != own_writes[-1]:
@@ -409,8 +401,8 @@ class SetAnalyzer(Analyzer):
     anti-dependency.
     """
 
-    write = INSERT
-    read = SCAN
+    write = OpKind.INSERT
+    read = OpKind.SCAN
 
     def without_own_writes(self, value: Any, own_writes: list[Any]) -> Any:
         if not value.issuperset(own_writes):
@@ -446,10 +438,10 @@ def realtime_order(history: Iterable[HistoryTxn]) -> Iterator[tuple[HistoryTxn, 
 
     Aborted transactions are left out. One with an unknown outcome may commit at any later time, so it precedes nothing.
     """
-    candidates = [txn for txn in history if txn.outcome != DID_NOT_HAPPEN]
+    candidates = [txn for txn in history if txn.outcome != TxnOutcome.DID_NOT_HAPPEN]
     # An event is (time, is_end, index). At equal times the beginnings sort first, so such transactions are concurrent.
     events = [(txn.begun, False, index) for index, txn in enumerate(candidates)]
-    events += [(txn.ended, True, index) for index, txn in enumerate(candidates) if txn.outcome == HAPPENED]
+    events += [(txn.ended, True, index) for index, txn in enumerate(candidates) if txn.outcome == TxnOutcome.HAPPENED]
     latest: dict[int, None] = {}  # ended transactions that no other ended one has followed
     before: dict[int, list[int]] = {}  # the direct predecessors of each running transaction
     for _, is_end, index in sorted(events):
@@ -469,11 +461,11 @@ def order_edges(history: list[HistoryTxn]) -> Iterator[Edge]:
     last_committed: dict[object, HistoryTxn] = {}
     for txn in sorted(history, key=lambda txn: txn.begun):
         before = last_committed.get(txn.process)
-        if txn.outcome == DID_NOT_HAPPEN:
+        if txn.outcome == TxnOutcome.DID_NOT_HAPPEN:
             continue
         if before is not None and before.ended <= txn.begun:
             yield Edge(PROCESS, before, txn, "the same client requested {} and then {}", ())
-        if txn.outcome == HAPPENED:
+        if txn.outcome == TxnOutcome.HAPPENED:
             last_committed[txn.process] = txn
 
 

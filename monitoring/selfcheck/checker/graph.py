@@ -146,12 +146,12 @@ class CycleSearch:
         """
         plain = WW | WR | order
         anti = ANTI | (order & NEEDS_REALTIME)
-        yield names.G0, self._shortest(WW | order)
-        yield names.G1C, self._shortest(plain)
-        yield names.G_SINGLE, self._single(plain, anti)
-        yield names.G_NONADJACENT, self._nonadjacent(plain, anti)
-        yield names.G2_ITEM, self._shortest(plain | RW)
-        yield names.G2, self._shortest(plain | ANTI)
+        yield names.AnomalyKind.G0, self._shortest(WW | order)
+        yield names.AnomalyKind.G1C, self._shortest(plain)
+        yield names.AnomalyKind.G_SINGLE, self._single(plain, anti)
+        yield names.AnomalyKind.G_NONADJACENT, self._nonadjacent(plain, anti)
+        yield names.AnomalyKind.G2_ITEM, self._shortest(plain | RW)
+        yield names.AnomalyKind.G2, self._shortest(plain | ANTI)
 
     def _shortest(self, kinds: int) -> list[Edge]:
         return self._edges(_short_cycle(self._subgraph(kinds)), kinds)

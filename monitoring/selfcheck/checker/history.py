@@ -11,21 +11,32 @@ Keys of different kinds are independent.
 
 from collections.abc import Callable, Hashable, Iterable, Iterator
 from dataclasses import dataclass
+from enum import StrEnum
 from typing import Any, NamedTuple
 
-# The kinds of operations.
-APPEND = "append"
-LIST = "list"
-WRITE = "write"
-VALUE = "value"
-INSERT = "insert"
-SCAN = "scan"
-WRITES = (APPEND, WRITE, INSERT)
 
-# The outcomes of a transaction: it committed, it did not, or its client never found out.
-HAPPENED = "happened"
-DID_NOT_HAPPEN = "did_not_happen"
-UNKNOWN = "unknown"
+class OpKind(StrEnum):
+    """What an operation does with its key."""
+
+    APPEND = "append"
+    LIST = "list"  # reads what was appended
+    WRITE = "write"
+    VALUE = "value"  # reads what was written
+    INSERT = "insert"
+    SCAN = "scan"  # reads what was inserted
+
+
+WRITES = (OpKind.APPEND, OpKind.WRITE, OpKind.INSERT)
+
+
+class TxnOutcome(StrEnum):
+    """What a client has learned about the end of its transaction."""
+
+    HAPPENED = "happened"  # it committed
+    DID_NOT_HAPPEN = "did_not_happen"
+    UNKNOWN = "unknown"  # the client never found out
+
+
 UNKNOWN_VALUE: Any = object()
 """Stands for the value of a read whose answer never arrived."""
 
@@ -33,7 +44,7 @@ UNKNOWN_VALUE: Any = object()
 class MicroOp(NamedTuple):
     """Describes one read or write, with the value that was read or written."""
 
-    kind: str
+    kind: OpKind
     key: Hashable
     value: Any = UNKNOWN_VALUE
 
@@ -54,7 +65,7 @@ class HistoryTxn:
     number: int
     process: Hashable
     operations: list[MicroOp]
-    outcome: str
+    outcome: TxnOutcome
     begun: int
     ended: int
 
@@ -63,7 +74,7 @@ class HistoryTxn:
 
     def describe(self) -> str:
         """Describes its client, its operations, and its outcome unless it committed."""
-        outcome = "" if self.outcome == HAPPENED else f" ({self.outcome.replace('_', ' ')})"
+        outcome = "" if self.outcome == TxnOutcome.HAPPENED else f" ({self.outcome.replace('_', ' ')})"
         return f"{self} of {self.process}{outcome}: {'; '.join(map(str, self.operations))}"
 
 
@@ -74,7 +85,7 @@ class WriteIndex:
     committed too.
     """
 
-    def __init__(self, history: Iterable[HistoryTxn], kind: str) -> None:
+    def __init__(self, history: Iterable[HistoryTxn], kind: OpKind) -> None:
         self._writers: dict[tuple[Hashable, Any], HistoryTxn] = {}
         self._written: dict[tuple[HistoryTxn, Hashable], list[Any]] = {}
         self.seen: set[tuple[Hashable, Any]] = set()
@@ -98,7 +109,7 @@ class WriteIndex:
     def happened(self) -> Iterator[tuple[Hashable, Any, HistoryTxn]]:
         """Yields (key, value, writer) for every write that certainly committed, including intermediate ones."""
         for (key, value), txn in self._writers.items():
-            if txn.outcome == HAPPENED or (txn.outcome == UNKNOWN and (key, value) in self.seen):
+            if txn.outcome == TxnOutcome.HAPPENED or (txn.outcome == TxnOutcome.UNKNOWN and (key, value) in self.seen):
                 yield key, value, txn
 
 

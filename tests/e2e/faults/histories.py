@@ -20,7 +20,7 @@ from pathlib import Path
 from random import Random
 from typing import Any
 
-from monitoring.checks.states import OK
+from monitoring.checks.states import HealthState
 from monitoring.selfcheck.run import SelfCheckOptions, WorkloadResult, run
 from tests.e2e.faults.proxy import NO_FAULTS, MessageFaults, Proxies
 from tests.support.clocks import faketime_path
@@ -176,7 +176,7 @@ def failures(findings: Sequence[WorkloadResult]) -> list[str]:
     return [
         "\n".join([f"{each.workload}: {each.state}: {each.message}", *each.anomalies])
         for each in findings
-        if each.state != OK
+        if each.state != HealthState.OK
     ] or ([] if findings else ["the workloads were not carried out"])
 
 

@@ -16,15 +16,10 @@ import pytest
 
 from monitoring.selfcheck.checker.dependencies import check
 from monitoring.selfcheck.checker.history import (
-    APPEND,
-    DID_NOT_HAPPEN,
-    HAPPENED,
-    INSERT,
-    LIST,
-    SCAN,
-    UNKNOWN,
     HistoryTxn,
     MicroOp,
+    OpKind,
+    TxnOutcome,
 )
 from tests.e2e.faults.histories import FAULT_S, Nemesis, faulty_cluster
 from tests.support.sql_server import SqlServer
@@ -39,14 +34,14 @@ CREATE TABLE members (id serial PRIMARY KEY, list int REFERENCES lists INITIALLY
 CREATE INDEX ON members (list)"""
 _APPEND = "UPDATE lists SET items = items || ' {value}'"
 STATEMENTS = [
-    (APPEND, _APPEND + " WHERE id = {key}"),
-    (APPEND, _APPEND + ", code = {key} WHERE id = {key}"),
-    (APPEND, _APPEND + " WHERE code = {key}"),
-    (INSERT, "INSERT INTO members (list, value) VALUES ({key}, {value})"),
-    (LIST, "SELECT items FROM lists WHERE id = {key}"),
-    (LIST, "SELECT items FROM lists WHERE code = {key}"),
-    (SCAN, "SELECT value FROM members WHERE list = {key}"),
-    (SCAN, "SELECT value FROM lists JOIN members ON list = lists.id WHERE code = {key}"),
+    (OpKind.APPEND, _APPEND + " WHERE id = {key}"),
+    (OpKind.APPEND, _APPEND + ", code = {key} WHERE id = {key}"),
+    (OpKind.APPEND, _APPEND + " WHERE code = {key}"),
+    (OpKind.INSERT, "INSERT INTO members (list, value) VALUES ({key}, {value})"),
+    (OpKind.LIST, "SELECT items FROM lists WHERE id = {key}"),
+    (OpKind.LIST, "SELECT items FROM lists WHERE code = {key}"),
+    (OpKind.SCAN, "SELECT value FROM members WHERE list = {key}"),
+    (OpKind.SCAN, "SELECT value FROM lists JOIN members ON list = lists.id WHERE code = {key}"),
 ]
 AUTOCOMMIT = ""
 READ_COMMITTED = "BEGIN ISOLATION LEVEL READ COMMITTED"
@@ -61,7 +56,7 @@ class Workload:
         self._numbers = itertools.count()
 
     def commits(self) -> int:
-        return sum(each.outcome == HAPPENED for each in list(self.history))
+        return sum(each.outcome == TxnOutcome.HAPPENED for each in list(self.history))
 
     def client(self, seed: int) -> None:
         rng = Random(seed)
@@ -74,7 +69,7 @@ class Workload:
 
     def _begin(self) -> HistoryTxn:
         number = next(self._numbers)
-        return HistoryTxn(number, number, [], HAPPENED, time.monotonic_ns(), 0)
+        return HistoryTxn(number, number, [], TxnOutcome.HAPPENED, time.monotonic_ns(), 0)
 
     def _end(self, txn: HistoryTxn) -> None:
         txn.ended = time.monotonic_ns()
@@ -87,19 +82,21 @@ class Workload:
             connection.execute(begin)
             for key in rng.sample(range(KEYS), 3 if begin else 1):
                 kind, sql = rng.choice(STATEMENTS)
-                if kind in (APPEND, INSERT):
+                if kind in (OpKind.APPEND, OpKind.INSERT):
                     txn.operations.append(MicroOp(kind, key, value := next(self._numbers)))
                     connection.execute(sql.format(key=key, value=value))
                     continue
                 reader = self._begin() if begin == READ_COMMITTED else txn
                 values = [row[0] for row in connection.execute(sql.format(key=key))]
-                found = frozenset(values) if kind == SCAN else tuple(map(int, values[0].split()))
+                found = frozenset(values) if kind == OpKind.SCAN else tuple(map(int, values[0].split()))
                 reader.operations.append(MicroOp(kind, key, found))
                 if reader is not txn:
                     self._end(reader)
             connection.commit()
         except psycopg.OperationalError as error:
-            txn.outcome = DID_NOT_HAPPEN if error.sqlstate in ("40001", "40P01", "57P01") else UNKNOWN
+            txn.outcome = (
+                TxnOutcome.DID_NOT_HAPPEN if error.sqlstate in ("40001", "40P01", "57P01") else TxnOutcome.UNKNOWN
+            )
         self._end(txn)
         connection.rollback()
 

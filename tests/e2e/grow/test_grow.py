@@ -10,7 +10,7 @@ import pytest
 
 from monitoring.checks.base import StatusPoll
 from monitoring.checks.rules import GroupLeader, ReplicaLag
-from monitoring.checks.states import OK
+from monitoring.checks.states import HealthState
 from tests.support.cluster import ROOT, running_cluster
 from tests.support.waiting import eventually
 
@@ -35,7 +35,9 @@ def test_a_shard_splits_and_a_joining_node_takes_one_half(tmp_path: Path) -> Non
         assert sum(counts.values()) == 100
         poll = StatusPoll(status := cluster.complete_status())
         assert [each["group"] for each in status["groups"] if each["retired"]] == ["s1"]
-        assert {each.state for check in (GroupLeader(), ReplicaLag()) for each in check.evaluate(poll, {})} == {OK}
+        assert {each.state for check in (GroupLeader(), ReplicaLag()) for each in check.evaluate(poll, {})} == {
+            HealthState.OK
+        }
 
 
 @pytest.mark.alone

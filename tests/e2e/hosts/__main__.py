@@ -17,7 +17,7 @@ from datetime import timedelta
 from pathlib import Path
 
 from monitoring.selfcheck.checker.dependencies import check
-from monitoring.selfcheck.checker.history import APPEND, DID_NOT_HAPPEN, HistoryTxn
+from monitoring.selfcheck.checker.history import HistoryTxn, OpKind, TxnOutcome
 from tests.e2e.hosts import network
 from tests.e2e.hosts.clients import OWNER, rest_client
 from tests.e2e.hosts.network import CUTS, Machine
@@ -65,10 +65,12 @@ def lost_commits(bed: Testbed, final: HistoryTxn) -> list[HistoryTxn]:
     """Returns the acknowledged transactions that the final state lacks, and checks the history without them."""
     present = {value for read in final.operations for value in read.value}
     for txn in bed.clients.history:
-        assert len({each.value in present for each in txn.operations if each.kind == APPEND}) == 1, txn.describe()
+        assert len({each.value in present for each in txn.operations if each.kind == OpKind.APPEND}) == 1, (
+            txn.describe()
+        )
     lost = [txn for txn in bed.clients.writes() if txn.operations[0].value not in present]
     for txn in lost:
-        txn.outcome = DID_NOT_HAPPEN
+        txn.outcome = TxnOutcome.DID_NOT_HAPPEN
     verdict = check([*bed.clients.history, final])
     assert verdict.holds, "\n".join(map(str, verdict.anomalies))
     assert all(verdict.edges[kind] for kind in ("ww", "wr", "rw")), verdict.edges

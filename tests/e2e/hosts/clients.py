@@ -23,7 +23,12 @@ from django.db import models, transaction
 from django.db.models.functions import Concat
 from psycopg import IsolationLevel
 
-from monitoring.selfcheck.checker.history import APPEND, DID_NOT_HAPPEN, HAPPENED, LIST, UNKNOWN, HistoryTxn, MicroOp
+from monitoring.selfcheck.checker.history import (
+    HistoryTxn,
+    MicroOp,
+    OpKind,
+    TxnOutcome,
+)
 from tests.support.waiting import TIMEOUT_S, eventually
 
 URL = "https://store.example.com"
@@ -33,8 +38,8 @@ MOVE_S = 5.0
 PAUSE_S = 0.2
 OWNER = "Confidential Customer"  # every append writes this too, and the capture must not show it
 SQL = {
-    APPEND: "UPDATE shop_ledger SET entries = entries || $2, owner = $3 WHERE id = $1",
-    LIST: "SELECT entries, owner FROM shop_ledger WHERE id = $1",
+    OpKind.APPEND: "UPDATE shop_ledger SET entries = entries || $2, owner = $3 WHERE id = $1",
+    OpKind.LIST: "SELECT entries, owner FROM shop_ledger WHERE id = $1",
 }
 
 
@@ -66,7 +71,7 @@ def create_model(databases: dict[str, Any]) -> Any:
 
 
 def _read(key: Any, entries: str) -> MicroOp:
-    return MicroOp(LIST, key, tuple(map(int, entries.split())))
+    return MicroOp(OpKind.LIST, key, tuple(map(int, entries.split())))
 
 
 class Clients:
@@ -105,7 +110,9 @@ class Clients:
 
     def writes(self) -> list[HistoryTxn]:
         """Returns the acknowledged transactions, each of which begins with an append."""
-        return [txn for txn in list(self.history) if txn.outcome == HAPPENED and txn.process in self._running]
+        return [
+            txn for txn in list(self.history) if txn.outcome == TxnOutcome.HAPPENED and txn.process in self._running
+        ]
 
     def longest_wait_s(self, kind: str, since_ns: int) -> float:
         """Returns the longest time in which one of the clients of a kind had no commit."""
@@ -117,14 +124,16 @@ class Clients:
         begun = time.monotonic_ns()
         reads = [_read(each.id, each.entries) for each in self._ledgers.all()]
         db.connection.close()
-        return HistoryTxn(next(self._numbers), "final", reads, HAPPENED, begun, time.monotonic_ns())
+        return HistoryTxn(next(self._numbers), "final", reads, TxnOutcome.HAPPENED, begun, time.monotonic_ns())
 
     def _run(self, name: str, transact: Callable[[list[MicroOp]], str]) -> None:
         rng = Random(name)
         while not self._stopped.wait(PAUSE_S):
             first = int((time.monotonic() - self._began) / MOVE_S) % (LISTS - IN_USE)
             operations = [
-                MicroOp(LIST, key) if index and rng.random() < 0.5 else MicroOp(APPEND, key, next(self._numbers))
+                MicroOp(OpKind.LIST, key)
+                if index and rng.random() < 0.5
+                else MicroOp(OpKind.APPEND, key, next(self._numbers))
                 for index, key in enumerate(sorted(rng.sample(range(first, first + IN_USE), 3)))
             ]
             begun = time.monotonic_ns()
@@ -132,23 +141,25 @@ class Clients:
             self.history.append(HistoryTxn(next(self._numbers), name, operations, outcome, begun, time.monotonic_ns()))
 
     def _django(self, operations: list[MicroOp]) -> str:
-        outcome = DID_NOT_HAPPEN
+        outcome = TxnOutcome.DID_NOT_HAPPEN
         try:
             with transaction.atomic():
                 for index, (kind, key, value) in enumerate(operations):
                     ledger = self._ledgers.filter(id=key)
-                    if kind == APPEND:
+                    if kind == OpKind.APPEND:
                         ledger.update(
                             entries=Concat("entries", models.Value(f" {value}"), output_field=models.TextField()),
                             owner=OWNER,
                         )
                     else:
                         operations[index] = _read(key, ledger.get().entries)
-                outcome = UNKNOWN
+                outcome = TxnOutcome.UNKNOWN
         except (db.OperationalError, db.InterfaceError) as error:
             db.connection.close()
-            return DID_NOT_HAPPEN if getattr(error.__cause__, "sqlstate", "") in ("40001", "40P01") else outcome
-        return HAPPENED
+            return (
+                TxnOutcome.DID_NOT_HAPPEN if getattr(error.__cause__, "sqlstate", "") in ("40001", "40P01") else outcome
+            )
+        return TxnOutcome.HAPPENED
 
 
 class _RestTransactions:
@@ -157,17 +168,17 @@ class _RestTransactions:
 
     def __call__(self, operations: list[MicroOp]) -> str:
         statements = [
-            {"sql": SQL[kind], "params": [key, f" {value}", OWNER] if kind == APPEND else [key]}
+            {"sql": SQL[kind], "params": [key, f" {value}", OWNER] if kind == OpKind.APPEND else [key]}
             for kind, key, value in operations
         ]
         try:
             response = self._client.post("/api/v1/transactions", json={"statements": statements})
         except httpx.TransportError:
-            return UNKNOWN
+            return TxnOutcome.UNKNOWN
         if not response.is_success:
             assert response.status_code in (409, 503, 504) or response.json()["code"] == "results_lost", response.text
             return response.json()["outcome"]
         for index, result in enumerate(response.json()["results"]):
-            if operations[index].kind == LIST:
+            if operations[index].kind == OpKind.LIST:
                 operations[index] = _read(operations[index].key, result["rows"][0][0])
-        return HAPPENED
+        return TxnOutcome.HAPPENED

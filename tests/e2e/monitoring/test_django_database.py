@@ -36,11 +36,12 @@ from django.utils import timezone
 from django_celery_beat.models import PeriodicTask
 from monitoring.health.record import CheckRun, prune, record
 from monitoring.checks.rules import CHECKS
-from monitoring.checks.states import STATES, CheckSample
+from monitoring.checks.states import CheckSample, HealthState
 
 for turn in range(int(sys.argv[1])):
     for check in CHECKS:
-        samples = [CheckSample(f"n{node}", STATES[(turn + node) % 4], f"turn {turn}", turn) for node in range(3)]
+        states = list(HealthState)
+        samples = [CheckSample(f"n{node}", states[(turn + node) % 4], f"turn {turn}", turn) for node in range(3)]
         record(CheckRun(uuid.uuid4().hex, check, timezone.now(), 1), samples, 1)
     session = SessionStore()
     session["turn"] = turn

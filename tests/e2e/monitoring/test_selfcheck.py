@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 import pytest
 from playwright.sync_api import Browser, expect
 
-from monitoring.checks.states import FAIL
+from monitoring.checks.states import HealthState
 from monitoring.selfcheck.run import SelfCheckOptions, WorkloadResult, run
 from tests.support.browser import Window
 from tests.support.cluster import ROOT, LocalCluster, running_cluster
@@ -152,7 +152,9 @@ def test_a_mutant_in_real_nodes_is_found(tmp_path: Path, bug: str, workloads: tu
     with running_cluster(tmp_path / "cluster", code=code) as cluster, cluster.client() as client:
         found: list[WorkloadResult] = []
         for _ in range(RUNS):
-            found = [each for each in run(client, SelfCheckOptions(4.0, 4, workloads)) if each.state == FAIL]
+            found = [
+                each for each in run(client, SelfCheckOptions(4.0, 4, workloads)) if each.state == HealthState.FAIL
+            ]
             if found:
                 break
     assert found, f"{bug} was not found in {RUNS} runs"

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 import yaml
 
-from monitoring.checks.base import MIB, StatusPoll
+from monitoring.checks.base import MIB, Source, StatusPoll
 from monitoring.checks.metric_rules import LockBlocking, MetricFacts
 from monitoring.checks.rules import CHECKS
 from monitoring.checks.states import SEVERITY, SubjectState, is_bad
@@ -145,7 +145,7 @@ EXPORTED = [check() for check in CHECKS.values() if check().promql()]
 
 @pytest.mark.parametrize(("scenario", "alert"), SCENARIOS)
 def test_our_checks_raise_exactly_the_expected_alert(scenario, alert):
-    facts = {"status": scenario.poll(), "metrics": scenario.readings()}
+    facts = {Source.STATUS: scenario.poll(), Source.METRICS: scenario.readings()}
     found = [(check.name, each) for check in EXPORTED for each in check.evaluate(facts[check.source], {})]
     assert ", ".join(f"{name} {each.subject} {each.state}" for name, each in found if is_bad(each.state)) == alert
 

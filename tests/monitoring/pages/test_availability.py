@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 from django.test import Client
 
-from monitoring.health.availability import ALL, AT_RISK, NOT_AT_ALL, PARTLY, availability
+from monitoring.health.availability import Coverage, availability
 from tests.support.fake_admin import FakeCluster
 from tests.support.statuses import group, node, status
 from txstore.errors import Unavailable
@@ -24,17 +24,17 @@ def with_nodes_down(*down: int, size: int = 3) -> dict[str, Any]:
 @pytest.mark.parametrize(
     ("found", "state", "detail"),
     [
-        (status(), ALL, "any one node"),
-        (with_nodes_down(size=1), AT_RISK, "three replicas"),
-        (with_nodes_down(3), AT_RISK, "n3 did not answer"),
-        (with_nodes_down(3, size=5), ALL, "n3 did not answer. It tolerates the failure of any one node"),
-        (with_nodes_down(2, 3), NOT_AT_ALL, "n2 and n3 did not answer. There is no majority in any group"),
-        (status(groups=[group("c1"), group("s1", learners=[3])]), AT_RISK, "three replicas"),
-        (status(groups=[group("c1"), group("s1", stopped={2: "damaged"})]), AT_RISK, "stopped on n2"),
-        (status(groups=[group("c1"), group("s1"), group("s2", leader=None)]), PARTLY, "no leader in s2"),
-        (status(groups=[group("c1", leader=None), group("s1")]), NOT_AT_ALL, "no leader in c1"),
-        (status([node(1, refusal="full"), node(2), node(3)]), PARTLY, "n1 cannot write"),
-        (status([node(1), node(2, refusal="full"), node(3)]), AT_RISK, "n2 cannot write"),
+        (status(), Coverage.ALL, "any one node"),
+        (with_nodes_down(size=1), Coverage.AT_RISK, "three replicas"),
+        (with_nodes_down(3), Coverage.AT_RISK, "n3 did not answer"),
+        (with_nodes_down(3, size=5), Coverage.ALL, "n3 did not answer. It tolerates the failure of any one node"),
+        (with_nodes_down(2, 3), Coverage.NOT_AT_ALL, "n2 and n3 did not answer. There is no majority in any group"),
+        (status(groups=[group("c1"), group("s1", learners=[3])]), Coverage.AT_RISK, "three replicas"),
+        (status(groups=[group("c1"), group("s1", stopped={2: "damaged"})]), Coverage.AT_RISK, "stopped on n2"),
+        (status(groups=[group("c1"), group("s1"), group("s2", leader=None)]), Coverage.PARTLY, "no leader in s2"),
+        (status(groups=[group("c1", leader=None), group("s1")]), Coverage.NOT_AT_ALL, "no leader in c1"),
+        (status([node(1, refusal="full"), node(2), node(3)]), Coverage.PARTLY, "n1 cannot write"),
+        (status([node(1), node(2, refusal="full"), node(3)]), Coverage.AT_RISK, "n2 cannot write"),
     ],
 )
 def test_the_state_follows_from_the_majorities(found: dict[str, Any], state: str, detail: str) -> None:
@@ -49,7 +49,7 @@ def test_a_page_has_the_banner_without_asking_the_store(admin_client: Client, cl
 
 
 def test_good_news_is_not_repeated_once_no_node_answers(admin_client: Client, cluster: FakeCluster) -> None:
-    assert admin_client.get("/admin/availability/").json()["state"] == ALL
+    assert admin_client.get("/admin/availability/").json()["state"] == Coverage.ALL
     cluster.responses["status"] = Unavailable("no node answers")
-    assert admin_client.get("/admin/availability/").json()["state"] == NOT_AT_ALL
+    assert admin_client.get("/admin/availability/").json()["state"] == Coverage.NOT_AT_ALL
     assert Client().get("/admin/availability/").status_code == 401

@@ -68,11 +68,11 @@ def test_a_timeline_has_a_lane_for_each_group_and_node_in_order_of_their_first_s
     assert [(lane["name"], lane["node"]) for lane in timeline["lanes"]] == [("gateway", "n2"), ("s2", "n3")]
     assert [point["left"] for point in timeline["lanes"][1]["points"]] == ["10.00", "50.00", "100.00"]
     assert [(span["phase"], span["left"], span["width"]) for span in timeline["lanes"][1]["spans"]] == [
-        (charts.RUN, "10.00", "40.00"),
-        (charts.LOG, "50.00", "50.00"),
+        (charts.Phase.RUN, "10.00", "40.00"),
+        (charts.Phase.LOG, "50.00", "50.00"),
     ]
     assert [tick["text"] for tick in timeline["ticks"]] == ["0 µs", "333 µs", "666 µs", "1.0 ms"]
-    assert {one["phase"] for one in timeline["phases"]} == {charts.RUN, charts.LOG}
+    assert {one["phase"] for one in timeline["phases"]} == {charts.Phase.RUN, charts.Phase.LOG}
 
 
 def test_only_the_first_replica_to_apply_a_decision_extends_the_timeline() -> None:

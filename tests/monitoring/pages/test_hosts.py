@@ -11,7 +11,7 @@ from django.test import Client
 
 from txstore.server.config.data_dir import DataDir, Host, Topology
 from txstore.server.hosts import setup
-from txstore.server.launcher.supervisor import DOWN, ProgramState
+from txstore.server.launcher.supervisor import ProgramState, RunState
 
 pytestmark = pytest.mark.django_db
 PAGE = "/admin/cluster/hosts/"
@@ -25,7 +25,9 @@ def _two_hosts(settings, tmp_path, cluster) -> None:
     setup.create_first(data_dir, own, Topology(nodes=1), {}, "")
     data_dir.hosts_file.write_bytes(msgspec.json.encode([own, dead]))
     data_dir.log_file("sql").write_bytes(b"forgotten\n" + b"line\n" * 300 + b"<b>newest</b> \xff")
-    state = ProgramState("sql", str(data_dir.log_file("sql")), DOWN, datetime.now(UTC), 2, "was ended by SIGKILL")
+    state = ProgramState(
+        "sql", str(data_dir.log_file("sql")), RunState.DOWN, datetime.now(UTC), 2, "was ended by SIGKILL"
+    )
     data_dir.programs_file.write_bytes(msgspec.json.encode([state]))
 
 

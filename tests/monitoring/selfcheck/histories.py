@@ -14,21 +14,21 @@ from itertools import permutations
 from typing import Any, NamedTuple
 
 from monitoring.selfcheck.checker.history import (
-    APPEND,
-    DID_NOT_HAPPEN,
-    HAPPENED,
-    INSERT,
-    LIST,
-    SCAN,
-    UNKNOWN,
     UNKNOWN_VALUE,
-    VALUE,
-    WRITE,
     HistoryTxn,
     MicroOp,
+    OpKind,
+    TxnOutcome,
 )
 
-KINDS = {"a": APPEND, "l": LIST, "w": WRITE, "r": VALUE, "i": INSERT, "s": SCAN}
+KINDS = {
+    "a": OpKind.APPEND,
+    "l": OpKind.LIST,
+    "w": OpKind.WRITE,
+    "r": OpKind.VALUE,
+    "i": OpKind.INSERT,
+    "s": OpKind.SCAN,
+}
 
 
 class Line(NamedTuple):
@@ -39,16 +39,16 @@ class Line(NamedTuple):
     process: str
 
 
-def txn(text: str, begun: int = 0, ended: int = 9, outcome: str = HAPPENED, process: str = "") -> Line:
+def txn(text: str, begun: int = 0, ended: int = 9, outcome: str = TxnOutcome.HAPPENED, process: str = "") -> Line:
     return Line(text, begun, ended, outcome, process)
 
 
 def failed(text: str) -> Line:
-    return txn(text, outcome=DID_NOT_HAPPEN)
+    return txn(text, outcome=TxnOutcome.DID_NOT_HAPPEN)
 
 
 def unknown(text: str, begun: int = 0) -> Line:
-    return txn(text, begun, begun + 1, UNKNOWN)
+    return txn(text, begun, begun + 1, TxnOutcome.UNKNOWN)
 
 
 def history(*lines: Line | str) -> list[HistoryTxn]:
@@ -85,8 +85,8 @@ def _value(text: str) -> Any:
 def has_a_serial_order(transactions: Sequence[HistoryTxn]) -> bool:
     """Returns whether some order of the committed transactions, plus any of the unknown ones, explains all reads and
     respects sessions and real time. It is only feasible for a handful of transactions."""
-    committed = [each for each in transactions if each.outcome == HAPPENED]
-    uncertain = [each for each in transactions if each.outcome == UNKNOWN]
+    committed = [each for each in transactions if each.outcome == TxnOutcome.HAPPENED]
+    uncertain = [each for each in transactions if each.outcome == TxnOutcome.UNKNOWN]
     for chosen in range(1 << len(uncertain)):
         some = committed + [each for index, each in enumerate(uncertain) if chosen >> index & 1]
         if any(_explains(order) for order in permutations(some)):
@@ -106,23 +106,23 @@ def _explains(order: Sequence[HistoryTxn]) -> bool:
 
 def _precedes(one: HistoryTxn, other: HistoryTxn) -> bool:
     """Returns whether `one` precedes `other` in real time or in its client's session."""
-    if one.outcome != HAPPENED:
+    if one.outcome != TxnOutcome.HAPPENED:
         return False
     return one.ended < other.begun or (one.process == other.process and one.ended <= other.begun)
 
 
 def _run(store: dict[tuple[str, Any], Any], each: HistoryTxn) -> bool:
     """Applies the transaction to the store. Returns False if one of its reads does not match."""
-    initial_values = {LIST: (), VALUE: None, SCAN: frozenset()}
+    initial_values = {OpKind.LIST: (), OpKind.VALUE: None, OpKind.SCAN: frozenset()}
     for kind, key, value in each.operations:
-        if kind == APPEND:
-            store[LIST, key] = (*store.get((LIST, key), ()), value)
-        elif kind == WRITE:
-            store[VALUE, key] = value
-        elif kind == INSERT:
-            store[SCAN, key] = store.get((SCAN, key), frozenset()) | {value}
+        if kind == OpKind.APPEND:
+            store[OpKind.LIST, key] = (*store.get((OpKind.LIST, key), ()), value)
+        elif kind == OpKind.WRITE:
+            store[OpKind.VALUE, key] = value
+        elif kind == OpKind.INSERT:
+            store[OpKind.SCAN, key] = store.get((OpKind.SCAN, key), frozenset()) | {value}
         elif (
-            each.outcome == HAPPENED
+            each.outcome == TxnOutcome.HAPPENED
             and value is not UNKNOWN_VALUE
             and store.get((kind, key), initial_values[kind]) != value
         ):

@@ -6,9 +6,9 @@ from typing import Any
 
 import pytest
 
-from monitoring.selfcheck.checker.anomalies import BROKEN_INVARIANT, MEANINGS, RULES_OUT
+from monitoring.selfcheck.checker.anomalies import MEANINGS, RULES_OUT, AnomalyKind
 from monitoring.selfcheck.checker.dependencies import check
-from monitoring.selfcheck.checker.history import UNKNOWN, UNKNOWN_VALUE, MicroOp
+from monitoring.selfcheck.checker.history import UNKNOWN_VALUE, MicroOp, TxnOutcome
 from tests.monitoring.selfcheck.histories import failed, has_a_serial_order, history, txn, unknown
 
 VALID = {
@@ -24,7 +24,7 @@ VALID = {
     ],
     "a write with an unknown outcome never came": [unknown("a x 1, i g 1"), txn("l x [], s g {}", 20, 30)],
     "a client goes on after an unknown outcome, which comes later": [
-        txn("w x 1", 0, 1, UNKNOWN, "c"),
+        txn("w x 1", 0, 1, TxnOutcome.UNKNOWN, "c"),
         txn("r x -", 2, 3, process="c"),
         txn("r x 1", 4, 5, process="c"),
     ],
@@ -154,7 +154,7 @@ def test_a_known_anomaly_is_found_and_nothing_else(name: str) -> None:
 def test_every_anomaly_has_an_example_and_has_a_description() -> None:
     covered = {name for _, names in ANOMALOUS.values() for name in names}
     assert {name.removesuffix("-realtime").removesuffix("-process") for name in covered} == set(MEANINGS) - {
-        BROKEN_INVARIANT
+        AnomalyKind.BROKEN_INVARIANT
     }
     assert set(MEANINGS) == set(RULES_OUT)
 

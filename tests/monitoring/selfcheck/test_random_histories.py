@@ -17,30 +17,27 @@ from hypothesis import strategies as st
 from monitoring.selfcheck.checker.dependencies import check
 from monitoring.selfcheck.checker.graph import components
 from monitoring.selfcheck.checker.history import (
-    APPEND,
-    DID_NOT_HAPPEN,
-    HAPPENED,
-    INSERT,
-    LIST,
-    SCAN,
-    UNKNOWN,
-    VALUE,
-    WRITE,
     WRITES,
     HistoryTxn,
     MicroOp,
+    OpKind,
+    TxnOutcome,
 )
 from tests.monitoring.selfcheck.histories import has_a_serial_order
 
-INITIAL_VALUES: dict[str, Any] = {LIST: (), VALUE: None, SCAN: frozenset()}
-READ_OF_WRITE = {APPEND: LIST, WRITE: VALUE, INSERT: SCAN}
+INITIAL_VALUES: dict[str, Any] = {OpKind.LIST: (), OpKind.VALUE: None, OpKind.SCAN: frozenset()}
+READ_OF_WRITE = {OpKind.APPEND: OpKind.LIST, OpKind.WRITE: OpKind.VALUE, OpKind.INSERT: OpKind.SCAN}
 Store = dict[tuple[str, str], Any]
 
 
 def apply(store: Store, kind: str, key: str, value: Any) -> None:
     index = (READ_OF_WRITE[kind], key)
     before = store.get(index, INITIAL_VALUES[index[0]])
-    store[index] = {APPEND: lambda: (*before, value), WRITE: lambda: value, INSERT: lambda: before | {value}}[kind]()
+    store[index] = {
+        OpKind.APPEND: lambda: (*before, value),
+        OpKind.WRITE: lambda: value,
+        OpKind.INSERT: lambda: before | {value},
+    }[kind]()
 
 
 def execute(kinds: list[tuple[str, str]], store: Store, first: int) -> list[MicroOp]:
@@ -67,14 +64,24 @@ def serial(draw: Callable[..., Any], kinds: tuple[str, ...], limit: int) -> list
     history = []
     last = [(kind, key) for kind in kinds if kind not in WRITES for key in "xy"]
     for number, shape in enumerate([*draw(st.lists(shapes(kinds), max_size=limit)), last]):
-        outcome = draw(st.sampled_from((HAPPENED, HAPPENED, HAPPENED, DID_NOT_HAPPEN, UNKNOWN)))
-        took_place = draw(st.booleans()) if outcome == UNKNOWN else outcome == HAPPENED
+        outcome = draw(
+            st.sampled_from(
+                (
+                    TxnOutcome.HAPPENED,
+                    TxnOutcome.HAPPENED,
+                    TxnOutcome.HAPPENED,
+                    TxnOutcome.DID_NOT_HAPPEN,
+                    TxnOutcome.UNKNOWN,
+                )
+            )
+        )
+        took_place = draw(st.booleans()) if outcome == TxnOutcome.UNKNOWN else outcome == TxnOutcome.HAPPENED
         operations = execute(shape, store if took_place else dict(store), 100 * number)
         point = 10 * number
         begun = point - draw(st.integers(0, 25))
         ended = point + draw(st.integers(0, 25))
         history.append(HistoryTxn(number, number, operations, outcome, begun, ended))
-    history[-1].outcome = HAPPENED
+    history[-1].outcome = TxnOutcome.HAPPENED
     return history
 
 
@@ -92,14 +99,14 @@ def arbitrary(draw: Callable[..., Any], kinds: tuple[str, ...]) -> list[HistoryT
                     apply(store, kind, key, value)
         done.append(execute(shape, store, 100 * number))
     times = [sorted(draw(st.tuples(st.integers(0, 9), st.integers(0, 9)))) for _ in done]
-    outcomes = st.sampled_from((HAPPENED, HAPPENED, HAPPENED, UNKNOWN))
+    outcomes = st.sampled_from((TxnOutcome.HAPPENED, TxnOutcome.HAPPENED, TxnOutcome.HAPPENED, TxnOutcome.UNKNOWN))
     return [
         HistoryTxn(number, number, operations, draw(outcomes), *times[number]) for number, operations in enumerate(done)
     ]
 
 
 ALL = tuple(READ_OF_WRITE) + tuple(INITIAL_VALUES)
-LISTS_AND_SETS = (APPEND, LIST, INSERT, SCAN)
+LISTS_AND_SETS = (OpKind.APPEND, OpKind.LIST, OpKind.INSERT, OpKind.SCAN)
 
 
 @given(serial(ALL, 30))
@@ -113,12 +120,12 @@ def test_a_history_with_an_anomaly_has_no_serial_order(history: list[HistoryTxn]
         assert not has_a_serial_order(history)
 
 
-@given(arbitrary(LISTS_AND_SETS), st.permutations((APPEND, INSERT)))
+@given(arbitrary(LISTS_AND_SETS), st.permutations((OpKind.APPEND, OpKind.INSERT)))
 def test_no_anomaly_is_missed_in_lists_and_sets_that_are_read_at_the_end(
     history: list[HistoryTxn], kinds: list[str]
 ) -> None:
     for each in history:
-        each.outcome = HAPPENED
+        each.outcome = TxnOutcome.HAPPENED
     store: Store = {}
     for each in history:
         for kind, key, value in each.operations:
@@ -126,7 +133,7 @@ def test_no_anomaly_is_missed_in_lists_and_sets_that_are_read_at_the_end(
                 apply(store, kind, key, value)
     reads = [MicroOp(kind, key, value) for (kind, key), value in store.items()]
     assume(reads)
-    history = [*history, HistoryTxn(len(history), "reader", reads, HAPPENED, 100, 101)]
+    history = [*history, HistoryTxn(len(history), "reader", reads, TxnOutcome.HAPPENED, 100, 101)]
     assert (check(history).names == []) == has_a_serial_order(history)
 
 
@@ -142,9 +149,11 @@ def test_a_mutated_history_has_an_anomaly(history: list[HistoryTxn], data: st.Da
     writers = {
         (each.kind, each.key, each.value): txn for txn in history for each in txn.operations if each.kind in WRITES
     }
-    dropped = value[-1] if kind == LIST else data.draw(st.sampled_from(sorted(value)))
-    assume(writers[APPEND if kind == LIST else INSERT, key, dropped].outcome == HAPPENED)
-    last.operations[index] = MicroOp(kind, key, value[:-1] if kind == LIST else value - {dropped})
+    dropped = value[-1] if kind == OpKind.LIST else data.draw(st.sampled_from(sorted(value)))
+    assume(
+        writers[OpKind.APPEND if kind == OpKind.LIST else OpKind.INSERT, key, dropped].outcome == TxnOutcome.HAPPENED
+    )
+    last.operations[index] = MicroOp(kind, key, value[:-1] if kind == OpKind.LIST else value - {dropped})
     assert check(history).names != []
     assert all(txn in history for anomaly in check(history).anomalies for txn in anomaly.transactions)
 

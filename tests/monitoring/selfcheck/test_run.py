@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from monitoring.checks.states import FAIL, OK, UNKNOWN
+from monitoring.checks.states import HealthState
 from monitoring.selfcheck.bank import audit_book
 from monitoring.selfcheck.run import WORKLOADS, SelfCheckOptions, WorkloadResult, run, worst_state
 from monitoring.selfcheck.scratch import ORPHAN_AGE_S, RowSeeder, ScratchTables
@@ -31,7 +31,7 @@ def must_find(fault: str, wanted: dict[str, str]) -> None:
 
     def are_found() -> bool:
         for name, finding in findings(BrokenStore(fault), *missing).items():
-            if finding.state == FAIL:
+            if finding.state == HealthState.FAIL:
                 assert finding.anomalies, "a failure lists its anomalies"
                 if any(re.fullmatch(wanted[name], anomaly) for anomaly in finding.message.split(", ")):
                     del missing[name]
@@ -47,9 +47,12 @@ def test_a_store_that_keeps_its_promises_has_no_anomaly(fault: str) -> None:
 
     def have_all_run() -> bool:
         reported = findings(BrokenStore(fault))
-        assert worst_state(reported.values()) in (OK, UNKNOWN), [finding.anomalies for finding in reported.values()]
+        assert worst_state(reported.values()) in (HealthState.OK, HealthState.UNKNOWN), [
+            finding.anomalies for finding in reported.values()
+        ]
         assert all(
-            (each.state == OK) == (each.happened > 0) == (each.message == "no anomaly") for each in reported.values()
+            (each.state == HealthState.OK) == (each.happened > 0) == (each.message == "no anomaly")
+            for each in reported.values()
         )
         happened.update(name for name, finding in reported.items() if finding.happened)
         return happened == set(WORKLOADS)
@@ -98,12 +101,12 @@ class Refusing(BrokenStore):
 def test_a_check_that_could_do_nothing_says_so(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("monitoring.selfcheck.run.FINAL_READ_TIMEOUT_S", 0.2)
     reported = findings(Refusing(Unavailable("no quorum")), "causal-reverse", seconds=0.2)["causal-reverse"]
-    assert (reported.state, reported.message, reported.happened) == (UNKNOWN, "no transaction happened", 0)
+    assert (reported.state, reported.message, reported.happened) == (HealthState.UNKNOWN, "no transaction happened", 0)
 
 
 def test_a_rejected_request_is_reported_with_its_error() -> None:
     reported = findings(Refusing(BadRequest("no such thing")), "causal-reverse")["causal-reverse"]
-    assert reported.state == UNKNOWN
+    assert reported.state == HealthState.UNKNOWN
     assert "no such thing" in reported.message
 
 

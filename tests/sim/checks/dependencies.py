@@ -12,7 +12,7 @@ from typing import Any
 
 from monitoring.selfcheck.checker import history
 from monitoring.selfcheck.checker.dependencies import check as check_history
-from monitoring.selfcheck.checker.history import DID_NOT_HAPPEN, HAPPENED, UNKNOWN, UNKNOWN_VALUE
+from monitoring.selfcheck.checker.history import UNKNOWN_VALUE, TxnOutcome
 from tests.sim.checks.reference_model import require
 from tests.sim.coverage import count
 from tests.sim.workloads.lists import INITIAL, STEP_NAMES
@@ -22,8 +22,8 @@ from txstore.protocol.requests import Reply
 
 CYCLES = "17 dependencies"
 KINDS = {
-    "append": history.APPEND, "write": history.WRITE, "add_to_set": history.INSERT,
-    "items": history.LIST, "value": history.VALUE, "read_set": history.SCAN,
+    "append": history.OpKind.APPEND, "write": history.OpKind.WRITE, "add_to_set": history.OpKind.INSERT,
+    "items": history.OpKind.LIST, "value": history.OpKind.VALUE, "read_set": history.OpKind.SCAN,
 }  # fmt: skip
 
 
@@ -51,9 +51,9 @@ def transaction(operation: Operation) -> history.HistoryTxn:
 
 def outcome_of(operation: Operation) -> str:
     response = operation.response
-    if isinstance(response, StoreError) and response.info.outcome == DID_NOT_HAPPEN:
-        return DID_NOT_HAPPEN
-    return HAPPENED if isinstance(response, Reply) else UNKNOWN
+    if isinstance(response, StoreError) and response.info.outcome == TxnOutcome.DID_NOT_HAPPEN:
+        return TxnOutcome.DID_NOT_HAPPEN
+    return TxnOutcome.HAPPENED if isinstance(response, Reply) else TxnOutcome.UNKNOWN
 
 
 def _operations(operation: Operation, number: int) -> Iterator[history.MicroOp]:
@@ -65,11 +65,11 @@ def _operations(operation: Operation, number: int) -> Iterator[history.MicroOp]:
         yield history.MicroOp(KINDS[step_name], *arguments)
     elif step_name == "read_set":
         found = UNKNOWN_VALUE if rows is None else frozenset(row[0] for row in rows)
-        yield history.MicroOp(history.SCAN, arguments[0], found)
+        yield history.MicroOp(history.OpKind.SCAN, arguments[0], found)
     elif step_name == "read_all":
         for row, items, value in rows or ():
-            yield history.MicroOp(history.LIST, row, _elements(items))
-            yield history.MicroOp(history.VALUE, row, _register_value(value))
+            yield history.MicroOp(history.OpKind.LIST, row, _elements(items))
+            yield history.MicroOp(history.OpKind.VALUE, row, _register_value(value))
     else:
         read = _elements if step_name == "items" else _register_value
         yield history.MicroOp(KINDS[step_name], arguments[0], UNKNOWN_VALUE if rows is None else read(rows[0][0]))

@@ -12,7 +12,7 @@ from typing import IO, Protocol, cast
 
 import msgspec
 
-from txstore.client.bulk.layout import CSV, FORMATS, JSON_LINES, PARQUET, TableLayout
+from txstore.client.bulk.layout import FORMATS, FileFormat, TableLayout
 from txstore.client.bulk.records import Record, from_csv, from_json_lines
 from txstore.errors import BadRequest, NotSupported
 from txstore.protocol.requests import Value
@@ -39,26 +39,26 @@ class Writer(Protocol):
     def close(self) -> None: ...
 
 
-def format_of(format: str, name: object) -> str:
+def format_of(format: str, name: object) -> FileFormat:
     """Returns the given format, or else that of the file's name. Raises BadRequest."""
     suffix = PurePath(str(name)).suffix[1:].lower()
-    chosen = format or (JSON_LINES if suffix == "ndjson" else suffix)
+    chosen = format or (FileFormat.JSON_LINES if suffix == "ndjson" else suffix)
     if chosen not in FORMATS:
         raise BadRequest(f"name the file's format, which is one of {', '.join(FORMATS)}; nothing was asked")
-    return chosen
+    return FileFormat(chosen)
 
 
-def reader(format: str, file: IO[bytes]) -> Iterator[Record]:
+def reader(format: FileFormat, file: IO[bytes]) -> Iterator[Record]:
     """Returns the records of a file in this format."""
-    if format == PARQUET:
+    if format == FileFormat.PARQUET:
         return cast(Iterator[Record], parquet().from_parquet(file))
-    return from_csv(file) if format == CSV else from_json_lines(file)
+    return from_csv(file) if format == FileFormat.CSV else from_json_lines(file)
 
 
-def writer(format: str, layout: TableLayout, file: IO[bytes]) -> Writer:
-    if format == PARQUET:
+def writer(format: FileFormat, layout: TableLayout, file: IO[bytes]) -> Writer:
+    if format == FileFormat.PARQUET:
         return cast(Writer, parquet().ParquetWriter(layout, file))
-    return _Csv(layout, file) if format == CSV else _JsonLines(layout, file)
+    return _Csv(layout, file) if format == FileFormat.CSV else _JsonLines(layout, file)
 
 
 def parquet() -> ModuleType:

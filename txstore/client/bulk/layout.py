@@ -3,12 +3,22 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable
+from enum import StrEnum
 from typing import NamedTuple
 
 from txstore.errors import NotFound
 from txstore.protocol.requests import Value
 
-CSV, JSON_LINES, PARQUET = FORMATS = ("csv", "jsonl", "parquet")
+
+class FileFormat(StrEnum):
+    """The format of a file of rows. The value is also the suffix of the file's name."""
+
+    CSV = "csv"
+    JSON_LINES = "jsonl"
+    PARQUET = "parquet"
+
+
+FORMATS = tuple(format.value for format in FileFormat)  # as users type them
 # A page of an unload has at most this many rows, and at most this many values.
 PAGE_ROWS = 20_000
 PAGE_VALUES = 200_000
@@ -96,7 +106,7 @@ class TableLayout:
         advance = f"WITH {_LOADED} AS (SELECT * FROM {_records(serial_columns)}) SELECT {setvals}"
         return [insert, advance] if serial_columns else [insert]
 
-    def select_sql(self, format: str) -> str:
+    def select_sql(self, format: FileFormat) -> str:
         """Returns the query whose values a writer of that format takes."""
         values = (_output_expression(column, format) for column in self.columns)
         return f"SELECT {', '.join(values)} FROM {self._sql}"
@@ -123,7 +133,7 @@ def _advance_sequence(column: ColumnLayout) -> str:
     return f"(SELECT {setting} FROM {loaded}, {column.sequence} AS sequence WHERE last {comparison} last_value)"
 
 
-def _output_expression(column: ColumnLayout, format: str) -> str:
+def _output_expression(column: ColumnLayout, format: FileFormat) -> str:
     """Returns the SQL that selects a column for a writer.
 
     For JSON lines, it gives the value's JSON. For the other formats it gives the value's text, but Parquet gets BYTEA
@@ -133,8 +143,8 @@ def _output_expression(column: ColumnLayout, format: str) -> str:
     text = f"{column.sql}::text"
     if column.base == "bpchar":  # the cast drops trailing spaces, and this type has no length that would restore them
         text = f"(to_json({name}) #>> '{{}}')"
-    if format != JSON_LINES:
-        return name if format == PARQUET and column.base == "bytea" else text
+    if format != FileFormat.JSON_LINES:
+        return name if format == FileFormat.PARQUET and column.base == "bytea" else text
     if column.base in (*_PLAIN, *_TIMES):
         return f"to_json({name})::text"
     # JSON values and plain arrays are written as JSON, unless a load could not restore them from that.

@@ -17,6 +17,7 @@ from pathlib import Path
 import msgspec
 
 from txstore.client.bulk import formats
+from txstore.client.bulk.layout import FileFormat
 from txstore.client.bulk.records import Record
 from txstore.errors import ErrorInfo, StoreError, TooLarge, Unavailable
 from txstore.protocol.limits import MAX_MESSAGE_BYTES
@@ -35,7 +36,7 @@ _log = logging.getLogger("txstore.api")
 _decode = msgspec.msgpack.Decoder(tuple[list[tuple[int, list[str], bytes]], ErrorInfo | None]).decode
 
 
-def read_in_process(format: str, data: bytes) -> list[Record]:
+def read_in_process(format: FileFormat, data: bytes) -> list[Record]:
     """Parses a file's `data` in this process. Raises the errors of the readers, and TooLarge above MAX_ROWS or
     MAX_BYTES.
 
@@ -54,7 +55,7 @@ def read_in_process(format: str, data: bytes) -> list[Record]:
     return records
 
 
-def read_in_sandbox(format: str, data: bytes) -> list[Record]:
+def read_in_sandbox(format: FileFormat, data: bytes) -> list[Record]:
     """Works like `read_in_process`, in a new process that gets none of this one's environment."""
     environment = {"PYTHONPATH": str(Path(__file__).resolve().parents[3]), **LOW_MEMORY_ENV}
     command = [sys.executable, "-P", "-m", __name__, format]
@@ -77,7 +78,7 @@ def main() -> None:
     for limit, value in ((resource.RLIMIT_DATA, MEMORY_BYTES), (resource.RLIMIT_CPU, CPU_S), (resource.RLIMIT_CORE, 0)):
         resource.setrlimit(limit, (value, value))
     try:
-        answer = msgspec.msgpack.encode((read_in_process(sys.argv[1], sys.stdin.buffer.read()), None))
+        answer = msgspec.msgpack.encode((read_in_process(FileFormat(sys.argv[1]), sys.stdin.buffer.read()), None))
     except StoreError as error:
         answer = msgspec.msgpack.encode(([], error.info))
     sys.stdout.buffer.write(answer)

@@ -42,7 +42,7 @@ class StoreView(APIView):
 
     http_method_names = ["get", "head", "post", "put", "patch", "delete", "trace"]
     required_permissions: ClassVar[RequiredPermissions] = DEFAULT_PERMISSIONS
-    throttle_scope = throttles.TRANSACTIONS
+    throttle_scope = throttles.Scope.TRANSACTIONS
 
 
 class Endpoint(NamedTuple):

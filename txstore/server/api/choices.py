@@ -4,10 +4,11 @@ Each is a Literal of values that are defined elsewhere, so validation and the Op
 mypy cannot compute a Literal, so it sees the type of the values instead.
 """
 
+from enum import StrEnum
 from typing import TYPE_CHECKING, Literal
 
+from monitoring import models
 from monitoring.checks import rules, states
-from monitoring.models import FIRING, PENDING, RESOLVED
 from txstore.client.bulk.layout import FORMATS
 from txstore.errors import DID_NOT_HAPPEN, HAPPENED, UNKNOWN
 from txstore.problems import PROBLEM_TYPES
@@ -15,6 +16,12 @@ from txstore.protocol.requests import ABORTED, ACTIVE, COMMITTED, EXPIRED, FILTE
 from txstore.server.operations import members
 
 ERROR_STATUSES = tuple(sorted({row.status for row in PROBLEM_TYPES.values()}))
+
+
+def _values_of(kind: type[StrEnum]) -> object:
+    """Returns a Literal of an enum's values. The enum itself would become a named schema in the OpenAPI document."""
+    return Literal[tuple(member.value for member in kind)]
+
 
 if TYPE_CHECKING:
     ErrorStatus = int
@@ -42,7 +49,7 @@ else:
     TxnState = Literal[ACTIVE, UNDECIDED, COMMITTED, ABORTED, EXPIRED]
     TxnFilter = Literal[FILTERS]
     FileFormat = Literal[FORMATS]
-    NodeState = Literal[members.STATES]
-    HealthState = Literal[states.STATES]
+    NodeState = _values_of(members.Membership)
+    HealthState = _values_of(states.HealthState)
     CheckName = Literal[tuple(rules.TITLES)]
-    AlertState = Literal[PENDING, FIRING, RESOLVED]
+    AlertState = _values_of(models.AlertState)

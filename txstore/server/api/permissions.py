@@ -18,12 +18,15 @@ from rest_framework.request import Request
 from txstore.protocol import ids
 from txstore.protocol.workload import owner_of
 from txstore.server.models import OPERATE, READ, WRITE
-from txstore.server.roles.admission import PERMISSIONS, READ_SOME, WRITE_SOME, is_admitted
+from txstore.server.roles.admission import PERMISSIONS, Action, is_admitted
 
 RequiredPermissions = dict[str, str | tuple[str, ...]]
 
-ABORT_PERMISSIONS = (WRITE, OPERATE, WRITE_SOME)  # any of these lets a user roll back or fence
-TABLE_PERMISSIONS: RequiredPermissions = {"GET": READ_SOME, "POST": WRITE_SOME}  # the nodes check each table
+ABORT_PERMISSIONS = (WRITE, OPERATE, Action.WRITE_SOME)  # any of these lets a user roll back or fence
+TABLE_PERMISSIONS: RequiredPermissions = {
+    "GET": Action.READ_SOME,
+    "POST": Action.WRITE_SOME,
+}  # the nodes check each table
 DEFAULT_PERMISSIONS: RequiredPermissions = {"GET": READ, "POST": WRITE}
 DENIED_ACTIONS = {
     READ: "read the store: that requires the group readers or writers",
@@ -49,7 +52,7 @@ class HasPermission(BasePermission):
 def has_any(user: User, needed: tuple[str, ...]) -> bool:
     """Returns whether the user has one of these permissions. It may ask the nodes for the user's privileges."""
     return any(
-        is_admitted(user, permission) if permission in PERMISSIONS else user.has_perm(permission)
+        is_admitted(user, permission) if isinstance(permission, Action) else user.has_perm(permission)
         for permission in needed
     )
 
@@ -66,4 +69,5 @@ def ends_as_operator(user: User, id: str) -> bool:
 
 def denial_message(request: Request, needed: str) -> str:
     """Returns the message for a missing permission."""
-    return f"The user {request.user.get_username()} may not {DENIED_ACTIONS[PERMISSIONS.get(needed, needed)]}."
+    permission = PERMISSIONS[needed] if isinstance(needed, Action) else needed
+    return f"The user {request.user.get_username()} may not {DENIED_ACTIONS[permission]}."

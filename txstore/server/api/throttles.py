@@ -9,15 +9,21 @@ may count as one.
 """
 
 import logging
+from enum import StrEnum
 from typing import Any
 
 from rest_framework.request import Request
 from rest_framework.throttling import ScopedRateThrottle
 
-# These are the scopes. txstore/server/config/api_settings.py has the rate of each.
-TRANSACTIONS = "transactions"
-READS = "questions"
-TOKENS = "tokens"
+
+class Scope(StrEnum):
+    """A kind of requests with its own limit. txstore/server/config/api_settings.py has the rate of each."""
+
+    TRANSACTIONS = "transactions"
+    READS = "questions"
+    TOKENS = "tokens"
+
+
 SAFE_METHODS = ("GET", "HEAD")
 
 logger = logging.getLogger("txstore.api")
@@ -27,7 +33,9 @@ class CallerThrottle(ScopedRateThrottle):
     """Limits a user's rate in the scope READS for GET and HEAD, and in the view's `throttle_scope` otherwise."""
 
     def allow_request(self, request: Request, view: Any) -> bool:
-        self.scope = READS if request.method in SAFE_METHODS else getattr(view, "throttle_scope", TRANSACTIONS)
+        self.scope = (
+            Scope.READS if request.method in SAFE_METHODS else getattr(view, "throttle_scope", Scope.TRANSACTIONS)
+        )
         count, period = self.parse_rate(self.get_rate())
         if count is None or period is None or (key := self.get_cache_key(request, view)) is None:  # there is no limit
             return True

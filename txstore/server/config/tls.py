@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 import ssl
 from collections.abc import Mapping
+from enum import StrEnum
 from pathlib import Path
 from typing import NamedTuple
 
@@ -14,10 +15,15 @@ from txstore.protocol.credentials import Reloading
 from txstore.protocol.tls import CURVE
 from txstore.server.config.data_dir import DataDir
 
-# The argument `server` is one of these two.
-WEB = "WEB"
-SQL = "SQL"
-VARIABLES = {server: (f"TXSTORE_{server}_CERTIFICATE", f"TXSTORE_{server}_KEY") for server in (WEB, SQL)}
+
+class Server(StrEnum):
+    """A server that may have a certificate of its own. The value is part of the names of its variables."""
+
+    WEB = "WEB"
+    SQL = "SQL"
+
+
+VARIABLES = {server: (f"TXSTORE_{server}_CERTIFICATE", f"TXSTORE_{server}_KEY") for server in Server}
 
 
 class TlsConfig(NamedTuple):
@@ -37,7 +43,7 @@ class ServerCertificate(Reloading[TlsConfig]):
         super().__init__(lambda: _load(certificate, key), certificate, key)
 
 
-def own_files(server: str, environment: Mapping[str, str]) -> tuple[str, str] | None:
+def own_files(server: Server, environment: Mapping[str, str]) -> tuple[str, str] | None:
     """Returns the files of the certificate and the key that the operator has set for WEB or SQL, or None."""
     certificate, key = (environment.get(name) or "" for name in VARIABLES[server])
     if bool(certificate) != bool(key):
@@ -45,7 +51,7 @@ def own_files(server: str, environment: Mapping[str, str]) -> tuple[str, str] | 
     return (certificate, key) if key else None
 
 
-def server_certificate(server: str, data_dir: DataDir, environment: Mapping[str, str]) -> ServerCertificate | None:
+def server_certificate(server: Server, data_dir: DataDir, environment: Mapping[str, str]) -> ServerCertificate | None:
     """Returns the certificate of WEB or SQL, or None if it offers no TLS. Raises ImproperlyConfigured."""
     own = own_files(server, environment)
     default = data_dir.server_certificate_file
@@ -65,7 +71,7 @@ def client_context(data_dir: DataDir, environment: Mapping[str, str], is_local: 
     It trusts the cluster's authority, and the chain of the operator's own certificate. If the server `is_local`, its
     name is not checked, because that certificate need not name 127.0.0.1.
     """
-    own = own_files(WEB, environment)
+    own = own_files(Server.WEB, environment)
     if not own and not data_dir.host():
         return None
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
@@ -83,7 +89,7 @@ def libpq_options(data_dir: DataDir, environment: Mapping[str, str]) -> dict[str
     certificate is unknown, so SCRAM's channel binding authenticates such a server."""
     if not data_dir.host():
         return {}
-    if own_files(SQL, environment):
+    if own_files(Server.SQL, environment):
         return {"sslmode": "require", "channel_binding": "require"}
     return {"sslmode": "verify-full", "sslrootcert": str(data_dir.ca_file)}
 

@@ -23,6 +23,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
+from enum import StrEnum
 from pathlib import Path
 
 import psutil
@@ -41,10 +42,14 @@ REASON_LINES = 12  # this much of its output is shown if a program cannot start
 POLL_INTERVAL_S = 1.0
 EXIT_POLL_S = 0.02  # no signal reports the end of a grandchild
 
-# These are the states of a program.
-RUNNING = "running"
-DOWN = "down"
-DONE = "done"
+
+class RunState(StrEnum):
+    """Whether a program runs."""
+
+    RUNNING = "running"
+    DOWN = "down"  # it has not started yet, or has exited before its work was done
+    DONE = "done"  # it has finished its work
+
 
 _libc = ctypes.CDLL(None, use_errno=True)
 
@@ -73,7 +78,7 @@ class Program:
 
 @dataclass(frozen=True)
 class ProgramState:
-    """Says since when a program is RUNNING, DOWN or DONE, and how it has exited.
+    """Says since when a program is in its state, and how it has exited.
 
     `exits` counts its exits. `last_exit` describes the last one, and `code` is its status, which is negative for a
     signal.
@@ -81,7 +86,7 @@ class ProgramState:
 
     name: str
     log: str
-    state: str
+    state: RunState
     since: datetime
     exits: int = 0
     last_exit: str = ""
@@ -168,7 +173,7 @@ class _Child:
 
     def __init__(self, program: Program, environment: dict[str, str], report: Callable[[str], None]) -> None:
         self.program = program
-        self.state = ProgramState(program.name, str(program.log), DOWN, datetime.now(UTC))
+        self.state = ProgramState(program.name, str(program.log), RunState.DOWN, datetime.now(UTC))
         self._environment = environment
         self._report = report
         self._process: subprocess.Popen[bytes] | None = None
@@ -247,7 +252,7 @@ class _Child:
         was_external = self._is_external
         self._is_external = is_locked(self.program.lock)
         if self._is_external and not was_external:
-            self._enter(RUNNING)
+            self._enter(RunState.RUNNING)
             who = f"{self.program.name} runs already, as {describe_process(self.program.pid_file)}"
             self._report(f"{who}: it is left alone, and will be started here when that process exits")
         return self._is_external
@@ -269,9 +274,9 @@ class _Child:
             )
         self._started_at = now
         self._has_pid_file = False
-        self._enter(RUNNING)
+        self._enter(RunState.RUNNING)
 
-    def _enter(self, state: str) -> None:
+    def _enter(self, state: RunState) -> None:
         self.state = replace(self.state, state=state, since=datetime.now(UTC))
 
     def _on_exit(self, now: float) -> None:
@@ -279,12 +284,12 @@ class _Child:
         code = self.reap()
         if code == 0 and self.program.success_message:
             self._due_at = None
-            self._enter(DONE)
+            self._enter(RunState.DONE)
             self._report(self.program.success_message)
             return
         how = f"ended with {code}" if code >= 0 else f"was ended by {signal.Signals(-code).name}"
         self.state = replace(self.state, exits=self.state.exits + 1, last_exit=how, code=code)
-        self._enter(DOWN)
+        self._enter(RunState.DOWN)
         if not self._has_started:
             self._judge_start(code)
         if self.program.restart_s is None or code == self.program.final_code:

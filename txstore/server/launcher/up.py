@@ -57,7 +57,7 @@ BACKGROUND_PROGRAMS = ("archiver", "worker", "beat")  # no transaction needs the
 EXIT_NOT_A_MEMBER = 3  # the exit status of a node that was removed from its cluster, or is unknown to it
 # These variables point a separately started program to its cluster. `up` starts its own cluster and refuses them.
 STANDALONE_VARIABLES = ("TXSTORE_NODES_AT", "TXSTORE_SECRETS")
-CERTIFICATE_FILES = (*tls.VARIABLES[tls.WEB], *tls.VARIABLES[tls.SQL])
+CERTIFICATE_FILES = (*tls.VARIABLES[tls.Server.WEB], *tls.VARIABLES[tls.Server.SQL])
 # Maps the port fields of `Host` to their variables.
 HOST_PORTS = {f"{name}_port": f"TXSTORE_{name.upper()}_PORT" for name in ("agent", "node", "web", "sql")}
 
@@ -364,7 +364,7 @@ def environment_for(data_dir: DataDir, options: UpOptions, inherited: Mapping[st
     """Returns the programs' environment: the caller's, plus this data directory and its port, with absolute paths."""
     files = {*(f"{name}_FILE" for name in secret_files.SECRET_VARIABLES), *CERTIFICATE_FILES, "TXSTORE_POSTGRES"}
     files &= inherited.keys()
-    scheme = "https" if data_dir.host() or tls.own_files(tls.WEB, inherited) else "http"
+    scheme = "https" if data_dir.host() or tls.own_files(tls.Server.WEB, inherited) else "http"
     return {
         "TXSTORE_SERVERS": f"{scheme}://127.0.0.1:{options.web_port},postgresql://127.0.0.1:{options.sql_port}",
         **inherited,

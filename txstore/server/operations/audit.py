@@ -19,16 +19,16 @@ from txstore.protocol.placement import PlacementView
 from txstore.protocol.requests import Leadership, NodeRemovals, TxnStatus
 from txstore.protocol.workload import owner_of
 from txstore.server import store
-from txstore.server.models import Operation
+from txstore.server.models import Operation, Via
 
 T = TypeVar("T")
 logger = logging.getLogger(__name__)
 
 # Each function below logs and makes a call of the client (txstore/client/base.py), and raises that call's errors.
-# `by` is the name of the user who acts, `via` is "command", "REST" or "admin", and `timeout` is in seconds.
+# `by` is the name of the user who acts, `via` says by which way, and `timeout` is in seconds.
 
 
-def transfer_leader(group: str, node: int, by: str, via: str, timeout: float | None = None) -> Leadership:
+def transfer_leader(group: str, node: int, by: str, via: Via, timeout: float | None = None) -> Leadership:
     """Makes the node the leader of the group, and returns once it leads."""
     return logged(
         f"transfer-leader {group[:80]} {node_name(node)}",
@@ -39,7 +39,7 @@ def transfer_leader(group: str, node: int, by: str, via: str, timeout: float | N
     )
 
 
-def add_node(node: int, by: str, via: str, timeout: float | None = None) -> NodeRemovals:
+def add_node(node: int, by: str, via: Via, timeout: float | None = None) -> NodeRemovals:
     """Makes a node that has asked to join a member."""
     return logged(
         f"add-node {node_name(node)}",
@@ -50,7 +50,7 @@ def add_node(node: int, by: str, via: str, timeout: float | None = None) -> Node
     )
 
 
-def remove_node(node: int, fewer_replicas: bool, by: str, via: str, timeout: float | None = None) -> NodeRemovals:
+def remove_node(node: int, fewer_replicas: bool, by: str, via: Via, timeout: float | None = None) -> NodeRemovals:
     """Begins to remove a node. With `fewer_replicas`, it does so even if too few nodes remain for all replicas."""
     return logged(
         f"remove-node {node_name(node)}{' --fewer-replicas' if fewer_replicas else ''}",
@@ -61,7 +61,7 @@ def remove_node(node: int, fewer_replicas: bool, by: str, via: str, timeout: flo
     )
 
 
-def replace_node(node: int, successor: int, by: str, via: str, timeout: float | None = None) -> NodeRemovals:
+def replace_node(node: int, successor: int, by: str, via: Via, timeout: float | None = None) -> NodeRemovals:
     """Begins to remove a node, whose replicas go to the member `successor`."""
     return logged(
         f"replace-node {node_name(node)} {node_name(successor)}",
@@ -72,7 +72,7 @@ def replace_node(node: int, successor: int, by: str, via: str, timeout: float | 
     )
 
 
-def split_shard(shard: str, by: str, via: str, timeout: float | None = None) -> PlacementView:
+def split_shard(shard: str, by: str, via: Via, timeout: float | None = None) -> PlacementView:
     """Orders the balancer to split a shard, and returns without waiting for the split."""
     return logged(
         f"split {shard[:80]}",
@@ -84,7 +84,7 @@ def split_shard(shard: str, by: str, via: str, timeout: float | None = None) -> 
 
 
 def move_replica(
-    group: str, source: int, target: int, by: str, via: str, timeout: float | None = None
+    group: str, source: int, target: int, by: str, via: Via, timeout: float | None = None
 ) -> PlacementView:
     """Orders the balancer to move a group's replica from the node `source` to `target`, and returns without waiting."""
     return logged(
@@ -96,7 +96,7 @@ def move_replica(
     )
 
 
-def configure_balancer(changes: dict[str, int], by: str, via: str, timeout: float | None = None) -> PlacementView:
+def configure_balancer(changes: dict[str, int], by: str, via: Via, timeout: float | None = None) -> PlacementView:
     """Changes settings of the balancer. The keys of `changes` are fields of BalancerSettings."""
     return logged(
         " ".join(["balancer", *(f"{name}={value}" for name, value in changes.items())])[:200],
@@ -107,7 +107,7 @@ def configure_balancer(changes: dict[str, int], by: str, via: str, timeout: floa
     )
 
 
-def resolve(id: str, by: str, via: str, timeout: float | None = None) -> TxnStatus:
+def resolve(id: str, by: str, via: Via, timeout: float | None = None) -> TxnStatus:
     """Fences the transaction. Its commit group returns the decision, and decides abort if there is none yet."""
     return logged(
         f"resolve {id[:80]}",
@@ -118,7 +118,7 @@ def resolve(id: str, by: str, via: str, timeout: float | None = None) -> TxnStat
     )
 
 
-def roll_back(id: str, by: str, via: str, timeout: float | None = None) -> None:
+def roll_back(id: str, by: str, via: Via, timeout: float | None = None) -> None:
     """Rolls back another user's open transaction."""
     logged(
         f"roll-back {id[:80]}",
@@ -129,7 +129,7 @@ def roll_back(id: str, by: str, via: str, timeout: float | None = None) -> None:
     )
 
 
-def cancel(id: str, by: str, via: str) -> bool:
+def cancel(id: str, by: str, via: Via) -> bool:
     """Ends another user's transaction or read. Returns False if it had already finished."""
     return logged(
         f"end {id[:80]}",
@@ -158,7 +158,7 @@ def _for_owner(id: str) -> Cluster:
     return store.cluster().on_behalf_of(owner_of(id))
 
 
-def logged(what: str, by: str, via: str, action: Callable[[], T], message: Callable[[T], str]) -> T:
+def logged(what: str, by: str, via: Via, action: Callable[[], T], message: Callable[[T], str]) -> T:
     """Runs an action, logs it under the text `what`, and returns its result. `message` describes that result for the
     log.
 

@@ -4,16 +4,20 @@ It reads the cluster's *wide* status, which covers all nodes (nodes/reports/stat
 """
 
 from dataclasses import dataclass
+from enum import StrEnum
 from typing import Any
 
 from txstore.protocol.ids import node_name
 
-# A node is WAITING while it asks to join, and then a MEMBER. A removed one is LEAVING until it has no replica.
-MEMBER = "member"
-LEAVING = "leaving"
-WAITING = "waiting"
-GONE = "gone"
-STATES = (MEMBER, LEAVING, WAITING, GONE)
+
+class Membership(StrEnum):
+    """How a node belongs to the cluster."""
+
+    MEMBER = "member"
+    LEAVING = "leaving"  # it was removed, but still has replicas
+    WAITING = "waiting"  # it asks to join
+    GONE = "gone"  # it was removed, and has no replica
+
 
 ClusterStatus = dict[str, Any]
 
@@ -24,7 +28,7 @@ class NodeState:
     answers, and `ready` if it takes requests. Only the number of a removed node is known."""
 
     node: int
-    state: str
+    state: Membership
     address: str = ""
     successor: int = 0
     up: bool = False
@@ -37,20 +41,20 @@ class NodeState:
 
     @property
     def state_text(self) -> str:
-        if self.state == LEAVING:
+        if self.state == Membership.LEAVING:
             successor = node_name(self.successor) if self.successor else "any node with room"
             return f"leaving, {successor} takes its place"
-        return "asks to join" if self.state == WAITING else self.state
+        return "asks to join" if self.state == Membership.WAITING else self.state
 
 
 def members(status: ClusterStatus) -> list[NodeState]:
     """Returns all nodes, sorted by number."""
     leaving = dict(status["leaving"])
-    nodes = [NodeState(node, GONE) for node in status["gone"]]
-    nodes += [NodeState(node, WAITING, address, up=True) for node, address, _ in status["waiting"]]
+    nodes = [NodeState(node, Membership.GONE) for node in status["gone"]]
+    nodes += [NodeState(node, Membership.WAITING, address, up=True) for node, address, _ in status["waiting"]]
     for entry in status["nodes"]:
         node = entry["node"]
-        state = LEAVING if node in leaving else MEMBER
+        state = Membership.LEAVING if node in leaving else Membership.MEMBER
         is_up = bool(entry["up"])
         is_ready = bool(entry["ready"])
         groups = groups_of(status, node)
@@ -71,9 +75,9 @@ def groups_of(status: ClusterStatus, node: int) -> tuple[str, ...]:
 def joining_progress(status: ClusterStatus, node: int) -> str:
     """Returns why an added node does not serve yet, or "" if it does."""
     joining = member(status, node)
-    if joining is None or joining.state == WAITING:
+    if joining is None or joining.state == Membership.WAITING:
         return f"{node_name(node)} was added, but does not know it yet"
-    if joining.state != GONE and not joining.ready:
+    if joining.state != Membership.GONE and not joining.ready:
         return f"{joining.name} {'is copying the catalog' if joining.up else 'does not answer'}"
     return ""
 
@@ -81,7 +85,7 @@ def joining_progress(status: ClusterStatus, node: int) -> str:
 def leaving_progress(status: ClusterStatus, node: int) -> str:
     """Returns what a leaving node still holds, or "" if it is gone."""
     leaver = member(status, node)
-    if leaver is None or leaver.state == GONE:
+    if leaver is None or leaver.state == Membership.GONE:
         return ""
     if not leaver.groups:
         return f"{leaver.name} holds no replica any more, and is being removed"

@@ -22,7 +22,7 @@ from kombu.exceptions import OperationalError
 from monitoring.tasks import validate_row_id
 from txstore.celery import app
 from txstore.errors import ErrorInfo, Forbidden, OutcomeUnknown, StoreError, Unavailable
-from txstore.server.models import OPERATE, QueuedCommand
+from txstore.server.models import OPERATE, CommandState, QueuedCommand, Via
 from txstore.server.operations import audit
 
 T = TypeVar("T")
@@ -49,12 +49,12 @@ class _Payload(msgspec.Struct):
     command: str = msgspec.field(name="order")
     arguments: list[Any]
     by: str
-    via: str
+    via: Via
     timeout: float | None
 
 
 def run_in_worker(
-    command: Callable[..., T], arguments: list[Any], by: str, via: str, timeout: float | None = None
+    command: Callable[..., T], arguments: list[Any], by: str, via: Via, timeout: float | None = None
 ) -> T:
     """Makes the worker call a function of `audit` with `arguments`, and returns its result or raises its error.
 
@@ -67,7 +67,7 @@ def run_in_worker(
     try:
         _wait(row, (timeout or DEFAULT_TIMEOUT_S) + ROUND_TRIP_S)
         # Deleting a row that still waits withdraws the command, so the worker cannot begin it later.
-        if QueuedCommand.objects.filter(pk=row.pk, state=QueuedCommand.PENDING).delete()[0]:
+        if QueuedCommand.objects.filter(pk=row.pk, state=CommandState.PENDING).delete()[0]:
             raise Unavailable(
                 "the Celery worker did not take this command: nothing was done. Start"
                 " it, or give the command on its machine with `manage.py cluster`"
@@ -75,10 +75,10 @@ def run_in_worker(
         row.refresh_from_db()
     except DatabaseError as error:
         raise OutcomeUnknown(f"Django's database failed while the worker had the command: {error}") from error
-    if row.state == QueuedCommand.BEGUN:
+    if row.state == CommandState.BEGUN:
         raise OutcomeUnknown("the worker began this command but reported no outcome: see the log of operations")
     row.delete()
-    if row.state == QueuedCommand.FAILED:
+    if row.state == CommandState.FAILED:
         raise StoreError.of(msgspec.json.decode(row.answer, type=ErrorInfo))
     answer: T = msgspec.json.decode(row.answer, type=get_type_hints(command)["return"])
     return answer
@@ -89,22 +89,22 @@ def _wait(row: QueuedCommand, seconds: float) -> None:
     deadline = time.monotonic() + seconds
     with suppress(OperationalError, OSError):  # if the broker is down, the command stays untaken
         run_admin_command.apply_async((row.pk,), retry=False)
-        while row.state in (QueuedCommand.PENDING, QueuedCommand.BEGUN) and time.monotonic() < deadline:
+        while row.state in (CommandState.PENDING, CommandState.BEGUN) and time.monotonic() < deadline:
             row.refresh_from_db()
             time.sleep(POLL_INTERVAL_S)
 
 
 def execute(pk: int) -> None:
     """Runs a command in the worker, unless it was withdrawn or has already begun."""
-    if not QueuedCommand.objects.filter(pk=pk, state=QueuedCommand.PENDING).update(state=QueuedCommand.BEGUN):
+    if not QueuedCommand.objects.filter(pk=pk, state=CommandState.PENDING).update(state=CommandState.BEGUN):
         return
     row = QueuedCommand.objects.get(pk=pk)
     # This is what `finally` saves after an unexpected exception.
-    row.state = QueuedCommand.FAILED
+    row.state = CommandState.FAILED
     answer = OutcomeUnknown("the worker failed; see its log").info
     try:
         answer = _dispatch(msgspec.json.decode(row.what, type=_Payload))
-        row.state = QueuedCommand.DONE
+        row.state = CommandState.DONE
     except StoreError as error:
         answer = error.info
     finally:

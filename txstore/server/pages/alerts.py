@@ -19,11 +19,11 @@ from django.views.decorators.http import require_http_methods
 
 from monitoring.alerts import acknowledgements
 from monitoring.checks.rules import TITLES
-from monitoring.models import IDS_PER_HOST, RESOLVED, Alert, Silence
+from monitoring.models import IDS_PER_HOST, Alert, AlertState, Silence
 from monitoring.pages import alert_pages
 from monitoring.pages.views import render_page, staff_fragment
 from txstore.errors import HAPPENED
-from txstore.server.models import OPERATE, Operation
+from txstore.server.models import OPERATE, Operation, Via
 
 DURATIONS = {15: "15 minutes", 60: "1 hour", 240: "4 hours", 720: "12 hours", 1440: "1 day", 10080: "1 week"}
 MAX_SILENCES = 200
@@ -79,7 +79,7 @@ def alert(request: HttpRequest, id: int) -> HttpResponse:
     if not form.is_valid():
         context = alert_pages.detail_context(shown_alert) | {"form": form}
         return render_page(request, "txstore/alert", "Alert", context, 400 if form.errors else 200)
-    if shown_alert.fingerprint or shown_alert.state == RESOLVED:
+    if shown_alert.fingerprint or shown_alert.state == AlertState.RESOLVED:
         messages.error(request, "Nothing was changed, because the alert is resolved or belongs to Alertmanager.")
     elif "silence" in request.POST:
         _silence(request, form, shown_alert.check_name, shown_alert.subject)
@@ -134,7 +134,9 @@ def _acknowledge(request: HttpRequest, form: ReasonForm, firing_alert: Alert) ->
 
 def _log(request: HttpRequest, what: str, message: str) -> None:
     """Records an action in the log of operations, and shows its message to the user."""
-    Operation.objects.create(by=request.user.get_username(), via="admin", what=what, outcome=HAPPENED, message=message)
+    Operation.objects.create(
+        by=request.user.get_username(), via=Via.ADMIN, what=what, outcome=HAPPENED, message=message
+    )
     messages.success(request, message)
 
 

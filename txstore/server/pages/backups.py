@@ -4,7 +4,7 @@ from django.conf import settings
 from django.http import HttpRequest, HttpResponse
 
 from monitoring.checks.rules import BackupAge
-from monitoring.checks.states import FAIL, OK, WARN
+from monitoring.checks.states import HealthState
 from monitoring.pages.views import render_page, staff_page
 from txstore.protocol import ids
 from txstore.server.backups.archive import time_text
@@ -12,7 +12,11 @@ from txstore.server.backups.status import read_status
 from txstore.server.config.data_dir import MANAGE
 
 # The text and the CSS class for each state of the health check on backups.
-LABELS = {OK: ("up to date", "good"), WARN: ("behind", "busy"), FAIL: ("failing", "bad")}
+LABELS = {
+    HealthState.OK: ("up to date", "good"),
+    HealthState.WARN: ("behind", "busy"),
+    HealthState.FAIL: ("failing", "bad"),
+}
 
 
 @staff_page

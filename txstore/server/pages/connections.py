@@ -17,10 +17,10 @@ from msgspec.structs import replace
 
 from monitoring.pages.views import may_read, render_page, staff_fragment, staff_page
 from txstore.errors import StoreError
-from txstore.server.models import OPERATE
+from txstore.server.models import OPERATE, Via
 from txstore.server.operations import audit
 from txstore.server.pgwire import admin_client
-from txstore.server.pgwire.admin_client import ACTIVE, CANCEL, END, IDLE, LIST, Connection
+from txstore.server.pgwire.admin_client import ACTIVE, IDLE, AdminCommand, Connection
 
 MAX_SHOWN = 100  # of each server
 
@@ -44,7 +44,7 @@ def live(request: HttpRequest) -> HttpResponse:
 
 @require_http_methods(["GET", "HEAD", "POST"])
 @admin.site.admin_view
-def stop(request: HttpRequest, id: str, action: str) -> HttpResponse:
+def stop(request: HttpRequest, id: str, action: AdminCommand) -> HttpResponse:
     """GET asks for confirmation, and POST cancels the statement or ends the connection."""
     if not request.user.has_perm(OPERATE):
         raise PermissionDenied
@@ -61,18 +61,18 @@ def stop(request: HttpRequest, id: str, action: str) -> HttpResponse:
     what = f"{action} connection {id} at {server}"[:200]
     by = request.user.get_username()
     try:
-        messages.info(request, audit.logged(what, by, "admin", lambda: _stop(server, action, id), str))
+        messages.info(request, audit.logged(what, by, Via.ADMIN, lambda: _stop(server, action, id), str))
     except StoreError as error:
         messages.error(request, str(error))
     return redirect("connections")
 
 
-def _stop(server: str, action: str, id: str) -> str:
+def _stop(server: str, action: AdminCommand, id: str) -> str:
     """Sends CANCEL or END for a connection to its server, and returns a sentence that says what happened."""
     if not (connections := admin_client.send(server, action, id)):
         return "The connection had already ended."
     which = f"The connection of {connections[0].user} from {connections[0].address}"
-    if action == END:
+    if action == AdminCommand.END:
         return f"{which} was ended."
     return (
         f"{which} was told to cancel its statement." if connections[0].state == ACTIVE else f"{which} ran no statement."
@@ -96,7 +96,7 @@ def _listed(request: HttpRequest) -> dict[str, Any]:
     """
     server = _server(request)
     try:
-        connections = admin_client.send(server, LIST)
+        connections = admin_client.send(server, AdminCommand.LIST)
     except StoreError as error:
         return {"server": server, "connections": [], "failure": str(error)}
     if not may_read(request):
@@ -120,6 +120,6 @@ def _searched_text(connection: Connection) -> str:
 urlpatterns = [
     path("", index, name="connections"),
     path("live/", live, name="connections-live"),
-    path("<str:id>/cancel/", stop, {"action": CANCEL}, name="connection-cancel"),
-    path("<str:id>/end/", stop, {"action": END}, name="connection-end"),
+    path("<str:id>/cancel/", stop, {"action": AdminCommand.CANCEL}, name="connection-cancel"),
+    path("<str:id>/end/", stop, {"action": AdminCommand.END}, name="connection-end"),
 ]

@@ -35,7 +35,7 @@ from txstore.protocol.requests import (
 )
 from txstore.server import store
 from txstore.server.accounts.callers import logged_in_user
-from txstore.server.roles.admission import WRITE_SOME, is_admitted
+from txstore.server.roles.admission import Action, is_admitted
 
 TIMEOUT_S = 30
 LISTING_S = 2  # the timeout for the list of databases
@@ -136,7 +136,7 @@ def _submit(user: User, dbname: str, commands: list[Command], max_rows: int, tim
     if not 1 <= len(commands) <= MAX_STATEMENTS:
         raise BadRequest(f"the console runs 1 to {MAX_STATEMENTS} statements at once, not {len(commands)}")
     cluster = store.on_behalf_of(user, dbname)
-    may_write = bool(key) and is_admitted(user, WRITE_SOME)
+    may_write = bool(key) and is_admitted(user, Action.WRITE_SOME)
     only_reads = all(command.kind == classifier.READ for command in commands)
     session = json.dumps({"pid": 0, "settings": {}})
     statements = [Statement(command.sql, as_text=True, session=session) for command in commands]

@@ -13,7 +13,7 @@ from monitoring.pages.views import render_page
 from txstore.errors import StoreError
 from txstore.protocol.ids import node_name
 from txstore.server import store
-from txstore.server.models import OPERATE
+from txstore.server.models import OPERATE, Via
 from txstore.server.operations import audit
 from txstore.server.operations.tasks import run_in_worker
 
@@ -50,7 +50,7 @@ def _transfer(request: HttpRequest, name: str) -> HttpResponse:
     if not (text.isascii() and text.isdecimal() and len(text) <= 3):
         raise Http404("there is no such node")
     try:
-        result = run_in_worker(audit.transfer_leader, [name, int(text)], request.user.get_username(), "admin")
+        result = run_in_worker(audit.transfer_leader, [name, int(text)], request.user.get_username(), Via.ADMIN)
     except StoreError as error:
         messages.error(request, str(error))
         return redirect("group", name=name)

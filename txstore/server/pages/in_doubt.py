@@ -27,7 +27,7 @@ from txstore.errors import UNDEFINED_TABLE, OutcomeUnknown, StoreError
 from txstore.protocol import ids
 from txstore.protocol.requests import COMMITTED, IN_DOUBT, TxnStatus
 from txstore.server import store
-from txstore.server.models import OPERATE
+from txstore.server.models import OPERATE, Via
 from txstore.server.operations import audit
 
 RESOLVE_S = 10.0
@@ -82,7 +82,9 @@ def resolve(request: HttpRequest, id: str) -> HttpResponse:
     if request.method != "POST":
         return render_page(request, "txstore/doubt_resolve", "Resolve", {"id": id, "commit_group": commit_group})
     try:
-        messages.success(request, _describe_outcome(audit.resolve(id, request.user.get_username(), "admin", RESOLVE_S)))
+        messages.success(
+            request, _describe_outcome(audit.resolve(id, request.user.get_username(), Via.ADMIN, RESOLVE_S))
+        )
     except OutcomeUnknown as error:
         message = f"{commit_group} did not say what it decided, and may have decided abort: ask again. Why: {error}"
         messages.error(request, message)

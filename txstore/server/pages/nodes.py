@@ -21,9 +21,14 @@ from txstore.protocol.ids import node_name
 from txstore.protocol.requests import NodeRemovals
 from txstore.server import store
 from txstore.server.config.data_dir import MANAGE
-from txstore.server.models import OPERATE
+from txstore.server.models import OPERATE, Via
 from txstore.server.operations import audit
-from txstore.server.operations.members import GONE, LEAVING, MEMBER, WAITING, ClusterStatus, NodeState, members
+from txstore.server.operations.members import (
+    ClusterStatus,
+    Membership,
+    NodeState,
+    members,
+)
 from txstore.server.operations.tasks import run_in_worker
 
 
@@ -34,15 +39,15 @@ def _context(status: ClusterStatus) -> dict[str, Any]:
     """
     all_nodes = members(status)
     group_count = len(status["groups"])
-    current = [node for node in all_nodes if node.state in (MEMBER, LEAVING)]
+    current = [node for node in all_nodes if node.state in (Membership.MEMBER, Membership.LEAVING)]
     return {
         "members": current,
-        "waiting": [node for node in all_nodes if node.state == WAITING],
-        "gone": ", ".join(node.name for node in all_nodes if node.state == GONE),
+        "waiting": [node for node in all_nodes if node.state == Membership.WAITING],
+        "gone": ", ".join(node.name for node in all_nodes if node.state == Membership.GONE),
         "leaving": [
             {"member": node, "groups": group_count, "done": group_count - len(node.groups)}
             for node in current
-            if node.state == LEAVING
+            if node.state == Membership.LEAVING
         ],
     }
 
@@ -75,7 +80,7 @@ def add(request: HttpRequest, node: int) -> HttpResponse:
     _require_operator(request)
     by = request.user.get_username()
     message = f"{node_name(node)} was added."
-    return _run_command(request, lambda: run_in_worker(audit.add_node, [node], by, "admin"), lambda _: message)
+    return _run_command(request, lambda: run_in_worker(audit.add_node, [node], by, Via.ADMIN), lambda _: message)
 
 
 @require_http_methods(["GET", "HEAD", "POST"])
@@ -103,8 +108,8 @@ def _leave(request: HttpRequest, node: int, successor: int) -> HttpResponse:
 
     def command() -> NodeRemovals:
         if successor:
-            return run_in_worker(audit.replace_node, [node, successor], by, "admin")
-        return run_in_worker(audit.remove_node, [node, fewer_replicas], by, "admin")
+            return run_in_worker(audit.replace_node, [node, successor], by, Via.ADMIN)
+        return run_in_worker(audit.remove_node, [node, fewer_replicas], by, Via.ADMIN)
 
     return _run_command(request, command, lambda nodes: f"{node_name(node)} {audit.describe_removal(nodes, node)}.")
 
@@ -130,7 +135,7 @@ def _require_operator(request: HttpRequest) -> None:
 
 
 def _is_member(node: NodeState | None) -> bool:
-    return node is not None and node.state in (MEMBER, LEAVING)
+    return node is not None and node.state in (Membership.MEMBER, Membership.LEAVING)
 
 
 def _number(text: str) -> int:

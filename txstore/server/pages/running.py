@@ -10,7 +10,7 @@ from monitoring.pages.views import render_page
 from monitoring.workload.running import WaitNode, wait_trees
 from txstore.errors import StoreError
 from txstore.protocol.workload import owner_of
-from txstore.server.models import OPERATE
+from txstore.server.models import OPERATE, Via
 from txstore.server.operations import audit
 
 
@@ -27,7 +27,7 @@ def end(request: HttpRequest, id: str) -> HttpResponse:
     if request.method != "POST":
         return render_page(request, "txstore/running_end", "End", {"id": id, "work": _listed(id)})
     try:
-        if audit.cancel(id, request.user.get_username(), "admin"):
+        if audit.cancel(id, request.user.get_username(), Via.ADMIN):
             messages.success(request, "It was ended, and commits nothing more.")
         else:
             messages.warning(request, "It had already finished.")

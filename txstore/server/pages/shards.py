@@ -22,7 +22,7 @@ from monitoring.pages.views import render_page, staff_fragment, staff_page
 from txstore.errors import BadRequest, StoreError
 from txstore.protocol.placement import RUNNING, GroupPlacement, MoveInfo, PlacementView
 from txstore.server import store
-from txstore.server.models import OPERATE
+from txstore.server.models import OPERATE, Via
 from txstore.server.operations import audit, placement
 from txstore.server.operations.tasks import run_in_worker
 
@@ -158,7 +158,7 @@ def _order(
     if not request.user.has_perm(OPERATE):
         raise PermissionDenied
     try:
-        run_in_worker(command, arguments(), request.user.get_username(), "admin")
+        run_in_worker(command, arguments(), request.user.get_username(), Via.ADMIN)
         messages.success(request, success)
     except StoreError as error:
         messages.error(request, str(error))

@@ -24,7 +24,7 @@ def main() -> None:
         django.setup()
         from txstore.server.pgwire.server import PgwireServer  # this import needs Django's apps to be loaded
 
-        certificate = tls.server_certificate(tls.SQL, settings.DATA_DIR, os.environ)
+        certificate = tls.server_certificate(tls.Server.SQL, settings.DATA_DIR, os.environ)
         set_batch_scheduling(True)
         uvloop.run(PgwireServer(certificate).serve(address, environment.sql_port(os.environ)))
     except (ImproperlyConfigured, OSError) as error:

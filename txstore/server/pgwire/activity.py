@@ -16,7 +16,7 @@ from nodes.pgwire.encodings import UTF8
 from nodes.pgwire.errors import FatalError
 from txstore.protocol.relay import SessionState
 from txstore.protocol.requests import Column
-from txstore.server.pgwire.admin_client import ANY_USER, CANCEL, END, LIST, Connection
+from txstore.server.pgwire.admin_client import ANY_USER, AdminCommand, Connection
 from txstore.server.pgwire.channel import FrontendChannel
 from txstore.server.pgwire.links import Links
 from txstore.server.pgwire.relay import Relay
@@ -41,17 +41,21 @@ async def serve_admin(channel: FrontendChannel, links: Links) -> None:
 async def _run(command: str, links: Links) -> list[Connection]:
     """Runs "list", "cancel ID" or "end ID". Returns the connections that it concerns, as they were before it."""
     action, _, id = command.partition(" ")
-    if action not in (LIST, CANCEL, END):
-        raise FatalError(f"this user may only send {LIST}, {CANCEL} and {END}", "42501")
+    if action not in (AdminCommand.LIST, AdminCommand.CANCEL, AdminCommand.END):
+        raise FatalError(
+            f"this user may only send {AdminCommand.LIST}, {AdminCommand.CANCEL} and {AdminCommand.END}", "42501"
+        )
     chosen = [
-        session for session in links.relays() if action == LIST or id in (_id_of(session), f"{ANY_USER}-{session.pid}")
+        session
+        for session in links.relays()
+        if action == AdminCommand.LIST or id in (_id_of(session), f"{ANY_USER}-{session.pid}")
     ]
     states = await links.states_of(chosen)
     connections = [_describe(session, states.get(session.pid, _UNKNOWN)) for session in chosen]
     for session in chosen:
-        if action == CANCEL:
+        if action == AdminCommand.CANCEL:
             session.cancel()
-        elif action == END:
+        elif action == AdminCommand.END:
             session.terminate()
     return connections
 

@@ -9,6 +9,7 @@ import asyncio
 import os
 import socket
 from concurrent.futures import ThreadPoolExecutor
+from enum import StrEnum
 from typing import Any
 
 import msgspec
@@ -22,10 +23,16 @@ from txstore.server import store
 from txstore.server.config import tls
 
 ADMIN_USER = "txstore admin"  # the name of a Django user cannot have a space
-# These are the commands.
-LIST = "list"
-CANCEL = "cancel"
-END = "end"
+
+
+class AdminCommand(StrEnum):
+    """What ADMIN_USER may ask of a SQL server."""
+
+    LIST = "list"  # lists its connections
+    CANCEL = "cancel"  # cancels a connection's statement
+    END = "end"  # ends a connection
+
+
 # These are two of the states of a `Connection`.
 ACTIVE = "active"
 IDLE = "idle"
@@ -55,7 +62,7 @@ class Connection(msgspec.Struct, frozen=True):
     state: str
     state_ms: int
     statement: str
-    transaction: str
+    transaction: AdminCommand
     database: str = ""
     node: int = 0  # the number of the node that holds its session
 
@@ -81,7 +88,7 @@ def sql_servers() -> list[str]:
     return [url for url in store.servers() if not url.startswith("http")]
 
 
-def send(server: str, action: str, id: str = "") -> list[Connection]:
+def send(server: str, action: AdminCommand, id: str = "") -> list[Connection]:
     """Sends a command to the SQL server with the URL `server`. Raises Unavailable or OutcomeUnknown.
 
     Returns all connections for LIST, and otherwise the one with this id, if it exists.
@@ -96,7 +103,7 @@ def send(server: str, action: str, id: str = "") -> list[Connection]:
     return msgspec.json.decode(answer, type=list[Connection])
 
 
-async def signal(action: str, pid: int, user: str = ANY_USER, is_administrator: bool = False) -> bool:
+async def signal(action: AdminCommand, pid: int, user: str = ANY_USER, is_administrator: bool = False) -> bool:
     """Cancels or ends the session `pid` on whichever server has it, if it belongs to the user with the id `user`.
 
     Returns whether a server had it. Raises the error of a server that did not answer, and so may have it.
@@ -105,7 +112,7 @@ async def signal(action: str, pid: int, user: str = ANY_USER, is_administrator: 
     return await asyncio.get_running_loop().run_in_executor(threads, _send_to_all, action, f"{user}-{pid}")
 
 
-def _send_to_all(action: str, id: str) -> bool:
+def _send_to_all(action: AdminCommand, id: str) -> bool:
     if not (servers := sql_servers()):
         raise Unavailable("no session was stopped, because TXSTORE_SERVERS names no SQL server: set it for this one")
     failure = None

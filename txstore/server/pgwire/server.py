@@ -144,7 +144,7 @@ class PgwireServer:
             # A key outlives its session, so its holder must not be able to crowd out the others.
             async with self._cancelling.setdefault(address, asyncio.Lock()):
                 with suppress(StoreError):  # the protocol has no answer
-                    await admin_client.signal(admin_client.CANCEL, pid)
+                    await admin_client.signal(admin_client.AdminCommand.CANCEL, pid)
 
     async def _open_session(self, channel: FrontendChannel, account: Account, parameters: dict[str, str]) -> bool:
         """Opens a session in the best node. Returns False if that node has failed before it answered."""
@@ -199,5 +199,5 @@ class PgwireServer:
                 session.cancel()
             return True
         owner = admin_client.ANY_USER if request.is_administrator else str(request.user)
-        action = admin_client.END if request.terminates else admin_client.CANCEL
+        action = admin_client.AdminCommand.END if request.terminates else admin_client.AdminCommand.CANCEL
         return await admin_client.signal(action, request.pid, owner, request.is_administrator)

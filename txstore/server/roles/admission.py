@@ -4,6 +4,8 @@ A user needs one of Django's *permissions*, which cover the whole store, or a *p
 has neither cannot even read the schema, and one who may only read takes no locks.
 """
 
+from enum import StrEnum
+
 from django.contrib.auth.models import User
 
 from txstore.protocol.roles import FIRST_USER, READ_ALL, WRITE_ALL, memberships
@@ -12,14 +14,20 @@ from txstore.server.models import CONNECT, READ, WRITE
 from txstore.server.state import remote, roles
 from txstore.server.state.base import connection
 
-READ_SOME = "read some"
-WRITE_SOME = "write some"
-HOLD_LOCKS = "hold locks"  # while its SQL session is idle
+
+class Action(StrEnum):
+    """Something that a privilege on a single object admits a user to, even without a permission."""
+
+    READ_SOME = "read some"
+    WRITE_SOME = "write some"
+    HOLD_LOCKS = "hold locks"  # while its SQL session is idle
+
+
 # The permission that admits a user to each action, whatever the privileges are.
-PERMISSIONS = {READ_SOME: READ, WRITE_SOME: WRITE, HOLD_LOCKS: WRITE}
+PERMISSIONS = {Action.READ_SOME: READ, Action.WRITE_SOME: WRITE, Action.HOLD_LOCKS: WRITE}
 
 
-def is_admitted(user: User, action: str, asks: bool = True) -> bool:
+def is_admitted(user: User, action: Action, asks: bool = True) -> bool:
     """Returns whether the user may attempt the action, which is a key of PERMISSIONS. Raises StoreError.
 
     For a user without the permission, it asks the nodes about privileges. Like Django's permissions, a positive answer
@@ -32,7 +40,7 @@ def is_admitted(user: User, action: str, asks: bool = True) -> bool:
     return action in getattr(user, "admitted_actions", ())
 
 
-def _by_privileges(user: User) -> tuple[str, ...]:
+def _by_privileges(user: User) -> tuple[Action, ...]:
     """Asks the nodes what the user's roles were granted, and returns the actions that follow from it."""
     if not connection.is_replica:  # these users belong to no cluster
         return ()
@@ -41,7 +49,7 @@ def _by_privileges(user: User) -> tuple[str, ...]:
     if not summary.version:  # the nodes cannot tell users apart yet
         return ()
     if summary.may_write or WRITE_ALL in role_ids:
-        return READ_SOME, WRITE_SOME, HOLD_LOCKS
+        return Action.READ_SOME, Action.WRITE_SOME, Action.HOLD_LOCKS
     if user.has_perm(CONNECT):
-        return READ_SOME, WRITE_SOME
-    return (READ_SOME,) if summary.object or READ_ALL in role_ids else ()
+        return Action.READ_SOME, Action.WRITE_SOME
+    return (Action.READ_SOME,) if summary.object or READ_ALL in role_ids else ()

@@ -14,7 +14,7 @@ from django.utils import timezone
 
 from monitoring import collect
 from txstore.errors import Forbidden, NotFound, TooLarge, Unavailable
-from txstore.server.models import OPERATE, ServiceInstance
+from txstore.server.models import OPERATE, CheckKind, ServiceInstance
 from txstore.server.state import follower
 
 NODES = "txstore"  # the service whose instances are the store's nodes
@@ -35,7 +35,7 @@ def register(user: User, service: str, name: str, **fields: Any) -> InstanceHeal
     `fields` has the `address`, `kind`, `path` and `ttl_s` of a ServiceInstance. Raises Forbidden or TooLarge, and
     Unavailable without the store, except for the heartbeat of an unchanged instance.
     """
-    is_probed = fields["kind"] != ServiceInstance.TTL
+    is_probed = fields["kind"] != CheckKind.TTL
     if service == NODES:
         raise Forbidden(f"The service {NODES} lists the store's own nodes. Choose another name.")
     if is_probed and not user.has_perm(OPERATE):
@@ -59,7 +59,7 @@ def _save(user: User, service: str, name: str, fields: dict[str, Any]) -> Servic
     _require_owner(user, row)
     if is_new and ServiceInstance.objects.filter(owner=user).count() > MAX_PER_USER:
         raise TooLarge(f"A user may register {MAX_PER_USER} instances. Remove one first.")
-    if fields["kind"] == ServiceInstance.TTL or any(getattr(row, field) != value for field, value in fields.items()):
+    if fields["kind"] == CheckKind.TTL or any(getattr(row, field) != value for field, value in fields.items()):
         fields |= {"passed_at": None, "failure": ""}
     for field, value in {**fields, "owner": user, "registered_at": now}.items():
         setattr(row, field, value)
@@ -98,7 +98,7 @@ def instances(service: str) -> list[InstanceHealth]:
 
 
 def _health(row: ServiceInstance) -> InstanceHealth:
-    heartbeat = row.registered_at if row.kind == ServiceInstance.TTL else None
+    heartbeat = row.registered_at if row.kind == CheckKind.TTL else None
     passed_at = max(filter(None, [row.passed_at, heartbeat]), default=None)
     if row.failure or passed_at is None:
         return InstanceHealth(row.name, row.address, row.failure or "it has not been probed yet")

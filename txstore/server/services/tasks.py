@@ -11,7 +11,7 @@ from django.utils import timezone
 
 from txstore.errors import StoreError
 from txstore.http_client import DeadlineConnection
-from txstore.server.models import ServiceInstance
+from txstore.server.models import CheckKind, ServiceInstance
 from txstore.server.state import follower
 
 TIMEOUT_S = 2.0
@@ -30,7 +30,7 @@ def check_services() -> None:
     if not _probing.acquire(blocking=False):
         return
     try:
-        rows = list(ServiceInstance.objects.exclude(kind=ServiceInstance.TTL))
+        rows = list(ServiceInstance.objects.exclude(kind=CheckKind.TTL))
         with ThreadPoolExecutor(CONCURRENCY) as threads:
             for row, failure in zip(rows, threads.map(_probe, rows), strict=True):
                 # The result does not count if the instance was registered with another target during the probe.
@@ -58,7 +58,7 @@ def _probe(row: ServiceInstance) -> str:
     try:
         with closing(DeadlineConnection(row.address, timeout=TIMEOUT_S)) as connection:
             connection.connect()
-            if row.kind == ServiceInstance.TCP:
+            if row.kind == CheckKind.TCP:
                 return ""
             connection.request("GET", row.path)
             status = connection.getresponse().status

@@ -20,7 +20,7 @@ def main() -> None:
     parser.add_argument("--address", default="127.0.0.1", help="the address to listen on (default: %(default)s)")
     port = int(os.environ.get("TXSTORE_WEB_PORT") or 8000)
     try:
-        certificate = tls.server_certificate(tls.WEB, settings.DATA_DIR, os.environ)
+        certificate = tls.server_certificate(tls.Server.WEB, settings.DATA_DIR, os.environ)
     except ImproperlyConfigured as error:
         sys.exit(f"The web server cannot start: {error}")
     serve(application, parser.parse_args().address, port, settings.WEB_LIMITS, certificate)

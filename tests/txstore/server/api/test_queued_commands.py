@@ -11,7 +11,7 @@ from kombu.exceptions import OperationalError
 from tests.support.fake_api import FakeCluster
 from txstore.errors import Forbidden, OutcomeUnknown, Unavailable
 from txstore.protocol.requests import NodeRemovals
-from txstore.server.models import Operation, QueuedCommand
+from txstore.server.models import CommandState, Operation, QueuedCommand
 from txstore.server.operations import audit, tasks
 from txstore.server.operations.tasks import run_admin_command
 
@@ -64,7 +64,7 @@ def test_a_command_that_times_out_while_running_has_an_unknown_outcome(
 ) -> None:
     begin = QueuedCommand.objects.filter
     monkeypatch.setattr(
-        run_admin_command, "apply_async", lambda args, retry: begin(pk=args[0]).update(state=QueuedCommand.BEGUN)
+        run_admin_command, "apply_async", lambda args, retry: begin(pk=args[0]).update(state=CommandState.BEGUN)
     )
     with pytest.raises(OutcomeUnknown, match="began this command"):
         submit()
@@ -89,7 +89,7 @@ def test_the_worker_checks_permissions_itself(cluster: FakeCluster, by: str, com
     )
     tasks.execute(row.pk)
     row.refresh_from_db()
-    assert row.state == QueuedCommand.FAILED
+    assert row.state == CommandState.FAILED
     assert "forbidden" in row.answer
     assert cluster.calls == []
 

@@ -20,7 +20,7 @@ from txstore.server.config.authority import Subject
 from txstore.server.config.data_dir import DataDir, DataDirError, Host, Topology
 from txstore.server.launcher import renewal, up
 from txstore.server.launcher.progress import ProgressDisplay
-from txstore.server.launcher.supervisor import DOWN, ProgramState
+from txstore.server.launcher.supervisor import ProgramState, RunState
 
 
 @pytest.fixture
@@ -302,7 +302,9 @@ def test_up_refuses_the_variables_for_standalone_programs(data_dir, name):
 )
 def test_up_ends_unless_it_can_do_without_the_programs_that_cannot_start(failed, ends_on_one_machine, ends_on_a_host):
     names = ("n1", "n2", "n3", "sql", "beat")
-    states = [ProgramState(name, "", DOWN, datetime.now(UTC), cannot_start=name in failed.split()) for name in names]
+    states = [
+        ProgramState(name, "", RunState.DOWN, datetime.now(UTC), cannot_start=name in failed.split()) for name in names
+    ]
     for host, ends in ((None, ends_on_one_machine), (Host(1, "db1", nodes=3), ends_on_a_host)):
         with pytest.raises(up.CannotStart) if ends else nullcontext():
             up.check_started(host, states, was_ready=False)

@@ -8,7 +8,7 @@ from txstore.server import store
 from txstore.server.api import fields
 from txstore.server.api.base import ApiRequest, StoreView, endpoint
 from txstore.server.api.fields import Count, NodeNumber, Page, PageQuery, doc, matching
-from txstore.server.models import OPERATE
+from txstore.server.models import OPERATE, Via
 from txstore.server.operations import audit
 from txstore.server.operations.tasks import run_in_worker
 
@@ -150,5 +150,5 @@ class LeaderView(StoreView):
     def put(self, request: ApiRequest, group: GroupName, body: Leader) -> Leadership:
         user = request.user.get_username()
         timeout = body.timeout_ms / 1000
-        leadership = run_in_worker(audit.transfer_leader, [group, body.node], user, "REST", timeout)
+        leadership = run_in_worker(audit.transfer_leader, [group, body.node], user, Via.REST, timeout)
         return fields.copy_fields(leadership, Leadership)

@@ -11,11 +11,10 @@ from django.views.decorators.http import require_safe
 from msgspec import Meta, Struct
 
 from monitoring import collect
-from monitoring.checks.states import FAIL
+from monitoring.checks.states import HealthState
 from monitoring.health.overall import health, is_ready, list_events, verdict
-from txstore.server.api import fields
+from txstore.server.api import choices, fields
 from txstore.server.api.base import ApiRequest, StoreView, endpoint
-from txstore.server.api.choices import CheckName, HealthState
 from txstore.server.api.fields import Page, Paging, doc
 from txstore.server.state import follower, replica
 
@@ -27,7 +26,7 @@ class Finding(Struct):
     """What a health check has found about one subject."""
 
     subject: Annotated[str, doc("A node, a group, the cluster, or a program that monitors it.")]
-    state: HealthState
+    state: choices.HealthState
     since: Since
     message: Annotated[str, doc("Describes the latest sample.")] = msgspec.field(name="words")
 
@@ -41,18 +40,18 @@ class SubjectForm(Finding):
 class ReasonForm(Finding):
     """A finding that keeps the overall state from being ok."""
 
-    check: CheckName
+    check: choices.CheckName
     advice: Annotated[str, doc("Says what to do.")]
 
 
 class CheckForm(Struct):
     """The latest run of one check. `state` and `words` come from its worst subject."""
 
-    check: CheckName
+    check: choices.CheckName
     title: str
     enabled: bool
     every_s: Annotated[float | None, doc("Null if the check is off, or if its schedule is not an interval.")]
-    state: HealthState
+    state: choices.HealthState
     at: AwareDatetime | None
     took_ms: int | None
     message: str = msgspec.field(name="words")
@@ -63,7 +62,7 @@ class CheckForm(Struct):
 class HealthForm(Struct):
     """The overall verdict, which has the state of its worst reason."""
 
-    state: HealthState
+    state: choices.HealthState
     since: Since
     is_serving: Annotated[bool, doc("The store answers, and every group has a leader.")] = msgspec.field(name="serves")
     reasons: Annotated[list[ReasonForm], doc("The worst reason comes first. The list is empty while all is ok.")]
@@ -78,8 +77,8 @@ class HealthEventReply(Struct):
     check: str
     subject: str
     at: AwareDatetime
-    before: HealthState
-    after: HealthState
+    before: choices.HealthState
+    after: choices.HealthState
     cause: str
     told_at: Annotated[AwareDatetime | None, doc("The time at which the webhook accepted the change.")]
 
@@ -94,7 +93,7 @@ class HealthEventQuery(Paging):
 
     limit: Annotated[int, Meta(ge=1, le=500)] = 50
     after: Annotated[int, Meta(ge=1, le=fields.MAX_BIGINT), doc("The id that ended the previous page.")] = 0
-    check: CheckName = ""
+    check: choices.CheckName = ""
     subject: fields.Text = ""
 
 
@@ -138,8 +137,8 @@ def readyz(request: HttpRequest) -> HttpResponse:
         }
     except (DatabaseError, InterfaceError):
         is_serving = False
-        state = FAIL
-        checks = {"database": FAIL}
+        state = HealthState.FAIL
+        checks = {"database": HealthState.FAIL}
     lines = [
         f"{state}\t{'ready' if is_serving else 'not ready'}",
         *(f"{check_state}\t{check}" for check, check_state in checks.items()),

@@ -18,6 +18,7 @@ from txstore.server.api.endpoints.transactions import Reply, Result, Statements
 from txstore.server.api.endpoints.txn_status import read_id
 from txstore.server.api.fields import Input, TransactionId, matching
 from txstore.server.api.permissions import ABORT_PERMISSIONS, TABLE_PERMISSIONS, ends_as_operator
+from txstore.server.models import Via
 from txstore.server.operations import audit
 
 NAME = matching("[A-Za-z_][A-Za-z0-9_]{0,62}", "1 to 63 letters, digits and underscores, and not start with a digit")
@@ -95,7 +96,7 @@ class RollbackView(StoreView):
     @endpoint("rollback", "Roll an open transaction back", errors=(409,))
     def post(self, request: ApiRequest, id: TransactionId, body: fields.Nothing) -> RolledBack:
         if ends_as_operator(request.user, read_id(id)):
-            audit.roll_back(id, request.user.get_username(), "REST")
+            audit.roll_back(id, request.user.get_username(), Via.REST)
         else:
             store.on_behalf_of(request.user).attach(id).rollback()
         return RolledBack(id, ABORTED)

@@ -13,7 +13,7 @@ from txstore.server import store
 from txstore.server.api import choices, fields
 from txstore.server.api.base import ApiRequest, StoreView, endpoint
 from txstore.server.api.fields import Input, NodeNumber, doc
-from txstore.server.models import OPERATE
+from txstore.server.models import OPERATE, Via
 from txstore.server.operations import audit, members
 from txstore.server.operations.tasks import run_in_worker
 
@@ -29,11 +29,11 @@ class MembershipReply(Struct):
     @classmethod
     def of(cls, nodes: requests.NodeRemovals, node: int) -> Self:
         if node in nodes.removed:
-            state = members.GONE
+            state = members.Membership.GONE
         elif node in nodes.leaving:
-            state = members.LEAVING
+            state = members.Membership.LEAVING
         else:
-            state = members.MEMBER
+            state = members.Membership.MEMBER
         return cls(node, state, nodes.leaving.get(node) or None)
 
 
@@ -80,12 +80,12 @@ class NodeView(StoreView):
 
     @endpoint("add_node", "Add a node that has asked to join", errors=(504,))
     def put(self, request: ApiRequest, node: NodeNumber, body: fields.Timeout) -> MembershipReply:
-        nodes = run_in_worker(audit.add_node, [node], request.user.get_username(), "REST", body.timeout_ms / 1000)
+        nodes = run_in_worker(audit.add_node, [node], request.user.get_username(), Via.REST, body.timeout_ms / 1000)
         return MembershipReply.of(nodes, node)
 
     @endpoint("remove_node", "Remove a node; other nodes take over its replicas", errors=(504,))
     def delete(self, request: ApiRequest, node: NodeNumber, query: Removal) -> MembershipReply:
-        nodes = run_in_worker(audit.remove_node, [node, query.fewer_replicas], request.user.get_username(), "REST")
+        nodes = run_in_worker(audit.remove_node, [node, query.fewer_replicas], request.user.get_username(), Via.REST)
         return MembershipReply.of(nodes, node)
 
 
@@ -97,5 +97,5 @@ class SuccessorView(StoreView):
     @endpoint("replace_node", "Replace a node, dead or alive, with another member", errors=(504,))
     def put(self, request: ApiRequest, node: NodeNumber, body: Successor) -> MembershipReply:
         user = request.user.get_username()
-        nodes = run_in_worker(audit.replace_node, [node, body.node], user, "REST", body.timeout_ms / 1000)
+        nodes = run_in_worker(audit.replace_node, [node, body.node], user, Via.REST, body.timeout_ms / 1000)
         return MembershipReply.of(nodes, node)

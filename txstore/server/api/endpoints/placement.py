@@ -14,7 +14,7 @@ from txstore.server.api import fields
 from txstore.server.api.base import ApiRequest, StoreView, endpoint
 from txstore.server.api.endpoints.cluster import GroupName, Slots
 from txstore.server.api.fields import Count, NodeNumber, copy_fields, doc
-from txstore.server.models import OPERATE, READ
+from txstore.server.models import OPERATE, READ, Via
 from txstore.server.operations import audit
 from txstore.server.operations.placement import SETTINGS
 from txstore.server.operations.tasks import run_in_worker
@@ -144,7 +144,7 @@ class SplitView(StoreView):
     @endpoint("split_shard", "Split a shard into two", errors=(504,))
     def put(self, request: ApiRequest, shard: fields.ShardName, body: fields.Timeout) -> Placement:
         user = request.user.get_username()
-        return Placement.of(run_in_worker(audit.split_shard, [shard], user, "REST", body.timeout_ms / 1000))
+        return Placement.of(run_in_worker(audit.split_shard, [shard], user, Via.REST, body.timeout_ms / 1000))
 
 
 class MovesView(StoreView):
@@ -156,7 +156,7 @@ class MovesView(StoreView):
     def post(self, request: ApiRequest, group: GroupName, body: MoveOrder) -> Placement:
         user = request.user.get_username()
         arguments = [group, body.source, body.target]
-        return Placement.of(run_in_worker(audit.move_replica, arguments, user, "REST", body.timeout_ms / 1000))
+        return Placement.of(run_in_worker(audit.move_replica, arguments, user, Via.REST, body.timeout_ms / 1000))
 
 
 class BalancerView(StoreView):
@@ -173,5 +173,5 @@ class BalancerView(StoreView):
         changes = {name: value for name, value in asdict(body).items() if value is not None}
         user = request.user.get_username()
         timeout = changes.pop("timeout_ms") / 1000
-        view = run_in_worker(audit.configure_balancer, [changes], user, "REST", timeout)
+        view = run_in_worker(audit.configure_balancer, [changes], user, Via.REST, timeout)
         return copy_fields(view.settings, BalancerSettings)

@@ -17,7 +17,7 @@ from msgspec import Meta, Struct
 from txstore.client import pages
 from txstore.client.arguments import NOW
 from txstore.client.bulk import formats, sandbox
-from txstore.client.bulk.layout import CSV, DESCRIBE, JSON_LINES, PAGE_ROWS, PARQUET, TableLayout
+from txstore.client.bulk.layout import DESCRIBE, PAGE_ROWS, FileFormat, TableLayout
 from txstore.client.bulk.records import Record
 from txstore.errors import TooManyRequests
 from txstore.protocol import requests
@@ -29,9 +29,13 @@ from txstore.server.api.endpoints.transactions import AsOf, Params, Result, Sql,
 from txstore.server.api.fields import Count, File, Input, Timestamp, doc, matching
 from txstore.server.api.permissions import TABLE_PERMISSIONS
 from txstore.server.api.validation import LARGE_BODY_BYTES
-from txstore.server.roles.admission import READ_SOME
+from txstore.server.roles.admission import Action
 
-TYPES = {CSV: "text/csv", JSON_LINES: "application/x-ndjson", PARQUET: "application/vnd.apache.parquet"}
+TYPES = {
+    FileFormat.CSV: "text/csv",
+    FileFormat.JSON_LINES: "application/x-ndjson",
+    FileFormat.PARQUET: "application/vnd.apache.parquet",
+}
 FORMAT_OF = {kind: format for format, kind in TYPES.items()}
 MAX_INLINE_LINES = 1_000  # the web server itself parses a short text file with up to this many lines
 READERS = 2  # other files are parsed in sandbox processes, of which this many run at once
@@ -67,7 +71,7 @@ class ResultPage(Struct):
 class QueriesView(StoreView):
     """Reads the result of a SELECT, page by page."""
 
-    required_permissions = {"POST": READ_SOME}
+    required_permissions = {"POST": Action.READ_SOME}
 
     @endpoint("query", "Read one page of a SELECT's result", errors=(409,), examples=examples.QUERIES)
     def post(self, request: ApiRequest, query: fields.DatabaseQuery, body: Query) -> ResultPage:
@@ -92,7 +96,7 @@ class Rows(File):
 class UnloadQuery(fields.DatabaseQuery):
     """Asks for one page of a table's rows, in one of the file formats."""
 
-    format: choices.FileFormat = CSV
+    format: choices.FileFormat = FileFormat.CSV
     page_rows: Annotated[int, Meta(ge=1, le=PAGE_ROWS)] = PAGE_ROWS
     cursor: Cursor = ""
     as_of: AsOf = ""
@@ -125,16 +129,17 @@ class RowsView(StoreView):
         snapshot = pages.snapshot_of(query.cursor) or query.as_of or NOW
         described = cluster.query(DESCRIBE, [name], seconds, snapshot)
         layout = TableLayout(name, described)
-        sql = layout.select_sql(query.format)
+        format = FileFormat(query.format)
+        sql = layout.select_sql(format)
         page_rows = min(query.page_rows, layout.page_rows)
         page = cluster.page(sql, (), query.cursor, page_rows, seconds, described.session_token)
-        with closing(formats.writer(query.format, layout, file)) as writer:
+        with closing(formats.writer(format, layout, file)) as writer:
             writer.add(page[:])
         headers = {"Snapshot": str(page.session_token)}
         if page.next:
             next_query = urlencode({**request.query_params.dict(), "cursor": page.next})
             headers["Link"] = f'<{request.get_full_path().partition("?")[0]}?{next_query}>; rel="next"'
-        return Rows(TYPES[query.format], file.getvalue(), headers)
+        return Rows(TYPES[format], file.getvalue(), headers)
 
     @endpoint("load", "Insert the rows of a file in one transaction", errors=(409, 422, 504))
     def post(self, request: ApiRequest, name: TableName, query: LoadQuery, body: Rows, key: str) -> Loaded:
@@ -144,12 +149,12 @@ class RowsView(StoreView):
         return Loaded(cluster.load(name, records, batch_rows=0, timeout=seconds, idempotency_key=key))
 
 
-def _records(user: int, format: str, data: bytes) -> list[Record]:
+def _records(user: int, format: FileFormat, data: bytes) -> list[Record]:
     """Parses an uploaded file. Raises TooManyRequests if it needs a sandbox, and none becomes free in time.
 
     A user queues for a sandbox with one request at a time, so that others get their turns.
     """
-    if format != PARQUET and len(data) <= LARGE_BODY_BYTES and data.count(b"\n") <= MAX_INLINE_LINES:
+    if format != FileFormat.PARQUET and len(data) <= LARGE_BODY_BYTES and data.count(b"\n") <= MAX_INLINE_LINES:
         return sandbox.read_in_process(format, data)
     with _lock:
         user_slot = _user_slots.setdefault(user, threading.Semaphore())

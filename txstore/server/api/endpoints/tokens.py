@@ -64,7 +64,7 @@ class TokensView(StoreView):
     """Lists and creates API tokens."""
 
     required_permissions = {}
-    throttle_scope = throttles.TOKENS
+    throttle_scope = throttles.Scope.TOKENS
 
     @endpoint("tokens", "List your tokens that have not expired; a superuser sees everybody's")
     def get(self, request: ApiRequest, query: PageQuery) -> Tokens:
@@ -81,7 +81,7 @@ class TokenView(StoreView):
     """Shows or revokes one API token."""
 
     required_permissions = {}
-    throttle_scope = throttles.TOKENS
+    throttle_scope = throttles.Scope.TOKENS
 
     @endpoint("token", "Show a token without its secret")
     def get(self, request: ApiRequest, id: TokenId) -> Token:

@@ -28,7 +28,7 @@ from txstore.server.api.validation import check_text
 from txstore.server.databases.models import NAME_PATTERN
 from txstore.server.databases.transaction import transact
 from txstore.server.models import READ, WRITE
-from txstore.server.roles.admission import READ_SOME, WRITE_SOME, is_admitted
+from txstore.server.roles.admission import Action, is_admitted
 from txstore.server.tracing.databases import in_callers_trace
 
 MAX_STATEMENTS = 1_000
@@ -202,7 +202,7 @@ class Begun(fields.Created):
 class TransactionsView(StoreView):
     """Lists past transactions, and runs or begins a new one."""
 
-    required_permissions = {"GET": READ, "POST": READ_SOME}
+    required_permissions = {"GET": READ, "POST": Action.READ_SOME}
 
     @endpoint("transactions", "List the transactions that the nodes remember")
     def get(self, request: ApiRequest, query: TransactionQuery) -> Transactions:
@@ -234,7 +234,7 @@ def _run(request: ApiRequest, body: OneShot, key: str, dbname: str) -> Reply:
         raise Forbidden(denial_message(request, READ))
     # Privileges on single tables allow writes too, but finding them costs a request to the nodes. So this first uses
     # only an earlier answer, and the nodes are asked if the transaction turns out to write.
-    may_write = may_write or (not any(databases) and is_admitted(request.user, WRITE_SOME, asks=False))
+    may_write = may_write or (not any(databases) and is_admitted(request.user, Action.WRITE_SOME, asks=False))
     if not may_write:
         store_request.read_only = True
     try:
@@ -248,7 +248,7 @@ def _run(request: ApiRequest, body: OneShot, key: str, dbname: str) -> Reply:
     except BadRequest as error:
         if may_write or error.info.sqlstate != "25006":  # a write in a read-only transaction
             raise
-        if not any(databases) and is_admitted(request.user, WRITE_SOME):
+        if not any(databases) and is_admitted(request.user, Action.WRITE_SOME):
             # The user object keeps that answer, so the second run may write.
             return _run(request, body, key, dbname)
         raise Forbidden(denial_message(request, WRITE)) from error
@@ -272,7 +272,7 @@ def _begin(request: ApiRequest, body: Begin, key: str) -> Begun:
     """Begins an interactive transaction. That needs a right to write, because even its reads take locks."""
     if key:
         raise BadRequest("An interactive transaction takes no Idempotency-Key. Ask for its outcome by its id.")
-    if not is_admitted(request.user, WRITE_SOME):
+    if not is_admitted(request.user, Action.WRITE_SOME):
         raise PermissionDenied(denial_message(request, WRITE))
     info = store.on_behalf_of(request.user).transaction(body.timeout_ms / 1000, body.age).begin()
     expires_at = datetime.now(UTC) + timedelta(milliseconds=min(info.idle_ms, info.lifetime_ms))

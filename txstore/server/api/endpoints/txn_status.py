@@ -20,9 +20,9 @@ from txstore.server.api.permissions import (
     ends_as_operator,
     has_any,
 )
-from txstore.server.models import READ, WRITE
+from txstore.server.models import READ, WRITE, Via
 from txstore.server.operations import audit
-from txstore.server.roles.admission import READ_SOME
+from txstore.server.roles.admission import Action
 
 KEY_PATTERN = "[0-9A-Fa-f]{8}(-[0-9A-Fa-f]{4}){3}-[0-9A-Fa-f]{12}"
 IdOrKey = Annotated[
@@ -67,7 +67,7 @@ class TxnStatusReply(Struct):
 class TxnStatusView(StoreView):
     """Shows the status of a transaction, or ends one in progress."""
 
-    required_permissions = {"GET": READ_SOME, "DELETE": (READ, *ABORT_PERMISSIONS, READ_SOME)}
+    required_permissions = {"GET": Action.READ_SOME, "DELETE": (READ, *ABORT_PERMISSIONS, Action.READ_SOME)}
 
     @endpoint("end", "End a transaction or a read in progress", errors=(504,))
     def delete(self, request: ApiRequest, id: RunningId) -> Ended:
@@ -75,7 +75,7 @@ class TxnStatusView(StoreView):
         if is_transaction(id) and not has_any(request.user, ABORT_PERMISSIONS):
             raise Forbidden(denial_message(request, WRITE))
         if ends_as_operator(request.user, id):
-            return Ended(id, audit.cancel(id, request.user.get_username(), "REST"))
+            return Ended(id, audit.cancel(id, request.user.get_username(), Via.REST))
         return Ended(id, store.on_behalf_of(request.user).cancel(id))
 
     @endpoint("fate", "Show whether a transaction committed", errors=(504,))
@@ -92,7 +92,7 @@ class FenceView(StoreView):
     def post(self, request: ApiRequest, id: IdOrKey, body: fields.Nothing) -> TxnStatusReply:
         id = read_id(id)
         if ends_as_operator(request.user, id):
-            return TxnStatusReply.of(audit.resolve(id, request.user.get_username(), "REST"))
+            return TxnStatusReply.of(audit.resolve(id, request.user.get_username(), Via.REST))
         return TxnStatusReply.of(store.on_behalf_of(request.user).fence(id))
 
 

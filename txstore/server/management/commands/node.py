@@ -14,7 +14,7 @@ from txstore.server.config.data_dir import MANAGE, DataDir, DataDirError, privat
 from txstore.server.launcher.supervisor import describe_process, is_locked
 from txstore.server.launcher.up import FIRST_NODE_PORT, MAX_PORT, STANDALONE_VARIABLES, is_free
 from txstore.server.operations import members
-from txstore.server.operations.members import GONE, WAITING
+from txstore.server.operations.members import Membership
 from txstore.server.operations.subcommands import node_number
 
 STATUS_S = 3.0
@@ -76,10 +76,10 @@ def _next_step(node: int, address: str) -> str:
         member = members.member(store.cluster().status(wide=True, timeout=STATUS_S), node)
     except StoreError as error:
         return f"looks for the cluster, which does not answer now: {error}"
-    if member is None or member.state == WAITING:
+    if member is None or member.state == Membership.WAITING:
         add = f"{MANAGE} cluster add-node n{node}"
         return f"asks to join. Add it from another terminal:\n  {add}"
-    if member.state == GONE:
+    if member.state == Membership.GONE:
         raise DataDirError(f"n{node} was removed from this cluster, and numbers are not reused: choose another one.")
     if member.address != address:
         raise DataDirError(f"n{node} is a member, and the others dial it at {member.address}: leave --port out.")

@@ -11,7 +11,7 @@ from rich.markup import escape
 from rich.progress import BarColumn, Progress, TextColumn, TimeRemainingColumn
 from rich.table import Table
 
-from monitoring.checks.states import FAIL, OK
+from monitoring.checks.states import HealthState
 from monitoring.selfcheck.results import SavedRun, run_and_save
 from monitoring.selfcheck.run import WORKLOADS, SelfCheckOptions, WorkloadResult, worst_state
 from monitoring.tasks import notify_via_worker
@@ -21,7 +21,7 @@ from txstore.server import store
 from txstore.server.config.data_dir import UP
 from txstore.server.management.output import as_file
 
-COLOURS = {OK: "green", FAIL: "red"}
+COLOURS = {HealthState.OK: "green", HealthState.FAIL: "red"}
 INTERRUPTED = 130
 
 
@@ -85,9 +85,11 @@ class Command(BaseCommand):
             for anomaly in result.anomalies:
                 console.print(f"\n{result.workload}: {anomaly}", markup=False, highlight=False, soft_wrap=True)
         state = worst_state(results)
-        if state != OK:
+        if state != HealthState.OK:
             message = (
-                "The clients' history is not strictly serializable." if state == FAIL else "The check was inconclusive."
+                "The clients' history is not strictly serializable."
+                if state == HealthState.FAIL
+                else "The check was inconclusive."
             )
-            raise CommandError(message, returncode=1 if state == FAIL else 2)
+            raise CommandError(message, returncode=1 if state == HealthState.FAIL else 2)
         console.print("The clients' history is strictly serializable.")

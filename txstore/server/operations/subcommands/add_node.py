@@ -7,6 +7,7 @@ from typing import Any
 from rich.console import Console
 
 from txstore.protocol.ids import node_name
+from txstore.server.models import Via
 from txstore.server.operations import audit, members, progress
 from txstore.server.operations.subcommands import node_number
 
@@ -17,7 +18,7 @@ def add_arguments(parser: ArgumentParser) -> None:
 
 
 def run(console: Console, node: int, no_wait: bool, timeout: float, **_: Any) -> None:
-    audit.add_node(node, getpass.getuser(), "command", min(timeout, progress.COMMAND_TIMEOUT_S))
+    audit.add_node(node, getpass.getuser(), Via.COMMAND, min(timeout, progress.COMMAND_TIMEOUT_S))
     name = node_name(node)
     if no_wait:
         console.print(f"{name} was added.")

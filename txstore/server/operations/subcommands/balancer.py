@@ -8,6 +8,7 @@ from rich.console import Console
 from rich.table import Table
 
 from txstore.server import store
+from txstore.server.models import Via
 from txstore.server.operations import audit, placement
 
 
@@ -23,7 +24,7 @@ def add_arguments(parser: ArgumentParser) -> None:
 
 def run(console: Console, timeout: float, **options: Any) -> None:
     if changes := {name: options[name] for name in ("is_paused", *placement.SETTINGS) if options[name] is not None}:
-        view = audit.configure_balancer(changes, getpass.getuser(), "command", timeout)
+        view = audit.configure_balancer(changes, getpass.getuser(), Via.COMMAND, timeout)
     else:
         view = store.cluster().placement(timeout)
     table = Table("setting", "value", "meaning")

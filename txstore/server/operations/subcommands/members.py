@@ -10,7 +10,7 @@ from rich.table import Table
 from txstore.protocol.ids import node_name
 from txstore.server import store
 from txstore.server.operations import members
-from txstore.server.operations.members import GONE, ClusterStatus
+from txstore.server.operations.members import ClusterStatus, Membership
 
 TOLERANT_VOTERS = 3  # A group needs this many voters to survive the loss of one.
 
@@ -29,7 +29,7 @@ def run(console: Console, timeout: float, **_: Any) -> None:
 def _nodes(status: ClusterStatus) -> Table:
     table = Table("node", "is", "address", "answers", "groups", title="Nodes", title_justify="left")
     for node in members.members(status):
-        if node.state == GONE:
+        if node.state == Membership.GONE:
             answers = "-"
         else:
             answers = "[green]yes" if node.up else "[red]no"

@@ -8,6 +8,7 @@ from rich.console import Console
 
 from txstore.protocol.ids import node_name
 from txstore.protocol.placement import GroupPlacement
+from txstore.server.models import Via
 from txstore.server.operations import audit, progress
 from txstore.server.operations.subcommands import node_number
 
@@ -23,7 +24,7 @@ def run(console: Console, group: str, source: int, target: int, no_wait: bool, t
     def has_moved(placement: GroupPlacement | None) -> bool:
         return placement is not None and target in placement.voters and source not in placement.voters
 
-    audit.move_replica(group, source, target, getpass.getuser(), "command", min(timeout, progress.COMMAND_TIMEOUT_S))
+    audit.move_replica(group, source, target, getpass.getuser(), Via.COMMAND, min(timeout, progress.COMMAND_TIMEOUT_S))
     if no_wait:
         console.print(f"The move of {group} is ordered.")
         return

@@ -8,6 +8,7 @@ from rich.console import Console
 
 from txstore.protocol.ids import node_name
 from txstore.protocol.requests import NodeRemovals
+from txstore.server.models import Via
 from txstore.server.operations import audit, members, progress
 from txstore.server.operations.subcommands import node_number
 
@@ -22,7 +23,7 @@ def add_arguments(parser: ArgumentParser) -> None:
 
 def run(console: Console, node: int, fewer_replicas: bool, no_wait: bool, timeout: float, **_: Any) -> None:
     seconds = min(timeout, progress.COMMAND_TIMEOUT_S)
-    nodes = audit.remove_node(node, fewer_replicas, getpass.getuser(), "command", seconds)
+    nodes = audit.remove_node(node, fewer_replicas, getpass.getuser(), Via.COMMAND, seconds)
     report_leaving(console, nodes, node, no_wait, timeout)
 
 

@@ -6,6 +6,7 @@ from typing import Any
 
 from rich.console import Console
 
+from txstore.server.models import Via
 from txstore.server.operations import audit, progress
 from txstore.server.operations.subcommands import node_number
 from txstore.server.operations.subcommands.remove_node import report_leaving
@@ -18,5 +19,7 @@ def add_arguments(parser: ArgumentParser) -> None:
 
 
 def run(console: Console, node: int, successor: int, no_wait: bool, timeout: float, **_: Any) -> None:
-    nodes = audit.replace_node(node, successor, getpass.getuser(), "command", min(timeout, progress.COMMAND_TIMEOUT_S))
+    nodes = audit.replace_node(
+        node, successor, getpass.getuser(), Via.COMMAND, min(timeout, progress.COMMAND_TIMEOUT_S)
+    )
     report_leaving(console, nodes, node, no_wait, timeout)

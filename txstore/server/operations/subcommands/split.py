@@ -7,6 +7,7 @@ from typing import Any
 from rich.console import Console
 
 from txstore.protocol.placement import GroupPlacement
+from txstore.server.models import Via
 from txstore.server.operations import audit, progress
 
 
@@ -16,7 +17,7 @@ def add_arguments(parser: ArgumentParser) -> None:
 
 
 def run(console: Console, shard: str, no_wait: bool, timeout: float, **_: Any) -> None:
-    audit.split_shard(shard, getpass.getuser(), "command", min(timeout, progress.COMMAND_TIMEOUT_S))
+    audit.split_shard(shard, getpass.getuser(), Via.COMMAND, min(timeout, progress.COMMAND_TIMEOUT_S))
     if no_wait:
         console.print(f"The split of {shard} is ordered.")
         return

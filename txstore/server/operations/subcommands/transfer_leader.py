@@ -6,6 +6,7 @@ from typing import Any
 
 from rich.console import Console
 
+from txstore.server.models import Via
 from txstore.server.operations import audit
 from txstore.server.operations.subcommands import node_number
 
@@ -17,5 +18,5 @@ def add_arguments(parser: ArgumentParser) -> None:
 
 
 def run(console: Console, group: str, node: int, timeout: float, **_: Any) -> None:
-    result = audit.transfer_leader(group, node, getpass.getuser(), "command", timeout)
+    result = audit.transfer_leader(group, node, getpass.getuser(), Via.COMMAND, timeout)
     console.print(f"n{result.leader} leads {result.group} in epoch {result.epoch}")
