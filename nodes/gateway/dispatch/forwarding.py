@@ -46,8 +46,9 @@ class Forwarder:
         self._host = host
         self._handle = handle
         self._forwarded: dict[int, _ForwardedCall] = {}  # by request id
-        # These are the answers to other nodes, by node and request id, oldest first. None marks a call that still runs.
-        self._responses: dict[tuple[int, int], ForwardResponse | None] = {}
+        # A call of another node is known by that node and its request id.
+        self._running: set[tuple[int, int]] = set()
+        self._responses: dict[tuple[int, int], ForwardResponse] = {}  # oldest first
         self._request_id = host.boot << 40  # ids stay unique across restarts
 
     def forward(self, node: int, message: TxnRequest, callback: Respond) -> None:
@@ -69,13 +70,12 @@ class Forwarder:
     def on_request(self, message: ForwardRequest) -> None:
         """Runs a forwarded call once. A repeat gets the same answer."""
         key = (message.node, message.request_id)
-        if key in self._responses:
-            if (response := self._responses[key]) is not None:
-                self._host.send(message.node, GATEWAY, response)
+        if key in self._running:
             return
-        self._responses[key] = None
-        if len(self._responses) > MAX_RESPONSES:
-            del self._responses[next(iter(self._responses))]
+        if key in self._responses:
+            self._host.send(message.node, GATEWAY, self._responses[key])
+            return
+        self._running.add(key)
 
         def callback(outcome: Reply | Results | StoreError) -> None:
             response = ForwardResponse(message.request_id)
@@ -85,8 +85,10 @@ class Forwarder:
                 response.reply = outcome
             else:
                 response.results = outcome
-            if key in self._responses:
-                self._responses[key] = response
+            self._running.discard(key)
+            self._responses[key] = response
+            if len(self._responses) > MAX_RESPONSES:
+                del self._responses[next(iter(self._responses))]
             self._host.send(message.node, GATEWAY, response)
 
         self._handle(message.txn_request, callback)

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from nodes.core.txn.messages import TxnStatusResponse
-from nodes.gateway.dispatch.forwarding import RESEND_TICKS, Forwarder
+from nodes.gateway.dispatch.forwarding import MAX_RESPONSES, RESEND_TICKS, Forwarder
 from nodes.gateway.dispatch.rpc import GATEWAY_SHARE, GATEWAY_TICKS, RpcClient
 from nodes.messages import ForwardRequest, ForwardResponse, GatewayStatusResponse
 from txstore.errors import DID_NOT_HAPPEN, HAPPENED, UNKNOWN, OutcomeUnknown, StoreError, Unavailable
@@ -228,3 +228,20 @@ def test_an_unanswered_request_names_the_key_as_its_user_wrote_it() -> None:
     lookup.host.now = 1
     lookup.rpc.tick()
     assert [error.info.transaction for error in errors] == [key]
+
+
+def test_a_slow_call_runs_once_however_many_others_end_meanwhile() -> None:
+    host = FakeHost()
+    callbacks: list[Any] = []
+    holder = Forwarder(host, lambda message, callback: callbacks.append(callback))  # type: ignore[arg-type]
+    slow, *others = (ForwardRequest(number, 2, TxnRequest(0, TEXT, RUN)) for number in range(MAX_RESPONSES + 2))
+    holder.on_request(slow)
+    for other in others:
+        holder.on_request(other)
+        callbacks.pop()([])
+    holder.on_request(slow)
+    (answer_slow,) = callbacks
+    answer_slow([])
+    holder.on_request(slow)
+    assert callbacks == [answer_slow]
+    assert [response.request_id for _, response in host.sent[-2:]] == [0, 0]
