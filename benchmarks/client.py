@@ -21,13 +21,11 @@ from typing import Any
 from tests.support.certificates import SECRET, SECRETS
 from txstore.client import Cluster
 from txstore.protocol.codec import Codec
-from txstore.protocol.credentials import NODE, Bundle
+from txstore.protocol.credentials import Bundle, CredentialRole
 from txstore.protocol.frames import MAX_CLIENT_BYTES, WIRE_VERSION, FrameDecoder, encode_frame
-from txstore.protocol.handshake import (
-    Introduction,
-)
+from txstore.protocol.handshake import Introduction
 from txstore.protocol.messages import AttemptStarted, ExecuteResponse, FromClient, StatusRequest, StatusResponse
-from txstore.protocol.requests import COMMITTED, Reply, Request, Result, Statement
+from txstore.protocol.requests import Reply, Request, Result, Statement, TxnState
 
 TXN = "t" + "a" * 40
 REQUEST = Request([Statement("UPDATE a SET b = b - $1 WHERE id = $2", [1, 2], 1) for _ in range(2)], 10_000)
@@ -53,7 +51,7 @@ class FakeNode(asyncio.Protocol):
             asyncio.get_running_loop().call_soon(
                 self._send,
                 ExecuteResponse(
-                    message.request_id, Reply(TXN, COMMITTED, 77, 1, ["s1", "s2"], [Result(row_count=1)] * 2)
+                    message.request_id, Reply(TXN, TxnState.COMMITTED, 77, 1, ["s1", "s2"], [Result(row_count=1)] * 2)
                 ),
             )
 
@@ -137,7 +135,7 @@ def main() -> None:
     options = parser.parse_args()
     context = multiprocessing.get_context("spawn")
     ours, theirs = context.Pipe()
-    node = context.Process(target=serve, args=(theirs, SECRETS[NODE]), daemon=True)
+    node = context.Process(target=serve, args=(theirs, SECRETS[CredentialRole.NODE]), daemon=True)
     node.start()
     addresses = f"127.0.0.1:{ours.recv()}"
     runners: dict[str, Callable[[str, int, float], tuple[int, float]]] = {

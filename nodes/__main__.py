@@ -21,6 +21,7 @@ from typing import Any
 
 from nodes import compiled
 from nodes.runtime.config import Config, ConfigError, from_environment, load
+from txstore.protocol.credentials import CredentialRole
 from txstore.version import VERSION
 
 CHECK_S = 3.0  # a node has this long to report its status
@@ -115,10 +116,10 @@ def serve(config: Config) -> int:
 def status_at(config: Config, address: tuple[str, int]) -> dict[str, Any]:
     """Returns the status of the node at `address`, asked as a client with the secret from `config`."""
     from txstore.client import Cluster
-    from txstore.protocol.credentials import CLIENT, FILES
+    from txstore.protocol.credentials import FILES
 
     host, port = address
-    secret = config.secrets / FILES[CLIENT]
+    secret = config.secrets / FILES[CredentialRole.CLIENT]
     with Cluster.connect(f"[{host}]:{port}" if ":" in host else f"{host}:{port}", secret=secret) as cluster:
         return cluster.status(wide=False, timeout=CHECK_S)
 

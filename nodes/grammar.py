@@ -21,7 +21,7 @@ import msgspec
 
 from txstore.errors import BadRequest, TooLarge
 from txstore.protocol import temporary
-from txstore.protocol.classifier import DDL, READ, SESSION_KEYWORDS, UTILITY, WRITE, command_name
+from txstore.protocol.classifier import SESSION_KEYWORDS, CommandKind, command_name
 from txstore.protocol.lexer import tokenize
 
 # The parser recurses once for each operator of a chain, and does not check its stack. Measured: 100 bytes a token.
@@ -68,11 +68,10 @@ _JSON_TOKEN = re.compile(rb'"(?:[^"\\]++|\\.)*"|[{}]')
 class Syntax(NamedTuple):
     """Describes what one statement is, as far as its text tells.
 
-    `kind` is READ, WRITE, DDL or UTILITY, and `tag` is that of CommandComplete. A statement that the store does not
-    know is a READ, which it then refuses.
+    `tag` is that of CommandComplete. A statement that the store does not know is a READ, which it then refuses.
     """
 
-    kind: str
+    kind: CommandKind
     tag: str
     locks_rows: bool = False  # it has FOR UPDATE or another locking clause
     is_supported_ddl: bool = False
@@ -88,16 +87,16 @@ def by_keywords(words: list[str]) -> Syntax | None:
     """Classifies a statement by its keywords alone. Returns None if only the parser can tell."""
     first = words[0]
     if first in _WRITE_TAGS:
-        return Syntax(WRITE, _WRITE_TAGS[first])
+        return Syntax(CommandKind.WRITE, _WRITE_TAGS[first])
     if first == "select" and "into" not in words and "for" not in words:
-        return Syntax(READ, "SELECT")
+        return Syntax(CommandKind.READ, "SELECT")
     if first == "explain":
-        return Syntax(READ, "EXPLAIN")
+        return Syntax(CommandKind.READ, "EXPLAIN")
     if words[:2] == ["set", "constraints"]:
-        return Syntax(READ, "SET CONSTRAINTS")
+        return Syntax(CommandKind.READ, "SET CONSTRAINTS")
     if words[:3] in (["alter", "system", "roles"], ["alter", "system", "privileges"]):  # only the store has these
-        return Syntax(DDL, "ALTER SYSTEM", is_supported_ddl=True, changes_privileges=True)
-    return Syntax(UTILITY, first.upper()) if first in SESSION_KEYWORDS else None
+        return Syntax(CommandKind.DDL, "ALTER SYSTEM", is_supported_ddl=True, changes_privileges=True)
+    return Syntax(CommandKind.UTILITY, first.upper()) if first in SESSION_KEYWORDS else None
 
 
 def syntax_of(sql: str, words: list[str] | None = None) -> Syntax:
@@ -108,16 +107,16 @@ def syntax_of(sql: str, words: list[str] | None = None) -> Syntax:
     tree = _parse(_without_shard_by(sql) if words[0] == "create" and "shard" in words else sql, len(words))
     statements = _decoded(tree)["stmts"] if tree else []
     if not statements:
-        return Syntax(READ, "SELECT", is_malformed=True)
+        return Syntax(CommandKind.READ, "SELECT", is_malformed=True)
     ((type, node),) = statements[0]["stmt"].items()
     if type == "SelectStmt" and (into := _into_clause(node)):
-        return Syntax(DDL, "CREATE TABLE AS", is_supported_ddl=True, creates_temporary=_is_temporary(into))
+        return Syntax(CommandKind.DDL, "CREATE TABLE AS", is_supported_ddl=True, creates_temporary=_is_temporary(into))
     if words[0] in _DDL_VERBS:
         return _of_definition(words, type, node)
     # A quote within a string of the tree is escaped, so these find only nodes.
     writes = any(f'{{"{name}":'.encode() in tree for name in _DML_TAGS)
     locks_rows = not writes and b'{"LockingClause":' in tree
-    return Syntax(WRITE if writes else READ, _DML_TAGS.get(type, "SELECT"), locks_rows)
+    return Syntax(CommandKind.WRITE if writes else CommandKind.READ, _DML_TAGS.get(type, "SELECT"), locks_rows)
 
 
 def _into_clause(select: Node) -> Node:
@@ -132,9 +131,9 @@ def _of_definition(words: list[str], type: str, node: Node) -> Syntax:
     verb = words[0].upper()
     kind = _object_of(type, node)
     if type in _PRIVILEGE_NODES:
-        return Syntax(DDL, command_name(words), is_supported_ddl=True, changes_privileges=True)
+        return Syntax(CommandKind.DDL, command_name(words), is_supported_ddl=True, changes_privileges=True)
     if kind == "ROLE" and type != "CommentStmt":
-        return Syntax(UTILITY, f"{verb} ROLE")
+        return Syntax(CommandKind.UTILITY, f"{verb} ROLE")
     tag = f"{verb} {kind}" if kind else command_name(words)
     if type in ("CommentStmt", "ReindexStmt"):
         tag = verb
@@ -147,7 +146,7 @@ def _of_definition(words: list[str], type: str, node: Node) -> Syntax:
     settings = [option.get("arg", {}).get("VariableSetStmt", {}) for option in options]
     is_concurrent = type in ("IndexStmt", "DropStmt") and node.get("concurrent", False)
     return Syntax(
-        DDL,
+        CommandKind.DDL,
         tag,
         is_supported_ddl=only_changes_owner or _is_supported(words, type, kind),
         is_concurrent=is_concurrent

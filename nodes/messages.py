@@ -26,7 +26,16 @@ from txstore.protocol.codec import Codec
 from txstore.protocol.frames import MAX_NODE_BYTES
 from txstore.protocol.messages import FromClient, ToClient, TxnRequest, WorkloadRequest, WorkloadResponse
 from txstore.protocol.placement import BalancerOrder, PlacementView
-from txstore.protocol.requests import CommitsPage, DecisionInfo, PageRequest, Reply, Result, TraceStep, TxnSummary
+from txstore.protocol.requests import (
+    CommitsPage,
+    DecisionInfo,
+    PageRequest,
+    Reply,
+    Result,
+    TraceStep,
+    TxnState,
+    TxnSummary,
+)
 from txstore.protocol.samples import Sample
 from txstore.protocol.workload import TxnSearch
 
@@ -331,7 +340,7 @@ class GatewayStatusResponse(msgspec.Struct, array_like=True, tag=86):
     """
 
     request_id: int
-    state: str
+    state: TxnState
     reason: str = ""
     has_two_phases: bool = False  # its commit has begun, and not at its anchor
 

@@ -29,15 +29,23 @@ from __future__ import annotations
 
 import errno
 import logging
+from enum import StrEnum
 from typing import Any, ClassVar
 
 import msgspec
 
 _log = logging.getLogger("txstore.statements")
 
-HAPPENED = "happened"
-DID_NOT_HAPPEN = "did_not_happen"
-UNKNOWN = "unknown"
+
+class TxnOutcome(StrEnum):
+    """What became of a transaction: it committed, it did not, or that is not known. Each member equals its string."""
+
+    HAPPENED = "happened"
+    DID_NOT_HAPPEN = "did_not_happen"
+    UNKNOWN = "unknown"
+
+    __repr__ = str.__repr__  # users see a plain string
+
 
 MAX_CHARACTERS = 1_000  # longer error messages are shortened
 
@@ -89,7 +97,7 @@ class ErrorInfo(msgspec.Struct, array_like=True):
     code: str
     message: str
     sqlstate: str = ""
-    outcome: str = DID_NOT_HAPPEN
+    outcome: TxnOutcome = TxnOutcome.DID_NOT_HAPPEN
     retryable: bool = False
     transaction: str = ""
     statement: int = -1
@@ -119,7 +127,7 @@ class StoreError(Exception):
 
     status: ClassVar[int] = 500
     code: ClassVar[str] = "internal"
-    outcome: ClassVar[str] = DID_NOT_HAPPEN
+    outcome: ClassVar[TxnOutcome] = TxnOutcome.DID_NOT_HAPPEN
     retryable: ClassVar[bool] = False
     sqlstate: ClassVar[str] = ""
 
@@ -337,7 +345,7 @@ class OutcomeUnknown(StoreError):
     status = 504
     code = "outcome_unknown"
     sqlstate = "08007"
-    outcome = UNKNOWN
+    outcome = TxnOutcome.UNKNOWN
 
 
 class ResultsLost(StoreError):
@@ -350,7 +358,7 @@ class ResultsLost(StoreError):
     status = 500
     code = "results_lost"
     sqlstate = "08006"
-    outcome = HAPPENED
+    outcome = TxnOutcome.HAPPENED
 
 
 class AuthenticationFailed(StoreError):

@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 import msgspec
 from django.http import HttpResponse
 
-from txstore.errors import DID_NOT_HAPPEN, UNKNOWN, ErrorInfo
+from txstore.errors import ErrorInfo, TxnOutcome
 from txstore.protocol import ids
 from txstore.protocol.json_values import time_to_json, untyped_to_json
 
@@ -95,7 +95,7 @@ def headers(info: ErrorInfo) -> dict[str, str]:
 
 def internal_error_info(method: str | None) -> ErrorInfo:
     """Returns the error for a request that has met a bug. Its outcome is unknown unless its HTTP method only reads."""
-    outcome = DID_NOT_HAPPEN if method in SAFE_METHODS else UNKNOWN
+    outcome = TxnOutcome.DID_NOT_HAPPEN if method in SAFE_METHODS else TxnOutcome.UNKNOWN
     return ErrorInfo("internal", "The server failed; its log says how.", outcome=outcome)
 
 

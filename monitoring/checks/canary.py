@@ -16,7 +16,7 @@ from monitoring.checks.rules import CanaryResult
 from monitoring.checks.states import HealthState
 from txstore.client import Cluster
 from txstore.errors import UNDEFINED_TABLE, ConstraintViolation, ExpectationFailed, OutcomeUnknown, StoreError
-from txstore.protocol.requests import ABORTED, COMMITTED, Reply, Request, Statement
+from txstore.protocol.requests import Reply, Request, Statement, TxnState
 from txstore.protocol.workload import CANARY_TABLE, CREATE_CANARY
 
 TABLE = CANARY_TABLE
@@ -79,9 +79,9 @@ class Canary:
         if not error.info.transaction:
             raise error
         status = self._cluster.fence(error.info.transaction, timeout=self._step_s())
-        if status.state == COMMITTED:
+        if status.state == TxnState.COMMITTED:
             return "committed, as its status says"
-        if status.state == ABORTED:
+        if status.state == TxnState.ABORTED:
             raise StoreError(f"{error}; fenced: it did not happen", transaction=status.id) from error
         raise error
 

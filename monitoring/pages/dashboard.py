@@ -26,7 +26,7 @@ from monitoring.pages.redaction import redact
 from monitoring.pages.transactions import detail_context, list_context
 from txstore.errors import BadRequest, NotFound, StoreError
 from txstore.protocol.ids import node_name
-from txstore.protocol.requests import FILTERS, NEWEST
+from txstore.protocol.requests import FILTERS, TxnFilter
 from txstore.protocol.workload import TxnSearch
 
 STATUS_TIMEOUT_S = 3.0
@@ -106,8 +106,8 @@ def transactions(query: Mapping[str, str], may_read: bool) -> dict[str, Any]:
     An unknown filter shows the newest, and an invalid cursor gives an error. Only a user who `may_read` sees the
     statements, and can search.
     """
-    filter_name = query.get("filter", NEWEST)
-    filter_name = filter_name if filter_name in FILTERS else NEWEST
+    filter_name = query.get("filter", TxnFilter.NEWEST)
+    filter_name = filter_name if filter_name in FILTERS else TxnFilter.NEWEST
     after = query.get("after", "")
     terms = {name: query[name].strip() for name in TxnSearch.__struct_fields__ if may_read and query.get(name)}
     frame = {"filter": filter_name, "is_first": not after, "query": urlencode({"filter": filter_name, **terms})}

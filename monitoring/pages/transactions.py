@@ -12,21 +12,15 @@ from urllib.parse import urlencode
 
 from monitoring.pages import charts
 from txstore.protocol.ids import node_name
-from txstore.protocol.requests import (
-    ABORTED,
-    ACTIVE,
-    COMMITTED,
-    EXPIRED,
-    FILTERS,
-    UNDECIDED,
-    Trace,
-    TraceStep,
-    TxnStatus,
-    TxnSummary,
-    TxnSummaryPage,
-)
+from txstore.protocol.requests import FILTERS, Trace, TraceStep, TxnState, TxnStatus, TxnSummary, TxnSummaryPage
 
-CSS_CLASSES = {COMMITTED: "good", ABORTED: "bad", ACTIVE: "busy", UNDECIDED: "busy", EXPIRED: "none"}
+CSS_CLASSES = {
+    TxnState.COMMITTED: "good",
+    TxnState.ABORTED: "bad",
+    TxnState.ACTIVE: "busy",
+    TxnState.UNDECIDED: "busy",
+    TxnState.EXPIRED: "none",
+}
 # The title of each filter's tab, and the text for an empty list.
 FILTER_LABELS = {
     "newest": ("Newest", "No node remembers a transaction: none was run since they started."),
@@ -91,7 +85,7 @@ def detail_context(trace: Trace) -> dict[str, Any]:
         "shards": shards,
         "databases": _databases([step for step in trace.steps if not step.node], state),
         "deadlock": _deadlock(trace.steps),
-        "waits": state in (UNDECIDED, ACTIVE) and any(map(_waits, shards)),
+        "waits": state in (TxnState.UNDECIDED, TxnState.ACTIVE) and any(map(_waits, shards)),
         "statements": [
             {
                 "sql": statement.sql,
@@ -110,11 +104,11 @@ def detail_context(trace: Trace) -> dict[str, Any]:
     }
 
 
-def _state(status: TxnStatus | None, transaction: TxnSummary | None) -> str:
+def _state(status: TxnStatus | None, transaction: TxnSummary | None) -> TxnState:
     """Returns the commit group's decision, or else the state that the gateway remembers."""
-    if status is not None and status.state != UNDECIDED:
+    if status is not None and status.state != TxnState.UNDECIDED:
         return status.state
-    return transaction.state if transaction is not None else UNDECIDED
+    return transaction.state if transaction is not None else TxnState.UNDECIDED
 
 
 def _deadlock(steps: list[TraceStep]) -> list[dict[str, Any]]:
@@ -154,7 +148,7 @@ def _facts(status: TxnStatus | None, transaction: TxnSummary | None) -> list[tup
 def _decision(steps: list[TraceStep], status: TxnStatus | None) -> str:
     """Describes the decision and its place in the log."""
     for step in steps:
-        if step.step == "aborted" and status is not None and status.state != ABORTED:
+        if step.step == "aborted" and status is not None and status.state != TxnState.ABORTED:
             # This abort did not decide: a fence reached the transaction's first shard (its anchor) too late.
             continue
         if step.step in ("decision applied", "committed", "aborted"):
@@ -162,13 +156,15 @@ def _decision(steps: list[TraceStep], status: TxnStatus | None) -> str:
             epoch = f"ballot {detail['ballot']}" if "ballot" in detail else f"term {detail['term']}"
             outcome = "commit" if detail.get("commit", step.step == "committed") else "abort"
             return f"{outcome}, by {step.group} in {epoch}, slot {detail['slot']}"
-    if status is None or status.state not in (COMMITTED, ABORTED):
+    if status is None or status.state not in (TxnState.COMMITTED, TxnState.ABORTED):
         return "none is known"
-    if status.state == COMMITTED and not status.commit_ts:
+    if status.state == TxnState.COMMITTED and not status.commit_ts:
         return "commit; it changed nothing, so no log has a record of it"
-    if status.state == ABORTED and _was_never_proposed(steps):
+    if status.state == TxnState.ABORTED and _was_never_proposed(steps):
         return "abort, which needs no record: its commit group was never asked to commit it"
-    return f"{'commit' if status.state == COMMITTED else 'abort'}; no node remembers the ballot and slot any more"
+    return (
+        f"{'commit' if status.state == TxnState.COMMITTED else 'abort'}; no node remembers the ballot and slot any more"
+    )
 
 
 def _was_never_proposed(steps: list[TraceStep]) -> bool:
@@ -208,7 +204,7 @@ def _databases(annotations: list[TraceStep], state: str) -> list[dict[str, str]]
     for step in annotations:
         if step.step in ("prepared", "committed"):
             times_by_database.setdefault(step.group, {}).setdefault(step.step, _time(step.at_us))
-    no_commit = "never: the transaction was aborted" if state == ABORTED else NOT_KNOWN
+    no_commit = "never: the transaction was aborted" if state == TxnState.ABORTED else NOT_KNOWN
     return [
         {"name": name, "prepared": times.get("prepared", NOT_KNOWN), "committed": times.get("committed", no_commit)}
         for name, times in sorted(times_by_database.items())

@@ -19,7 +19,6 @@ from random import Random
 from monitoring.checks.states import HealthState, worst
 from monitoring.selfcheck.bank import Bank
 from monitoring.selfcheck.checker.anomalies import Anomaly
-from monitoring.selfcheck.checker.history import TxnOutcome
 from monitoring.selfcheck.scratch import ScratchTables
 from monitoring.selfcheck.session import HistoryRecorder, RecordingSession, WorkloadBug
 from monitoring.selfcheck.workloads import (
@@ -34,7 +33,7 @@ from monitoring.selfcheck.workloads import (
     WriteSkew,
 )
 from txstore.client import Cluster
-from txstore.errors import StoreError
+from txstore.errors import StoreError, TxnOutcome
 
 WORKLOADS: dict[str, type[Workload]] = {
     workload.name: workload

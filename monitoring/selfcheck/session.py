@@ -14,11 +14,11 @@ from collections.abc import Callable, Sequence
 from random import Random
 from typing import Any
 
-from monitoring.selfcheck.checker.history import UNKNOWN_VALUE, WRITES, HistoryTxn, MicroOp, TxnOutcome
+from monitoring.selfcheck.checker.history import UNKNOWN_VALUE, WRITES, HistoryTxn, MicroOp
 from monitoring.selfcheck.scratch import ScratchTables, with_result
 from txstore.client import Cluster, Transaction
-from txstore.errors import BadRequest, StoreError
-from txstore.protocol.requests import ABORTED, COMMITTED, Result, Statement
+from txstore.errors import BadRequest, StoreError, TxnOutcome
+from txstore.protocol.requests import Result, Statement, TxnState
 
 TIMEOUT_S = 5.0
 
@@ -123,7 +123,7 @@ class RecordingSession:
         request.
         """
         self._raise_if_invalid(error)
-        outcome = TxnOutcome(error.info.outcome)
+        outcome = error.info.outcome
         if outcome == TxnOutcome.UNKNOWN and error.info.transaction:
             outcome = self._fence(error.info.transaction)
         if outcome != TxnOutcome.UNKNOWN:
@@ -134,7 +134,8 @@ class RecordingSession:
             state = self.cluster.fence(id, timeout=TIMEOUT_S).state
         except StoreError:
             return TxnOutcome.UNKNOWN
-        return {COMMITTED: TxnOutcome.HAPPENED, ABORTED: TxnOutcome.DID_NOT_HAPPEN}.get(state, TxnOutcome.UNKNOWN)
+        outcomes = {TxnState.COMMITTED: TxnOutcome.HAPPENED, TxnState.ABORTED: TxnOutcome.DID_NOT_HAPPEN}
+        return outcomes.get(state, TxnOutcome.UNKNOWN)
 
     def _raise_if_invalid(self, error: StoreError) -> None:
         if isinstance(error, BadRequest):

@@ -12,6 +12,7 @@ return to a group, because its node keeps its promises (`ReplicatedLog.tombstone
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable
+from enum import StrEnum
 from typing import NamedTuple
 
 import msgspec
@@ -20,7 +21,7 @@ from msgspec.structs import replace
 from nodes.core.locality import Locality
 from txstore.errors import BadRequest, NotFound
 from txstore.protocol.ids import MAX_NODE, node_name
-from txstore.protocol.placement import BalancerSettings
+from txstore.protocol.placement import BalancerSettings, MoveKind
 
 CONFIG_CHANGE_PREFIX = b"\xc1"  # starts an entry that changes the members; MessagePack never starts with this byte
 
@@ -41,7 +42,7 @@ class Move(msgspec.Struct, array_like=True, frozen=True):
     when this was planned. The other fields are as in MoveInfo (txstore/protocol/placement.py).
     """
 
-    kind: str
+    kind: MoveKind
     group: str
     voters: tuple[int, ...]
     reason: str
@@ -242,10 +243,12 @@ def remove_from_cluster(members: Members, node: int) -> Members:
     return replace(without(members, node), membership=remaining)
 
 
-ADD = "add"
-REMOVE = "remove"
-REPLACE = "replace"
-ACTIONS = (ADD, REMOVE, REPLACE)
+class MembershipAction(StrEnum):
+    """What an operator wants done with a node."""
+
+    ADD = "add"
+    REMOVE = "remove"
+    REPLACE = "replace"
 
 
 class MembershipCommand(msgspec.Struct, array_like=True, frozen=True, tag="nodes"):
@@ -255,7 +258,7 @@ class MembershipCommand(msgspec.Struct, array_like=True, frozen=True, tag="nodes
     replicas.
     """
 
-    action: str
+    action: str  # a MembershipAction, unless the operator has sent something else
     node: int
     successor: int = 0
     allow_fewer: bool = False
@@ -267,10 +270,10 @@ def apply_command(members: Members, command: MembershipCommand, nodes: Iterable[
     cluster. An impossible command raises BadRequest or NotFound. The numbers of removed nodes are remembered
     forever."""
     cluster_nodes = set(nodes)
-    if command.action == ADD:
+    if command.action == MembershipAction.ADD:
         return _apply_add(members, command, cluster_nodes)
-    if command.action not in ACTIONS:
-        raise BadRequest(f"{command.action!r} is not a valid action: use one of {', '.join(ACTIONS)}")
+    if command.action not in list(MembershipAction):
+        raise BadRequest(f"{command.action!r} is not a valid action: use one of {', '.join(MembershipAction)}")
     return _apply_remove(members, command, cluster_nodes, replicas)
 
 
@@ -300,15 +303,17 @@ def _apply_remove(
     """Marks the node of a REMOVE or REPLACE as leaving. The balancer then moves its replicas."""
     node = command.node
     membership = members.membership
-    successor = command.successor if command.action == REPLACE else 0
+    successor = command.successor if command.action == MembershipAction.REPLACE else 0
     if node in membership.removed or membership.leaving.get(node) == successor:
         return None
     if node not in cluster_nodes:
         raise NotFound(f"there is no node {node_name(node)}")
     staying = cluster_nodes - set(membership.leaving) - {node}
-    if command.action == REPLACE and successor not in staying:
+    if command.action == MembershipAction.REPLACE and successor not in staying:
         raise NotFound(f"{node_name(successor)} cannot take the place of {node_name(node)}: add it first")
-    loses_replicas = command.action == REMOVE or successor in members.voters  # a voter cannot take a second replica
+    loses_replicas = (
+        command.action == MembershipAction.REMOVE or successor in members.voters
+    )  # a voter cannot take a second replica
     if loses_replicas and (not staying or (len(staying) < replicas and not command.allow_fewer)):
         message = f"without {node_name(node)} there are {len(staying)} nodes for {replicas} replicas of each group"
         raise BadRequest(f"{message}: add a node, or ask for fewer replicas with `cluster balancer --replicas`")

@@ -65,7 +65,7 @@ from txstore.errors import (
 )
 from txstore.protocol import ids
 from txstore.protocol.applications import limit_of
-from txstore.protocol.requests import ACTIVE, MAX_STALENESS_MS, MAX_TIMEOUT_MS, UNDECIDED, Reply, Request
+from txstore.protocol.requests import MAX_STALENESS_MS, MAX_TIMEOUT_MS, Reply, Request, TxnState
 from txstore.protocol.workload import SYSTEM_PREFIX
 
 MAX_STATEMENTS = 1_000  # in one request
@@ -265,8 +265,8 @@ class Gateway(Services):
         if (gateway_status := self.interactive.state_of(txn)) is not None:
             return gateway_status
         if txn in self.attempts.running or txn in self.attempts.sessions:
-            return GatewayStatusResponse(0, ACTIVE, f"it is under way at {local_node}")
+            return GatewayStatusResponse(0, TxnState.ACTIVE, f"it is under way at {local_node}")
         if txn in self.attempts.outcomes:
             return GatewayStatusResponse(0, *self.attempts.outcomes[txn])
         reason = f"no decision is known, and {local_node}, which issued the id, knows nothing more"
-        return GatewayStatusResponse(0, UNDECIDED, reason)
+        return GatewayStatusResponse(0, TxnState.UNDECIDED, reason)

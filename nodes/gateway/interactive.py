@@ -48,9 +48,6 @@ from nodes.sql.plan import BoundStatement, PlanKind
 from nodes.sql.prepare import refuse_locks_on_system_tables
 from nodes.sql.schema import CATALOG_TABLE
 from txstore.errors import (
-    DID_NOT_HAPPEN,
-    HAPPENED,
-    UNKNOWN,
     BadRequest,
     Conflict,
     NotFound,
@@ -59,16 +56,13 @@ from txstore.errors import (
     StoreError,
     TooManyRequests,
     TransactionAborted,
+    TxnOutcome,
     Unavailable,
 )
 from txstore.protocol import ids
-from txstore.protocol.effects import NEXTVAL, SETVAL, compacted
-from txstore.protocol.messages import COMMIT, ROLLBACK, ROLLBACK_TO, RUN, SAVEPOINT, WAIT, TxnRequest
+from txstore.protocol.effects import EffectKind, compacted
+from txstore.protocol.messages import TxnOp, TxnRequest
 from txstore.protocol.requests import (
-    ABORTED,
-    ACTIVE,
-    COMMITTED,
-    UNDECIDED,
     Isolation,
     NamedLockWait,
     OpenTxnInfo,
@@ -78,6 +72,7 @@ from txstore.protocol.requests import (
     Results,
     Statement,
     StatementContext,
+    TxnState,
     TxnStatus,
 )
 
@@ -114,7 +109,7 @@ class InteractiveTxn:
         self.last: list[Statement] = []  # the beginning of its current or last statements, for reports
         # These two describe the last call that the client numbered.
         self.seq = 0
-        self.op = RUN
+        self.op: int = TxnOp.RUN
         self.held_locks: list[str] = []  # its client's claims of named locks, as of the last call
         self.lock_wait: NamedLockWait | None = None  # the named lock that its client waits for, likewise
         self.is_busy = False  # a call is running
@@ -188,8 +183,8 @@ class InteractiveTxn:
         """Starts the operation of a call. It either raises a StoreError, or leads to `_respond`."""
         self.held_locks = message.held_locks
         self.lock_wait = None
-        self._access.returns_effects = message.op == RUN
-        if message.op == RUN:
+        self._access.returns_effects = message.op == TxnOp.RUN
+        if message.op == TxnOp.RUN:
             self._refuse_if_failed("go back to a savepoint, or roll back")
             self.session.abort_if_split(self._host.shards.retired)
             if self.is_done:  # that abort has answered the call
@@ -207,16 +202,16 @@ class InteractiveTxn:
                     self._context = statement.context
             on_executed = partial(self._on_executed, begun_us)
             self._task = Task(self._run(message.statements, deadline), on_executed)
-        elif message.op == COMMIT:
+        elif message.op == TxnOp.COMMIT:
             self.session.lock_timeout_ms = message.lock_timeout_ms
             self._check_and_commit(message.statements, deadline)
-        elif message.op == ROLLBACK:
+        elif message.op == TxnOp.ROLLBACK:
             self._roll_back(TransactionAborted("it was rolled back"), GatewayCause.ROLLED_BACK, response=[])
-        elif message.op == SAVEPOINT:
+        elif message.op == TxnOp.SAVEPOINT:
             self._savepoint(message.name)
-        elif message.op == ROLLBACK_TO:
+        elif message.op == TxnOp.ROLLBACK_TO:
             self._rollback_to(message.name)
-        elif message.op == WAIT:
+        elif message.op == TxnOp.WAIT:
             self.lock_wait = message.wait
             skips_queue = self.skips_queue
             self.skips_queue = False
@@ -385,7 +380,7 @@ class InteractiveTxn:
         if name not in self.session.savepoints:
             raise BadRequest(f"savepoint {name[:63]!r} does not exist", sqlstate="3B001")
         # As in PostgreSQL, a rollback does not undo nextval and setval.
-        drawn = [effect for effect in self._access.effects if effect.kind in (NEXTVAL, SETVAL)]
+        drawn = [effect for effect in self._access.effects if effect.kind in (EffectKind.NEXTVAL, EffectKind.SETVAL)]
         self._access.rollback_to(name)
         self._access.effects = compacted(self._access.effects + drawn)
         self._is_failed = False
@@ -431,7 +426,7 @@ class InteractiveTxn:
         attempts = self._registry.attempts
         shards = last_steps(self.session)
         if not shards:  # it has used no shard, so there is nothing to commit
-            self._end(Reply(self.id, COMMITTED, commit_ts=0, attempts=1, shards=[], results=[]))
+            self._end(Reply(self.id, TxnState.COMMITTED, commit_ts=0, attempts=1, shards=[], results=[]))
             return
         at_anchor = self.session.may_commit_at_anchor and attempts.refuse_outdated(self.txn) is None
         attempt = Attempt(
@@ -461,9 +456,9 @@ class InteractiveTxn:
 
     def _on_anchor_fenced(self, refused: Aborted, status: TxnStatus | StoreError) -> None:
         """Ends the transaction with the status that the fence has found, which overrides the refusal."""
-        if isinstance(status, StoreError) or status.state not in (COMMITTED, ABORTED):
+        if isinstance(status, StoreError) or status.state not in (TxnState.COMMITTED, TxnState.ABORTED):
             self._on_outcome(Unknown(f"{refused.refusal.shard} has refused the commit, but did not confirm that"))
-        elif status.state == COMMITTED:
+        elif status.state == TxnState.COMMITTED:
             self._on_outcome(Committed(status.commit_ts, {}, status.commit_ts))
         else:
             self._on_outcome(refused)
@@ -472,11 +467,15 @@ class InteractiveTxn:
         """Ends the transaction after its commit has ended, or after a shard has aborted it."""
         if isinstance(result, Committed):
             self._host.counts.add(Tally.COMMITTED)
-            self._end(Reply(self.id, COMMITTED, result.commit_ts, 1, self.record.shards, results=[], ts=result.seen_ts))
+            self._end(
+                Reply(
+                    self.id, TxnState.COMMITTED, result.commit_ts, 1, self.record.shards, results=[], ts=result.seen_ts
+                )
+            )
             return
         may_read = partial(self._registry.gateway.statements.authorizer.may_read, self.user, self._context)
         error, cause = self._registry.attempts.failure(result, may_read)
-        if error.info.outcome == DID_NOT_HAPPEN and cause != FENCED:  # a retry can keep this priority
+        if error.info.outcome == TxnOutcome.DID_NOT_HAPPEN and cause != FENCED:  # a retry can keep this priority
             error.info.detail = {**error.info.detail, "age": self.priority.hex()}
         self._end(error, cause)
 
@@ -508,17 +507,19 @@ class InteractiveTxn:
         self._registry.attempts.running.pop(self.txn, None)
         if isinstance(result, Reply):
             result.results = [Result(notices=self._access.notices)] if self._access.notices else []
-            self._host.trace.end(self.record, COMMITTED, result.commit_ts)
+            self._host.trace.end(self.record, TxnState.COMMITTED, result.commit_ts)
         else:
             info = result.info
             info.transaction = info.transaction or self.id
-            self._host.trace.end(self.record, ABORTED if cause else UNDECIDED, code=info.code, cause=info.message)
+            self._host.trace.end(
+                self.record, TxnState.ABORTED if cause else TxnState.UNDECIDED, code=info.code, cause=info.message
+            )
             if self._task is not None:  # after any other error, an internal transaction would run again
                 self._task.cancel(Unavailable("the transaction has ended", sqlstate=CANCELLED))
         if cause:
             self._host.counts.abort(cause)
         seconds = (self.record.ended_us - self.record.begun_us) / 1e6
-        self._host.counts.finished(RequestKind.INTERACTIVE, self.record.code or COMMITTED, seconds)
+        self._host.counts.finished(RequestKind.INTERACTIVE, self.record.code or TxnState.COMMITTED, seconds)
         self._registry.on_ended(self.txn, result)
         # After a schema change, the answer waits until this node's catalog has it, for the client's next statement.
         if isinstance(result, Reply) and self._access.catalog is not None:
@@ -629,8 +630,8 @@ class InteractiveTxns:
 
     def abandon(self, message: TxnRequest) -> None:
         """Handles a client that left before its answer: asks for a rollback, except after COMMIT."""
-        if message.op != COMMIT:
-            self.handle(replace(message, op=ROLLBACK, statements=[]), lambda result: None)
+        if message.op != TxnOp.COMMIT:
+            self.handle(replace(message, op=TxnOp.ROLLBACK, statements=[]), lambda result: None)
 
     def call(self, transaction: InteractiveTxn, message: TxnRequest, callback: Respond) -> None:
         """Makes a call for the owner of one of this gateway's transactions."""
@@ -642,7 +643,7 @@ class InteractiveTxns:
             callback(
                 BadRequest(f"calls must be numbered in order: {message.seq} does not come after {transaction.seq}")
             )
-        elif transaction.is_busy and not (message.op == ROLLBACK and transaction.may_roll_back):
+        elif transaction.is_busy and not (message.op == TxnOp.ROLLBACK and transaction.may_roll_back):
             reason = "something else is under way in the transaction: send one call at a time; this was not done"
             callback(Conflict(reason, sqlstate="55006", retryable=False))
         else:
@@ -652,12 +653,14 @@ class InteractiveTxns:
         """Answers a call for a transaction that is not open. Repeating its commit or rollback is harmless."""
         if isinstance(result, Reply):
             reason = "the transaction is committed: it is not open any more"
-            return result if op == COMMIT else self._not_open(txn, reason, HAPPENED)
+            return result if op == TxnOp.COMMIT else self._not_open(txn, reason, TxnOutcome.HAPPENED)
         if isinstance(result, StoreError):
-            return [] if op == ROLLBACK and result.info.outcome == DID_NOT_HAPPEN else result
-        return self._not_open(txn, "no such transaction is open: it ended, or its node was started again", UNKNOWN)
+            return [] if op == TxnOp.ROLLBACK and result.info.outcome == TxnOutcome.DID_NOT_HAPPEN else result
+        return self._not_open(
+            txn, "no such transaction is open: it ended, or its node was started again", TxnOutcome.UNKNOWN
+        )
 
-    def _not_open(self, txn: bytes, reason: str, outcome: str) -> StoreError:
+    def _not_open(self, txn: bytes, reason: str, outcome: TxnOutcome) -> StoreError:
         reason = f"{reason}; ask for its status to learn more"
         return TransactionAborted(reason, sqlstate="25P01", outcome=outcome, transaction=ids.to_text(txn))
 
@@ -687,12 +690,14 @@ class InteractiveTxns:
         if txn in self.open:
             attempt = self.attempts.running.get(txn)
             has_two_phases = attempt is not None and attempt.commit_group != ids.anchor_of(txn)
-            return GatewayStatusResponse(0, ACTIVE, f"it is open at {ids.node_name(self.host.node)}", has_two_phases)
+            return GatewayStatusResponse(
+                0, TxnState.ACTIVE, f"it is open at {ids.node_name(self.host.node)}", has_two_phases
+            )
         result = self._outcomes.get(txn)
-        if isinstance(result, StoreError) and result.info.outcome == DID_NOT_HAPPEN:
-            return GatewayStatusResponse(0, ABORTED, result.info.message)
+        if isinstance(result, StoreError) and result.info.outcome == TxnOutcome.DID_NOT_HAPPEN:
+            return GatewayStatusResponse(0, TxnState.ABORTED, result.info.message)
         if isinstance(result, Reply) and not result.commit_ts:
-            return GatewayStatusResponse(0, COMMITTED, CHANGED_NOTHING)
+            return GatewayStatusResponse(0, TxnState.COMMITTED, CHANGED_NOTHING)
         return None
 
     # -- time

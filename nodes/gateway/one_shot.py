@@ -54,7 +54,6 @@ from nodes.sql.prepare import refuse_locks_on_system_tables
 from nodes.sql.privileges import DENIED_WRITE
 from nodes.sql.schema import Fragment, OnCommit, TableDef
 from txstore.errors import (
-    DID_NOT_HAPPEN,
     UNDEFINED_TABLE,
     BadRequest,
     NotSupported,
@@ -63,21 +62,20 @@ from txstore.errors import (
     StoreError,
     TooLarge,
     TransactionAborted,
+    TxnOutcome,
     Unavailable,
 )
 from txstore.protocol import ids
 from txstore.protocol.requests import (
-    ABORTED,
-    COMMITTED,
     PAGE_ROWS,
     SPOOLED,
-    UNDECIDED,
     Isolation,
     PageRequest,
     Reply,
     Request,
     Result,
     Results,
+    TxnState,
 )
 from txstore.protocol.workload import CANARY_TABLE, CREATE_CANARY, SYSTEM_PREFIX
 
@@ -309,7 +307,7 @@ class OneShotRequest:
         ts = self.snapshot_ts
         if ts:  # the client may go on with its snapshot afterwards
             self._gateway.snapshots.hold(ts)
-        return Reply("", COMMITTED, commit_ts=0, attempts=0, shards=[], results=[result], ts=ts)
+        return Reply("", TxnState.COMMITTED, commit_ts=0, attempts=0, shards=[], results=[result], ts=ts)
 
     async def _plan_as_of(self, ts: int, now_us: int) -> int:
         """Plans in the catalog as of `ts`. Returns the `catalog_ts` for the execution, which is 0 if today's catalog
@@ -371,7 +369,9 @@ class OneShotRequest:
             ts = self._as_of.ts
         else:  # the snapshot has no timestamp if no shard was read
             ts = snapshot.ts or max(gateway.attempts.newest_ts, request.session_token)
-        return Reply("", COMMITTED, commit_ts=0, attempts=0, shards=sorted(snapshot.shards), results=results, ts=ts)
+        return Reply(
+            "", TxnState.COMMITTED, commit_ts=0, attempts=0, shards=sorted(snapshot.shards), results=results, ts=ts
+        )
 
     def _refuse_older_schema(self, ts: int) -> None:
         """Raises SnapshotTooOld if a stale read's snapshot `ts` is older than its plans, so that `run` takes a fresh
@@ -645,14 +645,14 @@ class OneShotRequest:
         host = self._host
         if isinstance(outcome, Committed):
             host.counts.add(Tally.COMMITTED)
-            host.trace.end(record, COMMITTED, outcome.commit_ts)
+            host.trace.end(record, TxnState.COMMITTED, outcome.commit_ts)
             if not outcome.commit_ts:
-                attempts.remember_outcome(record.txn, COMMITTED, CHANGED_NOTHING)
+                attempts.remember_outcome(record.txn, TxnState.COMMITTED, CHANGED_NOTHING)
         elif isinstance(outcome, Unknown):
-            host.trace.end(record, UNDECIDED, code=OutcomeUnknown.code, cause=outcome.reason)
+            host.trace.end(record, TxnState.UNDECIDED, code=OutcomeUnknown.code, cause=outcome.reason)
         elif self._needs_steps(outcome):  # the counters are for aborts that an operator should look into
-            host.trace.end(record, ABORTED, code=TransactionAborted.code, cause=NEEDS_STEPS)
-            attempts.remember_outcome(record.txn, ABORTED, NEEDS_STEPS)
+            host.trace.end(record, TxnState.ABORTED, code=TransactionAborted.code, cause=NEEDS_STEPS)
+            attempts.remember_outcome(record.txn, TxnState.ABORTED, NEEDS_STEPS)
         else:
             code = "aborted"
             message = "an earlier request under the same key has its outcome"
@@ -663,8 +663,8 @@ class OneShotRequest:
                 message = error.info.message
             host.counts.abort(cause)
             self._gateway.statistics.record_abort(self.bounds, self.user)
-            host.trace.end(record, ABORTED, code=code, cause=message)
-            attempts.remember_outcome(record.txn, ABORTED, message)
+            host.trace.end(record, TxnState.ABORTED, code=code, cause=message)
+            attempts.remember_outcome(record.txn, TxnState.ABORTED, message)
 
     def _may_retry(self, refusal: Refused) -> bool:
         """Returns whether the gateway itself makes another attempt after this refusal."""
@@ -694,7 +694,13 @@ class OneShotRequest:
         assert self._record is not None, "a commit has its attempt"
         ts = max(outcome.seen_ts, self.request.session_token)  # a session token never goes back
         reply = Reply(
-            self.id, COMMITTED, outcome.commit_ts, self._record.attempt, sorted(outcome.rows), results=[], ts=ts
+            self.id,
+            TxnState.COMMITTED,
+            outcome.commit_ts,
+            self._record.attempt,
+            sorted(outcome.rows),
+            results=[],
+            ts=ts,
         )
         try:
             if self._results is None:
@@ -714,10 +720,10 @@ class OneShotRequest:
         add_sequence_effects(error, self.bounds)
         if self._needs_steps(outcome):
             error = TransactionAborted(NEEDS_STEPS, retryable=True)
-        if self._cancelled is not None and error.info.outcome == DID_NOT_HAPPEN:
+        if self._cancelled is not None and error.info.outcome == TxnOutcome.DID_NOT_HAPPEN:
             error = self._cancelled
         error.info.transaction = error.info.transaction or self.id
-        if error.info.retryable and error.info.outcome == DID_NOT_HAPPEN:
+        if error.info.retryable and error.info.outcome == TxnOutcome.DID_NOT_HAPPEN:
             try:
                 await self._assign_priority(min(self._deadline, self._host.now + PRIORITY_WAIT_TICKS))
             except Unavailable:
@@ -730,7 +736,7 @@ class OneShotRequest:
 
         Raises `failure` if there is none, or if this request's own outcome is open.
         """
-        if failure.info.outcome != DID_NOT_HAPPEN:
+        if failure.info.outcome != TxnOutcome.DID_NOT_HAPPEN:
             failure.info.transaction = key.text
             raise failure
         response: Future[KeyStatusResponse] = Future()

@@ -29,7 +29,7 @@ from functools import partial
 from typing import Any, cast
 
 from txstore.errors import AuthenticationFailed
-from txstore.protocol.credentials import NODE, Bundle, Certificate
+from txstore.protocol.credentials import Bundle, Certificate, CredentialRole
 from txstore.protocol.frames import (
     LENGTH_BYTES,
     MAX_HANDSHAKE_BYTES,
@@ -245,7 +245,7 @@ class Connection(asyncio.Protocol):
         """
         if self._is_closed:
             return
-        warn = self._owner.log.warning if self.role == NODE else self._owner.throttled_log.warn
+        warn = self._owner.log.warning if self.role == CredentialRole.NODE else self._owner.throttled_log.warn
         warn(f"connection with {self.name} closed: {reason}")
         if self.role:  # the handshake is over
             self.drop()
@@ -300,7 +300,7 @@ class Connection(asyncio.Protocol):
 
     def connection_lost(self, error: Exception | None) -> None:
         # A client that closes its connection normally is not worth a line.
-        if not self._is_closed and self.role and (error or self.role == NODE):
+        if not self._is_closed and self.role and (error or self.role == CredentialRole.NODE):
             self._owner.log.info("connection with %s lost: %s", self.name, error or "closed by the other end")
         self._is_closed = True
         self._output.clear()
@@ -328,7 +328,7 @@ class Connection(asyncio.Protocol):
         self._owner.check_certificate(self)
         if not self.dialled_node:
             self._write_frame(encode_introduction(self._owner.introduction(self)))
-        if self.certificate.role != NODE:
+        if self.certificate.role != CredentialRole.NODE:
             self._establish()
 
     def _read(self, body: bytes) -> object | None:

@@ -29,7 +29,7 @@ from typing import Any
 from nodes.network.connection import Connection, ConnectionLimits, ConnectionOwner, ThrottledLog, refuse_all
 from nodes.network.listener import RESERVED_FOR_FILES, RESERVED_FOR_NODES, Listener, descriptors_left
 from txstore.errors import AuthenticationFailed
-from txstore.protocol.credentials import NODE, Bundle, Certificate, Credential
+from txstore.protocol.credentials import Bundle, Certificate, Credential, CredentialRole
 from txstore.protocol.frames import MAX_CLIENT_BYTES, MAX_NODE_BYTES, WIRE_VERSION
 from txstore.protocol.handshake import (
     HandshakeRefused,
@@ -217,7 +217,7 @@ class Transport(ConnectionOwner):
         return self._credential()
 
     def introduction(self, connection: Connection) -> Introduction:
-        incarnation = self._incarnation if connection.certificate.role == NODE else b""
+        incarnation = self._incarnation if connection.certificate.role == CredentialRole.NODE else b""
         is_renewal = connection.dialled_node in self._outgoing
         return Introduction(WIRE_VERSION, self._node, self._cluster_id(), incarnation, is_renewal)
 
@@ -230,7 +230,7 @@ class Transport(ConnectionOwner):
 
     def check_certificate(self, connection: Connection) -> None:
         self._check_revocation(connection.certificate)
-        if connection.certificate.role != NODE:
+        if connection.certificate.role != CredentialRole.NODE:
             self._refuse_if_full(connection)
 
     def check_node(self, connection: Connection, peer: Introduction) -> None:

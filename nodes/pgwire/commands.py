@@ -18,7 +18,7 @@ import msgspec
 from nodes.grammar import Syntax, by_keywords, syntax_of
 from nodes.pgwire.errors import sql_error
 from txstore.errors import BadRequest, NotSupported, StoreError, TooLarge
-from txstore.protocol.classifier import DDL, READ, UTILITY
+from txstore.protocol.classifier import CommandKind
 from txstore.protocol.lexer import Token, is_long_string, split_literals, split_statements, tokenize
 
 MAX_CHARACTERS = 1_000_000  # in a longer query, long strings become parameters (`_long_command`)
@@ -60,15 +60,14 @@ _SESSION_VIEWS = frozenset(("pg_cursors", '"pg_cursors"', "pg_prepared_statement
 class SqlCommand(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """One statement of a client's query, with what the session must know in order to run it.
 
-    `sql` is its text, which begins at `start` in the client's text. `kind` is READ, WRITE, DDL or UTILITY
-    (txstore/protocol/classifier.py), and `tag` names the statement in CommandComplete. `placeholders` are the tokens of
-    its parameters, such as `$1`. Only a statement that the session may run itself keeps its `tokens`. The positions of
-    both refer to the statement's text before any casts were added.
+    `sql` is its text, which begins at `start` in the client's text. `tag` names the statement in CommandComplete.
+    `placeholders` are the tokens of its parameters, such as `$1`. Only a statement that the session may run itself
+    keeps its `tokens`. The positions of both refer to the statement's text before any casts were added.
     """
 
     sql: str
     start: int
-    kind: str
+    kind: CommandKind
     tag: str
     placeholders: tuple[Token, ...] = ()
     tokens: tuple[Token, ...] = ()
@@ -117,7 +116,7 @@ class SqlCommand(msgspec.Struct, array_like=True, frozen=True, gc=False):
         shifts = []
         end = 0
         length = 0
-        for placeholder in self.placeholders if self.kind != UTILITY else ():
+        for placeholder in self.placeholders if self.kind != CommandKind.UTILITY else ():
             number = int(placeholder.text[1:])
             if 0 < number <= len(casts) and casts[number - 1]:
                 pieces += [self.sql[end : placeholder.start], f"({placeholder.text}::{casts[number - 1]})"]
@@ -210,7 +209,7 @@ def remember(user: int, text: str, commands: tuple[SqlCommand, ...]) -> None:
     has_all_literals = command.start <= len(shape[0]) and trailing <= len(shape[-1])
     if (
         has_all_literals
-        and command.kind != DDL
+        and command.kind != CommandKind.DDL
         and not (command.tokens or command.placeholders or command.is_malformed)
     ):
         _by_shape[user, shape] = command, trailing
@@ -232,7 +231,7 @@ def _command(text: str, tokens: Sequence[Token], offset: int, may_parse: bool = 
     calls_session = (
         keywords[0] == "select" and len(keywords) < SHORT_TOKENS and not _SESSION_FUNCTIONS.isdisjoint(keywords[1:4])
     )
-    may_run_in_session = kind == UTILITY or (calls_session and kind != DDL)
+    may_run_in_session = kind == CommandKind.UTILITY or (calls_session and kind != CommandKind.DDL)
     kept_tokens = tokens if may_run_in_session else [mark for mark in tokens if mark.text[0] == "$"]
     if len(kept_tokens) > MAX_TOKENS:
         raise TooLarge(f"a statement has at most {MAX_TOKENS} {'tokens' if may_run_in_session else 'parameter marks'}")
@@ -260,7 +259,8 @@ def _command(text: str, tokens: Sequence[Token], offset: int, may_parse: bool = 
         locks_rows=syntax.locks_rows,
         creates_temporary=syntax.creates_temporary,
         may_read_tables="from" in words or "table" in words,
-        reads_session_views=(kind, keywords[0]) == (READ, "select") and not _SESSION_VIEWS.isdisjoint(words),
+        reads_session_views=(kind, keywords[0]) == (CommandKind.READ, "select")
+        and not _SESSION_VIEWS.isdisjoint(words),
     )
     if command.count > MAX_PARAMETERS:
         raise sql_error("42P02", f"there is no parameter ${command.count}")
@@ -299,7 +299,7 @@ def _long_command(text: str, tokens: Sequence[Token]) -> SqlCommand:
         end = token.end
     sql = "".join(pieces) + text[end : tokens[-1].end]
     command = _command(sql, tokenize(sql), tokens[0].start)
-    if literals and (command.tokens or command.kind == DDL):
+    if literals and (command.tokens or command.kind == CommandKind.DDL):
         raise TooLarge(f"a query with this command has at most {MAX_CHARACTERS} characters")
     # The client must see only its own parameters.
     placeholders = tuple([placeholder for placeholder in command.placeholders if int(placeholder.text[1:]) <= count])

@@ -5,6 +5,7 @@ the hint. The source is the chapter "Error and Notice Message Fields" of Postgre
 """
 
 from txstore import errors
+from txstore.errors import TxnOutcome
 from txstore.protocol import ids
 
 SERIALIZATION_FAILURE = "40001"
@@ -58,7 +59,7 @@ def error_fields(error: errors.StoreError) -> dict[str, str]:
     fields = {"S": "ERROR", "V": "ERROR", "C": sqlstate, "M": info.message}
     fields |= {letter: str(info.detail[name]) for name, letter in _FIELDS.items() if name in info.detail}
     # The transaction may have committed, so the client is told how to avoid running it twice.
-    if info.outcome != errors.DID_NOT_HAPPEN and info.transaction:
+    if info.outcome != TxnOutcome.DID_NOT_HAPPEN and info.transaction:
         fields["D"] = f"The id of the transaction is {info.transaction}."
         fields["H"] = f"Run it again only if SELECT txstore.fence('{info.transaction}') says that it is aborted."
         if ids.is_key(info.transaction):
@@ -89,5 +90,7 @@ def _may_retry(error: errors.StoreError) -> bool:
     is_lost = isinstance(error, errors.TransactionAborted) and error.info.sqlstate == "25P01"
     is_transient = error.info.retryable or is_lost or isinstance(error, errors.Unavailable)
     return (
-        is_transient and error.info.outcome == errors.DID_NOT_HAPPEN and not isinstance(error, errors.TooManyRequests)
+        is_transient
+        and error.info.outcome == TxnOutcome.DID_NOT_HAPPEN
+        and not isinstance(error, errors.TooManyRequests)
     )

@@ -26,7 +26,7 @@ from nodes.core.txn.trace_events import TraceEvent
 from nodes.sql.plan import BoundStatement
 from nodes.sql.schema import Fragment
 from txstore.protocol import ids
-from txstore.protocol.requests import ABORTED, ACTIVE, SLOW, Statement, StatementText, TraceStep, TxnSummary
+from txstore.protocol.requests import Statement, StatementText, TraceStep, TxnFilter, TxnState, TxnSummary
 
 LOCKS_KEPT = 100  # of one attempt
 ROUTINE_KEPT = 20  # attempts of the store's own periodic work, such as canaries and leases
@@ -85,7 +85,7 @@ class AttemptRecord:
         self.shards = shards
         self.begun_us = begun_us
         self.ended_us = self.commit_ts = self.omitted = 0
-        self.state = ACTIVE
+        self.state = TxnState.ACTIVE
         self.code = self.cause = ""
         self.retried_as = b""
         self.statements: list[tuple[str, tuple[type, ...]]] = []
@@ -137,7 +137,7 @@ class AttemptRecord:
 
     def rank(self, category: str) -> Rank:
         """Returns the sort key. Lists begin with the highest rank, which is the newest or the slowest attempt."""
-        return (self.ended_us - self.begun_us if category == SLOW else self.begun_us), self.txn
+        return (self.ended_us - self.begun_us if category == TxnFilter.SLOW else self.begun_us), self.txn
 
     def summary(self) -> TxnSummary:
         statements = [
@@ -222,7 +222,7 @@ class TraceRecorder:
             if len(self._last_by_sql) > DISTINCT_KEPT:
                 del self._last_by_sql[next(iter(self._last_by_sql))]
 
-    def end(self, record: AttemptRecord, state: str, commit_ts: int = 0, code: str = "", cause: str = "") -> None:
+    def end(self, record: AttemptRecord, state: TxnState, commit_ts: int = 0, code: str = "", cause: str = "") -> None:
         """Closes the record, before the client is answered or a retry begins. See `TxnSummary` for `state`."""
         now = record.ended_us = self._clock_us()
         record.state = state
@@ -232,9 +232,9 @@ class TraceRecorder:
         record.steps.append((now, TraceEvent.ANSWERED, record.txn, "", state))
         is_routine = now - record.begun_us < NOTABLE_AFTER_US and record in self._routine
         is_slow = not is_routine and self._slow.offer(now, now - record.begun_us, record)
-        if state == ABORTED:
+        if state == TxnState.ABORTED:
             self._aborted.append(record)
-        if is_slow or state == ABORTED:
+        if is_slow or state == TxnState.ABORTED:
             self._notable.append(record)
 
     def take_notable(self) -> AttemptRecord | None:
@@ -260,9 +260,9 @@ class TraceRecorder:
         With `matches`, it returns only those that pass this test. A search of the newest also looks at the other lists.
         """
         candidates: Iterable[AttemptRecord] = self._newest
-        if category == SLOW:
+        if category == TxnFilter.SLOW:
             candidates = self._slow.records()
-        elif category == ABORTED:
+        elif category == TxnFilter.ABORTED:
             candidates = self._aborted
         elif matches is not None:
             candidates = dict.fromkeys(

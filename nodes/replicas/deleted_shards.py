@@ -13,7 +13,7 @@ from nodes.core.txn import messages
 from nodes.core.txn.messages import Finish, RefusalCause
 from nodes.replicas.interfaces import LocalNode
 from txstore.protocol import ids
-from txstore.protocol.requests import ABORTED, EXPIRED
+from txstore.protocol.requests import TxnState
 
 
 def answer(node: LocalNode, shard: str, split_ts: int, sender: int, message: Any) -> None:
@@ -35,8 +35,10 @@ def _response(shard: str, split_ts: int, message: Any) -> Any:
         return messages.Refused(message.txn, shard, RefusalCause.RETIRED, expired=may_have_committed)
     if isinstance(message, messages.TxnStatusRequest):
         if ids.time_of(message.txn) <= split_ts:
-            return messages.TxnStatusResponse(message.request_id, message.txn, EXPIRED, 0, "", known_since=split_ts)
-        return messages.TxnStatusResponse(message.request_id, message.txn, ABORTED, 0, f"{shard} had split")
+            return messages.TxnStatusResponse(
+                message.request_id, message.txn, TxnState.EXPIRED, 0, "", known_since=split_ts
+            )
+        return messages.TxnStatusResponse(message.request_id, message.txn, TxnState.ABORTED, 0, f"{shard} had split")
     if isinstance(message, messages.SnapshotRead):
         return messages.SnapshotRefused(message.request_id, shard, RefusalCause.RETIRED)
     if isinstance(message, messages.SequenceRequest):

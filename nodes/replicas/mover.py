@@ -17,7 +17,7 @@ from nodes.messages import SplitRequest
 from nodes.replicas.interfaces import LocalNode, Replica
 from nodes.replicas.placement import Placement
 from txstore.protocol import ids
-from txstore.protocol.placement import SPLIT
+from txstore.protocol.placement import MoveKind
 
 STEP_TICKS = 4
 SWEEP_TICKS = 40  # groups without a move are visited this often, only to drop the learners of cancelled moves
@@ -54,15 +54,15 @@ class Mover:
             return  # an earlier leader knew a newer membership
         if move is not None and move.is_retired != (members.split is not None):
             return  # it was planned before the split, and the children may still need these replicas
-        if move is not None and move.kind != SPLIT:
+        if move is not None and move.kind != MoveKind.SPLIT:
             group.wake()
             group.rebalancer.on_move()
-        if move is not None and move.kind == SPLIT and not members.learners:
+        if move is not None and move.kind == MoveKind.SPLIT and not members.learners:
             group.send(group.node, group.group, SplitRequest())
             return
         if not self._placement.is_stable(group) or group.splitter.phase:
             return
-        goal = members.voters if move is None or move.kind == SPLIT else move.voters
+        goal = members.voters if move is None or move.kind == MoveKind.SPLIT else move.voters
         ready = [group.node, *[node for node in members.others(group.node) if group.log.is_caught_up(node)]]
         step = next_step(members, goal, ready, keeps_learners=group.group == SYSTEM_SHARD)
         if step is not None and group.node in step.voters and not self._must_hand_over_first(members, step, goal):

@@ -20,7 +20,7 @@ from nodes.reports.workload import WorkloadReport, merged
 from txstore.errors import NotFound, StoreError, Unavailable
 from txstore.protocol import ids
 from txstore.protocol.messages import CommitsRequest, TransactionSearchRequest, WorkloadRequest, WorkloadResponse
-from txstore.protocol.requests import IN_DOUBT, CommitsPage, Trace, TxnStatus, TxnSummaryPage
+from txstore.protocol.requests import CommitsPage, Trace, TxnFilter, TxnStatus, TxnSummaryPage
 from txstore.protocol.samples import Sample
 from txstore.protocol.workload import TxnSearch, Workload
 
@@ -182,7 +182,7 @@ class FanOut:
             return
 
         def on_gathered(page: TxnSummaryPage) -> None:
-            if category == IN_DOUBT and page.transactions:
+            if category == TxnFilter.IN_DOUBT and page.transactions:
                 self._complete(driver, page, callback)
             else:
                 callback(page)

@@ -19,7 +19,7 @@ from nodes.core.txn.participant.state_machine import Shard, ShardLeadership
 from nodes.messages import InDoubtDetails
 from nodes.replicas.driver import Driver
 from txstore.protocol import ids
-from txstore.protocol.requests import UNDECIDED, DecisionInfo, InDoubtParticipant, TableLockCount, TxnSummary
+from txstore.protocol.requests import DecisionInfo, InDoubtParticipant, TableLockCount, TxnState, TxnSummary
 
 # A report lists at most this many locks and waiters for each transaction and shard.
 MAX_LOCKS = 20
@@ -35,7 +35,9 @@ def of_node(driver: Driver) -> list[TxnSummary]:
             waiting = _waiting(leadership)
             for txn, ticks in leadership.resolver.waiting().items():
                 age_ms = ticks * TICK_MS
-                summary = summaries.get(txn) or TxnSummary(ids.to_text(txn), ids.node_of(txn), UNDECIDED, now_us)
+                summary = summaries.get(txn) or TxnSummary(
+                    ids.to_text(txn), ids.node_of(txn), TxnState.UNDECIDED, now_us
+                )
                 summary.begun_us = min(summary.begun_us, now_us - age_ms * 1_000)
                 summary.in_doubt = {**summary.in_doubt, group.group: age_ms}
                 report = _shard_report(driver, group.group, leadership, txn, age_ms, waiting.get(txn, []))

@@ -19,7 +19,7 @@ from nodes.sql.schema import TableDef
 from nodes.sql.values.types import check_text, from_text
 from txstore.errors import BadRequest, StoreError
 from txstore.protocol import ids
-from txstore.protocol.requests import FILTERS, IN_DOUBT, MAX_TRANSACTIONS, SLOW, Trace, TraceStep, TxnStatus, TxnSummary
+from txstore.protocol.requests import FILTERS, MAX_TRANSACTIONS, Trace, TraceStep, TxnFilter, TxnStatus, TxnSummary
 from txstore.protocol.requests import TxnSummaryPage as Page
 from txstore.protocol.workload import TxnSearch
 
@@ -50,14 +50,14 @@ def rank_of_cursor(after: str) -> Rank:
 def rank(transaction: TxnSummary, category: str) -> Rank:
     """Works like `AttemptRecord.rank`, except that transactions in doubt are listed oldest first."""
     txn = ids.from_text(transaction.id)
-    if category == IN_DOUBT:
+    if category == TxnFilter.IN_DOUBT:
         return -ids.time_of(txn), txn
-    return (transaction.duration_us if category == SLOW else transaction.begun_us), txn
+    return (transaction.duration_us if category == TxnFilter.SLOW else transaction.begun_us), txn
 
 
 def matcher(driver: Driver, category: str, search: TxnSearch) -> Callable[[AttemptRecord], bool]:
     """Returns the test for records. Raises BadRequest for a search that no transaction can match."""
-    if category == IN_DOUBT:
+    if category == TxnFilter.IN_DOUBT:
         raise BadRequest("transactions in doubt cannot be searched: use another filter", sqlstate="22023")
     if max(len(search.statement), len(search.table), len(search.key)) > SEARCH_CHARACTERS:
         raise BadRequest(f"a search term has at most {SEARCH_CHARACTERS} characters")
@@ -83,7 +83,7 @@ def _key(table: TableDef, text: str) -> bytes:
 
 def of_node(driver: Driver, category: str, limit: int, after: str, search: TxnSearch | None = None) -> list[TxnSummary]:
     """Returns up to `limit + 1` transactions after the cursor. The extra one shows that more follow."""
-    if category == IN_DOUBT:
+    if category == TxnFilter.IN_DOUBT:
         return _page(in_doubt.of_node(driver), category, limit + 1, rank_of_cursor(after))
     try:
         matches = None if search is None else matcher(driver, category, search)

@@ -27,19 +27,7 @@ from txstore.errors import StoreError, TransactionAborted
 from txstore.protocol import ids
 from txstore.protocol.messages import ActivityRequest, CancelRequest, StatisticsRequest, WorkloadRequest
 from txstore.protocol.requests import Statement
-from txstore.protocol.workload import (
-    COMMITTING,
-    EXECUTING,
-    IDLE,
-    LOADING,
-    ON_SNAPSHOT,
-    PLANNING,
-    READING,
-    ActiveRequest,
-    TableSize,
-    TxnLocks,
-    Workload,
-)
+from txstore.protocol.workload import ActiveRequest, RequestState, TableSize, TxnLocks, Workload
 
 MAX_LISTED = 100  # each of requests, open transactions and snapshots
 MAX_LISTED_PER_SHARD = 50
@@ -155,7 +143,7 @@ def _snapshot_id(driver: Driver, user: int, ts: int) -> str:
 def _snapshot(driver: Driver, usage: SnapshotUsage) -> ActiveRequest:
     id = _snapshot_id(driver, usage.user, usage.ts)
     age_ms = (driver.now - usage.begun_at) * TICK_MS
-    state = LOADING if usage.rows_written else ON_SNAPSHOT
+    state = RequestState.LOADING if usage.rows_written else RequestState.ON_SNAPSHOT
     return ActiveRequest(
         id, driver.node, usage.user, state, age_ms, [usage.sql], usage.rows_read, usage.bytes_read, usage.rows_written
     )
@@ -166,10 +154,14 @@ def _request(driver: Driver, request: OneShotRequest) -> ActiveRequest:
     it.
     """
     attempts = driver.gateway.attempts
-    state = READING if request.kind == RequestKind.READ else PLANNING
+    state = RequestState.READING if request.kind == RequestKind.READ else RequestState.PLANNING
     if request.id:
         attempt = attempts.running.get(ids.from_text(request.id))
-        state = COMMITTING if attempt is not None and attempt.state == AttemptState.DECIDING else EXECUTING
+        state = (
+            RequestState.COMMITTING
+            if attempt is not None and attempt.state == AttemptState.DECIDING
+            else RequestState.EXECUTING
+        )
     elif not request.read_id:
         request.read_id = f"r{ids.to_text(attempts.new_txn_id(ORACLE_GROUP, request.user))[1:]}"
     age_ms = (driver.now - request.begun_at) * TICK_MS
@@ -184,9 +176,9 @@ def _request(driver: Driver, request: OneShotRequest) -> ActiveRequest:
 
 def _transaction(driver: Driver, txn: InteractiveTxn) -> ActiveRequest:
     if txn.txn in driver.gateway.attempts.running:
-        state = COMMITTING
+        state = RequestState.COMMITTING
     else:
-        state = EXECUTING if txn.is_busy else IDLE
+        state = RequestState.EXECUTING if txn.is_busy else RequestState.IDLE
     age_ms = (driver.now - txn.begun_at) * TICK_MS
     listed = ActiveRequest(
         txn.id, driver.node, txn.user, state, age_ms, _texts(txn.last), rows_written=txn.rows_written

@@ -16,7 +16,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from nodes.constants import ORACLE_GROUP
-from nodes.core.membership import ADD, MembershipCommand, NodeDescriptor
+from nodes.core.membership import MembershipAction, MembershipCommand, NodeDescriptor
 from nodes.core.oracle import at_ms
 from nodes.gateway.base.ownership import ANY_USER, SYSTEM_USER, cancel_error
 from nodes.gateway.base.tasks import Canceller, deadline_after
@@ -32,9 +32,8 @@ from nodes.runtime.rights import restrict
 from txstore.errors import BadRequest, ErrorInfo, Forbidden, StoreError, Unavailable, internal_error
 from txstore.protocol import ids, messages
 from txstore.protocol.applications import role_of
-from txstore.protocol.credentials import APPLICATION, OPERATOR
+from txstore.protocol.credentials import CredentialRole
 from txstore.protocol.messages import (
-    COMMIT,
     AttemptStarted,
     BeginRequest,
     BeginResponse,
@@ -44,6 +43,7 @@ from txstore.protocol.messages import (
     ExecuteResponse,
     NodeList,
     TxnLookupRequest,
+    TxnOp,
     TxnRequest,
     TxnResponse,
 )
@@ -92,21 +92,21 @@ class ClientHandler:
         Messages that run statements get no such guard, because an attempt or session must not be left half changed. The
         gateway itself reports errors that a request, its SQL or its values cause before that point.
         """
-        if type(message) is messages.RelayRequest and connection.role != APPLICATION:
+        if type(message) is messages.RelayRequest and connection.role != CredentialRole.APPLICATION:
             self._on_relay(connection, message)
             return
         if not 0 <= message.user <= ids.MAX_USER:
             reason = f"a user is a number from 0 to {ids.MAX_USER}, not {message.user}; nothing happened"
             _send_error(connection, message.request_id, BadRequest(reason))
             return
-        if connection.role == OPERATOR:
+        if connection.role == CredentialRole.OPERATOR:
             if isinstance(message, TxnRequest | TxnLookupRequest | CancelRequest) and message.user == SYSTEM_USER:
                 message.user = ANY_USER  # an operator may use or end the transactions of all users
         elif isinstance(message, _ADMIN_COMMANDS):
             reason = "only operators may ask for this: it needs their credential, not that of clients; nothing happened"
             _send_error(connection, message.request_id, Forbidden(reason))
             return
-        if connection.role == APPLICATION:
+        if connection.role == CredentialRole.APPLICATION:
             try:
                 restrict(message, connection.certificate)
             except Forbidden as refusal:
@@ -162,7 +162,7 @@ class ClientHandler:
     def _on_query(self, connection: Connection, message: Any) -> None:
         """Dispatches a request that runs no statements."""
         if isinstance(message, messages.StatusRequest):
-            response = partial(_status_response, message.user if connection.role == APPLICATION else 0)
+            response = partial(_status_response, message.user if connection.role == CredentialRole.APPLICATION else 0)
             self._fan_out.status(message.wide, self._responder(connection, message.request_id, response))
             return
         if isinstance(message, messages.MetricsRequest):
@@ -228,7 +228,7 @@ class ClientHandler:
 
     def _on_txn_request(self, gateway: Gateway, connection: Connection, message: TxnRequest) -> None:
         if _validate_params(connection, message.request_id, message.statements):
-            response = self._execute_response if message.op == COMMIT else TxnResponse
+            response = self._execute_response if message.op == TxnOp.COMMIT else TxnResponse
             callback = self._responder(connection, message.request_id, response)
             running = self._running.setdefault(connection, {})
             if not message.seq:  # a client that numbers its calls may reconnect and ask for the answer
@@ -294,7 +294,7 @@ class ClientHandler:
             callback = self._responder(connection, message.request_id, messages.ChangeNodesResponse)
             gateway.rpc.change_nodes(command, message.timeout_ms, callback)
 
-        if message.action == ADD:
+        if message.action == MembershipAction.ADD:
             self._fan_out.joining_node(message.node, submit)
         else:
             submit(None)
@@ -368,7 +368,7 @@ def _from_catalog(gateway: Gateway, connection: Connection, message: SchemaReque
     Whoever may connect to a database sees its schema.
     """
     authorizer = gateway.statements.authorizer
-    role = role_of(connection.certificate.rights) if connection.role == APPLICATION else ADMIN
+    role = role_of(connection.certificate.rights) if connection.role == CredentialRole.APPLICATION else ADMIN
     if isinstance(message, messages.AccessRequest):
         return messages.AccessResponse(message.request_id, authorizer.summary(message.roles))
     if isinstance(message, messages.RolesRequest):

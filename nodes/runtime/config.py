@@ -36,7 +36,7 @@ import msgspec
 
 from nodes.constants import Constants, read_constants
 from nodes.core.locality import Locality
-from txstore.protocol.credentials import FILES, NODE, Credential, load_credential
+from txstore.protocol.credentials import FILES, Credential, CredentialRole, load_credential
 from txstore.protocol.ids import MAX_NODE, node_name
 from txstore.protocol.placement import MAX_INITIAL_SHARDS, MAX_REPLICAS
 
@@ -222,6 +222,6 @@ def _constants(path: str, raw: Any) -> Constants:
 
 def _credential(folder: Path) -> Credential:
     try:
-        return load_credential(folder / FILES[NODE])
+        return load_credential(folder / FILES[CredentialRole.NODE])
     except (OSError, ValueError) as error:
         raise ConfigError(f"the credentials cannot be used: {error}") from error

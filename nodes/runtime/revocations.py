@@ -20,7 +20,7 @@ from nodes.gateway.gateway import Gateway
 from nodes.storage.files import FileSystem
 from txstore.errors import AuthenticationFailed, StoreError
 from txstore.protocol.applications import CREDENTIALS_TABLE
-from txstore.protocol.credentials import APPLICATION, Certificate
+from txstore.protocol.credentials import Certificate, CredentialRole
 from txstore.protocol.handshake import TemporaryRefusal
 from txstore.protocol.requests import Reply, Request, Statement
 
@@ -49,7 +49,7 @@ class Revocations:
         if certificate.serial in self._serials:
             holder = f"the {certificate.role} {certificate.name}"
             raise AuthenticationFailed(f"the certificate of {holder} was revoked: get a new one")
-        if certificate.role == APPLICATION and not self._is_loaded:
+        if certificate.role == CredentialRole.APPLICATION and not self._is_loaded:
             raise TemporaryRefusal("the node has not yet read which credentials are revoked; that needs a majority")
 
     def tick(self, gateway: Gateway) -> None:

@@ -33,7 +33,7 @@ from txstore.protocol.applications import (
     sql_user_right,
 )
 from txstore.protocol.credentials import Certificate
-from txstore.protocol.messages import ExecuteRequest, TxnRequest
+from txstore.protocol.messages import ExecuteRequest, TxnOp, TxnRequest
 from txstore.protocol.requests import Statement
 
 MAX_FENCES = 1_000
@@ -99,7 +99,7 @@ def restrict(message: Any, application: Certificate) -> None:
             _refuse(message.request.statements, _SCANS)
         message.request.statements = [_restricted(statement, application) for statement in message.request.statements]
         message.request.conditions = _fences(message.request.conditions, application)
-    elif isinstance(message, TxnRequest) and message.op == messages.COMMIT:
+    elif isinstance(message, TxnRequest) and message.op == TxnOp.COMMIT:
         message.statements = _fences(message.statements, application)
     elif isinstance(message, TxnRequest):
         _refuse(message.statements, _SCANS_AND_LOCKS)
@@ -123,7 +123,7 @@ def _check_other_user(message: Any, application: Certificate) -> None:
     """
     is_allowed = isinstance(message, messages.AnnotateRequest) or (
         isinstance(message, TxnRequest)
-        and (message.op, message.seq, len(message.statements)) == (messages.RUN, 0, 1)
+        and (message.op, message.seq, len(message.statements)) == (TxnOp.RUN, 0, 1)
         and _is_decision_insert(message.statements[0])
     )
     if not is_allowed:

@@ -9,7 +9,7 @@ import pytest
 from monitoring.checks import canary
 from monitoring.checks.canary import INSERT_ROWS, ROWS, SELECT_ROW, SUM, UPDATE_ROW, Canary
 from txstore.errors import BadRequest, ConstraintViolation, ExpectationFailed, OutcomeUnknown, StoreError, Unavailable
-from txstore.protocol.requests import COMMITTED, Reply, Request, Result, TxnStatus
+from txstore.protocol.requests import Reply, Request, Result, TxnState, TxnStatus
 from txstore.protocol.workload import CREATE_CANARY
 
 TXN = "t" + "a" * 40
@@ -23,7 +23,7 @@ class FakeStore:
         self.exists = False
         self.turns: dict[int, int] = {}
         self.fails: dict[str, list[StoreError]] = {}
-        self.status = TxnStatus(TXN, COMMITTED, "happened")
+        self.status = TxnStatus(TXN, TxnState.COMMITTED, "happened")
         self.executed: list[str] = []
         self.fenced: list[str] = []
 
@@ -77,7 +77,7 @@ class FakeStore:
 
 
 def reply(shards: list[str], rows: list[list[Any]] | None = None) -> Reply:
-    return Reply(TXN, COMMITTED, 1, 1, shards, [Result([], rows or [], 1)])
+    return Reply(TXN, TxnState.COMMITTED, 1, 1, shards, [Result([], rows or [], 1)])
 
 
 @pytest.fixture

@@ -53,7 +53,7 @@ from nodes.replicas.rebalance import LeaderRebalancer
 from nodes.replicas.snapshot_transfer import SnapshotTransfer
 from nodes.replicas.splitter import Splitter
 from txstore.errors import SnapshotTooOld
-from txstore.protocol.requests import ABORTED, ACTIVE, COMMITTED
+from txstore.protocol.requests import TxnState
 
 LOGS = (
     "leadership ended",
@@ -523,9 +523,9 @@ _before(InteractiveTxn, "end_fenced")(lambda self: iter(["interactive transactio
 
 @_after(Gateway, "_state_of")
 def _reports_status(self: Gateway, result: GatewayStatusResponse, txn: bytes) -> Iterator[str]:
-    yield from _if(result.state == ACTIVE, "status reported as open")
-    yield from _if(result.state == ABORTED, "status reported by a gateway as aborted")
-    yield from _if(result.state == COMMITTED, "status reported by a gateway as committed")
+    yield from _if(result.state == TxnState.ACTIVE, "status reported as open")
+    yield from _if(result.state == TxnState.ABORTED, "status reported by a gateway as aborted")
+    yield from _if(result.state == TxnState.COMMITTED, "status reported by a gateway as committed")
 
 
 @_before(OneShotRequest, "_attempt")

@@ -23,7 +23,7 @@ from tests.sim.env.timeline import MS, SECOND
 from tests.sim.workloads.operations import as_received
 from txstore.errors import StoreError
 from txstore.protocol import ids, roles
-from txstore.protocol.messages import COMMIT, RUN, TxnRequest
+from txstore.protocol.messages import TxnOp, TxnRequest
 from txstore.protocol.requests import Isolation, Request, Statement
 
 HOP = 1  # microseconds, so that no tick falls into a statement
@@ -157,7 +157,7 @@ class Client:
         interactive = self.driver.gateway.interactive
         begin = self.rounds_of(partial(interactive.begin, 0, b""))
         id = self.response.id
-        calls = TxnRequest(0, id, RUN, 0, [Statement(sql, list(params))]), TxnRequest(0, id, COMMIT, 0, [])
+        calls = TxnRequest(0, id, TxnOp.RUN, 0, [Statement(sql, list(params))]), TxnRequest(0, id, TxnOp.COMMIT, 0, [])
         return [begin, *[self.rounds_of(partial(interactive.handle, each)) for each in calls]]
 
     def rounds_of(self, call: Call) -> float:

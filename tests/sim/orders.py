@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from nodes.core.membership import ADD, MembershipCommand, NodeDescriptor
+from nodes.core.membership import MembershipAction, MembershipCommand, NodeDescriptor
 from nodes.replicas.driver import Driver
 from tests.sim.env.timeline import MS
 from tests.sim.lockstep import Client, LockstepCluster
@@ -45,7 +45,9 @@ class Operator:
     def add(self, *nodes: int) -> None:
         for node in nodes:
             self.cluster.add(node)
-            self.order(MembershipCommand(ADD, node, descriptor=NodeDescriptor(node, b"i%d" % node, "", node)))
+            self.order(
+                MembershipCommand(MembershipAction.ADD, node, descriptor=NodeDescriptor(node, b"i%d" % node, "", node))
+            )
 
     def wait_for(self, condition: Callable[[PlacementView], Any]) -> PlacementView:
         for _ in range(200):

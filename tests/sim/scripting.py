@@ -11,7 +11,7 @@ from tests.sim.simulation import Simulation
 from tests.sim.workloads.operations import Operation, Steps, as_received, statement
 from txstore.errors import StoreError
 from txstore.protocol import ids
-from txstore.protocol.messages import COMMIT, RUN, WAIT, TxnRequest
+from txstore.protocol.messages import TxnOp, TxnRequest
 from txstore.protocol.requests import Isolation, NamedLockWait, OpenTxnInfo, Statement
 
 
@@ -80,7 +80,7 @@ class SqlClient:
     def begin(self, sql: str) -> str:
         self.driver.gateway.interactive.begin(0, b"", (replies := list[Any]()).append)
         id: str = self.wait_for(replies).id
-        self.call(id, RUN, Statement(sql))
+        self.call(id, TxnOp.RUN, Statement(sql))
         return id
 
     def call(self, id: str, op: int, *statements: Statement) -> Any:
@@ -109,7 +109,7 @@ class SqlTransaction:
         self._driver.wake()
 
     def start(self, sql: str, **options: Any) -> None:
-        self.send(RUN, Statement(sql, isolation=self._isolation, **options))
+        self.send(TxnOp.RUN, Statement(sql, isolation=self._isolation, **options))
 
     def blocked(self, sql: str) -> None:
         self.start(sql)
@@ -136,14 +136,14 @@ class SqlTransaction:
 
     def report_wait(self, *holders: str, is_queued: bool = False) -> Any:
         """Returns the error, or whether it must skip the queue of the named lock. Without `holders`, the wait ends."""
-        self.send(WAIT, wait=NamedLockWait("advisory:7", list(holders), is_queued) if holders else None)
+        self.send(TxnOp.WAIT, wait=NamedLockWait("advisory:7", list(holders), is_queued) if holders else None)
         response = self.response()
         return response if isinstance(response, StoreError) else bool(as_received(response)[0].row_count)
 
     def blocked_commit(self) -> None:
-        self.send(COMMIT)
+        self.send(TxnOp.COMMIT)
         self._simulation.cluster.run(SECOND // 2)
         assert not self.responses
 
     def commit(self) -> None:
-        self.call(COMMIT)
+        self.call(TxnOp.COMMIT)

@@ -48,7 +48,7 @@ from tests.sim.workloads.stale_reads import StaleReads
 from tests.support.waiting import TIMEOUT_S
 from txstore.errors import StoreError
 from txstore.protocol import ids
-from txstore.protocol.requests import ABORTED, COMMITTED, EXPIRED, Reply, TxnStatus
+from txstore.protocol.requests import Reply, TxnState, TxnStatus
 
 PROGRESS_WITHIN = 30  # virtual seconds after the faults
 MAX_ACTIVE = execution.MAX_ACTIVE
@@ -300,7 +300,7 @@ class Simulation:
 
     def _record_status(self, txn: bytes, status: TxnStatus, fence: bool, was_committed: bool) -> None:
         self.statuses.append((txn, status))
-        done = status.state in (COMMITTED, ABORTED, EXPIRED)
+        done = status.state in (TxnState.COMMITTED, TxnState.ABORTED, TxnState.EXPIRED)
         require(
             done or (not fence and not was_committed), "3 one decision", f"{txn.hex()} has ended but is {status.state}"
         )

@@ -10,7 +10,7 @@ from nodes.sql.shard_map import ShardMap
 from tests.sim.env.timeline import MS
 from tests.sim.lockstep import Client, LockstepCluster
 from txstore.errors import StoreError
-from txstore.protocol.messages import RUN, TxnRequest
+from txstore.protocol.messages import TxnOp, TxnRequest
 from txstore.protocol.requests import Statement
 
 ROWS = 40
@@ -30,7 +30,7 @@ def begin(client: Client, *statements: str) -> str:
     client.rounds_of(partial(client.driver.gateway.interactive.begin, 0, b""))
     id: str = client.response.id
     for sql in statements:
-        assert not isinstance(call(client, id, RUN, sql), StoreError), client.response
+        assert not isinstance(call(client, id, TxnOp.RUN, sql), StoreError), client.response
     return id
 
 

@@ -13,15 +13,14 @@ from unittest.mock import patch
 import pytest
 
 from nodes.core.locality import Locality
-from nodes.core.membership import REMOVE, Configuration, MembershipCommand
+from nodes.core.membership import Configuration, MembershipAction, MembershipCommand
 from nodes.core.snapshot_transfer import SnapshotChunk
 from nodes.replicas.driver import Driver
 from tests.sim.env.timeline import MS, SECOND
 from tests.sim.lockstep import Client, LockstepCluster, lockstep
 from tests.sim.orders import ROWS, Operator
 from txstore.errors import BadRequest
-from txstore.protocol import placement
-from txstore.protocol.placement import MoveReplica, PlacementView, SplitShard
+from txstore.protocol.placement import MoveKind, MoveReplica, MoveState, NodeState, PlacementView, SplitShard
 
 TABLE = (
     "CREATE TABLE t (id INT PRIMARY KEY, n INT NOT NULL, note TEXT)",
@@ -70,7 +69,7 @@ def test_a_cluster_grows_splits_and_shrinks_while_nodes_crash(seed: int, offset:
 
         def crash_and_settle() -> PlacementView:
             for _ in range(6):
-                view = operator.wait_for(lambda view: view.is_settled or view.moves[0].state == placement.RUNNING)
+                view = operator.wait_for(lambda view: view.is_settled or view.moves[0].state == MoveState.RUNNING)
                 involved = (view.moves[0].source, view.moves[0].target, operator.driver.leader_of("s0"))
                 cluster.run(rng.randint(0, 600) * MS)
                 cluster.crash(victim := rng.choice([node for node in involved if node]))
@@ -86,7 +85,7 @@ def test_a_cluster_grows_splits_and_shrinks_while_nodes_crash(seed: int, offset:
         assert all(5 <= node.replicas <= 6 and 1 <= node.leaders <= 3 for node in view.nodes), view.nodes
         operator.leaving = rng.sample(range(1, 7), 3)
         for node in operator.leaving:
-            operator.order(MembershipCommand(REMOVE, node))
+            operator.order(MembershipCommand(MembershipAction.REMOVE, node))
         view = crash_and_settle()
         assert [node.replicas for node in view.nodes] == [11] * 3
 
@@ -122,10 +121,10 @@ def test_the_replicas_of_a_dead_node_are_rebuilt_and_it_gets_a_share_again_when_
         cluster.crash(1)
         operator.configure(is_paused=False, dead_after_s=3)
         view = operator.settle()
-        assert view.nodes[0].state == placement.DEAD
+        assert view.nodes[0].state == NodeState.DEAD
         assert all(set(group.voters) == {2, 3, 4} for group in view.groups)
         cluster.start(1)
-        operator.wait_for(lambda view: view.nodes[0].state == placement.UP)
+        operator.wait_for(lambda view: view.nodes[0].state == NodeState.UP)
         assert operator.settle().nodes[0].replicas >= 3
 
 
@@ -143,7 +142,7 @@ def test_a_copy_keeps_its_rate_shows_its_progress_and_is_cancelled_if_its_target
         assert 0 < move.copied_bytes <= 9_000 < move.total_bytes
         cluster.crash(4)
         move = operator.settle().moves[0]
-        assert (move.state, move.phase) == (placement.CANCELLED, "n4 is down")
+        assert (move.state, move.phase) == (MoveState.CANCELLED, "n4 is down")
         cluster.run_until(lambda: set(operator.members("s3").all) == {1, 2, 3})
 
 
@@ -156,7 +155,7 @@ def test_a_learner_without_a_store_is_not_promoted() -> None:
         cluster.run(3 * SECOND)
         assert operator.members("s3").learners == (4,)
         cluster.dropped = ()
-        assert operator.settle().moves[0].state == placement.DONE
+        assert operator.settle().moves[0].state == MoveState.DONE
 
 
 @pytest.mark.long
@@ -193,8 +192,8 @@ def test_a_removal_that_would_cost_the_majority_is_refused() -> None:
     with operated() as (cluster, operator):
         cluster.crash(3)
         with pytest.raises(BadRequest, match="would have no majority"):
-            operator.order(MembershipCommand(REMOVE, 2, allow_fewer=True))
-        operator.order(MembershipCommand(REMOVE, 3, allow_fewer=True))
+            operator.order(MembershipCommand(MembershipAction.REMOVE, 2, allow_fewer=True))
+        operator.order(MembershipCommand(MembershipAction.REMOVE, 3, allow_fewer=True))
         assert [node.node for node in operator.settle().nodes] == [1, 2]
 
 
@@ -221,7 +220,7 @@ def test_a_hot_shard_splits_unless_one_key_makes_it_hot(keys: int) -> None:
             update(count % keys)
             cluster.run(40 * MS)
         view = operator.order(None)
-        assert any(move.kind == placement.SPLIT for move in view.moves) == (keys > 1)
+        assert any(move.kind == MoveKind.SPLIT for move in view.moves) == (keys > 1)
         assert any("for one key" in each.message for each in view.obstacles) == (keys == 1)
 
 
@@ -240,7 +239,7 @@ def test_after_a_restart_the_balancer_goes_on_without_news_of_a_moving_child() -
         assert operator.order(None).moves[0].phase == "waiting for a leader"
         for node in (3, 4):
             cluster.start(node)
-        assert operator.settle().moves[0].state == placement.DONE
+        assert operator.settle().moves[0].state == MoveState.DONE
 
 
 def test_a_node_that_leads_only_as_a_stand_in_during_a_move_hands_back() -> None:

@@ -12,7 +12,7 @@ from tests.sim.simulation import Simulation
 from tests.sim.workloads.operations import DDL_TABLES
 from txstore.errors import TransactionAborted
 from txstore.protocol import ids
-from txstore.protocol.messages import RUN, CancelRequest
+from txstore.protocol.messages import CancelRequest, TxnOp
 
 
 def test_a_cancelled_write_to_one_shard_waits_for_the_answer_of_the_fenced_shard() -> None:
@@ -25,7 +25,7 @@ def test_a_cancelled_write_to_one_shard_waits_for_the_answer_of_the_fenced_shard
         assert driver is not None
         update = [("increment", [DDL_TABLES[0], 1])]
         _, send = begin_transaction(simulation, driver)
-        assert isinstance(send(RUN, 1, update), list)
+        assert isinstance(send(TxnOp.RUN, 1, update), list)
         write = simulation.submit(update, NODES[0], no_retry=True, timeout_ms=10_000)
         simulation.cluster.run(SECOND // 2)
         (txn,) = write.txns

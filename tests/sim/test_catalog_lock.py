@@ -12,7 +12,7 @@ from tests.sim.scripting import begin_transaction, wait_for_response
 from tests.sim.simulation import Simulation
 from tests.sim.workloads.operations import DDL_TABLES
 from txstore.protocol import ids
-from txstore.protocol.messages import COMMIT, RUN
+from txstore.protocol.messages import TxnOp
 from txstore.protocol.requests import Reply
 
 
@@ -25,14 +25,14 @@ def test_an_alter_table_that_waits_for_rows_holds_no_catalog_lock() -> None:
         assert driver is not None
         held, free = DDL_TABLES
         _, send = begin_transaction(simulation, driver)
-        assert isinstance(send(RUN, 1, [("increment", [held, 1])]), list)
+        assert isinstance(send(TxnOp.RUN, 1, [("increment", [held, 1])]), list)
         waits = simulation.submit([("add_column", [held, "more", 7])], NODES[1], timeout_ms=10_000)
         simulation.cluster.run(SECOND // 2)
         unblocked = simulation.submit([("add_column", [free, "more", 7])], NODES[2])
         simulation.cluster.run(SECOND // 2)
         assert isinstance(unblocked.response, Reply), "the ALTER was blocked by a row of another table"
         assert waits.response is None
-        assert isinstance(send(COMMIT, 2, []), Reply)
+        assert isinstance(send(TxnOp.COMMIT, 2, []), Reply)
         assert isinstance(waits.response, Reply), "the ALTER was not replanned with the newer catalog"
     finally:
         simulation.cluster.close()
@@ -59,9 +59,9 @@ def test_an_outdated_create_table_leaves_the_table_alone_that_has_got_its_id(lat
         if is_committed:
             wait_for_response(simulation, simulation.submit([("schema", [create])], leader))
         _, send = begin_transaction(simulation, cluster.drivers()[NODES.index(leader)])
-        assert isinstance(send(RUN, 1, [("schema", ["SELECT * FROM t" if is_committed else create])]), list)
+        assert isinstance(send(TxnOp.RUN, 1, [("schema", ["SELECT * FROM t" if is_committed else create])]), list)
         outdated = simulation.submit([("schema", [f"CREATE TABLE {late}"])], behind, timeout_ms=2_000)
         cluster.run(SECOND // 2)
         cluster.network_faults.clear()
         assert isinstance(wait_for_response(simulation, outdated), Reply)
-        assert isinstance(send(COMMIT, 2, []), Reply)
+        assert isinstance(send(TxnOp.COMMIT, 2, []), Reply)

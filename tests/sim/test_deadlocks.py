@@ -16,7 +16,7 @@ from tests.sim.env.timeline import SECOND
 from tests.sim.scripting import SqlClient, SqlTransaction, wait_for_response
 from tests.sim.simulation import Simulation
 from txstore.protocol import ids
-from txstore.protocol.messages import COMMIT, ROLLBACK, ROLLBACK_TO, SAVEPOINT
+from txstore.protocol.messages import TxnOp
 from txstore.protocol.requests import Isolation, NamedLockWait, OpenTxnInfo, Reply
 
 ADD = "UPDATE t SET a = a + 1 WHERE id = {}".format
@@ -97,11 +97,11 @@ def test_a_wait_that_has_ended_is_in_no_cycle(stage: Stage) -> None:
     older, younger = stage.transactions(2)
     older.rows(ADD(stage.one))
     younger.rows(ADD(stage.two))
-    older.call(SAVEPOINT)
+    older.call(TxnOp.SAVEPOINT)
     older.start(ADD(stage.two), lock_timeout_ms=100)
     assert older.response().info.sqlstate == "55P03"
     younger.blocked(ADD(stage.one))
-    older.call(ROLLBACK)
+    older.call(TxnOp.ROLLBACK)
     younger.result()
     younger.commit()
 
@@ -259,14 +259,14 @@ def test_a_query_sees_the_latest_commits_and_its_own_writes_and_blocks_nobody(st
     assert reader.rows(SUM) == [[0]]
     reader.rows("UPDATE t SET a = 10, code = 20 WHERE id = 2")
     reader.rows("DELETE FROM t WHERE id = 3")
-    reader.call(SAVEPOINT)
+    reader.call(TxnOp.SAVEPOINT)
     reader.rows("INSERT INTO t VALUES (10, 10, 100)")
     assert reader.rows("SELECT sum(a), count(*) FROM t") == [[110, 9]]
     assert reader.rows("SELECT id FROM t WHERE code IN (2, 3, 10, 20) ORDER BY 1") == [[2], [10]]
     assert [reader.rows(READ(id)) for id in (1, 2, 3, 10)] == [[[0]], [[10]], [], [[100]]]
     writer.rows(ADD(4))
     writer.commit()
-    reader.call(ROLLBACK_TO)
+    reader.call(TxnOp.ROLLBACK_TO)
     assert reader.rows(SUM) == [[12]]
     reader.commit()
 
@@ -279,17 +279,17 @@ def test_a_query_sees_its_own_spills_and_the_first_rows_of_a_table(
     stage.rows("CREATE TABLE u (id INT PRIMARY KEY)")
     writer, other = stage.transactions(2, isolation=Isolation.READ_COMMITTED)
     writer.rows("INSERT INTO u VALUES (0)")
-    writer.call(SAVEPOINT)
+    writer.call(TxnOp.SAVEPOINT)
     writer.rows("INSERT INTO u SELECT generate_series(1, 99)")
     assert [each.rows("SELECT count(*) FROM u") for each in (writer, other)] == [[[100]], [[0]]]
-    writer.call(ROLLBACK_TO)
+    writer.call(TxnOp.ROLLBACK_TO)
     assert writer.rows("SELECT count(*) FROM u") == [[1]]
 
 
 def test_a_query_beside_transfers_reads_one_snapshot(stage: Stage) -> None:
     (reader,) = stage.transactions(1, isolation=Isolation.READ_COMMITTED)
     reader.rows(ADD(stage.one))
-    reader.call(SAVEPOINT)
+    reader.call(TxnOp.SAVEPOINT)
     others = ", ".join(str(id) for id in range(1, 10) if id != stage.one)
     transfer = f"UPDATE t SET a = a + CASE id WHEN {stage.two} THEN -7 ELSE 1 END WHERE id IN ({others})"
     pending = [stage.send(transfer) for _ in range(30)]
@@ -364,7 +364,7 @@ def test_a_commit_is_no_wait_for_a_named_lock(stage: Stage) -> None:
     (txn,) = stage.transactions(1)
     txn.rows("UPDATE t SET a = 1")
     txn.held_locks = ["claim"]
-    txn.send(COMMIT, wait=NamedLockWait("advisory:7", ["claim"], False))
+    txn.send(TxnOp.COMMIT, wait=NamedLockWait("advisory:7", ["claim"], False))
     assert stage.driver.gateway.interactive.open[ids.from_text(txn.id)].lock_wait is None
     assert isinstance(txn.response(), Reply)
 

@@ -21,7 +21,7 @@ from tests.sim.shop.model import SCHEMA
 from tests.sim.simulation import Simulation
 from txstore.errors import StoreError
 from txstore.protocol import ids
-from txstore.protocol.messages import COMMIT, ROLLBACK_TO, RUN, SAVEPOINT, TxnRequest
+from txstore.protocol.messages import TxnOp, TxnRequest
 from txstore.protocol.requests import Reply, Statement
 
 LOCK = "SELECT FROM parents WHERE id = {} FOR UPDATE".format
@@ -56,7 +56,7 @@ def family() -> Iterator[Family]:
 
 def test_a_missing_parent_fails_the_commit(family: Family) -> None:
     family.writer.rows("INSERT INTO children VALUES (99)")
-    response = family.call(family.writer.id, COMMIT)
+    response = family.call(family.writer.id, TxnOp.COMMIT)
     assert isinstance(response, StoreError), response
     assert (response.info.sqlstate, family.children()) == ("23503", 0)
 
@@ -119,8 +119,8 @@ def test_deferred_checks_are_merged_and_end_when_they_pass_or_are_rolled_back() 
 
         sessions.begin(0, b"", response.append)
         begun = answer()
-        assert checks_after(SAVEPOINT) == 0
-        assert checks_after(RUN, *[f"INSERT INTO notes VALUES ({n}, {n})" for n in range(10)]) == 1
-        assert checks_after(ROLLBACK_TO) == 0
-        assert checks_after(RUN, "INSERT INTO notes VALUES (1, 1)", "INSERT INTO orders VALUES (1)") == 1
-        assert checks_after(RUN, "SET CONSTRAINTS ALL IMMEDIATE") == 0
+        assert checks_after(TxnOp.SAVEPOINT) == 0
+        assert checks_after(TxnOp.RUN, *[f"INSERT INTO notes VALUES ({n}, {n})" for n in range(10)]) == 1
+        assert checks_after(TxnOp.ROLLBACK_TO) == 0
+        assert checks_after(TxnOp.RUN, "INSERT INTO notes VALUES (1, 1)", "INSERT INTO orders VALUES (1)") == 1
+        assert checks_after(TxnOp.RUN, "SET CONSTRAINTS ALL IMMEDIATE") == 0

@@ -20,9 +20,9 @@ from tests.sim.env.timeline import MS, SECOND
 from tests.sim.scripting import begin_transaction
 from tests.sim.simulation import Simulation
 from tests.sim.workloads.operations import ACCOUNTS, shard_of
-from txstore.errors import DID_NOT_HAPPEN, BadRequest, OutcomeUnknown, StoreError, Unavailable
+from txstore.errors import BadRequest, OutcomeUnknown, StoreError, TxnOutcome, Unavailable
 from txstore.protocol import ids
-from txstore.protocol.messages import COMMIT, RUN
+from txstore.protocol.messages import TxnOp
 from txstore.protocol.requests import Reply, Request, Statement
 
 JUMP_MS = 15_000
@@ -74,12 +74,12 @@ def test_an_outdated_interactive_transaction_fails_and_keeps_its_priority(
     simulation: Simulation, driver: Driver
 ) -> None:
     id, execute = begin_transaction(simulation, driver)
-    assert isinstance(execute(RUN, 1, over_two_shards(simulation)), list)
+    assert isinstance(execute(TxnOp.RUN, 1, over_two_shards(simulation)), list)
     driver.gateway.attempts.observe(driver.gateway.attempts.newest_ts + at_ms(JUMP_MS))
-    end = execute(COMMIT, 2, [])
+    end = execute(TxnOp.COMMIT, 2, [])
     assert isinstance(end, Unavailable), end
     priority = ids.priority_of(ids.from_text(id)).hex()
-    assert (end.info.outcome, end.info.detail) == (DID_NOT_HAPPEN, {"age": priority})
+    assert (end.info.outcome, end.info.detail) == (TxnOutcome.DID_NOT_HAPPEN, {"age": priority})
 
 
 def test_a_later_transaction_on_an_idle_node_is_younger_and_waits(simulation: Simulation) -> None:
@@ -89,11 +89,11 @@ def test_a_later_transaction_on_an_idle_node_is_younger_and_waits(simulation: Si
     simulation.cluster.run(SECOND)
     assert isinstance(before.response, Reply)
     _, execute = begin_transaction(simulation, driver)
-    assert isinstance(execute(RUN, 1, [("add", [0, 1])]), list)
+    assert isinstance(execute(TxnOp.RUN, 1, [("add", [0, 1])]), list)
     later = simulation.submit([("add", [0, 1])], NODES[1], timeout_ms=20_000)
     simulation.cluster.run(SECOND)
     assert later.response is None
-    assert isinstance(execute(COMMIT, 2, []), Reply)
+    assert isinstance(execute(TxnOp.COMMIT, 2, []), Reply)
     assert isinstance(later.response, Reply)
 
 

@@ -16,7 +16,7 @@ from tests.sim.simulation import Simulation
 from tests.sim.workloads.operations import Operation, Steps, shard_of
 from txstore.errors import ConstraintViolation, Unavailable
 from txstore.protocol import ids
-from txstore.protocol.messages import COMMIT, RUN
+from txstore.protocol.messages import TxnOp
 from txstore.protocol.requests import Reply
 
 SHORT_HISTORY = Constants(history_kept_ms=1_000, watermark_every_ms=300)
@@ -68,7 +68,7 @@ def test_a_deposed_leader_causes_no_error_that_has_ceased_to_be_true(
     steps: Steps = [(step_name, [child, parent])]
     if is_interactive:
         _, send = begin_transaction(simulation, simulation.cluster.drivers()[old - 1])
-        answers = [send(RUN, 1, steps), send(COMMIT, 2, [])]
+        answers = [send(TxnOp.RUN, 1, steps), send(TxnOp.COMMIT, 2, [])]
     else:
         answers = [wait_for_response(simulation, simulation.submit(steps, old, timeout_ms=100))]
     assert not [each for each in answers if isinstance(each, ConstraintViolation)]
@@ -125,14 +125,14 @@ def test_a_transaction_gets_its_next_value_although_a_schema_change_waits_for_it
     """The sequence's own transaction must not wait behind the change, nor behind a younger request's values."""
     driver = simulation.cluster.drivers()[0]
     _, send = begin_transaction(simulation, driver)
-    assert isinstance(send(RUN, 1, [("ticket", [])]), list)
+    assert isinstance(send(TxnOp.RUN, 1, [("ticket", [])]), list)
     change = simulation.submit([("schema", ["TRUNCATE tickets RESTART IDENTITY"])], 2, timeout_ms=20_000)
     simulation.cluster.run(200 * MS)
     if is_batch_waiting:
         simulation.submit([("ticket", [])], driver.node, timeout_ms=20_000)
         simulation.cluster.run(200 * MS)
-    assert [result.rows for result in send(RUN, 2, [("ticket", [])])] in ([[[3], [4]]], [[[5], [6]]])
-    assert isinstance(send(COMMIT, 3, []), Reply)
+    assert [result.rows for result in send(TxnOp.RUN, 2, [("ticket", [])])] in ([[[3], [4]]], [[[5], [6]]])
+    assert isinstance(send(TxnOp.COMMIT, 3, []), Reply)
     assert isinstance(wait_for_response(simulation, change), Reply)
 
 

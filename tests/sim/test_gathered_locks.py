@@ -18,7 +18,7 @@ from tests.sim.env.timeline import MS
 from tests.sim.shop.model import SCHEMA
 from tests.sim.simulation import Simulation
 from tests.sim.workloads.operations import as_received
-from txstore.protocol.messages import ROLLBACK, RUN, TxnRequest
+from txstore.protocol.messages import TxnOp, TxnRequest
 from txstore.protocol.requests import OpenTxnInfo, Statement
 
 ROWS = (
@@ -136,7 +136,7 @@ class Transaction:
 
     def run(self, sql: str) -> None:
         self._driver.gateway.interactive.handle(
-            TxnRequest(0, self._begun.id, RUN, 0, [Statement(sql)]), self.response.append
+            TxnRequest(0, self._begun.id, TxnOp.RUN, 0, [Statement(sql)]), self.response.append
         )
 
     def wait(self) -> list[Any]:
@@ -152,7 +152,7 @@ class Transaction:
         return any(each.participant.locks._waiters for each in leaders if each is not None)
 
     def roll_back(self) -> None:
-        self._driver.gateway.interactive.handle(TxnRequest(0, self._begun.id, ROLLBACK), lambda answer: None)
+        self._driver.gateway.interactive.handle(TxnRequest(0, self._begun.id, TxnOp.ROLLBACK), lambda answer: None)
         self._driver.wake()
         self._cluster.run(20 * MS)
 

@@ -10,7 +10,7 @@ import pytest
 from tests.sim.env.timeline import MS
 from tests.sim.scripting import SqlClient, staged, wait_for_response
 from tests.sim.simulation import Simulation
-from txstore.protocol.messages import COMMIT, ROLLBACK, ROLLBACK_TO, RUN, SAVEPOINT
+from txstore.protocol.messages import TxnOp
 from txstore.protocol.requests import Reply, Statement
 
 LIMIT_MS = 300
@@ -29,7 +29,7 @@ def client() -> Iterator[SqlClient]:
 def holder(client: SqlClient) -> Iterator[None]:
     id = client.begin("UPDATE t SET a = 1 WHERE id = 1")
     yield
-    assert client.call(id, ROLLBACK) == []
+    assert client.call(id, TxnOp.ROLLBACK) == []
 
 
 @pytest.mark.parametrize(
@@ -56,10 +56,10 @@ def test_a_request_gives_up_and_those_behind_it_go_on(client: SqlClient, sql: st
 
 def test_a_transaction_keeps_its_locks_and_goes_on_from_a_savepoint(client: SqlClient) -> None:
     id = client.begin("UPDATE t SET a = 5 WHERE id IN (2, 3, 4, 5, 6, 7, 8, 9)")
-    client.call(id, SAVEPOINT)
-    assert client.call(id, RUN, Statement("DELETE FROM t", lock_timeout_ms=LIMIT_MS)).info.sqlstate == "55P03"
+    client.call(id, TxnOp.SAVEPOINT)
+    assert client.call(id, TxnOp.RUN, Statement("DELETE FROM t", lock_timeout_ms=LIMIT_MS)).info.sqlstate == "55P03"
     for key in range(2, 10):
         assert client.query(f"DELETE FROM t WHERE id = {key}", 1).info.sqlstate == "55P03"
-    client.call(id, ROLLBACK_TO)
-    assert isinstance(client.call(id, COMMIT), Reply)
+    client.call(id, TxnOp.ROLLBACK_TO)
+    assert isinstance(client.call(id, TxnOp.COMMIT), Reply)
     assert client.query("SELECT count(*) FROM t WHERE a = 5").results[0].rows == [[8]]

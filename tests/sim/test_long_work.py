@@ -20,9 +20,9 @@ from tests.sim.simulation import Simulation
 from tests.sim.workloads.operations import Operation, shard_of
 from txstore.errors import SnapshotTooOld, TransactionAborted
 from txstore.protocol import ids
-from txstore.protocol.messages import COMMIT, RUN, ActivityRequest, CancelRequest
-from txstore.protocol.requests import ABORTED, COMMITTED, EXPIRED, MAX_TIMEOUT_MS, Reply, Statement
-from txstore.protocol.workload import ON_SNAPSHOT, ActiveRequest
+from txstore.protocol.messages import ActivityRequest, CancelRequest, TxnOp
+from txstore.protocol.requests import MAX_TIMEOUT_MS, Reply, Statement, TxnState
+from txstore.protocol.workload import ActiveRequest, RequestState
 
 SHORT_RETENTION = Constants(
     history_kept_ms=2_000,
@@ -156,14 +156,14 @@ def test_no_reader_keeps_history_for_ever(store: Store) -> None:
 def test_an_old_transaction_reaches_new_shards_and_its_outcome_is_kept_for_a_period_after_its_end(store: Store) -> None:
     id = store.client.begin(f"UPDATE t SET a = a + 1 WHERE id = {store.first}")
     store.run(5, node=2)
-    store.client.call(id, RUN, Statement("UPDATE t SET a = a + 1"))
+    store.client.call(id, TxnOp.RUN, Statement("UPDATE t SET a = a + 1"))
     assert [each.rows_written for each in store.running()] == [21]
-    assert isinstance(store.client.call(id, COMMIT), Reply)
+    assert isinstance(store.client.call(id, TxnOp.COMMIT), Reply)
     assert store.execute(SUM).results[0].rows == [[231]]
     store.run(2)
-    assert store.status(id) == COMMITTED
+    assert store.status(id) == TxnState.COMMITTED
     store.run(4)
-    assert store.status(id) == EXPIRED
+    assert store.status(id) == TxnState.EXPIRED
     assert store.watermarks("s2").txn_horizon > ids.time_of(ids.from_text(id))
 
 
@@ -172,7 +172,7 @@ def test_a_fence_outlasts_a_long_schema_change_that_has_not_heard_of_it(store: S
     change = store.send(INDEX)
     until(store.simulation, lambda: gate.waiter)
     (request,) = store.client.driver.gateway.requests
-    assert store.status(request.id, fence=True) == ABORTED
+    assert store.status(request.id, fence=True) == TxnState.ABORTED
     store.run(5)
     gate.resolve()
     assert isinstance(wait_for_response(store.simulation, change), TransactionAborted)
@@ -204,7 +204,7 @@ def test_the_index_of_a_silent_gateway_is_dropped_and_is_complete_if_that_return
 def test_the_operator_limits_the_age_of_all_transactions(store: Store, gate: Future[None]) -> None:
     id = store.client.begin("UPDATE traffic SET a = 0")
     change = store.send(INDEX)
-    for error in (wait_for_response(store.simulation, change), store.client.call(id, COMMIT)):
+    for error in (wait_for_response(store.simulation, change), store.client.call(id, TxnOp.COMMIT)):
         assert (error.info.sqlstate, error.info.retryable, "txn_timeout_ms" in str(error)) == ("25P04", False, True)
     until(store.simulation, lambda: not staged(store.client.driver))
 
@@ -219,7 +219,7 @@ def test_a_snapshot_is_listed_between_its_reads_and_is_cancelled_at_all_nodes(st
         store.run(1)
         store.execute("SELECT * FROM t", ts)
     (listed,) = store.running()
-    assert (listed.state, listed.rows_read, listed.statements) == (ON_SNAPSHOT, 60, ["SELECT * FROM t"])
+    assert (listed.state, listed.rows_read, listed.statements) == (RequestState.ON_SNAPSHOT, 60, ["SELECT * FROM t"])
     store.cancel(listed.id)
     assert [store.response(SUM, ts, node).info.sqlstate for node in (1, 2)] == ["57014", "57014"]
     assert not store.running()

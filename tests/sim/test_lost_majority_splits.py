@@ -21,7 +21,7 @@ from tests.sim.splitting import ROWS, SUM, TABLE, TOTAL, forget_splits, ids_on, 
 from tests.sim.survivors import DiskCopy, started_alone
 from txstore.protocol import ids
 from txstore.protocol.placement import ChangeSettings
-from txstore.protocol.requests import ABORTED, COMMITTED, EXPIRED
+from txstore.protocol.requests import TxnState
 
 UNSPLIT = ["s1"]
 SPLIT = ["s2", "s3"]
@@ -83,7 +83,7 @@ def history(monkeypatch: pytest.MonkeyPatch) -> Iterator[History]:
 def test_the_point_moves_on_to_the_children(history: History) -> None:
     history.cluster.split("s1")
     history.write()
-    history.check(2, SPLIT, [COMMITTED, COMMITTED])
+    history.check(2, SPLIT, [TxnState.COMMITTED, TxnState.COMMITTED])
 
 
 def test_splits_after_the_point_are_undone(history: History) -> None:
@@ -92,7 +92,7 @@ def test_splits_after_the_point_are_undone(history: History) -> None:
         history.write()
         history.cluster.split(shard)
     history.write()
-    history.check(1, UNSPLIT, [COMMITTED, ABORTED, ABORTED, ABORTED])
+    history.check(1, UNSPLIT, [TxnState.COMMITTED, TxnState.ABORTED, TxnState.ABORTED, TxnState.ABORTED])
 
 
 def test_a_node_that_has_missed_a_split_does_not_take_it_for_undone() -> None:
@@ -102,7 +102,7 @@ def test_a_node_that_has_missed_a_split_does_not_take_it_for_undone() -> None:
         client.rounds(f"UPDATE t SET n = 0 WHERE id = {ids_on(3)[0]}")
         forget_splits(client)
         client.rounds_of(partial(client.driver.gateway.rpc.txn_status, client.response.id, True, 10_000))
-        assert client.response.state == COMMITTED
+        assert client.response.state == TxnState.COMMITTED
 
 
 @pytest.mark.long
@@ -113,7 +113,7 @@ def test_a_node_that_has_not_built_the_children_keeps_the_parent(history: Histor
     cluster.request_split("s1")
     cluster.run_until(lambda: all(map(cluster.leader_of, SPLIT)))
     history.write()
-    history.check(1, UNSPLIT, [COMMITTED], has_all_logs=False)
+    history.check(1, UNSPLIT, [TxnState.COMMITTED], has_all_logs=False)
 
 
 @pytest.mark.long
@@ -126,7 +126,7 @@ def test_children_are_rewound_to_before_their_split(history: History) -> None:
     history.cluster.split("s1")
     del points._record
     history.write()
-    history.check(2, SPLIT, [COMMITTED, COMMITTED, ABORTED, ABORTED])
+    history.check(2, SPLIT, [TxnState.COMMITTED, TxnState.COMMITTED, TxnState.ABORTED, TxnState.ABORTED])
 
 
 @pytest.mark.long
@@ -134,9 +134,9 @@ def test_a_parent_may_be_deleted_after_the_point_or_before_it(history: History) 
     history.cluster.split("s1")
     history.write()
     history.cluster.delete("s1")
-    history.check(2, SPLIT, [EXPIRED, COMMITTED])
+    history.check(2, SPLIT, [TxnState.EXPIRED, TxnState.COMMITTED])
     history.write()
-    history.check(3, SPLIT, [EXPIRED, COMMITTED, COMMITTED])
+    history.check(3, SPLIT, [TxnState.EXPIRED, TxnState.COMMITTED, TxnState.COMMITTED])
 
 
 @pytest.mark.long

@@ -19,7 +19,7 @@ from tests.sim.workloads import growth
 from tests.sim.workloads.migrations import MigrationWorkload
 from tests.support.tiers import long
 from txstore.errors import StoreError
-from txstore.protocol.messages import COMMIT, ROLLBACK, ROLLBACK_TO, SAVEPOINT
+from txstore.protocol.messages import TxnOp
 
 PROFILES = ("calm", "crash", "turnover", "partition", "mixed", "disk", "laggard", "network")
 
@@ -76,23 +76,23 @@ def sqlstate(response: Any) -> str:
     return response.info.sqlstate if isinstance(response, StoreError) else ""
 
 
-@pytest.mark.parametrize(("end", "state"), [(COMMIT, "42P07"), long(ROLLBACK, "")])
+@pytest.mark.parametrize(("end", "state"), [(TxnOp.COMMIT, "42P07"), long(TxnOp.ROLLBACK, "")])
 def test_a_new_name_is_locked(stage: Stage, end: int, state: str) -> None:
     first = stage.begin(2, "CREATE TABLE u (id INT)")
     second = stage.begin(3)
     second.blocked("ALTER TABLE t RENAME TO u")
     first.call(end)
     assert sqlstate(second.response()) == state
-    second.call(ROLLBACK if state else COMMIT)
+    second.call(TxnOp.ROLLBACK if state else TxnOp.COMMIT)
 
 
 def test_rows_are_spilled_only_after_the_drop_of_their_table_is_undone(stage: Stage, monkeypatch) -> None:
     monkeypatch.setattr(spilling, "SPILL_ROWS", 2)
     txn = stage.begin(2, f"INSERT INTO t VALUES {', '.join(f'({id})' for id in range(3, 21))}")
-    txn.call(SAVEPOINT)
+    txn.call(TxnOp.SAVEPOINT)
     txn.rows("DROP TABLE t")
     txn.rows("CREATE TABLE u (id INT)")
-    txn.call(ROLLBACK_TO)
+    txn.call(TxnOp.ROLLBACK_TO)
     txn.commit()
     assert stage.rows("SELECT count(*) FROM t") == [[20]]
 
@@ -139,7 +139,7 @@ def test_a_rollback_also_ends_the_reservation_of_versions(stage: Stage) -> None:
     txn.start("CREATE TABLE u (id INT)")
     until(stage.simulation, lambda: gateway.attempts.sessions)
     (running,) = gateway.interactive.open.values()
-    txn.call(ROLLBACK)
+    txn.call(TxnOp.ROLLBACK)
     stage.cluster.run(SECOND // 2)
     assert running._task._running is None
 

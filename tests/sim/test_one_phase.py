@@ -21,7 +21,7 @@ from tests.sim.lockstep import USER, Client, LockstepCluster, lockstep
 from tests.sim.sql_sessions import SimServer
 from txstore.errors import ErrorInfo
 from txstore.protocol import ids
-from txstore.protocol.requests import ABORTED, ACTIVE, COMMITTED, EXPIRED
+from txstore.protocol.requests import TxnState
 
 KEYS = [key for key in range(800) if ShardMap(2).shard_of(shard_slot(("INT",), (key,))) == 1]
 NEAR = KEYS[0]
@@ -61,7 +61,7 @@ class OpenBlock:
 
     def phases_of_commit(self) -> int:
         assert self.session.run("COMMIT") == ["COMMIT"]
-        assert self.status(fence=True) == self.status() == COMMITTED
+        assert self.status(fence=True) == self.status() == TxnState.COMMITTED
         coordinator = self.cluster.leader_of(ids.commit_group_of(self.txn)).machine
         return 1 if coordinator.state.decision(self.txn) is None else 2
 
@@ -75,11 +75,11 @@ def open_block(first: str = ADD.format(NEAR), **constants: int) -> Iterator[Open
 def test_a_block_on_one_shard_takes_one_phase_and_is_found_after_a_split() -> None:
     with open_block() as block:
         block.session.run("SAVEPOINT s", ADD.format(NEAR), "ROLLBACK TO s", ADD.format(KEYS[1]))
-        assert block.status() == ACTIVE
+        assert block.status() == TxnState.ACTIVE
         block.cluster.doubled = (Execute,)
         assert block.phases_of_commit() == 1
         block.cluster.split("s1")
-        assert (block.status(fence=True), block.total()) == (COMMITTED, 2)
+        assert (block.status(fence=True), block.total()) == (TxnState.COMMITTED, 2)
 
 
 def test_a_commit_that_has_changed_nothing_leaves_a_record() -> None:
@@ -106,10 +106,10 @@ def test_a_block_that_has_prepared_takes_two_phases() -> None:
 def test_a_fence_stops_a_commit_that_is_on_its_way() -> None:
     with open_block() as block:
         block.begin_commit(Execute)
-        assert block.status(fence=True) == ABORTED
+        assert block.status(fence=True) == TxnState.ABORTED
         block.cluster.dropped = ()
         assert block.session.answers()[0].startswith("40")
-        assert (block.status(), block.total()) == (ABORTED, 0)
+        assert (block.status(), block.total()) == (TxnState.ABORTED, 0)
 
 
 def test_a_fence_stops_two_phases_without_the_anchor() -> None:
@@ -118,7 +118,7 @@ def test_a_fence_stops_two_phases_without_the_anchor() -> None:
         block.begin_commit(Append)
         block.cluster.isolate(3, "s2")
         block.cluster.dropped = (GatewayStatusRequest,)
-        assert block.status(fence=True) == ABORTED
+        assert block.status(fence=True) == TxnState.ABORTED
         assert block.cluster.leader_of(ids.commit_group_of(block.txn)).machine.state.decision(block.txn) is not None
 
 
@@ -127,7 +127,7 @@ def test_two_phases_can_be_fenced_while_the_anchor_does_not_answer() -> None:
         block.session.run(ADD.format(FAR))
         with patch.object(block.cluster.leader_of("s1").machine, "receive"):
             block.begin_commit()
-            assert block.status(fence=True) == ABORTED
+            assert block.status(fence=True) == TxnState.ABORTED
 
 
 def test_a_read_goes_on_waiting_for_a_prepared_transaction_whose_anchor_gets_a_late_fence() -> None:
@@ -163,9 +163,9 @@ def test_an_old_commit_is_kept_like_a_decision_and_never_becomes_an_abort() -> N
     with open_block(txn_age_max_ms=2_000, outcomes_kept_ms=10_000, watermark_every_ms=500) as block:
         assert block.phases_of_commit() == 1
         block.cluster.run(7 * SECOND)
-        assert block.status() == COMMITTED
+        assert block.status() == TxnState.COMMITTED
         coordinator = block.cluster.leader_of(ids.commit_group_of(block.txn)).machine
         with patch.object(coordinator, "_advance_watermark"):
             block.cluster.run(10 * SECOND)
-            assert block.status(fence=True) == block.status() == EXPIRED
+            assert block.status(fence=True) == block.status() == TxnState.EXPIRED
         assert coordinator.state.decision(block.txn) is not None  # two phases cannot follow either

@@ -16,7 +16,7 @@ from tests.sim.env.cluster import NODES
 from tests.sim.env.timeline import SECOND
 from tests.sim.simulation import Simulation
 from tests.sim.workloads.operations import Steps
-from txstore.errors import DID_NOT_HAPPEN, StoreError
+from txstore.errors import StoreError, TxnOutcome
 from txstore.protocol.requests import Reply
 
 
@@ -48,7 +48,11 @@ def test_an_internal_error_is_reported_and_the_node_keeps_running(
             assert (name, error.results_lost, error.commit_ts > 0) == ("merge", True, True)
         else:
             assert isinstance(error, StoreError), error
-            assert (error.info.code, error.info.outcome, error.info.retryable) == ("internal", DID_NOT_HAPPEN, False)
+            assert (error.info.code, error.info.outcome, error.info.retryable) == (
+                "internal",
+                TxnOutcome.DID_NOT_HAPPEN,
+                False,
+            )
         assert isinstance(execute(), Reply)
     finally:
         simulation.cluster.close()

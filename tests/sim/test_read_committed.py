@@ -14,7 +14,7 @@ from tests.sim.family import ADD, SUM, Family
 from tests.sim.workloads.read_committed import ReadCommittedWorkload
 from tests.support.tiers import long
 from txstore.errors import StoreError
-from txstore.protocol.messages import ROLLBACK
+from txstore.protocol.messages import TxnOp
 
 
 @pytest.fixture
@@ -180,7 +180,7 @@ def test_cascades_and_unique_checks_wait_for_rows_that_are_not_committed(stage: 
     updater.blocked("UPDATE t SET code = 10 WHERE id + 0 = 5")
     other.commit()
     assert updater.response().info.sqlstate == "23505"
-    updater.call(ROLLBACK)
+    updater.call(TxnOp.ROLLBACK)
     deleter.result()
     deleter.commit()
     assert stage.rows("SELECT id FROM child") == []

@@ -12,7 +12,7 @@ from tests.sim.scripting import SqlTransaction
 from tests.sim.workloads.repeatable_read import RepeatableReadWorkload
 from tests.support.tiers import long
 from txstore.errors import StoreError
-from txstore.protocol.messages import ROLLBACK, ROLLBACK_TO, SAVEPOINT
+from txstore.protocol.messages import TxnOp
 from txstore.protocol.requests import Isolation
 
 SPILLED_ROWS = "INSERT INTO big SELECT generate_series(100, 2099)"  # under LOCK TABLE, each shard spills these
@@ -32,11 +32,11 @@ def with_snapshot(stage: Family) -> SqlTransaction:
 
 
 def sqlstate_of(txn: SqlTransaction, sql: str) -> str:
-    txn.call(SAVEPOINT)
+    txn.call(TxnOp.SAVEPOINT)
     txn.start(sql)
     error = txn.response()
     assert isinstance(error, StoreError), f"{sql} has succeeded"
-    txn.call(ROLLBACK_TO)
+    txn.call(TxnOp.ROLLBACK_TO)
     return error.info.sqlstate
 
 
@@ -100,7 +100,7 @@ def test_a_waiting_update_goes_on_if_the_holder_rolls_back(stage: Family) -> Non
     waiter = with_snapshot(stage)
     holder.rows(ADD(1))
     waiter.blocked(ADD(1))
-    holder.call(ROLLBACK)
+    holder.call(TxnOp.ROLLBACK)
     waiter.result()
     waiter.commit()
     assert stage.rows(SUM) == [[1]]

@@ -10,7 +10,7 @@ import pytest
 from tests.sim.env.timeline import MS
 from tests.sim.scripting import SqlClient, wait_for_response
 from tests.sim.simulation import Simulation
-from txstore.protocol.messages import COMMIT, RUN
+from txstore.protocol.messages import TxnOp
 from txstore.protocol.requests import Reply, Statement
 
 ROWS = 9
@@ -29,7 +29,7 @@ def client() -> Iterator[SqlClient]:
 def stay_busy(client: SqlClient, txn: str, duration_ms: int) -> None:
     """An idle transaction would time out."""
     for passed_ms in range(0, duration_ms, PAUSE_MS):
-        client.call(txn, RUN, Statement("SELECT 1"))
+        client.call(txn, TxnOp.RUN, Statement("SELECT 1"))
         client.simulation.cluster.run(min(PAUSE_MS, duration_ms - passed_ms) * MS)
 
 
@@ -38,7 +38,7 @@ def commits_during_a_revoke(client: SqlClient, delay_ms: int) -> bool:
     holder = client.begin(f"UPDATE t SET a = {delay_ms}")
     revoke = client.send("REVOKE UPDATE ON t FROM PUBLIC")
     stay_busy(client, holder, delay_ms)
-    is_committed = isinstance(client.call(holder, COMMIT), Reply)
+    is_committed = isinstance(client.call(holder, TxnOp.COMMIT), Reply)
     assert isinstance(wait_for_response(client.simulation, revoke), Reply)
     written = client.query(f"SELECT count(*) FROM t WHERE a = {delay_ms}").results[0].rows
     assert written == [[ROWS if is_committed else 0]]
@@ -64,5 +64,5 @@ def test_a_grant_preempts_nobody(client: SqlClient) -> None:
     holder = client.begin("UPDATE t SET a = 1")
     grant = client.send("GRANT DELETE ON t TO PUBLIC")
     stay_busy(client, holder, 6_000)
-    assert isinstance(client.call(holder, COMMIT), Reply)
+    assert isinstance(client.call(holder, TxnOp.COMMIT), Reply)
     assert isinstance(wait_for_response(client.simulation, grant), Reply)

@@ -13,9 +13,9 @@ from tests.sim.env.timeline import MS, SECOND
 from tests.sim.simulation import Simulation
 from tests.sim.workloads.operations import statement
 from tests.support.tiers import sampled
-from txstore.errors import DID_NOT_HAPPEN, TransactionAborted
-from txstore.protocol.messages import COMMIT, ROLLBACK, RUN, TxnRequest
-from txstore.protocol.requests import ABORTED, OpenTxnInfo, Reply, TxnStatus
+from txstore.errors import TransactionAborted, TxnOutcome
+from txstore.protocol.messages import TxnOp, TxnRequest
+from txstore.protocol.requests import OpenTxnInfo, Reply, TxnState, TxnStatus
 
 
 @pytest.mark.parametrize("node", sampled(NODES, 3))
@@ -25,9 +25,9 @@ def test_a_rollback_during_the_confirmation_wins_and_all_answers_agree(node: int
         simulation.set_up()
         response = _run_race(simulation, _driver(simulation, node), rolls_back_after=0)
         assert isinstance(response["commit"], TransactionAborted), response
-        assert (response["commit"].info.outcome, response["rollback"]) == (DID_NOT_HAPPEN, [])
+        assert (response["commit"].info.outcome, response["rollback"]) == (TxnOutcome.DID_NOT_HAPPEN, [])
         assert isinstance(response["status"], TxnStatus), response
-        assert response["status"].state == ABORTED
+        assert response["status"].state == TxnState.ABORTED
         assert isinstance(response["writer"], Reply), "the locks were not released"
     finally:
         simulation.cluster.close()
@@ -40,7 +40,7 @@ def test_a_rollback_after_the_confirmation_is_refused() -> None:
         response = _run_race(simulation, _driver(simulation, NODES[0]), rolls_back_after=SECOND)
         assert isinstance(response["commit"], Reply), response
         assert isinstance(response["rollback"], TransactionAborted), response
-        assert response["status"].state != ABORTED
+        assert response["status"].state != TxnState.ABORTED
     finally:
         simulation.cluster.close()
 
@@ -65,11 +65,11 @@ def _run_race(simulation: Simulation, driver: Driver, rolls_back_after: int) -> 
     driver.wake()
     simulation.cluster.run(SECOND)
     assert isinstance(response["begin"], OpenTxnInfo), response
-    send(RUN, 1, "read", reads=6)
+    send(TxnOp.RUN, 1, "read", reads=6)
     simulation.cluster.run(SECOND)
-    send(COMMIT, 2, "commit")
+    send(TxnOp.COMMIT, 2, "commit")
     simulation.cluster.run(rolls_back_after)
-    send(ROLLBACK, 3, "rollback")
+    send(TxnOp.ROLLBACK, 3, "rollback")
     simulation.cluster.run(500 * MS)
     driver.gateway.rpc.txn_status(response["begin"].id, False, 3_000, partial(response.__setitem__, "status"))
     driver.wake()

@@ -11,7 +11,7 @@ import pytest
 from nodes.messages import AnnouncementsRequest, MembersAnnouncement
 from tests.sim.env.timeline import MS, SECOND
 from tests.sim.lockstep import Client, LockstepCluster, lockstep
-from txstore.protocol.messages import COMMIT, RUN, TxnRequest
+from txstore.protocol.messages import TxnOp, TxnRequest
 from txstore.protocol.requests import Statement
 
 UPDATE = "UPDATE t SET n = n + 1 WHERE id = 1 RETURNING n"
@@ -70,7 +70,7 @@ def test_a_wrong_guess_does_not_abort_an_open_transaction(wrong: int) -> None:
         interactive = client.driver.gateway.interactive
         client.rounds_of(lambda reply: interactive.begin(0, b"", reply))
         id = client.response.id
-        for op, statements in ((RUN, [Statement(UPDATE)]), (RUN, [Statement(UPDATE)]), (COMMIT, [])):
+        for op, statements in ((TxnOp.RUN, [Statement(UPDATE)]), (TxnOp.RUN, [Statement(UPDATE)]), (TxnOp.COMMIT, [])):
             client.driver.on_leader_hint("s1", 2, wrong)
             client.rounds_of(partial(interactive.handle, TxnRequest(0, id, op, 0, statements)))
         assert client.rows(UPDATE) == [[3]]

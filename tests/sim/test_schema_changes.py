@@ -21,7 +21,7 @@ from tests.sim.workloads.operations import Operation, Steps
 from tests.support.tiers import long
 from txstore.errors import StoreError
 from txstore.protocol import ids
-from txstore.protocol.messages import COMMIT, RUN
+from txstore.protocol.messages import TxnOp
 from txstore.protocol.requests import Reply
 
 TABLES = (
@@ -198,12 +198,12 @@ def test_an_index_refuses_overlong_values_while_it_is_being_built(store: SchemaT
     _, send = begin_transaction(store.simulation, store.cluster.drivers()[1])
     built = store.submit(index)
     until(store.simulation, store.staged)
-    assert isinstance(send(RUN, 1, [("schema", ["SELECT * FROM t WHERE id = 20 FOR UPDATE"])]), list)
+    assert isinstance(send(TxnOp.RUN, 1, [("schema", ["SELECT * FROM t WHERE id = 20 FOR UPDATE"])]), list)
     writes = [f"INSERT INTO t VALUES (0, 0, 0, '{value}')", f"UPDATE t SET note = '{value}' WHERE id = 1"]
     assert [store.query(sql) for sql in writes] == ["54000", "54000"]
     store.execute("INSERT INTO t VALUES (0, 0, 0, 'short')")
     assert store.staged()
-    assert [type(each) for each in (send(COMMIT, 2, []), built())] == [Reply, Reply]
+    assert [type(each) for each in (send(TxnOp.COMMIT, 2, []), built())] == [Reply, Reply]
     assert not store.staged()
 
 
@@ -228,23 +228,25 @@ def test_writers_continue_beside_validate_but_cannot_move_an_orphan_behind_it(st
     )
     assert store.query("UPDATE c SET id = -1 WHERE tenant = 1 AND id = 30") == FOREIGN_KEY
     _, send = begin_transaction(store.simulation, store.cluster.drivers()[1])
-    assert isinstance(send(RUN, 1, [("schema", ["SELECT * FROM c WHERE tenant = 1 AND id = 15 FOR UPDATE"])]), list)
+    assert isinstance(
+        send(TxnOp.RUN, 1, [("schema", ["SELECT * FROM c WHERE tenant = 1 AND id = 15 FOR UPDATE"])]), list
+    )
     validated = store.submit("ALTER TABLE c VALIDATE CONSTRAINT f")
-    assert isinstance(send(RUN, 2, [("schema", ["SELECT 1"])]), list)  # the pass runs meanwhile
+    assert isinstance(send(TxnOp.RUN, 2, [("schema", ["SELECT 1"])]), list)  # the pass runs meanwhile
     store.execute("INSERT INTO c VALUES (1, 0, 2)")
-    assert isinstance(send(COMMIT, 3, []), Reply)
+    assert isinstance(send(TxnOp.COMMIT, 3, []), Reply)
     assert validated().info.sqlstate == FOREIGN_KEY
 
 
 def test_validate_begins_again_if_its_constraint_is_replaced_after_the_pass(store: SchemaTestbed) -> None:
     store.execute("ALTER TABLE t ADD CONSTRAINT c CHECK (a > 0) NOT VALID")
     _, send = begin_transaction(store.simulation, store.cluster.drivers()[1])
-    assert isinstance(send(RUN, 1, [("schema", ["SELECT * FROM t"])]), list)
+    assert isinstance(send(TxnOp.RUN, 1, [("schema", ["SELECT * FROM t"])]), list)
     validated = store.submit("ALTER TABLE t VALIDATE CONSTRAINT c")
-    assert isinstance(send(RUN, 2, [("schema", ["SELECT 1"])]), list)  # the pass runs meanwhile
+    assert isinstance(send(TxnOp.RUN, 2, [("schema", ["SELECT 1"])]), list)  # the pass runs meanwhile
     change = "ALTER TABLE t DROP CONSTRAINT c, ADD CONSTRAINT c CHECK (a > 1) NOT VALID"
-    assert isinstance(send(RUN, 3, [("schema", [change])]), list)
-    assert isinstance(send(COMMIT, 4, []), Reply)
+    assert isinstance(send(TxnOp.RUN, 3, [("schema", [change])]), list)
+    assert isinstance(send(TxnOp.COMMIT, 4, []), Reply)
     assert validated().info.sqlstate == CHECK, validated()
 
 
@@ -347,10 +349,10 @@ def test_a_change_in_its_last_step_keeps_its_name(store: SchemaTestbed) -> None:
     _, send = begin_transaction(store.simulation, store.cluster.drivers()[1])
     change = store.submit("CREATE UNIQUE INDEX IF NOT EXISTS i ON t (a)")
     store.until_backfilling()
-    assert isinstance(send(RUN, 1, [("schema", ["SELECT * FROM t WHERE id = 1"])]), list)
+    assert isinstance(send(TxnOp.RUN, 1, [("schema", ["SELECT * FROM t WHERE id = 1"])]), list)
     other = store.submit("CREATE SEQUENCE i")
     store.cluster.run(SECOND // 2)
-    assert [type(each) for each in (send(COMMIT, 2, []), change())] == [Reply, Reply]
+    assert [type(each) for each in (send(TxnOp.COMMIT, 2, []), change())] == [Reply, Reply]
     assert (other().info.sqlstate, store.query("UPDATE t SET a = 1")) == ("42P07", UNIQUE)
 
 
@@ -359,9 +361,9 @@ def test_a_change_that_has_nothing_left_to_do_commits_nothing_of_its_first_plan(
     _, send = begin_transaction(store.simulation, store.cluster.drivers()[1])
     change = store.submit("CREATE UNIQUE INDEX IF NOT EXISTS i ON t (a)")
     until(store.simulation, store.staged)
-    assert isinstance(send(RUN, 1, [("schema", ["SELECT * FROM t WHERE id = 20 FOR UPDATE"])]), list)
+    assert isinstance(send(TxnOp.RUN, 1, [("schema", ["SELECT * FROM t WHERE id = 20 FOR UPDATE"])]), list)
     store.execute("CREATE SEQUENCE i")
-    assert [type(each) for each in (send(COMMIT, 2, []), change())] == [Reply, Reply]
+    assert [type(each) for each in (send(TxnOp.COMMIT, 2, []), change())] == [Reply, Reply]
     assert store.query("UPDATE t SET a = 1", "SELECT count(*) FROM t WHERE a = 1") == [[20]]
     assert store.staged() == []
 

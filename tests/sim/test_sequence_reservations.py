@@ -15,7 +15,7 @@ from nodes.sql.schema import SequenceState
 from tests.sim.env.timeline import MS
 from tests.sim.lockstep import Client, LockstepCluster, lockstep
 from tests.sim.workloads.operations import as_received
-from txstore.protocol.messages import COMMIT, RUN, TxnRequest
+from txstore.protocol.messages import TxnOp, TxnRequest
 from txstore.protocol.requests import Request, Statement
 
 NEXTVAL = "SELECT nextval('s')"
@@ -109,8 +109,8 @@ def test_a_batch_that_runs_again_draws_again_after_its_setval() -> None:
         run(gateway.interactive.begin, 0, b"")
         older = replies[0].id
         batch = "SELECT setval('s', 100)", "INSERT INTO t (v) VALUES (1)", "INSERT INTO u VALUES (1)"
-        run(gateway.interactive.handle, TxnRequest(0, older, RUN, 0, [Statement("SELECT * FROM u", [])]))
+        run(gateway.interactive.handle, TxnRequest(0, older, TxnOp.RUN, 0, [Statement("SELECT * FROM u", [])]))
         run(gateway.submit, Request([Statement(sql, []) for sql in batch], 5_000), 0, False, b"", None)
-        run(gateway.interactive.handle, TxnRequest(0, older, RUN, 0, [Statement("SELECT * FROM t", [])]))
-        run(gateway.interactive.handle, TxnRequest(0, older, COMMIT, 0, []))
+        run(gateway.interactive.handle, TxnRequest(0, older, TxnOp.RUN, 0, [Statement("SELECT * FROM t", [])]))
+        run(gateway.interactive.handle, TxnRequest(0, older, TxnOp.COMMIT, 0, []))
         assert (client.rows("SELECT id FROM t"), client.rows(NEXTVAL)) == ([[101]], [[102]])

@@ -12,7 +12,7 @@ from nodes.gateway.execution.schema_changes import SchemaChanger
 from tests.sim.env.timeline import MS
 from tests.sim.scripting import SqlClient, until, wait_for_response
 from tests.sim.simulation import Simulation
-from txstore.protocol.messages import ROLLBACK
+from txstore.protocol.messages import TxnOp
 from txstore.protocol.requests import Reply
 
 LIMIT_MS = 300
@@ -58,6 +58,6 @@ def test_a_lock_timeout_ends_only_its_own_wait_for_a_sequence(client: SqlClient)
         "ALTER SEQUENCE t_id_seq MAXVALUE 5",
     ):
         assert client.query(sql, LIMIT_MS).info.sqlstate == "55P03", sql
-    client.call(holder, ROLLBACK)
+    client.call(holder, TxnOp.ROLLBACK)
     assert isinstance(wait_for_response(client.simulation, change), Reply)
     assert wait_for_response(client.simulation, long_timeout).results[0].rows == [[1]]

@@ -19,7 +19,7 @@ from tests.sim.lockstep import HOP, Client, lockstep
 from tests.sim.splitting import ROWS, SUM, TABLE, TOTAL, begin, call, ids_on, rows, start, stored
 from tests.support.tiers import long
 from txstore.errors import OutcomeUnknown
-from txstore.protocol.messages import ROLLBACK
+from txstore.protocol.messages import TxnOp
 from txstore.protocol.requests import Reply
 
 UPDATE = f"UPDATE t SET n = n + 1 WHERE id = {ids_on(1)[0]}"
@@ -96,7 +96,7 @@ def test_a_split_waits_until_the_spills_of_an_aborted_transaction_are_undone() -
     with lockstep(*TABLE) as cluster, patch.multiple(spilling, MAX_BUFFERED_ROWS=0, SPILL_ROWS=0):
         client = Client(cluster, 1)
         id = begin(client, "ALTER TABLE t ADD m INT", *["UPDATE t SET n = n + 1"] * 25)
-        call(client, id, ROLLBACK)
+        call(client, id, TxnOp.ROLLBACK)
         assert cluster.leader_of("s1").machine.state.spilled
         cluster.split("s1")
         assert rows(client, TOTAL) == [[ROWS, SUM]]

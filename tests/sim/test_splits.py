@@ -20,8 +20,8 @@ from tests.sim.splitting import ROWS, SUM, TABLE, TOTAL, begin, call, forget_spl
 from tests.sim.workloads.operations import as_received
 from txstore.errors import TransactionAborted
 from txstore.protocol import ids
-from txstore.protocol.messages import COMMIT, ROLLBACK, RUN, TxnRequest
-from txstore.protocol.requests import COMMITTED, EXPIRED, Isolation, Reply, Request, Statement
+from txstore.protocol.messages import TxnOp, TxnRequest
+from txstore.protocol.requests import Isolation, Reply, Request, Statement, TxnState
 
 
 def test_children_have_the_rows_and_the_history_and_nothing_crosses_the_network() -> None:
@@ -65,7 +65,7 @@ def test_no_statement_fails_because_of_an_outdated_route() -> None:
             forget_splits(client)
             id = begin(client, sql)
             forget_splits(client)
-            assert isinstance(call(client, id, COMMIT), Reply), (sql, client.response)
+            assert isinstance(call(client, id, TxnOp.COMMIT), Reply), (sql, client.response)
 
 
 def test_a_split_waits_for_an_open_transaction_and_the_children_get_its_spills() -> None:
@@ -76,11 +76,11 @@ def test_a_split_waits_for_an_open_transaction_and_the_children_get_its_spills()
         cluster.request_split("s1")
         cluster.run(2 * SECOND)
         assert leader.splitter.phase == "waiting for open transactions"
-        call(client, id, ROLLBACK)
+        call(client, id, TxnOp.ROLLBACK)
         one = f"DELETE FROM t WHERE id = {ids_on(3)[0]}"
         id = begin(client, one, "ALTER TABLE t ADD k INT DEFAULT 1", "UPDATE t SET id = id + 100")
         assert leader.splitter.phase == "waiting for open transactions"
-        assert isinstance(call(client, id, COMMIT), Reply)
+        assert isinstance(call(client, id, TxnOp.COMMIT), Reply)
         cluster.split("s1")
         assert all(stored(cluster, 3) + stored(cluster, 4))
         assert rows(client, "SELECT sum(k), sum(n) FROM t WHERE id > 99") == [[ROWS - 1, SUM - ids_on(3)[0]]]
@@ -92,10 +92,10 @@ def test_only_a_transaction_without_a_table_lock_is_aborted_when_the_time_is_up(
         id = begin(client, "ALTER TABLE t ADD m INT")
         cluster.request_split("s1")
         cluster.run(2 * SECOND)
-        assert isinstance(call(client, id, COMMIT), Reply)
+        assert isinstance(call(client, id, TxnOp.COMMIT), Reply)
         id = begin(client, "UPDATE t SET n = 0")
         cluster.split("s1")
-        assert "drain_timeout_ms" in call(client, id, COMMIT).info.message
+        assert "drain_timeout_ms" in call(client, id, TxnOp.COMMIT).info.message
         assert client.response.info.retryable
         assert rows(client, TOTAL) == [[ROWS, SUM]]
 
@@ -167,7 +167,7 @@ def test_a_retired_shard_keeps_its_outcomes_until_they_expire_and_is_then_delete
         status = partial(client.driver.gateway.rpc.txn_status, client.response.id, True, 3_000)
         cluster.split("s1")
         client.rounds_of(status)
-        assert client.response.state == COMMITTED
+        assert client.response.state == TxnState.COMMITTED
         assert not cluster.leader_of("s1").machine.is_expired
         cluster.run_until(lambda: cluster.leader_of("s1").machine.is_expired)
         members = cluster.leader_of("s0").configuration.members
@@ -175,7 +175,7 @@ def test_a_retired_shard_keeps_its_outcomes_until_they_expire_and_is_then_delete
         cluster.leader_of("s0").reconfigure(replace(members, membership=replace(members.membership, deleted=deleted)))
         cluster.run_until(lambda: not any("s1" in node.stores.live for node in cluster.nodes.values()))
         client.rounds_of(status)
-        assert client.response.state == EXPIRED
+        assert client.response.state == TxnState.EXPIRED
         forget_splits(client)
         client.rounds(update)
         for node in cluster.nodes:
@@ -194,16 +194,18 @@ def test_a_handover_waits_for_open_transactions_and_holds_only_new_ones() -> Non
         leader.hand_over(3)
         cluster.run(1_200 * MS)
         short = begin(client, updates[1])
-        assert isinstance(call(client, long, COMMIT), Reply)
+        assert isinstance(call(client, long, TxnOp.COMMIT), Reply)
         cluster.run_until(lambda: leader.machine.leadership.drain.state == DrainState.DRAINING)
         assert client.rows(updates[2], timeout_ms=100) == []
         new = begin(client)
         responses = list[Any]()
-        client.driver.gateway.interactive.handle(TxnRequest(0, new, RUN, 0, [Statement(updates[3])]), responses.append)
-        assert isinstance(call(client, short, COMMIT), Reply)
+        client.driver.gateway.interactive.handle(
+            TxnRequest(0, new, TxnOp.RUN, 0, [Statement(updates[3])]), responses.append
+        )
+        assert isinstance(call(client, short, TxnOp.COMMIT), Reply)
         cluster.run_until(lambda: responses)
         assert cluster.leader_of("s1").node == 3
-        assert isinstance(call(client, new, COMMIT), Reply)
+        assert isinstance(call(client, new, TxnOp.COMMIT), Reply)
         assert rows(client, TOTAL) == [[ROWS, SUM + 4]]
 
 
@@ -214,7 +216,7 @@ def test_a_column_that_is_rolled_back_after_the_copy_leaves_no_values_to_the_nex
         id = begin(client, "ALTER TABLE t ADD m INT DEFAULT 1000", "SELECT * FROM t")
         cluster.request_split("s1")
         cluster.run_until(lambda: leader.splitter.phase == "waiting for open transactions")
-        call(client, id, ROLLBACK)
+        call(client, id, TxnOp.ROLLBACK)
         cluster.split("s1")
         client.rounds("ALTER TABLE t ADD k INT DEFAULT 1")
         assert rows(Client(cluster, leader.node), "SELECT sum(k) FROM t") == [[ROWS]]
@@ -251,7 +253,7 @@ def test_a_request_that_reaches_a_child_before_its_replica_is_repeated_at_once(v
         client = Client(cluster, cluster.leader_of("s1").node)
         sql = f"{verb} FROM t WHERE id = {ids_on(3)[0]}"
         client.rows(sql)
-        step = TxnRequest(0, begin(client), RUN, 0, [Statement(sql)])
+        step = TxnRequest(0, begin(client), TxnOp.RUN, 0, [Statement(sql)])
         with patch.object(Placement, "_join", autospec=True) as join:
             cluster.request_split("s1")
             cluster.run_until(lambda: join.call_count == 6)
@@ -283,7 +285,7 @@ def test_a_transaction_whose_writes_were_lost_before_a_split_reads_no_child(writ
         request = TxnRequest(
             0,
             id,
-            RUN,
+            TxnOp.RUN,
             0,
             [Statement(TOTAL, isolation=Isolation.READ_COMMITTED if is_outdated else Isolation.SERIALIZABLE)],
         )
@@ -300,4 +302,4 @@ def test_a_commit_checks_no_condition_at_the_children_of_a_shard_that_lost_its_s
         cluster.crash(2)
         cluster.start(2)
         cluster.split("s1")
-        assert isinstance(call(client, id, COMMIT, TOTAL), TransactionAborted)
+        assert isinstance(call(client, id, TxnOp.COMMIT, TOTAL), TransactionAborted)

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from nodes.core.membership import REMOVE, MembershipCommand
+from nodes.core.membership import MembershipAction, MembershipCommand
 from nodes.core.paxos.messages import HeartbeatReply
 from nodes.core.txn.coordinator.state_machine import MAX_ORACLE_ROUNDS
 from nodes.core.txn.messages import ReadIndexRequest
@@ -19,7 +19,7 @@ from tests.sim.lockstep import Client, LockstepCluster, lockstep
 from tests.sim.orders import Operator
 from tests.support.tiers import long
 from txstore.protocol import ids
-from txstore.protocol.messages import COMMIT, RUN, TxnRequest
+from txstore.protocol.messages import TxnOp, TxnRequest
 from txstore.protocol.requests import Statement
 
 SETUP = ("CREATE TABLE t (id int PRIMARY KEY, v int)", "INSERT INTO t VALUES (1, 2), (2, 1)")
@@ -105,12 +105,12 @@ def test_a_leaving_node_waits_for_its_open_transaction_but_not_for_ever(commits:
         leaving = cluster.drivers()[3]
         responses = list[Any]()
         leaving.gateway.interactive.begin(0, b"", responses.append)
-        Operator(cluster).order(MembershipCommand(REMOVE, 4))
+        Operator(cluster).order(MembershipCommand(MembershipAction.REMOVE, 4))
         cluster.run_until(lambda: len(leaving.groups) <= 1)
         cluster.run(8 * SECOND)
         assert cluster.drivers()[0].placement.membership.removed == ()
         if commits:
-            for op, statements in ((RUN, [Statement("UPDATE t SET v = 7")]), (COMMIT, [])):
+            for op, statements in ((TxnOp.RUN, [Statement("UPDATE t SET v = 7")]), (TxnOp.COMMIT, [])):
                 leaving.gateway.interactive.handle(TxnRequest(0, responses[0].id, op, 0, statements), responses.append)
                 cluster.run(2 * SECOND)
             assert Client(cluster, 1).rows("SELECT v FROM t") == [[7], [7]]

@@ -10,7 +10,7 @@ from unittest.mock import patch
 
 import pytest
 
-from nodes.core.membership import REMOVE, MembershipCommand
+from nodes.core.membership import MembershipAction, MembershipCommand
 from nodes.gateway.sessions.base import users
 from nodes.gateway.sessions.handler import PARAMETERS_PER_TURN
 from nodes.gateway.sessions.manager import SILENT_MS
@@ -263,7 +263,7 @@ def test_a_leaving_node_ends_its_sessions_between_their_transactions() -> None:
         idle = server.connect()
         busy = server.connect()
         busy.run(f"BEGIN; {ADD}")
-        Operator(cluster).order(MembershipCommand(REMOVE, 4))
+        Operator(cluster).order(MembershipCommand(MembershipAction.REMOVE, 4))
         cluster.run(2 * SECOND)
         assert idle.answers() == ["57P01"]
         assert busy.run(ADD, "COMMIT", ADD) == ["UPDATE 1", "COMMIT", "57P01"]

@@ -33,6 +33,7 @@ from django.conf import settings
 from django.core.management import call_command
 
 from tests.support import timeouts
+from txstore.errors import TxnOutcome
 
 STEPS = (
     "before PREPARE in left", "after PREPARE in left", "before PREPARE in right", "after PREPARE in right",
@@ -138,7 +139,7 @@ def work(options: dict[str, Any], seed: int, should_stop: Callable[[], bool]) ->
     from django.db import Error, close_old_connections, transaction
 
     from txstore.atomic import distributed_atomic
-    from txstore.errors import DID_NOT_HAPPEN, StoreError
+    from txstore.errors import StoreError
 
     rng = random.Random(seed)
     faults = random.Random(seed + 1)
@@ -157,7 +158,7 @@ def work(options: dict[str, Any], seed: int, should_stop: Callable[[], bool]) ->
                 move(id, rng, options.get("account", 0))
                 transaction.on_commit(lambda id=id: report("done", id), using="right")
         except (Error, StoreError) as error:
-            is_known = isinstance(error, Error) or error.info.outcome == DID_NOT_HAPPEN
+            is_known = isinstance(error, Error) or error.info.outcome == TxnOutcome.DID_NOT_HAPPEN
             message = str(error).partition("\n")[0]
             report("refused" if is_known else "unknown", id, f"{type(error).__name__}: {message}")
             close_old_connections()  # as at the end of a request

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from functools import cache
 
-from txstore.protocol.credentials import CLIENT, FILES, Bundle
+from txstore.protocol.credentials import FILES, Bundle, CredentialRole
 from txstore.server.config.authority import Authority, Subject, to_text
 
 AUTHORITY = Authority.generate()
 OTHER_AUTHORITY = Authority.generate()
 SECRETS = {role: AUTHORITY.issue(Subject(role)).encode() for role in FILES}
-SECRET = SECRETS[CLIENT]
-FOREIGN_SECRET = OTHER_AUTHORITY.issue(Subject(CLIENT)).encode()
+SECRET = SECRETS[CredentialRole.CLIENT]
+FOREIGN_SECRET = OTHER_AUTHORITY.issue(Subject(CredentialRole.CLIENT)).encode()
 
 bundle = cache(Bundle)
 

@@ -34,7 +34,7 @@ from txstore.client import Cluster
 from txstore.client.blocking import Transaction
 from txstore.errors import StoreError
 from txstore.protocol import ids
-from txstore.protocol.credentials import APPLICATION
+from txstore.protocol.credentials import CredentialRole
 from txstore.protocol.namespaces import BUILT_IN
 from txstore.protocol.roles import SET_ROLES, system_statement
 from txstore.server.config.authority import Subject
@@ -229,7 +229,7 @@ class LocalCluster:
 
     def application(self, name: str, *rights: str) -> str:
         """Returns a new credential of an application, without recording it."""
-        return DataDir(self.directory).authority().issue(Subject(APPLICATION, name, rights=rights))
+        return DataDir(self.directory).authority().issue(Subject(CredentialRole.APPLICATION, name, rights=rights))
 
     def alive(self, node: int) -> bool:
         return self.processes[node].poll() is None

@@ -8,7 +8,6 @@ from tests.support.placements import placement
 from txstore.errors import NotFound
 from txstore.protocol import ids
 from txstore.protocol.requests import (
-    COMMITTED,
     DatabaseInfo,
     Leadership,
     NodeRemovals,
@@ -21,6 +20,7 @@ from txstore.protocol.requests import (
     TableColumn,
     TableInfo,
     Trace,
+    TxnState,
     TxnStatus,
     TxnSummaryPage,
 )
@@ -42,20 +42,20 @@ class FakeCluster:
         self.calls: list[tuple[str, Any]] = []
         self.users: list[int] = []
         self.responses: dict[str, Any] = {
-            "submit": Reply(TXN, COMMITTED, 5 << 16, 1, ["s1"], []),
+            "submit": Reply(TXN, TxnState.COMMITTED, 5 << 16, 1, ["s1"], []),
             "begin": OpenTxnInfo(TXN, 30_000, 300_000),
             "run": [Result([], [], 1)],
-            "commit": Reply(TXN, COMMITTED, 5 << 16, 1, ["s1"], []),
+            "commit": Reply(TXN, TxnState.COMMITTED, 5 << 16, 1, ["s1"], []),
             "rollback": None,
             "savepoint": None,
             "rollback_to": None,
             "query": [],
             "running": Workload(),
-            "txn_status": TxnStatus(TXN, COMMITTED, "happened", 5 << 16),
+            "txn_status": TxnStatus(TXN, TxnState.COMMITTED, "happened", 5 << 16),
             "fence": TxnStatus(TXN, "aborted", "did_not_happen", 0, "fenced"),
             "status": status(),
             "transactions": TxnSummaryPage([]),
-            "trace": Trace(TXN, TxnStatus(TXN, COMMITTED, "happened", 5 << 16), None, []),
+            "trace": Trace(TXN, TxnStatus(TXN, TxnState.COMMITTED, "happened", 5 << 16), None, []),
             "tables": [TABLE],
             "table": TABLE,
             "transfer_leader": Leadership("s1", 2, 7),

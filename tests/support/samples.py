@@ -5,12 +5,12 @@ from __future__ import annotations
 from typing import Any
 
 from txstore.protocol import ids
-from txstore.protocol.requests import COMMITTED, TxnSummary
+from txstore.protocol.requests import TxnState, TxnSummary
 
 
 def transaction(counter: int, begun_us: int = 0, took_us: int = 0, node: int = 1, time: int = 5) -> TxnSummary:
     txn = ids.new_txn_id(time, node, 1, counter, "c1", b"abc")
-    return TxnSummary(ids.to_text(txn), node, COMMITTED, begun_us, begun_us + took_us)
+    return TxnSummary(ids.to_text(txn), node, TxnState.COMMITTED, begun_us, begun_us + took_us)
 
 
 def nested(depth: int) -> list[Any]:

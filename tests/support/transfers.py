@@ -9,7 +9,7 @@ from tests.support import bank
 from tests.support.timeouts import load_pause_s
 from tests.support.waiting import eventually
 from txstore.client import Cluster
-from txstore.errors import HAPPENED, UNKNOWN, StoreError
+from txstore.errors import StoreError, TxnOutcome
 
 THREADS = 4
 
@@ -43,9 +43,9 @@ class TransferLoad:
             try:
                 self._client.execute_many(bank.transfer_statements(entry, source, target, amount), expect_rows=1)
             except StoreError as error:
-                if error.info.outcome == HAPPENED:
+                if error.info.outcome == TxnOutcome.HAPPENED:
                     self.committed.add(entry)
-                elif error.info.outcome == UNKNOWN:
+                elif error.info.outcome == TxnOutcome.UNKNOWN:
                     self.unknown.add(entry)
             else:
                 self.committed.add(entry)

@@ -24,7 +24,7 @@ from django.db import DEFAULT_DB_ALIAS, Error, transaction
 from txstore.atomic.coordinator import RetryState, block, is_open
 from txstore.atomic.databases import sqlstate
 from txstore.atomic.snapshot import consistent_snapshot
-from txstore.errors import DID_NOT_HAPPEN, StoreError
+from txstore.errors import StoreError, TxnOutcome
 from txstore.transactions import TransactionDecorator, require_plain_function
 
 P = ParamSpec("P")
@@ -190,5 +190,5 @@ def _with_retries(begin: Callable[[RetryState], AbstractContextManager[None]], f
 def _is_retryable(error: Error | StoreError) -> bool:
     """Returns whether the transaction changed nothing and a retry may succeed."""
     if isinstance(error, StoreError):
-        return error.info.retryable and error.info.outcome == DID_NOT_HAPPEN
+        return error.info.retryable and error.info.outcome == TxnOutcome.DID_NOT_HAPPEN
     return sqlstate(error) in RETRYABLE_SQLSTATES

@@ -32,7 +32,7 @@ from txstore.atomic.decisions import Branch, DecisionRef
 from txstore.atomic.recovery import CommittedBranch, cleanup_queue
 from txstore.atomic.statements import new_label, track_statements
 from txstore.conf import library_cluster
-from txstore.errors import DID_NOT_HAPPEN, BadRequest, StoreError
+from txstore.errors import BadRequest, StoreError, TxnOutcome
 from txstore.protocol.requests import Statement
 from txstore.transactions import TxnScope, activate, in_transaction, nested_block, run_commit_hooks
 
@@ -301,7 +301,7 @@ def _decide(branches: Sequence[Branch], store: StoreBranch) -> None:
         decision = store.commit(branches)
     except (StoreError, DatabaseError) as error:
         if isinstance(error, StoreError):
-            did_not_happen = error.info.outcome == DID_NOT_HAPPEN
+            did_not_happen = error.info.outcome == TxnOutcome.DID_NOT_HAPPEN
         else:
             did_not_happen = sqlstate(error)[:2] in DEFINITE_FAILURES
         # After an unknown outcome, the branches stay prepared, and recovery settles them.

@@ -30,7 +30,7 @@ from txstore.client import Cluster
 from txstore.errors import ConstraintViolation, NotFound, StoreError, Unavailable
 from txstore.protocol import library_sql
 from txstore.protocol.applications import decision_owner, decision_prefix
-from txstore.protocol.requests import COMMITTED
+from txstore.protocol.requests import TxnState
 from txstore.protocol.workload import TxnSearch
 
 GID_PREFIX = "txstore:"  # begins the names of txstore's prepared transactions
@@ -172,7 +172,7 @@ def transaction_of(cluster: Cluster, row: DecisionKey) -> str:
         summaries = cluster.transactions(
             search=TxnSearch("INSERT", "txstore_decisions", f"{row[0]},{row[1]}")
         ).transactions
-        return next((summary.id for summary in summaries if summary.state == COMMITTED), "")
+        return next((summary.id for summary in summaries if summary.state == TxnState.COMMITTED), "")
     return ""
 
 

@@ -43,7 +43,7 @@ from txstore.client.threads import check_no_gevent
 from txstore.conf import library_cluster
 from txstore.errors import StoreError
 from txstore.protocol.applications import decision_owner
-from txstore.protocol.requests import ABORTED, COMMITTED, EXPIRED, MAX_ANNOTATIONS
+from txstore.protocol.requests import MAX_ANNOTATIONS, TxnState
 from txstore.protocol.workload import owner_of
 
 logger = logging.getLogger(__name__)
@@ -194,7 +194,11 @@ def _settle(store: Cluster, alias: str, name: str, since: datetime) -> str:
     status = store.on_behalf_of(decision_owner(row[0])).fence(key) if key else None
     if status is None:
         decisions.record_abort(store, row, alias)
-    elif status.state not in (COMMITTED, ABORTED, EXPIRED):  # the store no longer accepts an expired id
+    elif status.state not in (
+        TxnState.COMMITTED,
+        TxnState.ABORTED,
+        TxnState.EXPIRED,
+    ):  # the store no longer accepts an expired id
         return ""
     command = "COMMIT" if decisions.is_commit(store, row) else "ROLLBACK"
     if not commands.finish(connections[alias], command, name):

@@ -33,6 +33,7 @@ from txstore.protocol import ids, messages, requests
 from txstore.protocol.credentials import load_credential
 from txstore.protocol.lock_table import Fence, conditions_of
 from txstore.protocol.placement import BalancerOrder, ChangeSettings, MoveReplica, PlacementView, SplitShard
+from txstore.protocol.requests import TxnFilter, TxnState
 from txstore.protocol.roles import AccessSummary, RolesVersion
 from txstore.protocol.samples import Sample
 from txstore.protocol.versions import VersionScan, VersionsPage
@@ -361,7 +362,7 @@ class BaseCluster(BulkMixin, FeedMixin, LockMixin):
         # A request that was listed before its first attempt may have that attempt's id by now.
         current_id = cancelled.running[0].id if cancelled.running else id
         if is_transaction(current_id):
-            return (await self.fence(current_id, timeout)).state == requests.ABORTED
+            return (await self.fence(current_id, timeout)).state == TxnState.ABORTED
         if cancelled.unreachable and not cancelled.running:
             raise Unavailable(f"n{cancelled.unreachable[0]} did not answer, so the read may still run there; ask again")
         return bool(cancelled.running)
@@ -383,7 +384,7 @@ class BaseCluster(BulkMixin, FeedMixin, LockMixin):
 
     async def transactions(
         self,
-        filter: str = requests.NEWEST,
+        filter: str = TxnFilter.NEWEST,
         limit: int = 50,
         after: str = "",
         timeout: float | None = None,

@@ -17,13 +17,7 @@ from collections import deque
 from txstore.client.environment import Address, ClientEnvironment, Socket
 from txstore.errors import AuthenticationFailed, Unavailable
 from txstore.protocol.credentials import Bundle
-from txstore.protocol.frames import (
-    MAX_HANDSHAKE_BYTES,
-    MAX_NODE_BYTES,
-    FrameDecoder,
-    FrameError,
-    encode_frame,
-)
+from txstore.protocol.frames import MAX_HANDSHAKE_BYTES, MAX_NODE_BYTES, FrameDecoder, FrameError, encode_frame
 from txstore.protocol.handshake import explain, peer_certificate, read_introduction
 from txstore.protocol.timing import Deadline
 from txstore.protocol.tls import RECORD_OVERHEAD_BYTES, TlsSession

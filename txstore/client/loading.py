@@ -29,7 +29,7 @@ from txstore.client.bulk.layout import DESCRIBE, TableLayout
 from txstore.client.bulk.records import Record, from_dict
 from txstore.client.statements import Params, Rows, statement
 from txstore.client.transaction import AsyncTransaction
-from txstore.errors import UNKNOWN, BadRequest, StoreError
+from txstore.errors import BadRequest, StoreError, TxnOutcome
 from txstore.protocol.requests import PAGE_ROWS, Reply, Request, Statement, Value
 
 BATCH_ROWS = 5_000
@@ -155,7 +155,7 @@ def with_resume_info(error: StoreError, committed: int, key: UUID) -> StoreError
     info = error.info
     line = error.info.detail.get("line")
     prefix = f"line {line}: " if line else ""
-    suffix = ", and the next batch may be" if info.outcome == UNKNOWN else ""
+    suffix = ", and the next batch may be" if info.outcome == TxnOutcome.UNKNOWN else ""
     rows = f"the first {committed} rows are committed" if committed else "no row is committed"
     detail = {**info.detail, "committed_rows": committed, "key": str(key)}
     detail.pop("position", None)  # it refers to SQL that the caller has not written

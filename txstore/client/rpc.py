@@ -11,7 +11,7 @@ from txstore.client.exchange import NotSent, Response, ResponseLost
 from txstore.client.pool import NodeDown, UserChannel
 from txstore.errors import OutcomeUnknown, StoreError, TooManyRequests, Unavailable
 from txstore.protocol.messages import ErrorResponse, FromClient, TxnLookupRequest, TxnLookupResponse
-from txstore.protocol.requests import ABORTED, COMMITTED, TxnStatus
+from txstore.protocol.requests import TxnState, TxnStatus
 from txstore.protocol.timing import Backoff, Deadline
 
 RESPONSE_MARGIN_S = 0.1  # a node's timeout ends this much before the client's, so that its error can still arrive
@@ -88,9 +88,9 @@ async def fence_attempt(channel: UserChannel, id: str, reason: str, seconds: flo
         status = await look_up_status(channel, id, fence=True, seconds=seconds)
     except StoreError as error:
         raise OutcomeUnknown(f"{reason}; its status could not be learnt: {error}", transaction=id) from error
-    if status.state == COMMITTED:
+    if status.state == TxnState.COMMITTED:
         return status.commit_ts
-    if status.state == ABORTED:
+    if status.state == TxnState.ABORTED:
         raise Unavailable(f"{reason}; the attempt did not happen", transaction=id)
     raise OutcomeUnknown(f"{reason}; its status is {status.state}", transaction=id)
 

@@ -32,24 +32,17 @@ from txstore.client.exchange import NotSent, ResponseLost
 from txstore.client.pool import NodeDown, UserChannel
 from txstore.client.rpc import RESPONSE_MARGIN_S, fence_attempt, milliseconds, summarize
 from txstore.errors import (
-    DID_NOT_HAPPEN,
     LOCK_TIMED_OUT,
-    UNKNOWN,
     KeyReused,
     OutcomeUnknown,
     StoreError,
     TransactionAborted,
+    TxnOutcome,
     Unavailable,
 )
 from txstore.protocol.classifier import is_plain_select
 from txstore.protocol.messages import ErrorResponse, ExecuteRequest, ExecuteResponse
-from txstore.protocol.requests import (
-    COMMITTED,
-    RandomSeed,
-    Reply,
-    Request,
-    Statement,
-)
+from txstore.protocol.requests import RandomSeed, Reply, Request, Statement, TxnState
 from txstore.protocol.timing import Backoff, Deadline
 
 RESERVE_S = 1.0
@@ -151,9 +144,9 @@ class Submission:
         if isinstance(response, ExecuteResponse):
             return self._count_attempts(response.reply)
         error = StoreError.of(response.error)
-        if error.info.outcome == UNKNOWN and self._request.key:
+        if error.info.outcome == TxnOutcome.UNKNOWN and self._request.key:
             raise self._mark_unresolved(attempt_id, str(error))
-        if error.info.outcome == UNKNOWN and (error.info.transaction or attempt_id):
+        if error.info.outcome == TxnOutcome.UNKNOWN and (error.info.transaction or attempt_id):
             return await self._fence(error.info.transaction or attempt_id, str(error))
         raise error
 
@@ -205,7 +198,7 @@ class Submission:
         """Fences the attempt. Returns a reply without results if it committed; raises Unavailable if it aborted."""
         commit_ts = await fence_attempt(self._channel, id, reason, self._deadline.left())
         ts = max(commit_ts, self._request.session_token)
-        return Reply(id, COMMITTED, commit_ts, self._attempts, shards=[], results=[], ts=ts, results_lost=True)
+        return Reply(id, TxnState.COMMITTED, commit_ts, self._attempts, shards=[], results=[], ts=ts, results_lost=True)
 
 
 def may_retry(error: StoreError, left: float) -> bool:
@@ -216,7 +209,12 @@ def may_retry(error: StoreError, left: float) -> bool:
     if conflict is not None and conflict.cause == LOCK_TIMED_OUT:
         min_left_s = max(conflict.waited_ms / 1000, RESERVE_S)
     is_limited = "retry_after_s" in error.info.detail  # a limit was reached, so other work must end first
-    return error.info.retryable and error.info.outcome == DID_NOT_HAPPEN and left > min_left_s and not is_limited
+    return (
+        error.info.retryable
+        and error.info.outcome == TxnOutcome.DID_NOT_HAPPEN
+        and left > min_left_s
+        and not is_limited
+    )
 
 
 def fence_reserve(seconds: float) -> float:

@@ -27,33 +27,20 @@ from txstore.client.pool import NodeDown, UserChannel
 from txstore.client.rpc import RESPONSE_MARGIN_S, RequestFactory, call_any_node, fence_attempt, milliseconds, summarize
 from txstore.client.statements import Params, Rows, StatementTuples, build_statements, statement
 from txstore.client.submission import MIN_ATTEMPT_S, fence_reserve, may_retry
-from txstore.errors import (
-    DID_NOT_HAPPEN,
-    UNKNOWN,
-    BadRequest,
-    Conflict,
-    LockLost,
-    StoreError,
-    TransactionAborted,
-    Unavailable,
-)
+from txstore.errors import BadRequest, Conflict, LockLost, StoreError, TransactionAborted, TxnOutcome, Unavailable
 from txstore.protocol import ids
 from txstore.protocol.lock_table import Fence, conditions_of
 from txstore.protocol.messages import (
-    COMMIT,
-    ROLLBACK,
-    ROLLBACK_TO,
-    RUN,
-    SAVEPOINT,
     BeginRequest,
     BeginResponse,
     ErrorResponse,
     ExecuteResponse,
     FromClient,
+    TxnOp,
     TxnRequest,
     TxnResponse,
 )
-from txstore.protocol.requests import COMMITTED, OpenTxnInfo, Reply, Result, Statement
+from txstore.protocol.requests import OpenTxnInfo, Reply, Result, Statement, TxnState
 from txstore.protocol.timing import Backoff, Deadline
 
 RESEND_TIMEOUT_S = 2.0
@@ -78,7 +65,7 @@ class TxnChannel:
 
     async def call(
         self,
-        op: int,
+        op: TxnOp,
         response_type: type[Response],
         until: Deadline,
         statements: Sequence[Statement] = (),
@@ -89,19 +76,19 @@ class TxnChannel:
         Raises the node's error, or Unavailable if no node answered by `until`. A cancelled call may still have run.
         """
         self.was_lost = False
-        if self._in_flight and op != ROLLBACK:
+        if self._in_flight and op != TxnOp.ROLLBACK:
             raise BadRequest("something else is under way in this transaction, or its answer was lost: roll it back")
         if until.left() <= 0:
             raise Unavailable("nothing was asked: the transaction takes longer than its timeout", retryable=False)
-        seq = self._seq + 1 if self._is_numbered and op != ROLLBACK else 0
+        seq = self._seq + 1 if self._is_numbered and op != TxnOp.ROLLBACK else 0
 
         def make_request(request_id: int, ms: int) -> TxnRequest:
             return TxnRequest(request_id, self._id, op, seq, list(statements), name, ms)
 
         self._in_flight = True
-        is_repeatable = seq > 0 or op == ROLLBACK
+        is_repeatable = seq > 0 or op == TxnOp.ROLLBACK
         request = _RetryingRequest(
-            self._channel, make_request, response_type, until, is_repeatable, can_fence=op == COMMIT
+            self._channel, make_request, response_type, until, is_repeatable, can_fence=op == TxnOp.COMMIT
         )
         try:
             reply = await request.run(self._gateway)
@@ -294,18 +281,18 @@ class AsyncTransaction:
 
     async def submit(self, statements: list[Statement]) -> list[Result]:
         """Works like `execute_many`, for a list of `txstore.protocol.requests.Statement`."""
-        return await self._run(RUN, self._channel.in_database(statements))
+        return await self._run(TxnOp.RUN, self._channel.in_database(statements))
 
     async def savepoint(self, name: str) -> None:
         """Creates a savepoint, to which `rollback_to` can return. It hides an earlier one of the same name."""
-        await self._run(SAVEPOINT, name=name)
+        await self._run(TxnOp.SAVEPOINT, name=name)
 
     async def rollback_to(self, name: str) -> None:
         """Undoes the changes since the savepoint `name`, but keeps the locks.
 
         After a failed statement, this lets the transaction continue. An unknown name raises `BadRequest` (3B001).
         """
-        await self._run(ROLLBACK_TO, name=name)
+        await self._run(TxnOp.ROLLBACK_TO, name=name)
 
     async def commit(self) -> Reply:
         """Commits, and returns the `Reply`, which has the `commit_ts` and the `session_token` but no results.
@@ -318,10 +305,12 @@ class AsyncTransaction:
         deadline = Deadline(self._channel.env, self._left())
         try:
             until = deadline.minus(fence_reserve(deadline.left()))
-            response = await txn_channel.call(COMMIT, ExecuteResponse, until, conditions_of(self.fence))
+            response = await txn_channel.call(TxnOp.COMMIT, ExecuteResponse, until, conditions_of(self.fence))
             self.reply = response.reply
         except StoreError as error:
-            is_in_doubt = txn_channel.was_lost or error.info.outcome == UNKNOWN or error.info.sqlstate == NOT_OPEN
+            is_in_doubt = (
+                txn_channel.was_lost or error.info.outcome == TxnOutcome.UNKNOWN or error.info.sqlstate == NOT_OPEN
+            )
             if not is_in_doubt:
                 if is_rolled_back(error):
                     self._final_state = "is rolled back"
@@ -338,10 +327,10 @@ class AsyncTransaction:
         except Unavailable:
             self._final_state = "is rolled back"
             if error.info.sqlstate == NOT_OPEN:
-                error.info.outcome = DID_NOT_HAPPEN  # the fence has made that certain
+                error.info.outcome = TxnOutcome.DID_NOT_HAPPEN  # the fence has made that certain
                 raise error from None
             raise
-        return Reply(self.id, COMMITTED, commit_ts, attempts=1, shards=[], results=[])
+        return Reply(self.id, TxnState.COMMITTED, commit_ts, attempts=1, shards=[], results=[])
 
     async def rollback(self) -> None:
         """Undoes all changes of the transaction, and releases its locks.
@@ -354,7 +343,7 @@ class AsyncTransaction:
         txn_channel = self._require_open(check_aborted=False)
         if self._abort_error is None:
             try:
-                await txn_channel.call(ROLLBACK, TxnResponse, Deadline(self._channel.env, seconds))
+                await txn_channel.call(TxnOp.ROLLBACK, TxnResponse, Deadline(self._channel.env, seconds))
             except StoreError as error:
                 # Only the client that began the transaction has `info`, and knows that nobody has committed it.
                 is_aborted = self.info is not None and error.info.sqlstate == NOT_OPEN
@@ -362,7 +351,7 @@ class AsyncTransaction:
                     raise
         self._final_state = "is rolled back"
 
-    async def _run(self, op: int, statements: Sequence[Statement] = (), name: str = "") -> list[Result]:
+    async def _run(self, op: TxnOp, statements: Sequence[Statement] = (), name: str = "") -> list[Result]:
         """Sends an operation that leaves the transaction open, and remembers an error that says that it was aborted."""
         txn_channel = self._require_open()
         try:
@@ -374,7 +363,7 @@ class AsyncTransaction:
             ):
                 self._abort_error = error
             if error.info.sqlstate == NOT_OPEN and self.info is not None:
-                error.info.outcome = DID_NOT_HAPPEN  # nobody else has asked to commit it
+                error.info.outcome = TxnOutcome.DID_NOT_HAPPEN  # nobody else has asked to commit it
             raise
 
     def _require_open(self, check_aborted: bool = True) -> TxnChannel:
@@ -418,7 +407,7 @@ async def run_with_retries(
                 priority = ""  # the nodes no longer accept a priority this old
                 continue
             priority = priority or str(error.info.detail.get("age", "")) or txn.retry_priority
-            is_lost = error.info.sqlstate == NOT_OPEN and error.info.outcome == DID_NOT_HAPPEN
+            is_lost = error.info.sqlstate == NOT_OPEN and error.info.outcome == TxnOutcome.DID_NOT_HAPPEN
             left = deadline.left() - MIN_ATTEMPT_S  # the timeout of a shorter attempt would hide this error
             if not (is_lost or may_retry(error, left)) or not await backoff.pause(left):
                 raise

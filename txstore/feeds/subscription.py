@@ -15,7 +15,7 @@ from typing import NoReturn
 from txstore.client import Cluster, Lock
 from txstore.client.blocking import read_feed
 from txstore.conf import get_cluster, library_cluster
-from txstore.errors import UNKNOWN, LockLost, StoreError
+from txstore.errors import LockLost, StoreError, TxnOutcome
 from txstore.protocol import library_sql
 from txstore.protocol.feed import Changes
 from txstore.protocol.requests import Request, Statement
@@ -60,7 +60,9 @@ class Subscription:
                 with self._lock(blocking=True) as lock:
                     self._follow(lock, deliver)
             except StoreError as error:
-                if not (error.info.retryable or error.info.outcome == UNKNOWN or isinstance(error, LockLost)):
+                if not (
+                    error.info.retryable or error.info.outcome == TxnOutcome.UNKNOWN or isinstance(error, LockLost)
+                ):
                     raise
                 logger.warning("The feed %s begins again at its saved position: %s", self.name, error)
                 time.sleep(FIRST_PAUSE_S)

@@ -15,7 +15,7 @@ from django.utils.module_loading import import_string
 
 from txstore.client import Cluster
 from txstore.conf import library_cluster
-from txstore.errors import UNKNOWN, ExpectationFailed, LockLost, LockNotAvailable, StoreError
+from txstore.errors import ExpectationFailed, LockLost, LockNotAvailable, StoreError, TxnOutcome
 from txstore.mapreduce import table
 from txstore.mapreduce.table import TIMEOUT_S, JobSpec, MapTask
 
@@ -79,7 +79,7 @@ def _is_interruption(error: Exception) -> bool:
     """Returns whether the error says nothing about the job's query and functions."""
     if isinstance(error, LockLost | ExpectationFailed):
         return True
-    return isinstance(error, StoreError) and (error.info.retryable or error.info.outcome == UNKNOWN)
+    return isinstance(error, StoreError) and (error.info.retryable or error.info.outcome == TxnOutcome.UNKNOWN)
 
 
 @shared_task(name="txstore.map_shard")

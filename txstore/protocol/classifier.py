@@ -7,16 +7,22 @@ The functions that take `sql` stay cheap for a long text.
 from __future__ import annotations
 
 import re
+from enum import StrEnum
 from functools import lru_cache
 from itertools import accumulate, dropwhile, islice
 
 from txstore.protocol.lexer import scan
 
-# These are the kinds of statements. A session runs a UTILITY statement itself, without the store.
-READ = "read"
-WRITE = "write"
-DDL = "ddl"
-UTILITY = "utility"
+
+class CommandKind(StrEnum):
+    """The kind of a statement, as a SQL session sees it."""
+
+    READ = "read"
+    WRITE = "write"
+    DDL = "ddl"
+    UTILITY = "utility"  # the session runs it itself, without the store
+
+
 TRANSACTION_ENDS = ("commit", "end", "rollback", "abort")
 
 _WRITES = frozenset(("insert", "update", "delete", "merge"))

@@ -17,6 +17,7 @@ import tempfile
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
+from enum import StrEnum
 from pathlib import Path
 from typing import Any, Generic, TypeVar
 
@@ -24,14 +25,28 @@ from txstore.errors import AuthenticationFailed
 from txstore.protocol.applications import user_of
 from txstore.protocol.tls import CURVE, fork_lock
 
-NODE = "node"
-CLIENT = "client"
-OPERATOR = "operator"
-APPLICATION = "application"
-ROLES = (NODE, CLIENT, OPERATOR, APPLICATION)
+
+class CredentialRole(StrEnum):
+    """What the holder of a credential is to the cluster. Its certificate has the value as its OU."""
+
+    NODE = "node"
+    CLIENT = "client"
+    OPERATOR = "operator"
+    APPLICATION = "application"
+
+    __repr__ = str.__repr__  # users see a plain string
+
+
+ROLES = tuple(CredentialRole)
+
+
 # These are the names of the files with the cluster's own credentials. The clients' file was once the only one, and has
 # kept its name.
-FILES = {NODE: "node-secret", CLIENT: "cluster-secret", OPERATOR: "operator-secret"}
+FILES = {
+    CredentialRole.NODE: "node-secret",
+    CredentialRole.CLIENT: "cluster-secret",
+    CredentialRole.OPERATOR: "operator-secret",
+}
 PEM_BEGIN = b"-----BEGIN "
 
 _KEY = re.compile(rb"-----BEGIN (?:EC |RSA )?PRIVATE KEY-----[^-]+-----END [A-Z ]+-----")
@@ -72,7 +87,7 @@ class Certificate:
             serial=fields["serialNumber"].lower().lstrip("0"),
             expires_at=ssl.cert_time_to_seconds(fields["notAfter"]),
             issuer=fields["issuer"],
-            user=user_of(name) if role == APPLICATION else 0,
+            user=user_of(name) if role == CredentialRole.APPLICATION else 0,
             rights=frozenset(units - {role}),
         )
 

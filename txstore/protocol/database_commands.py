@@ -11,18 +11,24 @@ from __future__ import annotations
 
 import re
 from dataclasses import dataclass, field
+from enum import StrEnum
 from itertools import islice
 
 from txstore.errors import BadRequest, NotSupported
 from txstore.protocol import lexer
 
-# These are the values of `DatabaseCommand.action`.
-CREATE = "create"
-DROP = "drop"
-ALTER = "alter"
-RENAME = "rename"
-SET = "set"
-COMMENT = "comment"
+
+class DatabaseAction(StrEnum):
+    """What a DatabaseCommand does to its database."""
+
+    CREATE = "create"
+    DROP = "drop"
+    ALTER = "alter"
+    RENAME = "rename"
+    SET = "set"
+    COMMENT = "comment"
+
+
 _HEAD = re.compile(r"(create|drop|alter|comment on) database( |$)")
 # In SET and SHOW, these phrases stand for the names of settings.
 SETTING_ALIASES = {
@@ -42,7 +48,7 @@ class DatabaseCommand:
     of the `setting` for SET. A value of None resets the setting, or all settings if that is "".
     """
 
-    action: str
+    action: DatabaseAction
     name: str
     options: dict[str, str] = field(default_factory=dict)
     setting: str = ""
@@ -105,13 +111,13 @@ class _Parser:
 
     def command(self) -> DatabaseCommand:
         if self._take("create database"):
-            return DatabaseCommand(CREATE, self._name(), self._options())
+            return DatabaseCommand(DatabaseAction.CREATE, self._name(), self._options())
         if self._take("drop database"):
             return self._drop()
         if self._take("comment on database"):
             name = self._name()
             self._expect("is")
-            return DatabaseCommand(COMMENT, name, value="" if self._take("null") else self._value())
+            return DatabaseCommand(DatabaseAction.COMMENT, name, value="" if self._take("null") else self._value())
         self._expect("alter database")
         return self._alter(self._name())
 
@@ -123,30 +129,32 @@ class _Parser:
         if_exists = self._take("if exists")
         name = self._name()
         force = self._take("with ( force )", "( force )")
-        return DatabaseCommand(DROP, name, {"if exists": if_exists, "force": force})
+        return DatabaseCommand(DatabaseAction.DROP, name, {"if exists": if_exists, "force": force})
 
     def _alter(self, name: str) -> DatabaseCommand:
         """Reads what follows ALTER DATABASE `name`."""
         if self._take("rename to"):
-            return DatabaseCommand(RENAME, name, value=self._name())
+            return DatabaseCommand(DatabaseAction.RENAME, name, value=self._name())
         if option := self._take("owner to", "set tablespace"):
-            return DatabaseCommand(ALTER, name, {"owner" if option == "owner to" else "tablespace": self._name()})
+            return DatabaseCommand(
+                DatabaseAction.ALTER, name, {"owner" if option == "owner to" else "tablespace": self._name()}
+            )
         if self._take("refresh collation version"):
             raise NotSupported("ALTER DATABASE … REFRESH COLLATION VERSION")
         if self._take("reset"):
-            return DatabaseCommand(SET, name, setting="" if self._take("all") else self._setting())
+            return DatabaseCommand(DatabaseAction.SET, name, setting="" if self._take("all") else self._setting())
         if not self._take("set"):
-            return DatabaseCommand(ALTER, name, self._options())
+            return DatabaseCommand(DatabaseAction.ALTER, name, self._options())
         setting = self._setting()
         values = list[str]()
         if self._take("from current"):
             raise NotSupported("ALTER DATABASE … SET … FROM CURRENT: write the value")
         self._take("to", "=")
         if self._take("default") or (setting == "timezone" and self._take("local")):
-            return DatabaseCommand(SET, name, setting=setting)
+            return DatabaseCommand(DatabaseAction.SET, name, setting=setting)
         while not values or self._take(","):
             values.append(self._value())
-        return DatabaseCommand(SET, name, setting=setting, value=setting_text(setting, values))
+        return DatabaseCommand(DatabaseAction.SET, name, setting=setting, value=setting_text(setting, values))
 
     def _setting(self) -> str:
         name = SETTING_ALIASES.get(self._take(*SETTING_ALIASES)) or self._name()

@@ -20,24 +20,35 @@ Some effects outlast a failure, so an error has them in its detail EFFECTS.
 from __future__ import annotations
 
 from collections.abc import Iterable
+from enum import StrEnum
 from typing import NamedTuple
 
-NOTIFY = "notify"
-SET = "set"
-SET_LOCAL = "set local"
-NEXTVAL = "nextval"
-SETVAL = "setval"
-LOCK = "lock"
-XACT_LOCK = "xact lock"
-UNLOCK = "unlock"
-DEFERS = "defers"
-WROTE_ROWS = "wrote rows"
-CHANGED_SCHEMA = "changed schema"
-SHARED = "shared"
-EXCLUSIVE = "exclusive"
-# A statement stops at an advisory lock that its session lacks. It then asks for the lock with one of these kinds.
-WAIT_FOR_LOCK = "wait"
-TRY_LOCK = "try"
+
+class EffectKind(StrEnum):
+    """The kind of an effect. The table above says what each one carries."""
+
+    NOTIFY = "notify"
+    SET = "set"
+    SET_LOCAL = "set local"
+    NEXTVAL = "nextval"
+    SETVAL = "setval"
+    LOCK = "lock"
+    XACT_LOCK = "xact lock"
+    UNLOCK = "unlock"
+    DEFERS = "defers"
+    WROTE_ROWS = "wrote rows"
+    CHANGED_SCHEMA = "changed schema"
+    # A statement stops at an advisory lock that its session lacks. It then asks for the lock with one of these kinds.
+    WAIT_FOR_LOCK = "wait"
+    TRY_LOCK = "try"
+
+
+class AdvisoryMode(StrEnum):
+    """The mode of an advisory lock."""
+
+    SHARED = "shared"
+    EXCLUSIVE = "exclusive"
+
 
 EFFECTS = "effects"
 LAST_SEQUENCE = "last"  # among a session's values of sequences, this key has the id for `lastval`
@@ -46,7 +57,7 @@ LAST_SEQUENCE = "last"  # among a session's values of sequences, this key has th
 class Effect(NamedTuple):
     """One thing that a statement has done to its session. The table above says what each `kind` has in its fields."""
 
-    kind: str
+    kind: EffectKind
     name: str
     value: str | None
 
@@ -58,9 +69,12 @@ def compacted(effects: Iterable[Effect]) -> list[Effect]:
     """
     by_key: dict[object, Effect] = {}
     for index, effect in enumerate(effects):
-        if effect.kind in (NOTIFY, XACT_LOCK):
+        if effect.kind in (EffectKind.NOTIFY, EffectKind.XACT_LOCK):
             by_key[effect] = effect
-        elif effect.kind in (LOCK, UNLOCK):  # each call counts, because each lock needs its own unlock
+        elif effect.kind in (
+            EffectKind.LOCK,
+            EffectKind.UNLOCK,
+        ):  # each call counts, because each lock needs its own unlock
             by_key[index] = effect
         else:
             # Only the last effect of a kind and a name stays, and it moves to the end.
@@ -74,6 +88,6 @@ def record_sequence(values: dict[str, str | None], effect: Effect) -> None:
     """Applies a NEXTVAL or a SETVAL to a session's values of sequences, which stay in the order of their last use."""
     values.pop(effect.name, None)
     values[effect.name] = effect.value
-    if effect.kind == NEXTVAL:
+    if effect.kind == EffectKind.NEXTVAL:
         values.pop(LAST_SEQUENCE, None)
         values[LAST_SEQUENCE] = effect.name

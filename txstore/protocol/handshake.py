@@ -19,7 +19,7 @@ import msgspec
 
 from txstore.errors import AuthenticationFailed
 from txstore.protocol.codec import Codec
-from txstore.protocol.credentials import NODE, Certificate
+from txstore.protocol.credentials import Certificate, CredentialRole
 from txstore.protocol.frames import WIRE_VERSION, FrameError
 from txstore.protocol.tls import TlsSession
 from txstore.version import VERSION
@@ -117,7 +117,7 @@ def peer_certificate(tls: TlsSession, is_dialler: bool) -> Certificate:
     Raises AuthenticationFailed if that end has no role, or was dialled and is not a node.
     """
     certificate = Certificate.parse(tls.peer_certificate())
-    if is_dialler and certificate.role != NODE:
+    if is_dialler and certificate.role != CredentialRole.NODE:
         raise AuthenticationFailed(f"the other end is not a node: its certificate has the role {certificate.role}")
     return certificate
 

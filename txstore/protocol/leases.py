@@ -24,6 +24,7 @@ from types import TracebackType
 from typing import NamedTuple, Self
 
 from txstore import errors
+from txstore.errors import TxnOutcome
 from txstore.protocol import library_sql, lock_table
 from txstore.protocol.lock_table import Claim, ClaimRequest
 from txstore.protocol.requests import Reply, Request, Statement
@@ -139,7 +140,7 @@ class LeaseClient:
         try:
             return await self.submit(statements), False
         except errors.StoreError as error:
-            if error.info.outcome != errors.UNKNOWN:
+            if error.info.outcome != TxnOutcome.UNKNOWN:
                 raise
         return await self.submit(statements), True
 
@@ -175,7 +176,7 @@ class _Acquisition:
                 await self._wait(deadline)
             except errors.StoreError as error:
                 failures += 1
-                is_unknown = error.info.outcome == errors.UNKNOWN
+                is_unknown = error.info.outcome == TxnOutcome.UNKNOWN
                 if error.info.sqlstate == errors.UNDEFINED_TABLE:
                     await self._create_table()
                 elif not (is_unknown or error.info.retryable):
@@ -340,7 +341,7 @@ class AsyncLock:
             held.is_lost = True
             message = f"the lock {self._options.name!r} was lost before its release. Fenced writes were safe"
             reason = f"{message}, but other work may have overlapped with another holder's"
-            raise errors.LockLost(reason, outcome=errors.HAPPENED)
+            raise errors.LockLost(reason, outcome=TxnOutcome.HAPPENED)
 
     async def _take(self, wait: float) -> None:
         options = self._options

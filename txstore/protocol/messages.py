@@ -10,6 +10,7 @@ connection knows which id to look up.
 
 from __future__ import annotations
 
+from enum import IntEnum
 from typing import Any
 
 import msgspec
@@ -95,8 +96,15 @@ class BeginResponse(msgspec.Struct, array_like=True, tag=10):
     priority: str = ""  # for a retry, in case the transaction ends without an error that carries it
 
 
-# These are the values of `TxnRequest.op`.
-RUN, COMMIT, ROLLBACK, SAVEPOINT, ROLLBACK_TO, WAIT = range(6)
+class TxnOp(IntEnum):
+    """An operation in an open transaction. TxnRequest explains each one."""
+
+    RUN = 0
+    COMMIT = 1
+    ROLLBACK = 2
+    SAVEPOINT = 3
+    ROLLBACK_TO = 4
+    WAIT = 5
 
 
 class _TxnOptions(ClientMessage, array_like=True, kw_only=True):
@@ -121,7 +129,7 @@ class TxnRequest(_TxnOptions, array_like=True, tag=11):
 
     request_id: int
     id: str
-    op: int
+    op: int  # a TxnOp; any other number is decoded too, so that the node can answer it with an error
     seq: int = 0
     statements: list[requests.Statement] = []
     name: str = ""

@@ -6,25 +6,43 @@ replicated *group*, and which shards split.
 
 from __future__ import annotations
 
+from enum import StrEnum
+
 import msgspec
 
-# These are the states of a node. A DEAD one has been down for so long that its replicas are rebuilt elsewhere.
-UP = "up"
-DOWN = "down"
-DEAD = "dead"
-LEAVING = "leaving"
 
-# These are the kinds of moves.
-MOVE = "move"
-ADD_REPLICA = "add"
-REMOVE_REPLICA = "remove"
-LEADER = "leader"
-SPLIT = "split"
+class NodeState(StrEnum):
+    """The state of a node, as the balancer sees it."""
 
-# These are the states of a move.
-RUNNING = "running"
-DONE = "done"
-CANCELLED = "cancelled"
+    UP = "up"
+    DOWN = "down"
+    DEAD = "dead"  # it has been down for so long that its replicas are rebuilt elsewhere
+    LEAVING = "leaving"
+
+    __repr__ = str.__repr__  # users see a plain string
+
+
+class MoveKind(StrEnum):
+    """What a move does to its group."""
+
+    MOVE = "move"  # moves a replica to another node
+    ADD_REPLICA = "add"
+    REMOVE_REPLICA = "remove"
+    LEADER = "leader"  # hands the leadership to another replica
+    SPLIT = "split"
+
+    __repr__ = str.__repr__  # users see a plain string
+
+
+class MoveState(StrEnum):
+    """Whether a move is running, or how it has ended."""
+
+    RUNNING = "running"
+    DONE = "done"
+    CANCELLED = "cancelled"
+
+    __repr__ = str.__repr__  # users see a plain string
+
 
 MAX_REPLICAS = 7  # of one group
 MAX_INITIAL_SHARDS = 999  # of a new cluster
@@ -56,7 +74,7 @@ class NodePlacement(msgspec.Struct, array_like=True, frozen=True):
     node: int
     host: str
     zone: str
-    state: str
+    state: NodeState
     free_bytes: int | None
     used_bytes: int
     replicas: int
@@ -88,12 +106,12 @@ class MoveInfo(msgspec.Struct, array_like=True, frozen=True):
     be 0. `phase` says what a running move is doing, or why it was cancelled. Times are in milliseconds since 1970."""
 
     id: int
-    kind: str
+    kind: MoveKind
     group: str
     source: int
     target: int
     reason: str
-    state: str
+    state: MoveState
     begun_ms: int
     ended_ms: int = 0
     phase: str = ""

@@ -12,13 +12,14 @@ from __future__ import annotations
 
 from collections.abc import Collection
 from datetime import datetime
-from enum import Enum
+from enum import Enum, StrEnum
 from itertools import chain
 from types import NoneType
 from typing import Any
 
 import msgspec
 
+from txstore.errors import TxnOutcome
 from txstore.protocol import namespaces
 from txstore.protocol.effects import Effect
 from txstore.protocol.roles import ADMIN, NO_GRANTS, Privileges
@@ -36,12 +37,17 @@ MAX_STALENESS_MS = 3_600_000
 PAGE_ROWS = 5_000
 MAX_PAGE_ROWS = 50_000
 
-# These are the states of a transaction (`TxnStatus`).
-ACTIVE = "active"
-UNDECIDED = "undecided"
-COMMITTED = "committed"
-ABORTED = "aborted"
-EXPIRED = "expired"
+
+class TxnState(StrEnum):
+    """The state of a transaction. Each member equals its string."""
+
+    ACTIVE = "active"  # it is still running
+    UNDECIDED = "undecided"  # no decision is recorded, so it may still commit
+    COMMITTED = "committed"
+    ABORTED = "aborted"
+    EXPIRED = "expired"  # its commit group has forgotten what became of it
+
+    __repr__ = str.__repr__  # users see a plain string
 
 
 def are_values(values: Collection[Any]) -> bool:
@@ -305,7 +311,7 @@ class Reply(msgspec.Struct, array_like=True):
     """
 
     id: str
-    state: str
+    state: TxnState
     commit_ts: int
     attempts: int
     shards: list[str]
@@ -321,15 +327,15 @@ class Reply(msgspec.Struct, array_like=True):
 
 
 class TxnStatus(msgspec.Struct, array_like=True):
-    """Reports the `state` (ACTIVE..EXPIRED) and `outcome` (txstore.errors) of a transaction id or idempotency key.
+    """Reports the `state` and `outcome` of a transaction id or idempotency key.
 
     `transaction` is the id that committed under a key. A missing record is conclusive only for requests that were first
     sent after the oracle timestamp `known_since`.
     """
 
     id: str
-    state: str
-    outcome: str
+    state: TxnState
+    outcome: TxnOutcome
     commit_ts: int = 0
     reason: str = ""
     transaction: str = ""
@@ -439,11 +445,21 @@ class NodeRemovals(msgspec.Struct, array_like=True, frozen=True):
 
 # -- traces of transactions (nodes/recorders/trace.py)
 
-# These three and ABORTED are the filters for a list of transactions.
-NEWEST = "newest"
-SLOW = "slow"
-IN_DOUBT = "in_doubt"
-FILTERS = (NEWEST, SLOW, ABORTED, IN_DOUBT)
+
+class TxnFilter(StrEnum):
+    """Selects one of the lists of transactions that the nodes remember."""
+
+    NEWEST = "newest"
+    SLOW = "slow"
+    ABORTED = "aborted"
+    IN_DOUBT = "in_doubt"
+
+    __repr__ = str.__repr__  # users see a plain string
+
+
+FILTERS = tuple(member.value for member in TxnFilter)  # a filter from a user must be one of these
+
+
 MAX_TRANSACTIONS = 200  # on one page
 MAX_ANNOTATIONS = 500  # in one message
 
@@ -511,7 +527,7 @@ class TxnSummary(msgspec.Struct, array_like=True):
 
     id: str
     gateway: int
-    state: str
+    state: TxnState
     begun_us: int
     ended_us: int = 0
     attempt: int = 1

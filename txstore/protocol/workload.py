@@ -6,6 +6,8 @@ nodes/reports/workload.py fills them in, and a `Workload` holds the answers of a
 
 from __future__ import annotations
 
+from enum import StrEnum
+
 import msgspec
 
 from txstore.protocol import ids
@@ -18,14 +20,19 @@ CANARY_TABLE = "txstore_canary"
 CREATE_CANARY = f"CREATE TABLE {CANARY_TABLE} (id BIGINT PRIMARY KEY, turns BIGINT NOT NULL)"
 OTHER_STATEMENTS = "(other statements)"
 
-# These are the values of `ActiveRequest.state`.
-PLANNING = "planning"
-READING = "reading"
-EXECUTING = "executing"
-COMMITTING = "committing"
-IDLE = "idle in transaction"
-ON_SNAPSHOT = "using a snapshot"
-LOADING = "loading"
+
+class RequestState(StrEnum):
+    """What an ActiveRequest is doing."""
+
+    PLANNING = "planning"
+    READING = "reading"
+    EXECUTING = "executing"
+    COMMITTING = "committing"
+    IDLE = "idle in transaction"
+    ON_SNAPSHOT = "using a snapshot"
+    LOADING = "loading"
+
+    __repr__ = str.__repr__  # users see a plain string
 
 
 class ActiveRequest(msgspec.Struct, array_like=True):
@@ -41,7 +48,7 @@ class ActiveRequest(msgspec.Struct, array_like=True):
     id: str
     node: int
     user: int
-    state: str
+    state: RequestState
     age_ms: int
     statements: list[str]
     rows_read: int = 0

@@ -21,11 +21,7 @@ from typing import Any, NamedTuple
 
 import networkx as nx
 
-from monitoring.selfcheck.checker.anomalies import (
-    Anomaly,
-    AnomalyKind,
-    anomaly,
-)
+from monitoring.selfcheck.checker.anomalies import Anomaly, AnomalyKind, anomaly
 from monitoring.selfcheck.checker.graph import (
     PREDICATE_RW,
     PROCESS,
@@ -37,14 +33,8 @@ from monitoring.selfcheck.checker.graph import (
     Edge,
     find_cycles,
 )
-from monitoring.selfcheck.checker.history import (
-    UNKNOWN_VALUE,
-    HistoryTxn,
-    OpKind,
-    TxnOutcome,
-    WriteIndex,
-    text,
-)
+from monitoring.selfcheck.checker.history import UNKNOWN_VALUE, HistoryTxn, OpKind, WriteIndex, text
+from txstore.errors import TxnOutcome
 
 
 class ExternalRead(NamedTuple):

@@ -14,6 +14,8 @@ from dataclasses import dataclass
 from enum import StrEnum
 from typing import Any, NamedTuple
 
+from txstore.errors import TxnOutcome
+
 
 class OpKind(StrEnum):
     """What an operation does with its key."""
@@ -27,14 +29,6 @@ class OpKind(StrEnum):
 
 
 WRITES = (OpKind.APPEND, OpKind.WRITE, OpKind.INSERT)
-
-
-class TxnOutcome(StrEnum):
-    """What a client has learned about the end of its transaction."""
-
-    HAPPENED = "happened"  # it committed
-    DID_NOT_HAPPEN = "did_not_happen"
-    UNKNOWN = "unknown"  # the client never found out
 
 
 UNKNOWN_VALUE: Any = object()

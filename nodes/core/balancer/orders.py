@@ -11,16 +11,15 @@ from msgspec.structs import asdict, replace
 from nodes.constants import SYSTEM_SHARD
 from nodes.core.balancer.planner import begin, replica_move, split_move
 from nodes.core.balancer.state import ClusterState, Constraints, GroupState, has_majority, names, size_text
-from nodes.core.membership import ADD, Members, MembershipCommand, Move, apply_command
+from nodes.core.membership import Members, MembershipAction, MembershipCommand, Move, apply_command
 from txstore.errors import BadRequest, NotFound
 from txstore.protocol.ids import node_name
 from txstore.protocol.placement import (
     MAX_REPLICAS,
-    MOVE,
-    SPLIT,
     BalancerOrder,
     BalancerSettings,
     ChangeSettings,
+    MoveKind,
     MoveReplica,
     SplitShard,
 )
@@ -38,7 +37,7 @@ def apply_order(state: ClusterState, order: BalancerOrder | MembershipCommand) -
     constraints = Constraints(state)
     if isinstance(order, MembershipCommand):
         changed = apply_command(members, order, state.nodes, constraints.replicas)
-        if changed is not None and order.action != ADD:
+        if changed is not None and order.action != MembershipAction.ADD:
             _check_removal(constraints, Constraints(replace(state, membership=changed.membership)), order)
         return changed or members
     if isinstance(order, ChangeSettings):
@@ -94,7 +93,7 @@ def _group(state: ClusterState, name: str) -> GroupState:
 def _busy_reason(constraints: Constraints, group: GroupState) -> str:
     """Returns why the group cannot take an order at the moment, or ""."""
     if (move := constraints.moves.get(group.name)) is not None:
-        return f"it is being {'split' if move.kind == SPLIT else 'moved'}, so try again when that has ended"
+        return f"it is being {'split' if move.kind == MoveKind.SPLIT else 'moved'}, so try again when that has ended"
     return "" if group.is_current else "it has no leader, or its members are changing, so try again soon"
 
 
@@ -102,7 +101,7 @@ def _split(constraints: Constraints, order: SplitShard) -> Move | None:
     """Returns the split that the order asks for, or None if it is running or done. Raises BadRequest or NotFound."""
     running = constraints.moves.get(order.group)
     retired = constraints.state.shards.retired
-    if order.group in [f"s{shard}" for shard in retired] or (running is not None and running.kind == SPLIT):
+    if order.group in [f"s{shard}" for shard in retired] or (running is not None and running.kind == MoveKind.SPLIT):
         return None
     group = _group(constraints.state, order.group)
     if not group.shard:
@@ -124,7 +123,7 @@ def _move(constraints: Constraints, order: MoveReplica) -> Move | None:
         logged for logged in (*state.membership.ended_moves, *state.membership.moves) if logged.group == group.name
     ]
     for last in earlier[-1:]:
-        if (last.kind, last.source, last.target, last.cancel_reason) == (MOVE, source, target, ""):
+        if (last.kind, last.source, last.target, last.cancel_reason) == (MoveKind.MOVE, source, target, ""):
             return None
     if target not in state.nodes:
         raise NotFound(f"there is no node {node_name(target)}: add it first; nothing happened")

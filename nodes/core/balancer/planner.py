@@ -23,7 +23,7 @@ from nodes.core.balancer.state import ClusterState, Constraints, GroupState, has
 from nodes.core.locality import Locality
 from nodes.core.membership import ClusterMembership, Members, Move, remove_from_cluster
 from txstore.protocol.ids import node_name
-from txstore.protocol.placement import ADD_REPLICA, LEADER, MOVE, REMOVE_REPLICA, SPLIT, Obstacle
+from txstore.protocol.placement import MoveKind, Obstacle
 
 MIN_WEIGHT = 1 << 20  # a smaller shard counts as this many bytes, so small shards are spread by their number
 TOLERANCE = 0.1  # nothing moves between two nodes that are both this close to the mean, or to each other
@@ -93,22 +93,22 @@ def replica_move(group: GroupState, source: int, target: int, reason: str) -> Mo
     ranked = [target if node == source else node for node in (*group.voters, 0)]
     voters = tuple([node for node in ranked if node])
     if source and target:
-        kind = MOVE
+        kind = MoveKind.MOVE
     elif target:
-        kind = ADD_REPLICA
+        kind = MoveKind.ADD_REPLICA
     else:
-        kind = REMOVE_REPLICA
+        kind = MoveKind.REMOVE_REPLICA
     hands_over = source == group.voters[0]
     return Move(kind, group.name, voters, reason, source, target, hands_over, group.is_retired)
 
 
 def split_move(group: GroupState, reason: str) -> Move:
-    return Move(SPLIT, group.name, group.voters, reason)
+    return Move(MoveKind.SPLIT, group.name, group.voters, reason)
 
 
 def _leader_move(group: GroupState, target: int, reason: str) -> Move:
     voters = (target, *[node for node in group.voters if node != target])
-    return Move(LEADER, group.name, voters, reason, group.voters[0], target, hands_over=True)
+    return Move(MoveKind.LEADER, group.name, voters, reason, group.voters[0], target, hands_over=True)
 
 
 def mark_dead(state: ClusterState) -> ClusterState:
@@ -150,7 +150,7 @@ def _end_moves(state: ClusterState) -> ClusterMembership:
 
 
 def _is_done(constraints: Constraints, move: Move, group: GroupState) -> bool:
-    if move.kind == SPLIT:
+    if move.kind == MoveKind.SPLIT:
         return group.is_retired
     first = move.voters[0]
     is_handover_due = (
@@ -170,7 +170,7 @@ def _cancel_reason(constraints: Constraints, move: Move, group: GroupState) -> s
     dead = constraints.state.membership.dead
     lost = [node for node in move.voters if node not in nodes or node in dead or nodes[node].down_ms > GIVE_UP_MS]
     for node in move.voters:
-        if move.kind == SPLIT or node not in group.voters:
+        if move.kind == MoveKind.SPLIT or node not in group.voters:
             if node not in constraints.staying:
                 return f"{node_name(node)} is leaving"
             if node in lost:
@@ -258,13 +258,13 @@ class Planner:
         yield from self._split_by_size()
         if not all(constraints.is_up(node) for node in constraints.alive):
             return  # that node will soon be back or dead, and either changes the shares
-        if any(move.kind in (ADD_REPLICA, REMOVE_REPLICA) for move in constraints.moves.values()):
+        if any(move.kind in (MoveKind.ADD_REPLICA, MoveKind.REMOVE_REPLICA) for move in constraints.moves.values()):
             return  # more of them may follow
         yield from self._even_out(self._shards, self._bytes)
         yield from self._even_out(self._system, self._system_replicas)
         # The remaining rules count leaders and loads, so they wait until only handovers are running.
         is_whole = all(live.is_current or live.name in constraints.moves for live in self._live)
-        if is_whole and all(move.kind == LEADER for move in constraints.moves.values()):
+        if is_whole and all(move.kind == MoveKind.LEADER for move in constraints.moves.values()):
             yield from self._system_leaders()
             yield from self._leaders_by_load()
             yield from self._leaders_by_count()
@@ -390,7 +390,7 @@ class Planner:
         """
         since_ms = self._state.clock_ms - HAND_BACK_AFTER_MS
         recent = [move for move in self._state.membership.ended_moves if move.ended_ms > since_ms]
-        given_up = {(move.group, move.source) for move in recent if move.kind == LEADER}
+        given_up = {(move.group, move.source) for move in recent if move.kind == MoveKind.LEADER}
         handovers = [
             (group, group.voters[0], node)
             for group in groups

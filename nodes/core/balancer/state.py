@@ -15,7 +15,7 @@ from nodes.core.locality import Locality, count_neighbors
 from nodes.core.membership import ClusterMembership, Members
 from nodes.sql.shard_map import ShardMap
 from txstore.protocol.ids import node_name
-from txstore.protocol.placement import ADD_REPLICA, MOVE, SPLIT
+from txstore.protocol.placement import MoveKind
 
 DISK_MARGIN = 1.25  # a copy needs this multiple of the store's size, because a store grows while it is copied
 
@@ -124,9 +124,9 @@ class Constraints:
         # The running moves will take these bytes. They count by machine, because its nodes may share a disk.
         self._reserved: Counter[str] = Counter()
         for move in membership.moves:
-            if move.kind == SPLIT:
+            if move.kind == MoveKind.SPLIT:
                 growing = move.voters
-            elif move.kind in (MOVE, ADD_REPLICA):
+            elif move.kind in (MoveKind.MOVE, MoveKind.ADD_REPLICA):
                 growing = (move.target,)
             else:
                 growing = ()

@@ -9,9 +9,17 @@ from nodes.core.balancer.messages import NodeReport
 from nodes.core.balancer.planner import Planner, mark_dead
 from nodes.core.balancer.state import ClusterState, Constraints, GroupState
 from nodes.core.membership import Move
-from txstore.protocol import placement
 from txstore.protocol.ids import node_name
-from txstore.protocol.placement import GroupPlacement, MoveInfo, NodePlacement, Obstacle, PlacementView
+from txstore.protocol.placement import (
+    GroupPlacement,
+    MoveInfo,
+    MoveKind,
+    MoveState,
+    NodePlacement,
+    NodeState,
+    Obstacle,
+    PlacementView,
+)
 
 
 def placement_view(state: ClusterState, reports: dict[int, NodeReport]) -> PlacementView:
@@ -47,16 +55,16 @@ def _node(state: ClusterState, node: int, report: NodeReport | None) -> NodePlac
     live = [group for group in state.groups.values() if group.name != SYSTEM_SHARD and not group.is_retired]
     held = [group for group in live if node in group.voters]
     if not node_state.down_ms:
-        health = placement.UP
+        health = NodeState.UP
     elif node in membership.dead:
-        health = placement.DEAD
+        health = NodeState.DEAD
     else:
-        health = placement.DOWN
+        health = NodeState.DOWN
     return NodePlacement(
         node=node,
         host=node_state.locality.host,
         zone=node_state.locality.zone,
-        state=placement.LEAVING if node in membership.leaving else health,
+        state=NodeState.LEAVING if node in membership.leaving else health,
         free_bytes=None if report is None else report.free_bytes,
         used_bytes=0 if report is None else sum([report.stores.get(group.name, 0) for group in held]),
         replicas=len(held),
@@ -83,18 +91,18 @@ def _group(state: ClusterState, group: GroupState) -> GroupPlacement:
 
 def _move(move: Move) -> MoveInfo:
     """Describes a move that has ended."""
-    state = placement.CANCELLED if move.cancel_reason else placement.DONE
+    state = MoveState.CANCELLED if move.cancel_reason else MoveState.DONE
     info = MoveInfo(move.id, move.kind, move.group, move.source, move.target, move.reason, state, move.begun_ms)
     return replace(info, ended_ms=move.ended_ms, phase=move.cancel_reason)
 
 
 def _running(move: Move, group: GroupState, reports: dict[int, NodeReport]) -> MoveInfo:
     """Describes a running move, with the phase that its group's members and its leader's report show."""
-    info = replace(_move(move), state=placement.RUNNING)
+    info = replace(_move(move), state=MoveState.RUNNING)
     report = reports[group.leader].leads.get(group.name) if group.leader in reports else None
     if report is None:
         return replace(info, phase="waiting for a leader")
-    if move.kind == placement.SPLIT:
+    if move.kind == MoveKind.SPLIT:
         return replace(info, phase=report.phase or "starting")
     if move.target and move.target not in group.voters:
         phase = f"copying to {node_name(move.target)}" if move.target in group.members.learners else "starting"

@@ -385,7 +385,7 @@ class TxnStatusRequest(msgspec.Struct, array_like=True, tag=12):
 
 
 class TxnStatusResponse(msgspec.Struct, array_like=True, tag=13):
-    """Answers TxnStatusRequest with a `state` from txstore.protocol.requests, or with "" and a `leader` hint if the
+    """Answers TxnStatusRequest with a TxnState as its `state`, or with "" and a `leader` hint if the
     node does not lead the commit group. The commit group has forgotten the ids created up to `known_since`."""
 
     request_id: int

@@ -18,7 +18,7 @@ from msgspec.structs import replace
 from nodes.core.txn.messages import is_concurrent_update
 from nodes.gateway.base.errors import StalePlan
 from nodes.sql.interruptions import SelectLocks, SelectWrites, missing_lock
-from txstore.errors import DID_NOT_HAPPEN, SnapshotTooOld, StoreError, TooLarge, TooManyRequests
+from txstore.errors import SnapshotTooOld, StoreError, TooLarge, TooManyRequests, TxnOutcome
 from txstore.protocol.requests import Statement
 
 T = TypeVar("T")
@@ -79,7 +79,7 @@ def reason_of(failure: Exception) -> Reason | None:
 
 
 def _reason_of_error(error: StoreError) -> Reason | None:
-    if error.info.outcome != DID_NOT_HAPPEN:
+    if error.info.outcome != TxnOutcome.DID_NOT_HAPPEN:
         return None
     if type(error) in _REASONS:
         return _REASONS[type(error)]

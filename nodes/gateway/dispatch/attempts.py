@@ -28,6 +28,7 @@ from nodes.gateway.base.tasks import Deadlines, Future
 from nodes.sql.schema import TableDef
 from txstore.errors import OutcomeUnknown, StoreError, Unavailable
 from txstore.protocol import ids
+from txstore.protocol.requests import TxnState
 
 PREFETCH_TICKS = 10  # while requests keep coming, a timestamp is fetched this often
 TIMESTAMP_TTL_TICKS = 20  # a timestamp serves for new ids for this long
@@ -48,7 +49,7 @@ class AttemptRegistry:
     def __init__(self, host: GatewayHost, catalog: Catalog, deadlines: Deadlines) -> None:
         self.running: dict[bytes, Attempt] = {}
         self.sessions: dict[bytes, TxnSession] = {}  # attempts that run their steps before the commit (multi_step.py)
-        self.outcomes: dict[bytes, tuple[str, str]] = {}  # state and reason, oldest first
+        self.outcomes: dict[bytes, tuple[TxnState, str]] = {}  # state and reason, oldest first
         self.newest_ts = 0
         self._host = host
         self._catalog = catalog
@@ -171,7 +172,7 @@ class AttemptRegistry:
             message += "; ".join(map(self._host.explain_timeout, outcome.unanswered))
         return Unavailable(f"{message}; it did not happen"), GatewayCause.UNANSWERED
 
-    def remember_outcome(self, txn: bytes, state: str, reason: str) -> None:
+    def remember_outcome(self, txn: bytes, state: TxnState, reason: str) -> None:
         """Remembers a final outcome that no log may have: an abort, or a commit that changed nothing."""
         self.outcomes[txn] = (state, reason)
         if len(self.outcomes) > MAX_OUTCOMES:

@@ -16,7 +16,7 @@ from nodes.gateway.base.tasks import deadline_after
 from nodes.messages import ForwardRequest, ForwardResponse
 from txstore.errors import OutcomeUnknown, StoreError, Unavailable
 from txstore.protocol.ids import node_name
-from txstore.protocol.messages import COMMIT, TxnRequest
+from txstore.protocol.messages import TxnOp, TxnRequest
 from txstore.protocol.requests import Reply, Results
 
 Respond = Callable[[Any], None]
@@ -129,7 +129,7 @@ def _lost(call: _ForwardedCall, reason: str) -> StoreError:
     """Returns the error for a call that was sent, and so may have run."""
     txn_request = call.request.txn_request
     holder = f"{node_name(call.node)}, which holds the transaction, {reason}"
-    if txn_request.op == COMMIT:
+    if txn_request.op == TxnOp.COMMIT:
         return OutcomeUnknown(f"{holder}: ask for the transaction status, or fence it", transaction=txn_request.id)
     message = f"{holder}; it is not committed, but this request may have run in it: do not repeat it, but roll it back"
     return Unavailable(message, retryable=False, transaction=txn_request.id)

@@ -16,27 +16,16 @@ import msgspec
 from nodes.core.txn.entries import FENCED
 from nodes.core.txn.messages import KeyBinding, KeyRecord, KeyStatusResponse
 from nodes.gateway.base.ownership import key_of
-from txstore.errors import (
-    DID_NOT_HAPPEN,
-    HAPPENED,
-    UNKNOWN,
-    BadRequest,
-    KeyReused,
-    NotFound,
-    StoreError,
-    TransactionAborted,
-)
+from txstore.errors import BadRequest, KeyReused, NotFound, StoreError, TransactionAborted, TxnOutcome
 from txstore.protocol import ids
 from txstore.protocol.requests import (
-    ABORTED,
-    COMMITTED,
     DEFAULT_DATABASE,
     DEFAULT_TIMES,
-    EXPIRED,
     Reply,
     Request,
     Result,
     Results,
+    TxnState,
     TxnStatus,
 )
 
@@ -72,7 +61,7 @@ class IdempotencyKey:
         shards, results = _result_decoder.decode(record.result) if record.result else ([], [])
         id = ids.to_text(record.txn)
         ts = record.commit_ts
-        return Reply(id, COMMITTED, ts, 1, shards, results, ts, results_lost=not record.result, repeated=True)
+        return Reply(id, TxnState.COMMITTED, ts, 1, shards, results, ts, results_lost=not record.result, repeated=True)
 
 
 def idempotency_key_of(request: Request, user: int) -> IdempotencyKey | None:
@@ -110,11 +99,11 @@ def status_of_key(text: str, status: KeyStatusResponse, since: int) -> TxnStatus
     """
     record = status.record
     if (record is None or not record.txn) and 0 < since <= status.known_since:
-        return TxnStatus(text, EXPIRED, UNKNOWN, 0, "", known_since=status.known_since)
+        return TxnStatus(text, TxnState.EXPIRED, TxnOutcome.UNKNOWN, 0, "", known_since=status.known_since)
     if record is None:
         when = ids.time_at(status.known_since).isoformat()
         message = f"nothing is known of this key; that is conclusive if it was first sent after {when}"
         return NotFound(message, transaction=text, detail={"known_since": status.known_since})
     if not record.txn:  # the key is fenced
-        return TxnStatus(text, ABORTED, DID_NOT_HAPPEN, 0, FENCED)
-    return TxnStatus(text, COMMITTED, HAPPENED, record.commit_ts, "", ids.to_text(record.txn))
+        return TxnStatus(text, TxnState.ABORTED, TxnOutcome.DID_NOT_HAPPEN, 0, FENCED)
+    return TxnStatus(text, TxnState.COMMITTED, TxnOutcome.HAPPENED, record.commit_ts, "", ids.to_text(record.txn))

@@ -53,20 +53,10 @@ from nodes.messages import (
 )
 from nodes.sql.gather.pages import spool_lost
 from nodes.sql.schema import TableDef
-from txstore.errors import DID_NOT_HAPPEN, HAPPENED, UNKNOWN, NotFound, OutcomeUnknown, StoreError, Unavailable
+from txstore.errors import NotFound, OutcomeUnknown, StoreError, TxnOutcome, Unavailable
 from txstore.protocol import ids
 from txstore.protocol.placement import BalancerOrder, PlacementView
-from txstore.protocol.requests import (
-    ABORTED,
-    ACTIVE,
-    COMMITTED,
-    EXPIRED,
-    UNDECIDED,
-    Leadership,
-    NodeRemovals,
-    PageRequest,
-    TxnStatus,
-)
+from txstore.protocol.requests import Leadership, NodeRemovals, PageRequest, TxnState, TxnStatus
 
 GIVE_BACK_MS = 1_000  # after this time, unused values of a sequence just leave a gap
 RESEND_TICKS = 10
@@ -74,7 +64,7 @@ RESEND_TICKS = 10
 StatusCallback = Callable[[TxnStatus | StoreError], None]
 RpcCallback = Callable[[Any, StoreError | None], None]  # gets the answer, or else the error
 
-OUTCOMES = {COMMITTED: HAPPENED, ABORTED: DID_NOT_HAPPEN}
+OUTCOMES = {TxnState.COMMITTED: TxnOutcome.HAPPENED, TxnState.ABORTED: TxnOutcome.DID_NOT_HAPPEN}
 GATEWAY_TICKS = 20  # a connected gateway has this long to answer
 # A fence spends at most this share of its time on the gateway, because it must reach the commit group.
 GATEWAY_SHARE = 0.25
@@ -371,10 +361,9 @@ class TxnStatusRpc(Rpc):
 
     def on_response(self, message: TxnStatusResponse) -> None:
         text = ids.to_text(message.txn)
-        outcome = OUTCOMES.get(message.state, UNKNOWN)
-        status = TxnStatus(
-            text, message.state, outcome, message.commit_ts, message.reason, known_since=message.known_since
-        )
+        state = TxnState(message.state)
+        outcome = OUTCOMES.get(state, TxnOutcome.UNKNOWN)
+        status = TxnStatus(text, state, outcome, message.commit_ts, message.reason, known_since=message.known_since)
         self.end(status, None)
 
     def timeout_error(self) -> StoreError:
@@ -411,7 +400,10 @@ class GatewayStatusRpc(Rpc):
             self._send()
 
     def _end_undecided(self, reason: str) -> None:
-        self.end(GatewayStatusResponse(0, UNDECIDED, f"{reason}: it may be open there; ask again, or fence it"), None)
+        self.end(
+            GatewayStatusResponse(0, TxnState.UNDECIDED, f"{reason}: it may be open there; ask again, or fence it"),
+            None,
+        )
 
     def on_response(self, message: GatewayStatusResponse) -> None:
         self.end(message, None)
@@ -467,7 +459,7 @@ class RpcClient:
 
     async def _status(self, txn: bytes, deadline: int) -> TxnStatus:
         status = await self._find_decision(txn, False, deadline)
-        if status.state == UNDECIDED:
+        if status.state == TxnState.UNDECIDED:
             return _combine_status(status, await self._ask_gateway(txn, False, GATEWAY_TICKS))
         return status
 
@@ -478,12 +470,14 @@ class RpcClient:
         """
         ticks = min(GATEWAY_TICKS, int((deadline - self._host.now) * GATEWAY_SHARE))
         gateway_status = await self._ask_gateway(txn, True, ticks)
-        is_committed = gateway_status.state == COMMITTED
-        if is_committed or gateway_status.state == ABORTED or gateway_status.has_two_phases:  # no anchor commits it
+        is_committed = gateway_status.state == TxnState.COMMITTED
+        if (
+            is_committed or gateway_status.state == TxnState.ABORTED or gateway_status.has_two_phases
+        ):  # no anchor commits it
             status = await self._ask_group(ids.commit_group_of(txn), txn, not is_committed, deadline)
         else:
             status = await self._find_decision(txn, True, deadline)
-        return _combine_status(status, gateway_status) if status.state == UNDECIDED else status
+        return _combine_status(status, gateway_status) if status.state == TxnState.UNDECIDED else status
 
     async def _find_decision(self, txn: bytes, fence: bool, deadline: int) -> TxnStatus:
         """Asks the groups that may have committed the transaction (decision 031).
@@ -493,15 +487,15 @@ class RpcClient:
         group = ids.commit_group_of(txn)
         anchor = ids.anchor_of(txn)
         status = await self._ask_group(group, txn, fence and not anchor, deadline)
-        had_two_phases = status.state in (COMMITTED, ABORTED) and status.reason != FENCED
+        had_two_phases = status.state in (TxnState.COMMITTED, TxnState.ABORTED) and status.reason != FENCED
         if not anchor or had_two_phases:
             return status
         at_anchor = await self._ask_group(anchor, txn, fence, deadline)
-        if at_anchor.state == COMMITTED:
+        if at_anchor.state == TxnState.COMMITTED:
             return at_anchor
         if fence:
             status = await self._ask_group(group, txn, True, deadline)
-        return at_anchor if at_anchor.state == EXPIRED and status.state != COMMITTED else status
+        return at_anchor if at_anchor.state == TxnState.EXPIRED and status.state != TxnState.COMMITTED else status
 
     async def _ask_group(self, group: str, txn: bytes, fence: bool, deadline: int) -> TxnStatus:
         """Looks up or fences the transaction at one group."""
@@ -511,7 +505,9 @@ class RpcClient:
             try:
                 await self._reads.find_shard(group, deadline)
             except NotFound:  # an id names a child only after the split, so a recovery has undone that
-                return TxnStatus(ids.to_text(txn), ABORTED, DID_NOT_HAPPEN, 0, f"{group} was lost in a recovery")
+                return TxnStatus(
+                    ids.to_text(txn), TxnState.ABORTED, TxnOutcome.DID_NOT_HAPPEN, 0, f"{group} was lost in a recovery"
+                )
             except StoreError:
                 pass  # the request then times out, with an error that leaves the outcome open
         status: Future[TxnStatus] = Future()
@@ -673,6 +669,10 @@ def _single_argument(callback: Callable[[Any], None]) -> RpcCallback:
 
 def _combine_status(status: TxnStatus, gateway_status: GatewayStatusResponse) -> TxnStatus:
     """Combines the commit group's undecided status with the originating gateway's answer."""
-    state = gateway_status.state if gateway_status.state in (ACTIVE, ABORTED, COMMITTED) else UNDECIDED
+    state = (
+        gateway_status.state
+        if gateway_status.state in (TxnState.ACTIVE, TxnState.ABORTED, TxnState.COMMITTED)
+        else TxnState.UNDECIDED
+    )
     outcome = OUTCOMES.get(state, status.outcome)
     return TxnStatus(status.id, state, outcome, 0, gateway_status.reason, known_since=status.known_since)

@@ -32,7 +32,7 @@ from nodes.sql.sequences import after
 from nodes.sql.time_budget import length_of
 from nodes.storage.merge import merge
 from txstore.errors import ConstraintViolation, SnapshotTooOld, StoreError, internal_error
-from txstore.protocol.effects import NEXTVAL, Effect
+from txstore.protocol.effects import Effect, EffectKind
 from txstore.protocol.requests import Result
 
 SAVEPOINT = "bound plan".ljust(64)  # no client can use so long a name
@@ -185,7 +185,7 @@ def drawn_values(gathered: GatherStatement) -> list[Effect]:
     for position in list(dict.fromkeys(draws[::-1]))[::-1]:
         sequence, count = plan.sequences[position]
         last_value = after(sequence, gathered.drawn[position], count).last_value
-        effects.append(Effect(NEXTVAL, str(sequence.first_id or sequence.id), str(last_value)))
+        effects.append(Effect(EffectKind.NEXTVAL, str(sequence.first_id or sequence.id), str(last_value)))
     return effects
 
 

@@ -44,7 +44,7 @@ from nodes.sql.interruptions import SelectWrites, missing_lock
 from nodes.sql.plan import PlanKind, TriggerEvent
 from nodes.sql.schema import RowLocks, WaitPolicy
 from txstore.errors import LockNotAvailable, TooLarge
-from txstore.protocol.effects import DEFERS, LOCK, NEXTVAL, NOTIFY, SETVAL, WROTE_ROWS, XACT_LOCK, Effect
+from txstore.protocol.effects import Effect, EffectKind
 from txstore.protocol.requests import MAX_TIMEOUT_MS, NOTICES
 from txstore.protocol.roles import ADMIN
 
@@ -159,7 +159,9 @@ class CodeExecutor(ExternalExecutor):
         footprint of the previous execution.
         """
         has_own_scan = self._plan.own_scan is not None
-        takes_locks = self._discovery.table_locks or any(effect.kind in (LOCK, XACT_LOCK) for effect in outcome.effects)
+        takes_locks = self._discovery.table_locks or any(
+            effect.kind in (EffectKind.LOCK, EffectKind.XACT_LOCK) for effect in outcome.effects
+        )
         has_other_scans = self._scan_count > int(has_own_scan)
         if (
             has_other_scans
@@ -250,7 +252,7 @@ class CodeExecutor(ExternalExecutor):
         if outcome.error is not None and is_overflow(outcome.error) and not self._is_external:
             self._is_external = True
             return True
-        notifies = any(effect.kind == NOTIFY for effect in outcome.effects)
+        notifies = any(effect.kind == EffectKind.NOTIFY for effect in outcome.effects)
         self._require_writing(run.writes or (notifies and not self._gathered.session))
         if self._end_peeking():
             return True
@@ -301,7 +303,11 @@ class CodeExecutor(ExternalExecutor):
         # The replay will draw the values and send the notifications again.
         if self._discovery.is_replayed:
             outcome.seq_states = []
-            outcome.effects = [effect for effect in outcome.effects if effect.kind not in (NEXTVAL, SETVAL, NOTIFY)]
+            outcome.effects = [
+                effect
+                for effect in outcome.effects
+                if effect.kind not in (EffectKind.NEXTVAL, EffectKind.SETVAL, EffectKind.NOTIFY)
+            ]
         if outcome.error is not None and run.notices:
             outcome.error.detail[NOTICES] = run.notices
         with self._inherit_priority():
@@ -313,9 +319,9 @@ class CodeExecutor(ExternalExecutor):
         await self._write(outcome)
         if run.events and isinstance(access, LockingAccess):
             access.defer_events(run.events, self._gathered)
-            outcome.effects.append(Effect(DEFERS, "", None))
+            outcome.effects.append(Effect(EffectKind.DEFERS, "", None))
         if self._plan.written and self._bound.kind == PlanKind.SELECT:
-            outcome.effects.append(Effect(WROTE_ROWS, "", None))
+            outcome.effects.append(Effect(EffectKind.WROTE_ROWS, "", None))
         self.replay = run.replay
         outcome.result = extended(outcome.result, run.notices, []) if run.notices else outcome.result
         return outcome

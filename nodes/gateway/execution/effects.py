@@ -20,7 +20,7 @@ from nodes.sql.plan import BoundStatement, GatherStatement
 from nodes.sql.schema import OnCommit
 from txstore.errors import BadRequest, ConstraintViolation, StoreError
 from txstore.protocol import notifications
-from txstore.protocol.effects import EFFECTS, NEXTVAL, NOTIFY, SETVAL, Effect, compacted
+from txstore.protocol.effects import EFFECTS, Effect, EffectKind, compacted
 from txstore.protocol.requests import Result, Statement
 
 # A Result is encoded as an array. These split it into its encoded fields, and give the positions of two of them.
@@ -32,7 +32,7 @@ _EFFECTS = Result.__struct_fields__.index("effects")
 def earlier_effects(access: ShardAccess) -> list[Effect]:
     """Returns the effects of the transaction's earlier statements that the next one must see."""
     effects = access.effects if isinstance(access, (LockingAccess, SnapshotAccess)) else []
-    return [effect for effect in effects if effect.kind != NOTIFY]
+    return [effect for effect in effects if effect.kind != EffectKind.NOTIFY]
 
 
 def record_effects(
@@ -43,13 +43,13 @@ def record_effects(
     Returns the encoded `result`, with the effects that are left to the session if there is one. Raises BadRequest for
     pg_notify in a read without a session, and TooLarge for too many bytes of notifications.
     """
-    notifies = any(effect.kind == NOTIFY for effect in effects)
+    notifies = any(effect.kind == EffectKind.NOTIFY for effect in effects)
     if isinstance(access, LockingAccess) and not (gathered.session and access.returns_effects):
         access.effects = compacted(access.effects + effects)
         if notifies:
             notifications.check_size(sum([notifications.bytes_of(name, text) for name, text in _notified(access)]))
             access.sender = msgspec.json.decode(gathered.session or "{}").get("pid", 0), gathered.plan.context.database
-            effects = [effect for effect in effects if effect.kind != NOTIFY]
+            effects = [effect for effect in effects if effect.kind != EffectKind.NOTIFY]
     elif notifies and not gathered.session:
         raise BadRequest("cannot execute pg_notify in a read-only transaction", sqlstate="25006")
     elif isinstance(access, SnapshotAccess):
@@ -77,7 +77,7 @@ def add_sequence_effects(error: StoreError, bounds: list[BoundStatement]) -> Non
     """
     effects = [effect for bound in bounds if bound.gathered and bound.gathered.session for effect in bound.effects]
     if isinstance(error, ConstraintViolation) and (
-        drawn := [effect for effect in effects if effect.kind in (NEXTVAL, SETVAL)]
+        drawn := [effect for effect in effects if effect.kind in (EffectKind.NEXTVAL, EffectKind.SETVAL)]
     ):
         error.info.detail = {EFFECTS: compacted(drawn), **error.info.detail}
 
@@ -119,4 +119,4 @@ def emptying_statements(gateway: Services, access: LockingAccess) -> list[Statem
 
 def _notified(access: LockingAccess) -> list[tuple[str, str]]:
     """Returns the channel and the payload of each notification that the gateway must send."""
-    return [(effect.name, effect.value or "") for effect in access.effects if effect.kind == NOTIFY]
+    return [(effect.name, effect.value or "") for effect in access.effects if effect.kind == EffectKind.NOTIFY]

@@ -39,7 +39,7 @@ from nodes.sql.values.text_format import writers_for, written_rows
 from nodes.storage.merge import results_of
 from nodes.workers.tasks import decode_rows
 from txstore.errors import StoreError
-from txstore.protocol.requests import COMMITTED, Isolation, Statement, Value
+from txstore.protocol.requests import Isolation, Statement, TxnState, Value
 
 MAX_KNOWN = 1_000
 BEGINNING = len("SELECT")  # so many characters of a text show whether it may be known
@@ -303,7 +303,7 @@ class ReadRun:
             self.bound.row_count = len(rows)
             self._gateway.statistics.record_run([self.bound], self._user, seconds, False)
             host.counts.add(Tally.READ)
-            host.counts.finished(RequestKind.READ, COMMITTED, seconds)
+            host.counts.finished(RequestKind.READ, TxnState.COMMITTED, seconds)
         return rows
 
     def _rows(self) -> list[list[Value]] | None:

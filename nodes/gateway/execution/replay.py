@@ -17,7 +17,7 @@ from nodes.sql.interruptions import MISSING_LOCK
 from nodes.sql.plan import PlanKind
 from nodes.sql.prepare import refuse_locks_on_system_tables
 from txstore.errors import BadRequest, ConstraintViolation, NotSupported
-from txstore.protocol.effects import CHANGED_SCHEMA, DEFERS, NEXTVAL, NOTIFY, SETVAL, Effect
+from txstore.protocol.effects import Effect, EffectKind
 from txstore.protocol.requests import NO_SEED, Isolation, Statement
 
 MAX_GRANTS = 100  # so many GRANT statements share one schema change
@@ -37,11 +37,18 @@ async def replay(
     access = ddl.access
     earlier_effects = ddl.access.effects
     session_commits = access.returns_effects and bool(statement.session)
-    kinds = [NEXTVAL, SETVAL, NOTIFY, DEFERS] if session_commits else [NEXTVAL, SETVAL]
+    kinds = (
+        [EffectKind.NEXTVAL, EffectKind.SETVAL, EffectKind.NOTIFY, EffectKind.DEFERS]
+        if session_commits
+        else [EffectKind.NEXTVAL, EffectKind.SETVAL]
+    )
     access.returns_effects = False  # each step must see the effects of those before it
     try:
         await _run_steps(ddl, statement, steps, now_us, deadline)
-        return [Effect(CHANGED_SCHEMA, "", None), *[effect for effect in access.effects if effect.kind in kinds]]
+        return [
+            Effect(EffectKind.CHANGED_SCHEMA, "", None),
+            *[effect for effect in access.effects if effect.kind in kinds],
+        ]
     finally:
         if session_commits:  # the steps' effects would override what the session sends with its later statements
             access.effects = earlier_effects

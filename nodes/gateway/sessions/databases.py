@@ -21,7 +21,7 @@ from nodes.pgwire.settings import SessionSettings
 from nodes.sql.databases import database_def, database_info, find_database
 from txstore.errors import BadRequest, Unavailable
 from txstore.protocol import database_commands
-from txstore.protocol.database_commands import DROP, RENAME, SET
+from txstore.protocol.database_commands import DatabaseAction
 from txstore.protocol.relay import FindSessions
 from txstore.protocol.requests import DatabaseInfo
 
@@ -67,9 +67,12 @@ async def run(
     statement.check_may_reread()
     command = database_commands.parse(statement.sql)
     # A default that no session could take is refused here, by trying it on settings of no session.
-    if command.action == SET and command.value is not None:
+    if command.action == DatabaseAction.SET and command.value is not None:
         SessionSettings("", 0).set_initial(command.setting, command.value)
-    if command.action not in (DROP, RENAME) or command.name == transactions.settings.context.database:
+    if (
+        command.action not in (DatabaseAction.DROP, DatabaseAction.RENAME)
+        or command.name == transactions.settings.context.database
+    ):
         return await in_store()
     entry = find_database((await transactions.current_catalog()).table, command.name)
     if entry is not None and not command.options.get("force"):
@@ -78,7 +81,7 @@ async def run(
     # A missing database was no error, so the statement has IF EXISTS.
     if entry is None:
         warn("NOTICE", "00000", f'database "{command.name}" does not exist, skipping')
-    elif command.action == DROP:
+    elif command.action == DatabaseAction.DROP:
         await transactions.user.link.call(FindSessions(database_def(entry).namespace, terminates=True))
     return result
 

@@ -28,20 +28,9 @@ from nodes.pgwire import settings as guc
 from nodes.pgwire.commands import SqlCommand
 from nodes.pgwire.conversions import CELL_WORK, DecodeParameters, EncodeRows, ValueTypes
 from nodes.pgwire.errors import FatalError, error_fields, not_in_block, sql_error
-from nodes.pgwire.messages import (
-    BIND,
-    CLOSE,
-    DESCRIBE,
-    EXECUTE,
-    FLUSH,
-    PARSE,
-    QUERY,
-    SYNC,
-    TERMINATE,
-    MessageReader,
-)
-from txstore.errors import DID_NOT_HAPPEN, NotSupported, ResultsLost, StoreError
-from txstore.protocol.classifier import DDL, READ, UTILITY, WRITE
+from nodes.pgwire.messages import BIND, CLOSE, DESCRIBE, EXECUTE, FLUSH, PARSE, QUERY, SYNC, TERMINATE, MessageReader
+from txstore.errors import NotSupported, ResultsLost, StoreError, TxnOutcome
+from txstore.protocol.classifier import CommandKind
 from txstore.protocol.requests import Column
 
 MAX_BATCH_STATEMENTS = 1_000  # of one query that are sent to the store as one request
@@ -137,10 +126,10 @@ class ProtocolHandler:
             return True
         except StoreError as error:
             fields = error_fields(error)
-            if error.info.outcome == DID_NOT_HAPPEN and self._session.runner.has_used_key:
+            if error.info.outcome == TxnOutcome.DID_NOT_HAPPEN and self._session.runner.has_used_key:
                 # The error came after the commit, so it must not say that nothing has happened.
                 fields = error_fields(ResultsLost(f"the statement is committed, but its rows cannot be sent: {error}"))
-            elif error.info.outcome == DID_NOT_HAPPEN:
+            elif error.info.outcome == TxnOutcome.DID_NOT_HAPPEN:
                 # A session that must end sends its fatal error instead.
                 self._channel.check_termination()
             self._channel.send(messages.error_response(fields, encoding=self._session.settings.encoding))
@@ -222,7 +211,7 @@ class ProtocolHandler:
                 raise sql_error("42P02", f"there is no parameter {command.placeholders[0].text}")
             is_last = index == len(parsed) - 1
             # A write must not commit before its rows are sent, if sending them can fail.
-            is_autocommit = is_last and not (command.kind == WRITE and self._may_fail_encoding(command))
+            is_autocommit = is_last and not (command.kind == CommandKind.WRITE and self._may_fail_encoding(command))
             rows = await utility.execute(
                 session, Portal(PreparedStatement(command, []), [], is_autocommit=is_autocommit)
             )
@@ -241,7 +230,7 @@ class ProtocolHandler:
         try:
             return await self._session.runner.run_batch(parsed)
         except NotSupported:
-            if parsed[0].kind != DDL or self._session.settings[guc.IDEMPOTENCY_KEY]:
+            if parsed[0].kind != CommandKind.DDL or self._session.settings[guc.IDEMPOTENCY_KEY]:
                 raise
         return []
 
@@ -255,10 +244,10 @@ class ProtocolHandler:
             return False
         if any(command.tag == "DO" for command in parsed):  # a DO block may change the schema
             return False
-        if kinds == {DDL}:
+        if kinds == {CommandKind.DDL}:
             return not any(command.is_concurrent for command in parsed)
-        has_idempotency_key = WRITE in kinds and self._session.settings[guc.IDEMPOTENCY_KEY] != ""
-        return (kinds == {WRITE} or has_idempotency_key) and not any(map(self._may_fail_encoding, parsed))
+        has_idempotency_key = CommandKind.WRITE in kinds and self._session.settings[guc.IDEMPOTENCY_KEY] != ""
+        return (kinds == {CommandKind.WRITE} or has_idempotency_key) and not any(map(self._may_fail_encoding, parsed))
 
     def _may_fail_encoding(self, command: SqlCommand) -> bool:
         """Returns whether the client's encoding can make the command fail after it has run."""
@@ -323,10 +312,13 @@ class ProtocolHandler:
         for command in parsed:  # there is one, unless the text is empty
             session.check_not_failed(command)
             with session.user.reserving(_metered_size(parsed)):
-                casts = await session.user_types.casts(oids, command.kind == DDL)
+                casts = await session.user_types.casts(oids, command.kind == CommandKind.DDL)
                 statement.command = command.with_casts(casts)
                 statement.oids += [0] * (command.count - len(oids))
-                if command.kind in (READ, WRITE) and await session.retries.source.next_type() == SYNC:
+                if (
+                    command.kind in (CommandKind.READ, CommandKind.WRITE)
+                    and await session.retries.source.next_type() == SYNC
+                ):
                     # The client only wants to see the statement's errors, so the description goes to a copy.
                     await utility.describe(session, PreparedStatement(statement.command, statement.oids))
         session.statements.put(name, statement, statement.size)
@@ -484,7 +476,7 @@ class ProtocolHandler:
         """Runs a portal's statement, in autocommit if Sync comes next."""
         # A write must not commit before its rows are sent, if sending them can fail.
         may_not_fit = max_rows > 0 or portal.may_fail_after_running or self._may_fail_encoding(command)
-        may_fail = command.kind == WRITE and command.returns_rows and may_not_fit
+        may_fail = command.kind == CommandKind.WRITE and command.returns_rows and may_not_fit
         portal.is_autocommit = (
             _may_look_ahead(portal) and not may_fail and await self._session.retries.source.is_sync_next()
         )
@@ -525,13 +517,17 @@ def _start_of_tail(parsed: tuple[SqlCommand, ...]) -> int:
     The session runs none of these itself, and either all or none of them are DDL.
     """
     start = len(parsed)
-    while start and not parsed[start - 1].tokens and (parsed[start - 1].kind == DDL) == (parsed[-1].kind == DDL):
+    while (
+        start
+        and not parsed[start - 1].tokens
+        and (parsed[start - 1].kind == CommandKind.DDL) == (parsed[-1].kind == CommandKind.DDL)
+    ):
         start -= 1
     return start
 
 
 def _is_undone_by_rollback(command: SqlCommand) -> bool:
-    if command.kind == UTILITY:
+    if command.kind == CommandKind.UTILITY:
         return command.tag in ("SET", "RESET", "SHOW", "NOTIFY")
     return not command.is_concurrent and not command.has_lasting_call
 
@@ -547,7 +543,7 @@ def _may_look_ahead(portal: Portal) -> bool:
 
 def _shown(command: SqlCommand) -> str:
     """Returns the text that the admin shows for a command. One about roles shows only its tag, to hide passwords."""
-    return command.tag if command.kind == UTILITY and command.manages_roles else command.sql
+    return command.tag if command.kind == CommandKind.UTILITY and command.manages_roles else command.sql
 
 
 def _metered_size(parsed: tuple[SqlCommand, ...]) -> int:

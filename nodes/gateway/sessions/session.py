@@ -36,7 +36,8 @@ from nodes.pgwire.settings import SessionSettings, is_on
 from nodes.pgwire.tokens import TokenStream
 from txstore.errors import NotSupported, OutcomeUnknown, StoreError, TooManyRequests, Unavailable
 from txstore.protocol import effects
-from txstore.protocol.classifier import DDL, TRANSACTION_ENDS, UTILITY
+from txstore.protocol.classifier import TRANSACTION_ENDS, CommandKind
+from txstore.protocol.effects import EffectKind
 from txstore.protocol.limits import MAX_MESSAGE_BYTES
 from txstore.protocol.relay import SessionState, SignalBackend
 from txstore.protocol.requests import FIRST_TYPE_ID, Column, DatabaseInfo, Result, Statement
@@ -165,10 +166,10 @@ class SqlSession:
 
     async def _apply(self, effect: effects.Effect) -> None:
         """Carries out a statement's call of pg_notify or set_config."""
-        if effect.kind == effects.NOTIFY:
+        if effect.kind == EffectKind.NOTIFY:
             await self.notifications.queue_action(NotifyCommand.NOTIFY, effect.name, effect.value or "")
         else:
-            self.set(effect.name, effect.value, effect.kind == effects.SET_LOCAL)
+            self.set(effect.name, effect.value, effect.kind == EffectKind.SET_LOCAL)
 
     def begin_statement(self) -> None:
         """Starts the timeouts of a statement."""
@@ -256,12 +257,12 @@ class SqlSession:
         """Runs the portal's statement, which is not a utility statement, and returns its rows."""
         statement = portal.statement
         command = statement.query
-        if command.kind == DDL:
+        if command.kind == CommandKind.DDL:
             self.user_types.clear()
         params: Params = portal.params[: command.count]  # a client may declare more parameters than the text has
         if calls := session_functions.parse_calls(command, params, self.pid):
             rows = await _call_functions(self, calls)
-        elif command.kind == DDL and command.tag.endswith(" DATABASE"):
+        elif command.kind == CommandKind.DDL and command.tag.endswith(" DATABASE"):
             in_store = partial(self.runner.run, command, params, portal.is_autocommit)
             rows = await databases.run(self.transactions, command, in_store, self.warn)
         else:
@@ -314,7 +315,7 @@ class SqlSession:
             query = (await self.split(outer.sql[offset : outer.tokens[end - 1].end]))[0]
         except StoreError as error:
             raise outer.replace(start=outer.start + offset).locate_error(error) from None
-        if query.kind in (UTILITY, DDL):
+        if query.kind in (CommandKind.UTILITY, CommandKind.DDL):
             tokens.at = start
             raise tokens.syntax_error()
         return query.replace(start=outer.start + offset)
@@ -336,7 +337,7 @@ class SqlSession:
         """Finds the columns of a statement, and the types of its parameters."""
         command = statement.command
         inferred = list[int]()
-        if command is None or (command.kind == DDL and not command.count):
+        if command is None or (command.kind == CommandKind.DDL and not command.count):
             statement.columns = None
         elif calls := session_functions.parse_calls(command, [""] * command.count, self.pid):
             statement.columns = [call.column for call in calls]

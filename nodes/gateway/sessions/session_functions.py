@@ -14,7 +14,7 @@ from nodes.gateway.sessions.store.runner import Params
 from nodes.pgwire.commands import SqlCommand
 from nodes.pgwire.tokens import CONSTANT, TokenStream
 from txstore.errors import BadRequest
-from txstore.protocol.classifier import UTILITY
+from txstore.protocol.classifier import CommandKind
 from txstore.protocol.requests import Column
 
 # For each function, this has the numbers of arguments that it takes, and the type of its result.
@@ -40,7 +40,7 @@ def parse_calls(command: SqlCommand, params: Params, pid: int) -> list[FunctionC
 
     `pid` is the value of pg_backend_pid() as an argument.
     """
-    if command.kind != UTILITY and command.tokens:
+    if command.kind != CommandKind.UTILITY and command.tokens:
         with suppress(BadRequest):
             tokens = TokenStream(command, params)
             tokens.expect("select")

@@ -29,7 +29,7 @@ from nodes.pgwire.messages import BIND, DESCRIBE, EXECUTE, QUERY, SYNC, MessageR
 from nodes.sql.plan import PlanKind
 from nodes.sql.time_budget import length_of
 from txstore.errors import StoreError, TooManyRequests
-from txstore.protocol.classifier import READ, WRITE
+from txstore.protocol.classifier import CommandKind
 from txstore.protocol.requests import FIRST_TYPE_ID, Result, Statement
 
 # A read that takes longer declines. The general way can be cancelled, shows up as running work, and takes part in
@@ -57,8 +57,8 @@ class ShortPath:
 
     def learn(self, sql: str, command: SqlCommand, params: Row) -> None:
         """Offers a statement that has run in the general way to the node's known statements, if it may be one."""
-        is_step = command.kind == WRITE and not params and self._session.transactions.takes_known_steps
-        if command.kind != READ and not is_step:
+        is_step = command.kind == CommandKind.WRITE and not params and self._session.transactions.takes_known_steps
+        if command.kind != CommandKind.READ and not is_step:
             return
         if command.tokens or command.may_read_catalogs or len(sql) > CACHED_CHARACTERS:
             return
@@ -116,7 +116,7 @@ class ShortPath:
         bind = messages.Bind(fields)
         statement = self._statement = self._session.statement(bind.statement)
         command = statement.command
-        if command is None or command.kind != READ or len(command.sql) > CACHED_CHARACTERS:
+        if command is None or command.kind != CommandKind.READ or len(command.sql) > CACHED_CHARACTERS:
             return None
         # Only the unnamed portal with rows in the text format is served here.
         if bind.portal or bind.result_formats not in ([], [FormatCode.TEXT]) or len(bind.cells) != len(statement.oids):

@@ -78,6 +78,7 @@ from nodes.sql.text import ParameterStyle
 from txstore.errors import BadRequest, ConstraintViolation, NotSupported, StoreError, TooLarge
 from txstore.protocol import database_commands
 from txstore.protocol.classifier import is_truncate, is_type_command
+from txstore.protocol.database_commands import DatabaseAction
 from txstore.protocol.lexer import tokenize
 from txstore.protocol.requests import TimeSettings
 
@@ -291,7 +292,7 @@ def _plan_database(database: EmbeddedDatabase, request: DdlRequest) -> DdlPlan:
             database.roll_back({})
     plan = DatabasePlanner(request, command, process.catalogs.whole(request.layer)).plan()
     change = plan.commit.catalog[0].ddl
-    for entry in as_change(change).put if change and command.action == database_commands.CREATE else ():
+    for entry in as_change(change).put if change and command.action == DatabaseAction.CREATE else ():
         if isinstance(entry.detail, DatabaseDef) and entry.detail.locale not in (Locale(), DEFAULT_LOCALE):
             check_locale(entry.detail.locale)
     return plan

@@ -22,7 +22,7 @@ from nodes.sql.schema import OnCommit, TableDef, quote
 from nodes.sql.text import StatementText, TextKind, identifiers_in
 from txstore.errors import BadRequest, NotSupported
 from txstore.protocol import temporary
-from txstore.protocol.classifier import WRITE, outer_tokens
+from txstore.protocol.classifier import CommandKind, outer_tokens
 from txstore.protocol.lexer import Token, name, tokenize
 from txstore.protocol.requests import DEFAULT_TIMES, StatementContext
 
@@ -303,7 +303,7 @@ def _insert(table: str, query: str) -> str:
     tokens = tokenize(query)
     words = [token.text for token in tokens]
     starts = [tokens[at].start for at in outer_tokens(words) if words[at] in ("select", "table", "values")]
-    at = starts[0] if starts and syntax_of(query, words).kind == WRITE else 0
+    at = starts[0] if starts and syntax_of(query, words).kind == CommandKind.WRITE else 0
     return f"{query[:at]} INSERT INTO {table} {query[at:]}"
 
 

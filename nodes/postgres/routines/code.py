@@ -56,7 +56,7 @@ from nodes.sql.prepare import RESERVED_PREFIX
 from nodes.sql.schema import ROUTINES, ConstraintTiming, EntryKind, SequenceState, TableDef
 from nodes.sql.tree import CmdType, Node
 from txstore.errors import BadRequest, NotSupported, StoreError, TooLarge
-from txstore.protocol.effects import SET, SET_LOCAL
+from txstore.protocol.effects import EffectKind
 from txstore.protocol.limits import MAX_ROW_BYTES
 
 MAX_EVENT_BYTES = 2 * MAX_ROW_BYTES  # of one statement
@@ -345,11 +345,11 @@ class _Run(Evaluation):
     def _execute(self, before: list[Result]) -> GatherResult:
         self._before = before
         result = super()._execute(before)
-        for name in [effect.name for effect in result.effects if effect.kind == SET_LOCAL]:
+        for name in [effect.name for effect in result.effects if effect.kind == EffectKind.SET_LOCAL]:
             if any(routines.may_undo_setting(self._database.entries, routine, name) for routine in self._code):
                 raise NotSupported(f"a local set_config of {name} in a function with a SET clause for it: use only one")
         for effect in result.effects if self._outcome.replay else ():  # the replay has only one value of each setting
-            if effect.kind in (SET, SET_LOCAL) and not _REPLAYABLE_SETTING.fullmatch(effect.name):
+            if effect.kind in (EffectKind.SET, EffectKind.SET_LOCAL) and not _REPLAYABLE_SETTING.fullmatch(effect.name):
                 raise NotSupported(f"set_config of {effect.name} in code that changes the schema: use SET before it")
         return result
 

@@ -23,7 +23,7 @@ from nodes.sql.plan import GatherPlan
 from nodes.sql.schema import SequenceState
 from txstore.errors import NotSupported, TooLarge
 from txstore.protocol import effects, notifications
-from txstore.protocol.effects import LOCK, NEXTVAL, NOTIFY, SET, SET_LOCAL, SETVAL, UNLOCK, XACT_LOCK, Effect
+from txstore.protocol.effects import Effect, EffectKind
 
 MAX_LOCK_CALLS = 10_000  # in the detail of an error
 # These functions have effects.
@@ -37,8 +37,10 @@ _SETTINGS = re.compile(
     f"|jit|synchronous_commit|{'|'.join(_SHAPE_PLANS)}"
 )
 _KEY = re.compile(r"[-,0-9]{0,25}")  # of an advisory lock
-_LOCK_REQUESTS = (effects.WAIT_FOR_LOCK, effects.TRY_LOCK)
-_decode_report = msgspec.json.Decoder(tuple[int, Effect]).decode
+_LOCK_REQUESTS = (EffectKind.WAIT_FOR_LOCK, EffectKind.TRY_LOCK)
+# A user's code can forge a report, so an unknown kind must be ignored, and must not fail the decoding.
+_decode_report = msgspec.json.Decoder(tuple[int, tuple[str, str, str | None]]).decode
+_KINDS = {kind.value: kind for kind in EffectKind}
 
 
 def begin_sql(is_dry_run: bool) -> str:
@@ -52,16 +54,16 @@ def session_after(session: str, earlier: Sequence[Effect], entries: Catalog) -> 
     values, settings, locks = (state.setdefault(key, {}) for key in ("sequences", "settings", "locks"))
     for effect in earlier:
         lock = f"{effect.name} {effect.value}"
-        if effect.kind in (NEXTVAL, SETVAL):
+        if effect.kind in (EffectKind.NEXTVAL, EffectKind.SETVAL):
             effects.record_sequence(values, effect)
-        elif effect.kind in (SET, SET_LOCAL):
+        elif effect.kind in (EffectKind.SET, EffectKind.SET_LOCAL):
             settings[effect.name] = (
                 state.get("initial", {}).get(effect.name, "") if effect.value is None else effect.value
             )
-        elif effect.kind == UNLOCK and not effect.name:
+        elif effect.kind == EffectKind.UNLOCK and not effect.name:
             locks.clear()
-        elif effect.kind in (LOCK, UNLOCK):
-            locks[lock] = max(0, locks.get(lock, 0) + (1 if effect.kind == LOCK else -1))
+        elif effect.kind in (EffectKind.LOCK, EffectKind.UNLOCK):
+            locks[lock] = max(0, locks.get(lock, 0) + (1 if effect.kind == EffectKind.LOCK else -1))
     # The session knows sequences by their ids, and PostgreSQL needs their names.
     last = state.pop("sequences").pop(effects.LAST_SEQUENCE, "0")
     state["currval"] = {
@@ -88,18 +90,22 @@ def reported(connection: PostgresConnection, plan: GatherPlan) -> list[Effect]:
         count = min(number, count)
         if effect.kind in _LOCK_REQUESTS:
             raise MissingLock(effect).as_error()
-        if is_undone and unlocks_later and effect.kind in (LOCK, UNLOCK):
+        if is_undone and unlocks_later and effect.kind in (EffectKind.LOCK, EffectKind.UNLOCK):
             raise NotSupported("pg_advisory_unlock after an exception has ended a block that locked or unlocked")
         # A materialized view is filled as its owner, who must not change another role's session.
-        if plan.context.refilled and effect.kind in (SET, SET_LOCAL):
+        if plan.context.refilled and effect.kind in (EffectKind.SET, EffectKind.SET_LOCAL):
             continue
-        if (plan.written or plan.skip_locked_scans) and effect.kind in (SET, SET_LOCAL) and effect.name in _SHAPE_PLANS:
+        if (
+            (plan.written or plan.skip_locked_scans)
+            and effect.kind in (EffectKind.SET, EffectKind.SET_LOCAL)
+            and effect.name in _SHAPE_PLANS
+        ):
             raise NotSupported(
                 f"set_config of {effect.name} in a statement that writes or skips rows: use SET before it"
             )
-        unlocks_later = unlocks_later or (effect.kind == UNLOCK and effect.name != "")
+        unlocks_later = unlocks_later or (effect.kind == EffectKind.UNLOCK and effect.name != "")
         # As in PostgreSQL, no exception undoes the calls on a session's advisory locks.
-        if not is_undone or effect.kind in (LOCK, UNLOCK):
+        if not is_undone or effect.kind in (EffectKind.LOCK, EffectKind.UNLOCK):
             surviving.append(effect)
     surviving = effects.compacted(reversed(surviving))
     if (
@@ -118,14 +124,16 @@ def of_failure(connection: PostgresConnection) -> tuple[list[Effect], NotSupport
     for _, effect in _reports(connection):
         if effect.kind in _LOCK_REQUESTS:
             return list(dict.fromkeys(lock_calls))[:MAX_LOCK_CALLS], MissingLock(effect).as_error()
-        if effect.kind in (LOCK, XACT_LOCK, UNLOCK):
+        if effect.kind in (EffectKind.LOCK, EffectKind.XACT_LOCK, EffectKind.UNLOCK):
             lock_calls.append(effect)
     return effects.compacted(lock_calls)[:MAX_LOCK_CALLS], None
 
 
 def assigned_values(connection: PostgresConnection, setting: str) -> list[str]:
     """Returns all values that the last run has given a setting, even if it has failed."""
-    reported_effects = [effect for _, effect in _reports(connection) if effect.kind in (SET, SET_LOCAL)]
+    reported_effects = [
+        effect for _, effect in _reports(connection) if effect.kind in (EffectKind.SET, EffectKind.SET_LOCAL)
+    ]
     return [effect.value or "" for effect in reported_effects if effect.name == setting]
 
 
@@ -134,7 +142,11 @@ def of_sequences(connection: PostgresConnection, plan: GatherPlan, ends: list[Se
     `lastval` comes last.
     """
     sequence_effects = [
-        Effect(SETVAL if plan.sets_sequences else NEXTVAL, str(sequence.first_id or sequence.id), str(end.last_value))
+        Effect(
+            EffectKind.SETVAL if plan.sets_sequences else EffectKind.NEXTVAL,
+            str(sequence.first_id or sequence.id),
+            str(end.last_value),
+        )
         for (sequence, _), end in zip(plan.sequences, ends, strict=True)
         if end is not None and end.is_called
     ]
@@ -146,13 +158,21 @@ def of_sequences(connection: PostgresConnection, plan: GatherPlan, ends: list[Se
 
 def _reports(connection: PostgresConnection) -> list[tuple[int, Effect]]:
     """Returns the number and the effect of each valid report of the last run."""
-    return [(number, effect) for number, effect in map(_decode_report, connection.effects) if _is_valid(effect)]
+    reports = [
+        (number, Effect(_KINDS[kind], name, value))
+        for number, (kind, name, value) in map(_decode_report, connection.effects)
+        if kind in _KINDS
+    ]
+    return [(number, effect) for number, effect in reports if _is_valid(effect)]
 
 
 def _is_valid(effect: Effect) -> bool:
     """Returns whether a reported effect is well-formed and allowed."""
-    if effect.kind == NOTIFY:
+    if effect.kind == EffectKind.NOTIFY:
         return effect.value is not None and "\0" not in effect.value and len(effect.value) < 8_000
-    if effect.kind in (SET, SET_LOCAL):
+    if effect.kind in (EffectKind.SET, EffectKind.SET_LOCAL):
         return _SETTINGS.fullmatch(effect.name) is not None and "\0" not in (effect.value or "")
-    return effect.kind in (LOCK, XACT_LOCK, UNLOCK, *_LOCK_REQUESTS) and _KEY.fullmatch(effect.name) is not None
+    return (
+        effect.kind in (EffectKind.LOCK, EffectKind.XACT_LOCK, EffectKind.UNLOCK, *_LOCK_REQUESTS)
+        and _KEY.fullmatch(effect.name) is not None
+    )

@@ -34,7 +34,7 @@ from nodes.sql.privileges import ROLES_ENTRY, Roles, with_owner
 from nodes.sql.schema import SHARED_KINDS, DatabaseDef, EntryKind, Locale, TableDef
 from txstore.errors import BadRequest, NotSupported, TooLarge
 from txstore.protocol import temporary
-from txstore.protocol.database_commands import COMMENT, CREATE, DROP, RENAME, SET, DatabaseCommand
+from txstore.protocol.database_commands import DatabaseAction, DatabaseCommand
 from txstore.protocol.namespaces import BUILT_IN, DATABASE_PREFIX, local_name, marker_name, namespace_of, new_namespace
 from txstore.protocol.roles import ADMIN, Privileges
 
@@ -66,23 +66,23 @@ class DatabasePlanner:
         (`needs_staging`).
         """
         command = self._command
-        if command.action in (CREATE, DROP) and self._request.last_version:
+        if command.action in (DatabaseAction.CREATE, DatabaseAction.DROP) and self._request.last_version:
             message = f"{command.action.upper()} DATABASE cannot run inside a transaction block"
             raise BadRequest(message, sqlstate="25001")
-        if command.action == CREATE:
+        if command.action == DatabaseAction.CREATE:
             return self._create()
-        if command.action == DROP and command.options["if exists"] and self._find(command.name) is None:
+        if command.action == DatabaseAction.DROP and command.options["if exists"] and self._find(command.name) is None:
             return self._change([])
         old = require_database(self._entries.table, command.name)
         self._require_member(old.privileges.owner, f"must be owner of database {command.name}")
         if "owner" in command.options:
             self._require_createdb("change owner of")
             old = replace(old, privileges=with_owner(old.privileges, self._new_owner()))
-        if command.action == DROP:
+        if command.action == DatabaseAction.DROP:
             return self._drop(old)
         if "unicode" in command.options and self._request.is_restore:
             return self._set_locale(old, DEFAULT_LOCALE if _boolean(command.options, "unicode", False) else Locale())
-        if command.action == RENAME:
+        if command.action == DatabaseAction.RENAME:
             return self._rename(old, command.value or "")
         return self._change([database_entry(command.name, self._altered(database_def(old)), old)])
 
@@ -110,9 +110,9 @@ class DatabasePlanner:
     def _altered(self, old: DatabaseDef) -> DatabaseDef:
         """Returns the definition after COMMENT, SET, RESET, or an ALTER of options."""
         command = self._command
-        if command.action == COMMENT:
+        if command.action == DatabaseAction.COMMENT:
             return replace(old, comment=command.value or "")
-        if command.action == SET:
+        if command.action == DatabaseAction.SET:
             # RESET has the value None, and RESET ALL names no setting.
             values = {**dict(old.settings), command.setting: command.value} if command.setting else {}
             return replace(old, settings=tuple([(name, text) for name, text in values.items() if text is not None]))

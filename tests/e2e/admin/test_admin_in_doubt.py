@@ -20,7 +20,7 @@ from tests.support.waiting import eventually
 from tests.support.web import WebServer
 from txstore.client import Cluster
 from txstore.errors import OutcomeUnknown, StoreError
-from txstore.protocol.requests import ABORTED, COMMITTED, IN_DOUBT, TxnSummary
+from txstore.protocol.requests import TxnFilter, TxnState, TxnSummary
 
 pytestmark = pytest.mark.alone  # the second write must begin within the second for which the gateway keeps a timestamp
 
@@ -58,7 +58,7 @@ def row_of(shard: int) -> int:
 def in_doubt(client: Cluster) -> TxnSummary | None:
     """Returns the transaction that is in doubt at both shards and blocks another."""
     try:
-        found = client.transactions(IN_DOUBT).transactions
+        found = client.transactions(TxnFilter.IN_DOUBT).transactions
     except StoreError:
         return None
     return next((each for each in found if len(each.prepared) == 2 and any(one.waiting for one in each.prepared)), None)
@@ -93,12 +93,12 @@ def test_a_transaction_in_doubt_is_shown_and_can_be_resolved(cluster: LocalClust
                 cluster.resume(node)
             _submit_resolve(window, found, f"{found.id} (was committed|is aborted)", "happened")
             assert waiting.result().row_count == 1
-            eventually(lambda: not client.transactions(IN_DOUBT).transactions)
+            eventually(lambda: not client.transactions(TxnFilter.IN_DOUBT).transactions)
             window.open(PAGE)
             expect(window.page.get_by_text("Nothing is in doubt")).to_be_visible()
             status = client.txn_status(found.id)  # its gateway's commit may have arrived before our fence
-            assert status.state in (COMMITTED, ABORTED)
-            one = int(status.state == COMMITTED)
+            assert status.state in (TxnState.COMMITTED, TxnState.ABORTED)
+            one = int(status.state == TxnState.COMMITTED)
             balances = [client.query("SELECT balance FROM held WHERE id = $1", [row])[0] for row in rows]
             assert balances == [[110 + one], [100 + one]]
             assert (window.errors, window.external_urls) == ([], [])

@@ -16,7 +16,7 @@ import pytest
 from playwright.sync_api import expect
 from prometheus_client.parser import text_string_to_metric_families
 
-from nodes.metrics.definitions import METRICS, NODE
+from nodes.metrics.definitions import METRICS, MetricSource
 from tests.e2e.containers.stack import TABLE, TIMEOUT_WITH_BUILD_S, Stack, running_stack
 from tests.support.browser import Window
 from tests.support.cluster import HOST, ROOT
@@ -92,7 +92,7 @@ def test_every_defined_metric_is_served_with_its_labels_and_without_secrets(stac
         assert [each for each in [*secrets, "balance", stack.address("n1")] if each in text] == []
         for family in text_string_to_metric_families(text):
             metric = METRICS.get(family.name) or METRICS[f"{family.name}_total"]
-            labels = {*metric.labels, *(["node"] if metric.source == NODE else [])}
+            labels = {*metric.labels, *(["node"] if metric.source == MetricSource.NODE else [])}
             assert all(each.labels.keys() - {"le"} == labels for each in family.samples), metric.name
     assert sum(each.is_essential for each in METRICS.values()) == 15
 

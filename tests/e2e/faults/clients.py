@@ -21,8 +21,8 @@ from tests.e2e.faults.shared_state import SharedState
 from tests.support import audit, bank
 from tests.support.rest import PATH, http_client, statement
 from txstore.client import Cluster
-from txstore.errors import HAPPENED, UNKNOWN, StoreError
-from txstore.protocol.requests import ABORTED, COMMITTED, Reply, Request, Statement
+from txstore.errors import StoreError, TxnOutcome
+from txstore.protocol.requests import Reply, Request, Statement, TxnState
 
 RESOLVE_S = 60.0
 SHORT_TIMEOUT_MS = 400
@@ -140,9 +140,11 @@ class TransferClient(ClientThread):
             fence = fence or tries > 5
             try:
                 state = self.look_up(transaction, fence)
-                if state in (COMMITTED, ABORTED):
+                if state in (TxnState.COMMITTED, TxnState.ABORTED):
                     self._compare_ledger(transaction, id, state)
-                    return (audit.COMMITTED if state == COMMITTED else audit.ABORTED), "fence" if fence else "status"
+                    return (
+                        audit.COMMITTED if state == TxnState.COMMITTED else audit.ABORTED
+                    ), "fence" if fence else "status"
                 reason = state
             except (StoreError, httpx.HTTPError) as error:
                 reason = str(error)
@@ -158,7 +160,7 @@ class TransferClient(ClientThread):
             reply = self.cluster.submit(bank.read_request((bank.READ_ENTRY, [id])))
         except StoreError:
             return
-        if reply.results[0].rows[0][0] != (state == COMMITTED):
+        if reply.results[0].rows[0][0] != (state == TxnState.COMMITTED):
             self.shared.violation(f"{transaction} is {state}, but ledger {id} says otherwise at {reply.ts}")
 
 
@@ -171,9 +173,9 @@ class PythonTransferClient(TransferClient):
             reply = self.cluster.submit(bank.transfer_request(id, source, target, amount, timeout_ms))
         except StoreError as error:
             info = error.info
-            if info.outcome == HAPPENED:
+            if info.outcome == TxnOutcome.HAPPENED:
                 return audit.COMMITTED, "", info.transaction, 0, str(error)
-            if info.outcome != UNKNOWN:
+            if info.outcome != TxnOutcome.UNKNOWN:
                 return audit.REFUSED, "", info.transaction, 0, str(error)
             return audit.UNKNOWN, "" if info.transaction else audit.NO_TXN_ID, info.transaction, 0, str(error)
         return audit.COMMITTED, "", reply.id, reply.commit_ts, ""
@@ -201,9 +203,9 @@ class RestTransferClient(TransferClient):
             return audit.COMMITTED, "", body["id"], int(body["commit_ts"] or 0), ""
         txn_id = str(body.get("transaction") or headers.get("Location", "").rpartition("/")[2])
         reason = f"{status} {body.get('code')}: {body.get('detail')}"
-        if body.get("outcome") == HAPPENED:
+        if body.get("outcome") == TxnOutcome.HAPPENED:
             return audit.COMMITTED, "", txn_id, 0, reason
-        if body.get("outcome") == UNKNOWN:
+        if body.get("outcome") == TxnOutcome.UNKNOWN:
             return audit.UNKNOWN, "" if txn_id else audit.NO_TXN_ID, txn_id, 0, reason
         return audit.REFUSED, "", txn_id, 0, reason
 
@@ -234,7 +236,7 @@ class Probe(ClientThread):
         if not reply.results_lost:
             self.shared.acknowledged[self.shard] = reply.results[0].rows[0][0]
         self.shared.record_commit(reply.commit_ts)
-        self.shared.report("probe", (self.shard, begun, time.monotonic(), HAPPENED))
+        self.shared.report("probe", (self.shard, begun, time.monotonic(), TxnOutcome.HAPPENED))
 
 
 class Reader(ClientThread):

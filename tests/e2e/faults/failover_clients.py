@@ -22,9 +22,9 @@ from tests.e2e.faults.observer import Collector
 from tests.e2e.faults.shared_state import SharedState
 from tests.support import bank
 from txstore.client import Cluster
-from txstore.errors import DID_NOT_HAPPEN, HAPPENED, UNKNOWN, StoreError
+from txstore.errors import StoreError, TxnOutcome
 from txstore.protocol import ids
-from txstore.protocol.requests import ABORTED, COMMITTED, Request, Statement
+from txstore.protocol.requests import Request, Statement, TxnState
 
 LOAD = "load"
 SHARD = "shard"
@@ -151,7 +151,7 @@ class Writer(ClientThread):
 
     def _write(self, cluster: Cluster, request: Request, changes: list[tuple[str, int, int]]) -> None:
         begun = time.monotonic()
-        outcome = HAPPENED
+        outcome = TxnOutcome.HAPPENED
         id = ""
         reason = ""
         try:
@@ -163,7 +163,7 @@ class Writer(ClientThread):
             outcome = error.info.outcome
             reason = f"{error.code}: {error}"
         ended = time.monotonic()
-        answered = outcome != UNKNOWN
+        answered = outcome != TxnOutcome.UNKNOWN
         if not answered and id:
             outcome = self._resolve_outcome(cluster, id)
         self.shared.report(
@@ -179,11 +179,11 @@ class Writer(ClientThread):
                 reason = cluster.fence(id, timeout=5).state
             except StoreError as error:
                 reason = str(error)
-            if reason in (COMMITTED, ABORTED):
-                return HAPPENED if reason == COMMITTED else DID_NOT_HAPPEN
+            if reason in (TxnState.COMMITTED, TxnState.ABORTED):
+                return TxnOutcome.HAPPENED if reason == TxnState.COMMITTED else TxnOutcome.DID_NOT_HAPPEN
             time.sleep(0.1)
         self.shared.violation(f"the status of {id} was still unknown after {RESOLVE_S} s: {reason}")
-        return UNKNOWN
+        return TxnOutcome.UNKNOWN
 
 
 class LoadWriter(Writer):
@@ -264,13 +264,13 @@ class WriteCollector(Collector):
 
     def _on_write(self, write: Write) -> None:
         self.counts[f"{write.kind}, {write.outcome}"] += 1
-        self.committed += write.outcome == HAPPENED
+        self.committed += write.outcome == TxnOutcome.HAPPENED
         if write.reason:
             self.refused[f"{write.kind}, {write.reason[:90]}"] += 1
-        if write.kind != LOAD and write.answered and write.outcome == HAPPENED:
+        if write.kind != LOAD and write.answered and write.outcome == TxnOutcome.HAPPENED:
             self.acknowledged.append(write)
-        if write.outcome in (HAPPENED, UNKNOWN):
-            sums = self.sums if write.outcome == HAPPENED else self.indeterminate
+        if write.outcome in (TxnOutcome.HAPPENED, TxnOutcome.UNKNOWN):
+            sums = self.sums if write.outcome == TxnOutcome.HAPPENED else self.indeterminate
             for table, row, change in write.changes:
                 sums[table, row] += change
 

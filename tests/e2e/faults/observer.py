@@ -11,7 +11,7 @@ from typing import Any
 from tests.e2e.faults.shared_state import SharedState
 from tests.support.audit import COMMITTED, Transfer
 from tests.support.cluster import LocalCluster, node_id_of
-from txstore.errors import HAPPENED, UNKNOWN, StoreError
+from txstore.errors import StoreError, TxnOutcome
 
 STATUS_EVERY_S = 0.2
 IN_DOUBT_MAX_MS = 5000
@@ -58,7 +58,7 @@ class Collector(threading.Thread):
     def _on_probe(self, payload: tuple[int, float, float, str]) -> None:
         shard, begun, ended, outcome = payload
         self.probe_counts[shard, outcome] += 1
-        if outcome == HAPPENED:
+        if outcome == TxnOutcome.HAPPENED:
             self.writes.append((shard, begun, ended))
 
     def _on_violation(self, message: str) -> None:
@@ -72,8 +72,8 @@ class Collector(threading.Thread):
 
     def counter_bounds(self, shard: int) -> tuple[int, int]:
         """Returns the lowest and highest counter value that fit the probe's results."""
-        committed = self.probe_counts[shard, HAPPENED]
-        return committed, committed + self.probe_counts[shard, UNKNOWN]
+        committed = self.probe_counts[shard, TxnOutcome.HAPPENED]
+        return committed, committed + self.probe_counts[shard, TxnOutcome.UNKNOWN]
 
     def transfer_recovery_s(self, since: float) -> float | None:
         """Returns the seconds until a transfer that began after `since` was first acknowledged, or None."""

@@ -15,15 +15,11 @@ import psycopg
 import pytest
 
 from monitoring.selfcheck.checker.dependencies import check
-from monitoring.selfcheck.checker.history import (
-    HistoryTxn,
-    MicroOp,
-    OpKind,
-    TxnOutcome,
-)
+from monitoring.selfcheck.checker.history import HistoryTxn, MicroOp, OpKind
 from tests.e2e.faults.histories import FAULT_S, Nemesis, faulty_cluster
 from tests.support.sql_server import SqlServer
 from tests.support.waiting import eventually
+from txstore.errors import TxnOutcome
 
 KEYS = 6
 CLIENTS = 5

@@ -13,7 +13,7 @@ from typing import Any
 import schemathesis
 from jsonschema import Draft202012Validator
 
-from txstore.protocol.requests import ACTIVE, UNDECIDED
+from txstore.protocol.requests import TxnState
 
 STATEMENTS: list[tuple[str, list[Any] | dict[str, Any]]] = [
     ("SELECT * FROM fuzzed ORDER BY id", []),
@@ -96,7 +96,7 @@ def filter_failure(context: Any, failure: Any, case: Any, response: Any) -> bool
     the status of a transaction after DELETE, which ends the transaction and keeps its outcome.
     """
     if failure.code == "ST301" and case.operation.label == GET_STATUS:
-        return response.json()["state"] in (ACTIVE, UNDECIDED)
+        return response.json()["state"] in (TxnState.ACTIVE, TxnState.UNDECIDED)
     if failure.code == "ST401":
         return "got `429" not in failure.message
     if failure.code != "ST202" or response.status_code not in (400, 413, 422):

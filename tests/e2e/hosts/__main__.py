@@ -17,7 +17,7 @@ from datetime import timedelta
 from pathlib import Path
 
 from monitoring.selfcheck.checker.dependencies import check
-from monitoring.selfcheck.checker.history import HistoryTxn, OpKind, TxnOutcome
+from monitoring.selfcheck.checker.history import HistoryTxn, OpKind
 from tests.e2e.hosts import network
 from tests.e2e.hosts.clients import OWNER, rest_client
 from tests.e2e.hosts.network import CUTS, Machine
@@ -26,7 +26,7 @@ from tests.support.browser import Window, chromium
 from tests.support.waiting import TIMEOUT_S, eventually
 from tests.support.webhook import webhook_server
 from txstore.client import Cluster
-from txstore.errors import AuthenticationFailed
+from txstore.errors import AuthenticationFailed, TxnOutcome
 from txstore.server.config.authority import SERVER, Authority, Subject
 from txstore.server.config.tls import ServerCertificate
 

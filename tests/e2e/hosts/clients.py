@@ -23,13 +23,9 @@ from django.db import models, transaction
 from django.db.models.functions import Concat
 from psycopg import IsolationLevel
 
-from monitoring.selfcheck.checker.history import (
-    HistoryTxn,
-    MicroOp,
-    OpKind,
-    TxnOutcome,
-)
+from monitoring.selfcheck.checker.history import HistoryTxn, MicroOp, OpKind
 from tests.support.waiting import TIMEOUT_S, eventually
+from txstore.errors import TxnOutcome
 
 URL = "https://store.example.com"
 LISTS = 1_000

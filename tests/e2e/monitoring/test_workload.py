@@ -15,7 +15,7 @@ from tests.support.waiting import TIMEOUT_S, eventually, from_all_nodes
 from tests.support.web import WebServer
 from txstore.client import Cluster
 from txstore.errors import BadRequest, Forbidden, TransactionAborted
-from txstore.protocol.workload import READING, StatisticsPeriod, TxnSearch
+from txstore.protocol.workload import RequestState, StatisticsPeriod, TxnSearch
 
 
 def make_table(client: Cluster, name: str, rows: int = 20) -> str:
@@ -118,7 +118,7 @@ def test_a_long_read_has_an_id_by_which_its_user_or_an_operator_ends_it(
         def listed() -> list[dict[str, str]]:
             assert not read.done(), read.result()
             found = rest.request("GET", "/api/v1/running").body["results"]
-            return [each for each in found if (each["statements"], each["state"]) == ([sql], READING)]
+            return [each for each in found if (each["statements"], each["state"]) == ([sql], RequestState.READING)]
 
         (found,) = eventually(listed)
         assert (found["node"], found["user"]) == ("n3", "admin")

@@ -20,7 +20,7 @@ from txstore.client import Cluster
 from txstore.errors import AuthenticationFailed, Forbidden, LockLost, StoreError
 from txstore.protocol import library_sql
 from txstore.protocol.applications import DEFAULT_RIGHTS, RIGHTS, sql_user_right, user_of
-from txstore.protocol.credentials import APPLICATION
+from txstore.protocol.credentials import CredentialRole
 from txstore.protocol.requests import Request, Statement
 from txstore.server import store
 from txstore.server.config.authority import Subject
@@ -143,7 +143,7 @@ def test_only_a_decision_enters_a_transaction_of_the_sql_user(local_cluster: Loc
 
 
 def test_an_expired_credential_is_told_so(local_cluster: LocalCluster, data_dir: DataDir) -> None:
-    secret = data_dir.authority().issue(Subject(APPLICATION, "shop"), timedelta(hours=-1))
+    secret = data_dir.authority().issue(Subject(CredentialRole.APPLICATION, "shop"), timedelta(hours=-1))
     with connect(local_cluster, secret) as client, pytest.raises(AuthenticationFailed, match="has expired"):
         client.status()
 

@@ -20,12 +20,12 @@ from tests.support.timeouts import load_pause_s
 from tests.support.waiting import TIMEOUT_S, eventually
 from txstore.client import Cluster
 from txstore.errors import AuthenticationFailed, Forbidden, StoreError
-from txstore.protocol.credentials import CLIENT, NODE, OPERATOR
+from txstore.protocol.credentials import CredentialRole
 from txstore.protocol.ids import group_code
 from txstore.server.config.authority import Authority, Subject, to_text
 from txstore.server.config.data_dir import DataDir
 
-ROLES = (NODE, CLIENT, OPERATOR)
+ROLES = (CredentialRole.NODE, CredentialRole.CLIENT, CredentialRole.OPERATOR)
 TERM = 10_000
 
 
@@ -45,10 +45,14 @@ def log_of(cluster: LocalCluster, node: int) -> str:
 
 @pytest.mark.parametrize("role", ROLES)
 def test_only_a_node_of_this_authority_can_pose_as_a_node(local_cluster: LocalCluster, role: str) -> None:
-    text = forged(NODE, DataDir(local_cluster.directory).authority()) if role == NODE else secret(local_cluster, role)
+    text = (
+        forged(CredentialRole.NODE, DataDir(local_cluster.directory).authority())
+        if role == CredentialRole.NODE
+        else secret(local_cluster, role)
+    )
     vote = peer_codec.encode([(group_code("s1"), RequestVote(TERM, 1 << 40, 1 << 40, True))])
     asyncio.run(refusal(int(local_cluster.addresses[1].rpartition(":")[2]), 3, vote, secret=text, cluster=b""))
-    assert ("is not trusted" if role == NODE else f"connection with {role} ") in log_of(local_cluster, 1)
+    assert ("is not trusted" if role == CredentialRole.NODE else f"connection with {role} ") in log_of(local_cluster, 1)
     assert max(group["epoch"] for group in local_cluster.status()["groups"]) < TERM
 
 
@@ -122,12 +126,12 @@ def test_all_credentials_are_replaced_under_load_and_no_request_fails(local_clus
 
 @pytest.mark.long
 def test_the_former_credentials_are_revoked_under_load(local_cluster: LocalCluster) -> None:
-    with Cluster.connect(local_cluster.endpoints(), secret=secret(local_cluster, CLIENT)) as outdated:
+    with Cluster.connect(local_cluster.endpoints(), secret=secret(local_cluster, CredentialRole.CLIENT)) as outdated:
         assert not is_refused(outdated)
         with WriteLoad(local_cluster) as load:
             local_cluster.manage("renew-certificates", "--revoke-former", "--overlap", "8")
             eventually(lambda: is_refused(outdated))
-    local_cluster.secret = secret(local_cluster, CLIENT)
+    local_cluster.secret = secret(local_cluster, CredentialRole.CLIENT)
     assert load.failures == []
 
 
@@ -162,8 +166,10 @@ def test_an_intermediate_of_the_operator_replaces_the_authority_under_load(
         local_cluster.manage("replace-authority", "finish", str(new))
         done = load.done
         eventually(lambda: load.done > done + 100)
-    local_cluster.secret = secret(local_cluster, CLIENT)
+    local_cluster.secret = secret(local_cluster, CredentialRole.CLIENT)
     assert load.failures == []
     assert accepts(application)
     for other in (old, root):
-        assert not accepts(other.issue(Subject(OPERATOR)) + to_text([Authority(new.read_text()).certificate]))
+        assert not accepts(
+            other.issue(Subject(CredentialRole.OPERATOR)) + to_text([Authority(new.read_text()).certificate])
+        )

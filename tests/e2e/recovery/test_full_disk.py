@@ -28,7 +28,7 @@ from tests.support.small_disk import filled, mounted
 from tests.support.waiting import TIMEOUT_S, eventually
 from tests.support.web import WebServer
 from txstore.client import Cluster
-from txstore.errors import DID_NOT_HAPPEN, StoreError, Unavailable
+from txstore.errors import StoreError, TxnOutcome, Unavailable
 
 SMALL = {"segment_bytes": 200_000, "compact_bytes": 200_000}
 THREE_CHECKS_S = 35
@@ -107,7 +107,7 @@ def test_on_a_full_disk_reads_go_on_and_writes_are_refused_until_there_is_room(d
             eventually(is_refused_by_a_node, lambda: writer.refused[-1])
             refusal = writer.refused[-1]
             assert isinstance(refusal, Unavailable)
-            assert refusal.info.outcome == DID_NOT_HAPPEN
+            assert refusal.info.outcome == TxnOutcome.DID_NOT_HAPPEN
             assert str(disk) in str(refusal)
             assert writer.missing() == set()
         writer.write_acked()

@@ -14,7 +14,7 @@ from tests.support.cluster import LocalCluster, running_cluster
 from tests.support.waiting import eventually
 from txstore.client import Cluster
 from txstore.errors import StoreError
-from txstore.protocol.requests import COMMITTED, EXPIRED
+from txstore.protocol.requests import TxnState
 
 CONSTANTS = {
     "compact_entries": 60,
@@ -76,7 +76,7 @@ def test_a_node_that_was_away_for_longer_than_logs_are_kept_installs_snapshots(c
     cluster.kill(1)  # now n3 is needed for every majority
     with cluster.client(2, 3) as client:
         last = increment(client, cluster.shards, 3)
-        assert client.txn_status(last).state == COMMITTED
+        assert client.txn_status(last).state == TxnState.COMMITTED
         assert counter_values(client) == {value + 153 for value in before}
     cluster.start(1)
     cluster.wait_ready(caught_up=True)
@@ -112,14 +112,14 @@ def test_statuses_expire(cluster: LocalCluster) -> None:
     with cluster.client() as client:
         row = min(bank.counter_ids(cluster.shards).values())
         id = client.execute_many([(bank.INCREMENT, [row])]).id
-        assert client.txn_status(id).state == COMMITTED
+        assert client.txn_status(id).state == TxnState.COMMITTED
 
         def expired() -> bool:
             client.execute(bank.INCREMENT, [row])
-            return client.txn_status(id).state == EXPIRED
+            return client.txn_status(id).state == TxnState.EXPIRED
 
         eventually(expired, "the status never expires")
-        assert client.fence(id).state == EXPIRED
+        assert client.fence(id).state == TxnState.EXPIRED
 
 
 @pytest.mark.long

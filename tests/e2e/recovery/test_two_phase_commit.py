@@ -9,11 +9,11 @@ from tests.support import bank
 from tests.support.cluster import NO_REBALANCING, begin_in, running_cluster
 from tests.support.waiting import eventually
 from txstore.client import Cluster
-from txstore.protocol.requests import ABORTED, IN_DOUBT
+from txstore.protocol.requests import TxnFilter, TxnState
 
 
 def prepared_shards(client: Cluster) -> set[str]:
-    return {doubt.shard for each in client.transactions(IN_DOUBT).transactions for doubt in each.prepared}
+    return {doubt.shard for each in client.transactions(TxnFilter.IN_DOUBT).transactions for doubt in each.prepared}
 
 
 def test_a_prepared_transaction_survives_a_crash_and_is_then_aborted_on_both_shards(tmp_path: Path) -> None:
@@ -46,5 +46,5 @@ def test_a_prepared_transaction_survives_a_crash_and_is_then_aborted_on_both_sha
                 cluster.start(node)
             cluster.wait_ready()
             eventually(lambda: not prepared_shards(client))
-            assert (client.txn_status(txn.id).state, commit.exception() is None) == (ABORTED, False)
+            assert (client.txn_status(txn.id).state, commit.exception() is None) == (TxnState.ABORTED, False)
             assert [result.rows for result in client.execute_many(steps).results] == [[[1]], [[1]]]

@@ -14,7 +14,7 @@ import pytest
 from tests.support.cluster import LocalCluster
 from tests.support.waiting import eventually
 from txstore.client import Cluster
-from txstore.errors import DID_NOT_HAPPEN, Unavailable
+from txstore.errors import TxnOutcome, Unavailable
 
 
 @pytest.fixture
@@ -52,7 +52,7 @@ def test_nothing_is_served_after_a_majority_lost_its_data_until_one_node_is_rest
         for sql in ("INSERT INTO notes VALUES (2, 'alone')", "SELECT id FROM notes"):
             with pytest.raises(Unavailable, match=r"no leader that n1 knows of; .* does not reach n2, n3") as refused:
                 client.execute(sql, timeout=5.0)
-            assert refused.value.info.outcome == DID_NOT_HAPPEN
+            assert refused.value.info.outcome == TxnOutcome.DID_NOT_HAPPEN
     _restore(cluster, 3)
     with cluster.client(1, 3) as client:
         eventually(lambda: _rows(client) == [1], "n1 and n3 do not serve together")

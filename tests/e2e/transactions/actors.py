@@ -20,8 +20,8 @@ from tests.e2e.transactions.schedules import Run, Schedule, StepResult
 from tests.support.rest import PATH, ApiClient
 from tests.support.waiting import TIMEOUT_S
 from txstore.client import Cluster
-from txstore.errors import UNKNOWN, Conflict, ErrorInfo, OutcomeUnknown, StoreError, TransactionAborted, Unavailable
-from txstore.protocol.requests import COMMITTED
+from txstore.errors import Conflict, ErrorInfo, OutcomeUnknown, StoreError, TransactionAborted, TxnOutcome, Unavailable
+from txstore.protocol.requests import TxnState
 
 REQUEST_TIMEOUT_MS = 30_000
 ADMIN = 1  # the id of the first user in Django's database
@@ -128,8 +128,8 @@ class Actor:
             self.is_committed = command == "commit"
         except FATAL_ERRORS as error:
             self.failure = error
-            if error.info.outcome == UNKNOWN:
-                self.is_committed = self.observer.fence(self.id, TIMEOUT_S).state == COMMITTED
+            if error.info.outcome == TxnOutcome.UNKNOWN:
+                self.is_committed = self.observer.fence(self.id, TIMEOUT_S).state == TxnState.COMMITTED
         self.ended_at = time.monotonic()
 
     @property

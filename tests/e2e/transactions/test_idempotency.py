@@ -22,7 +22,7 @@ from tests.support.waiting import TIMEOUT_MS, TIMEOUT_S
 from txstore.client import Cluster
 from txstore.client.connection import Connection
 from txstore.client.threads import BlockingEnvironment, run
-from txstore.errors import UNKNOWN, ConstraintViolation, KeyReused, NotFound, StoreError, TransactionAborted
+from txstore.errors import ConstraintViolation, KeyReused, NotFound, StoreError, TransactionAborted, TxnOutcome
 from txstore.protocol import ids
 from txstore.protocol.codec import Codec
 from txstore.protocol.credentials import load_credential
@@ -34,7 +34,7 @@ from txstore.protocol.messages import (
     FromClient,
     ToClient,
 )
-from txstore.protocol.requests import ABORTED, COMMITTED, Reply, Request, Statement
+from txstore.protocol.requests import Reply, Request, Statement, TxnState
 
 RACES = 20
 INSERT = "INSERT INTO notes (id, body) VALUES ($1, $2)"
@@ -90,7 +90,7 @@ def submit_retrying(client: Cluster, request: Request) -> Reply:
         try:
             return client.submit(request)
         except StoreError as error:
-            is_final = not error.info.retryable and error.info.outcome != UNKNOWN
+            is_final = not error.info.retryable and error.info.outcome != TxnOutcome.UNKNOWN
             if is_final or time.monotonic() > deadline:
                 raise
 
@@ -147,7 +147,7 @@ def test_a_repeated_read_gets_the_original_rows(client: Cluster) -> None:
     client.execute("UPDATE notes SET body = 'new' WHERE id = 8")
     second = client.execute_many(query, idempotency_key=key)
     assert [reply.results[0].rows for reply in (first, second)] == [[["old"]], [["old"]]]
-    assert client.txn_status(key).state == COMMITTED
+    assert client.txn_status(key).state == TxnState.COMMITTED
 
 
 def test_a_result_too_large_to_keep_is_reported_as_lost(client: Cluster) -> None:
@@ -188,7 +188,7 @@ def test_a_key_has_a_status_when_its_request_is_committed(local_cluster: LocalCl
     for status in (client.txn_status(key), client.fence(key)):
         assert (status.id, status.state, status.transaction, status.commit_ts) == (
             key,
-            COMMITTED,
+            TxnState.COMMITTED,
             reply.id,
             reply.commit_ts,
         )
@@ -197,8 +197,8 @@ def test_a_key_has_a_status_when_its_request_is_committed(local_cluster: LocalCl
 def test_a_fenced_key_never_commits(local_cluster: LocalCluster, client: Cluster) -> None:
     before = counters(client)
     key = new_key()
-    assert client.fence(key).state == ABORTED
-    assert (client.txn_status(key).state, client.fence(key).state) == (ABORTED, ABORTED)
+    assert client.fence(key).state == TxnState.ABORTED
+    assert (client.txn_status(key).state, client.fence(key).state) == (TxnState.ABORTED, TxnState.ABORTED)
     with pytest.raises(TransactionAborted):
         client.submit(increment(local_cluster, key))
     assert counters(client) == before
@@ -213,11 +213,11 @@ def test_a_fence_that_races_with_its_request_agrees_with_it(local_cluster: Local
                 response = thread.submit(submit_retrying, each[turn % 3], increment(local_cluster, key))
                 time.sleep(0.002 * (turn % 7))
                 state = each[(turn + 1) % 3].fence(key).state
-            if state == COMMITTED:
-                assert response.result().state == COMMITTED
+            if state == TxnState.COMMITTED:
+                assert response.result().state == TxnState.COMMITTED
             else:
                 assert isinstance(response.exception(), TransactionAborted)
-            assert counters(client) == [value + (state == COMMITTED) for value in before]
+            assert counters(client) == [value + (state == TxnState.COMMITTED) for value in before]
 
 
 # -- crashes
@@ -286,7 +286,7 @@ def test_a_fence_is_final_even_if_the_gateway_was_killed_before_it(local_cluster
         raw_request.connection.close()
         state = client.fence(key).state
         local_cluster.wait_ready(caught_up=True)
-        assert counters(client) == [value + (state == COMMITTED) for value in before]
+        assert counters(client) == [value + (state == TxnState.COMMITTED) for value in before]
 
 
 @pytest.mark.long

@@ -11,7 +11,7 @@ from tests.support.cluster import LocalCluster, running_cluster
 from tests.support.logs import log_errors
 from tests.support.waiting import TIMEOUT_S, eventually
 from txstore.client import Cluster, Transaction
-from txstore.errors import DID_NOT_HAPPEN, ConstraintViolation, StoreError
+from txstore.errors import ConstraintViolation, StoreError, TxnOutcome
 
 ROWS = 30_000  # on two shards
 BULK_S = 150
@@ -101,7 +101,7 @@ def test_leaders_are_killed_while_it_spills_and_while_that_is_undone(
         local_cluster.kill(leader)
         with pytest.raises(StoreError) as lost:
             txn.commit()  # this would first spill the last step
-        assert lost.value.info.outcome == DID_NOT_HAPPEN
+        assert lost.value.info.outcome == TxnOutcome.DID_NOT_HAPPEN
         assert totals(other) == LOADED
     successor = local_cluster.leader_of("s1")
     local_cluster.start(leader)

@@ -14,20 +14,16 @@ from tests.support.accounts import ACCOUNTS, ADD, LOCK_WAIT_S, READ, balance, cr
 from tests.support.cluster import LocalCluster, running_cluster
 from tests.support.waiting import eventually
 from txstore.client import Cluster, Transaction
-from txstore.errors import (
-    DID_NOT_HAPPEN,
-    HAPPENED,
-    UNKNOWN,
-    BadRequest,
-    NotFound,
-    StoreError,
-    TransactionAborted,
-    Unavailable,
-)
+from txstore.errors import BadRequest, NotFound, StoreError, TransactionAborted, TxnOutcome, Unavailable
 from txstore.protocol import ids
-from txstore.protocol.requests import ABORTED, ACTIVE, COMMITTED, UNDECIDED
+from txstore.protocol.requests import TxnState
 
-OUTCOMES = {COMMITTED: HAPPENED, ABORTED: DID_NOT_HAPPEN, ACTIVE: UNKNOWN, UNDECIDED: UNKNOWN}
+OUTCOMES = {
+    TxnState.COMMITTED: TxnOutcome.HAPPENED,
+    TxnState.ABORTED: TxnOutcome.DID_NOT_HAPPEN,
+    TxnState.ACTIVE: TxnOutcome.UNKNOWN,
+    TxnState.UNDECIDED: TxnOutcome.UNKNOWN,
+}
 ALL = [(ADD, [0, id]) for id in range(1, ACCOUNTS + 1)]
 
 
@@ -103,7 +99,7 @@ def abandoned(client: Cluster) -> str:
     txn.execute(ADD, [0, 1])
 
     def is_over() -> bool:
-        return client.txn_status(txn.id).state != ACTIVE
+        return client.txn_status(txn.id).state != TxnState.ACTIVE
 
     eventually(is_over)
     return txn.id
@@ -118,29 +114,45 @@ class TxnKind(NamedTuple):
 LOCKED = (f"{READ} FOR SHARE", [1])
 OVERDRAFT = (ADD, [-1_000, 2])
 KINDS = {
-    "one-shot on one shard": TxnKind(lambda c: c.execute_many(ALL[:1]).id, COMMITTED, COMMITTED),
-    "one-shot on all shards": TxnKind(lambda c: c.execute_many(ALL).id, COMMITTED, COMMITTED),
-    "one-shot under a key, by its key": TxnKind(with_key, COMMITTED, COMMITTED),
-    "one-shot under a key, by its id": TxnKind(lambda c: c.txn_status(with_key(c)).transaction, COMMITTED, COMMITTED),
-    "one-shot, rows locked on one shard": TxnKind(lambda c: c.execute_many([LOCKED]).id, COMMITTED, COMMITTED),
-    "one-shot refused on one shard": TxnKind(lambda c: refused(c, [OVERDRAFT]), ABORTED, ABORTED),
-    "one-shot refused on all shards": TxnKind(lambda c: refused(c, [*ALL, OVERDRAFT]), ABORTED, ABORTED),
+    "one-shot on one shard": TxnKind(lambda c: c.execute_many(ALL[:1]).id, TxnState.COMMITTED, TxnState.COMMITTED),
+    "one-shot on all shards": TxnKind(lambda c: c.execute_many(ALL).id, TxnState.COMMITTED, TxnState.COMMITTED),
+    "one-shot under a key, by its key": TxnKind(with_key, TxnState.COMMITTED, TxnState.COMMITTED),
+    "one-shot under a key, by its id": TxnKind(
+        lambda c: c.txn_status(with_key(c)).transaction, TxnState.COMMITTED, TxnState.COMMITTED
+    ),
+    "one-shot, rows locked on one shard": TxnKind(
+        lambda c: c.execute_many([LOCKED]).id, TxnState.COMMITTED, TxnState.COMMITTED
+    ),
+    "one-shot refused on one shard": TxnKind(lambda c: refused(c, [OVERDRAFT]), TxnState.ABORTED, TxnState.ABORTED),
+    "one-shot refused on all shards": TxnKind(
+        lambda c: refused(c, [*ALL, OVERDRAFT]), TxnState.ABORTED, TxnState.ABORTED
+    ),
     "a definition of a table": TxnKind(
-        lambda c: c.execute_many([(f"CREATE TABLE t{uuid4().hex} (id INT PRIMARY KEY)", [])]).id, COMMITTED, COMMITTED
+        lambda c: c.execute_many([(f"CREATE TABLE t{uuid4().hex} (id INT PRIMARY KEY)", [])]).id,
+        TxnState.COMMITTED,
+        TxnState.COMMITTED,
     ),
-    "a fenced key": TxnKind(fenced_key, ABORTED, ABORTED),
-    "an id that nothing was done under": TxnKind(never_used, UNDECIDED, ABORTED),
-    "interactive, just begun": TxnKind(opened, ACTIVE, ABORTED),
-    "interactive, with locks on all shards": TxnKind(lambda c: opened(c, *ALL), ACTIVE, ABORTED),
-    "interactive, with a statement that failed": TxnKind(failed_open, ACTIVE, ABORTED),
-    "interactive, committed on one shard": TxnKind(lambda c: committed(c, ALL[:1]), COMMITTED, COMMITTED),
-    "interactive, committed on all shards": TxnKind(lambda c: committed(c, ALL), COMMITTED, COMMITTED),
-    "interactive, committed, only read": TxnKind(lambda c: committed(c, [(READ, [1])]), COMMITTED, COMMITTED),
+    "a fenced key": TxnKind(fenced_key, TxnState.ABORTED, TxnState.ABORTED),
+    "an id that nothing was done under": TxnKind(never_used, TxnState.UNDECIDED, TxnState.ABORTED),
+    "interactive, just begun": TxnKind(opened, TxnState.ACTIVE, TxnState.ABORTED),
+    "interactive, with locks on all shards": TxnKind(lambda c: opened(c, *ALL), TxnState.ACTIVE, TxnState.ABORTED),
+    "interactive, with a statement that failed": TxnKind(failed_open, TxnState.ACTIVE, TxnState.ABORTED),
+    "interactive, committed on one shard": TxnKind(
+        lambda c: committed(c, ALL[:1]), TxnState.COMMITTED, TxnState.COMMITTED
+    ),
+    "interactive, committed on all shards": TxnKind(
+        lambda c: committed(c, ALL), TxnState.COMMITTED, TxnState.COMMITTED
+    ),
+    "interactive, committed, only read": TxnKind(
+        lambda c: committed(c, [(READ, [1])]), TxnState.COMMITTED, TxnState.COMMITTED
+    ),
     "interactive, committed, only read everywhere": TxnKind(
-        lambda c: committed(c, [(READ, [id]) for id in range(1, ACCOUNTS + 1)]), COMMITTED, COMMITTED
+        lambda c: committed(c, [(READ, [id]) for id in range(1, ACCOUNTS + 1)]), TxnState.COMMITTED, TxnState.COMMITTED
     ),
-    "interactive, committed, nothing asked": TxnKind(lambda c: committed(c, []), COMMITTED, COMMITTED),
-    "interactive, rolled back": TxnKind(rolled_back, ABORTED, ABORTED),
+    "interactive, committed, nothing asked": TxnKind(
+        lambda c: committed(c, []), TxnState.COMMITTED, TxnState.COMMITTED
+    ),
+    "interactive, rolled back": TxnKind(rolled_back, TxnState.ABORTED, TxnState.ABORTED),
 }
 
 
@@ -171,7 +183,7 @@ def test_status_and_fence_of_an_abandoned_transaction_at_each_node(tmp_path: Pat
     ):
         clients = {node: stack.enter_context(cluster.client(node)) for node in cluster.node_ids}
         create_accounts(clients[1])
-        check_status_and_fence(clients, TxnKind(abandoned, ABORTED, ABORTED))
+        check_status_and_fence(clients, TxnKind(abandoned, TxnState.ABORTED, TxnState.ABORTED))
 
 
 def test_an_unknown_key_is_found_nowhere_and_a_fence_of_it_holds_everywhere(clients: dict[int, Cluster]) -> None:
@@ -180,8 +192,8 @@ def test_an_unknown_key_is_found_nowhere_and_a_fence_of_it_holds_everywhere(clie
         for each in clients.values():
             with pytest.raises(NotFound):
                 each.txn_status(key)
-        assert client.fence(key).state == ABORTED
-        assert [each.txn_status(key).state for each in clients.values()] == [ABORTED] * len(clients)
+        assert client.fence(key).state == TxnState.ABORTED
+        assert [each.txn_status(key).state for each in clients.values()] == [TxnState.ABORTED] * len(clients)
 
 
 def test_an_open_transaction_that_is_fenced_ends_and_says_so(clients: dict[int, Cluster]) -> None:
@@ -191,7 +203,7 @@ def test_an_open_transaction_that_is_fenced_ends_and_says_so(clients: dict[int, 
     txn.execute(ADD, [7, 3])
     assert "open at n1" in clients[2].txn_status(txn.id).reason
     status = clients[2].fence(txn.id)
-    assert (status.state, status.reason) == (ABORTED, "fenced")
+    assert (status.state, status.reason) == (TxnState.ABORTED, "fenced")
 
     def response() -> StoreError | None:
         try:
@@ -203,7 +215,7 @@ def test_an_open_transaction_that_is_fenced_ends_and_says_so(clients: dict[int, 
     for error in (eventually(response), response()):
         assert isinstance(error, TransactionAborted)
         assert "fenced while it was open" in str(error)
-        assert (error.info.sqlstate, error.info.outcome) == ("40000", DID_NOT_HAPPEN)
+        assert (error.info.sqlstate, error.info.outcome) == ("40000", TxnOutcome.DID_NOT_HAPPEN)
         assert not error.info.retryable
     with pytest.raises(TransactionAborted, match="fenced while it was open"):
         txn.commit()
@@ -242,9 +254,9 @@ def test_a_forwarded_request_fails_at_once_if_the_transactions_node_is_dead(tmp_
                 Unavailable, match="n1, which holds the transaction, is not connected to n2"
             ) as response:
                 call(other.attach(txn.id, timeout=1_000.0))  # waiting for n1 would outlast the test
-            assert (response.value.info.outcome, response.value.info.retryable) == (DID_NOT_HAPPEN, True)
+            assert (response.value.info.outcome, response.value.info.retryable) == (TxnOutcome.DID_NOT_HAPPEN, True)
         status = other.txn_status(txn.id)
-        assert status.state == UNDECIDED
+        assert status.state == TxnState.UNDECIDED
         assert "n1, which issued the id, is not connected to n2" in status.reason
-        assert other.fence(txn.id).state == ABORTED
+        assert other.fence(txn.id).state == TxnState.ABORTED
         assert balance(other, 1) == 100

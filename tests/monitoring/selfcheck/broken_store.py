@@ -10,7 +10,7 @@ from typing import Any
 
 from txstore.client import Cluster
 from txstore.errors import BadRequest, ExpectationFailed, OutcomeUnknown
-from txstore.protocol.requests import ABORTED, COMMITTED, Reply, Result, Statement, TxnStatus
+from txstore.protocol.requests import Reply, Result, Statement, TxnState, TxnStatus
 
 CORRECT = "keeps its promises"
 STALE_READS = "snapshots are those of some transactions ago"
@@ -70,12 +70,12 @@ class BrokenStore(Cluster):
         if self.fault == FALSE_ABORTS and is_faulty:
             raise ExpectationFailed("it did not happen, it says")
         if self.fault == LOST_REPLIES and is_faulty:
-            self.statuses[f"t{self.count}"] = COMMITTED
+            self.statuses[f"t{self.count}"] = TxnState.COMMITTED
             raise OutcomeUnknown("perhaps", transaction=f"t{self.count}")
         return reply
 
     def fence(self, id: str, *_: Any, **__: Any) -> TxnStatus:  # type: ignore[override]
-        return TxnStatus(id, self.statuses.get(id, ABORTED), "")
+        return TxnStatus(id, self.statuses.get(id, TxnState.ABORTED), "")
 
     def run(self, function: Callable[..., Any], *_: Any, **__: Any) -> Any:
         if self.fault != NO_CONFLICT_CHECK:
@@ -106,7 +106,7 @@ class BrokenStore(Cluster):
             return self._reply(results)
 
     def _reply(self, results: list[Result]) -> Reply:
-        return Reply("", COMMITTED, 1, 1, [], results)
+        return Reply("", TxnState.COMMITTED, 1, 1, [], results)
 
 
 class FakeTxn:

@@ -13,13 +13,8 @@ from collections.abc import Sequence
 from itertools import permutations
 from typing import Any, NamedTuple
 
-from monitoring.selfcheck.checker.history import (
-    UNKNOWN_VALUE,
-    HistoryTxn,
-    MicroOp,
-    OpKind,
-    TxnOutcome,
-)
+from monitoring.selfcheck.checker.history import UNKNOWN_VALUE, HistoryTxn, MicroOp, OpKind
+from txstore.errors import TxnOutcome
 
 KINDS = {
     "a": OpKind.APPEND,

@@ -8,8 +8,9 @@ import pytest
 
 from monitoring.selfcheck.checker.anomalies import MEANINGS, RULES_OUT, AnomalyKind
 from monitoring.selfcheck.checker.dependencies import check
-from monitoring.selfcheck.checker.history import UNKNOWN_VALUE, MicroOp, TxnOutcome
+from monitoring.selfcheck.checker.history import UNKNOWN_VALUE, MicroOp
 from tests.monitoring.selfcheck.histories import failed, has_a_serial_order, history, txn, unknown
+from txstore.errors import TxnOutcome
 
 VALID = {
     "nothing at all": [],

@@ -16,14 +16,9 @@ from hypothesis import strategies as st
 
 from monitoring.selfcheck.checker.dependencies import check
 from monitoring.selfcheck.checker.graph import components
-from monitoring.selfcheck.checker.history import (
-    WRITES,
-    HistoryTxn,
-    MicroOp,
-    OpKind,
-    TxnOutcome,
-)
+from monitoring.selfcheck.checker.history import WRITES, HistoryTxn, MicroOp, OpKind
 from tests.monitoring.selfcheck.histories import has_a_serial_order
+from txstore.errors import TxnOutcome
 
 INITIAL_VALUES: dict[str, Any] = {OpKind.LIST: (), OpKind.VALUE: None, OpKind.SCAN: frozenset()}
 READ_OF_WRITE = {OpKind.APPEND: OpKind.LIST, OpKind.WRITE: OpKind.VALUE, OpKind.INSERT: OpKind.SCAN}

@@ -14,11 +14,11 @@ from nodes.core.balancer.planner import GIVE_UP_MS, HAND_BACK_AFTER_MS, advance
 from nodes.core.balancer.state import ClusterState, GroupState, NodeState
 from nodes.core.balancer.view import placement_view
 from nodes.core.locality import Locality, initial_placement
-from nodes.core.membership import REMOVE, REPLACE, ClusterMembership, Members, MembershipCommand, Move, Split
+from nodes.core.membership import ClusterMembership, Members, MembershipAction, MembershipCommand, Move, Split
 from nodes.sql.shard_map import ShardMap
 from tests.support.tiers import sampled
 from txstore.errors import BadRequest, NotFound
-from txstore.protocol.placement import LEADER, SPLIT, ChangeSettings, MoveReplica, SplitShard
+from txstore.protocol.placement import ChangeSettings, MoveKind, MoveReplica, SplitShard
 
 MIB = 1 << 20
 DEAD_MS = 601_000
@@ -70,7 +70,7 @@ class Model:
 
     def finish(self, move: Move) -> None:
         group = self.groups[move.group]
-        if move.kind != SPLIT:
+        if move.kind != MoveKind.SPLIT:
             self.change(group.name, members=replace(group.members, voters=move.voters))
             return
         self.change(group.name, members=replace(group.members, split=Split(7, group.voters)))
@@ -114,7 +114,7 @@ def test_a_new_small_cluster_has_nothing_to_move(nodes: int) -> None:
 def test_joining_nodes_take_their_share_and_give_it_back(nodes: int) -> None:
     model = Model(shards=24, size=1_000)
     model.add(*range(4, nodes + 1))
-    copies = [move for move in model.settle() if move.kind != LEADER]
+    copies = [move for move in model.settle() if move.kind != MoveKind.LEADER]
     assert model.deviation() <= 0.2
     assert all(move.source <= 3 < move.target for move in copies), "nothing is copied twice"
     assert len({model.groups[name].voters[0] for name in ("c1", "c2", "c3")}) == 3
@@ -122,7 +122,7 @@ def test_joining_nodes_take_their_share_and_give_it_back(nodes: int) -> None:
     assert leaders[model.groups["c1"].voters[0]] < 24 / nodes
     assert max(leaders.values()) <= 24 / nodes + 2
     for node in range(4, nodes + 1):
-        model.order(MembershipCommand(REMOVE, node))
+        model.order(MembershipCommand(MembershipAction.REMOVE, node))
     model.settle()
     assert {frozenset(group.voters) for group in model.groups.values()} == {frozenset(model.nodes)}
     assert list(model.nodes) == [1, 2, 3]
@@ -140,7 +140,7 @@ def test_unequal_shards_end_within_a_fifth_of_the_mean_and_noise_moves_nothing_b
     for _ in range(20):
         for name, size in sizes.items():
             model.change(name, used_bytes=int(size * rng.uniform(0.98, 1.02)))
-        rounds.append([move for move in model.settle(offset) if move.kind != LEADER])
+        rounds.append([move for move in model.settle(offset) if move.kind != MoveKind.LEADER])
         assert model.deviation() <= 0.2
     later = [(move.group, move.source, move.target) for moves in rounds[1:] for move in moves]
     assert len(later) <= nodes
@@ -166,7 +166,7 @@ def test_any_cluster_converges_to_distinct_hosts_and_as_many_zones_as_possible(s
             found = {model.nodes[node].locality for node in group.voters}
             assert len(found) == len(group.voters) == replicas
             assert len({each.zone for each in found}) == min(replicas, len({each.zone for each in places}))
-        model.order(MembershipCommand(REMOVE, node := max(model.nodes), allow_fewer=True))
+        model.order(MembershipCommand(MembershipAction.REMOVE, node := max(model.nodes), allow_fewer=True))
         model.settle(offset)
         assert node not in model.nodes
 
@@ -176,7 +176,7 @@ def test_nothing_moves_between_nearly_equal_nodes_that_are_far_from_the_mean() -
     model.add(3, 4, host="shared")
     for name, node, size in ("s1", 3, 50), ("s2", 4, 50), ("s3", 4, 1), ("s4", 4, 1):
         model.change(name, members=Members((1, 2, node)), used_bytes=size * MIB)
-    assert not [move for move in model.settle() if move.kind != LEADER and model.groups[move.group].shard]
+    assert not [move for move in model.settle() if move.kind != MoveKind.LEADER and model.groups[move.group].shard]
 
 
 def test_replicas_share_a_host_only_if_the_whole_cluster_does() -> None:
@@ -209,7 +209,7 @@ def test_a_paused_balancer_follows_only_orders() -> None:
     model.add(4, 5)
     model.add(3, down_ms=DEAD_MS)
     assert not model.plan()
-    model.order(MembershipCommand(REPLACE, 3, 5))
+    model.order(MembershipCommand(MembershipAction.REPLACE, 3, 5))
     assert {(move.source, move.target) for move in model.settle()} == {(3, 5)}
 
 
@@ -219,7 +219,7 @@ def test_copies_and_splits_need_room_beside_those_that_are_running() -> None:
     assert len(model.plan()) == 2
     model = Model(size=2_000 * MIB)
     model.add(2, spare=3_000 * MIB)
-    assert [move.kind for move in model.plan()] == [SPLIT]
+    assert [move.kind for move in model.plan()] == [MoveKind.SPLIT]
     assert model.obstacles()["s2"].endswith("n2 has no room for another 2,000.0 MiB")
 
 
@@ -237,7 +237,7 @@ def test_a_move_is_cancelled_if_its_target_fails(fault: dict[str, Any], reason: 
 
 def test_a_large_shard_splits_until_it_fits_unless_its_rows_stay_together() -> None:
     model = Model(shards=1, size=3_000 * MIB)
-    assert [move.kind for move in model.settle()].count(SPLIT) == 3
+    assert [move.kind for move in model.settle()].count(MoveKind.SPLIT) == 3
     model.change("s4", used_bytes=30_000 * MIB)
     assert not model.plan()
     assert model.obstacles()["s4"].endswith("too few shard keys")
@@ -251,7 +251,7 @@ def test_a_hot_shard_splits_only_if_that_lasts_and_only_while_it_helps() -> None
     assert not model.plan()
     assert "for one key" in model.obstacles()["s1"]
     model.change("s1", is_divisible=True)
-    assert 2 <= [move.kind for move in model.settle()].count(SPLIT) <= 5
+    assert 2 <= [move.kind for move in model.settle()].count(MoveKind.SPLIT) <= 5
     assert max(sum(each.load for each in model.live() if each.voters[0] == node) for node in model.nodes) <= 20_000
 
 
@@ -261,7 +261,7 @@ def test_a_retired_shard_stays_until_its_children_have_stores() -> None:
     model.settle()
     model.order(SplitShard("s1"))  # a repeat is no error
     model.add(4)
-    model.order(MembershipCommand(REMOVE, 3))
+    model.order(MembershipCommand(MembershipAction.REMOVE, 3))
     model.without_store = {("s2", 2), ("s2", 3), ("s2", 4)}
     model.change("s1", is_expired=True)
     assert "s1" not in [move.group for move in model.settle()]
@@ -274,7 +274,7 @@ def test_a_retired_shard_stays_until_its_children_have_stores() -> None:
 def test_a_node_leaves_only_when_every_leader_knows_that_it_does() -> None:
     model = Model()
     model.add(4)
-    model.order(MembershipCommand(REMOVE, 4))
+    model.order(MembershipCommand(MembershipAction.REMOVE, 4))
     for is_informed in (False, True):
         model.change("s1", is_informed=is_informed)
         model.plan()
@@ -284,7 +284,10 @@ def test_a_node_leaves_only_when_every_leader_knows_that_it_does() -> None:
 @pytest.mark.parametrize(
     ("order", "reason"),
     [
-        (MembershipCommand(REMOVE, 2), "without n2, c1 would have no majority: bring back or replace n3 first"),
+        (
+            MembershipCommand(MembershipAction.REMOVE, 2),
+            "without n2, c1 would have no majority: bring back or replace n3 first",
+        ),
         (MoveReplica("s1", 1, 4), "its majority would depend on the new replica, so move the one on n3 first"),
         (MoveReplica("s1", 3, 4), "that host has a replica"),
         (MoveReplica("s1", 3, 2), "that node has a replica"),
@@ -317,8 +320,8 @@ def test_a_shard_is_not_moved_and_split_at_once_and_a_needed_host_is_not_removed
     for order, reason in (
         (SplitShard("s1"), "being moved"),
         (MoveReplica("s2", 1, 4), "being split"),
-        (MembershipCommand(REMOVE, 2), "2 hosts for 3 replicas"),
-        (MembershipCommand(REPLACE, 2, 4), "2 hosts for 3 replicas"),
+        (MembershipCommand(MembershipAction.REMOVE, 2), "2 hosts for 3 replicas"),
+        (MembershipCommand(MembershipAction.REPLACE, 2, 4), "2 hosts for 3 replicas"),
     ):
         with pytest.raises(BadRequest, match=reason):
             model.order(order)

@@ -17,7 +17,7 @@ from nodes.recorders.activity import RequestCounters
 from nodes.recorders.trace import TraceRecorder
 from txstore.errors import StoreError
 from txstore.protocol import ids
-from txstore.protocol.requests import ABORTED, COMMITTED, Request, Statement
+from txstore.protocol.requests import Request, Statement, TxnState
 
 TXN = ids.new_txn_id(1 << 20, 2, 1, 1, "c1", b"cluster 1")
 
@@ -40,8 +40,8 @@ def new_gateway() -> Gateway:
     [
         (Unknown("no answer by the deadline"), []),  # its commit was requested and may still happen
         (Committed(7, {}, 7), []),  # its commit group has the decision
-        (Committed(0, {}, 7), [COMMITTED]),
-        (Aborted(Refused(TXN, "s1", RefusalCause.ENDED)), [ABORTED]),
+        (Committed(0, {}, 7), [TxnState.COMMITTED]),
+        (Aborted(Refused(TXN, "s1", RefusalCause.ENDED)), [TxnState.ABORTED]),
     ],
     ids=["the commit was asked for", "committed", "changed nothing", "aborted"],
 )

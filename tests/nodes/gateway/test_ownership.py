@@ -19,18 +19,8 @@ from nodes.runtime.clients import ClientHandler
 from nodes.runtime.priority import PrioritySigner
 from txstore.errors import Conflict, Forbidden, StoreError
 from txstore.protocol import ids
-from txstore.protocol.credentials import CLIENT
-from txstore.protocol.messages import (
-    COMMIT,
-    ROLLBACK,
-    ROLLBACK_TO,
-    RUN,
-    SAVEPOINT,
-    BeginRequest,
-    ErrorResponse,
-    ExecuteRequest,
-    TxnRequest,
-)
+from txstore.protocol.credentials import CredentialRole
+from txstore.protocol.messages import BeginRequest, ErrorResponse, ExecuteRequest, TxnOp, TxnRequest
 from txstore.protocol.requests import OpenTxnInfo, Request, Statement
 
 ALICE = 7
@@ -64,7 +54,7 @@ def test_only_its_user_and_an_operator_may_use_a_transaction() -> None:
         )  # fmt: skip
 
 
-@pytest.mark.parametrize("op", [RUN, COMMIT, ROLLBACK, SAVEPOINT, ROLLBACK_TO])
+@pytest.mark.parametrize("op", [TxnOp.RUN, TxnOp.COMMIT, TxnOp.ROLLBACK, TxnOp.SAVEPOINT, TxnOp.ROLLBACK_TO])
 def test_any_node_refuses_requests_in_the_transaction_of_another_user(op: int) -> None:
     gateway: Any = SimpleNamespace(host=RemoteHost(), attempts=None, rpc=None)
     responses: list[Any] = []
@@ -96,7 +86,7 @@ class FakeNode:
     """A client's connection to a node that fails every request with an error that carries its priority."""
 
     is_open = True
-    role = CLIENT
+    role = CredentialRole.CLIENT
 
     def __init__(self) -> None:
         self.priorities: list[bytes] = []

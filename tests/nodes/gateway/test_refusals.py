@@ -13,7 +13,7 @@ from nodes.gateway.base.errors import CAUSES, MAX_CHARACTERS, cause_of, error_of
 from nodes.sql import keys
 from nodes.sql.gather import indexes
 from nodes.sql.schema import ColumnDef, EntryKind, IndexDef, IndexKey, TableDef
-from txstore.errors import DID_NOT_HAPPEN, Conflict, ConflictInfo, ErrorInfo
+from txstore.errors import Conflict, ConflictInfo, ErrorInfo, TxnOutcome
 from txstore.protocol import ids
 
 TXN, OTHER = (ids.new_txn_id(5, 7, 1, counter, "s1", b"cluster") for counter in (9, 1))
@@ -125,5 +125,5 @@ def test_an_abort_says_whether_another_try_can_help(reason: str, retryable: bool
     """A caller who fenced a transaction relies on it never happening. Nobody relies on an abort by its commit group."""
     refusal = Refused(b"", "s1", RefusalCause.ENDED, error=ErrorInfo("aborted", reason, "40000"))
     info = error_of(refusal, {}.get, may_read=lambda table: True).info
-    assert (info.code, info.outcome, info.retryable) == ("aborted", DID_NOT_HAPPEN, retryable)
+    assert (info.code, info.outcome, info.retryable) == ("aborted", TxnOutcome.DID_NOT_HAPPEN, retryable)
     assert reason in info.message

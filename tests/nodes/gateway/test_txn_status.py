@@ -11,10 +11,10 @@ from nodes.core.txn.messages import TxnStatusResponse
 from nodes.gateway.dispatch.forwarding import MAX_RESPONSES, RESEND_TICKS, Forwarder
 from nodes.gateway.dispatch.rpc import GATEWAY_SHARE, GATEWAY_TICKS, RpcClient
 from nodes.messages import ForwardRequest, ForwardResponse, GatewayStatusResponse
-from txstore.errors import DID_NOT_HAPPEN, HAPPENED, UNKNOWN, OutcomeUnknown, StoreError, Unavailable
+from txstore.errors import OutcomeUnknown, StoreError, TxnOutcome, Unavailable
 from txstore.protocol import ids
-from txstore.protocol.messages import COMMIT, RUN, TxnRequest
-from txstore.protocol.requests import ABORTED, ACTIVE, COMMITTED, UNDECIDED, TxnStatus
+from txstore.protocol.messages import TxnOp, TxnRequest
+from txstore.protocol.requests import TxnState, TxnStatus
 
 CLUSTER = b"cluster 1"
 TXN = ids.new_txn_id(1 << 20, 2, 1, 1, "c1", CLUSTER)
@@ -83,17 +83,22 @@ class LookupHarness:
 
 @pytest.mark.parametrize(
     ("state", "outcome"),
-    [(ACTIVE, UNKNOWN), (ABORTED, DID_NOT_HAPPEN), (UNDECIDED, UNKNOWN), (COMMITTED, HAPPENED)],
+    [
+        (TxnState.ACTIVE, TxnOutcome.UNKNOWN),
+        (TxnState.ABORTED, TxnOutcome.DID_NOT_HAPPEN),
+        (TxnState.UNDECIDED, TxnOutcome.UNKNOWN),
+        (TxnState.COMMITTED, TxnOutcome.HAPPENED),
+    ],
 )
 def test_the_originating_gateway_is_asked_if_the_commit_group_has_no_decision(state: str, outcome: str) -> None:
     lookup = LookupHarness()
-    lookup.commit_group_responds(UNDECIDED)
+    lookup.commit_group_responds(TxnState.UNDECIDED)
     assert lookup.responses == []
     lookup.gateway_responds(state, "in words")
     assert lookup.responses == [TxnStatus(TEXT, state, outcome, 0, "in words", known_since=7)]
 
 
-@pytest.mark.parametrize("state", [COMMITTED, ABORTED, ACTIVE, "expired"])
+@pytest.mark.parametrize("state", [TxnState.COMMITTED, TxnState.ABORTED, TxnState.ACTIVE, "expired"])
 def test_a_status_that_the_commit_group_knows_needs_no_gateway(state: str) -> None:
     lookup = LookupHarness()
     lookup.commit_group_responds(state, 5)
@@ -104,7 +109,7 @@ def test_a_status_that_the_commit_group_knows_needs_no_gateway(state: str) -> No
 @pytest.mark.parametrize(("is_connected", "ticks"), [(False, 1), (True, GATEWAY_TICKS)])
 def test_a_lookup_gives_up_on_an_unreachable_gateway(is_connected: bool, ticks: int) -> None:
     lookup = LookupHarness()
-    lookup.commit_group_responds(UNDECIDED)
+    lookup.commit_group_responds(TxnState.UNDECIDED)
     if not is_connected:
         lookup.host.connected.remove(2)
     lookup.wait(ticks - 1)
@@ -112,12 +117,12 @@ def test_a_lookup_gives_up_on_an_unreachable_gateway(is_connected: bool, ticks: 
     lookup.wait(1)
     (status,) = lookup.responses
     assert isinstance(status, TxnStatus)
-    assert status.state == UNDECIDED
+    assert status.state == TxnState.UNDECIDED
     assert "n2, which issued the id" in status.reason
     assert "fence it" in status.reason
 
 
-@pytest.mark.parametrize("state", [ACTIVE, ABORTED, UNDECIDED])
+@pytest.mark.parametrize("state", [TxnState.ACTIVE, TxnState.ABORTED, TxnState.UNDECIDED])
 def test_a_fence_goes_to_the_originating_gateway_and_then_to_the_commit_group(state: str) -> None:
     lookup = LookupHarness(fence=True)
     assert lookup.host.to_leaders == []
@@ -125,17 +130,19 @@ def test_a_fence_goes_to_the_originating_gateway_and_then_to_the_commit_group(st
     (request,) = lookup.host.to_leaders
     assert request.fence
     assert lookup.states == []
-    lookup.commit_group_responds(ABORTED)
-    assert lookup.states == [ABORTED]
+    lookup.commit_group_responds(TxnState.ABORTED)
+    assert lookup.states == [TxnState.ABORTED]
     lookup.wait(100)
     assert (len(lookup.host.sent), len(lookup.host.to_leaders)) == (1, 1)
 
 
-@pytest.mark.parametrize(("at_commit_group", "expected"), [(UNDECIDED, COMMITTED), (ABORTED, ABORTED)])
+@pytest.mark.parametrize(
+    ("at_commit_group", "expected"), [(TxnState.UNDECIDED, TxnState.COMMITTED), (TxnState.ABORTED, TxnState.ABORTED)]
+)
 def test_a_fence_does_not_abort_a_committed_read_only_transaction(at_commit_group: str, expected: str) -> None:
     """The exception is a transaction that was fenced earlier, while its gateway was unreachable."""
     lookup = LookupHarness(fence=True)
-    lookup.gateway_responds(COMMITTED, "it only read", fenced=True)
+    lookup.gateway_responds(TxnState.COMMITTED, "it only read", fenced=True)
     (request,) = lookup.host.to_leaders
     assert not request.fence
     lookup.commit_group_responds(at_commit_group)
@@ -152,8 +159,8 @@ def test_a_fence_proceeds_if_the_gateway_does_not_answer(is_connected: bool, tic
     lookup.wait(1)
     (request,) = lookup.host.to_leaders
     assert request.fence
-    lookup.commit_group_responds(ABORTED)
-    assert lookup.states == [ABORTED]
+    lookup.commit_group_responds(TxnState.ABORTED)
+    assert lookup.states == [TxnState.ABORTED]
 
 
 def test_a_fence_that_has_little_time_spends_it_on_the_commit_group() -> None:
@@ -172,7 +179,7 @@ def forwarder(host: FakeHost) -> Forwarder:
     return Forwarder(host, on_request)  # type: ignore[arg-type]
 
 
-@pytest.mark.parametrize("op", [RUN, COMMIT])
+@pytest.mark.parametrize("op", [TxnOp.RUN, TxnOp.COMMIT])
 def test_a_request_for_a_disconnected_holder_is_refused_at_once(op: int) -> None:
     host = FakeHost()
     responses = []
@@ -180,12 +187,12 @@ def test_a_request_for_a_disconnected_holder_is_refused_at_once(op: int) -> None
     forwarder(host).forward(2, TxnRequest(0, TEXT, op, timeout_ms=60_000), responses.append)
     (error,) = responses
     assert isinstance(error, Unavailable)
-    assert (error.info.outcome, error.info.retryable, error.info.transaction) == (DID_NOT_HAPPEN, True, TEXT)
+    assert (error.info.outcome, error.info.retryable, error.info.transaction) == (TxnOutcome.DID_NOT_HAPPEN, True, TEXT)
     assert "n2, which holds the transaction, is not connected to n1" in str(error)
     assert host.sent == []
 
 
-@pytest.mark.parametrize(("op", "kind"), [(RUN, Unavailable), (COMMIT, OutcomeUnknown)])
+@pytest.mark.parametrize(("op", "kind"), [(TxnOp.RUN, Unavailable), (TxnOp.COMMIT, OutcomeUnknown)])
 def test_a_forwarded_request_fails_soon_after_the_holder_disconnects(op: int, kind: type[StoreError]) -> None:
     host = FakeHost()
     responses = []
@@ -206,7 +213,7 @@ def test_a_forwarded_request_survives_a_quick_reconnect() -> None:
     host = FakeHost()
     responses = []
     proxy = forwarder(host)
-    proxy.forward(2, TxnRequest(0, TEXT, RUN, timeout_ms=60_000), responses.append)
+    proxy.forward(2, TxnRequest(0, TEXT, TxnOp.RUN, timeout_ms=60_000), responses.append)
     host.connected.remove(2)
     for ticks in range(RESEND_TICKS):
         host.connected |= {2} if ticks == RESEND_TICKS - 2 else set()
@@ -234,7 +241,7 @@ def test_a_slow_call_runs_once_however_many_others_end_meanwhile() -> None:
     host = FakeHost()
     callbacks: list[Any] = []
     holder = Forwarder(host, lambda message, callback: callbacks.append(callback))  # type: ignore[arg-type]
-    slow, *others = (ForwardRequest(number, 2, TxnRequest(0, TEXT, RUN)) for number in range(MAX_RESPONSES + 2))
+    slow, *others = (ForwardRequest(number, 2, TxnRequest(0, TEXT, TxnOp.RUN)) for number in range(MAX_RESPONSES + 2))
     holder.on_request(slow)
     for other in others:
         holder.on_request(other)

@@ -19,7 +19,7 @@ from txstore.client.connection import Connection as ClientConnection
 from txstore.client.threads import BlockingEnvironment, run
 from txstore.errors import AuthenticationFailed
 from txstore.protocol.codec import Codec
-from txstore.protocol.credentials import CLIENT, NODE
+from txstore.protocol.credentials import CredentialRole
 from txstore.protocol.frames import LENGTH_BYTES, WIRE_VERSION, encode_frame
 from txstore.protocol.handshake import (
     Introduction,
@@ -61,7 +61,7 @@ class Node:
         handler.emit = lambda record: self._record(self.log_lines, record.getMessage())  # type: ignore[method-assign]
         log.addHandler(handler)
         options: dict[str, Any] = {
-            "credential": lambda: bundle(SECRETS[NODE]),
+            "credential": lambda: bundle(SECRETS[CredentialRole.NODE]),
             "check_revocation": lambda certificate: None,
             "addresses": {number: ("127.0.0.1", port) for number, port in self.ports.items()},
             "limits": FAST_RETRY,
@@ -134,7 +134,7 @@ async def authenticate(node: Node, number: int = 0, secret: bytes = b"", **chang
 async def _shake_hands(
     port: int, number: int, secret: bytes = b"", **changes: Any
 ) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
-    context = bundle(secret or SECRETS[NODE if number else CLIENT]).dialling
+    context = bundle(secret or SECRETS[CredentialRole.NODE if number else CredentialRole.CLIENT]).dialling
     reader, writer = await asyncio.open_connection("127.0.0.1", port, ssl=context, limit=1 << 26)
     try:
         read_introduction(await _read_frame(reader))

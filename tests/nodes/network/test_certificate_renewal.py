@@ -9,7 +9,7 @@ import pytest
 from nodes.network import transport
 from tests.nodes.network.harness import RunAsync, authenticate, messages, running
 from tests.support.certificates import AUTHORITY, OTHER_AUTHORITY, SECRETS, bundle
-from txstore.protocol.credentials import NODE
+from txstore.protocol.credentials import CredentialRole
 from txstore.server.config.authority import Subject
 
 
@@ -20,9 +20,9 @@ def check_often(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def test_nodes_renew_their_connections_and_lose_nobody(run_async: RunAsync) -> None:
     async def scenario() -> None:
-        current = SECRETS[NODE]
+        current = SECRETS[CredentialRole.NODE]
         async with running(3, credential=lambda: bundle(current)) as nodes:
-            current = AUTHORITY.issue(Subject(NODE)).encode()
+            current = AUTHORITY.issue(Subject(CredentialRole.NODE)).encode()
             for node in nodes:
                 await node.until(lambda node=node: min(map(node.up.count, node.up)) >= 2)  # type: ignore[misc]
             for number, node in enumerate(nodes, start=1):
@@ -37,10 +37,10 @@ def test_nodes_renew_their_connections_and_lose_nobody(run_async: RunAsync) -> N
 @pytest.mark.parametrize("number", [0, 2])
 def test_a_connection_with_a_retired_authority_is_closed(run_async: RunAsync, number: int) -> None:
     async def scenario() -> None:
-        current = SECRETS[NODE]
+        current = SECRETS[CredentialRole.NODE]
         async with running(1, credential=lambda: bundle(current)) as (n1,):
             writer = await authenticate(n1, number)
-            current = OTHER_AUTHORITY.issue(Subject(NODE)).encode()
+            current = OTHER_AUTHORITY.issue(Subject(CredentialRole.NODE)).encode()
             await n1.until(lambda: any("no longer trusted" in line for line in n1.log_lines))
             writer.close()
 

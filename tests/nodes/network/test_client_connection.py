@@ -19,7 +19,7 @@ from txstore.client.aio import AsyncioEnvironment
 from txstore.client.connection import Connection, EndOfStream, Unreachable
 from txstore.client.threads import BlockingEnvironment, run
 from txstore.errors import AuthenticationFailed
-from txstore.protocol.credentials import CLIENT
+from txstore.protocol.credentials import CredentialRole
 from txstore.server.config.authority import SERVER, Subject
 
 
@@ -64,7 +64,7 @@ def test_connection_errors_say_what_went_wrong(run_async: RunAsync, new_adapter:
         async with running(1) as (n1,):
             port = n1.transport.port
             with pytest.raises(AuthenticationFailed, match="does not trust the authority"):
-                await adapter.open(port, forged(CLIENT))
+                await adapter.open(port, forged(CredentialRole.CLIENT))
             client = await adapter.open(port)
             with pytest.raises(TimeoutError, match="gave no answer in time"):
                 await adapter.do(client.receive(0.01))
@@ -147,7 +147,7 @@ def test_a_client_gives_up_on_a_server_that_is_not_a_node(
     run_async(scenario)
 
 
-@pytest.mark.parametrize("role", [CLIENT, SERVER])
+@pytest.mark.parametrize("role", [CredentialRole.CLIENT, SERVER])
 def test_no_other_certificate_of_the_cluster_passes_for_a_node(run_async: RunAsync, role: str) -> None:
     async def scenario() -> None:
         impostor = bundle(AUTHORITY.issue(Subject(role)).encode())

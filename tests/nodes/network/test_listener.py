@@ -26,7 +26,7 @@ from tests.nodes.network.harness import (
 )
 from tests.support.certificates import AUTHORITY
 from txstore.client.connection import Unreachable
-from txstore.protocol.credentials import APPLICATION
+from txstore.protocol.credentials import CredentialRole
 from txstore.protocol.handshake import TemporaryRefusal
 from txstore.server.config.authority import Subject
 
@@ -78,7 +78,7 @@ def test_a_client_over_the_limit_is_refused_until_another_disconnects(run_async:
 def test_an_application_leaves_connections_for_others(run_async: RunAsync) -> None:
     async def scenario() -> None:
         async with running(1, limits=LOW_LIMITS) as (n1,):
-            secret = AUTHORITY.issue(Subject(APPLICATION, "shop")).encode()
+            secret = AUTHORITY.issue(Subject(CredentialRole.APPLICATION, "shop")).encode()
             writer = await authenticate(n1, secret=secret)
             with pytest.raises(TemporaryRefusal, match="of this application"):
                 await authenticate(n1, secret=secret)

@@ -10,17 +10,9 @@ import pytest
 import uvloop
 
 from nodes.network.transport import Connection, ConnectionLimits
-from tests.nodes.network.harness import (
-    Node,
-    RunAsync,
-    authenticate,
-    free_ports,
-    messages,
-    requests,
-    running,
-)
+from tests.nodes.network.harness import Node, RunAsync, authenticate, free_ports, messages, requests, running
 from tests.support.waiting import eventually_async
-from txstore.protocol.credentials import CLIENT, NODE
+from txstore.protocol.credentials import CredentialRole
 from txstore.protocol.frames import encode_frame
 
 
@@ -70,8 +62,8 @@ def test_queued_messages_leave_in_one_write_and_clients_come_first(
 
     run_async(scenario)
     assert [(role, output[1::2]) for role, output in flushed] == [
-        (CLIENT, [b"named"]),
-        (NODE, [messages.encode([1]), messages.encode([2])]),
+        (CredentialRole.CLIENT, [b"named"]),
+        (CredentialRole.NODE, [messages.encode([1]), messages.encode([2])]),
     ]
 
 

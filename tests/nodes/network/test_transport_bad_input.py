@@ -26,7 +26,7 @@ from tests.nodes.network.harness import (
 )
 from tests.support.certificates import AUTHORITY, forged
 from tests.support.waiting import TIMEOUT_S
-from txstore.protocol.credentials import CLIENT, NODE
+from txstore.protocol.credentials import CredentialRole
 from txstore.protocol.frames import MAX_CLIENT_BYTES, encode_frame
 from txstore.server.config.authority import SERVER, Subject
 
@@ -34,9 +34,9 @@ from txstore.server.config.authority import SERVER, Subject
 @pytest.mark.parametrize(
     ("number", "changes", "reason"),
     [
-        (2, {"secret": forged(NODE)}, "not trust"),
-        (0, {"secret": forged(CLIENT)}, "not trust"),
-        (0, {"secret": AUTHORITY.issue(Subject(CLIENT), timedelta(hours=-1)).encode()}, "has expired"),
+        (2, {"secret": forged(CredentialRole.NODE)}, "not trust"),
+        (0, {"secret": forged(CredentialRole.CLIENT)}, "not trust"),
+        (0, {"secret": AUTHORITY.issue(Subject(CredentialRole.CLIENT), timedelta(hours=-1)).encode()}, "has expired"),
         (0, {"secret": AUTHORITY.issue(Subject(SERVER)).encode()}, "certificate"),
         (0, {"secret": AUTHORITY.issue(Subject("printer")).encode()}, "must name one of these roles"),
         (2, {"cluster": b"cluster 2"}, "another cluster"),

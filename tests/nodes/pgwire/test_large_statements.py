@@ -21,7 +21,7 @@ from tests.support.waiting import TIMEOUT_MS, eventually, from_all_nodes
 from txstore.errors import BadRequest, TooLarge, TransactionAborted
 from txstore.protocol.ids import MAX_USER
 from txstore.protocol.requests import MAX_TIMEOUT_MS, SPOOLED, Request, Statement
-from txstore.protocol.workload import LOADING
+from txstore.protocol.workload import RequestState
 
 LIMITS = (
     "nodes.core.txn.participant.row_locks:MAX_ROW_LOCKS=220",
@@ -292,7 +292,7 @@ def test_a_later_page_whose_row_joins_too_many_others_is_spooled(server, both):
 def test_a_load_shows_its_progress_and_can_be_cancelled(server):
     def cancel_if_listed(rows):
         for each in client.running().running:
-            if each.state == LOADING:
+            if each.state == RequestState.LOADING:
                 assert each.rows_written == rows - 10  # the first batch only names the load
                 client.cancel(each.id)
 

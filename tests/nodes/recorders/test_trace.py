@@ -14,17 +14,7 @@ from nodes.recorders import trace as traces
 from nodes.recorders.trace import AttemptRecord, TraceRecorder
 from nodes.reports.transactions import FIRST_PAGE, rank
 from txstore.protocol import ids
-from txstore.protocol.requests import (
-    ABORTED,
-    ACTIVE,
-    COMMITTED,
-    NEWEST,
-    SLOW,
-    UNDECIDED,
-    Statement,
-    TraceStep,
-    TxnSummary,
-)
+from txstore.protocol.requests import Statement, TraceStep, TxnFilter, TxnState, TxnSummary
 
 NODE = 2
 SECRET = "Grace Hopper"
@@ -55,11 +45,11 @@ class Node:
         return self.trace.transactions(which, limit, FIRST_PAGE)
 
     def attempt(
-        self, counter: int, took_us: int = 0, state: str = COMMITTED, statements: Any = STATEMENTS
+        self, counter: int, took_us: int = 0, state: str = TxnState.COMMITTED, statements: Any = STATEMENTS
     ) -> AttemptRecord:
         record = self.trace.begin(txn_of(counter), 1, ["s1", "s2"], statements, None)
         self.clock.now += took_us
-        if state != ACTIVE:
+        if state != TxnState.ACTIVE:
             self.trace.end(record, state)
         return record
 
@@ -75,11 +65,11 @@ def counters(found: list[Any]) -> list[int]:
 
 def test_an_attempt_is_reported_with_its_statements_but_not_their_values(node: Node) -> None:
     node.attempt(1)
-    (reported,) = node.listed(NEWEST)
+    (reported,) = node.listed(TxnFilter.NEWEST)
     assert (reported.id, reported.gateway, reported.state, reported.shards) == (
         ids.to_text(txn_of(1)),
         NODE,
-        COMMITTED,
+        TxnState.COMMITTED,
         ["s1", "s2"],
     )
     assert [(one.sql, one.params) for one in reported.statements] == [(STATEMENTS[0].sql, ["text", "integer"])]
@@ -89,35 +79,35 @@ def test_an_attempt_is_reported_with_its_statements_but_not_their_values(node: N
 def test_named_parameters_and_every_type_of_value_have_a_type(node: Node) -> None:
     values = {"a": 1, "b": "x", "c": True, "d": None, "e": 1.5, "f": b"x", "g": [1], "h": {}}
     node.attempt(1, statements=[Statement("SELECT :a", values)])
-    (reported,) = node.listed(NEWEST)
+    (reported,) = node.listed(TxnFilter.NEWEST)
     assert reported.statements[0].params == ["integer", "text", "boolean", "null", "number", "bytes", "list", "object"]
 
 
 def test_a_large_request_keeps_its_first_statements_and_counts_the_rest(node: Node) -> None:
     node.attempt(1, statements=[Statement("x" * 100_000, list(range(500)))] * 1_000)
-    (reported,) = node.listed(NEWEST)
+    (reported,) = node.listed(TxnFilter.NEWEST)
     assert (len(reported.statements), reported.omitted) == (traces.STATEMENTS_KEPT, 1_000 - traces.STATEMENTS_KEPT)
     assert len(reported.statements[0].sql) == traces.STATEMENT_CHARACTERS
     assert len(reported.statements[0].params) == traces.PARAMS_KEPT
 
 
 def test_statements_that_come_one_by_one_are_added(node: Node) -> None:
-    record = node.attempt(1, state=ACTIVE)
+    record = node.attempt(1, state=TxnState.ACTIVE)
     record.add_statements([Statement("COMMIT AND CHAIN")])
-    (reported,) = node.listed(NEWEST)
+    (reported,) = node.listed(TxnFilter.NEWEST)
     assert [one.sql for one in reported.statements] == [STATEMENTS[0].sql, "COMMIT AND CHAIN"]
-    assert (reported.state, reported.ended_us, reported.duration_us) == (ACTIVE, 0, 0)
+    assert (reported.state, reported.ended_us, reported.duration_us) == (TxnState.ACTIVE, 0, 0)
 
 
 def test_the_newest_are_bounded_and_an_evicted_attempt_can_still_end(node: Node) -> None:
-    active = node.attempt(1, state=ACTIVE)
+    active = node.attempt(1, state=TxnState.ACTIVE)
     for counter in range(2, traces.NEWEST_KEPT + 2):
         node.attempt(counter)
-    assert counters(node.listed(NEWEST)) == list(range(2, traces.NEWEST_KEPT + 2))
+    assert counters(node.listed(TxnFilter.NEWEST)) == list(range(2, traces.NEWEST_KEPT + 2))
     node.trace.record_gateway_event(TraceEvent.VOTED, active.txn, "s1")
     node.clock.now += 10**6
-    node.trace.end(active, COMMITTED)
-    assert 1 in counters(node.listed(SLOW))
+    node.trace.end(active, TxnState.COMMITTED)
+    assert 1 in counters(node.listed(TxnFilter.SLOW))
 
 
 def test_the_slowest_are_kept_when_many_fast_ones_follow(node: Node) -> None:
@@ -125,7 +115,7 @@ def test_the_slowest_are_kept_when_many_fast_ones_follow(node: Node) -> None:
         node.attempt(counter, took_us=50_000 + counter)
     for counter in range(10_000, 10_000 + 2 * traces.NEWEST_KEPT):
         node.attempt(counter, took_us=10)
-    assert counters(node.listed(SLOW)) == list(range(1, traces.SLOW_KEPT + 1))
+    assert counters(node.listed(TxnFilter.SLOW)) == list(range(1, traces.SLOW_KEPT + 1))
     slow, found = node.trace.find(txn_of(7))
     assert slow is not None
     assert slow.duration_us > 50_000
@@ -137,22 +127,24 @@ def test_old_slow_attempts_make_room_for_recent_ones(node: Node) -> None:
     for counter in (2, 3):
         node.clock.now += traces.SLOW_KEPT_US
         node.attempt(counter, took_us=10)
-    assert counters(node.listed(SLOW)) == [2, 3]
+    assert counters(node.listed(TxnFilter.SLOW)) == [2, 3]
 
 
 def test_the_aborted_are_kept_with_their_cause_and_bounded(node: Node) -> None:
     for counter in range(traces.ABORTED_KEPT + 5):
         record = node.trace.begin(txn_of(counter), 2, ["s1"], STATEMENTS, None)
-        node.trace.end(record, ABORTED, code="conflict", cause="was wounded")
-    found = node.listed(ABORTED)
+        node.trace.end(record, TxnState.ABORTED, code="conflict", cause="was wounded")
+    found = node.listed(TxnFilter.ABORTED)
     assert counters(found) == list(range(5, traces.ABORTED_KEPT + 5))
-    assert {(one.state, one.code, one.cause, one.attempt) for one in found} == {(ABORTED, "conflict", "was wounded", 2)}
+    assert {(one.state, one.code, one.cause, one.attempt) for one in found} == {
+        (TxnState.ABORTED, "conflict", "was wounded", 2)
+    }
 
 
-@pytest.mark.parametrize("which", [NEWEST, SLOW, ABORTED])
+@pytest.mark.parametrize("which", [TxnFilter.NEWEST, TxnFilter.SLOW, TxnFilter.ABORTED])
 def test_a_page_starts_after_the_cursor(node: Node, which: str) -> None:
     for counter, took_us in enumerate((500, 100, 900, 300, 700)):
-        node.attempt(counter, took_us, ABORTED)
+        node.attempt(counter, took_us, TxnState.ABORTED)
     every = node.listed(which)
     assert [rank(one, which) for one in every] == sorted((rank(one, which) for one in every), reverse=True)
     assert node.listed(which, 2) == every[:2]
@@ -160,16 +152,16 @@ def test_a_page_starts_after_the_cursor(node: Node, which: str) -> None:
 
 
 def test_an_attempt_links_to_its_retry(node: Node) -> None:
-    first = node.attempt(1, state=ABORTED)
+    first = node.attempt(1, state=TxnState.ABORTED)
     node.trace.begin(txn_of(2), 2, ["s1"], STATEMENTS, first)
-    reported = {one.id: one.retried_as for one in node.listed(NEWEST)}
+    reported = {one.id: one.retried_as for one in node.listed(TxnFilter.NEWEST)}
     assert reported == {ids.to_text(txn_of(1)): ids.to_text(txn_of(2)), ids.to_text(txn_of(2)): ""}
 
 
 def test_an_unknown_outcome_is_reported_as_undecided(node: Node) -> None:
-    node.trace.end(node.attempt(1, state=ACTIVE), UNDECIDED, code="outcome_unknown")
-    (reported,) = node.listed(NEWEST)
-    assert (reported.state, reported.code) == (UNDECIDED, "outcome_unknown")
+    node.trace.end(node.attempt(1, state=TxnState.ACTIVE), TxnState.UNDECIDED, code="outcome_unknown")
+    (reported,) = node.listed(TxnFilter.NEWEST)
+    assert (reported.state, reported.code) == (TxnState.UNDECIDED, "outcome_unknown")
 
 
 # -- steps
@@ -178,7 +170,7 @@ def test_an_unknown_outcome_is_reported_as_undecided(node: Node) -> None:
 def test_steps_of_the_gateway_and_of_this_nodes_groups_are_found_by_id(node: Node) -> None:
     txn = txn_of(1)
     other = txn_of(2)
-    node.attempt(1, state=ACTIVE)
+    node.attempt(1, state=TxnState.ACTIVE)
     node.trace.record_gateway_event(TraceEvent.SENT, txn, "s1", 3)
     node.trace.add_event(TraceEvent.ARRIVED, other, "s1", 1)
     node.trace.add_event(TraceEvent.LOCK_WAIT, txn, "s1", other)
@@ -235,7 +227,7 @@ def test_annotations_of_programs_are_bounded_and_evict_no_events_of_the_node(nod
 
 
 def test_aborted_and_slow_attempts_become_notable_a_second_after_their_end(node: Node) -> None:
-    aborted = node.attempt(1, state=ABORTED)
+    aborted = node.attempt(1, state=TxnState.ABORTED)
     assert node.trace.take_notable() is None
     node.clock.now += traces.NOTABLE_AFTER_US
     assert node.trace.take_notable() is aborted
@@ -253,7 +245,7 @@ def test_aborted_and_slow_attempts_become_notable_a_second_after_their_end(node:
 
 
 def test_fetched_steps_outlast_the_ring_buffers(node: Node) -> None:
-    record = node.attempt(1, state=ABORTED)
+    record = node.attempt(1, state=TxnState.ABORTED)
     record.remote_steps = [TraceStep(1_000_005, 3, "s1", TraceEvent.PREPARED, {"term": 1, "slot": 9})]
     for number in range(traces.RING_EVENTS):
         node.trace.add_event(TraceEvent.ARRIVED, txn_of(number + 100), "s1", 1)
@@ -262,7 +254,7 @@ def test_fetched_steps_outlast_the_ring_buffers(node: Node) -> None:
 
 
 def test_the_steps_of_one_attempt_are_bounded(node: Node) -> None:
-    node.attempt(1, state=ACTIVE)
+    node.attempt(1, state=TxnState.ACTIVE)
     for _ in range(3 * traces.STEPS_KEPT):
         node.trace.record_gateway_event(TraceEvent.SENT, txn_of(1), "s1", 3)
     assert len(node.trace.find(txn_of(1))[1]) == traces.STEPS_KEPT
@@ -272,7 +264,7 @@ def test_a_rare_statement_outlasts_any_number_of_common_ones_but_rare_ones_are_b
     trace = Node().trace
 
     def commit(number: int, sql: str) -> None:
-        trace.end(trace.begin(txn_of(number), 1, ["s1"], [Statement(sql)], None), COMMITTED, commit_ts=number)
+        trace.end(trace.begin(txn_of(number), 1, ["s1"], [Statement(sql)], None), TxnState.COMMITTED, commit_ts=number)
 
     for number in range(1, 5_000):
         commit(number, "by hand" if number == 500 else "common")

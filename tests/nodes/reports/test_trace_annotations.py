@@ -12,7 +12,7 @@ from nodes.recorders.trace import TraceRecorder
 from nodes.reports.trace_annotations import LAST_US, MAX_CHARACTERS
 from nodes.runtime.clients import ClientHandler
 from txstore.protocol import ids
-from txstore.protocol.credentials import CLIENT
+from txstore.protocol.credentials import CredentialRole
 from txstore.protocol.messages import AnnotateRequest, AnnotateResponse, ErrorResponse
 from txstore.protocol.requests import MAX_ANNOTATIONS, TraceAnnotation, TraceStep
 
@@ -30,7 +30,7 @@ class Node:
     """A node together with one client connection."""
 
     is_open = True
-    role = CLIENT
+    role = CredentialRole.CLIENT
 
     def __init__(self) -> None:
         self.trace = TraceRecorder(2, lambda: 1)

@@ -10,17 +10,7 @@ from nodes.messages import NodeTraceResponse, NodeTransactionsResponse
 from nodes.reports import transactions
 from tests.support.samples import transaction
 from txstore.errors import BadRequest
-from txstore.protocol.requests import (
-    ABORTED,
-    COMMITTED,
-    IN_DOUBT,
-    NEWEST,
-    SLOW,
-    UNDECIDED,
-    TraceStep,
-    TxnStatus,
-    TxnSummary,
-)
+from txstore.protocol.requests import TraceStep, TxnFilter, TxnState, TxnStatus, TxnSummary
 
 
 def response(*found: TxnSummary, since_us: int = 1) -> NodeTransactionsResponse:
@@ -44,7 +34,7 @@ def all_pages(answers: dict[int, list[TxnSummary]], which: str, limit: int) -> l
 
 
 @pytest.mark.parametrize("limit", [1, 2, 3, 7, 100])
-@pytest.mark.parametrize("which", [NEWEST, SLOW, ABORTED, IN_DOUBT])
+@pytest.mark.parametrize("which", [TxnFilter.NEWEST, TxnFilter.SLOW, TxnFilter.ABORTED, TxnFilter.IN_DOUBT])
 def test_pages_hold_everything_once_and_in_one_order(which: str, limit: int) -> None:
     nodes = {
         node: [transaction(n, begun_us=1 + n // 2, took_us=1 + n % 3, node=node, time=n // 2) for n in range(4)]
@@ -60,7 +50,7 @@ def test_pages_hold_everything_once_and_in_one_order(which: str, limit: int) -> 
 def test_lists_start_with_the_newest_the_slowest_or_the_longest_in_doubt() -> None:
     early_slow = transaction(1, begun_us=10, took_us=900, time=1)
     late_fast = transaction(2, begun_us=20, time=2)
-    for which, first in ((NEWEST, late_fast), (SLOW, early_slow), (IN_DOUBT, early_slow)):
+    for which, first in ((TxnFilter.NEWEST, late_fast), (TxnFilter.SLOW, early_slow), (TxnFilter.IN_DOUBT, early_slow)):
         page = transactions.merged({1: response(late_fast, early_slow)}, [1], which, 1, "")
         assert page.transactions == [first]
 
@@ -68,25 +58,34 @@ def test_lists_start_with_the_newest_the_slowest_or_the_longest_in_doubt() -> No
 def test_a_transaction_in_doubt_on_several_shards_is_one_row() -> None:
     def waiting(shard: str, age_ms: int) -> TxnSummary:
         one = transaction(1, begun_us=1_000_000 - age_ms)
-        one.state = UNDECIDED
+        one.state = TxnState.UNDECIDED
         one.in_doubt = {shard: age_ms}
         return one
 
     page = transactions.merged(
-        {1: response(waiting("s1", 30)), 2: response(waiting("s4", 50))}, [1, 2], IN_DOUBT, 10, ""
+        {1: response(waiting("s1", 30)), 2: response(waiting("s4", 50))}, [1, 2], TxnFilter.IN_DOUBT, 10, ""
     )
     (one,) = page.transactions
     assert (one.in_doubt, one.begun_us) == ({"s1": 30, "s4": 50}, 1_000_000 - 50)
 
 
 def test_a_page_names_the_silent_nodes_and_how_far_back_the_others_remember() -> None:
-    page = transactions.merged({1: response(since_us=40), 3: response(since_us=70)}, [1, 2, 3], NEWEST, 10, "")
+    page = transactions.merged(
+        {1: response(since_us=40), 3: response(since_us=70)}, [1, 2, 3], TxnFilter.NEWEST, 10, ""
+    )
     assert (page.unreachable, page.since_us, page.next) == ([2], {1: 40, 3: 70}, "")
 
 
 @pytest.mark.parametrize(
     ("which", "limit", "after"),
-    [("fastest", 10, ""), (NEWEST, 0, ""), (NEWEST, 201, ""), (NEWEST, 10, "x"), (NEWEST, 10, "1.t1"), (SLOW, 1, ".")],
+    [
+        ("fastest", 10, ""),
+        (TxnFilter.NEWEST, 0, ""),
+        (TxnFilter.NEWEST, 201, ""),
+        (TxnFilter.NEWEST, 10, "x"),
+        (TxnFilter.NEWEST, 10, "1.t1"),
+        (TxnFilter.SLOW, 1, "."),
+    ],
 )
 def test_an_invalid_filter_limit_or_cursor_is_refused(which: str, limit: int, after: str) -> None:
     with pytest.raises(BadRequest):
@@ -94,8 +93,8 @@ def test_an_invalid_filter_limit_or_cursor_is_refused(which: str, limit: int, af
 
 
 def test_a_valid_cursor_is_accepted() -> None:
-    transactions.check(NEWEST, 200, f"17.{transaction(1).id}")
-    transactions.check(IN_DOUBT, 1, f"-17.{transaction(1).id}")
+    transactions.check(TxnFilter.NEWEST, 200, f"17.{transaction(1).id}")
+    transactions.check(TxnFilter.IN_DOUBT, 1, f"-17.{transaction(1).id}")
 
 
 def test_steps_of_all_nodes_are_sorted_by_time() -> None:
@@ -104,7 +103,7 @@ def test_steps_of_all_nodes_are_sorted_by_time() -> None:
         2: NodeTraceResponse(0, None, [TraceStep(30, 2, "s1", "prepared"), TraceStep(10, 2, "s1", "arrived")], 5),
         1: NodeTraceResponse(0, one, [TraceStep(9, 1, "", "begun"), TraceStep(40, 1, "", "answered")], 7),
     }
-    status = TxnStatus(one.id, COMMITTED, "happened", 99)
+    status = TxnStatus(one.id, TxnState.COMMITTED, "happened", 99)
     trace = transactions.merged_trace(one.id, status, responses, [1, 2, 3])
     assert [step.at_us for step in trace.steps] == [9, 10, 30, 40]
     assert (trace.transaction, trace.status, trace.unreachable, trace.since_us) == (one, status, [3], {1: 7, 2: 5})

@@ -19,15 +19,8 @@ from nodes.runtime.clients import ClientHandler
 from tests.support.samples import nested
 from txstore.errors import ErrorInfo, StoreError, Unavailable
 from txstore.protocol import ids
-from txstore.protocol.credentials import CLIENT
-from txstore.protocol.messages import (
-    AttemptStarted,
-    ErrorResponse,
-    ExecuteRequest,
-    NodeList,
-    StatusRequest,
-    TxnRequest,
-)
+from txstore.protocol.credentials import CredentialRole
+from txstore.protocol.messages import AttemptStarted, ErrorResponse, ExecuteRequest, NodeList, StatusRequest, TxnRequest
 from txstore.protocol.requests import MAX_DEPTH, Reply, Request, Statement
 
 SECRET = b"the secret of priorities"
@@ -37,7 +30,7 @@ REPLY = Reply("t1", "committed", 7, 1, ["s1"], [])
 class FakeConnection:
     """A client's connection."""
 
-    def __init__(self, is_open: bool, role: str = CLIENT) -> None:
+    def __init__(self, is_open: bool, role: str = CredentialRole.CLIENT) -> None:
         self.is_open = is_open
         self.role = role
         self.sent: list[bytes] = []

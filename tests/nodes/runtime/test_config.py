@@ -10,7 +10,7 @@ from nodes.core.locality import Locality
 from nodes.core.replicated_log import TICK_MS, Timing
 from nodes.runtime.config import VARIABLES, Config, ConfigError, from_environment, load
 from tests.support.certificates import SECRETS
-from txstore.protocol.credentials import FILES, NODE
+from txstore.protocol.credentials import FILES, CredentialRole
 
 FILE = """\
 node = 2
@@ -74,7 +74,7 @@ def test_the_election_timeout_can_only_be_raised(file: Path) -> None:
 
 
 def test_a_plain_secret_is_refused(file: Path) -> None:
-    file.with_name(FILES[NODE]).write_text("a secret of an earlier version")
+    file.with_name(FILES[CredentialRole.NODE]).write_text("a secret of an earlier version")
     with pytest.raises(ConfigError, match="node-secret: a credential is a PEM file"):
         load(file)
 

@@ -7,21 +7,21 @@ import pytest
 from nodes import grammar
 from nodes.grammar import Syntax, by_keywords, syntax_of
 from txstore.errors import BadRequest
-from txstore.protocol.classifier import DDL, READ, UTILITY, WRITE
+from txstore.protocol.classifier import CommandKind
 from txstore.protocol.lexer import tokenize
 
 
 def ddl(tag: str, **facts: bool) -> Syntax:
-    return Syntax(DDL, tag, is_supported_ddl=True, **facts)
+    return Syntax(CommandKind.DDL, tag, is_supported_ddl=True, **facts)
 
 
 STATEMENTS = {
-    "WITH update AS (SELECT 1) SELECT * FROM update": Syntax(READ, "SELECT"),
-    "WITH gone AS (DELETE FROM t RETURNING *) TABLE gone": Syntax(WRITE, "SELECT"),
-    "WITH delete AS (SELECT 1) INSERT INTO t TABLE delete": Syntax(WRITE, "INSERT 0"),
-    """VALUES ('{"DeleteStmt":')""": Syntax(READ, "SELECT"),
-    "SELECT t.into, substring(a FOR update) FROM t": Syntax(READ, "SELECT"),
-    "(SELECT * FROM (TABLE t FOR KEY SHARE) x)": Syntax(READ, "SELECT", locks_rows=True),
+    "WITH update AS (SELECT 1) SELECT * FROM update": Syntax(CommandKind.READ, "SELECT"),
+    "WITH gone AS (DELETE FROM t RETURNING *) TABLE gone": Syntax(CommandKind.WRITE, "SELECT"),
+    "WITH delete AS (SELECT 1) INSERT INTO t TABLE delete": Syntax(CommandKind.WRITE, "INSERT 0"),
+    """VALUES ('{"DeleteStmt":')""": Syntax(CommandKind.READ, "SELECT"),
+    "SELECT t.into, substring(a FOR update) FROM t": Syntax(CommandKind.READ, "SELECT"),
+    "(SELECT * FROM (TABLE t FOR KEY SHARE) x)": Syntax(CommandKind.READ, "SELECT", locks_rows=True),
     "(SELECT 1 INTO TEMP t) UNION SELECT 2": ddl("CREATE TABLE AS", creates_temporary=True),
     "CREATE TABLE temp (id int PRIMARY KEY) SHARD BY (id)": ddl("CREATE TABLE"),
     "CREATE TABLE pg_temp.t ()": ddl("CREATE TABLE", creates_temporary=True),
@@ -32,9 +32,9 @@ STATEMENTS = {
     "ALTER TABLE t ADD x int, OWNER TO keeper": ddl("ALTER TABLE", changes_owner=True),
     "ALTER FUNCTION f SET search_path FROM CURRENT": ddl("ALTER FUNCTION", keeps_search_path=True),
     "GRANT SELECT ON t TO app": ddl("GRANT", changes_privileges=True),
-    "GRANT clerks TO app": Syntax(UTILITY, "GRANT ROLE"),
-    "CREATE USER mapping": Syntax(UTILITY, "CREATE ROLE"),
-    "CREATE POLICY p ON t": Syntax(DDL, "CREATE POLICY"),
+    "GRANT clerks TO app": Syntax(CommandKind.UTILITY, "GRANT ROLE"),
+    "CREATE USER mapping": Syntax(CommandKind.UTILITY, "CREATE ROLE"),
+    "CREATE POLICY p ON t": Syntax(CommandKind.DDL, "CREATE POLICY"),
 }
 
 

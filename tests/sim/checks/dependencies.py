@@ -12,12 +12,12 @@ from typing import Any
 
 from monitoring.selfcheck.checker import history
 from monitoring.selfcheck.checker.dependencies import check as check_history
-from monitoring.selfcheck.checker.history import UNKNOWN_VALUE, TxnOutcome
+from monitoring.selfcheck.checker.history import UNKNOWN_VALUE
 from tests.sim.checks.reference_model import require
 from tests.sim.coverage import count
 from tests.sim.workloads.lists import INITIAL, STEP_NAMES
 from tests.sim.workloads.operations import Operation
-from txstore.errors import StoreError
+from txstore.errors import StoreError, TxnOutcome
 from txstore.protocol.requests import Reply
 
 CYCLES = "17 dependencies"

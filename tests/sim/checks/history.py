@@ -19,9 +19,9 @@ from tests.sim.checks.reference_model import ReferenceModel, ShardModel, require
 from tests.sim.coverage import count
 from tests.sim.env.timeline import MS
 from tests.sim.workloads.operations import Operation, Results, SerialState
-from txstore.errors import DID_NOT_HAPPEN, UNKNOWN, Conflict, StoreError
+from txstore.errors import Conflict, StoreError, TxnOutcome
 from txstore.protocol import ids
-from txstore.protocol.requests import ABORTED, COMMITTED, EXPIRED, Reply, TxnStatus
+from txstore.protocol.requests import Reply, TxnState, TxnStatus
 
 STRICT = "6 strict serializability"
 FOREVER = 1 << 63
@@ -46,12 +46,12 @@ def check_responses(model: ReferenceModel, operations: list[Operation]) -> None:
             require(strict, STRICT, f"{name} committed below a timestamp that was returned before it began")
         elif isinstance(response, Reply):
             require(not commits, "7 acknowledged", f"{name} was answered as read-only but is committed")
-        elif isinstance(response, StoreError) and response.info.outcome == DID_NOT_HAPPEN:
+        elif isinstance(response, StoreError) and response.info.outcome == TxnOutcome.DID_NOT_HAPPEN:
             require(not commits, "7 did not happen", f"{name} failed with {response.info.code} but is committed")
             _check_conflict(operation, response)
         elif isinstance(response, StoreError):
             require(
-                response.info.outcome == UNKNOWN,
+                response.info.outcome == TxnOutcome.UNKNOWN,
                 "7 acknowledged",
                 f"{name} failed with the outcome {response.info.outcome}",
             )
@@ -79,13 +79,13 @@ def _check_conflict(operation: Operation, response: StoreError) -> None:
 
 
 def check_status(model: ReferenceModel, txn: bytes, status: TxnStatus) -> None:
-    if status.state == COMMITTED:
+    if status.state == TxnState.COMMITTED:
         is_known = txn in model.committed or txn in model.unchanged or txn in model.read_only
         is_valid = is_known and model.committed.get(txn, 0) == status.commit_ts
         require(is_valid, "3 one decision", f"{txn.hex()} was reported as committed, but the log disagrees")
-    elif status.state == ABORTED:
+    elif status.state == TxnState.ABORTED:
         require(txn not in model.committed, "3 one decision", f"{txn.hex()} was reported as aborted but is committed")
-    elif status.state == EXPIRED:
+    elif status.state == TxnState.EXPIRED:
         horizons = [
             model.shards[group].watermarks.outcome_horizon
             if group in model.shards

@@ -16,9 +16,9 @@ from tests.sim.checks.reference_model import ReferenceModel, require
 from tests.sim.env.timeline import MS
 from tests.sim.workloads.idempotency import KeyHistory, KeyLookup
 from tests.sim.workloads.operations import Operation
-from txstore.errors import DID_NOT_HAPPEN, StoreError
+from txstore.errors import StoreError, TxnOutcome
 from txstore.protocol import ids
-from txstore.protocol.requests import ABORTED, COMMITTED, EXPIRED, Reply, TxnStatus
+from txstore.protocol.requests import Reply, TxnState, TxnStatus
 
 KEYS = "16 idempotency keys"
 
@@ -65,7 +65,7 @@ class _KeyChecker:
         response = operation.response
         if isinstance(response, Reply):
             self._check_reply(operation, response)
-        elif isinstance(response, StoreError) and response.info.outcome == DID_NOT_HAPPEN:
+        elif isinstance(response, StoreError) and response.info.outcome == TxnOutcome.DID_NOT_HAPPEN:
             self._check_refusal(operation, response)
 
     def _check_reply(self, operation: Operation, response: Reply) -> None:
@@ -108,16 +108,16 @@ class _KeyChecker:
             self._require(response.info.retryable, f"got an unexpected error for its status: {response.info}")
 
     def _check_status(self, request: KeyLookup, status: TxnStatus) -> None:
-        if status.state == COMMITTED:
+        if status.state == TxnState.COMMITTED:
             commits = [(ids.to_text(txn), ts) for ts, txn, _ in self.commits]
             self._require(
                 (status.transaction, status.commit_ts) in commits,
                 f"has a status with a wrong commit: {status.transaction}",
             )
-        elif status.state == EXPIRED:
+        elif status.state == TxnState.EXPIRED:
             self._require(0 < request.since <= status.known_since, "was reported as expired without a reason")
         else:
-            self._require(status.state == ABORTED, f"was reported as {status.state}")
+            self._require(status.state == TxnState.ABORTED, f"was reported as {status.state}")
             self._check_fenced(request)
 
     def _check_fenced(self, request: KeyLookup) -> None:

@@ -24,7 +24,7 @@ from tests.sim.checks.priorities import PriorityMonitor
 from tests.sim.checks.reference_model import ReferenceModel, Violation, require
 from tests.sim.workloads.operations import Operation
 from txstore.errors import StoreError
-from txstore.protocol.requests import COMMITTED, Reply
+from txstore.protocol.requests import Reply, TxnState
 
 if TYPE_CHECKING:
     from tests.sim.env.cluster import SimCluster, SimProcess
@@ -139,7 +139,7 @@ class InvariantMonitor:
         ended = gateway.interactive.on_ended
 
         def watched_end(txn: bytes, state: str, reason: str) -> None:
-            if state == COMMITTED:
+            if state == TxnState.COMMITTED:
                 self.model.read_only.add(txn)
             remember_outcome(txn, state, reason)
 

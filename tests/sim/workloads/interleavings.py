@@ -30,7 +30,7 @@ from tests.sim.env.cluster import SimProcess
 from tests.sim.env.timeline import MS
 from tests.sim.workloads.operations import READS, STATEMENTS, Operation, Steps
 from tests.sim.workloads.random_sql import SqlGenerator, draw_table
-from txstore.errors import UNKNOWN, SnapshotTooOld, StoreError
+from txstore.errors import SnapshotTooOld, StoreError, TxnOutcome
 from txstore.protocol.requests import Reply, Statement
 
 if TYPE_CHECKING:
@@ -242,7 +242,11 @@ class Interleavings:
         if isinstance(response, Reply):
             return comparable_rows(response.results)
         assert isinstance(response, StoreError), "the operation has no answer"
-        return None if response.info.outcome == UNKNOWN or response.info.retryable else comparable_error(response)
+        return (
+            None
+            if response.info.outcome == TxnOutcome.UNKNOWN or response.info.retryable
+            else comparable_error(response)
+        )
 
     def _choices(self, case: Case, order: tuple[int, ...]) -> list[tuple[int, ...]]:
         """Returns the order without the losers of conflicts, both with and without each unknown outcome."""
@@ -251,7 +255,7 @@ class Interleavings:
             response = case.round[index].response
             if isinstance(response, Reply) or self._outcome(case.round[index]) is not None:
                 found = [(*chosen, index) for chosen in found]
-            elif isinstance(response, StoreError) and response.info.outcome == UNKNOWN:
+            elif isinstance(response, StoreError) and response.info.outcome == TxnOutcome.UNKNOWN:
                 found += [(*chosen, index) for chosen in found]
         return found
 

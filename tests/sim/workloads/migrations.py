@@ -30,7 +30,7 @@ from tests.sim.simulation import Simulation
 from tests.sim.workloads.operations import Operation, as_received
 from txstore.errors import BadRequest, ConstraintViolation, OutcomeUnknown, StoreError
 from txstore.protocol import ids
-from txstore.protocol.messages import COMMIT, ROLLBACK, ROLLBACK_TO, RUN, SAVEPOINT, TxnRequest
+from txstore.protocol.messages import TxnOp, TxnRequest
 from txstore.protocol.requests import OpenTxnInfo, Reply, Statement
 
 NAMES = "abcd"
@@ -227,25 +227,25 @@ class MigrationWorkload:
         txn = ids.from_text(id)
         for _ in range(self.rng.randint(2, 8)):
             step = self._draw(self.rng.choice((DDL, WRITES + READS)), steps)
-            if (yield call(SAVEPOINT, f"s{len(steps)}")) != []:
+            if (yield call(TxnOp.SAVEPOINT, f"s{len(steps)}")) != []:
                 break
-            response = yield call(RUN, "", Statement(step.sql))
+            response = yield call(TxnOp.RUN, "", Statement(step.sql))
             self._check_error(response, [step])
             if isinstance(response, list) and self.rng.random() < 0.85:
                 step.rows = response[0].rows
                 steps.append(step)
                 continue
             del steps[self.rng.randint(0, len(steps)) :]
-            if (yield call(ROLLBACK_TO, f"s{len(steps)}")) != []:
+            if (yield call(TxnOp.ROLLBACK_TO, f"s{len(steps)}")) != []:
                 break
             self.seen["back to a savepoint"] += 1
         else:
             if self.rng.random() < 0.7:
                 self._migrations[txn] = steps
-                self._ends[txn] = yield call(COMMIT)
+                self._ends[txn] = yield call(TxnOp.COMMIT)
                 return
         self.seen["rolled back"] += 1
-        yield call(ROLLBACK)
+        yield call(TxnOp.ROLLBACK)
 
     # -- checks
 

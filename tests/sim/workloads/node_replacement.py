@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from nodes.core.membership import ADD, REMOVE, REPLACE, MembershipCommand, NodeDescriptor
+from nodes.core.membership import MembershipAction, MembershipCommand, NodeDescriptor
 from tests.sim.checks.reference_model import Violation
 from tests.sim.env.timeline import MS, SECOND
 from txstore.errors import OutcomeUnknown, StoreError, Unavailable
@@ -41,17 +41,19 @@ class NodeReplacement:
 
     def shrink(self, leaving: int) -> None:
         self.leaving.append(leaving)
-        self._commands.append(MembershipCommand(REMOVE, leaving, allow_fewer=True))
+        self._commands.append(MembershipCommand(MembershipAction.REMOVE, leaving, allow_fewer=True))
         self._send_command()
 
     def replace(self, leaving: int, newcomer: int) -> None:
         self.leaving.append(leaving)
-        self._commands += [self._start(newcomer), MembershipCommand(REPLACE, leaving, newcomer)]
+        self._commands += [self._start(newcomer), MembershipCommand(MembershipAction.REPLACE, leaving, newcomer)]
         self._send_command()
 
     def _start(self, newcomer: int) -> MembershipCommand:
         self.simulation.cluster.add(newcomer)
-        return MembershipCommand(ADD, newcomer, descriptor=NodeDescriptor(newcomer, b"i%d" % newcomer, "", newcomer))
+        return MembershipCommand(
+            MembershipAction.ADD, newcomer, descriptor=NodeDescriptor(newcomer, b"i%d" % newcomer, "", newcomer)
+        )
 
     def _begin(self) -> None:
         cluster = self.simulation.cluster
@@ -64,9 +66,9 @@ class NodeReplacement:
         join = self._start(newcomer)
         self._commands += rng.choices(
             (
-                [join, MembershipCommand(REPLACE, leaving, newcomer)],
-                [join, MembershipCommand(REMOVE, leaving)],
-                [MembershipCommand(REMOVE, leaving, allow_fewer=True), join],
+                [join, MembershipCommand(MembershipAction.REPLACE, leaving, newcomer)],
+                [join, MembershipCommand(MembershipAction.REMOVE, leaving)],
+                [MembershipCommand(MembershipAction.REMOVE, leaving, allow_fewer=True), join],
             ),
             (5, 2, 3),
         )[0]
@@ -87,7 +89,11 @@ class NodeReplacement:
             if isinstance(response, StoreError) and not isinstance(response, Unavailable | OutcomeUnknown):
                 if "would have no majority" in str(response):
                     return  # it must be accepted once the faults are healed
-                if command.action == ADD and command.node in self.leaving and command not in self._commands:
+                if (
+                    command.action == MembershipAction.ADD
+                    and command.node in self.leaving
+                    and command not in self._commands
+                ):
                     return  # this repetition has arrived after the node's removal
                 raise Violation("15 orders", f"{command} is refused: {response}")
             if isinstance(response, NodeRemovals) and self._commands[:1] == [command]:

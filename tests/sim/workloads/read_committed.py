@@ -14,7 +14,7 @@ from contextlib import closing
 from tests.sim.checks.reference_model import require
 from tests.sim.scripting import SqlTransaction
 from tests.sim.workloads.scripted import Failed, Script, ScriptedWorkload
-from txstore.protocol.messages import COMMIT, ROLLBACK
+from txstore.protocol.messages import TxnOp
 from txstore.protocol.requests import Isolation
 
 INVARIANT = "read committed"
@@ -58,7 +58,7 @@ class ReadCommittedWorkload(ScriptedWorkload):
             try:
                 yield from script(txn, self._rng.randrange(2))
             except Failed:
-                txn.send(ROLLBACK)
+                txn.send(TxnOp.ROLLBACK)
 
     def _add_and_count(self, txn: SqlTransaction, parent: int) -> Script:
         self._pairs += 1
@@ -69,7 +69,7 @@ class ReadCommittedWorkload(ScriptedWorkload):
         found = {id for (id,) in (yield from self._rows(txn, self._rng.choice(SEARCHES).format(parent)))}
         require(expected <= found, INVARIANT, f"a search has missed {expected - found}")
         require(found == {id ^ 1 for id in found}, INVARIANT, f"a search has found half a pair: {found}")
-        txn.send(COMMIT)
+        txn.send(TxnOp.COMMIT)
         try:
             yield from self._response(txn)
         except Failed as failure:
@@ -80,13 +80,13 @@ class ReadCommittedWorkload(ScriptedWorkload):
 
     def _move(self, txn: SqlTransaction, parent: int) -> Script:
         yield from self._rows(txn, f"UPDATE child SET parent = {parent} WHERE id IN (0, 1)")
-        txn.send(COMMIT)
+        txn.send(TxnOp.COMMIT)
         yield from self._response(txn)
 
     def _read_twice(self, txn: SqlTransaction, parent: int) -> Script:
         sql = f"SELECT id, n FROM child WHERE parent = {parent} ORDER BY id"
         first = yield from self._rows(txn, sql)
         second = yield from self._rows(txn, sql)
-        txn.send(COMMIT)
+        txn.send(TxnOp.COMMIT)
         yield from self._response(txn)
         require(first == second, INVARIANT, f"a serializable transaction has read {first} and then {second}")

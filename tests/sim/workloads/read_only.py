@@ -16,7 +16,7 @@ from tests.sim.workloads.lists import ROWS
 from tests.sim.workloads.operations import ACCOUNTS, INITIAL_BALANCE
 from tests.sim.workloads.sessions import MAX_CLAIMED, SessionClient
 from txstore.protocol import ids
-from txstore.protocol.requests import ABORTED, COMMITTED, Reply, TxnStatus
+from txstore.protocol.requests import Reply, TxnState, TxnStatus
 
 if TYPE_CHECKING:
     from tests.sim.simulation import Simulation
@@ -101,10 +101,12 @@ class ReadOnlyWorkload:
             for _ in range(TRIES):
                 state = self._fence_one(is_too_old)
                 count(f"fence of a read-only transaction: {state}")
-                if state == COMMITTED or not is_too_old:
+                if state == TxnState.COMMITTED or not is_too_old:
                     break
             require(
-                not is_too_old or state == COMMITTED, ONE_DECISION, f"a reader was {state} each time after the faults"
+                not is_too_old or state == TxnState.COMMITTED,
+                ONE_DECISION,
+                f"a reader was {state} each time after the faults",
             )
 
     def _fence_one(self, is_too_old: bool) -> str:
@@ -129,7 +131,7 @@ class ReadOnlyWorkload:
             simulation.cluster.run(rng.randint(0, 6 * MS))
         response = simulation.look_up_status(ids.from_text(reader.id), True, rng.choice(simulation.cluster.members()))
         until(lambda: bool(response) and operation.response is not None, "a fence got no answer after the faults")
-        state = COMMITTED if isinstance(operation.response, Reply) else ABORTED
+        state = TxnState.COMMITTED if isinstance(operation.response, Reply) else TxnState.ABORTED
         is_same = isinstance(response[0], TxnStatus) and response[0].state == state
         require(
             is_same,

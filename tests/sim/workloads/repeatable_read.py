@@ -11,7 +11,7 @@ from contextlib import closing
 from tests.sim.checks.reference_model import require
 from tests.sim.scripting import SqlTransaction
 from tests.sim.workloads.scripted import Failed, Script, ScriptedWorkload
-from txstore.protocol.messages import COMMIT, ROLLBACK
+from txstore.protocol.messages import TxnOp
 from txstore.protocol.requests import Isolation
 
 ACCOUNTS = 8
@@ -49,7 +49,7 @@ class RepeatableReadWorkload(ScriptedWorkload):
             try:
                 yield from self._transfer(txn)
             except Failed:
-                txn.send(ROLLBACK)
+                txn.send(TxnOp.ROLLBACK)
 
     def _transfer(self, txn: SqlTransaction) -> Script:
         balances = dict((yield from self._rows(txn, self._rng.choice(READS))))
@@ -60,7 +60,7 @@ class RepeatableReadWorkload(ScriptedWorkload):
             yield from self._rows(txn, self._rng.choice(WRITES).format(id=id, balance=balances[id]))
             seen = sorted(map(tuple, (yield from self._rows(txn, self._rng.choice(READS)))))
             require(seen == sorted(balances.items()), self.invariant, f"it has read {seen} instead of {balances}")
-        txn.send(COMMIT)
+        txn.send(TxnOp.COMMIT)
         yield from self._response(txn)
         self._commits += 1
 

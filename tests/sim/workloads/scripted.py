@@ -11,7 +11,7 @@ from tests.sim.env.timeline import MS, SECOND
 from tests.sim.scripting import SqlClient, SqlTransaction
 from tests.sim.simulation import Simulation
 from tests.sim.workloads.operations import as_received
-from txstore.errors import DID_NOT_HAPPEN, StoreError
+from txstore.errors import StoreError, TxnOutcome
 
 CLIENTS = 4
 
@@ -22,7 +22,7 @@ class Failed(Exception):
     """The transaction has ended with an error. It `may_have_committed` if that left its outcome unknown."""
 
     def __init__(self, error: StoreError) -> None:
-        self.may_have_committed = error.info.outcome != DID_NOT_HAPPEN
+        self.may_have_committed = error.info.outcome != TxnOutcome.DID_NOT_HAPPEN
 
 
 class ScriptedWorkload(SqlClient):

@@ -28,17 +28,23 @@ from tests.sim.workloads.operations import (
     as_received,
     statement,
 )
-from txstore.errors import UNKNOWN, StoreError, Unavailable
+from txstore.errors import StoreError, TxnOutcome, Unavailable
 from txstore.protocol import ids
-from txstore.protocol.messages import COMMIT, ROLLBACK, ROLLBACK_TO, RUN, SAVEPOINT, TxnRequest
-from txstore.protocol.requests import ABORTED, ACTIVE, OpenTxnInfo, Reply, Result, TxnStatus
+from txstore.protocol.messages import TxnOp, TxnRequest
+from txstore.protocol.requests import OpenTxnInfo, Reply, Result, TxnState, TxnStatus
 
 if TYPE_CHECKING:
     from tests.sim.simulation import Simulation
 
 TIMEOUT_MS = 1_500
 SAVEPOINT_NAMES = ("a", "b")
-ACTIONS = {RUN: "runs", COMMIT: "commits", ROLLBACK: "rolls back", SAVEPOINT: "saves", ROLLBACK_TO: "rolls back to"}
+ACTIONS = {
+    TxnOp.RUN: "runs",
+    TxnOp.COMMIT: "commits",
+    TxnOp.ROLLBACK: "rolls back",
+    TxnOp.SAVEPOINT: "saves",
+    TxnOp.ROLLBACK_TO: "rolls back to",
+}
 NOT_OPEN = "25P01"
 NOT_AVAILABLE = "55P03"
 MAX_CLAIMED = 3
@@ -107,7 +113,7 @@ class SessionWorkload:
         client.begin()
         self.until(lambda: len(client.steps) == 1, "an interactive transaction did not start after the faults")
         txn = ids.from_text(client.id)
-        for fence, state in ((False, ACTIVE), (True, ABORTED)):
+        for fence, state in ((False, TxnState.ACTIVE), (True, TxnState.ABORTED)):
             response = self.simulation.look_up_status(
                 txn, fence, self._lookup_rng.choice(self.simulation.cluster.members())
             )
@@ -175,7 +181,7 @@ class SessionClient:
     def _pause(self) -> None:
         if self.script:
             if not self.steps:
-                self._request(RUN, self.script)
+                self._request(TxnOp.RUN, self.script)
             return
         pause = 4 * SECOND if self.rng.random() < 0.03 else self.rng.choice(PAUSES)
         if self.is_slow and not self.simulation.sessions.is_healed:
@@ -199,17 +205,17 @@ class SessionClient:
             if rng.random() < 0.05:
                 count("interactive transaction abandoned")
             elif rng.random() < 0.1:
-                self._request(ROLLBACK)
+                self._request(TxnOp.ROLLBACK)
             else:
                 self._commit()
         elif rng.random() < (0.7 if self.is_large and not self.savepoints else 0.15):
-            self._request(SAVEPOINT, name=rng.choice(SAVEPOINT_NAMES))
+            self._request(TxnOp.SAVEPOINT, name=rng.choice(SAVEPOINT_NAMES))
         elif self.savepoints and rng.random() < (0.3 if self.is_large else 0.2):
-            self._request(ROLLBACK_TO, name=rng.choice(list(self.savepoints)))
+            self._request(TxnOp.ROLLBACK_TO, name=rng.choice(list(self.savepoints)))
         elif self.is_large and rng.random() < 0.5:
-            self._request(RUN, [self._large_step(number) for number in range(rng.randint(1, 3))])
+            self._request(TxnOp.RUN, [self._large_step(number) for number in range(rng.randint(1, 3))])
         else:
-            self._request(RUN, [self._step() for _ in range(rng.choice((1, 1, 2)))])
+            self._request(TxnOp.RUN, [self._step() for _ in range(rng.choice((1, 1, 2)))])
 
     def _large_step(self, number: int) -> tuple[str, list[Any]]:
         """Returns a write of many rows, or one that deletes or inserts a row that the client may have written."""
@@ -249,7 +255,7 @@ class SessionClient:
     def _commit(self) -> None:
         simulation = self.simulation
         if not self.steps:
-            self._request(ROLLBACK)
+            self._request(TxnOp.ROLLBACK)
             return
         number = len(simulation.operations)
         steps = list(self.steps)
@@ -262,7 +268,7 @@ class SessionClient:
         simulation.operations.append(operation)
         self.operation = operation
         simulation.sessions.look_up_soon(operation.txns[0])
-        self._request(COMMIT)
+        self._request(TxnOp.COMMIT)
 
     # -- requests and answers
 
@@ -306,18 +312,18 @@ class SessionClient:
         self.answered = message.seq
         text = formatting.answer(end) if isinstance(end, StoreError) else "answered"
         self.simulation.cluster.log_event(f"session {self.number} gets {text}", node, "<")
-        if message.op == COMMIT:
+        if message.op == TxnOp.COMMIT:
             self._on_end(end)
         elif isinstance(end, StoreError):
-            if message.op != ROLLBACK:
+            if message.op != TxnOp.ROLLBACK:
                 self._on_error(end)
         else:
             self._on_done(message, steps, end)
 
     def _on_done(self, message: TxnRequest, steps: Steps, end: Any) -> None:
-        if message.op == ROLLBACK:
+        if message.op == TxnOp.ROLLBACK:
             return
-        if message.op == RUN:
+        if message.op == TxnOp.RUN:
             self.steps += [_replayable(step, result) for step, result in zip(steps, end, strict=True)]
             self.results += end
             for (step_name, arguments), result in zip(steps, end, strict=True):
@@ -326,7 +332,7 @@ class SessionClient:
                 elif step_name in ("claim", "lock_range"):
                     self.balances_read.update(result.rows)
                     self.hot += [account for account, _ in result.rows if account not in self.hot]
-        elif message.op == SAVEPOINT:
+        elif message.op == TxnOp.SAVEPOINT:
             self.savepoints.pop(message.name, None)
             self.savepoints[message.name] = len(self.steps)
         else:
@@ -351,18 +357,18 @@ class SessionClient:
             and self.steps_left > 0
         ):
             count("statement failed in an interactive transaction")
-            self._request(ROLLBACK_TO, name=self.rng.choice(list(self.savepoints)))
+            self._request(TxnOp.ROLLBACK_TO, name=self.rng.choice(list(self.savepoints)))
         elif error.info.detail.get("age"):
             count("interactive transaction lost")
         else:
-            self._request(ROLLBACK)
+            self._request(TxnOp.ROLLBACK)
 
     def _on_end(self, end: Any) -> None:
         operation = self.operation
         simulation = self.simulation
         assert operation is not None, "a committing client has an operation"
         operation.responded_at = simulation.cluster.timeline.now
-        if isinstance(end, StoreError) and end.info.sqlstate == NOT_OPEN and end.info.outcome == UNKNOWN:
+        if isinstance(end, StoreError) and end.info.sqlstate == NOT_OPEN and end.info.outcome == TxnOutcome.UNKNOWN:
             count("interactive transaction that nobody knows any more")
             return  # this counts as no answer
         if isinstance(end, Reply):

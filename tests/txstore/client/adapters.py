@@ -12,9 +12,15 @@ from tests.txstore.client.fake_node import FakeNode, closes_before_id
 from txstore.client import Cluster, aio
 from txstore.client.environment import ClientEnvironment
 from txstore.errors import TransactionAborted
-from txstore.protocol.messages import COMMIT, ROLLBACK, ROLLBACK_TO, RUN, SAVEPOINT
+from txstore.protocol.messages import TxnOp
 
-OP_NAMES = {RUN: "run", COMMIT: "commit", ROLLBACK: "rollback", SAVEPOINT: "save", ROLLBACK_TO: "back to"}
+OP_NAMES = {
+    TxnOp.RUN: "run",
+    TxnOp.COMMIT: "commit",
+    TxnOp.ROLLBACK: "rollback",
+    TxnOp.SAVEPOINT: "save",
+    TxnOp.ROLLBACK_TO: "back to",
+}
 NOT_OPEN = TransactionAborted("no such transaction is open", sqlstate="25P01")
 lost = closes_before_id  # the node reads the request and closes the connection
 

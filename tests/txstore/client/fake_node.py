@@ -17,20 +17,13 @@ from typing import Any
 from tests.support.certificates import SECRETS, bundle
 from tests.support.waiting import eventually
 from txstore.client import Cluster
-from txstore.errors import (
-    StoreError,
-)
+from txstore.errors import StoreError
 from txstore.protocol import ids
 from txstore.protocol.codec import Codec
-from txstore.protocol.credentials import NODE
+from txstore.protocol.credentials import CredentialRole
 from txstore.protocol.frames import MAX_CLIENT_BYTES, WIRE_VERSION, FrameDecoder, encode_frame
-from txstore.protocol.handshake import (
-    Introduction,
-    encode_introduction,
-)
+from txstore.protocol.handshake import Introduction, encode_introduction
 from txstore.protocol.messages import (
-    COMMIT,
-    RUN,
     AnnotateRequest,
     AnnotateResponse,
     AttemptStarted,
@@ -51,17 +44,18 @@ from txstore.protocol.messages import (
     TransactionsResponse,
     TxnLookupRequest,
     TxnLookupResponse,
+    TxnOp,
     TxnRequest,
     TxnResponse,
 )
 from txstore.protocol.requests import (
-    COMMITTED,
     Column,
     OpenTxnInfo,
     Reply,
     Result,
     TableInfo,
     Trace,
+    TxnState,
     TxnStatus,
     TxnSummaryPage,
 )
@@ -79,7 +73,7 @@ class FakeConnection:
     def __init__(self, node: FakeNode, connection: socket.socket) -> None:
         self.node = node
         self._socket = connection
-        self._tls = TlsSession(bundle(SECRETS[NODE]).accepting)
+        self._tls = TlsSession(bundle(SECRETS[CredentialRole.NODE]).accepting)
         self._lock = threading.Lock()  # tests also send from their own threads
         self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
 
@@ -305,7 +299,7 @@ def responds(peer: FakeConnection, call: ExecuteRequest) -> None:
     params = call.request.statements[0].params
     row = [peer.node.number, params[0] if isinstance(params, list) and params else None]
     result = Result([Column("node", "INT"), Column("param", "INT")], [row], 1)
-    reply = Reply(txn, COMMITTED, 77, 1, ["s1"], [result] * len(call.request.statements))
+    reply = Reply(txn, TxnState.COMMITTED, 77, 1, ["s1"], [result] * len(call.request.statements))
     peer.send(ExecuteResponse(call.request_id, reply, peer.node.gateway, peer.node.nodes))
 
 
@@ -316,10 +310,12 @@ def accepts_begin(peer: FakeConnection, begin: BeginRequest) -> None:
 
 def runs_statements(peer: FakeConnection, request: TxnRequest) -> None:
     """Answers each statement with one row: the node's number and the first parameter, if any."""
-    if request.op == COMMIT:
-        peer.send(ExecuteResponse(request.request_id, Reply(request.id, COMMITTED, 77, 1, ["s1"], [])))
+    if request.op == TxnOp.COMMIT:
+        peer.send(ExecuteResponse(request.request_id, Reply(request.id, TxnState.COMMITTED, 77, 1, ["s1"], [])))
         return
-    rows = [[peer.node.number, *list(each.params)[:1]] for each in request.statements] if request.op == RUN else []
+    rows = (
+        [[peer.node.number, *list(each.params)[:1]] for each in request.statements] if request.op == TxnOp.RUN else []
+    )
     peer.send(
         TxnResponse(
             request.request_id, [Result([Column("node", "INT"), Column("param", "INT")], [row], 1) for row in rows]
@@ -379,7 +375,7 @@ def silent_after_id(peer: FakeConnection, call: ExecuteRequest) -> None:
 
 def half_response(peer: FakeConnection, call: ExecuteRequest) -> None:
     txn = send_attempt_id(peer, call)
-    peer.send_half(ExecuteResponse(call.request_id, Reply(txn, COMMITTED, 77, 1, ["s1"], [Result()])))
+    peer.send_half(ExecuteResponse(call.request_id, Reply(txn, TxnState.COMMITTED, 77, 1, ["s1"], [Result()])))
 
 
 def unrelated_responses(peer: FakeConnection, call: ExecuteRequest) -> None:
@@ -390,7 +386,7 @@ def unrelated_responses(peer: FakeConnection, call: ExecuteRequest) -> None:
 
 
 def committed_status(lookup: TxnLookupRequest) -> TxnStatus:
-    return TxnStatus(lookup.id, COMMITTED, "happened", 99)
+    return TxnStatus(lookup.id, TxnState.COMMITTED, "happened", 99)
 
 
 def aborted_status(lookup: TxnLookupRequest) -> TxnStatus:

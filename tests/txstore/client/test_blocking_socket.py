@@ -16,7 +16,7 @@ from txstore.protocol import ids
 from txstore.protocol.codec import Codec
 from txstore.protocol.frames import encode_frame
 from txstore.protocol.messages import AttemptStarted, ErrorResponse, ExecuteResponse, ToClient
-from txstore.protocol.requests import COMMITTED, Reply, Result
+from txstore.protocol.requests import Reply, Result, TxnState
 
 Pair = tuple[BlockingSocket, socket.socket]
 
@@ -77,6 +77,6 @@ def test_no_final_response_is_shorter_than_attempt_started() -> None:
     id = ids.to_text(ids.new_txn_id(1, 1, 1, 1, "c1", b"xyz"))
     kinds = [kind for kind in StoreError.__subclasses__() if kind is not Unavailable]
     shortest = [ErrorResponse(1, kind("of twenty characters").info) for kind in (*kinds, Unavailable)]
-    for message in (ExecuteResponse(1, Reply(id, COMMITTED, 1, 1, ["s1"], [Result()])), *shortest):
+    for message in (ExecuteResponse(1, Reply(id, TxnState.COMMITTED, 1, 1, ["s1"], [Result()])), *shortest):
         assert len(encode_frame(codec.encode(message))) >= MIN_RESPONSE_BYTES, message
     assert len(encode_frame(codec.encode(AttemptStarted(1, id)))) < MIN_RESPONSE_BYTES

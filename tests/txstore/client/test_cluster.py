@@ -43,7 +43,7 @@ from txstore.errors import (
 )
 from txstore.protocol.frames import MAX_CLIENT_BYTES
 from txstore.protocol.messages import ExecuteRequest, ExecuteResponse, StatusResponse, TxnLookupRequest
-from txstore.protocol.requests import EXPIRED, Request, Statement, TxnStatus
+from txstore.protocol.requests import Request, Statement, TxnState, TxnStatus
 
 SELECT = Request([Statement("SELECT 1")], 5_000, True)
 
@@ -184,7 +184,7 @@ def test_a_fence_is_retried_until_the_commit_group_answers(node: MakeNode, clien
     assert client(n1, n2).submit(Request([Statement("UPDATE")], 5_000)).commit_ts == 5
 
 
-@pytest.mark.parametrize("txn_status", [no_quorum, lambda lookup: TxnStatus(lookup.id, EXPIRED, "unknown")])
+@pytest.mark.parametrize("txn_status", [no_quorum, lambda lookup: TxnStatus(lookup.id, TxnState.EXPIRED, "unknown")])
 def test_an_outcome_is_unknown_only_if_the_status_is_unknown(
     node: MakeNode, client: MakeClient, txn_status: Any
 ) -> None:

@@ -27,7 +27,7 @@ from tests.txstore.client.virtual import (
 from txstore.client.base import BaseCluster
 from txstore.client.pool import ConnectionPool, PoolLimits
 from txstore.client.threads import run
-from txstore.errors import DID_NOT_HAPPEN, HAPPENED, UNKNOWN, StoreError
+from txstore.errors import StoreError, TxnOutcome
 from txstore.protocol.requests import Request, Statement
 
 WRITE = [Statement("UPDATE a SET b = 1", [], 1)]
@@ -92,12 +92,12 @@ def test_a_write_ends_in_time_and_reports_its_true_outcome(
     assert len(committed) <= 1, "the write committed twice"
     if not isinstance(outcome, StoreError):
         assert committed == [outcome.id]
-    elif outcome.info.outcome == DID_NOT_HAPPEN:
+    elif outcome.info.outcome == TxnOutcome.DID_NOT_HAPPEN:
         assert committed == []
-    elif outcome.info.outcome == HAPPENED:
+    elif outcome.info.outcome == TxnOutcome.HAPPENED:
         assert committed == [outcome.info.transaction]
     else:
-        assert outcome.info.outcome == UNKNOWN
+        assert outcome.info.outcome == TxnOutcome.UNKNOWN
     assert scenario.all_released()
 
 
@@ -106,7 +106,7 @@ def test_a_write_ends_in_time_and_reports_its_true_outcome(
 def test_a_read_ends_in_time_and_is_never_unknown(node_plans: list[list[FaultPlan]], timeout: float) -> None:
     scenario = Scenario(node_plans, timeout)
     outcome = scenario.submit(READ)
-    assert not isinstance(outcome, StoreError) or outcome.info.outcome == DID_NOT_HAPPEN
+    assert not isinstance(outcome, StoreError) or outcome.info.outcome == TxnOutcome.DID_NOT_HAPPEN
     assert scenario.all_released()
 
 
@@ -163,4 +163,4 @@ def test_the_client_survives_every_recoverable_fault(step: str) -> None:
         )
         assert isinstance(outcome, StoreError) == is_ambiguous, (behavior, outcome)
         if is_ambiguous:
-            assert outcome.info.outcome == UNKNOWN
+            assert outcome.info.outcome == TxnOutcome.UNKNOWN

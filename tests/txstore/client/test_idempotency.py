@@ -25,18 +25,10 @@ from tests.txstore.client.fake_node import (
     txn_id,
 )
 from txstore.client import Cluster
-from txstore.errors import (
-    BadRequest,
-    Conflict,
-    ConstraintViolation,
-    KeyReused,
-    NotFound,
-    OutcomeUnknown,
-    Unavailable,
-)
+from txstore.errors import BadRequest, Conflict, ConstraintViolation, KeyReused, NotFound, OutcomeUnknown, Unavailable
 from txstore.protocol import ids
 from txstore.protocol.messages import ExecuteRequest, ExecuteResponse, TxnLookupRequest
-from txstore.protocol.requests import COMMITTED, Reply, Request, Result, Statement
+from txstore.protocol.requests import Reply, Request, Result, Statement, TxnState
 
 MakeNode = Callable[..., FakeNode]
 MakeClient = Callable[..., Cluster]
@@ -50,7 +42,9 @@ def repeated(id: str = FIRST) -> Callable[[FakeConnection, ExecuteRequest], None
 
     def step(peer: FakeConnection, call: ExecuteRequest) -> None:
         results = [Result([], [], 1)]
-        peer.send(ExecuteResponse(call.request_id, Reply(id, COMMITTED, 77, 1, ["s1"], results, 77, repeated=True)))
+        peer.send(
+            ExecuteResponse(call.request_id, Reply(id, TxnState.COMMITTED, 77, 1, ["s1"], results, 77, repeated=True))
+        )
 
     return step
 

@@ -19,11 +19,9 @@ from txstore.client.environment import Address, ClientEnvironment
 from txstore.client.threads import BlockingWakeup
 from txstore.errors import Conflict, TransactionAborted, Unavailable
 from txstore.protocol.codec import Codec
-from txstore.protocol.credentials import NODE
+from txstore.protocol.credentials import CredentialRole
 from txstore.protocol.frames import MAX_CLIENT_BYTES, WIRE_VERSION, FrameDecoder, encode_frame
-from txstore.protocol.handshake import (
-    Introduction,
-)
+from txstore.protocol.handshake import Introduction
 from txstore.protocol.messages import (
     AttemptStarted,
     ErrorResponse,
@@ -36,7 +34,7 @@ from txstore.protocol.messages import (
     TxnLookupRequest,
     TxnLookupResponse,
 )
-from txstore.protocol.requests import ABORTED, ACTIVE, COMMITTED, Reply, Result, TxnStatus
+from txstore.protocol.requests import Reply, Result, TxnState, TxnStatus
 
 request_codec: Codec[FromClient] = Codec(FromClient)
 response_codec: Codec[ToClient] = Codec(ToClient)
@@ -79,32 +77,34 @@ class ClusterModel:
 
     def begin(self, at: float, commits: bool, key: str = "") -> str:
         txn = txn_id(self.counter())
-        self.states[txn] = ACTIVE if commits else ABORTED
+        self.states[txn] = TxnState.ACTIVE if commits else TxnState.ABORTED
         heapq.heappush(self._pending, (at, txn, key))
         return txn
 
     def txn_status(self, id: str, fence: bool) -> TxnStatus:
         state = self.state(id)
-        if fence and state == ACTIVE:
-            state = self.states[id] = ABORTED
-        outcome = {COMMITTED: "happened", ABORTED: "did_not_happen", ACTIVE: "unknown"}[state]
+        if fence and state == TxnState.ACTIVE:
+            state = self.states[id] = TxnState.ABORTED
+        outcome = {TxnState.COMMITTED: "happened", TxnState.ABORTED: "did_not_happen", TxnState.ACTIVE: "unknown"}[
+            state
+        ]
         return TxnStatus(id, state, outcome, 7)
 
     def state(self, id: str) -> str:
         self._settle(self.now)
-        return self.states.setdefault(id, ABORTED)
+        return self.states.setdefault(id, TxnState.ABORTED)
 
     def committed(self) -> list[str]:
         """Returns the ids that are committed once every node has finished its work."""
         self._settle(math.inf)
-        return [id for id, state in self.states.items() if state == COMMITTED]
+        return [id for id, state in self.states.items() if state == TxnState.COMMITTED]
 
     def _settle(self, until: float) -> None:
         while self._pending and self._pending[0][0] <= until:
             _, txn, key = heapq.heappop(self._pending)
-            if self.states[txn] == ACTIVE:
+            if self.states[txn] == TxnState.ACTIVE:
                 is_first = not key or self.txn_by_key.setdefault(key, txn) == txn
-                self.states[txn] = COMMITTED if is_first else ABORTED
+                self.states[txn] = TxnState.COMMITTED if is_first else TxnState.ABORTED
 
 
 class VirtualEnvironment(ClientEnvironment):
@@ -213,7 +213,7 @@ class PlainSession:
         pass
 
     def peer_certificate(self) -> dict[str, Any]:
-        subject = [[("organizationalUnitName", NODE)]]
+        subject = [[("organizationalUnitName", CredentialRole.NODE)]]
         return {"subject": subject, "serialNumber": "1", "notAfter": "Jan  1 00:00:00 2100 GMT", "issuer": ()}
 
 
@@ -278,12 +278,12 @@ class VirtualNode:
 
     def _end(self, call: ExecuteRequest, txn: str) -> ExecuteResponse | ErrorResponse:
         """Returns the answer that matches the attempt's current state."""
-        is_done = self._model.state(txn) == COMMITTED
+        is_done = self._model.state(txn) == TxnState.COMMITTED
         committed_id = txn if is_done else self._model.txn_by_key.get(call.request.key, "")
         if committed_id:
             results = [Result()] * len(call.request.statements)
             return ExecuteResponse(
-                call.request_id, Reply(committed_id, COMMITTED, 7, 1, ["s1"], results, repeated=not is_done)
+                call.request_id, Reply(committed_id, TxnState.COMMITTED, 7, 1, ["s1"], results, repeated=not is_done)
             )
         error = TransactionAborted("fenced") if self._plan.commits else Conflict("wounded", transaction=txn)
         return ErrorResponse(call.request_id, error.info)

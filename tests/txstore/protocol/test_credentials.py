@@ -10,12 +10,12 @@ from pathlib import Path
 import pytest
 
 from tests.support.certificates import AUTHORITY, OTHER_AUTHORITY, SECRET, SECRETS, bundle
-from txstore.protocol.credentials import CLIENT, NODE, OPERATOR, load_credential
+from txstore.protocol.credentials import CredentialRole, load_credential
 from txstore.protocol.tls import RECORD_OVERHEAD_BYTES, TlsSession
 from txstore.server.config.authority import RENEW_BEFORE, SERVER, Subject
 
 
-def connected(client: bytes = SECRET, node: bytes = SECRETS[NODE]) -> tuple[TlsSession, TlsSession]:
+def connected(client: bytes = SECRET, node: bytes = SECRETS[CredentialRole.NODE]) -> tuple[TlsSession, TlsSession]:
     dialler = TlsSession(bundle(client).dialling)
     acceptor = TlsSession(bundle(node).accepting)
     while not acceptor.is_established:
@@ -58,7 +58,7 @@ def test_a_file_is_followed_and_an_unusable_version_is_ignored(tmp_path: Path) -
     assert credential() is first
     file.unlink()
     assert credential() is first
-    file.write_bytes(SECRETS[OPERATOR] + b"\n" * 20)
+    file.write_bytes(SECRETS[CredentialRole.OPERATOR] + b"\n" * 20)
     assert credential() is credential() is not first
 
 
@@ -68,7 +68,7 @@ def test_a_plain_secret_and_a_wrong_key_are_refused_without_being_quoted() -> No
     assert "sesame" not in str(refused.value)
     mark = b"-----BEGIN CERT"
     with pytest.raises(ValueError, match="key does not fit"):
-        load_credential(SECRETS[NODE].partition(mark)[0] + SECRET[SECRET.index(mark) :])
+        load_credential(SECRETS[CredentialRole.NODE].partition(mark)[0] + SECRET[SECRET.index(mark) :])
 
 
 def test_a_certificate_is_renewed_only_when_it_is_due() -> None:
@@ -79,7 +79,7 @@ def test_a_certificate_is_renewed_only_when_it_is_due() -> None:
     for due in (
         AUTHORITY.issue(subject, RENEW_BEFORE - day),
         AUTHORITY.issue(Subject(SERVER, hosts=["db1"])),
-        AUTHORITY.issue(Subject(CLIENT, hosts=subject.hosts)),
+        AUTHORITY.issue(Subject(CredentialRole.CLIENT, hosts=subject.hosts)),
         OTHER_AUTHORITY.issue(subject),
     ):
         assert AUTHORITY.refresh(subject, due)[:200] != due[:200]

@@ -10,9 +10,9 @@ from typing import TYPE_CHECKING, Literal
 from monitoring import models
 from monitoring.checks import rules, states
 from txstore.client.bulk.layout import FORMATS
-from txstore.errors import DID_NOT_HAPPEN, HAPPENED, UNKNOWN
+from txstore.errors import TxnOutcome
 from txstore.problems import PROBLEM_TYPES
-from txstore.protocol.requests import ABORTED, ACTIVE, COMMITTED, EXPIRED, FILTERS, UNDECIDED
+from txstore.protocol import requests
 from txstore.server.operations import members
 
 ERROR_STATUSES = tuple(sorted({row.status for row in PROBLEM_TYPES.values()}))
@@ -41,13 +41,13 @@ if TYPE_CHECKING:
 else:
     ErrorStatus = Literal[ERROR_STATUSES]
     ErrorCode = Literal[tuple(PROBLEM_TYPES)]
-    Outcome = Literal[HAPPENED, DID_NOT_HAPPEN, UNKNOWN]
-    Active = Literal[ACTIVE]
-    Committed = Literal[COMMITTED]
-    Aborted = Literal[ABORTED]
-    RecentTxnState = Literal[ACTIVE, UNDECIDED, COMMITTED, ABORTED]
-    TxnState = Literal[ACTIVE, UNDECIDED, COMMITTED, ABORTED, EXPIRED]
-    TxnFilter = Literal[FILTERS]
+    Outcome = Literal[tuple(outcome.value for outcome in TxnOutcome)]
+    Active = Literal[requests.TxnState.ACTIVE.value]
+    Committed = Literal[requests.TxnState.COMMITTED.value]
+    Aborted = Literal[requests.TxnState.ABORTED.value]
+    RecentTxnState = Literal[tuple(state.value for state in requests.TxnState if state != requests.TxnState.EXPIRED)]
+    TxnState = Literal[tuple(state.value for state in requests.TxnState)]
+    TxnFilter = Literal[requests.FILTERS]
     FileFormat = Literal[FORMATS]
     NodeState = _values_of(members.Membership)
     HealthState = _values_of(states.HealthState)

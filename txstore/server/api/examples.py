@@ -1,7 +1,7 @@
 """Holds the examples of the OpenAPI document. The requests work in this order on an empty store, except for one that
 needs a registered database."""
 
-from txstore.errors import UNKNOWN, ConflictInfo, ErrorInfo
+from txstore.errors import ConflictInfo, ErrorInfo, TxnOutcome
 
 # These are two well-formed transaction ids.
 TXN, WINNER = (f"tab{'a' * 32}{end}" for end in ("bcdef2", "bcdef3"))
@@ -89,13 +89,13 @@ PROBLEMS = [
     ErrorInfo(
         "too_many_requests", "The caller has used up its requests. The next one is allowed in 2 s.", retryable=True
     ),
-    ErrorInfo("internal", "The server failed; its log says how.", outcome=UNKNOWN),
+    ErrorInfo("internal", "The server failed; its log says how.", outcome=TxnOutcome.UNKNOWN),
     ErrorInfo("unavailable", "no node answers: 127.0.0.1:7101: Connection refused", sqlstate="57P03", retryable=True),
     ErrorInfo(
         "outcome_unknown",
         "the node gave no answer in time; its status could not be learnt",
         sqlstate="08007",
-        outcome=UNKNOWN,
+        outcome=TxnOutcome.UNKNOWN,
         transaction=TXN,
     ),
 ]

@@ -22,7 +22,7 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec, rsa
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-from txstore.protocol.credentials import NODE
+from txstore.protocol.credentials import CredentialRole
 
 SERVER = "server"  # the role of the web server and the SQL server towards their clients; nodes do not accept it
 AUTHORITY_LIFETIME = timedelta(days=3650)
@@ -32,7 +32,7 @@ BACKDATING = timedelta(days=2)  # for hosts whose clocks are behind
 
 _SERVES = ExtendedKeyUsageOID.SERVER_AUTH
 _DIALS = ExtendedKeyUsageOID.CLIENT_AUTH
-_USAGES = {NODE: [_SERVES, _DIALS], SERVER: [_SERVES]}  # the other roles only dial
+_USAGES = {CredentialRole.NODE: [_SERVES, _DIALS], SERVER: [_SERVES]}  # the other roles only dial
 
 
 @dataclass(frozen=True)

@@ -30,10 +30,10 @@ from txstore.atomic.coordinator import RetryState, two_phase_commit
 from txstore.atomic.databases import REGISTERED
 from txstore.atomic.decisions import Branch, DecisionRef, insert
 from txstore.client import Cluster
-from txstore.errors import DID_NOT_HAPPEN, BadRequest, Conflict, ExpectationFailed, NotFound, StoreError, Unavailable
+from txstore.errors import BadRequest, Conflict, ExpectationFailed, NotFound, StoreError, TxnOutcome, Unavailable
 from txstore.protocol import ids
 from txstore.protocol.json_values import result_to_json
-from txstore.protocol.requests import COMMITTED, DEFAULT_DATABASE, Reply, Request, Statement
+from txstore.protocol.requests import DEFAULT_DATABASE, Reply, Request, Statement, TxnState
 from txstore.server import store
 from txstore.server.databases import commands, registry, sessions
 from txstore.server.tracing import databases as tracing
@@ -79,7 +79,7 @@ class RequestBranch:
         # Recovery needs a key to fence, so a request without an Idempotency-Key gets a random one.
         self._key = local.key or str(uuid4())
         self.results: Results = {}
-        self.reply = Reply("", COMMITTED, 0, 0, [], [])
+        self.reply = Reply("", TxnState.COMMITTED, 0, 0, [], [])
 
     @property
     def participates(self) -> bool:
@@ -232,7 +232,7 @@ class _DistributedTransaction:
                 return self._branch
             except StoreError as error:
                 # A concurrent request with the same key may have committed, and caused this failure.
-                if error.info.outcome == DID_NOT_HAPPEN and self._branch.repeated():
+                if error.info.outcome == TxnOutcome.DID_NOT_HAPPEN and self._branch.repeated():
                     return self._branch
                 if not isinstance(error, Conflict) or self._left_s() - self._reserve_s < pause_s:
                     raise

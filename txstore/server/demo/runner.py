@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from txstore.client import Cluster
-from txstore.errors import UNKNOWN, StoreError
+from txstore.errors import StoreError, TxnOutcome
 from txstore.server.config.data_dir import DataDir
 from txstore.server.demo import accounts, verification, victim
 from txstore.server.demo.screen import Screen
@@ -109,7 +109,7 @@ class DemoRunner:
         Raises StoreError if the bank cannot be read.
         """
         self.screen.print_line("The proof, on one snapshot:")
-        unknown = sum(result.outcome == UNKNOWN for result in results)
+        unknown = sum(result.outcome == TxnOutcome.UNKNOWN for result in results)
         resolved = resolve_unknown(self.cluster, results, RESOLVE_TIMEOUT_S)
         last_number = max((result.transfer.number for result in results), default=0)
         snapshot = self._read(last_number)

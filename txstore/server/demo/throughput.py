@@ -6,7 +6,7 @@ from collections import Counter
 from dataclasses import dataclass, field
 from itertools import pairwise
 
-from txstore.errors import DID_NOT_HAPPEN, HAPPENED
+from txstore.errors import TxnOutcome
 from txstore.server.demo.traffic import TransferResult
 
 BASELINE_S = 5  # The seconds before the kill that give the usual rate.
@@ -42,9 +42,9 @@ class ThroughputMeter:
 
     def add(self, results: list[TransferResult]) -> None:
         for result in results:
-            if result.outcome == HAPPENED:
+            if result.outcome == TxnOutcome.HAPPENED:
                 self._add_commit(result)
-            elif result.outcome == DID_NOT_HAPPEN:
+            elif result.outcome == TxnOutcome.DID_NOT_HAPPEN:
                 self.refused[result.code] += 1
             else:
                 self.unknown += 1

@@ -12,7 +12,7 @@ from uuid import uuid4
 
 from monitoring.selfcheck.bank import Transfer
 from txstore.client import Cluster
-from txstore.errors import HAPPENED, UNKNOWN, StoreError
+from txstore.errors import StoreError, TxnOutcome
 from txstore.protocol.requests import Request
 from txstore.server.demo.accounts import PREFIX
 
@@ -25,7 +25,7 @@ class TransferResult(NamedTuple):
     the times are monotonic seconds."""
 
     transfer: Transfer
-    outcome: str
+    outcome: TxnOutcome
     key: str
     started_at: float
     ended: float
@@ -74,7 +74,7 @@ class LoadGenerator:
             reply = self._cluster.submit(Request(transfer.statements(PREFIX), TIMEOUT_MS, key=key))
         except StoreError as error:
             return TransferResult(transfer, error.info.outcome, key, started_at, time.monotonic(), code=error.info.code)
-        return TransferResult(transfer, HAPPENED, key, started_at, time.monotonic(), reply.attempts)
+        return TransferResult(transfer, TxnOutcome.HAPPENED, key, started_at, time.monotonic(), reply.attempts)
 
 
 def resolve_unknown(cluster: Cluster, results: list[TransferResult], seconds: float) -> list[TransferResult]:
@@ -83,7 +83,9 @@ def resolve_unknown(cluster: Cluster, results: list[TransferResult], seconds: fl
     It fences each such transfer by its key, which aborts the transfer unless it has committed.
     """
     deadline = time.monotonic() + seconds
-    return [_resolve(cluster, result, deadline) if result.outcome == UNKNOWN else result for result in results]
+    return [
+        _resolve(cluster, result, deadline) if result.outcome == TxnOutcome.UNKNOWN else result for result in results
+    ]
 
 
 def _resolve(cluster: Cluster, result: TransferResult, deadline: float) -> TransferResult:

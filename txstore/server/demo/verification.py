@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 from monitoring.selfcheck.bank import Transfer, wrong_balances
 from txstore.client import Cluster
-from txstore.errors import DID_NOT_HAPPEN, HAPPENED, UNKNOWN
+from txstore.errors import TxnOutcome
 from txstore.protocol.requests import Request, Statement
 from txstore.server.demo.accounts import INITIAL_BALANCE, id_ranges
 from txstore.server.demo.traffic import TransferResult
@@ -66,7 +66,8 @@ def check_invariants(
     """Evaluates all invariants. `resolved` counts the transfers whose outcome had to be looked up afterwards."""
     entries = {entry.number: entry for entry in snapshot.ledger}
     by_outcome = {
-        outcome: [result for result in results if result.outcome == outcome] for outcome in (HAPPENED, DID_NOT_HAPPEN)
+        outcome: [result for result in results if result.outcome == outcome]
+        for outcome in (TxnOutcome.HAPPENED, TxnOutcome.DID_NOT_HAPPEN)
     }
     wrong = wrong_balances(dict.fromkeys(range(1, accounts + 1), INITIAL_BALANCE), snapshot.balances, snapshot.ledger)
     total = sum(snapshot.balances.values())
@@ -80,21 +81,22 @@ def check_invariants(
         ),
         InvariantResult("each balance is what it was plus its ledger entries", wrong),
         InvariantResult(
-            f"each of {len(by_outcome[HAPPENED]):,} acknowledged transfers is in the ledger, as it was asked for",
-            _missing(entries, by_outcome[HAPPENED]),
+            f"each of {len(by_outcome[TxnOutcome.HAPPENED]):,} acknowledged transfers is in the ledger, "
+            "as it was asked for",
+            _missing(entries, by_outcome[TxnOutcome.HAPPENED]),
         ),
         InvariantResult(
-            f"none of {len(by_outcome[DID_NOT_HAPPEN]):,} that did not happen is in the ledger",
+            f"none of {len(by_outcome[TxnOutcome.DID_NOT_HAPPEN]):,} that did not happen is in the ledger",
             [
                 f"{result.transfer} ({result.code})"
-                for result in by_outcome[DID_NOT_HAPPEN]
+                for result in by_outcome[TxnOutcome.DID_NOT_HAPPEN]
                 if result.transfer.number in entries
             ],
         ),
         InvariantResult("the ledger holds nothing that was not asked for", _unrequested(snapshot.ledger, results)),
         InvariantResult(
             f"all {resolved:,} whose answer was lost agree with their status, looked up by key",
-            [f"{result.transfer} ({result.key})" for result in results if result.outcome == UNKNOWN],
+            [f"{result.transfer} ({result.key})" for result in results if result.outcome == TxnOutcome.UNKNOWN],
         ),
     ]
 

@@ -13,7 +13,7 @@ from typing import TypeVar
 from django.db import DatabaseError
 
 from txstore.client import Cluster
-from txstore.errors import HAPPENED, StoreError
+from txstore.errors import StoreError, TxnOutcome
 from txstore.protocol.ids import node_name
 from txstore.protocol.placement import PlacementView
 from txstore.protocol.requests import Leadership, NodeRemovals, TxnStatus
@@ -173,7 +173,7 @@ def logged(what: str, by: str, via: Via, action: Callable[[], T], message: Calla
         raise
     else:
         row.message = message(result)
-        row.outcome = HAPPENED
+        row.outcome = TxnOutcome.HAPPENED
         return result
     finally:
         try:

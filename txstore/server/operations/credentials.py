@@ -23,7 +23,7 @@ from monitoring.checks.rules import CertificateFacts
 from txstore.client import Cluster
 from txstore.errors import NotFound, StoreError
 from txstore.protocol.applications import CREDENTIALS_TABLE
-from txstore.protocol.credentials import APPLICATION, FILES, ROLES
+from txstore.protocol.credentials import FILES, ROLES, CredentialRole
 from txstore.server import store
 from txstore.server.config import tls
 from txstore.server.config.authority import certificates_of
@@ -147,7 +147,7 @@ def _application_facts() -> CertificateFacts:
         records = listed(store.cluster(), CHECK_TIMEOUT_S)
     except (StoreError, OSError, ValueError) as error:
         return CertificateFacts("applications", {}, str(error))
-    valid = [record for record in records if record.role == APPLICATION and not record.is_revoked]
+    valid = [record for record in records if record.role == CredentialRole.APPLICATION and not record.is_revoked]
     days = {f"{record.serial[:12]} of the application {record.name}": _days_until(record.expires) for record in valid}
     return CertificateFacts("applications", days)
 

@@ -5,17 +5,7 @@ these steps is a *move*.
 """
 
 from txstore.protocol.ids import node_name
-from txstore.protocol.placement import (
-    ADD_REPLICA,
-    DOWN,
-    LEADER,
-    MOVE,
-    REMOVE_REPLICA,
-    RUNNING,
-    SPLIT,
-    MoveInfo,
-    PlacementView,
-)
+from txstore.protocol.placement import MoveInfo, MoveKind, MoveState, NodeState, PlacementView
 
 SETTINGS = {
     "replicas": "The replicas of each group.",
@@ -29,11 +19,11 @@ SETTINGS = {
 """Explains the numbers in BalancerSettings."""
 
 _TITLES = {
-    MOVE: "move {group} from {source} to {target}",
-    ADD_REPLICA: "add a replica of {group} on {target}",
-    REMOVE_REPLICA: "remove the replica of {group} from {source}",
-    LEADER: "make {target} the leader of {group}",
-    SPLIT: "split {group}",
+    MoveKind.MOVE: "move {group} from {source} to {target}",
+    MoveKind.ADD_REPLICA: "add a replica of {group} on {target}",
+    MoveKind.REMOVE_REPLICA: "remove the replica of {group} from {source}",
+    MoveKind.LEADER: "make {target} the leader of {group}",
+    MoveKind.SPLIT: "split {group}",
 }
 
 
@@ -44,14 +34,14 @@ def title(move: MoveInfo) -> str:
 
 def progress(move: MoveInfo) -> str:
     """Says what a running move is doing, or how a move has ended."""
-    if move.state != RUNNING:
+    if move.state != MoveState.RUNNING:
         return f"{move.state}: {move.phase}" if move.phase else move.state
     share = f" ({move.copied_bytes / move.total_bytes:.0%})" if move.total_bytes else ""
-    return f"{move.phase or RUNNING}{share}"
+    return f"{move.phase or MoveState.RUNNING}{share}"
 
 
 def running(view: PlacementView) -> list[MoveInfo]:
-    return [move for move in view.moves if move.state == RUNNING]
+    return [move for move in view.moves if move.state == MoveState.RUNNING]
 
 
 def summary(view: PlacementView) -> str:
@@ -62,7 +52,7 @@ def summary(view: PlacementView) -> str:
         return f"The balancer is paused, but {moves}." if count else "The balancer is paused."
     if count:
         return f"{moves}."
-    if down := [node_name(node.node) for node in view.nodes if node.state == DOWN]:
+    if down := [node_name(node.node) for node in view.nodes if node.state == NodeState.DOWN]:
         return f"The balancer waits for {', '.join(down)} to return."
     if view.obstacles:
         return "The balancer cannot do all that is needed."

@@ -8,7 +8,7 @@ from django.core.management.base import CommandError
 from rich.console import Console
 
 from txstore.errors import StoreError
-from txstore.protocol.placement import CANCELLED, GroupPlacement, PlacementView
+from txstore.protocol.placement import GroupPlacement, MoveState, PlacementView
 from txstore.server import store
 from txstore.server.config.data_dir import MANAGE
 from txstore.server.operations import placement
@@ -54,7 +54,7 @@ def wait_for_group(
             return ""
         move = next((move for move in view.moves if move.group == name), None)
         message = f"{placement.title(move)}: {placement.progress(move)}" if move else f"waiting for {name}"
-        if move and move.state == CANCELLED:
+        if move and move.state == MoveState.CANCELLED:
             raise CommandError(message)
         return message
 

@@ -22,7 +22,7 @@ from monitoring.checks.rules import TITLES
 from monitoring.models import IDS_PER_HOST, Alert, AlertState, Silence
 from monitoring.pages import alert_pages
 from monitoring.pages.views import render_page, staff_fragment
-from txstore.errors import HAPPENED
+from txstore.errors import TxnOutcome
 from txstore.server.models import OPERATE, Operation, Via
 
 DURATIONS = {15: "15 minutes", 60: "1 hour", 240: "4 hours", 720: "12 hours", 1440: "1 day", 10080: "1 week"}
@@ -135,7 +135,7 @@ def _acknowledge(request: HttpRequest, form: ReasonForm, firing_alert: Alert) ->
 def _log(request: HttpRequest, what: str, message: str) -> None:
     """Records an action in the log of operations, and shows its message to the user."""
     Operation.objects.create(
-        by=request.user.get_username(), via=Via.ADMIN, what=what, outcome=HAPPENED, message=message
+        by=request.user.get_username(), via=Via.ADMIN, what=what, outcome=TxnOutcome.HAPPENED, message=message
     )
     messages.success(request, message)
 

@@ -21,7 +21,8 @@ from monitoring.pages.views import may_read, render_page
 from nodes.grammar import syntax_of
 from txstore.client import Cluster
 from txstore.errors import BadRequest, Forbidden, StoreError
-from txstore.protocol import classifier, ids
+from txstore.protocol import ids
+from txstore.protocol.classifier import CommandKind
 from txstore.protocol.lexer import Token, split_statements
 from txstore.protocol.requests import (
     DEFAULT_DATABASE,
@@ -62,7 +63,7 @@ class Command(NamedTuple):
 
     sql: str
     start: int
-    kind: str
+    kind: CommandKind
     tag: str
 
 
@@ -127,7 +128,7 @@ def _command(sql: str, tokens: list[Token]) -> Command:
     try:
         syntax = syntax_of(text, [token.text for token in tokens])
     except StoreError:  # the store reports it, with the number of the statement
-        return Command(text, tokens[0].start, classifier.READ, "")
+        return Command(text, tokens[0].start, CommandKind.READ, "")
     return Command(text, tokens[0].start, syntax.kind, syntax.tag)
 
 
@@ -137,7 +138,7 @@ def _submit(user: User, dbname: str, commands: list[Command], max_rows: int, tim
         raise BadRequest(f"the console runs 1 to {MAX_STATEMENTS} statements at once, not {len(commands)}")
     cluster = store.on_behalf_of(user, dbname)
     may_write = bool(key) and is_admitted(user, Action.WRITE_SOME)
-    only_reads = all(command.kind == classifier.READ for command in commands)
+    only_reads = all(command.kind == CommandKind.READ for command in commands)
     session = json.dumps({"pid": 0, "settings": {}})
     statements = [Statement(command.sql, as_text=True, session=session) for command in commands]
     request = Request(statements, round(timeout_s * 1_000), read_only=None if may_write else True)
@@ -175,7 +176,7 @@ def _result(command: Command, result: Result, max_rows: int) -> dict[str, Any]:
     """Formats the result of one statement. `changed` counts the rows that it wrote, and is None for a read."""
     return {
         "tag": command.tag.removesuffix(" 0"),
-        "changed": result.row_count if command.kind == classifier.WRITE and command.tag != "SELECT" else None,
+        "changed": result.row_count if command.kind == CommandKind.WRITE and command.tag != "SELECT" else None,
         "columns": result.columns,
         "rows": [[_shortened(value) for value in row] for row in result.rows[:max_rows]],
         "has_more": bool(result.next) or len(result.rows) > max_rows,

@@ -25,7 +25,7 @@ from monitoring.pages.views import may_read, render_page, staff_fragment, staff_
 from txstore.atomic.decisions import ABORT_MARKER
 from txstore.errors import UNDEFINED_TABLE, OutcomeUnknown, StoreError
 from txstore.protocol import ids
-from txstore.protocol.requests import COMMITTED, IN_DOUBT, TxnStatus
+from txstore.protocol.requests import TxnFilter, TxnState, TxnStatus
 from txstore.server import store
 from txstore.server.models import OPERATE, Via
 from txstore.server.operations import audit
@@ -39,7 +39,7 @@ READ_S = 2.0
 
 def _context(request: HttpRequest) -> dict[str, Any]:
     try:
-        page = store.cluster().transactions(IN_DOUBT, PAGE_SIZE, "")
+        page = store.cluster().transactions(TxnFilter.IN_DOUBT, PAGE_SIZE, "")
         return list_context(page if may_read(request) else redact(page, keep_ids=True))
     except StoreError as error:
         return {"error": str(error)}
@@ -95,6 +95,6 @@ def resolve(request: HttpRequest, id: str) -> HttpResponse:
 
 def _describe_outcome(status: TxnStatus) -> str:
     """Describes the outcome. It leaves out the reason of an abort, which may quote a statement."""
-    if status.state == COMMITTED:
+    if status.state == TxnState.COMMITTED:
         return f"{status.id} was committed at {status.commit_ts}: its shards are being notified."
     return f"{status.id} is {status.state}: its shards are being notified."

@@ -25,7 +25,7 @@ from txstore.client.pool import FORKED
 from txstore.errors import AuthenticationFailed, StoreError, internal_error
 from txstore.protocol import ids, relay
 from txstore.protocol.codec import Codec
-from txstore.protocol.credentials import NODE, Bundle, Certificate, Credential, load_credential
+from txstore.protocol.credentials import Bundle, Certificate, Credential, CredentialRole, load_credential
 from txstore.protocol.frames import MAX_NODE_BYTES, FrameDecoder, encode_frame
 from txstore.protocol.handshake import Introduction, read_introduction
 from txstore.protocol.messages import NodeList, RelayRequest, RelayResponse
@@ -233,7 +233,7 @@ class Link:
         introduction = await connection.introduced
         if introduction is None:
             raise ConnectionError("it has closed the connection, and its log may say why")
-        if Certificate.parse(connection.transport.get_extra_info("peercert")).role != NODE:
+        if Certificate.parse(connection.transport.get_extra_info("peercert")).role != CredentialRole.NODE:
             raise AuthenticationFailed("the other end is not a node")
         return read_introduction(introduction)
 

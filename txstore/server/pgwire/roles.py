@@ -11,7 +11,7 @@ from nodes.pgwire.commands import SqlCommand
 from nodes.pgwire.errors import sql_error
 from nodes.pgwire.tokens import TokenStream
 from txstore.errors import NotSupported, OutcomeUnknown, StoreError
-from txstore.protocol.classifier import UTILITY
+from txstore.protocol.classifier import CommandKind
 from txstore.protocol.lexer import tokenize
 from txstore.protocol.relay import EditRoles
 from txstore.server.accounts import scram
@@ -31,7 +31,9 @@ _REFUSED = ("noinherit", "createrole", "replication", "bypassrls", "connection l
 def run(request: EditRoles) -> list[str]:
     """Runs one statement, and returns its notices. Raises StoreError."""
     # Parsing includes the slow hashing of a password, so it comes before the transaction.
-    tokens = TokenStream(SqlCommand(request.sql, request.start, UTILITY, "", tokens=tuple(tokenize(request.sql))))
+    tokens = TokenStream(
+        SqlCommand(request.sql, request.start, CommandKind.UTILITY, "", tokens=tuple(tokenize(request.sql)))
+    )
     edit = _Parser(request, tokens).statement()
     tokens.end()
 

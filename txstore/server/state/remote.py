@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 import msgspec
 
-from txstore.errors import HAPPENED, UNDEFINED_TABLE, ConstraintViolation, ExpectationFailed, StoreError
+from txstore.errors import UNDEFINED_TABLE, ConstraintViolation, ExpectationFailed, StoreError, TxnOutcome
 from txstore.protocol.database_commands import set_locale_sql
 from txstore.protocol.requests import MAX_TIMEOUT_MS, Request, Statement
 from txstore.protocol.roles import STATE_TABLE
@@ -137,6 +137,6 @@ def write(before: Head, after: Head, changes: dict[str, Changes]) -> bool:
     except (ExpectationFailed, ConstraintViolation):
         return False
     except StoreError as error:
-        if error.info.outcome != HAPPENED:
+        if error.info.outcome != TxnOutcome.HAPPENED:
             raise
     return True

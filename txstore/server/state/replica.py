@@ -22,7 +22,7 @@ from django.apps import apps
 from django.conf import settings
 from django.db import IntegrityError, OperationalError, connection, transaction
 
-from txstore.errors import DID_NOT_HAPPEN, Conflict, OutcomeUnknown, StoreError, Unavailable
+from txstore.errors import Conflict, OutcomeUnknown, StoreError, TxnOutcome, Unavailable
 from txstore.server.accounts.encryption import encrypt
 from txstore.server.config.data_dir import write_atomically
 from txstore.server.state import remote
@@ -73,7 +73,7 @@ def _explained() -> Iterator[None]:
     except Conflict:
         raise
     except StoreError as error:
-        if error.info.outcome != DID_NOT_HAPPEN:
+        if error.info.outcome != TxnOutcome.DID_NOT_HAPPEN:
             raise OutcomeUnknown(f"The store has not confirmed the change; look whether it appears: {error}") from error
         raise Unavailable(f"This needs the store, so nothing was changed; try again when it serves: {error}") from error
 

@@ -20,7 +20,7 @@ from opentelemetry.trace import Span, StatusCode, Tracer, set_span_in_context
 from txstore.client import Cluster
 from txstore.errors import StoreError
 from txstore.protocol.ids import node_name
-from txstore.protocol.requests import COMMITTED, TraceStep
+from txstore.protocol.requests import TraceStep, TxnState
 from txstore.server.tracing import logger
 
 # Of the texts in a step's details, only these are exported, because the others may quote values.
@@ -46,7 +46,9 @@ def export(tracer: Tracer, id: str, steps: list[TraceStep], parent: Span) -> Non
     answer = next((step.detail["answer"] for step in _filter(steps, "answered")), "unknown")
     extra = {"txstore.transaction.id": id, "txstore.state": answer, "txstore.complete": is_complete(steps)}
     gateway_steps = [step for step in steps if not step.group]
-    gateway = _span(tracer, "transaction", gateway_steps or steps, parent, extra=extra, has_failed=answer != COMMITTED)
+    gateway = _span(
+        tracer, "transaction", gateway_steps or steps, parent, extra=extra, has_failed=answer != TxnState.COMMITTED
+    )
     applied = _filter(steps, "decision applied")[:1]  # the followers apply it later, but nothing waits for them
     if decision := _filter(steps, "decision asked", "decided") + applied:
         _span(tracer, f"decision {decision[-1].group or decision[-1].detail['group']}", decision, gateway)

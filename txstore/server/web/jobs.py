@@ -14,7 +14,7 @@ from collections.abc import Callable
 from typing import Any
 
 from txstore.client.cancellation import CancelScope
-from txstore.errors import DID_NOT_HAPPEN, UNKNOWN, ErrorInfo
+from txstore.errors import ErrorInfo, TxnOutcome
 from txstore.problems import SAFE_METHODS
 from txstore.server.config.environment import WebLimits
 from txstore.server.web.admission import Caller, FairQueue, QueueFull
@@ -99,6 +99,6 @@ class HttpJob:
         """Returns the error for a request that was stopped while it ran. A write has an unknown outcome."""
         if self.scope["method"] in SAFE_METHODS:
             message = "The request took too long and was stopped. Nothing happened."
-            return problem(ErrorInfo("unavailable", message, outcome=DID_NOT_HAPPEN, retryable=True), 1)
+            return problem(ErrorInfo("unavailable", message, outcome=TxnOutcome.DID_NOT_HAPPEN, retryable=True), 1)
         message = "The request took too long and was stopped. It is not known whether it happened."
-        return problem(ErrorInfo("outcome_unknown", message, outcome=UNKNOWN))
+        return problem(ErrorInfo("outcome_unknown", message, outcome=TxnOutcome.UNKNOWN))

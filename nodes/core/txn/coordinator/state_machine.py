@@ -51,7 +51,7 @@ from nodes.core.txn.messages import (
 from nodes.core.txn.retention import RetentionClock
 from nodes.core.txn.trace_events import TraceEvent
 from txstore.protocol import ids
-from txstore.protocol.requests import ABORTED, COMMITTED, EXPIRED, UNDECIDED
+from txstore.protocol.requests import TxnState
 
 RESERVATION_MS = 3_000  # the oracle reserves timestamps this far ahead of the clock
 RESEND_TICKS = 20  # a commit is sent again after this long to the shards that have not acknowledged it
@@ -351,11 +351,11 @@ class Coordinator:
     def _report_status(self, message: TxnStatusRequest) -> None:
         decision = self.state.decision(message.txn)
         if decision is None:
-            state = EXPIRED if self.state.is_expired(message.txn) else UNDECIDED
+            state = TxnState.EXPIRED if self.state.is_expired(message.txn) else TxnState.UNDECIDED
             known_since = self.state.watermarks.outcome_horizon
             response = TxnStatusResponse(message.request_id, message.txn, state, 0, "", known_since=known_since)
         else:
-            state = COMMITTED if decision.commit else ABORTED
+            state = TxnState.COMMITTED if decision.commit else TxnState.ABORTED
             response = TxnStatusResponse(message.request_id, message.txn, state, decision.commit_ts, decision.reason)
         self.host.send(message.gateway, GATEWAY, response)
 

@@ -60,7 +60,7 @@ from nodes.core.txn.participant.waits import WaitReporter
 from nodes.core.txn.retention import RetentionClock
 from nodes.core.txn.trace_events import TraceEvent
 from txstore.protocol import ids
-from txstore.protocol.requests import ABORTED, ACTIVE, COMMITTED, EXPIRED, UNDECIDED
+from txstore.protocol.requests import TxnState
 
 
 class ShardLeadership:
@@ -382,16 +382,16 @@ class Shard:
         outcome = self.state.outcome(message.txn)
         if outcome is None:
             if message.txn in leadership.participant.active:
-                state = ACTIVE
+                state = TxnState.ACTIVE
             elif self.state.is_expired(message.txn):
-                state = EXPIRED
+                state = TxnState.EXPIRED
             else:
-                state = UNDECIDED
+                state = TxnState.UNDECIDED
             response = TxnStatusResponse(
                 message.request_id, message.txn, state, 0, "", known_since=self.state.watermarks.outcome_horizon
             )
         else:
-            state = COMMITTED if outcome.commit else ABORTED
+            state = TxnState.COMMITTED if outcome.commit else TxnState.ABORTED
             response = TxnStatusResponse(message.request_id, message.txn, state, outcome.commit_ts, outcome.reason)
         self.host.send(message.gateway, GATEWAY, response)
 

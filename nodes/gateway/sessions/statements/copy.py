@@ -30,16 +30,12 @@ from nodes.pgwire.conversions import (
     ReadCopyData,
     WriteCopyData,
 )
-from nodes.pgwire.copy_formats import (
-    MALFORMED,
-    CopyFormatName,
-    CopyOptions,
-)
+from nodes.pgwire.copy_formats import MALFORMED, CopyFormatName, CopyOptions
 from nodes.pgwire.errors import FatalError, sql_error
 from nodes.pgwire.messages import Row
 from nodes.pgwire.tokens import TokenStream
 from txstore.errors import NotSupported, StoreError
-from txstore.protocol.classifier import READ, WRITE
+from txstore.protocol.classifier import CommandKind
 from txstore.protocol.limits import MAX_MESSAGE_BYTES
 from txstore.protocol.requests import FIRST_TYPE_ID, CopyPart
 
@@ -204,9 +200,11 @@ async def _targets(session: SqlSession, table: str, names: list[str]) -> list[Co
 
 async def _copy_out(session: SqlSession, query: SqlCommand, options: CopyOptions, is_autocommit: bool) -> int:
     """Sends the rows of a query to the client, and returns their number."""
-    if query.kind == WRITE and not query.returns_rows:  # refused before it runs, so that it advances no sequence
+    if (
+        query.kind == CommandKind.WRITE and not query.returns_rows
+    ):  # refused before it runs, so that it advances no sequence
         raise NotSupported(_NO_RETURNING)
-    rows = await session.runner.run(query, [], is_autocommit and query.kind == READ)
+    rows = await session.runner.run(query, [], is_autocommit and query.kind == CommandKind.READ)
     channel = session.channel
     count = 0
     if rows.columns is None:

@@ -23,7 +23,7 @@ from nodes.pgwire.errors import sql_error
 from nodes.pgwire.messages import Row
 from nodes.pgwire.tokens import TokenStream
 from txstore.errors import NotSupported
-from txstore.protocol.classifier import READ, outer_tokens
+from txstore.protocol.classifier import CommandKind, outer_tokens
 from txstore.protocol.lexer import tokenize
 
 ALL = 2**62  # the number of steps of FETCH ALL
@@ -93,7 +93,7 @@ async def parse_declare(session: SqlSession, tokens: TokenStream) -> CursorDecla
                 raise sql_error("42P11", "cannot specify both SCROLL and NO SCROLL")
     is_holdable = tokens.take("with hold", "without hold") == "with hold"
     tokens.expect("for")
-    if (query := await session.query_within(tokens, tokens.at, len(tokens.command.tokens))).kind != READ:
+    if (query := await session.query_within(tokens, tokens.at, len(tokens.command.tokens))).kind != CommandKind.READ:
         raise sql_error("42P11", "a cursor must have a query that changes nothing")
     if can_scroll and query.locks_rows:
         raise NotSupported("a SCROLL cursor with FOR UPDATE or FOR SHARE")

@@ -22,7 +22,7 @@ from nodes.pgwire.errors import not_in_block, sql_error
 from nodes.pgwire.tokens import CONSTANT, TokenStream
 from txstore.errors import NotSupported, StoreError
 from txstore.protocol import temporary
-from txstore.protocol.classifier import DDL, READ, TRANSACTION_ENDS, UTILITY, WRITE
+from txstore.protocol.classifier import TRANSACTION_ENDS, CommandKind
 from txstore.protocol.relay import EditRoles
 from txstore.protocol.requests import Column
 
@@ -37,7 +37,7 @@ async def execute(session: SqlSession, portal: Portal) -> ResultSet:
     """Runs a portal's command, or passes it on if it is a statement for the store."""
     command = portal.statement.query
     session.check_not_failed(command)
-    if command.kind != UTILITY:
+    if command.kind != CommandKind.UTILITY:
         return await session.execute(portal)
     tokens = TokenStream(command, portal.params)
     return await _COMMANDS[tokens.next()](session, tokens, portal)
@@ -45,7 +45,7 @@ async def execute(session: SqlSession, portal: Portal) -> ResultSet:
 
 async def describe(session: SqlSession, statement: PreparedStatement) -> None:
     """Fills in a statement's columns and the types of its parameters, or passes it on if it is one for the store."""
-    if statement.command is None or statement.command.kind != UTILITY:
+    if statement.command is None or statement.command.kind != CommandKind.UTILITY:
         await session.describe(statement)
     else:
         statement.columns, inferred = await _describe_utility(session, TokenStream(statement.command), statement)
@@ -141,7 +141,7 @@ async def _lock(session: SqlSession, tokens: TokenStream, portal: Portal) -> Res
     if block.is_read_only:
         await _keep_tables(session, tokens)
     else:
-        command = tokens.command.replace(kind=READ, may_read_catalogs=False)
+        command = tokens.command.replace(kind=CommandKind.READ, may_read_catalogs=False)
         await session.runner.run(command, [], is_autocommit=False)
     return ResultSet("LOCK TABLE")
 
@@ -338,14 +338,14 @@ async def _execute(session: SqlSession, tokens: TokenStream, portal: Portal) -> 
     if len(params) != len(statement.oids):
         raise sql_error("42601", f'wrong number of parameters for prepared statement "{name}"')
     # Sending the rows of a write can still fail, so it must not commit before that.
-    may_fail = statement.query.kind == WRITE and statement.columns is not None
+    may_fail = statement.query.kind == CommandKind.WRITE and statement.columns is not None
     return await session.execute(Portal(statement, params, is_autocommit=portal.is_autocommit and not may_fail))
 
 
 def _executable(session: SqlSession, name: str) -> PreparedStatement:
     """Returns the prepared statement with this name, if EXECUTE can run it."""
     statement = session.statement(name)
-    if statement.command is None or statement.command.kind in (UTILITY, DDL):
+    if statement.command is None or statement.command.kind in (CommandKind.UTILITY, CommandKind.DDL):
         raise NotSupported("EXECUTE of another statement than a query")
     return statement
 

@@ -27,10 +27,10 @@ from nodes.gateway.sessions.store.requests import Requester
 from nodes.pgwire.errors import DEADLOCK_DETECTED, sql_error
 from nodes.pgwire.settings import LOCK_TIMEOUT, SessionSettings
 from txstore.errors import LockLost, NotSupported, StoreError, TooManyRequests
-from txstore.protocol.effects import EXCLUSIVE, SHARED, TRY_LOCK, UNLOCK, XACT_LOCK, Effect
+from txstore.protocol.effects import AdvisoryMode, Effect, EffectKind
 from txstore.protocol.leases import AsyncLock
 from txstore.protocol.lock_table import claim_of, conditions_of
-from txstore.protocol.messages import COMMIT, WAIT, TxnRequest
+from txstore.protocol.messages import TxnOp, TxnRequest
 from txstore.protocol.requests import DEFAULT_DATABASE, NamedLockWait, Statement
 
 TTL_S = 10.0  # of a lease
@@ -101,9 +101,9 @@ class AdvisoryLocks:
         Each lock is named "key mode". An exclusive lock also grants the shared mode.
         """
         counts = {
-            f"{key} {mode}": held.uses[LockUse(mode == SHARED, is_xact=False)]
+            f"{key} {mode}": held.uses[LockUse(mode == AdvisoryMode.SHARED, is_xact=False)]
             for key, held in self._held.items()
-            for mode in ([SHARED] if held.is_shared else [SHARED, EXCLUSIVE])
+            for mode in ([AdvisoryMode.SHARED] if held.is_shared else [AdvisoryMode.SHARED, AdvisoryMode.EXCLUSIVE])
         }
         return {"locks": counts, "granted": list(counts), "busy": self.busy}
 
@@ -115,8 +115,8 @@ class AdvisoryLocks:
         if request.name in self._held:
             raise NotSupported("an exclusive advisory lock while the session holds the shared one: release that first")
         # A lock_timeout of 0 means no limit.
-        seconds = 0.0 if request.kind == TRY_LOCK else self._settings.timeouts_ms[LOCK_TIMEOUT] / 1000 or inf
-        if not await self._acquire(request.name, request.value == SHARED, seconds, txn):
+        seconds = 0.0 if request.kind == EffectKind.TRY_LOCK else self._settings.timeouts_ms[LOCK_TIMEOUT] / 1000 or inf
+        if not await self._acquire(request.name, request.value == AdvisoryMode.SHARED, seconds, txn):
             if seconds:
                 raise sql_error("55P03", "canceling statement due to lock timeout: the advisory lock is not free")
             lock = f"{request.name} {request.value}"
@@ -126,11 +126,11 @@ class AdvisoryLocks:
 
     def count(self, call: Effect) -> None:
         """Counts a statement's LOCK, XACT_LOCK or UNLOCK. `release_unused` must follow."""
-        self.lasting_calls += call.kind != XACT_LOCK
+        self.lasting_calls += call.kind != EffectKind.XACT_LOCK
         if (held := self._held.get(call.name)) is not None:
-            use = LockUse(call.value == SHARED, call.kind == XACT_LOCK)
-            held.uses[use] = max(0, held.uses[use] + (-1 if call.kind == UNLOCK else 1))
-        elif call.kind == UNLOCK and not call.name:  # pg_advisory_unlock_all
+            use = LockUse(call.value == AdvisoryMode.SHARED, call.kind == EffectKind.XACT_LOCK)
+            held.uses[use] = max(0, held.uses[use] + (-1 if call.kind == EffectKind.UNLOCK else 1))
+        elif call.kind == EffectKind.UNLOCK and not call.name:  # pg_advisory_unlock_all
             self._end_uses(is_xact=False)
 
     def keep_for_transaction(self) -> None:
@@ -243,14 +243,14 @@ class _LockWait:
         """Tells the deadlock detector that the wait is over, by ending its own transaction or by an empty report."""
         if (txn := self._txn) is not None:
             self._txn = None
-            self._requester.call(txn, TxnRequest(0, txn.id, COMMIT if self._is_own_txn else WAIT))
+            self._requester.call(txn, TxnRequest(0, txn.id, TxnOp.COMMIT if self._is_own_txn else TxnOp.WAIT))
 
     async def _report(self) -> bool:
         """Sends one report, and returns whether the claim must skip the lock's queue."""
         wait = await self._wait()
         if self._txn is None:
             self._txn = await self._requester.begin(round(1000 * REPORT_TIMEOUT_S), only_waits=True)
-        report = TxnRequest(0, self._txn.id, WAIT, held_locks=self._claims, wait=wait)
+        report = TxnRequest(0, self._txn.id, TxnOp.WAIT, held_locks=self._claims, wait=wait)
         return bool((await self._requester.call(self._txn, report))[0].row_count)
 
     async def _wait(self) -> NamedLockWait | None:

@@ -16,7 +16,7 @@ from nodes.gateway.base.tasks import Canceller, Future
 from nodes.gateway.sessions.base.scheduler import Scheduler
 from nodes.pgwire.errors import STATEMENT_TIMEOUT, cancelled
 from nodes.pgwire.settings import SessionSettings
-from txstore.errors import DID_NOT_HAPPEN, StoreError
+from txstore.errors import StoreError, TxnOutcome
 
 NEVER = 1 << 60  # stands for no deadline
 
@@ -103,7 +103,7 @@ class Interrupts:
             return await future
         except StoreError as error:
             # The interrupt replaces an error only if the work certainly did not happen.
-            if not self._is_pending or error.info.outcome != DID_NOT_HAPPEN:
+            if not self._is_pending or error.info.outcome != TxnOutcome.DID_NOT_HAPPEN:
                 raise
             self._is_pending = False
             raise self._error() from None

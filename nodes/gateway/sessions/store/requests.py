@@ -22,11 +22,11 @@ from nodes.gateway.interactive import InteractiveTxn
 from nodes.gateway.one_shot import OneShotRequest
 from nodes.gateway.sessions.base.scheduler import RunQueue
 from nodes.gateway.sessions.store.interrupts import Interrupts
-from txstore.errors import UNKNOWN, OutcomeUnknown, StoreError, Unavailable
+from txstore.errors import OutcomeUnknown, StoreError, TxnOutcome, Unavailable
 from txstore.protocol import ids
 from txstore.protocol.leases import AsyncLock, LeaseClient, LockOptions
-from txstore.protocol.messages import ROLLBACK, TxnRequest
-from txstore.protocol.requests import ABORTED, COMMITTED, OpenTxnInfo, Reply, Request, Result, Results, TxnStatus
+from txstore.protocol.messages import TxnOp, TxnRequest
+from txstore.protocol.requests import OpenTxnInfo, Reply, Request, Result, Results, TxnState, TxnStatus
 
 TIMEOUT_MS = 10_000  # of a request that no statement's timeout governs
 FENCE_MS = 1_000  # after its own time, a request has this long to learn its outcome
@@ -72,7 +72,7 @@ class Requester:
             reply: Reply = await self.wait(finished, partial(self._cancel, one_shot, finished))
         except StoreError as error:
             # An attempt with an unknown outcome is fenced below, unless an idempotency key lets the client repeat it.
-            if error.info.outcome != UNKNOWN or not one_shot.id or one_shot.request.key:
+            if error.info.outcome != TxnOutcome.UNKNOWN or not one_shot.id or one_shot.request.key:
                 raise
             failure = error
         else:
@@ -119,9 +119,9 @@ class Requester:
             status = await self.status(id, True, FENCE_MS)
         except StoreError:
             raise OutcomeUnknown(str(unknown), transaction=id) from None
-        if status.state == COMMITTED:
-            return Reply(id, COMMITTED, status.commit_ts, 1, [], [], results_lost=True)
-        if status.state == ABORTED:
+        if status.state == TxnState.COMMITTED:
+            return Reply(id, TxnState.COMMITTED, status.commit_ts, 1, [], [], results_lost=True)
+        if status.state == TxnState.ABORTED:
             raise Unavailable("the commit got no answer in time; it was fenced, and did not happen", transaction=id)
         raise OutcomeUnknown(str(unknown), transaction=id)
 
@@ -166,7 +166,7 @@ class Requester:
     def roll_back(self, txn: InteractiveTxn) -> None:
         """Rolls the transaction back, without waiting for that."""
         txn.may_idle = False
-        self.call(txn, TxnRequest(0, txn.id, ROLLBACK))
+        self.call(txn, TxnRequest(0, txn.id, TxnOp.ROLLBACK))
 
     # -- named locks
 

@@ -15,12 +15,8 @@ from typing import NamedTuple
 from nodes.pgwire.commands import SqlCommand
 from nodes.pgwire.messages import Row
 from txstore.errors import BadRequest, ResultsLost, TooLarge
-from txstore.protocol.classifier import WRITE
-from txstore.protocol.requests import (
-    Column,
-    Reply,
-    Result,
-)
+from txstore.protocol.classifier import CommandKind
+from txstore.protocol.requests import Column, Reply, Result
 
 NextPage = Callable[[bytes], Awaitable[Result]]  # returns the page at a cursor
 
@@ -285,7 +281,7 @@ def rows_of(command: SqlCommand, result: Result, next_page: NextPage | None = No
     """Returns the result set for a command's result, with the tag that PostgreSQL would send."""
     if command.tag == "SELECT":
         return ResultSet(command.tag, result, is_counted=True, next_page=next_page)
-    is_dml = command.kind == WRITE and command.tag not in ("DO", "CALL")
+    is_dml = command.kind == CommandKind.WRITE and command.tag not in ("DO", "CALL")
     return ResultSet(
         f"{command.tag} {result.row_count}" if is_dml else result.tag or command.tag,
         result if result.columns else None,

@@ -37,10 +37,9 @@ from nodes.pgwire.errors import not_in_block, sql_error
 from nodes.sql.interruptions import SelectLocks, SelectWrites, missing_lock
 from txstore.errors import BadRequest, KeyReused, NotFound, NotSupported, ResultsLost, StoreError
 from txstore.protocol import effects
-from txstore.protocol.classifier import DDL, READ, WRITE
-from txstore.protocol.effects import Effect
+from txstore.protocol.classifier import CommandKind
+from txstore.protocol.effects import Effect, EffectKind
 from txstore.protocol.requests import (
-    COMMITTED,
     END_OF_SHARD,
     LEFT_OUT,
     NOTICES,
@@ -54,6 +53,7 @@ from txstore.protocol.requests import (
     Request,
     Result,
     Statement,
+    TxnState,
 )
 
 MAX_SEQUENCES = 1_000  # a session knows the `currval` of this many
@@ -62,7 +62,7 @@ KEEP_ALIVE_MS = 500  # a client that takes longer for one page makes the nodes k
 KEEP_ALIVE_TIMEOUT_MS = 1_000
 # This cheap query makes a block take its snapshot, and stands for the command when a page is read from the disk.
 _ANY_READ = split("SELECT count(*) FROM public.txstore_tables WHERE name = ''")[0]
-_LASTING = (effects.LOCK, effects.UNLOCK, effects.NEXTVAL, effects.SETVAL)  # an error does not undo these
+_LASTING = (EffectKind.LOCK, EffectKind.UNLOCK, EffectKind.NEXTVAL, EffectKind.SETVAL)  # an error does not undo these
 Params = Sequence[str | None]
 Fetch = Callable[[Statement], Awaitable[list[Result]]]  # runs a statement once, and returns a list with its result
 
@@ -105,7 +105,7 @@ class SessionRunner:
         """
         transactions = self._transactions
         self._user.check_memory_limit()
-        if command.kind != READ:
+        if command.kind != CommandKind.READ:
             if not self._user.account.may_write:
                 await self._user.check_now()  # the right may just have been granted
             transactions.check_writable(command)
@@ -113,7 +113,7 @@ class SessionRunner:
         # LOCK TABLE takes no snapshot, so the isolation level can still be set after it.
         if block is not None and command.tag != "LOCK":
             block.has_queried = True
-        if command.kind == DDL:
+        if command.kind == CommandKind.DDL:
             return await self._change_schema(block, command, params)
         statement = self._statement(command, params)
         statement.copy_part = copy_part
@@ -139,13 +139,13 @@ class SessionRunner:
         fetch: Fetch
         if block is not None and not block.is_read_only:
             scope = block
-            self._transactions.write_count += command.kind == WRITE
+            self._transactions.write_count += command.kind == CommandKind.WRITE
             fetch = partial(self._transactions.run_step, block, command)
         else:
             scope = self._scope_of(block)
             fetch = partial(self._run_one_shot, scope, command)
             # A SELECT outside a block may turn out to write, through a function.
-            if command.kind == READ and not scope.is_read_only:
+            if command.kind == CommandKind.READ and not scope.is_read_only:
                 may_use_key = self._settings[guc.IDEMPOTENCY_KEY] != "" and not command.locks_rows
                 run = self._run_keyed_select if may_use_key else self._run_select
                 fetch = partial(run, scope, command)
@@ -154,7 +154,7 @@ class SessionRunner:
             result = await self._fetch_page(command, fetch, statement, shard, b"")
         else:
             result = await self._fetch(command, fetch, statement)
-        is_committed = (statement.writes or command.kind == WRITE) and not self._transactions.has_begun
+        is_committed = (statement.writes or command.kind == CommandKind.WRITE) and not self._transactions.has_begun
         # The further pages either wait on a node's disk, or come from running the statement again at its snapshot.
         if not result.next or result.next.startswith(SPOOLED):
             rows = self._rows_of(command, result, is_committed)
@@ -162,7 +162,7 @@ class SessionRunner:
             rows = result_sets.rows_of(command, result, partial(self._fetch_page, command, fetch, statement, shard))
         if result.next:
             rows.keep_alive = _KeepAlive(self._transactions.background, scope.snapshot, result.next).send
-        rows.is_cancellable = command.kind == READ and not is_committed
+        rows.is_cancellable = command.kind == CommandKind.READ and not is_committed
         return rows
 
     async def _fetch_page(
@@ -205,7 +205,7 @@ class SessionRunner:
             raise outcome
         if (key := self._settings[guc.IDEMPOTENCY_KEY]) and statement.page is None:
             with suppress(NotFound, KeyReused):
-                if (await self._transactions.requester.status(key, fence=False)).state == COMMITTED:
+                if (await self._transactions.requester.status(key, fence=False)).state == TxnState.COMMITTED:
                     return await self._write(Request([statement], self._settings.timeout_ms), [command])
         if isinstance(outcome, BadRequest):
             raise outcome
@@ -219,7 +219,7 @@ class SessionRunner:
         settings = self._settings
         is_read_only = scope.is_read_only or statement.page is not None
         request = Request([statement], settings.timeout_ms, is_read_only or None)
-        if command.kind == WRITE:
+        if command.kind == CommandKind.WRITE:
             return await self._write(request, [command])
         if scope.snapshot or settings[guc.AS_OF]:
             request.as_of = str(scope.snapshot or settings[guc.AS_OF])
@@ -235,7 +235,7 @@ class SessionRunner:
 
     async def _write(self, request: Request, commands: Sequence[SqlCommand]) -> list[Result]:
         """Sends a one-shot request that commits, with the session's idempotency key and its advisory locks' fence."""
-        is_ddl = commands[0].kind == DDL
+        is_ddl = commands[0].kind == CommandKind.DDL
         conditions = [] if is_ddl else self._locks.fence
         request = replace(request, key=self._settings[guc.IDEMPOTENCY_KEY], conditions=conditions)
         reply = await self._transactions.submit(request, commands)
@@ -266,7 +266,7 @@ class SessionRunner:
         """Runs statements as one one-shot request, which commits. Only a single statement may have parameters."""
         self._transactions.check_writable(commands[0])
         await self._claim_temp_schema(commands)
-        with self._settings.without_default_timeout() if commands[0].kind == DDL else nullcontext():
+        with self._settings.without_default_timeout() if commands[0].kind == CommandKind.DDL else nullcontext():
             request = Request([self._statement(command, params) for command in commands], self._settings.timeout_ms)
             send = partial(self._write, request, commands)
             results = await self._run_with_effects(commands[0], request.statements, send)
@@ -288,7 +288,7 @@ class SessionRunner:
 
     async def _claim_temp_schema(self, commands: Sequence[SqlCommand]) -> None:
         """Gives the session its temporary schema, if the commands may create something in it."""
-        is_on_search_path = commands[0].kind == DDL and "pg_temp" in self._settings["search_path"]
+        is_on_search_path = commands[0].kind == CommandKind.DDL and "pg_temp" in self._settings["search_path"]
         if is_on_search_path or any(command.creates_temporary for command in commands):
             await self.temp_schema.claim(self._transactions.interrupts)
 
@@ -390,7 +390,7 @@ class SessionRunner:
                     self._send_notices(result.notices)
                 if result.effects:
                     await self._apply_effects(
-                        command.replace(kind=WRITE) if statements[0].writes else command, result.effects
+                        command.replace(kind=CommandKind.WRITE) if statements[0].writes else command, result.effects
                     )
         except StoreError as error:
             failure = error
@@ -441,22 +441,22 @@ class SessionRunner:
 
     async def _apply_effects(self, command: SqlCommand, reported: list[Effect]) -> None:
         for effect in reported:
-            if effect.kind in (effects.NEXTVAL, effects.SETVAL):
+            if effect.kind in (EffectKind.NEXTVAL, EffectKind.SETVAL):
                 self.record_sequence(effect)
-            elif effect.kind in (effects.DEFERS, effects.WROTE_ROWS, effects.CHANGED_SCHEMA):
+            elif effect.kind in (EffectKind.DEFERS, EffectKind.WROTE_ROWS, EffectKind.CHANGED_SCHEMA):
                 self._apply_to_block(effect.kind)
-            elif effect.kind in (effects.LOCK, effects.XACT_LOCK, effects.UNLOCK):
+            elif effect.kind in (EffectKind.LOCK, EffectKind.XACT_LOCK, EffectKind.UNLOCK):
                 self._locks.count(effect)
-                if command.kind != READ:
+                if command.kind != CommandKind.READ:
                     self._locks.keep_for_transaction()
             else:
                 await self._apply_to_session(command, effect)
 
-    def _apply_to_block(self, kind: str) -> None:
+    def _apply_to_block(self, kind: EffectKind) -> None:
         """Notes a write of a function or a trigger, which the statement's text does not show."""
         if (block := self._transactions.block) is not None and block.txn is not None:
-            block.has_deferred_triggers |= kind == effects.DEFERS
-            block.has_changed_schema |= kind == effects.CHANGED_SCHEMA
+            block.has_deferred_triggers |= kind == EffectKind.DEFERS
+            block.has_changed_schema |= kind == EffectKind.CHANGED_SCHEMA
             self._transactions.write_count += 1
             self._transactions.on_write()
 
@@ -468,7 +468,7 @@ class SessionRunner:
         try:
             await self._apply(effect)
         except StoreError as error:
-            if command.kind == READ or (
+            if command.kind == CommandKind.READ or (
                 self._transactions.block is not None and self._transactions.block.txn is not None
             ):
                 raise
@@ -521,7 +521,7 @@ class SessionRunner:
         changes.
         """
         if (block := self._transactions.block) is not None and block.has_changed_schema and not block.is_failed:
-            return await self._transactions.run_step(block, command.replace(kind=READ), statement)
+            return await self._transactions.run_step(block, command.replace(kind=CommandKind.READ), statement)
         return (await self._transactions.submit(self._read_request([statement]), [command])).results
 
     async def _read_catalogs(
@@ -581,4 +581,4 @@ class _KeepAlive:
 
 def _effects_before(error: StoreError) -> list[Effect]:
     """Returns the effects that a statement had before it failed with this error."""
-    return [Effect(*fields) for fields in error.info.detail.get(effects.EFFECTS, ())]
+    return [Effect(EffectKind(kind), name, value) for kind, name, value in error.info.detail.get(effects.EFFECTS, ())]

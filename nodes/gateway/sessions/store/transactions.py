@@ -36,24 +36,18 @@ from nodes.pgwire.settings import SavedSettings, SessionSettings
 from nodes.sql.plan import PlanKind
 from nodes.sql.time_budget import length_of
 from txstore.errors import BadRequest, Forbidden, NotSupported, OutcomeUnknown, StoreError, TooLarge
-from txstore.protocol.classifier import READ, WRITE
+from txstore.protocol.classifier import CommandKind
 from txstore.protocol.effects import Effect
 from txstore.protocol.frames import MAX_CLIENT_BYTES
-from txstore.protocol.messages import COMMIT, ROLLBACK_TO, RUN, SAVEPOINT, TxnRequest
+from txstore.protocol.messages import TxnOp, TxnRequest
 from txstore.protocol.relay import ReadCatalogs
-from txstore.protocol.requests import (
-    Isolation,
-    Reply,
-    Request,
-    Result,
-    Statement,
-)
+from txstore.protocol.requests import Isolation, Reply, Request, Result, Statement
 
 MAX_SAVEPOINTS = 1_000
 SAVEPOINT_BYTES = 1_000  # without its settings
 # A shard gives up a statement's wait for a lock this long after its client was told of the timeout.
 LOCK_WAIT_GRACE_MS = 200
-COMMIT_COMMAND = SqlCommand("", 0, WRITE, "COMMIT")  # stands for the statements that a commit adds
+COMMIT_COMMAND = SqlCommand("", 0, CommandKind.WRITE, "COMMIT")  # stands for the statements that a commit adds
 
 
 class NotifyCommand(StrEnum):
@@ -179,7 +173,7 @@ class Transactions:
             if reads_catalogs:
                 answer = self.user.link.call(ReadCatalogs(self.user.account.id, request))
                 return msgspec.convert(await self.interrupts.wait(answer, answer.cancel), Reply)
-            may_commit = commands[0].kind != READ or bool(request.key)
+            may_commit = commands[0].kind != CommandKind.READ or bool(request.key)
             return await self.requester.submit(request, self._channel.announce, may_commit)
         except StoreError as error:
             failed_index = max(0, min(error.info.statement, len(commands) - 1))
@@ -221,7 +215,7 @@ class Transactions:
     async def run_step(self, block: TransactionBlock, command: SqlCommand, statement: Statement) -> list[Result]:
         """Runs a statement in the block's interactive transaction, which it begins if necessary."""
         self.require_writer()  # the user may have lost that right since BEGIN
-        if command.kind != READ:
+        if command.kind != CommandKind.READ:
             self.on_write()
         _check_size([statement])
         try:
@@ -230,7 +224,7 @@ class Transactions:
             txn = block.txn or await self._begin(block, planner.guess_shard(statement, self.user.account.id))
             if block.savepoints:
                 await self._prepare_savepoints(block, txn, statement)
-            return decoded(await self.interrupts.wait(self._call(txn, RUN, [statement])))
+            return decoded(await self.interrupts.wait(self._call(txn, TxnOp.RUN, [statement])))
         except StoreError as error:
             self._on_step_failed(block, error)
             raise command.locate_error(error) from None
@@ -302,11 +296,11 @@ class Transactions:
         statement.lock_timeout_ms = min(statement.lock_timeout_ms or wait_ms, wait_ms)
         if unsent := [savepoint for savepoint in block.savepoints if savepoint.number < 0]:
             number = max([savepoint.number for savepoint in block.savepoints]) + 1
-            await self._call(txn, SAVEPOINT, [], str(number))
+            await self._call(txn, TxnOp.SAVEPOINT, [], str(number))
             for savepoint in unsent:
                 savepoint.number = number
 
-    def _call(self, txn: InteractiveTxn, op: int, statements: list[Statement], name: str = "") -> Future[Any]:
+    def _call(self, txn: InteractiveTxn, op: TxnOp, statements: list[Statement], name: str = "") -> Future[Any]:
         """Makes the call `op` in the transaction, and returns the future of its answer.
 
         `name` is that of a savepoint.
@@ -454,12 +448,12 @@ class Transactions:
     async def _commit_txn(self, txn: InteractiveTxn, last: Sequence[Statement]) -> Reply:
         """Commits an interactive transaction. If the outcome is unknown, a fence decides it."""
         if last:
-            await self._call(txn, RUN, list(last))
+            await self._call(txn, TxnOp.RUN, list(last))
         self.interrupts.begin_commit()
         self._channel.announce(txn.id)
         try:
             reply: Reply = await self.interrupts.wait(
-                self._call(txn, COMMIT, self.locks.fence), partial(self._fence, txn)
+                self._call(txn, TxnOp.COMMIT, self.locks.fence), partial(self._fence, txn)
             )
             return reply
         except OutcomeUnknown as error:
@@ -529,7 +523,7 @@ class Transactions:
         savepoint = block.savepoints[-1]
         self.settings.restore(savepoint.settings)
         if block.txn is not None and savepoint.number >= 0:
-            await self._call(block.txn, ROLLBACK_TO, [], str(savepoint.number))
+            await self._call(block.txn, TxnOp.ROLLBACK_TO, [], str(savepoint.number))
             self.write_count += 1
         del block.notify_actions[savepoint.notify_actions :]
         block.is_failed = False

@@ -21,7 +21,7 @@ from nodes.core.txn.messages import (
 )
 from tests.nodes.core.txn.fakes import GATEWAY_NODE, CoordinatorReplica, new_id
 from txstore.protocol import ids
-from txstore.protocol.requests import ABORTED, COMMITTED, UNDECIDED
+from txstore.protocol.requests import TxnState
 
 TXN = new_id(1)
 OTHER = new_id(2)
@@ -131,7 +131,7 @@ def test_c03_the_next_leader_sends_a_decision_that_nobody_received() -> None:
     assert coordinator.host.to_leaders == [("s1", outcome), ("s2", outcome)]
     coordinator.receive(DECIDE)
     assert coordinator.host.take_sent(Decided) == [Decided(TXN, True, 50, "")]
-    assert txn_status(coordinator) == [TxnStatusResponse(1, TXN, COMMITTED, 50, "")]
+    assert txn_status(coordinator) == [TxnStatusResponse(1, TXN, TxnState.COMMITTED, 50, "")]
 
 
 def test_c04_an_outcome_is_resent_until_it_is_acknowledged() -> None:
@@ -163,7 +163,7 @@ def test_the_next_leader_does_not_resend_an_acknowledged_commit() -> None:
     coordinator = coordinator.successor()
     coordinator.advance(2 * RESEND_TICKS)
     assert coordinator.host.is_silent
-    assert txn_status(coordinator) == [TxnStatusResponse(1, TXN, COMMITTED, 50, "")]
+    assert txn_status(coordinator) == [TxnStatusResponse(1, TXN, TxnState.COMMITTED, 50, "")]
 
 
 def test_a_second_decision_just_before_done_does_not_restart_the_resending() -> None:
@@ -266,7 +266,7 @@ def test_a_follower_answers_only_with_a_leader_hint() -> None:
 
 def test_a_request_without_fence_decides_nothing() -> None:
     coordinator = CoordinatorReplica()
-    assert [status.state for status in txn_status(coordinator)] == [UNDECIDED]
+    assert [status.state for status in txn_status(coordinator)] == [TxnState.UNDECIDED]
     assert coordinator.proposals == []
 
 
@@ -274,7 +274,7 @@ def test_a_fence_is_written_before_it_is_answered() -> None:
     coordinator = CoordinatorReplica()
     assert txn_status(coordinator, fence=True) == []
     coordinator.apply()
-    assert coordinator.host.take_sent(TxnStatusResponse) == [TxnStatusResponse(1, TXN, ABORTED, 0, "fenced")]
+    assert coordinator.host.take_sent(TxnStatusResponse) == [TxnStatusResponse(1, TXN, TxnState.ABORTED, 0, "fenced")]
     coordinator.receive(DECIDE)
     assert coordinator.host.take_sent(Decided) == [Decided(TXN, False, 0, "fenced")]
 
@@ -285,7 +285,7 @@ def test_a_fence_after_a_commit_reports_the_commit() -> None:
     coordinator.host.answer_timestamp(50)
     txn_status(coordinator, fence=True)
     coordinator.apply()
-    assert coordinator.host.take_sent(TxnStatusResponse) == [TxnStatusResponse(1, TXN, COMMITTED, 50, "")]
+    assert coordinator.host.take_sent(TxnStatusResponse) == [TxnStatusResponse(1, TXN, TxnState.COMMITTED, 50, "")]
 
 
 def test_a_status_is_reported_only_after_a_quorum_round() -> None:

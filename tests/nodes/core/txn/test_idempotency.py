@@ -24,7 +24,7 @@ from nodes.core.txn.messages import (
 from nodes.core.txn.trace_events import TraceEvent
 from tests.nodes.core.txn.fakes import GATEWAY_NODE, CoordinatorReplica, new_id
 from txstore.protocol import ids
-from txstore.protocol.requests import ABORTED, EXPIRED, UNDECIDED
+from txstore.protocol.requests import TxnState
 
 # all are timestamped 5
 TXN = new_id(1)
@@ -99,7 +99,7 @@ def test_a_refused_commit_stays_refused_after_its_id_expires() -> None:
     coordinator.advance(2 * FLUSH_TICKS)
     coordinator.receive(TxnStatusRequest(2, OTHER, GATEWAY_NODE, False), InDoubt(OTHER, "s1", 4))
     coordinator.host.answer_confirm()
-    assert [status.state for status in coordinator.host.take_sent(TxnStatusResponse)] == [EXPIRED]
+    assert [status.state for status in coordinator.host.take_sent(TxnStatusResponse)] == [TxnState.EXPIRED]
     assert coordinator.host.take_sent(Outcome) == [Outcome(OTHER, False, 0, "c2")]
     coordinator.receive(Decide(OTHER, GATEWAY_NODE, ["s1"], BINDING))
     assert [(d.commit, d.expired) for d in coordinator.host.take_sent(Decided)] == [(False, True)]
@@ -329,12 +329,12 @@ def test_answers_without_a_record_name_the_watermark() -> None:
     coordinator.receive(TxnStatusRequest(2, OTHER, GATEWAY_NODE, False))
     coordinator.host.answer_confirm()
     assert coordinator.host.take_sent(TxnStatusResponse) == [
-        TxnStatusResponse(2, OTHER, UNDECIDED, 0, "", known_since=4)
+        TxnStatusResponse(2, OTHER, TxnState.UNDECIDED, 0, "", known_since=4)
     ]
     coordinator.receive(TxnStatusRequest(3, OTHER, GATEWAY_NODE, True))
     coordinator.host.answer_confirm()
     coordinator.apply()
-    assert coordinator.host.take_sent(TxnStatusResponse) == [TxnStatusResponse(3, OTHER, ABORTED, 0, "fenced")]
+    assert coordinator.host.take_sent(TxnStatusResponse) == [TxnStatusResponse(3, OTHER, TxnState.ABORTED, 0, "fenced")]
 
 
 def test_the_trace_shows_the_effective_decision_under_a_key() -> None:

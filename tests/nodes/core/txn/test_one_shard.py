@@ -9,7 +9,7 @@ from nodes.core.txn.entries import AbortTxn, CommitTxn, PrepareTxn, encode
 from nodes.core.txn.messages import Finished, RefusalCause, Refused, TxnStatusRequest, TxnStatusResponse
 from tests.nodes.core.txn.fakes import GATEWAY_NODE, ShardReplica, execute, new_id, one_shard, select, update
 from txstore.errors import ReplicaStopped, Unavailable
-from txstore.protocol.requests import ABORTED, ACTIVE, COMMITTED, UNDECIDED
+from txstore.protocol.requests import TxnState
 
 OLD, TXN, YOUNG = (new_id(counter, "s1") for counter in (1, 2, 3))
 
@@ -288,7 +288,7 @@ def test_a_full_shard_refuses_a_prepare_without_an_entry() -> None:
 def test_c17_the_status_of_a_committed_id_is_known_at_its_commit_group() -> None:
     """C17: a later leader knows it too."""
     shard = committed()
-    status = [TxnStatusResponse(1, TXN, COMMITTED, 50, "")]
+    status = [TxnStatusResponse(1, TXN, TxnState.COMMITTED, 50, "")]
     assert txn_status(shard) == txn_status(shard, fence=True) == txn_status(shard.restarted()) == status
 
 
@@ -303,8 +303,8 @@ def test_a_status_is_reported_only_after_a_quorum_round() -> None:
 
 def test_a_request_without_fence_decides_nothing() -> None:
     shard = awaiting_timestamp()
-    assert [status.state for status in txn_status(shard)] == [ACTIVE]
-    assert [status.state for status in txn_status(shard, txn=YOUNG)] == [UNDECIDED]
+    assert [status.state for status in txn_status(shard)] == [TxnState.ACTIVE]
+    assert [status.state for status in txn_status(shard, txn=YOUNG)] == [TxnState.UNDECIDED]
     assert shard.proposals == []
 
 
@@ -312,7 +312,7 @@ def test_a_fence_goes_through_the_log_before_it_is_answered() -> None:
     shard = ShardReplica()
     assert txn_status(shard, fence=True) == []
     assert [type(entry) for entry in shard.apply()] == [AbortTxn]
-    assert shard.host.take_sent(TxnStatusResponse) == [TxnStatusResponse(1, TXN, ABORTED, 0, "fenced")]
+    assert shard.host.take_sent(TxnStatusResponse) == [TxnStatusResponse(1, TXN, TxnState.ABORTED, 0, "fenced")]
     shard.receive(one_shard(TXN, update(1, -10)))
     assert [refused.cause for refused in shard.host.take_sent(Refused)] == [RefusalCause.ENDED]
     assert len(shard.locks) == 0
@@ -336,7 +336,7 @@ def test_the_log_order_decides_between_a_fence_and_a_commit(fence_first: bool) -
         shard.host.proposed.reverse()
     shard.apply()
     (status,) = shard.host.take_sent(TxnStatusResponse)
-    assert status.state == (ABORTED if fence_first else COMMITTED)
+    assert status.state == (TxnState.ABORTED if fence_first else TxnState.COMMITTED)
     assert len(shard.host.take_sent(Refused)) == fence_first
     assert len(shard.host.take_sent(Finished)) == (not fence_first)
     assert (shard.balance(1), len(shard.locks)) == (100 if fence_first else 90, 0)

@@ -15,10 +15,10 @@ from tests.support.fake_api import KEY, TXN, FakeCluster
 from txstore.errors import BadRequest, NotFound, OutcomeUnknown, Unavailable
 from txstore.protocol import ids
 from txstore.protocol.requests import (
-    UNDECIDED,
     DecisionInfo,
     InDoubtParticipant,
     TableLockCount,
+    TxnState,
     TxnStatus,
     TxnSummary,
     TxnSummaryPage,
@@ -50,7 +50,14 @@ def in_doubt(decision: DecisionInfo | None = None, waiting: int = 1) -> TxnSumma
     locks = [TableLockCount("accounts", "IX", 0), TableLockCount("accounts", "X", 2)]
     participants = [InDoubtParticipant("s4", 2, 65_000, locks, [OTHER] * min(waiting, 1), waiting)]
     one = TxnSummary(
-        TXN, 1, UNDECIDED, 1, shards=["s1", "s4"], in_doubt={"s4": 65_000}, prepared=participants, decision=decision
+        TXN,
+        1,
+        TxnState.UNDECIDED,
+        1,
+        shards=["s1", "s4"],
+        in_doubt={"s4": 65_000},
+        prepared=participants,
+        decision=decision,
     )
     return TxnSummaryPage([one], "", {1: 1}, [3])
 

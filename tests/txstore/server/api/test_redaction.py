@@ -14,13 +14,13 @@ from tests.support.fake_api import TXN, FakeCluster
 from tests.support.urls import SAMPLES, all_paths
 from txstore.protocol import ids
 from txstore.protocol.requests import (
-    ABORTED,
     DecisionInfo,
     InDoubtParticipant,
     StatementText,
     TableLockCount,
     Trace,
     TraceStep,
+    TxnState,
     TxnStatus,
     TxnSummary,
     TxnSummaryPage,
@@ -37,7 +37,8 @@ LIST = "/admin/transactions/"
 def with_secret() -> TxnSummary:
     """Returns a transaction with the secret in every field that a user's statement can reach."""
     return TxnSummary(
-        TXN, 2, ABORTED, 1, 5_000, 2, ["s1", "s4"], [StatementText(f"UPDATE t SET x = {SECRET}", [SECRET])], 0, 0,
+        TXN, 2, TxnState.ABORTED, 1, 5_000, 2, ["s1", "s4"],
+        [StatementText(f"UPDATE t SET x = {SECRET}", [SECRET])], 0, 0,
         "constraint", f"row ({SECRET}) is there already", OTHER, {"s4": 65_000},
         [InDoubtParticipant("s4", 2, 65_000, [TableLockCount("t", "X", 2)], [OTHER], 4)],
         DecisionInfo("c1", False, 0, f"row ({SECRET})", "3.n2", 41, [1], [1, 2, 3]),
@@ -47,7 +48,7 @@ def with_secret() -> TxnSummary:
 @pytest.fixture
 def secret_cluster(cluster: FakeCluster) -> FakeCluster:
     """Returns a cluster whose answers contain the secret."""
-    txn_status = TxnStatus(TXN, ABORTED, "did_not_happen", 0, f"row ({SECRET})")
+    txn_status = TxnStatus(TXN, TxnState.ABORTED, "did_not_happen", 0, f"row ({SECRET})")
     steps = [TraceStep(5, 2, "s1", "turned down", {"cause": f"row ({SECRET})", "winner": OTHER})]
     cluster.responses |= {
         "status": status(),

@@ -9,14 +9,13 @@ import pytest
 from tests.support.fake_api import TXN, FakeCluster
 from txstore.errors import BadRequest, NotFound, Unavailable
 from txstore.protocol.requests import (
-    ABORTED,
-    COMMITTED,
     DecisionInfo,
     InDoubtParticipant,
     StatementText,
     TableLockCount,
     Trace,
     TraceStep,
+    TxnState,
     TxnStatus,
     TxnSummary,
     TxnSummaryPage,
@@ -26,7 +25,7 @@ PATH = "/api/v1/transactions"
 SUMMARY = TxnSummary(
     TXN,
     2,
-    ABORTED,
+    TxnState.ABORTED,
     1_700_000_000_123_456,
     1_700_000_000_129_756,
     attempt=3,
@@ -125,7 +124,7 @@ def test_a_trace_has_the_ordered_steps_the_status_and_the_statements(api: Any, c
         TraceStep(1_700_000_000_000_900, 1, "s1", "ended", {"commit_ts": 5 << 50}),
         TraceStep(1_700_000_000_001_000, 0, "billing", "committed"),
     ]
-    txn_status = TxnStatus(TXN, COMMITTED, "happened", 5 << 16)
+    txn_status = TxnStatus(TXN, TxnState.COMMITTED, "happened", 5 << 16)
     cluster.responses["trace"] = Trace(TXN, txn_status, SUMMARY, steps, {1: 1_600_000_000_000_000}, [2])
     body = api.get(f"{PATH}/{TXN}/trace").json()
     assert body["fate"] == {

@@ -12,7 +12,7 @@ import pytest
 
 from monitoring.selfcheck.bank import Transfer
 from tests.support.waiting import TIMEOUT_S
-from txstore.errors import DID_NOT_HAPPEN, HAPPENED, UNKNOWN
+from txstore.errors import TxnOutcome
 from txstore.server.config.data_dir import DataDir, Topology
 from txstore.server.demo import victim
 from txstore.server.demo.accounts import INITIAL_BALANCE, id_ranges
@@ -27,7 +27,7 @@ TXNS = [Transfer(1, 1, 2, 5), Transfer(2, 2, 3, 1)]
 BALANCES = {1: INITIAL_BALANCE - 5, 2: INITIAL_BALANCE + 4, 3: INITIAL_BALANCE + 1}
 
 
-def result_of(transfer: Transfer, outcome: str = HAPPENED, code: str = "") -> TransferResult:
+def result_of(transfer: Transfer, outcome: str = TxnOutcome.HAPPENED, code: str = "") -> TransferResult:
     return TransferResult(transfer, outcome, "a key", 0.0, 1.0, code=code)
 
 
@@ -50,9 +50,9 @@ def test_a_snapshot_that_matches_the_results_satisfies_every_invariant() -> None
         (BALANCES, TXNS, [*(result_of(each) for each in TXNS), result_of(Transfer(3, 1, 2, 1))], [2]),
         ({**BALANCES, 2: INITIAL_BALANCE + 3, 3: INITIAL_BALANCE + 2}, [TXNS[0], Transfer(2, 2, 3, 2)],
          [result_of(e) for e in TXNS], [2, 4]),
-        (BALANCES, TXNS, [result_of(TXNS[0]), result_of(TXNS[1], DID_NOT_HAPPEN, code="conflict")], [3]),
+        (BALANCES, TXNS, [result_of(TXNS[0]), result_of(TXNS[1], TxnOutcome.DID_NOT_HAPPEN, code="conflict")], [3]),
         (BALANCES, TXNS, [result_of(TXNS[0])], [4]),
-        (BALANCES, TXNS, [result_of(TXNS[0]), result_of(TXNS[1], UNKNOWN)], [5]),
+        (BALANCES, TXNS, [result_of(TXNS[0]), result_of(TXNS[1], TxnOutcome.UNKNOWN)], [5]),
     ],
     ids=["money appears", "an account is gone", "balances disagree", "acknowledged and lost", "not as asked",
          "refused and there", "nobody asked", "unknown outcome"],
@@ -73,7 +73,7 @@ def meter_of(rates: list[int]) -> ThroughputMeter:
     meter = ThroughputMeter(100.0)
     for second, rate in enumerate(rates):
         ends = [100.0 + second + index / rate for index in range(rate)]
-        meter.add([TransferResult(Transfer(1, 1, 2, 1), HAPPENED, "t", end - 0.01, end) for end in ends])
+        meter.add([TransferResult(Transfer(1, 1, 2, 1), TxnOutcome.HAPPENED, "t", end - 0.01, end) for end in ends])
     meter.advance_to(100.0 + len(rates))
     return meter
 
@@ -94,7 +94,13 @@ def test_the_report_covers_a_kill_without_a_dip_and_one_without_recovery() -> No
 
 def test_refused_and_unknown_transfers_are_counted_separately() -> None:
     meter = ThroughputMeter(0.0)
-    meter.add([result_of(TXNS[0], DID_NOT_HAPPEN, code="conflict"), result_of(TXNS[0], UNKNOWN), result_of(TXNS[0])])
+    meter.add(
+        [
+            result_of(TXNS[0], TxnOutcome.DID_NOT_HAPPEN, code="conflict"),
+            result_of(TXNS[0], TxnOutcome.UNKNOWN),
+            result_of(TXNS[0]),
+        ]
+    )
     assert (meter.committed, dict(meter.refused), meter.unknown) == (1, {"conflict": 1}, 1)
 
 

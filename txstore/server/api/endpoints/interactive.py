@@ -10,7 +10,7 @@ from msgspec import Meta, Struct
 
 from txstore.errors import BadRequest
 from txstore.protocol.json_values import result_to_json
-from txstore.protocol.requests import ABORTED, ACTIVE
+from txstore.protocol.requests import TxnState
 from txstore.server import store
 from txstore.server.api import choices, examples, fields
 from txstore.server.api.base import ApiRequest, StoreView, endpoint
@@ -75,7 +75,7 @@ class StatementsView(StoreView):
         if any(body.databases()):
             raise BadRequest('A "database" takes part in a one-shot transaction, not in an interactive one.')
         results = store.on_behalf_of(request.user, query.dbname).attach(id, body.timeout_ms / 1000).submit(statements)
-        return StatementsReply(id, ACTIVE, [result_to_json(result) for result in results])
+        return StatementsReply(id, TxnState.ACTIVE, [result_to_json(result) for result in results])
 
 
 class CommitView(StoreView):
@@ -99,7 +99,7 @@ class RollbackView(StoreView):
             audit.roll_back(id, request.user.get_username(), Via.REST)
         else:
             store.on_behalf_of(request.user).attach(id).rollback()
-        return RolledBack(id, ABORTED)
+        return RolledBack(id, TxnState.ABORTED)
 
 
 class SavepointsView(StoreView):
@@ -110,7 +110,7 @@ class SavepointsView(StoreView):
     @endpoint("savepoint", "Make a savepoint in an open transaction", errors=(409,), examples=examples.SAVEPOINTS)
     def post(self, request: ApiRequest, id: TransactionId, body: Savepoint) -> Open:
         store.on_behalf_of(request.user).attach(id).savepoint(body.name)
-        return Open(id, ACTIVE)
+        return Open(id, TxnState.ACTIVE)
 
 
 class RollbackToView(StoreView):
@@ -121,4 +121,4 @@ class RollbackToView(StoreView):
     @endpoint("rollback_to_savepoint", "Undo everything after a savepoint", errors=(409,))
     def post(self, request: ApiRequest, id: TransactionId, name: SavepointName, body: fields.Nothing) -> Open:
         store.on_behalf_of(request.user).attach(id).rollback_to(name)
-        return Open(id, ACTIVE)
+        return Open(id, TxnState.ACTIVE)

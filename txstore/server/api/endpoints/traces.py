@@ -11,6 +11,7 @@ from msgspec import Meta, Struct, field
 from txstore.protocol import requests
 from txstore.protocol.ids import node_name
 from txstore.protocol.json_values import time_to_json
+from txstore.protocol.requests import TxnFilter
 from txstore.server import store
 from txstore.server.api import choices, fields
 from txstore.server.api.base import ApiRequest, StoreView, endpoint
@@ -27,7 +28,7 @@ class TransactionQuery(PageQuery):
 
     limit: Annotated[int, Meta(ge=1, le=requests.MAX_TRANSACTIONS)] = 50
     after: Annotated[str, matching("-?[0-9]{1,30}[.]" + fields.ID_PATTERN, "the value in a page's `next`")] = ""
-    filter: choices.TxnFilter = requests.NEWEST
+    filter: choices.TxnFilter = TxnFilter.NEWEST.value
     statement: Annotated[str, Meta(max_length=200), doc("Text that a statement contains.")] = ""
     table: Annotated[str, Meta(max_length=200), doc("A table that the transaction used.")] = ""
     key: Annotated[str, Meta(max_length=200), doc("A primary key in `table`, with commas between columns.")] = ""

@@ -16,7 +16,7 @@ from txstore.errors import BadRequest, Forbidden
 from txstore.protocol import requests
 from txstore.protocol.json_values import result_to_json, time_to_json
 from txstore.protocol.lock_table import conditions_of
-from txstore.protocol.requests import ACTIVE
+from txstore.protocol.requests import TxnState
 from txstore.protocol.workload import TxnSearch
 from txstore.server import store
 from txstore.server.api import choices, examples, fields
@@ -276,7 +276,7 @@ def _begin(request: ApiRequest, body: Begin, key: str) -> Begun:
         raise PermissionDenied(denial_message(request, WRITE))
     info = store.on_behalf_of(request.user).transaction(body.timeout_ms / 1000, body.age).begin()
     expires_at = datetime.now(UTC) + timedelta(milliseconds=min(info.idle_ms, info.lifetime_ms))
-    return Begun(info.id, ACTIVE, time_to_json(expires_at), idle_ms=info.idle_ms, lives_ms=info.lifetime_ms)
+    return Begun(info.id, TxnState.ACTIVE, time_to_json(expires_at), idle_ms=info.idle_ms, lives_ms=info.lifetime_ms)
 
 
 def _check_value(value: Any, which: int | str, statement: int) -> None:

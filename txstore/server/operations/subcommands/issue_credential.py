@@ -24,7 +24,7 @@ from txstore.protocol.applications import (
     sql_user_right,
     user_of,
 )
-from txstore.protocol.credentials import APPLICATION
+from txstore.protocol.credentials import CredentialRole
 from txstore.server import store
 from txstore.server.config.authority import AUTHORITY_LIFETIME, LIFETIME, Authority, Subject
 from txstore.server.config.data_dir import write_atomically
@@ -51,7 +51,9 @@ def run(console: Console, name: str, days: float, output: Path | None, **options
     if file.exists():
         raise CommandError(f"{file} exists, so nothing was issued: name another file with --output.")
     rights = _rights(options["rights"], options["sql_user"])
-    subject = Subject(APPLICATION, name, rights=_with_role(rights, options["role"]) if options["role"] else rights)
+    subject = Subject(
+        CredentialRole.APPLICATION, name, rights=_with_role(rights, options["role"]) if options["role"] else rights
+    )
     bundle = _authority(options["authority"]).issue(subject, timedelta(days=days))
     record = credentials.Record.of(bundle)
     _save(record, file, bundle)

@@ -6,7 +6,7 @@ from django.utils import timezone
 from rich.console import Console
 
 from txstore.protocol.applications import user_of
-from txstore.protocol.credentials import APPLICATION
+from txstore.protocol.credentials import CredentialRole
 from txstore.server import store
 from txstore.server.operations import credentials
 
@@ -27,5 +27,7 @@ def _row(record: credentials.Record) -> tuple[str, ...]:
     else:
         state = "valid"
     # These are the columns "user" and "rights". The cluster's own programs show their role instead of rights.
-    holder = (str(user_of(record.name)), record.rights) if record.role == APPLICATION else ("0", record.role)
+    holder = (
+        (str(user_of(record.name)), record.rights) if record.role == CredentialRole.APPLICATION else ("0", record.role)
+    )
     return record.name, record.serial[:12], state, f"{record.expires:%Y-%m-%d}", *holder

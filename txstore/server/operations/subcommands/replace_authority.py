@@ -13,7 +13,7 @@ from rich.console import Console
 
 from txstore.client import Cluster
 from txstore.errors import StoreError
-from txstore.protocol.credentials import CLIENT
+from txstore.protocol.credentials import CredentialRole
 from txstore.server.config.authority import Authority, Subject
 from txstore.server.config.data_dir import write_atomically
 
@@ -76,7 +76,7 @@ def _after(step: str, current: Authority, new: Authority) -> Authority:
 
 def _check_nodes(authority: Authority, previous_step: str) -> None:
     """Connects to every node as this host's programs will after the step."""
-    secret = authority.issue(Subject(CLIENT), timedelta(hours=1))
+    secret = authority.issue(Subject(CredentialRole.CLIENT), timedelta(hours=1))
     for address in settings.DATA_DIR.node_addresses():
         try:
             with Cluster.connect(address, secret=secret, timeout=TIMEOUT_S, connect_timeout=TIMEOUT_S) as cluster:

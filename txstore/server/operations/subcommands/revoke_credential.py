@@ -8,7 +8,7 @@ from typing import Any
 from django.core.management.base import CommandError
 from rich.console import Console
 
-from txstore.protocol.credentials import APPLICATION
+from txstore.protocol.credentials import CredentialRole
 from txstore.server import store
 from txstore.server.operations import credentials
 
@@ -30,7 +30,9 @@ def run(console: Console, name: str | None, serial: str | None, file: Path | Non
             ]
         else:
             records = [
-                record for record in credentials.listed(cluster) if (record.role, record.name) == (APPLICATION, name)
+                record
+                for record in credentials.listed(cluster)
+                if (record.role, record.name) == (CredentialRole.APPLICATION, name)
             ]
         if not records:
             raise CommandError(
