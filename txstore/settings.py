@@ -140,6 +140,7 @@ _broker = environment.broker(ENVIRONMENT, DATA_DIR)
 CELERY_BROKER_URL = _broker["url"]
 CELERY_BROKER_TRANSPORT = _broker.get("transport")
 CELERY_BROKER_TRANSPORT_OPTIONS = _broker["transport_options"]
+CELERY_BROKER_USE_SSL = _broker.get("use_ssl", False)
 CELERY_BROKER_CONNECTION_RETRY_ON_STARTUP = True
 CELERY_BROKER_CONNECTION_MAX_RETRIES = None
 CELERY_BEAT_SCHEDULER = "txstore.server.worker.scheduler:ElectedScheduler"

@@ -6,7 +6,7 @@ import shutil
 import socket
 import subprocess
 import tempfile
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 
 from tests.support.cluster import HOST, free_ports
@@ -18,8 +18,9 @@ from tests.support.waiting import TIMEOUT_S, eventually
 class Redis:
     """The server keeps nothing on disk. It can be killed and restarted at the same `url`."""
 
-    def __init__(self, folder: str) -> None:
+    def __init__(self, folder: str, options: Sequence[str] = ()) -> None:
         (self._port,) = free_ports(1)
+        self._options = options
         self.url = f"redis://{HOST}:{self._port}/0"
         self._folder = folder
         self._process: subprocess.Popen[bytes] | None = None
@@ -27,7 +28,7 @@ class Redis:
     def start(self) -> None:
         options = ["--port", str(self._port), "--bind", HOST, "--dir", self._folder, "--save", "", "--appendonly", "no"]
         self._process = subprocess.Popen(
-            [*die_with_parent(), COMMON_BIN / "redis-server", *options], stdout=subprocess.DEVNULL
+            [*die_with_parent(), COMMON_BIN / "redis-server", *options, *self._options], stdout=subprocess.DEVNULL
         )
         eventually(self._is_up, "redis-server does not answer")
 
@@ -44,10 +45,10 @@ class Redis:
 
 
 @contextmanager
-def redis_server() -> Iterator[Redis]:
-    """Yields a running server, and removes it afterwards."""
+def redis_server(*options: str) -> Iterator[Redis]:
+    """Yields a running server with these further options, and removes it afterwards."""
     folder = tempfile.mkdtemp(prefix="txstore-redis-")
-    server = Redis(folder)
+    server = Redis(folder, options)
     try:
         server.start()
         yield server
