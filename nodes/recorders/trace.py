@@ -58,6 +58,8 @@ CAUSES = {
     RefusalCause.ENDED: "aborted",
     RefusalCause.BUSY: "too many transactions, or no room on its disk",
     RefusalCause.TXN_TOO_OLD: "its id is too old for this shard",
+    RefusalCause.RETIRED: "it has split",
+    RefusalCause.BEHIND: "its replica is behind",
 }
 TYPES: dict[type, str] = {
     int: "integer", str: "text", bool: "boolean", float: "number", bytes: "bytes", type(None): "null",

@@ -143,7 +143,7 @@ class RequestBranch:
         # Results stay encoded, because a database may return JSON that we cannot decode, such as half a surrogate pair.
         texts = [(index, msgspec.json.encode(result).decode()) for index, result in sorted(self.results.items())]
         text = msgspec.json.encode(texts).decode()
-        stored = text if len(text) <= MAX_STORED_BYTES else ""
+        stored = text if len(text.encode()) <= MAX_STORED_BYTES else ""
         return [Statement(TEXT, [self._digest]), Statement(TEXT, [stored], is_internal=True)]
 
     def _collect_results(self, reply: Reply, before: int) -> None:

@@ -32,7 +32,7 @@ class Command(BaseCommand):
 
     def add_arguments(self, parser: CommandParser) -> None:
         parser.add_argument("--with-parent", action="store_true", help="end when the process that started this ends")
-        parser.add_argument("--without-celery", action="store_true", help="run no health checks, alerts or backups")
+        parser.add_argument("--without-celery", action="store_true", help="run no health checks and send no alerts")
 
     def handle(self, *, with_parent: bool, without_celery: bool, **_: Any) -> None:
         if with_parent:
