@@ -16,7 +16,7 @@ ROW: Resource = (2, b"a")
 OTHER: Resource = (2, b"b")
 
 
-def acquire(locks: LockTable, txn: bytes, *request: tuple[Resource, int]) -> bool:
+def acquire(locks: LockTable, txn: bytes, *request: tuple[Resource, Mode]) -> bool:
     """Uses the name as the priority, so `a` is older than `b`."""
     return locks.request(txn, txn, list(request))
 
@@ -24,20 +24,20 @@ def acquire(locks: LockTable, txn: bytes, *request: tuple[Resource, int]) -> boo
 # -- modes
 
 
-@pytest.mark.parametrize(("a", "b"), list(product(range(5), repeat=2)))
-def test_two_modes_conflict_as_gray_says(a: int, b: int) -> None:
+@pytest.mark.parametrize(("a", "b"), list(product(list(Mode)[:5], repeat=2)))
+def test_two_modes_conflict_as_gray_says(a: Mode, b: Mode) -> None:
     assert CONFLICT[a][b] == (COMPATIBLE[a][b] == "n")
     locks = LockTable()
     assert acquire(locks, b"a", (ROW, a))
     assert acquire(locks, b"b", (ROW, b)) == (COMPATIBLE[a][b] == "y")
 
 
-@pytest.mark.parametrize(("a", "b"), list(product(range(5), repeat=2)))
-def test_a_join_is_the_weakest_mode_that_forbids_what_both_forbid(a: int, b: int) -> None:
-    def forbids(mode: int) -> set[int]:
-        return {other for other in range(5) if COMPATIBLE[mode][other] == "n"}
+@pytest.mark.parametrize(("a", "b"), list(product(list(Mode)[:5], repeat=2)))
+def test_a_join_is_the_weakest_mode_that_forbids_what_both_forbid(a: Mode, b: Mode) -> None:
+    def forbids(mode: Mode) -> set[Mode]:
+        return {other for other in list(Mode)[:5] if COMPATIBLE[mode][other] == "n"}
 
-    stronger = [mode for mode in range(5) if forbids(mode) >= forbids(a) | forbids(b)]
+    stronger = [mode for mode in list(Mode)[:5] if forbids(mode) >= forbids(a) | forbids(b)]
     assert len(forbids(JOIN[a][b])) == min(len(forbids(mode)) for mode in stronger)
     assert JOIN[a][b] in stronger
     assert JOIN[a][b] == JOIN[b][a]
@@ -229,10 +229,10 @@ class Model:
 
     def __init__(self) -> None:
         self.locks = LockTable()
-        self.held: dict[bytes, dict[Resource, int]] = {}
-        self.requests: dict[bytes, dict[Resource, int]] = {}
+        self.held: dict[bytes, dict[Resource, Mode]] = {}
+        self.requests: dict[bytes, dict[Resource, Mode]] = {}
 
-    def request(self, txn: bytes, request: dict[Resource, int]) -> None:
+    def request(self, txn: bytes, request: dict[Resource, Mode]) -> None:
         self.requests[txn] = request
         if self.locks.request(txn, txn, list(request.items())):
             self._granted(txn)
@@ -250,7 +250,7 @@ class Model:
         for resource, mode in self.requests.pop(txn).items():
             held[resource] = JOIN[held[resource]][mode] if resource in held else mode
 
-    def target(self, txn: bytes, resource: Resource) -> int:
+    def target(self, txn: bytes, resource: Resource) -> Mode:
         now = self.held.get(txn, {}).get(resource)
         mode = self.requests[txn][resource]
         return mode if now is None else JOIN[now][mode]
@@ -281,7 +281,7 @@ class Model:
             assert set(self.locks.victims_of(txn)) == {other for other in holders if other > txn}
 
 
-def random_request(rng: random.Random) -> dict[Resource, int]:
+def random_request(rng: random.Random) -> dict[Resource, Mode]:
     key = bytes([rng.randrange(97, 100)])
     return rng.choice(
         [
