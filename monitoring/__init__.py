@@ -1,1 +1,4 @@
-"""Shows and checks the cluster's state, using only its client (docs/architecture/13-monitoring.md)."""
+"""Shows and checks the cluster's state (docs/architecture/13-monitoring.md).
+
+It reaches the nodes only through the store's client, like any other program.
+"""

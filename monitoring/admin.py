@@ -75,7 +75,7 @@ class ReadOnlyAdmin(GuardedAdmin):
 
 
 class HealthBannerAdmin(GuardedAdmin):
-    """Shows the health verdict above a list, as on the cluster page."""
+    """Shows the cluster's overall health and its reasons above a list, as on the cluster page."""
 
     list_before_template = "monitoring/_above_list.html"
 
@@ -137,9 +137,11 @@ class LiveStateList(ChangeList):
 
 
 def with_live_state(row: CheckState, verdict: HealthVerdict) -> CheckState:
-    """Overwrites the row's state, start and message with those in `verdict`, and returns the row without saving it.
+    """Overwrites the row's `state`, `since` and `message` with those in `verdict`, and returns the row without saving
+    it.
 
-    The recorded state may be outdated, for example while the worker is down.
+    The recorded state may be outdated, for example while the worker is down. The *verdict* (health/diagnosis.py) also
+    takes the cluster's present status into account.
     """
     for finding in verdict.checks[row.check_name].findings if row.check_name in verdict.checks else ():
         if finding.subject == row.subject:
@@ -279,7 +281,7 @@ class PeriodicTaskAdmin(HealthBannerAdmin, beat.PeriodicTaskAdmin, GuardedAdmin)
     """
 
     form = PeriodicTaskForm
-    change_form_template = None  # beat's own template has an inline script, which our policy blocks
+    change_form_template = None  # the Content-Security-Policy blocks the inline script of beat's own template
     list_display = ("name", "enabled", "scheduler", "kwargs")
     list_filter = ("enabled", "task")
     date_hierarchy = None

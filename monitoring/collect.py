@@ -5,7 +5,7 @@ request. A slow cluster therefore does not get one request per check.
 
 This app must not import txstore/server/, so Django's settings name the functions that it needs from there.
 
-*Invariant*: gathering never fails, because a missing answer is a fact too.
+If the store or a server does not answer, that is a fact too: it is part of the result, and raises no error.
 """
 
 import threading
@@ -62,22 +62,24 @@ class CachedCall(Generic[Result]):
 
 
 def cluster() -> Cluster:
-    """Returns this process's client from the function in STORE_CLIENT. Raises Unavailable without a cluster.
+    """Returns this process's client of the store. Raises Unavailable without a cluster.
 
-    A host prefers its own node. That answers at once even if the host is cut off, and a broken link between two nodes
-    shows in each status instead of in some."""
+    On a cluster with several hosts, it uses only this host's nodes while they are up (OWN_NODE_CLIENT, instead of
+    STORE_CLIENT). They answer at once even if the host is cut off. And every status then has the same point of view, so
+    a broken link between two nodes does not seem to come and go.
+    """
     is_own = settings.HOST_NODE and _is_own_node_up
     client: Cluster = import_string(settings.OWN_NODE_CLIENT if is_own else settings.STORE_CLIENT)()
     return client
 
 
 def status() -> StatusPoll:
-    """Returns the cluster's status, at most FRESH_S older than the call."""
+    """Returns the status of all nodes (nodes/reports/status.py), or why there is none. It is at most FRESH_S old."""
     return _status.get(FRESH_S)
 
 
 def node_samples() -> list[Sample]:
-    """Returns the samples of all nodes that answer, at most FRESH_S older than the call."""
+    """Returns the values of the metrics of all nodes that answer, at most FRESH_S old."""
     return _node_samples.get(FRESH_S)
 
 
@@ -123,6 +125,7 @@ def metrics() -> MetricFacts:
 
 
 def _gather_metrics() -> MetricFacts:
+    # `windows(seconds)` compares these samples with a stored scrape. The cache lets all checks share each window.
     return MetricFacts(status(), cache(partial(scrapes.window, samples=node_samples())))
 
 

@@ -86,7 +86,11 @@ class CheckState(models.Model):
 
 
 class HealthEvent(models.Model):
-    """Records a change of a subject's state. `notified_at` is when the webhook accepted it, and null until then."""
+    """Records a change of a subject's state.
+
+    `notified_at` is when the webhook accepted it, or when this host found that another one had reported the same
+    change. It is null until then.
+    """
 
     check_name = models.CharField("check", max_length=40)
     subject = models.CharField(max_length=80)
@@ -159,8 +163,10 @@ class AlertQuerySet(models.QuerySet["Alert"]):
 class Alert(models.Model):
     """One period in which a subject of a check was `warn` or `fail`.
 
-    Only an alert from Alertmanager has a `fingerprint`. `changed_at` is the time of the last change of state or
-    severity, or of Alertmanager's last report. `mailed` is the `status` that the last mail reported."""
+    `severity` says which of the two, and `state` is pending, firing or resolved (alerts/lifecycle.py). Only an alert
+    from Alertmanager has a `fingerprint`, which is its id there. `changed_at` is the time of the last change of state
+    or severity, or of Alertmanager's last report. `mailed` is the `status` that the last mail reported.
+    """
 
     check_name = models.CharField(max_length=80)
     subject = models.CharField(max_length=80)
@@ -228,8 +234,8 @@ class Silence(models.Model):
 class Receiver(models.Model):
     """Holds the state of the deliveries to one receiver of alerts (alerts/dispatch.py).
 
-    No process sends to it before `due_at`. `failures` counts the failed deliveries in a row, and `error` describes the
-    last of them.
+    That module sends nothing to it before `due_at`, which serves as a lease and as the pause between deliveries.
+    `failures` counts the failed deliveries in a row, and `error` describes the last of them.
     """
 
     name = models.CharField(max_length=20, primary_key=True)

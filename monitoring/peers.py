@@ -2,11 +2,15 @@
 
 Every host runs its own checks, so all of them notice the same fault. A *note* is one row, which hosts change by
 compare-and-set. It serves as the lease on a job (`has_turn`), as the claim to a notification (`sending`), or as a plain
-message (`tell` and `read`).
+message (`tell` and `read`). A host is named by the number of its first node, `settings.HOST_NODE`. That is 0 in a
+cluster on one machine, which keeps no notes.
 
-*Invariants*: a host leaves a notification out only if another one has noted that the receiver accepted it. Each such
-delivery covers at most one notification of each host. Without the store, every host sends. Ages are measured by the
-store's clock. A cluster that `init` has not created keeps no notes.
+For example, n2 fails, and the hosts 1 and 3 both want to mail it. Host 1 notes "sending fail", mails, and notes "sent
+fail". Host 3 waits for that, *signs* the note by adding its number, and sends nothing. If n2 fails again, the signed
+note no longer excuses host 3.
+
+*Invariants*: a host leaves a notification out only if another one has noted that the receiver accepted it. Without the
+store, every host sends. Ages are measured by the store's clock.
 """
 
 import time
@@ -71,6 +75,7 @@ class Note:
     def _write(self, *fields: object) -> bool:
         params = [self._name, msgspec.json.encode(fields).decode()]
         try:
+            # If another host has written since the read, the UPDATE misses its one row, or the INSERT violates the key.
             _run(Statement(_REPLACE, [*params, self._stored], 1) if self._stored else Statement(_INSERT, params))
         except (ConstraintViolation, ExpectationFailed):
             return False
@@ -114,8 +119,11 @@ def tell(name: str, text: str) -> None:
 
 
 def has_turn(job: str, lease_s: float) -> bool:
-    """Returns whether this host should run a job that needs the store. It keeps the job for as long as it asks again
-    within two thirds of `lease_s`."""
+    """Returns whether this host should run a job that needs the store. Without the store, no host of several does.
+
+    A host takes the job over if nobody has renewed its lease for `lease_s`. It keeps the job for as long as it asks
+    again within two thirds of that time.
+    """
     if not settings.HOST_NODE:
         return True
     with suppress(StoreError):
@@ -155,7 +163,10 @@ def sending(news: Mapping[str, str]) -> Iterator[set[str]]:
 
 
 def _claim(topic: str, state: str, deadline: float) -> bool:
-    """Returns True after noting that this host sends the topic, or False if another host has sent this state."""
+    """Returns True after noting that this host sends the topic, or False if another host has sent this state.
+
+    While another host is sending, it waits until the monotonic time `deadline`, and then takes over.
+    """
     while True:
         note = Note(topic)
         is_of_others = settings.HOST_NODE not in note.hosts and note.age_s < SAME_EVENT_S

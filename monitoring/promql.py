@@ -71,6 +71,7 @@ class Window:
         starts_before = self._before.get(STARTS, {})
         for labels, value in self._now.get(name, {}).items():
             node = _select(labels, ("node",))
+            # Each node that answers reports STARTS. A series that no node has sent always counts.
             if _matches(labels, where) and (node in starts_before or node not in starts):
                 has_restarted = name != STARTS and starts.get(node) != starts_before.get(node)
                 last = 0.0 if has_restarted else before.get(labels, 0.0)
@@ -94,7 +95,10 @@ class Window:
 
 
 def _quantile(q: float, buckets: Sequence[tuple[float, float]]) -> float | None:
-    """Interpolates a quantile from sorted (upper bound, cumulative count) pairs. Returns None without observations."""
+    """Interpolates a quantile from sorted (upper bound, cumulative count) pairs. Returns None without observations.
+
+    For example, the median of [(1, 0), (2, 10)] is 1.5. A quantile in the last, unbounded bucket gives its lower bound.
+    """
     total = buckets[-1][1]
     if total <= 0:
         return None
@@ -162,6 +166,7 @@ class Expression:
         return self._join("and", other, lambda left, _: left)
 
     def __or__(self, other: Expression) -> Expression:
+        # Where both have a value, the left one wins, so it comes last in the union of the dictionaries.
         return Expression(
             f"({self.promql} or {other.promql})", lambda windows: other.evaluate(windows) | self.evaluate(windows)
         )

@@ -5,7 +5,8 @@ A *scrape* has the samples of all metrics of the cluster at one moment. The work
     scrapes.window(60)             # the newest scrape, compared with the one a minute before it
     scrapes.window(60, samples)    # samples that were just collected, compared in the same way
 
-*Invariant*: the time between two scrapes comes from the uptime of a node, so a wall clock that jumps changes no rate.
+The time between two scrapes comes from the uptime of a node that ran during both, so a wall clock that jumps changes no
+rate. The wall clock counts only if there is no such node.
 """
 
 import zlib

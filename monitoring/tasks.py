@@ -45,7 +45,9 @@ def run_check(self: Task[..., None], name: str, **thresholds: Any) -> None:
 
 @shared_task(name="monitoring.run_invariants")
 def run_invariants() -> None:
-    """Checks the declared invariants that are due, and searches for the transactions that broke them."""
+    """Checks the declared invariants that are due, and searches for the transactions that broke them. Only one host of
+    the cluster does so.
+    """
     if peers.has_turn("invariants", INVARIANTS_LEASE_S):
         checking.run()
 
@@ -84,8 +86,10 @@ def prune() -> None:
 
 @shared_task(name=SELFCHECK_TASK, bind=True)
 def selfcheck(self: Task[..., None], **options: Any) -> None:
-    """Runs a self-check, stores its verdicts and reports its events. Only one runs at a time, so that threads remain
-    for the checks."""
+    """Runs a self-check, stores its verdicts and reports its events. Only one host of the cluster does so.
+
+    Only one runs at a time, so that the worker keeps threads for the health checks.
+    """
     if not results.has_turn():
         return
     if not _checking.acquire(blocking=False):

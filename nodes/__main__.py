@@ -2,7 +2,7 @@
 `python -m nodes recover` rebuilds the cluster from a stopped node (docs/how-to/lost-majority.md).
 
 All read `--config FILE`, or else the environment. `check` contacts the node at its address in [nodes] and prints one
-line. It exits with 0 if the node is part of a bootstrapped cluster, and with 1 otherwise.
+line. It exits with 0 if the node is part of a bootstrapped cluster, with 2 for a wrong configuration, and else with 1.
 
 `python -m nodes install-postgres` installs the PostgreSQL that a node needs (docs/how-to/install.md).
 """
@@ -134,8 +134,10 @@ def recover(config: Config, asks: bool, skipped_values: int) -> int:
 
 
 def check(config: Config) -> int:
-    """Asks the node for its status, prints one line, and returns the exit status. This runs every few seconds, so it
-    avoids importing the node's own modules.
+    """Asks the node for its status, prints one line, and returns the exit status.
+
+    A health check may run this every few seconds. So the commands in this file import the node's large modules only
+    when they need them.
     """
     from txstore.errors import StoreError
 

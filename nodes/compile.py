@@ -3,8 +3,8 @@
 mypyc cannot compile classes with keyword arguments, so their modules stay interpreted. These include the messages,
 which msgspec already handles in C. Copies from earlier versions are deleted.
 
-mypyc reads only the types of `txstore.protocol`. A process may have imported that package before this one, so it cannot
-be exchanged for a compiled copy.
+`txstore.protocol` and `txstore.errors` stay interpreted too, and mypyc only reads their types. A process may have
+imported them before `nodes`, and it is then too late to exchange them for a compiled copy.
 
 *Invariant*: no compiled coroutine is suspended within `except` or `finally` (tests/e2e/deployment/test_compiled.py).
 mypyc does not save the current exception, so a later `raise` would raise that of another coroutine, or crash the
@@ -22,7 +22,6 @@ import shutil
 import sys
 import sysconfig
 import tempfile
-from collections.abc import Iterable
 from contextlib import redirect_stdout
 from importlib.util import find_spec
 from itertools import groupby
@@ -42,7 +41,7 @@ SQL_MODULES = (
 )  # fmt: skip
 WIRE_MODULES = ("pgwire/messages.py", "pgwire/settings.py", "pgwire/tokens.py")  # the SQL server loads these too
 # The indentation warning would cost gcc half its time on 60 MB of generated C. Hidden symbols can be called directly or
-# inlined, which gives 5 % more transfers.
+# inlined, which gives 5 % more bank transfers per second in the benchmark.
 FLAGS = ["-Wno-misleading-indentation", "-w", "-fvisibility=hidden", "-fno-semantic-interposition", "-fno-plt"]
 # Half of the generated code handles errors. These move it out of the way, so that the rest needs less of the cache.
 FLAGS += ["-freorder-blocks-algorithm=stc", "-freorder-blocks-and-partition", "-freorder-functions"]
@@ -156,8 +155,12 @@ def _is_compilable(module: Path) -> bool:
 
 
 def _with_constants(source: str) -> str:
-    """Marks module-level assignments as Final, so that mypyc avoids a dictionary lookup for them."""
-    if "from __future__" not in source:  # the import of Final goes on that line, so that line numbers stay
+    """Marks module-level assignments as Final, so that mypyc avoids a dictionary lookup for them.
+
+    For example, `LIMIT = 5` becomes `LIMIT: Final = 5`.
+    """
+    # The import of Final is appended to the `__future__` line, so that tracebacks keep their line numbers.
+    if "from __future__" not in source:
         return source
     lines = source.splitlines()
     for node in ast.parse(source).body:
@@ -168,16 +171,7 @@ def _with_constants(source: str) -> str:
             # A name in mixed case, or of one letter, is taken for a type alias, which must stay as it is.
             case ast.Assign([ast.Name(name)]) if name in (name.upper(), name.lower()) and len(name) > 1:
                 lines[index] = lines[index].replace(name, f"{name}: Final", 1)
-            case ast.Assign([ast.Tuple(names)], ast.Tuple(values)):
-                lines[index] = _finals(names, map(ast.unparse, values))
-            case ast.Assign([ast.Tuple(names)], ast.Call(ast.Name("range"), bounds)):
-                lines[index] = _finals(names, map(str, range(*map(ast.literal_eval, bounds))))
     return "\n".join(lines) + "\n"
-
-
-def _finals(names: list[ast.expr], values: Iterable[str]) -> str:
-    """Returns one line that assigns each value to its name as a Final."""
-    return "; ".join(f"{ast.unparse(name)}: Final = {value}" for name, value in zip(names, values, strict=True))
 
 
 if __name__ == "__main__":

@@ -26,6 +26,7 @@ def shared_sources() -> list[Path]:
 
 def output_dir() -> Path:
     """Returns the directory of the copy for these sources and this Python. It may not exist."""
+    # EXT_SUFFIX names the version of Python and the platform, as in ".cpython-313-x86_64-linux-gnu.so".
     digest = hashlib.sha256(str(sysconfig.get_config_var("EXT_SUFFIX")).encode())
     sources = [file for file in SOURCE_DIR.rglob("*") if file.suffix in SOURCE_SUFFIXES]
     for source in sorted([*sources, *shared_sources()]):

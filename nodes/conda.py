@@ -112,9 +112,14 @@ class Environment:
         return f"{self.digest} {prefix}\n"
 
     def _downloaded(self) -> list[Package]:
-        """Returns the packages of a local channel. Raises DownloadError if it was filled for other programs."""
+        """Returns the packages that an earlier `download` has saved in a local channel, or [] if the channel is not
+        such a folder.
+
+        Raises DownloadError if it was filled for other programs.
+        """
         packages = _read_pins(_local_channel())
         for spec in self.specs:
+            # The spec `postgresql=18.6` needs an archive such as `linux-64/postgresql-18.6-….conda`.
             start_of_name = "/" + spec.replace("=", "-")
             if packages and not any(start_of_name in package.path for package in packages):
                 raise DownloadError(f"{_channel()} does not have {spec}")

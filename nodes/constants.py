@@ -11,7 +11,7 @@ from typing import Any
 import msgspec
 
 MAX_CHUNK_BYTES = 8 << 20  # four chunks are in transit at once, each in its own frame
-MIN_ELECTION_TIMEOUT_MS = 800  # the cores' own timeout (`Timing`), which a configuration can only extend
+MIN_ELECTION_TIMEOUT_MS = 800  # the shortest timeout of Raft and Paxos (`Timing` in core/replicated_log.py)
 ORACLE_GROUP = "c1"  # its leader issues the timestamps
 SYSTEM_SHARD = "s0"  # holds the catalog and the cluster's membership
 _NAMES_OF_0_4_0 = {"spill_rows": "gather_rows"}  # a configuration may still use these names
@@ -25,7 +25,7 @@ class Constants(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     history_kept_ms: int = 600_000  # old row versions are kept this long, for reads of the past
     snapshot_age_max_ms: int = 21_600_000  # a snapshot that keeps being read holds its history up to this age
-    outcomes_kept_ms: int = 3_600_000  # a commit group keeps outcomes and keys this long
+    outcomes_kept_ms: int = 3_600_000  # a commit group keeps outcomes and idempotency keys this long
     txn_age_max_ms: int = 300_000  # a shard remembers a transaction's id this long after its last heartbeat
     txn_timeout_ms: int = 21_600_000  # a transaction is rolled back at this age, even if it makes progress
     interactive_idle_ms: int = 30_000  # an interactive transaction is rolled back after this much idle time
@@ -33,7 +33,7 @@ class Constants(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     compact_entries: int = 5_000  # a log is compacted when it holds this many applied entries
     compact_bytes: int = 4 << 20  # or when they take this many bytes
     kept_entries: int = 1_000  # compaction keeps this many entries for replicas that lag a little
-    light_bytes: int = 50_000  # a smaller log is rewritten so that old journal segments can be deleted
+    light_bytes: int = 50_000  # a smaller log is copied to the journal's end, so that old segments can be deleted
     segment_bytes: int = 4 << 20  # the size of a journal segment
     journal_segments: int = 8  # with more full segments than this, every log is compacted to free them
     chunk_bytes: int = 256 << 10  # a store is sent in chunks of this size to a replica that is too far behind
@@ -48,7 +48,9 @@ class Constants(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     @property
     def hold_every_ms(self) -> int:
-        """Returns the time between two heartbeats for long work. Several of them fit into each retention period."""
+        """Returns the time between two heartbeats by which a gateway keeps a long read's snapshot or a long
+        transaction's id from expiring (core/txn/retention.py). At least four fit into each retention period.
+        """
         return min(self.watermark_every_ms, self.history_kept_ms // 4, self.txn_age_max_ms // 4)
 
     def __post_init__(self) -> None:

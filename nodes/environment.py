@@ -71,7 +71,10 @@ class JournalWriter(Protocol):
 
 
 class Network(Protocol):
-    """The driver sends through this interface: one list of (target code, message) per peer and turn."""
+    """The driver sends through this interface: one list of (target code, message) per peer and turn of the event loop.
+
+    The target code says who gets the message on that node (nodes/messages.py).
+    """
 
     def send(self, peer: int, items: list[tuple[int, Any]]) -> None: ...
 

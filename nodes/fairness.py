@@ -14,7 +14,7 @@ WORKER_SHARE = 0.5  # all users of workers together repay this many seconds each
 REPAY_INTERVAL_S = 0.05  # the least time between two repayments
 HEAVY_S = 0.25  # a user with more debt is heavy
 MAX_WORKER_DEBT_S = 2.5  # a lone heavy user who rests is light again within five seconds
-# A user is interactive if none of the last INTERACTIVE_TASKS tasks took longer than INTERACTIVE_S.
+# A user who is not heavy is interactive after INTERACTIVE_TASKS tasks in a row that took at most INTERACTIVE_S each.
 INTERACTIVE_TASKS = 10
 INTERACTIVE_S = 0.03
 
@@ -33,7 +33,10 @@ class UsageLedger:
         self.debts[user] = min(self.debts.get(user, 0.0) + seconds, self._max_debt_s)
 
     def repay(self, seconds: float, privileged: Set[Hashable] = frozenset()) -> None:
-        """Shares `seconds` among the `privileged` users, and as many again among all others."""
+        """Reduces the debts of the `privileged` users by `seconds` in all, and those of the others by as much again.
+
+        The web server's admins are privileged, so that other users' load does not slow their repayment.
+        """
         privileged_debts = {user: self.debts.pop(user) for user in self.debts.keys() & privileged}
         self.debts = repaid(self.debts, seconds) | repaid(privileged_debts, seconds)
 
@@ -54,8 +57,9 @@ def repaid(debts: dict[Hashable, float], seconds: float) -> dict[Hashable, float
 
 
 class WorkerUsage(UsageLedger):
-    """Classifies users by the time for which they have used a node's workers. The pool counts scans separately.
+    """Classifies users by the time for which they have used a node's workers, so that the pool can favour short tasks.
 
+    The pool's "users" are its flows: one user's scans and other tasks count apart (`Flow` in nodes/workers/pool.py).
     All times are in seconds.
     """
 

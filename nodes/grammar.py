@@ -27,11 +27,12 @@ from txstore.protocol.lexer import tokenize
 # The parser recurses once for each operator of a chain, and does not check its stack. Measured: 100 bytes a token.
 STACK_BYTES_PER_TOKEN = 256
 MAX_TOKENS_ON_OWN_STACK = 4_000  # a longer statement is parsed in a thread with a larger stack
-MAX_DEPTH = 12  # nothing deeper in a tree is needed here
+MAX_DEPTH = 12  # a tree that is too deep to decode is cut at this depth, below which this module reads nothing
 
 Node = dict[str, Any]  # a node of the parse tree, as in libpg_query's JSON
 
 # A *tag* is the name of a command in PostgreSQL's CommandComplete. These are by node type, and by first keyword.
+# The 0 in "INSERT 0" is the OID field of that tag, which is always 0.
 _DML_TAGS = {"InsertStmt": "INSERT 0", "UpdateStmt": "UPDATE", "DeleteStmt": "DELETE", "MergeStmt": "MERGE"}
 _WRITE_TAGS = {tag.split()[0].lower(): tag for tag in (*_DML_TAGS.values(), "DO", "CALL")}
 _ROLE_NODES = ("CreateRoleStmt", "AlterRoleStmt", "AlterRoleSetStmt", "DropRoleStmt", "GrantRoleStmt")
@@ -80,7 +81,7 @@ class Syntax(NamedTuple):
     changes_privileges: bool = False  # it changes only privileges, or an owner
     changes_owner: bool = False  # perhaps as one of several actions of ALTER TABLE
     keeps_search_path: bool = False  # it has SET search_path FROM CURRENT
-    is_malformed: bool = False  # the embedded PostgreSQL will say why
+    is_malformed: bool = False  # the parser has refused it, but not as a syntax error; the embedded PostgreSQL says why
 
 
 def by_keywords(words: list[str]) -> Syntax | None:
@@ -88,6 +89,7 @@ def by_keywords(words: list[str]) -> Syntax | None:
     first = words[0]
     if first in _WRITE_TAGS:
         return Syntax(CommandKind.WRITE, _WRITE_TAGS[first])
+    # SELECT INTO creates a table, and FOR may begin a locking clause.
     if first == "select" and "into" not in words and "for" not in words:
         return Syntax(CommandKind.READ, "SELECT")
     if first == "explain":
@@ -167,7 +169,9 @@ def _list(node: Node, field: str) -> list[Node]:
 
 
 def _object_of(type: str, node: Node) -> str:
-    """Returns the kind of object as in a command tag, or ""."""
+    """Returns the kind of object that a DDL statement is about, as a command tag spells it ("MATERIALIZED VIEW"), or
+    "".
+    """
     named = next((str(node[field]) for field in _OBJECT_FIELDS if field in node), "")
     if named == "OBJECT_COLUMN" and type == "RenameStmt":
         named = node["relationType"]
@@ -274,7 +278,10 @@ def _decoded(tree: bytes) -> Node:
 
 
 def _pruned(tree: bytes) -> bytes:
-    """Returns the JSON of the tree with the objects at MAX_DEPTH emptied."""
+    """Returns the JSON of the tree with the objects at MAX_DEPTH emptied.
+
+    For a depth of 2, `{"a":{"b":{}},"c":1}` would become `{"a":{},"c":1}`.
+    """
     pieces = []
     start = 0
     depth = 0

@@ -75,9 +75,12 @@ class SegmentBoundaries(msgspec.Struct, array_like=True, frozen=True, tag=194):
 
 
 class RecoveryPoint(msgspec.Struct, array_like=True, frozen=True, tag=198):
-    """This journal record says that the node's logs are chosen up to `slots` (by group), and that these entries contain
-    every commit at or below `ts`. `splits` has the timestamps at which shards have split; `slots` may lack these
-    shards. It replaces earlier ones."""
+    """This journal record names a consistent state from which the cluster can be rebuilt if only this node survives
+    (docs/how-to/lost-majority.md). It replaces earlier ones.
+
+    The node's logs are chosen up to `slots` (by group), and these entries contain every commit at or below `ts`.
+    `splits` has the timestamps at which shards have split; `slots` may lack these shards.
+    """
 
     ts: int = 0
     slots: dict[str, int] = {}
@@ -126,8 +129,8 @@ class NodeTransactionsRequest(msgspec.Struct, array_like=True, tag=70):
 
 
 class NodeTransactionsResponse(msgspec.Struct, array_like=True, tag=71):
-    """Answers a NodeTransactionsRequest. It holds one transaction more than `limit` if more follow. TxnSummaryPage
-    explains `since_us`.
+    """Answers a NodeTransactionsRequest. It holds one transaction more than `limit` if more follow. The node's records
+    are complete since the time `since_us`.
     """
 
     request_id: int
@@ -144,7 +147,7 @@ class NodeTraceRequest(msgspec.Struct, array_like=True, tag=72):
 
 class NodeTraceResponse(msgspec.Struct, array_like=True, tag=73):
     """Answers a NodeTraceRequest with the steps that the node has recorded, and its summary of the transaction if it
-    has one. TxnSummaryPage explains `since_us`.
+    has one. The node's records are complete since the time `since_us`.
     """
 
     request_id: int
@@ -227,7 +230,8 @@ class MembersAnnouncement(msgspec.Struct, array_like=True, tag=76):
     members: Members
     epoch: int = 0
     leader: int = 0
-    applied_slot: int = 0  # an entry of `epoch` at which these were still the members
+    # These were still the members at this chosen entry of `epoch`. A removed replica compares it with its own log.
+    applied_slot: int = 0
 
     @property
     def version(self) -> tuple[int, int]:
@@ -242,8 +246,11 @@ class AnnouncementsRequest(msgspec.Struct, array_like=True, tag=270):
 
 
 class ReannounceRequest(msgspec.Struct, array_like=True, tag=260):
-    """Asks a group's leader to announce the members again. The last announcement leaves the sender out, but is older
-    than its log."""
+    """A replica asks its group's leader to announce the members again.
+
+    The last announcement leaves the sender out, but its log has later entries, so it may have been added again since.
+    It deletes itself only after a newer announcement (nodes/replicas/placement.py).
+    """
 
 
 class NodeHeartbeat(msgspec.Struct, array_like=True, tag=271):
@@ -342,7 +349,7 @@ class GatewayStatusResponse(msgspec.Struct, array_like=True, tag=86):
     request_id: int
     state: TxnState
     reason: str = ""
-    has_two_phases: bool = False  # its commit has begun, and not at its anchor
+    has_two_phases: bool = False  # its commit has begun at a coordinator group, and not at one shard (decision 031)
 
 
 class SplitRequest(msgspec.Struct, array_like=True, tag=240):

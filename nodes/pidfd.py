@@ -1,4 +1,5 @@
-"""Refers to processes by file descriptors, which never come to mean another process, as a pid does (Linux 5.3).
+"""Refers to processes by file descriptors (Linux 5.3). A pid can be reused for another process, but such a descriptor
+cannot.
 
 Python has these two calls only if it was built with recent kernel headers, and conda-forge's builds are not.
 """

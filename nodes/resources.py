@@ -51,7 +51,9 @@ class GcTrigger:
         self._min_resident = min(self._min_resident, resident)
         if resident - self._min_resident >= GC_GROWTH_BYTES:
             gc.collect(YOUNG_GENERATION)
-            if _malloc_trim is not None:  # freed pages that stayed resident would raise the threshold each time
+            # This returns the freed pages to the system. They would otherwise count towards the next minimum, and the
+            # process could grow by GC_GROWTH_BYTES after every collection.
+            if _malloc_trim is not None:
                 _malloc_trim(ctypes.c_size_t(0))
             self._min_resident = resident_bytes()
 
@@ -81,7 +83,10 @@ def set_batch_scheduling(is_batch: bool) -> None:
 
 
 class SchedulingPolicy:
-    """Uses batch scheduling unless the node's workers have had a heavy load within CALM_S."""
+    """Uses batch scheduling unless the node's workers have had a heavy load within CALM_S.
+
+    Busy workers never sleep, so beside them that policy would delay every message (`set_batch_scheduling`).
+    """
 
     def __init__(self) -> None:
         self._is_batch = False
@@ -98,7 +103,8 @@ class SchedulingPolicy:
 
 
 class LoopLoad:
-    """Measures whether the event loop uses nearly a whole core.
+    """Measures whether the event loop uses nearly a whole core. A node that is so busy stops inviting clients to itself
+    (nodes/runtime/clients.py).
 
     Use it only on the loop's thread. `clock` returns elapsed seconds, and `cpu` this thread's CPU seconds.
     """

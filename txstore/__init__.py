@@ -1,6 +1,9 @@
-"""Applications import everything from here, as in `from txstore import Cluster`. The servers are in `txstore.server`.
+"""Exports the client, the decorators and the errors, as in `from txstore import Cluster`.
 
-Each name is imported at its first use, because nodes must not load Django, and the installer has no packages yet.
+Change feeds are in `txstore.feeds`, and the servers are in `txstore.server`.
+
+Each name is imported only at its first use, because two other programs import this package too. The nodes must not load
+Django, and the installer (server/launcher/install.py) runs before any other package is installed.
 """
 
 from __future__ import annotations

@@ -34,6 +34,7 @@ def run(execute: Callable[[list[str]], None] = execute_from_command_line) -> Non
         sys.stdout.write(f"txstore {VERSION}\n")
         return
     try:
+        # On a host, the settings that all hosts share become variables before Django reads its settings.
         os.environ.update(shared_settings.defaults(DataDir.from_env(), os.environ))
         execute(sys.argv)
     except (ImproperlyConfigured, DataDirError, StoreError) as error:
@@ -45,7 +46,10 @@ def run(execute: Callable[[list[str]], None] = execute_from_command_line) -> Non
 
 
 def _execute_with_own_help(argv: list[str]) -> None:
-    """Django's help would bury our commands among those of its apps. They all still run."""
+    """Runs a command as Django does, but answers `txstore help` with a list of only txstore's own commands.
+
+    Django's help would bury them among the commands of its apps. Those can still be run.
+    """
     if argv[1:] not in ([], ["help"], ["--help"], ["-h"]):
         execute_from_command_line(argv)
         return

@@ -4,8 +4,8 @@
     TXSTORE_SECRET = os.environ["TXSTORE_SECRET"]
     TXSTORE_DATABASE = "shop"  # unless it is "txstore"
 
-Instead of these, `STORE_CLIENT` may name a function that gives the client; txstore's own web server does so, because
-its data directory knows which nodes there are.
+Instead of these, `STORE_CLIENT` may be the dotted path of a function that returns the client. txstore's own servers
+use that, because they find the nodes through their data directory.
 """
 
 from __future__ import annotations

@@ -27,8 +27,8 @@ class _DaemonThreads:
         another reason.
         """
         with self._lock:
-            # A thread that is no daemon may still start one, because the program does not end in the middle of that
-            # call.
+            # Only a daemon is refused. The program waits for any other caller, and `Thread.start` returns only once
+            # the new thread runs, so the program cannot end in the middle of that start.
             if self._is_exiting and threading.current_thread().daemon:
                 return False
             try:

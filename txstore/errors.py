@@ -22,7 +22,7 @@ These are the main kinds, with their HTTP statuses. docs/reference/errors.md lis
 An error crosses the wire as `ErrorInfo` and becomes the same class again (`StoreError.of`).
 `outcome` is one of HAPPENED, DID_NOT_HAPPEN, UNKNOWN.
 
-`Corrupt`, `SyncFailed` and `ReplicaStopped` are outside the tree. They describe faults within a node.
+`Corrupt`, `SyncFailed`, `ReplicaStopped` and `StoreDamaged` are outside the tree. They describe faults within a node.
 """
 
 from __future__ import annotations
@@ -210,8 +210,9 @@ class ExpectationFailed(StoreError):
 class TransactionAborted(StoreError):
     """The transaction was aborted, or cannot continue.
 
-    If a caller has fenced the transaction, the abort is final. If the store aborted it while it was in doubt, as after
-    the failure of a node, `info.retryable` is true. For an interactive transaction, `info.sqlstate` gives the reason:
+    If a caller has fenced the transaction (`Cluster.fence`), the abort is final. If the store aborted it while it was
+    in doubt, as after the failure of a node, `info.retryable` is true. For an interactive transaction, `info.sqlstate`
+    gives the reason:
 
     | sqlstate | reason |
     |---|---|
@@ -362,7 +363,11 @@ class ResultsLost(StoreError):
 
 
 class AuthenticationFailed(StoreError):
-    """The credential's certificate belongs to another cluster, has expired or was revoked. The message says which."""
+    """The client and a node have refused each other when they connected. The message says why.
+
+    For example, the credential's certificate belongs to another cluster, has expired or was revoked, or the two run
+    incompatible versions of txstore.
+    """
 
     status = 401
     code = "unauthenticated"

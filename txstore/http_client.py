@@ -52,6 +52,7 @@ def shut_down_after(seconds: float, connection: socket.socket) -> Iterator[None]
 def _end(connection: socket.socket) -> None:
     """Shuts the connection down, which wakes up a thread that is reading from it."""
     with suppress(OSError):
+        # This bypasses `SSLSocket.shutdown`, which would take the TLS state away from under the reading thread.
         socket.socket.shutdown(connection, socket.SHUT_RDWR)
 
 
@@ -101,10 +102,13 @@ def post_json(
     is_direct: bool = False,
     context: ssl.SSLContext | None = None,
 ) -> None:
-    """Posts the JSON in `body` to the URL. Raises OSError unless the receiver answers 2xx within `seconds`.
+    """Posts the JSON in `body` to the URL. Raises OSError unless the receiver answers 2xx in time.
 
-    The error's message omits the URL's path and query, which may contain a secret. With `is_direct`, the request
-    ignores a proxy that the environment names, and `context` may say how to verify the receiver's certificate.
+    Connecting, sending and the wait for the response's headers may each take `seconds`. The error's message omits the
+    URL's path and query, which may contain a secret.
+
+    With `is_direct`, the request ignores a proxy that the environment names, and `context` may say how to verify the
+    receiver's certificate.
     """
     request = Request(url, body, {"Content-Type": "application/json", "User-Agent": "txstore", **headers})
     try:

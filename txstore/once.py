@@ -1,7 +1,7 @@
-"""Provides a thread-safe `functools.cache`.
+"""Provides a `functools.cache` in which only one thread at a time computes a value.
 
-drf-spectacular and markdown-it fill internal tables at their first use, and misbehave if another thread calls them
-meanwhile. So only one thread at a time may compute a value.
+With the plain cache, several threads may run the function at once. That breaks drf-spectacular and markdown-it, which
+fill internal tables at their first use, and it could give a process two clients (conf.py).
 """
 
 from __future__ import annotations

@@ -73,8 +73,10 @@ def problem(info: ErrorInfo) -> dict[str, Any]:
     if info.statement != -1:
         body["statement"] = info.statement
     body |= {name: info.detail[name] for name in _PUBLIC_DETAILS if name in info.detail}
+    # The store remembers the outcomes of the requests that were first sent after this timestamp.
     if "known_since" in info.detail:
         body["known_since"] = time_to_json(ids.time_at(info.detail["known_since"]))
+    # A retry that passes the age back keeps the priority of the aborted transaction.
     if info.detail.get("age"):
         body["age"] = info.detail["age"]
     if conflict := info.conflict:

@@ -26,7 +26,7 @@ HOST = DATA_DIR.host()
 environment.validate_addresses(DATA_DIR.nodes_at)
 ENVIRONMENT = with_secret_files(os.environ)
 
-# This is the number of this machine's node in a cluster of several hosts, or 0 if the data directory is not a host's.
+# This is the number of this machine's first node in a cluster of several hosts, or 0 in a cluster on one machine.
 HOST_NODE = _host.node if (_host := DATA_DIR.host()) else 0
 
 SECRET_KEY = DATA_DIR.django_secret_key()
@@ -40,7 +40,7 @@ SECURE_PROXY_SSL_HEADER = ("HTTP_X_FORWARDED_PROTO", "https")
 
 INSTALLED_APPS = [
     "unfold",  # the theme must come before the admin
-    "django.contrib.admin.apps.SimpleAdminConfig",  # urls.py loads the pages, so Celery does not
+    "django.contrib.admin.apps.SimpleAdminConfig",  # only urls.py loads the admin's pages; Celery needs none
     "django.contrib.auth",
     "django.contrib.contenttypes",
     "django.contrib.sessions",
@@ -135,7 +135,7 @@ ALERTMANAGER_PASSWORD = environment.alertmanager_password(ENVIRONMENT)
 MAIL_TO: list[str]
 globals().update(environment.mail(ENVIRONMENT))
 
-# Tasks store no results, and the admin sets their intervals.
+# Celery's tasks store no results. The intervals of periodic tasks are rows in the database, edited on the admin site.
 _broker = environment.broker(ENVIRONMENT, DATA_DIR)
 CELERY_BROKER_URL = _broker["url"]
 CELERY_BROKER_TRANSPORT = _broker.get("transport")
@@ -151,7 +151,7 @@ CELERY_RESULT_EXPIRES = None
 CELERY_WORKER_CONSUMER = "txstore.server.worker.consumer:Consumer"
 CELERY_WORKER_REDIRECT_STDOUTS = False
 
-# Only failures with a traceback are logged. A wrong or throttled request is not a problem of the server.
+# Django logs a failed request only if it has a traceback. A wrong or throttled request is not a problem of the server.
 LOGGING = {
     "version": 1,
     "disable_existing_loggers": False,

@@ -15,7 +15,7 @@ from django.core.exceptions import ImproperlyConfigured
 
 TOPOLOGY = {"TXSTORE_NODES": "1", "TXSTORE_REPLICAS": "1", "TXSTORE_SHARDS": "2", "TXSTORE_METRICS_PORT": "0"}
 PORTS = ("TXSTORE_SQL_PORT", "TXSTORE_WEB_PORT", "TXSTORE_NODE_PORT")
-# The cluster must not inherit the caller's database, broker, backups or cluster.
+# Only the variables below are passed on, so that the cluster does not use the caller's broker, backups or nodes.
 _INHERITED = ("PATH", "HOME", "LANG", "TMPDIR", "XDG_CACHE_HOME", "TXSTORE_POSTGRES", "TXSTORE_INTERPRETED")
 # The cluster's first start may have to download PostgreSQL.
 _FOR_DOWNLOADS = ("TXSTORE_CONDA_CHANNEL", "HTTP_PROXY", "HTTPS_PROXY", "NO_PROXY", "SSL_CERT_FILE", "SSL_CERT_DIR")
@@ -32,7 +32,7 @@ def temporary_cluster() -> Iterator[tuple[Path, str]]:
         ports = dict(zip(PORTS, _free_ports(len(PORTS)), strict=True))
         inherited = {name: value for name, value in os.environ.items() if name.upper() in _INHERITED + _FOR_DOWNLOADS}
         environment = {**inherited, **_import_path(), **TOPOLOGY, **ports, "TXSTORE_HOME": str(data_dir)}
-        environment["TXSTORE_COMPILE"] = "0"  # compiling takes minutes, and would end with the cluster
+        environment["TXSTORE_COMPILE"] = "0"  # mypyc needs minutes for the nodes' code, and would be cut short
         command = [sys.executable, "-u", "-m", "txstore", "up", "--with-parent", "--without-celery"]
         up = subprocess.Popen(command, env=environment, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)
         # The callbacks run in reverse order: the process is told to end, and is then waited for.

@@ -103,7 +103,7 @@ class TxnScope:
     def __init__(self, txn: Transaction | None = None) -> None:
         self._txn = txn
         self.depth = 0  # the number of nested blocks that are open behind savepoints
-        self.commit_hooks: list[Callable[[], object]] = []  # these run after the commit
+        self.commit_hooks: list[Callable[[], object]] = []  # the callbacks of `on_commit`
         self.rollback_error: BaseException | None = None  # the error that prevented a rollback to a savepoint
 
     @property
@@ -113,7 +113,10 @@ class TxnScope:
 
     @property
     def txn(self) -> Transaction:
-        """Returns the transaction, and begins one if there is none. The locks of `locked` functions fence it."""
+        """Returns the transaction, and begins one if there is none.
+
+        A new one can commit only while the locks of the enclosing `locked` functions (locks.py) are still held.
+        """
         if self._txn is None:
             txn = get_cluster().transaction(fence=fences.get())
             txn.begin()
@@ -130,6 +133,7 @@ class TxnScope:
 
 
 _scope: ContextVar[TxnScope | None] = ContextVar("txstore.transactions", default=None)
+# A lock *fences* a transaction if the commit fails with `LockLost` once the lock's lease has ended.
 fences: ContextVar[tuple[Lock, ...]] = ContextVar("txstore.fences", default=())
 """Holds the locks of the enclosing `locked` functions, which fence every transaction that begins within them."""
 

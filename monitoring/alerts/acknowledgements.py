@@ -26,11 +26,13 @@ def copy_from_peers(now: datetime) -> None:
         # A note from before the alert began is about an earlier alert of the same subject.
         if (note := peers.read(_topic(alert))) and now - timedelta(seconds=note.age_s) > alert.since:
             by, reason, until = msgspec.json.decode(note.text, type=tuple[str, str, datetime])
+            # The note counts only if it lasts longer than this host's acknowledgement or, without one, has not ended.
             if until > (alert.acknowledged_until or now):
                 _save(alert, by, reason, until)
 
 
 def _topic(alert: Alert) -> str:
+    """Returns the name of the alert's note. It leaves out the alert's id, because that differs between hosts."""
     return f"acknowledged {alert.check_name} {alert.subject} {alert.severity}"
 
 

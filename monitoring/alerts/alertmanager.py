@@ -26,7 +26,10 @@ MAX_RECEIVED = 1_000
 
 
 def due(muter: Muter, now: datetime) -> list[Alert]:
-    """Returns the alerts that fire or have just been resolved. Alertmanager expects them again and again."""
+    """Returns the alerts that fire or have just been resolved, and are not muted.
+
+    It includes those that were sent before, because Alertmanager expects repeats (ALERT_TTL).
+    """
     alerts = Alert.objects.internal()
     current = alerts.filter(state=AlertState.FIRING) | alerts.filter(
         state=AlertState.RESOLVED, changed_at__range=(now - ALERT_TTL, now)
@@ -71,7 +74,11 @@ class WebhookPayload(Struct):
 
 
 def receive(report: WebhookPayload, now: datetime) -> None:
-    """Stores a report; a repeated one changes nothing. Only the MAX_RECEIVED newest alerts are kept."""
+    """Stores the alerts that Alertmanager's webhook reports, except our own.
+
+    A repeated alert keeps its row, and only gets a new message and `changed_at`. Above MAX_RECEIVED rows, the resolved
+    alerts are deleted first, and then the oldest ones that fire.
+    """
     with transaction.atomic():
         for reported in report.alerts:
             if reported.labels.get("origin") != ORIGIN:
@@ -101,6 +108,7 @@ def _store(reported: WebhookAlert, now: datetime) -> None:
             fired_at=now,
             changed_at=now,
         )
+        # A concurrent request may have created the same alert, which the unique constraint then keeps.
         Alert.objects.bulk_create([alert], ignore_conflicts=True)
 
 

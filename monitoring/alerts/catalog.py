@@ -34,7 +34,7 @@ class Inhibition(NamedTuple):
     """A rule that mutes alerts which another alert explains.
 
     While the check `cause` has an alert, nobody is notified of the checks in `symptoms`. With `same_subject`, this
-    holds only for alerts about the same node.
+    holds only for alerts about the same node. For example, while n2 is down, its replica lag needs no mail of its own.
     """
 
     cause: str

@@ -1,8 +1,12 @@
-"""Delivers the notifications that are due to each receiver: Alertmanager, mail and the webhook. The worker does this,
-and the web servers do it while the worker is missing.
+"""Delivers the notifications that are due to each receiver: Alertmanager, mail and the webhook.
 
-*Invariants*: one process at a time sends to a receiver, and holds a lease on the receiver's row. A delivery is marked
-after it has succeeded, so a crash may repeat it but cannot lose it. A receiver that fails does not stop the others.
+The worker calls `run` periodically, and the web server does so while the worker may be missing (health/watchdog.py).
+For the webhook, this covers only the events that were muted at first. The task `notify` posts the others at once,
+without a lease (webhooks.py).
+
+*Invariants*: a process sends only after it has taken a lease on the receiver's row, which keeps this host's other
+processes out for LEASE. A delivery is marked after it has succeeded, so a crash may repeat it but cannot lose it. A
+receiver that fails does not stop the others.
 """
 
 import logging
@@ -51,7 +55,9 @@ def configured() -> dict[str, Channel]:
 
 
 def run(now: datetime) -> None:
-    """Resolves the alerts that nothing confirms any more, and sends what is due."""
+    """Resolves the alerts of disabled checks and those that Alertmanager has stopped repeating, sends what is due, and
+    copies the acknowledgements of other hosts.
+    """
     lifecycle.resolve_disabled({*schedules(), WATCHDOG}, now)
     alertmanager.resolve_unconfirmed(now)
     for name, channel in configured().items():

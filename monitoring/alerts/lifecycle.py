@@ -22,6 +22,7 @@ def update(check: str, subject_states: Mapping[str, SubjectState], at: datetime)
     alerts = {alert.subject: alert for alert in Alert.objects.internal().open().filter(check_name=check)}
     for subject, current in subject_states.items():
         alert = alerts.pop(subject, None)
+        # This is the state of the newest sample. `current.state` follows it only when enough samples agree.
         latest = current.recent[-1]
         if is_bad(current.state):
             _upsert(alert, check, subject, current, AlertState.FIRING, at)
@@ -65,7 +66,10 @@ def resolve(alert: Alert, resolution: str, at: datetime) -> None:
 
 
 def resolve_disabled(enabled: Collection[str], now: datetime) -> None:
-    """Resolves the alerts of checks that are switched off. As in the verdict, an anomaly of a self-check stays."""
+    """Resolves the alerts of checks that are switched off.
+
+    The alert for an anomaly that a self-check has found stays, because only a clean self-check may end it.
+    """
     for alert in Alert.objects.internal().open().exclude(check_name__in=enabled):
         if not is_anomaly(alert.check_name, alert.severity):
             resolve(alert, "its check is switched off", now)

@@ -38,6 +38,7 @@ def due(muter: Muter, now: datetime) -> list[Alert]:
             to_mail.append(alert)
         else:  # The alert is muted and nobody has heard of its beginning, so its end needs no mail either.
             alerts.filter(pk=alert.pk).update(mailed=AlertState.RESOLVED)
+    # The mail waits until one of its alerts is GROUP_WAIT old. `abs` keeps a clock that was set back from delaying it.
     if all(abs(now - alert.changed_at) < GROUP_WAIT for alert in to_mail):
         return []
     return sorted(
@@ -49,13 +50,16 @@ def _needs_mail(alert: Alert, now: datetime) -> bool:
     """Returns whether a firing alert is new, has changed its severity, or is due for a reminder."""
     if alert.mailed != alert.severity or alert.mailed_at is None:
         return True
+    # An alert that was acknowledged since the last mail gets its reminder when the acknowledgement ends.
     if alert.acknowledged_until and alert.acknowledged_until > alert.mailed_at:
         return now >= alert.acknowledged_until
     return abs(now - alert.mailed_at) >= REPEAT_INTERVAL
 
 
 def send(alerts: Sequence[Alert], now: datetime) -> None:
-    """Sends one mail about the alerts that no other host has just reported. Raises DeliveryError."""
+    """Sends one mail about the alerts that no other host has just reported, and marks all `alerts` as mailed. Raises
+    DeliveryError.
+    """
     # If several alerts have one topic, the status of the newest one wins in the dictionary.
     newest_last = sorted(alerts, key=lambda alert: alert.pk)
     with peers.sending({_topic(alert): alert.status for alert in newest_last}) as our_topics:

@@ -1,9 +1,10 @@
 """Reports each change of an alert to the webhook in TXSTORE_NOTIFY_URL, as one POST of JSON.
 
-An event is reported if it leads to or from `warn` or `fail`. The receiver may get it twice after a crash, with the same
-`id`. The event of a muted alert is kept back, and is sent if the alert still fires when the muting ends.
+An *event* is a HealthEvent: a change of one subject's state. It is reported if it leads to or from `warn` or `fail`.
+The receiver may get it twice after a crash, with the same `id`. The event of a muted alert (muting.py) is kept back,
+and dispatch.py sends it if the alert still fires when the muting ends.
 
-*Left out*: the retries (`monitoring/tasks.py`).
+*Left out*: the retries, which Celery makes (`notify` in monitoring/tasks.py).
 """
 
 import threading
@@ -61,7 +62,11 @@ def notify(id: int) -> None:
 
 
 def _is_muted(event: HealthEvent, now: datetime) -> bool:
-    """Returns whether the event is kept back. The end of an alert is muted only if all events of that alert were."""
+    """Returns whether the event is kept back.
+
+    The end of an alert is kept back only if all events of that alert were. Otherwise the receiver would never learn
+    that an alert which it knows has ended.
+    """
     if is_bad(event.after):
         return bool(Muter(now).reason(event.check_name, event.subject))
     # The events come newest first.
@@ -94,8 +99,9 @@ def send(events: Sequence[HealthEvent], now: datetime) -> None:
 def _shared_news(event: HealthEvent) -> dict[str, str]:
     """Returns {topic: new state} for `peers.sending`, or {} if this host sends the event regardless of the others.
 
-    That is so for an event about this host, and for one that a later event has replaced, as after the host was cut off.
-    Such an outdated event must not stand in for a new one on another host.
+    It does so for an event about this host, and for an outdated event, whose subject already has a later one. A host
+    has those after it was cut off. If it noted one as sent, another host might leave out a new event with the same
+    state.
     """
     if event.check_name in ABOUT_OWN_HOST or _of_subject(event).filter(pk__gt=event.pk).exists():
         return {}

@@ -91,20 +91,23 @@ class Check:
 def uniform_samples(previous: SubjectStates, state: HealthState, error: str) -> list[CheckSample]:
     """Returns a sample with this state and message for each known subject, or for the cluster if there are none.
 
-    Each sample repeats its subject's previous value.
+    It serves a run that got no facts. Each sample repeats its subject's previous value, which the next run may compare.
     """
     values = {subject: subject_state.value for subject, subject_state in previous.items()} or {CLUSTER: None}
     return [CheckSample(subject, state, error, value) for subject, value in values.items()]
 
 
 def missing_node_sample(node: dict[str, Any]) -> CheckSample:
-    """Returns the sample of a node whose facts are missing."""
+    """Returns the UNKNOWN sample of a node whose facts are missing. `node` is an element of the status's `nodes`."""
     error = f"{node['name']} {node['error']}" if not node["up"] else f"{node['name']} did not say"
     return CheckSample(node["name"], HealthState.UNKNOWN, error)
 
 
 def removed_node_samples(status: Status, previous: SubjectStates) -> list[CheckSample]:
-    """Returns an `ok` sample for each removed node that still has another state."""
+    """Returns an `ok` sample for each removed node that still has another state.
+
+    So its alert ends with an event. Once the node is `ok`, it gets no sample, which drops it from the check.
+    """
     message = "{} was removed from the cluster"
     removed = map(node_name, status["gone"])
     return [

@@ -1,8 +1,8 @@
 """Runs the canary: a real transaction over two shards, followed by a snapshot of its table.
 
 Each host has ROWS own rows. Each probe adds one to a row and subtracts one from a row on another shard, so a
-snapshot whose sum is not zero has seen half a transaction. Replies reveal each row's shard. With a single user shard,
-both rows are on it.
+snapshot whose sum is not zero has seen half a transaction. The canary finds two such rows by reading them, because a
+reply names the shards that it used. If all of the host's rows are on one shard, it takes the first two.
 
 *Invariants*: a probe is retried only once, and only if the table or its rows were missing. A transaction with an
 unknown outcome is fenced, and the fence gives the result. A probe ends within BUDGET_S, unless it creates the table.
@@ -49,6 +49,7 @@ class Canary:
         try:
             return self._try_once()
         except StoreError as error:
+            # Each statement expects one row, so ExpectationFailed means that this host's rows do not exist yet.
             if not (isinstance(error, ExpectationFailed) or error.info.sqlstate == UNDEFINED_TABLE):
                 raise
             self._create_table()
@@ -59,6 +60,7 @@ class Canary:
         first, second = self.pair = self.pair or self._find_pair()
         began = time.monotonic()
         try:
+            # Each statement is (SQL, [amount, id of the row], the number of rows that it must change).
             reply = self._submit([(UPDATE_ROW, [1, first], 1), (UPDATE_ROW, [-1, second], 1)])
             message = f"committed on {' and '.join(reply.shards)}" if reply.shards else "committed, its answer was lost"
             if len(reply.shards) == 1:

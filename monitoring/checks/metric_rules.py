@@ -49,7 +49,11 @@ class MetricCheck(Check):
     healthy = ""
 
     def condition(self, scale: float) -> Expression:
-        """Returns the condition, with its threshold multiplied by `scale`."""
+        """Returns the condition, with its threshold multiplied by `scale`.
+
+        That is RECOVERY for a subject that is `warn`, so that a value near the threshold does not flap, and 1
+        otherwise.
+        """
         raise NotImplementedError
 
     def describe(self, subject: str, value: float, windows: Windows) -> str:
@@ -249,6 +253,10 @@ class ReadsRefused(MetricCheck):
 
 
 def _abort_share(seconds: int) -> Expression:
+    """Returns aborts / (aborts + committed writes), in a window of `seconds`.
+
+    A "!" before a label's value means "any other", so rollbacks by clients and snapshot reads do not count.
+    """
     aborts = rate(ABORTS, seconds, cause="!rolled_back")
     return aborts / (aborts + rate(FINISHED, seconds, kind="!read", outcome="committed"))
 

@@ -1,11 +1,11 @@
 """Defines the checks as pure functions from facts to one sample per subject (see states.py for these terms).
 
 A check is a dataclass whose fields are its thresholds, which the admin can change (docs/reference/monitoring.md).
-`collect.py` gathers the facts of its `source`. `evaluate(facts, previous)` returns the samples, given the previous
-states.
+SOURCES in monitoring/health/runs.py gathers the facts of its `source`. `evaluate(facts, previous)` returns the samples,
+given the previous states. Most checks read the cluster's *status*, whose keys nodes/reports/status.py explains.
 
-*Invariants*: every known or visible subject gets exactly one sample. Missing facts give UNKNOWN, never OK. A threshold
-is the first bad value, except for free space, where it is the last good one.
+*Invariants*: a subject gets at most one sample in a run. Without a status, the checks on it give UNKNOWN, except that
+`node_answers` fails. A value that equals its threshold is already bad, except for free disk space.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
@@ -37,7 +37,7 @@ WATCHDOG = "watch"
 # The watchdog's subjects are OVERDUE, which stands for checks without a recent result, and the PROGRAMS of Celery.
 OVERDUE = "checks"
 PROGRAMS = ("worker", "beat")
-HEARTBEAT_TIMEOUT_S = 20.0  # worker and beat give a heartbeat four times as often
+HEARTBEAT_TIMEOUT_S = 20.0  # this is four heartbeats of the worker or of beat
 STARTUP_GRACE_S = 60.0  # a busy machine needs this long to start them
 CLOCK_JUMP_REPORTED_MS = 60_000
 MAX_UNVERIFIED_S = 300
@@ -88,6 +88,7 @@ class NodeAnswers(StatusCheck):
     state_without_status = HealthState.FAIL
 
     def promql(self) -> dict[HealthState, str]:
+        # If no node answers, this gives one series whose label `node` is "cluster", so that the alert has a subject.
         none_answers = 'label_replace(max(txstore_cluster_up) == 0, "node", "cluster", "", "")'
         return {
             HealthState.WARN: "max by (node) (changes(txstore_node_starts_total[1m])) > 0",
@@ -142,14 +143,19 @@ class GroupLeader(StatusCheck):
 
 
 def must_keep_up(group: dict[str, Any], replica: dict[str, Any]) -> bool:
-    """Returns whether a replica's lag counts: only that of a voter does, once it has its rows from a split."""
+    """Returns whether a replica's lag counts. That of a learner does not, nor that of a replica which is still
+    `building` its store after a split.
+    """
     return replica["node"] in group["members"] and replica.get("role") != "building"
 
 
 @dataclass(frozen=True, kw_only=True)
 class ReplicaLag(StatusCheck):
-    """Checks the worst lag among each node's voting replicas, and fails if one has stopped. It also warns if no
-    majority of a shard's replicas has agreed on their rows for MAX_UNVERIFIED_S."""
+    """Checks the worst lag among each node's voting replicas, and fails if one has stopped.
+
+    The replicas of a shard also compare their rows in the background. It warns if no majority of them has agreed in
+    such a comparison for MAX_UNVERIFIED_S.
+    """
 
     name = "replica_lag"
     title = "Replica lag"
@@ -269,8 +275,10 @@ class DiskSpace(StatusCheck):
 
 @dataclass(frozen=True, kw_only=True)
 class ClockDifference(StatusCheck):
-    """Compares each node's clock with the median, which is arbitrary for two nodes. It also reports clocks that were
-    set in the last minute, because all may have been set together."""
+    """Compares each node's clock with the median. Of two nodes, the one that is behind counts as the median.
+
+    It also reports clocks that were set in the last minute, because all may have been set together.
+    """
 
     name = "clock_difference"
     title = "Clock difference"
@@ -306,7 +314,7 @@ class ClockDifference(StatusCheck):
 
 
 def _clock_jump(status: Status, node: int) -> str:
-    """Returns the size of the node's last clock jump if it happened in the last minute, or ""."""
+    """Returns the size of the node's last clock jump, as a text, if it happened in the last minute, or else ""."""
     for change in status["changes"]:
         if (change["kind"], change["node"]) == ("clock set", node):
             return str(change["words"]) if status["clock_ms"] - change["at_ms"] <= CLOCK_JUMP_REPORTED_MS else ""
@@ -561,8 +569,9 @@ class Certificates(Check):
 def heartbeat_sample(program: str, silent_s: float | None, uptime_s: float) -> CheckSample:
     """Evaluates the worker or beat by its last heartbeat.
 
-    `silent_s` is the age of that heartbeat, or None if there is none, and `uptime_s` is the age of this process. If
-    this process has not seen a heartbeat yet, the program may still be starting.
+    `silent_s` is the age of that heartbeat, or None if there is none, and `uptime_s` is the age of this process. A
+    program that has given no heartbeat since this process began may still be starting, so it is UNKNOWN for
+    STARTUP_GRACE_S.
     """
     if silent_s is not None and silent_s <= HEARTBEAT_TIMEOUT_S:
         return CheckSample(program, HealthState.OK, f"{program} is running")

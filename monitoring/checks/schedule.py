@@ -34,12 +34,16 @@ def _names(args: str) -> list[str]:
 
 
 def stale_at(at: datetime, row: PeriodicTask) -> datetime | None:
-    """Returns when a result from `at` becomes stale, or None for solar and one-off schedules."""
+    """Returns when a result from `at` becomes stale, if `row` is the periodic task of its check.
+
+    It returns None for a schedule that is neither an interval nor a crontab.
+    """
     if row.interval:
         due: datetime = at + STALE_RUNS * row.interval.schedule.run_every
     elif row.crontab:
         due = at
         for _ in range(STALE_RUNS):
+            # Celery returns the time that it counts from, the delay from there to the next run, and the present.
             before, until_next, _ = row.crontab.schedule.remaining_delta(due)
             due = before + until_next
     else:

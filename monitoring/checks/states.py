@@ -4,7 +4,7 @@ A check gives one *sample* per *subject* (a node, a group or the cluster). A sin
 moves only as far as the last samples agree: it worsens to the best of them, or improves to the worst. A *conclusive*
 sample, such as a restart or a proven anomaly, worsens the state at once and never improves it.
 
-For example, with `consecutive` = 2:
+`consecutive` is the number of samples that must agree, which a check calls its `patience`. For example, with 2:
 
     sample   ok   fail   ok   warn   fail   fail   ok     ok
     state    ok   ok     ok   ok     warn   fail   fail   ok
@@ -13,7 +13,7 @@ For example, with `consecutive` = 2:
 equal ordinary samples always determine it. Each change of state gives one event. A subject's first sample gives none,
 unless it is conclusive and bad, which counts as a change from UNKNOWN.
 
-`rules.py` produces the samples, and `record.py` stores the states.
+rules.py produces the samples, and monitoring/health/record.py stores the states.
 """
 
 from collections.abc import Iterable, Mapping, Sequence
@@ -91,8 +91,9 @@ def apply_sample(
 
 
 def _first(sample: CheckSample, now: datetime, consecutive: int) -> tuple[SubjectState, Transition | None]:
-    """Applies the first sample of a subject. A bad one gives UNKNOWN until later ones confirm it, unless it is
-    conclusive.
+    """Applies the first sample of a subject.
+
+    A bad one gives UNKNOWN until later ones confirm it, unless it is conclusive or `consecutive` is 1.
     """
     is_event = sample.conclusive and SEVERITY[sample.state] > SEVERITY[HealthState.UNKNOWN]
     state = sample.state if is_event or sample.state == HealthState.OK or consecutive == 1 else HealthState.UNKNOWN
@@ -104,10 +105,10 @@ def debounce(state: HealthState, recent: Sequence[HealthState], consecutive: int
     """Moves the state as far as the last `consecutive` samples agree, once there are that many."""
     if len(recent) < consecutive:
         return state
-    best = min(recent, key=SEVERITY.__getitem__)
-    worst = max(recent, key=SEVERITY.__getitem__)
+    best_recent = min(recent, key=SEVERITY.__getitem__)
+    worst_recent = max(recent, key=SEVERITY.__getitem__)
     # This clamps the state to the range from the best to the worst of the recent samples.
-    return max(best, min(state, worst, key=SEVERITY.__getitem__), key=SEVERITY.__getitem__)
+    return max(best_recent, min(state, worst_recent, key=SEVERITY.__getitem__), key=SEVERITY.__getitem__)
 
 
 def apply_samples(

@@ -13,7 +13,10 @@ MARK = "`python -m monitoring.export` generates the rest of this file.\n"
 
 
 def files() -> dict[Path, str]:
-    """Returns the text that each generated file should have. What stands above MARK is written by hand."""
+    """Returns the text that each generated file should have.
+
+    A dashboard is generated as a whole. In the other files, what stands above MARK is written by hand.
+    """
     tails = {
         ROOT / "docs/reference/metrics.md": _reference(),
         ROOT / "docker/prometheus/rules.yml": prometheus.rules(check() for check in CHECKS.values()),

@@ -65,7 +65,8 @@ def _rule(check: str, state: HealthState, promql: str, label: str) -> dict[str, 
 
 def inhibit_rules() -> str:
     """Returns the section `inhibit_rules` of Alertmanager's configuration."""
-    # Each has the matcher of the cause, that of the symptoms, and the labels that must be equal in both.
+    # Each has the matcher of the cause, that of the symptoms, and the labels that must be equal in both. The first one
+    # lets a critical alert mute the warning of the same check and subject, because both of their rules fire.
     inhibitions = [("severity = critical", "severity = warning", ["alertname", "subject"])]
     for cause, symptoms, same_subject in INHIBITIONS:
         inhibitions.append(

@@ -37,6 +37,7 @@ def availability(status: dict[str, Any] | None) -> Availability:
     if not groups:
         return Availability(Coverage.NOT_AT_ALL, "The store does not serve.", "The cluster is still starting.")
     spare = {group["group"]: _spare_replicas(group) for group in groups}
+    # These groups cannot serve, because they have no leader or no majority.
     if lost := [group["group"] for group in groups if not group["leader"] or spare[group["group"]] < 0]:
         missing = "majority" if all(spare[name] < 0 for name in lost) else "leader"
         which = "any group" if len(lost) == len(groups) else _listed(lost)
@@ -53,6 +54,7 @@ def availability(status: dict[str, Any] | None) -> Availability:
         return Availability(
             Coverage.PARTLY, "The store serves only in part.", f"{faults}Writes to {_listed(read_only)} fail."
         )
+    # This is the number of further nodes that every group can lose.
     if (count := min(_spare_replicas(group, frozenset(refusing)) for group in groups)) > 0:
         nodes = "any one node" if count == 1 else f"any {count} nodes"
         return Availability(Coverage.ALL, "The store serves.", f"{faults}It tolerates the failure of {nodes}.")

@@ -3,6 +3,10 @@
 It combines what the checks have recorded with what the status shows now, and a subject gets the worse of both states. A
 fault therefore appears at once, and ends only when the checks have confirmed the recovery.
 
+A *finding* is the state of one subject of a check. A *reason* is a finding that keeps the verdict from being `ok`. A
+result is *stale* if its check has missed several runs (checks/schedule.py). An *anomaly* is a violation of strict
+serializability that a self-check has proved.
+
 *Invariants*:
 - A stale result is never `ok`.
 - The overall state is that of the worst reason, and `ok` only if there is no reason.
@@ -105,7 +109,11 @@ class CheckHealth:
         return worst([*states, HealthState.UNKNOWN] if self.is_stale else states)
 
     def reasons(self) -> Iterator[Finding]:
-        """Yields the findings that affect overall health. The check `watch` reports stale results once for all."""
+        """Yields the findings that affect overall health.
+
+        It leaves out those that are UNKNOWN because the check is stale. One finding of the check `watch` reports all
+        stale checks.
+        """
         for finding in self.findings:
             is_ignored = finding.state == HealthState.OK or (self.is_stale and finding.state == HealthState.UNKNOWN)
             if not is_ignored and (
@@ -161,6 +169,7 @@ def diagnose(
     if outage:
         reasons.append(_live_finding("node_answers", outage, now))
     reasons.sort(key=lambda reason: (-SEVERITY[reason.state], reason.since))
+    # If there is no reason, the cluster has been `ok` since the last change of any finding.
     changes = [finding.since for check in checks.values() for finding in check.findings if check.is_enabled]
     leaders = [leader for leader in live[LEADER] if leader.sample.subject not in retired]
     return HealthVerdict(
@@ -208,8 +217,11 @@ def _stored_finding(record: CheckRecord, subject: str, subject_state: SubjectSta
 
 
 def _overdue_finding(records: Sequence[CheckRecord], programs: Sequence[Finding], now: datetime) -> Finding:
-    """Evaluates whether the checks run on schedule. That is unknown while the worker or beat is down or has just
-    started."""
+    """Evaluates whether the checks run on schedule. `programs` has the findings of the worker and beat.
+
+    A late check is a failure only if it has run before, and has been late for HEARTBEAT_TIMEOUT_S while both programs
+    have been up for as long. Otherwise the state is UNKNOWN, because the checks may be about to catch up.
+    """
     late = [record for record in records if record.is_enabled and record.is_stale]
     if not late:
         return Finding(

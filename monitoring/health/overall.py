@@ -8,8 +8,9 @@
          "at": datetime, "took_ms": 4, "words": "n2 restarted (boot 2)", "stale": false,
          "subjects": [{"subject": "n1", "state": "ok", "since": datetime, "words": "n1 answers", "value": 1.0}]}]}
 
-*Invariant*: a check that has missed four runs (and has not run for STALE_MIN) has no recent result. One that is
-switched off has none after STALE_MIN, but a self-check's result stays valid until the next one.
+diagnosis.py computes the verdict, and this module tells it which results are *stale*. That of an enabled check is stale
+after STALE_RUNS missed runs, but not before STALE_MIN (checks/schedule.py). That of a disabled check is stale after
+STALE_MIN, except for the self-check, whose result then stays valid.
 """
 
 import threading
@@ -39,8 +40,10 @@ LIVE_CHECKS = ("node_answers", "group_leader")  # these can be evaluated from a 
 class AgeTracker:
     """Measures ages although the wall clock may jump. It is thread-safe, and `now` is a monotonic clock in seconds.
 
-    The wall clock gives an age only when a value is first seen. After that, the monotonic clock takes over. A value
-    that has changed since the previous call cannot be older than that call."""
+    For example, `age_s("worker", heartbeat_time, wall_s)` says for how long the worker's last heartbeat has been that
+    one. The wall clock gives an age only when a value is first seen. After that, the monotonic clock takes over. A
+    value that has changed since the previous call cannot be older than that call.
+    """
 
     def __init__(self, now: Callable[[], float] = time.monotonic) -> None:
         self._now = now
@@ -74,8 +77,12 @@ def verdict(poll: StatusPoll | None = None) -> HealthVerdict:
 
 
 def is_ready(health_verdict: HealthVerdict, poll: StatusPoll) -> bool:
-    """Returns whether a load balancer should use this host. It stays ready during an election that it can take part in,
-    because otherwise the death of one host would take all of them out of service."""
+    """Returns whether a load balancer should use this host.
+
+    It should while the store serves. It also stays ready for ELECTION_GRACE_S after that, if it reaches enough voters
+    to elect the missing leaders. Otherwise the death of one host would take all of them out of service during the
+    election.
+    """
     global _served_at
     if health_verdict.is_serving:
         _served_at = time.monotonic()
@@ -143,6 +150,7 @@ def _check_record(
         limit_s = (limit - last.at).total_seconds() if limit else None
     stored = CheckRecord(name, task is not None, age_s, limit_s, 0.0, subject_states)
     is_late = stored.is_enabled and stored.is_stale
+    # This is called even if the check is not late, so that the age begins anew when it next is.
     late_s = ages.age_s((name, "is late"), is_late)
     return replace(stored, late_s=late_s) if is_late else stored
 

@@ -1,11 +1,14 @@
 """Stores check results, current states and health events, and deletes old ones.
 
 *Invariants*:
-- A run is recorded atomically and once, however often its message is delivered.
-- States follow the order in which facts were gathered. A superseded run changes them only with a conclusive failure.
+
+- A run is recorded atomically and once, however often Celery delivers its task.
+- States follow the order in which facts were gathered. A slow run is *superseded* if one that began later was recorded
+  first. It then changes states only with a conclusive failure (checks/states.py).
 - Pruning is idempotent, and never deletes the event of a self-check's anomaly.
 
-Three runs come each second. So their queries are SQL, because the ORM takes longer to build one than SQLite to run it.
+About three runs are recorded each second. Their reads are raw SQL, because the ORM takes longer to build a query than
+SQLite takes to run it.
 """
 
 from collections.abc import Iterable, Sequence
@@ -173,7 +176,10 @@ def prune(now: datetime) -> int:
 
 
 def redundant_ids(rows: Iterable[tuple[str, datetime, int, str]]) -> list[int]:
-    """Takes ordered (check, at, id, state), and returns all ids except the first worst one per check and hour."""
+    """Returns the ids of all results except the first worst one of each check and hour.
+
+    Each row is (check, at, id, state), and they come in that order.
+    """
     worst: dict[tuple[str, datetime], tuple[int, int]] = {}  # (severity, id) by check and hour
     removed = []
     for check, at, id, state in rows:

@@ -68,7 +68,10 @@ def _run() -> None:
 
 
 def poll() -> None:
-    """Records the state of the worker, beat and late checks if it has changed."""
+    """Records a run of the check `watch` if the state of a subject has changed.
+
+    Its subjects are the worker, beat, and one that stands for all checks without a recent result.
+    """
     findings = overall.verdict().checks[WATCHDOG].findings
     before = {subject: subject_state.state for subject, subject_state in record.load_states(WATCHDOG).items()}
     if before != {finding.subject: finding.state for finding in findings}:

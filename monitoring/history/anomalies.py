@@ -30,6 +30,7 @@ def detect(periods: dict[int, series.Values], at: int, width_s: int, start_of: C
     for name in series.names_in([period.values]):
         min_change = series.chart_of(name).min_change
         values = series.column(name, periods)
+        # A chart without `min_change` has no baseline.
         if min_change and (usual := baseline.evaluate(values, at, min_change)):
             period.lows[name] = usual.low
             period.highs[name] = usual.high

@@ -48,6 +48,7 @@ def evaluate(series: Mapping[int, float], at: int, min_change: float) -> Baselin
         ranges.append(recent)
     if not ranges:
         return None
+    # A value is usual if it lies between the lowest and the highest bound of these periods.
     low = min(bounds[0] for bounds in ranges)
     high = max(bounds[1] for bounds in ranges)
     # A missing value counts as usual.
@@ -61,7 +62,11 @@ def _seasonal_periods(at: int) -> list[range]:
 
 
 def _range(series: Mapping[int, float], period: range, min_change: float) -> tuple[float, float] | None:
-    """Returns (low, high) around the median of one period's values, or None if it has too few."""
+    """Returns (low, high) around the median of one period's values, or None if it has too few.
+
+    For example, the quartiles 90, 100 and 130 give 65 to 160 if `min_change` is small. MARGIN sets the lower bound, and
+    SPREAD the upper one.
+    """
     values = sorted([series[at] for at in period if at in series])
     if len(values) < MIN_POINTS:
         return None

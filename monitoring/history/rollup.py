@@ -17,13 +17,17 @@ from monitoring.models import ClusterSnapshot, Rollup
 
 
 def add_scrape(now_s: int, cluster_page: Callable[[], dict[str, Any]]) -> None:
-    """Adds the newest stored scrape, which was taken at `now_s`. `cluster_page` returns the page to snapshot."""
+    """Adds the newest stored scrape, which was taken at `now_s`, in seconds since 1970.
+
+    `cluster_page` returns the context of the cluster page. It is called only if a copy of that page is due.
+    """
     values = series.values_of(scrapes.window(STEP))
     last = Rollup.objects.filter(width_s=STEP, start_s__lt=now_s).order_by("start_s").last()
     # The first scrape of a new minute completes the previous one.
     if last and last.start_s // MINUTE != now_s // MINUTE:
         _close_minute(last.start_s // MINUTE, is_on_time=now_s - last.start_s < 3 * STEP)
     add_step(now_s, values)
+    # The series "health:" has the severity of the worst health check, from 0 for `ok` to 3 for `fail`.
     _save_snapshot(now_s, cluster_page, severity=int(values.get("health:", 0)))
 
 
@@ -39,8 +43,9 @@ def add_step(now_s: int, values: series.Values) -> None:
 def _close_minute(minute: int, is_on_time: bool) -> None:
     """Merges the steps of a minute that has ended, and stores the result.
 
-    Peaks come from the steps. Percentiles cannot be averaged, so they come from the scrapes of the whole minute if
-    possible. That needs `is_on_time`: the minute has only just ended.
+    Maxima and minima come from the steps. An average of percentiles is no percentile, so the series that would be
+    averaged are computed again from the scrapes at both ends of the minute. That is possible only if it `is_on_time`:
+    the minute has only just ended.
     """
     values = series.merged([step.values for step in store.read(STEP, minute * MINUTE, (minute + 1) * MINUTE).values()])
     if is_on_time:

@@ -129,7 +129,8 @@ CHARTS = {
 
 
 def values_of(window: Window) -> Values:
-    """Returns the value of every series that the window has."""
+    """Returns the value of every series that the window has, such as {"cpu:n1": 0.4, "aborts:wounded": 2.0,
+    "up:": 3}."""
     return {
         f"{name}:{labels[0][1] if labels else ''}": value
         for name, chart in CHARTS.items()
@@ -155,7 +156,7 @@ def names_in(periods: Iterable[Values]) -> list[str]:
 def column(series: str, periods: dict[int, Values]) -> dict[int, float]:
     """Returns the values of one series by time."""
     if chart_of(series).is_sparse:
-        # An absent value means zero only if some node answered in that period.
+        # An absent value means zero only if some node answered in that period. The series "up:" counts those nodes.
         return {at: values.get(series, 0.0) for at, values in periods.items() if values.get("up:")}
     return {at: values[series] for at, values in periods.items() if series in values}
 

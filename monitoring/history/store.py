@@ -70,7 +70,10 @@ def snapshot(width_s: int, start_s: int) -> dict[str, Any] | None:
 
 
 def is_pruned(width_s: int, at_s: int) -> bool:
-    """Returns whether periods of this width have been deleted from the time after `at_s`."""
+    """Returns whether `prune` may have deleted the period of this width that contains `at_s`.
+
+    That is so if no period from then or earlier is left, and the number of periods has reached its limit.
+    """
     rows = Rollup.objects.filter(width_s=width_s)
     return not rows.filter(start_s__lte=at_s).exists() and rows.count() >= RETENTION_S[width_s] // width_s
 

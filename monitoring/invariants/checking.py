@@ -3,7 +3,7 @@
 A user declares an invariant as a query and its expected result. A *violation* lasts from the first check that gets
 another result. Its cause is the commit that broke the invariant, which search.py finds in the store's past.
 
-*Invariants*: only a check that finds the expected result ends a violation, or a change of the declaration. A check is
+A violation ends only when a check finds the expected result, or when the user changes the declaration. A check is
 dropped if another worker recorded one meanwhile, or the declaration changed. A search that fails runs again.
 
 All staff may read the health samples, so their messages contain no values and no ids.
@@ -126,7 +126,7 @@ def _search(violation: Violation) -> dict[str, Any]:
 def _evidence(snapshots: SnapshotReader, ts: int) -> dict[str, Any]:
     """Describes the commit at `ts`, as an element of `Violation.breaks`.
 
-    It copies the statements, because the gateway keeps them in memory only.
+    It copies the transaction's statements from its trace, because the gateway keeps that in memory only.
     """
     id = snapshots.transaction_at(ts)
     summary = collect.cluster().trace(id).transaction if id else None
@@ -140,7 +140,10 @@ def _evidence(snapshots: SnapshotReader, ts: int) -> dict[str, Any]:
 
 
 def conclusion(result: SearchResult, held_ts: int) -> str:
-    """Returns what the search proves and what it leaves open."""
+    """Returns a few sentences for the user on what the search proves and what it leaves open.
+
+    `held_ts` is the timestamp of the last good check, or 0 if there was none.
+    """
     if not result.snapshots:
         return "No transaction can be named: the store no longer had the history of that time when the search ran."
     sentences = [] if result.breaks else ["No transaction can be named."]

@@ -13,7 +13,10 @@ CHARACTERS_SHOWN = 1_000
 
 
 def parse(text: str) -> Rows:
-    """Returns the rows that the text describes. Raises ValueError if it has no form that EXPECTED_HELP lists."""
+    """Returns the rows that the text describes. Raises ValueError if it has no form that EXPECTED_HELP lists.
+
+    For example, `100` gives [[100]], and `[[1, "a"]]` stays as it is. All numbers become Decimals.
+    """
     try:
         value = json.loads(text, parse_float=Decimal, parse_int=Decimal, parse_constant=str)
     except (ValueError, RecursionError, InvalidOperation) as error:

@@ -56,12 +56,15 @@ def search(snapshots: SnapshotSource, held_ts: int, broken_ts: int, limit: int) 
     candidates = [_break_in(snapshots, *span) for span in sorted({*spans[:1], *spans[-1:]})]
     # Bisection treats an unreadable snapshot as not broken, so a candidate needs a good snapshot just before it.
     breaks = [ts for ts in candidates if snapshots.holds(ts - 1)]
+    # The search is exhaustive if it knew all commits since the last good check, could read all their snapshots, and
+    # found each break at one of them.
     is_exhaustive = commits is not None and since_ts == held_ts and readable == points and {*candidates} <= {*commits}
     return SearchResult(breaks, since_ts, len(readable), is_exhaustive and breaks == candidates)
 
 
 def _break_in(snapshots: SnapshotSource, low: int, high: int) -> int:
     """Returns a timestamp at which the invariant broke. It holds at `low`, and is broken at `high`."""
+    # If the span lies between two consecutive commits, the break is at `high`, and one read proves that.
     return high if snapshots.holds(high - 1) else _bisect(lambda ts: snapshots.holds(ts) is False, low, high)
 
 

@@ -36,7 +36,9 @@ class SnapshotReader:
 
     def read(self, as_of: str = "", timeout_ms: int = QUERY_TIMEOUT_MS) -> QueryResult:
         """Runs the query on one snapshot, by default the current one. The cluster refuses a query that writes."""
-        reader = self._cluster.on_behalf_of(MAX_USER)  # a user wrote the query, so it must not see system tables
+        # A user wrote the query, so it must not see system tables. It therefore runs under a user's number, and not as
+        # one of the cluster's own programs.
+        reader = self._cluster.on_behalf_of(MAX_USER)
         reply = reader.submit(Request([Statement(self._query)], timeout_ms, read_only=True, as_of=as_of))
         rows = result_to_json(reply.results[0])["rows"]
         return QueryResult(reply.ts, expectation.matches(self._expected, rows), expectation.describe(rows))
@@ -62,6 +64,7 @@ class SnapshotReader:
         timestamps: set[int] = set()
         for count, page in enumerate(self._pages(first_ts, last_ts)):
             timestamps.update(page.ids)
+            # A group has forgotten the transactions up to `known_since`, so the list may be incomplete.
             if len(timestamps) > limit or count >= MAX_PAGES or page.known_since >= first_ts:
                 return None
         return sorted(timestamps)

@@ -32,7 +32,7 @@ PHASES = {
     Phase.WAIT: "waits for the decision",
     Phase.DECIDE: "waits for the commit group",
 }
-# The phase that begins with each step of a trace. Nothing is drawn after the other steps.
+# The phase that begins with each step of a trace (nodes/core/txn/trace_events.py). Nothing is drawn after other steps.
 _PHASE_FROM = {
     "begun": Phase.RUN,
     "sent": Phase.RUN,
@@ -84,6 +84,7 @@ def format_age(ms: int) -> str:
     seconds = max(0, ms) / 1_000
     if seconds < 2:
         return f"{seconds:.1f} s"
+    # A unit is used from two of it on, so 90 minutes stay "90 min". `least` and `length` are in seconds.
     for least, unit, length in ((172_800, "days", 86_400), (7_200, "h", 3_600), (120, "min", 60)):
         if seconds >= least:
             return f"{seconds / length:.0f} {unit}"
@@ -98,7 +99,7 @@ def format_bytes(size: int) -> str:
 
 
 def node_label(node: int) -> str:
-    """Returns the name of the node that took a step, or "" for a program's step."""
+    """Returns the name of the node that took a step, or "" for the node 0, which marks a client program's step."""
     return node_name(node) if node else ""
 
 

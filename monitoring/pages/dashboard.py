@@ -1,9 +1,11 @@
 """Builds the contexts of the cluster page and the transaction pages, as one plain dict per page.
 
-`cluster`, `transactions` and `transaction` query the cluster, and the other functions only format. If the cluster does
-not answer, its last known state is shown. The history stores the result of `cluster`, so its keys must not change.
+`cluster`, `load_of`, `transactions` and `transaction` query the cluster, and the other functions only format. If no
+node answers, the cluster page shows the last known status. The history stores the result of `cluster` and shows it
+weeks later (history/rollup.py), so its keys must not change.
 
-In these dicts, `kind` selects a CSS class, and `words` is a text for people.
+In these dicts, `kind` selects a CSS class, and `words` is a text for people. nodes/reports/status.py explains the keys
+of a `status`.
 """
 
 from __future__ import annotations
@@ -110,6 +112,7 @@ def transactions(query: Mapping[str, str], may_read: bool) -> dict[str, Any]:
     filter_name = filter_name if filter_name in FILTERS else TxnFilter.NEWEST
     after = query.get("after", "")
     terms = {name: query[name].strip() for name in TxnSearch.__struct_fields__ if may_read and query.get(name)}
+    # `query` and `search` repeat this page's parameters, with and without the filter, for the links in the template.
     frame = {"filter": filter_name, "is_first": not after, "query": urlencode({"filter": filter_name, **terms})}
     frame |= {"terms": terms, "search": urlencode(terms)}
     try:
@@ -196,7 +199,9 @@ def _node(node: dict[str, Any], status: dict[str, Any], now_ms: int) -> dict[str
 
 
 def _clock(ahead_ms: int | None, is_reference: bool) -> str:
-    """Describes a node's clock relative to the answering node, or returns "" if it is unknown."""
+    """Describes a node's clock relative to the node that answered, or returns "" if it is unknown. `is_reference` marks
+    that node itself.
+    """
     if ahead_ms is None:
         return ""
     if is_reference:

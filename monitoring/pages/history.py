@@ -57,6 +57,7 @@ def charts(span: str, until_s: int) -> dict[str, Any]:
 
 def _with_gaps(periods: dict[int, Period], width_s: int) -> dict[int, Period]:
     """Adds an empty period where nothing was recorded, so that no line is drawn across that time."""
+    # Steps begin whenever their scrape was taken, so a period may be up to two steps late without leaving a gap.
     gaps = {at + width_s: Period({}) for at, later in pairwise(periods) if later - at > width_s + 2 * STEP}
     return dict(sorted((periods | gaps).items()))
 

@@ -28,8 +28,12 @@ def list_context(page: TxnSummaryPage) -> dict[str, Any]:
 
 
 def unfinished_context(rows: Sequence[Sequence[Any]], limit: int, now: datetime) -> dict[str, Any]:
-    """Formats the databases that have not committed their part of a distributed transaction. Each row is [id, part,
-    alias, prepared, decided], and a row beyond `limit` signals that there are more."""
+    """Formats the external databases that have not committed their part of a distributed transaction.
+
+    Each row comes from the table of decisions (txstore/atomic/decisions.py). It has the decision's id, the number of
+    the part, the database's alias, and the times at which the part was prepared and the commit was decided. A row
+    beyond `limit` signals that there are more.
+    """
     return {
         "rows": [
             {

@@ -47,6 +47,7 @@ class InvariantForm(forms.ModelForm):  # type: ignore[type-arg]  # generic only 
         query: str = self.cleaned_data["query"]
         try:
             if "query" in self.changed_data:
+                # Only errors matter here, so any expected result will do.
                 SnapshotReader(collect.cluster(), query, "[]").read(timeout_ms=VALIDATION_TIMEOUT_MS)
         except StoreError as error:
             if isinstance(error, QUERY_ERRORS):

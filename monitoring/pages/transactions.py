@@ -1,7 +1,8 @@
 """Formats the nodes' traces for the transaction pages, with pure functions.
 
-A *trace* lists the steps of one transaction. A step without a `group` is the gateway's. A step without a `node` is a
-note from a client program about another database that takes part, and its `group` names that database.
+A *trace* lists the steps of one transaction, and nodes/core/txn/trace_events.py explains their names and details. A
+step without a `group` is the gateway's. A step without a `node` is a note from a client program about another database
+that takes part, and its `group` names that database.
 
 Times come from each node's or program's own clock, so a step may seem to precede its cause.
 """
@@ -185,6 +186,7 @@ def _shards(steps: list[TraceStep]) -> list[dict[str, Any]]:
         position = f"term {step.detail.get('term')}, slot {step.detail.get('slot')}"
         if step.step in ("prepared", "committed"):
             shard["vote"] = f"yes ({position})"
+        # The shard has taken its vote back, to run deferred checks.
         elif step.step == "unprepared":
             shard["vote"] = ""
         elif step.step == "released":
@@ -247,6 +249,7 @@ def _step(step: TraceStep, start_us: int) -> dict[str, Any]:
 def _text(name: str, value: Any) -> dict[str, str]:
     """Formats one detail of a step. `link` is the id of the transaction that it refers to, or ""."""
     text = str(value)
+    # These details are the ids of other transactions.
     if name in ("behind", "winner", "waiter"):
         return {"link": text, "message": short_id(text)}
     if name in ("to_node", "gateway"):
@@ -257,7 +260,11 @@ def _text(name: str, value: Any) -> dict[str, str]:
 
 
 def short_id(id: str) -> str:
-    """Shortens an id to its time and counter, which distinguish it from its neighbours."""
+    """Shortens a transaction's id for a list. Any other text stays as it is.
+
+    The first part has most of the id's time. The second has the last bits of its counter, and its owner
+    (txstore/protocol/ids.py).
+    """
     return f"{id[:13]}…{id[27:34]}" if len(id) == 41 else id
 
 

@@ -84,6 +84,7 @@ class Bank(Workload):
 
     def __init__(self, scratch: ScratchTables) -> None:
         super().__init__(scratch)
+        # These are the rows of one book. The seeder replaces {0} with the book's number, and inserts 100 books at once.
         rows = ", ".join(f"({{0}}, {account}, {INITIAL_BALANCE})" for account in range(ACCOUNTS))
         self.books = RowSeeder(scratch, "accounts", "book, id, balance", rows, 100)
         self.anomalies: list[Anomaly] = []
@@ -123,6 +124,7 @@ class Bank(Workload):
         return session.one_shot(operations, [statement for _, statement in steps], to_operations)
 
     def _read(self, book: int) -> list[tuple[MicroOp | None, Statement]]:
+        """Returns the two steps that read a book's balances and its ledger."""
         accounts = self.scratch.name("accounts")
         ledger = self.scratch.name("ledger")
         return [
@@ -134,6 +136,7 @@ class Bank(Workload):
         ]
 
     def _transfer(self, session: RecordingSession, book: int) -> list[tuple[MicroOp | None, Statement]]:
+        """Returns the three steps of a random transfer. The history records only the insert into the ledger."""
         accounts = self.scratch.name("accounts")
         ledger = self.scratch.name("ledger")
         number, source, target, amount = Transfer.draw(session.value(), range(ACCOUNTS), session.rng, MAX_AMOUNT)

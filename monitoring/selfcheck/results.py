@@ -1,10 +1,11 @@
 """Runs a self-check, stores its results, and converts them to one health sample per workload.
 
-An anomaly is a conclusive FAIL, because it comes with a proof. A run that could not be made is WARN: it says nothing
-about the store, but no other check would report that nothing was tested.
+An anomaly is a conclusive FAIL (checks/states.py), because it comes with a proof. A workload that could not run has the
+result UNKNOWN, but its sample is WARN. That raises an alert, because no other check would report that nothing was
+tested.
 
-*Invariants*: a run stores one row per requested workload, whatever happens, and changes only the states of those
-workloads. Only a later clean run of the same workload ends a failure. A row with an anomaly is never deleted.
+*Invariants*: a run stores one row per requested workload even if it fails with an error, and changes only the states of
+those workloads. Only a later clean run of the same workload ends a failure. A row with an anomaly is never deleted.
 """
 
 import logging
@@ -77,7 +78,8 @@ def run_and_save(
 def has_turn() -> bool:
     """Returns whether this host should run the scheduled self-check.
 
-    One host runs them all. Another takes over before their result is stale.
+    One host runs them all, and the others copy its results. Its lease lasts half as long as a result stays fresh, so
+    that another host can take over in time.
     """
     now = timezone.now()
     task = schedules().get(SELF_CHECK)

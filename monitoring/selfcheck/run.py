@@ -125,7 +125,9 @@ class WorkloadRunner:
             self.error = error
 
     def final_read(self) -> None:
-        """Reads the two newest key sets, to reveal the writes that no client has read yet."""
+        """Reads the two newest key sets (the groups of rows in workloads.py), to reveal the writes that no client has
+        read yet.
+        """
         deadline = time.monotonic() + FINAL_READ_TIMEOUT_S
         try:
             for key_set in range(max(0, self.workload.key_set - 1), self.workload.key_set + 1):

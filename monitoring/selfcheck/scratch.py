@@ -52,7 +52,8 @@ COMPARE_AND_SET = "UPDATE {} SET value = $1 WHERE id = $2 AND value = $3"
 
 
 class Key(NamedTuple):
-    """A history's key identifies one row of a table, or a group of rows."""
+    """The key of a history's operation: the row of `table` whose `id` is `number`, or the set of rows with
+    that `grp`."""
 
     table: str
     number: int
@@ -134,7 +135,10 @@ class RowSeeder:
     """Inserts a table's initial rows in batches, ahead of the workload."""
 
     def __init__(self, scratch: ScratchTables, table: str, columns: str, rows: str, batch: int = 200) -> None:
-        """Prepares to fill `table`. `rows` is the VALUES text for one number, with `{0}` as its placeholder."""
+        """Prepares to fill the `columns` of `table`, for `batch` numbers in each INSERT.
+
+        `rows` is the VALUES text for one number, with `{0}` as its placeholder, such as "({0}, NULL)".
+        """
         self._scratch = scratch
         self._table = table
         self._columns = columns
@@ -146,7 +150,7 @@ class RowSeeder:
         self._idempotency_key = uuid4()
 
     def seed(self, number: int) -> None:
-        """Ensures that the rows of all numbers below `number` exist. Retry after a StoreError."""
+        """Ensures that the rows of all numbers below `number` exist. After a StoreError, it may be called again."""
         with self._lock:
             while self._filled < number:
                 batch = range(self._filled, self._filled + self._batch)
@@ -160,7 +164,9 @@ class RowSeeder:
 
 
 def execute_with_retries(cluster: Cluster, sql: str) -> None:
-    """Retries an idempotent statement until it succeeds. Raises the last error after RETRY_TIMEOUT_S."""
+    """Retries an idempotent statement until it succeeds. Raises the last error after RETRY_TIMEOUT_S, or at once if the
+    request itself is at fault.
+    """
     deadline = time.monotonic() + RETRY_TIMEOUT_S
     while True:
         try:

@@ -88,6 +88,7 @@ class RecordingSession:
             self._fail(recorded, error)
             return None
         self._end(recorded, TxnOutcome.HAPPENED)
+        # It has committed, but its results are gone. The history keeps its writes, and its reads stay unknown.
         if reply.results_lost:
             return None
         if to_operations is not None:
@@ -130,6 +131,8 @@ class RecordingSession:
             self._end(recorded, outcome)
 
     def _fence(self, id: str) -> TxnOutcome:
+        """Aborts the transaction unless it has committed, and returns its outcome, which is UNKNOWN without
+        an answer."""
         try:
             state = self.cluster.fence(id, timeout=TIMEOUT_S).state
         except StoreError:

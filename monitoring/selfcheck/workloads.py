@@ -1,4 +1,4 @@
-"""Defines Jepsen's workloads for the self-check, each on its own tables.
+"""Defines the workloads of the self-check, each on its own tables. Most of them follow those of Jepsen.
 
 A workload concentrates on a few rows, a *key set*, so that transactions conflict. After some transactions it moves on
 to the next key set, so that lists and sets stay short. The history contains everything that the checker needs.
@@ -275,6 +275,8 @@ class ForeignKeyWorkload(SetWorkload):
 
     def run_transaction(self, session: RecordingSession, key_set: int) -> None:
         tombstones, *children = self.keys(key_set)
+        # Each key set has one parent. A child that commits proves that the parent had no tombstone, and a deletion that
+        # commits proves that it had no children either.
         chance = session.rng.random()
         if chance < 0.2:
             self.final_read(session, key_set)

@@ -81,6 +81,7 @@ def trees(response: Workload) -> list[list[WaitNode]]:
     # Nodes answer at different moments, so waits can form a cycle. Its oldest member then serves as the root.
     for root in sorted(remaining.values(), key=lambda work: (bool(work.waits), -(work.age_ms or 0))):
         tree = list[WaitNode]()
+        # Each entry has an id and the vertices above it. A root that an earlier tree has taken gives an empty tree.
         stack = [(root.id, list[WaitNode]())]
         while stack:
             id, ancestors = stack.pop()

@@ -2,7 +2,7 @@
 
 Each node counts in short, numbered periods. The worker adds each of these to the *buckets* of its minute and its hour.
 
-*Invariants*: each period counts once, however many workers copy it. A minute or an hour has at most MAX_ROWS rows.
+*Invariants*: each period counts once, however many workers copy it. A bucket has at most MAX_ROWS rows in a table.
 """
 
 from __future__ import annotations
@@ -84,8 +84,9 @@ def start_of(time: datetime, span_s: int) -> datetime:
 
 
 def _add(model: UsageModel, span_s: int, at: datetime, counted: Iterable[dict[str, Any]]) -> None:
-    """Adds the counts to the bucket that begins at `at`, and writes all its rows anew. If it is full, the lightest rows
-    go.
+    """Adds the counts to the bucket that begins at `at`, and writes all its rows anew.
+
+    Only the MAX_ROWS rows with the highest WEIGHTS are kept.
     """
     stored = model.objects.filter(span_s=span_s, at=at)
     rows: dict[tuple[str, ...], Any] = {tuple(getattr(row, field) for field in model.KEY_FIELDS): row for row in stored}
@@ -141,7 +142,12 @@ def shard_loads(interval: Interval) -> list[dict[str, Any]]:
 
 
 def tables(interval: Interval, sizes: list[TableSize]) -> list[dict[str, Any]]:
-    """Returns the tables, busiest first, each with `name`, `shards`, their `total`, and its hottest `keys`."""
+    """Returns the tables, busiest first, each with `name`, `shards`, their `total`, and its hottest `keys`.
+
+    `shards` has pairs of a shard's name and a Counter, and `total` adds those up. They count `rows`, `bytes` and
+    `history_bytes` from `sizes`, and `reads`, `writes` and their sum `load` in the interval. `measured` counts the
+    shards that have reported a size.
+    """
     shards = defaultdict[str, dict[str, Counter[str]]](lambda: defaultdict(Counter))
     for size in sizes:
         figures = Counter(rows=size.rows, bytes=size.bytes, history_bytes=size.history_bytes, measured=1)

@@ -8,8 +8,9 @@
 
 An *incarnation* is a random number that a node draws for its data directory, and keeps there.
 
-Every message is repeated until it is answered. A node that has the identity but missed BootstrapComplete announces
-itself to the others. A node that joins later does the same, and is answered once an operator has added it.
+Any message may be lost. Until its bootstrap is complete, each node repeats Announce to all others, and n1 repeats
+BootstrapRequest. So a node that has missed BootstrapComplete gets it from any node that has finished. A node that joins
+later also announces itself, and is answered once an operator has added it.
 
 *Invariants*: no election starts before the cluster identity is durable on all initial nodes. A node whose incarnation
 differs from the recorded one has lost or swapped its disk. It is an unknown member and does not vote.
@@ -65,8 +66,10 @@ def placed(identity: ClusterIdentity, localities: dict[int, Locality]) -> Cluste
 
 
 def initial_configurations(identity: ClusterIdentity) -> dict[str, Configuration]:
-    """Returns each group's members at the bootstrap. Every node reads the catalog, so it is at least a learner of
-    `s0`."""
+    """Returns each group's members at the bootstrap.
+
+    Every node reads the catalog from its own replica of `s0`, so the nodes that are no voters of `s0` are its learners.
+    """
     voters = identity.voters or placed(identity, identity.localities).voters
     configurations = {group: initial_configuration(*nodes) for group, nodes in voters.items()}
     learners = tuple(sorted(set(identity.incarnations).difference(voters[SYSTEM_SHARD])))
@@ -135,11 +138,15 @@ Record = ClusterIdentity | Incarnation | Bootstrapped | BootCount
 class Bootstrapper:
     """Runs the bootstrap protocol on the node `me`. `nodes` are the numbers of the initial nodes.
 
-    `cluster_identity` and `is_complete` come from the journal. `new_identity(incarnations)` draws the identity of a new
-    cluster. `save(record, callback)` must call `callback` once the record is durable. `on_complete` is called once,
-    when elections may begin, and `on_refused` if this node must not take part. `membership()` returns the nodes that
-    joined or left after the bootstrap. `contacts` are not initial nodes, but can admit this node too. `waiting` holds
-    the nodes that ask to join.
+    - `cluster_identity` and `is_complete` come from the journal.
+    - `new_identity(incarnations)` draws the identity of a new cluster.
+    - `save(record, callback)` must call `callback` once the record is durable.
+    - `on_complete` is called once, when elections may begin. It is not called if `is_complete` is true from the start.
+    - `on_refused(reason)` is called if this node must not take part.
+    - `membership()` returns the nodes that joined or left after the bootstrap.
+    - `contacts` are nodes that joined later. They can admit this node too, and form its `seeds` together with `nodes`.
+
+    `waiting` holds the nodes that ask to join, and that no operator has added yet.
     """
 
     def __init__(
@@ -184,7 +191,8 @@ class Bootstrapper:
         """Announces this node to all others."""
         if self.me == min(self.nodes):
             self._coordinate()
-        durable = self.cluster_identity if self._is_durable else None  # sending the cluster identity acknowledges it
+        # n1 counts an Announce with the identity like a BootstrapAck, so the identity must be durable first.
+        durable = self.cluster_identity if self._is_durable else None
         for node in self.seeds:
             if node != self.me:
                 self._send(node, replace(self._announced[self.me], cluster_identity=durable))

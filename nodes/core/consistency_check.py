@@ -1,6 +1,7 @@
 """The replicas of a shard compare digests of their rows with these messages (nodes/replicas/consistency_check.py).
 
-If a timestamp is closed as of a slot, all replicas that have applied the slot have the same rows at that timestamp.
+A timestamp is *closed* as of a slot if the log up to that slot has every commit at or below it. All replicas that have
+applied the slot must then have the same rows at that timestamp, however far each has got since.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ from nodes.core.engine import Digest, Evaluator, TableRange
 
 
 class DigestRows(msgspec.Struct, array_like=True, tag="digest"):
-    """Each replica runs this `Work` to compute its digest."""
+    """Each replica has a worker process run this `Work`, which hashes the next part of the `tables` as of `ts`."""
 
     result_type: ClassVar[Any] = Digest
 
@@ -40,7 +41,9 @@ class DigestResponse(msgspec.Struct, array_like=True, tag=94):
 
 
 class DigestMismatch(msgspec.Struct, array_like=True, tag=95):
-    """The leader reports to a replica that its digest differs from the majority's."""
+    """The leader reports to a replica that its digest differs from the majority's. That replica then replaces its
+    store.
+    """
 
     request_id: int
 

@@ -4,15 +4,18 @@ An engine holds the whole state of a shard: rows and their history, prepared tra
 slot. Each local transaction does only one of three kinds of work:
 
 - **Applying** calls `begin`, then `install`, `define` and `put_*` as needed, then `commit`. Many entries share one
-  local transaction, and each calls `advance` to move the applied slot from n to n+1.
+  local transaction, and each log entry calls `advance` to move the applied slot from n to n+1.
 - **Garbage collection** deletes a small batch of the data below the watermarks. It does not move the applied slot.
 - **Evaluating** runs a user's statements and is always rolled back.
 
-An *image* describes one changed row (nodes/sql/schema.py). In the methods about the schema, an *entry* is an object of
-the catalog, such as a table or an index. A coordinator group has a `DecisionStore` instead of an engine.
+A *fragment* is one shard's part of a statement, and an *image* describes one changed row (nodes/sql/schema.py). A
+*spill* is a batch of uncommitted writes that a large transaction has put into the store (txn/participant/spilling.py).
+In the methods about the schema, an *entry* is an object of the catalog, such as a table or an index. A coordinator
+group has a `DecisionStore` instead of an engine.
 
 *Invariants*: an image replaces exactly the version that it names, or else `install` raises `ReplicaStopped` and nothing
-is committed. A row's `_ts` only rises. Its history intervals `[_ts, _end)` touch and never overlap.
+is committed. A version of a row is valid from the commit timestamp `_ts` until just before `_end`. Each version begins
+later than the one that it replaces, and exactly where that one ends.
 """
 
 from __future__ import annotations
@@ -27,11 +30,16 @@ from nodes.core.membership import Configuration, Members
 from nodes.sql.schema import Change, Ddl, Fragment, Image, ShardRows, TableDef, TableLifetime
 from txstore.errors import ErrorInfo, Unavailable
 
-CHILD_BASE_SLOT = 1  # the log of a split's child begins after this slot, so that it cannot be applied to an empty store
+# The log of a split's child begins after this slot, which stands for the rows that it inherits. A replica with an empty
+# store is at slot 0, so it waits for those rows instead of applying the log without them.
+CHILD_BASE_SLOT = 1
 
 
 class TableRange(msgspec.Struct, array_like=True, frozen=True):
-    """Selects the rows of a physical table that follow the key `after`, or all its rows if `after` is empty."""
+    """Selects the rows of a table that follow the key `after`, or all its rows if `after` is empty, for a digest.
+
+    `table` is the table's id, and `physical` its name in SQLite.
+    """
 
     table: int
     physical: str
@@ -41,8 +49,11 @@ class TableRange(msgspec.Struct, array_like=True, frozen=True):
 
 
 class Digest(msgspec.Struct, array_like=True, frozen=True):
-    """Holds the hash of consecutive rows at one timestamp, ordered by table and key. It ends with the key `last` in the
-    table at `index`. If `index` equals the number of tables, no rows follow."""
+    """Holds the hash of consecutive rows at one timestamp, ordered by table and key.
+
+    The last hashed row has the key `last`, and is in the table at `index` in the list that `Evaluator.digest` got. If
+    `index` equals the length of that list, no rows follow.
+    """
 
     hash: bytes
     index: int
@@ -69,9 +80,13 @@ class Evaluation(msgspec.Struct):
 class Watermarks(msgspec.Struct, array_like=True, frozen=True):
     """Holds the oracle timestamps that limit how much of the past a shard keeps. They never decrease.
 
-    The shard refuses unknown ids created up to `txn_horizon`. It deletes the outcomes of ids created up to
-    `outcome_horizon` if it is the transaction's commit group, and up to `txn_horizon` otherwise. It deletes row
-    versions that ended at or below `horizon`. `largest_ts` is the largest commit timestamp that it has applied.
+    A transaction id contains the time at which it was created (txstore/protocol/ids.py).
+
+    - `txn_horizon`: the shard refuses unknown ids up to this time. It deletes their outcomes, unless it is their commit
+      group.
+    - `outcome_horizon`: the shard deletes the outcomes of ids up to this time whose commit group it is.
+    - `horizon`: the shard deletes the row versions that ended at or below this timestamp.
+    - `largest_ts`: the largest commit timestamp that it has applied.
     """
 
     txn_horizon: int = 0
@@ -188,8 +203,10 @@ class DecisionStore(Store, Protocol):
         done: Iterable[bytes],
         watermarks: CoordinatorWatermarks,
     ) -> None:
-        """Writes new decisions as (id, record), and the watermarks. `unacked` lists the new commits that are
-        unacknowledged, and `done` the older ones that have been acknowledged since.
+        """Writes new decisions as (id, record), and the watermarks.
+
+        `unacked` lists those of the new commits that some shard has yet to acknowledge. `done` lists the commits of
+        earlier calls that all shards have acknowledged since.
         """
 
     def key(self, key: bytes) -> bytes | None:
@@ -283,14 +300,23 @@ class Evaluator(Protocol):
         """Returns whether the table has so few rows that a scan costs less than asking a worker."""
 
     def read_timestamp(self, table: int, ts: int) -> int:
-        """Returns the timestamp of the newest versions of the table that a snapshot sees. Spills make that earlier."""
+        """Returns the timestamp at which a snapshot at `ts` must read the table's versions.
+
+        That is `ts`, unless the table had spills then that were not committed yet. It is then just before the first of
+        them.
+        """
 
     def last_change(self, table: int) -> int:
-        """Returns the largest timestamp at which a kept version began or ended. In an index, only the ends count."""
+        """Returns the largest timestamp at which a kept version of the table's rows began or ended, or 0.
+
+        For an index only the ends count, because its stored entries cannot be searched by their beginning.
+        """
 
     def may_have_changed(self, table: int, prefix: Sequence[Any], ts: int) -> bool:
-        """Returns whether the current versions with this key prefix differ from those of the `read_timestamp` `ts`, or
-        are too many to look at."""
+        """Returns whether the rows with this key prefix have changed since `ts`, which comes from `read_timestamp`.
+
+        Also returns True if they have too many versions to compare.
+        """
 
     def table_named(self, name: str) -> TableDef | None: ...
 
@@ -335,7 +361,9 @@ class Engine(Store, Evaluator, Protocol):
         """Yields (id, encoded PrepareTxn) for each prepared transaction."""
 
     def put_outcomes(self, records: Iterable[tuple[bytes, bytes]], is_commit_group: bool) -> None:
-        """Stores outcomes. They are kept longer if this shard is the transactions' commit group (`is_commit_group`)."""
+        """Stores outcomes as (id, encoded OutcomeRecord). They are kept longer if this shard is the transactions'
+        commit group.
+        """
 
     def outcome(self, txn: bytes, is_commit_group: bool) -> bytes | None:
         """Returns the encoded OutcomeRecord of a transaction, or None."""
@@ -356,7 +384,10 @@ class Engine(Store, Evaluator, Protocol):
         """Installs images of one table. Evaluations see them, but snapshots do not until `publish_spills`."""
 
     def spill_ddl(self, txn: bytes, number: int, change: Change, ts: int) -> None:
-        """Applies a schema change like a spill of images. Its entries count as defined at UNCOMMITTED meanwhile."""
+        """Applies an uncommitted schema change, which `undo_spill` can take back like a spill of images.
+
+        Until the commit, `defined_at` returns UNCOMMITTED for the entries that it changes.
+        """
 
     def undo_spill(self, txn: bytes, number: int) -> None:
         """Undoes the transaction's newest spill."""

@@ -60,8 +60,12 @@ class Host(Protocol):
         `is_read`, it also waits until the read index is applied."""
 
     def is_confirmed_by(self, node: int, epoch: int) -> bool:
-        """Returns whether this replica serves in `epoch`, and is a majority together with `node`. If that node's
-        replica was in `epoch` when it sent a request, no later leader existed then, so no quorum round is needed."""
+        """Returns whether a request from `node` proves this leadership, so that it needs no quorum round.
+
+        `epoch` is that of the node's own replica when it sent the request. This replica must serve in the same epoch,
+        and the two must be a majority of the voters, as two of three are. Neither had then voted for a later leader, so
+        none existed.
+        """
 
     def timestamp(self, callback: Callable[[int], None]) -> None:
         """Calls `callback` with a timestamp that the oracle issued after this call."""
@@ -93,7 +97,9 @@ class StateMachine(Protocol):
     """
 
     def apply(self, entries: list[Entry]) -> None:
-        """Applies chosen entries in order. After a restart, some may arrive a second time."""
+        """Applies chosen entries in order, without gaps. After a restart, those that the store had not kept arrive
+        again.
+        """
 
     def become_leader(self) -> None:
         """Starts serving, now that an entry of this leader's own epoch is applied."""
@@ -113,4 +119,7 @@ class StateMachine(Protocol):
         """Writes all applied entries to the store."""
 
     def prepare_handover(self, transfer: Callable[[], None]) -> None:
-        """Calls `transfer` when a change of leader would abort no open transaction, unless an earlier call waits."""
+        """Calls `transfer` when a change of leader would abort no open transaction.
+
+        Does nothing while the machine is already waiting for such a moment, for a split or an earlier call.
+        """

@@ -1,7 +1,9 @@
 """Checks the limits on the time and size of what a transaction evaluates, writes and returns on one shard.
 
-A statement runs *inline* if the node's event loop evaluates it, and not a worker process. The `check_` functions return
-the error for the client, or None if the limit is kept.
+A statement runs *inline* if the node's event loop evaluates it, and not a worker process. A *fragment* is one shard's
+part of a statement, and an *image* is one changed row (nodes/sql/schema.py). The `check_` functions return the error
+for the client, or None if the limit is kept. After such an error the gateway may try a searching statement again, page
+by page (`needs_pages` in nodes/gateway/execution/executor.py).
 """
 
 from __future__ import annotations
@@ -13,7 +15,9 @@ from txstore.errors import ErrorInfo, TooLarge
 from txstore.protocol.limits import MAX_MESSAGE_BYTES, NUMBER_BYTES
 
 INLINE_BUDGET_MS = 5.0  # a statement may block the event loop this long; a worker process runs slower ones
-BATCH_ROW_MS = 0.03  # each row of a batch adds this much; a worker would cost the event loop more than it saves
+# Each row of a `Fragment.batch` adds this much to the budget. Sending such rows to a worker would take the event loop
+# longer than writing them itself.
+BATCH_ROW_MS = 0.03
 MAX_INLINE_FRAGMENTS = 100  # more fragments go to a worker at once
 MAX_INLINE_SCANS = 8  # the event loop tries up to this many scans of small tables
 MAX_INLINE_VALUES = 2_000  # measured: an INSERT of more values hardly ever ends within INLINE_BUDGET_MS
@@ -33,7 +37,9 @@ def budget_ms(fragments: Sequence[Fragment]) -> float:
 
 
 def is_small_batch(fragments: Sequence[Fragment]) -> bool:
-    """Returns whether the fragments and their parameters are few enough for the event loop."""
+    """Returns whether the fragments are few enough for the event loop. If there are several, their parameters count
+    too.
+    """
     if len(fragments) > 1 and sum([len(fragment.params) for fragment in fragments]) > MAX_INLINE_VALUES:
         return False
     return len(fragments) <= MAX_INLINE_FRAGMENTS
@@ -44,7 +50,7 @@ def check_limits(images: Sequence[Image], replies: Sequence[ShardRows]) -> Error
     if len(images) > MAX_IMAGES:
         message = f"the transaction changes {len(images)} rows on one shard; at most {MAX_IMAGES} are allowed: split it"
         return ErrorInfo("too_large", message, "54000", detail={"changes": len(images)})
-    size = sum(map(bytes_of, replies)) if len(replies) > 1 else 0  # a single statement has its own limit
+    size = sum(map(bytes_of, replies)) if len(replies) > 1 else 0  # the engine limits a single result
     return check_reply_size(size)
 
 
@@ -84,7 +90,9 @@ def check_step_size(size: int) -> ErrorInfo | None:
 
 
 def overflow(message: str) -> TooLarge:
-    """Returns the error for rows that do not fit in memory. The gateway then uses temporary files, if it can."""
+    """Returns the error for rows that do not fit in memory. The gateway then runs the statement through temporary
+    files, if it can.
+    """
     return TooLarge(message, detail={"overflow": True})
 
 

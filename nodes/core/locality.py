@@ -37,18 +37,25 @@ def initial_placement(
     """Maps each group to its initial voters, with the preferred leader first. The arguments `nodes`, `shards` and
     `replicas` are counts.
 
-    `s0` has a voter on each of up to five hosts. The shards and the coordinator groups (three, or one per node if there
-    are fewer) are placed round-robin, but skip a node on whose host or in whose zone they already have a voter. A
-    cluster with fewer nodes than replicas has the groups of a full one, and the nodes that join fill their vacancies.
+    There are three coordinator groups, or fewer if both counts of nodes and replicas are below three. These groups and
+    the shards are placed round-robin, but avoid a node on whose host or in whose zone they already have a voter. `s0`
+    gets one voter for each host up to five, and at least `replicas`. With fewer nodes than replicas, each group has a
+    voter on every node, and gets the missing ones when nodes join.
 
-    0.3.0 did not record the result, so it must not change for up to five nodes without localities.
+    With five nodes, two shards and three replicas, the voters are:
+
+        c1: 1 2 3    c2: 2 3 4    c3: 3 4 5    s0: 1 2 3 4 5    s1: 2 3 4    s2: 3 4 5
+
+    A cluster of 0.3.0 has not recorded the result, and computes it again at each start. So the result must not change
+    for up to five nodes without localities.
     """
     planned = max(nodes, replicas)
     locality_of = {node: (localities or {}).get(node, Locality(node_name(node))) for node in range(1, planned + 1)}
     hosts = {node: locality.host for node, locality in locality_of.items()}
     zones = {node: locality.zone for node, locality in locality_of.items() if locality.zone}
     crowding = partial(count_neighbors, hosts, zones)
-    order = sorted(locality_of, key=lambda node: crowding(range(1, node), node))  # hosts and zones take turns
+    # The first node of every host comes first, then the second of every host, and so on. Zones break ties likewise.
+    order = sorted(locality_of, key=lambda node: crowding(range(1, node), node))
 
     def ring(start: int, count: int) -> tuple[int, ...]:
         """Picks `count` voters from `order`, beginning at the index `start`, each time the least crowded node."""

@@ -3,7 +3,7 @@
 Locks form a tree of `(table, key)` nodes: the whole table on this shard (the key b""), the prefixes of its primary key,
 and single rows. In this module, "node" always means a node of that tree. The modes are IS, IX, S, SIX and X (Gray,
 Lorie, Putzolu, Traiger 1976). A row has two more, which are PostgreSQL's FOR KEY SHARE (KS) and FOR NO KEY UPDATE (NX):
-KS only keeps the key, and NX may change everything else.
+KS keeps others from deleting the row or changing its key, and NX allows its holder to change all other columns.
 
 A request gets all its locks at once, or waits and keeps its earlier ones. It waits for conflicting holders, and for
 *older* conflicting waiters unless these wait for it. A transaction that gives way in a deadlock leaves a *reservation*,
@@ -11,7 +11,7 @@ which counts as a waiter until it comes back. Priorities are compared bytewise, 
 (nodes/core/txn/priorities.py).
 
 *Invariant*: no two transactions hold conflicting modes on a node.
-*Left out*: wounds, which the participant decides on, and deadlocks (nodes/core/txn/deadlocks.py).
+*Left out*: aborting a younger holder (a *wound*, txn/participant/execution.py), and finding cycles (txn/deadlocks.py).
 See docs/architecture/5-shard-transactions.md.
 """
 
@@ -27,7 +27,8 @@ Resource = tuple[int, bytes]  # a node of the tree: (table id, encoded key or ke
 
 HIGHEST_PRIORITY = bytes(8)  # nobody wounds a transaction of this priority
 
-PRIORITY_BYTES = 20  # a retry keeps these, and has another id after them
+# Callers append the transaction's id to its priority. A retry has another id, so only these first bytes identify it.
+PRIORITY_BYTES = 20
 
 
 class Mode(IntEnum):
@@ -45,6 +46,7 @@ class Mode(IntEnum):
 MODES = {LockMode(mode.name): mode for mode in Mode}
 
 
+# COARSE[mode] is the mode that a prefix or the table needs in order to stand for a lock below it (lock escalation).
 COARSE = (
     Mode.IS,
     Mode.IX,
@@ -53,7 +55,7 @@ COARSE = (
     Mode.X,
     Mode.S,
     Mode.X,
-)  # the mode that replaces each one on a node above the row
+)
 _COMPATIBLE = {
     (Mode.IS, Mode.IS),
     (Mode.IS, Mode.IX),
@@ -88,6 +90,7 @@ def _join(a: Mode, b: Mode) -> Mode:
 
 
 # JOIN[a][b] is the mode that a transaction holds after it has got both: the weakest one that includes them.
+# A row's KS or NX never meets an intention mode on one node, so those pairs simply give X.
 JOIN = tuple(tuple(_join(a, b) for b in Mode) for a in Mode)
 
 
@@ -135,7 +138,9 @@ class LockTable:
     # -- acquiring and releasing
 
     def request(self, txn: bytes, priority: bytes, requested: Iterable[tuple[Resource, Mode]]) -> bool:
-        """Grants all locks and returns True, or queues `txn` and returns False. `victims_of` then names its victims."""
+        """Grants all locks and returns True, or queues `txn` and returns False. `victims_of` then names the younger
+        holders in its way.
+        """
         assert txn not in self._waiters, "a transaction waits for one request at a time"
         waiter = Waiter(txn, priority, list(requested))
         if not self._is_blocked(waiter):
@@ -151,7 +156,7 @@ class LockTable:
         return not self._is_blocked(Waiter(txn, priority, list(requested)))
 
     def release(self, txn: bytes) -> list[bytes]:
-        """Drops the locks and the request of `txn`. Returns the transactions that this unblocks, oldest first."""
+        """Drops the locks and the request of `txn`. Returns the transactions that this unblocks, in queue order."""
         return self._grant_waiters(self._drop(txn))
 
     def withdraw(self, txn: bytes) -> list[bytes]:
@@ -159,8 +164,11 @@ class LockTable:
         return self._grant_waiters(self._drop_waiter(txn))
 
     def keep_only(self, txn: bytes, resources: Iterable[Resource]) -> list[bytes]:
-        """Works like `release`, but keeps the locks on `resources`. Everybody waits for those, whatever their
-        priority."""
+        """Works like `release`, but keeps the locks on `resources`, as an aborted transaction must while its spills are
+        undone.
+
+        They get HIGHEST_PRIORITY, so that nobody tries to wound their holder.
+        """
         retained = Waiter(txn, HIGHEST_PRIORITY, [(resource, self._held[txn][resource]) for resource in resources])
         touched = self._drop(txn)
         self._grant(retained)
@@ -189,7 +197,7 @@ class LockTable:
         self._checkpoints[txn] = {}
 
     def roll_back(self, txn: bytes) -> list[bytes]:
-        """Leaves `txn` with the locks of its checkpoint."""
+        """Leaves `txn` with the locks of its checkpoint, and drops its request."""
         replaced = self._checkpoints[txn]
         for resource, mode in replaced.items():
             if mode is None:
@@ -287,7 +295,11 @@ class LockTable:
         return None
 
     def holders_against(self, txn: bytes) -> dict[bytes, tuple[Resource, bool]]:
-        """Maps each holder that blocks `txn` to a contested node, and to whether its `roll_back` would end that."""
+        """Maps each holder that blocks `txn` to (contested node, is_new).
+
+        `is_new` means that the holder got all conflicting locks after its checkpoint, so that its `roll_back` would
+        free them.
+        """
         blockers: dict[bytes, tuple[Resource, bool]] = {}
         for resource, mode in self._waiters[txn].requested:
             target = self._target(txn, resource, mode)
@@ -295,6 +307,7 @@ class LockTable:
                 # A conflict that a rollback would not end replaces one that it would.
                 if holder != txn and CONFLICT[held_mode][target] and (holder not in blockers or blockers[holder][1]):
                     mode_at_checkpoint = self._checkpoints.get(holder, {}).get(resource, held_mode)
+                    # A lock that is missing from the checkpoint's record has not changed since the checkpoint.
                     blockers[holder] = resource, mode_at_checkpoint is None or not CONFLICT[mode_at_checkpoint][target]
         return blockers
 
@@ -333,13 +346,15 @@ class LockTable:
         return False
 
     def _ahead_of(self, waiter: Waiter, resource: Resource, target: Mode) -> bytes:
-        """Returns an earlier waiter that wants `resource` in a mode that conflicts with `target`, or b""."""
+        """Returns a transaction that is ahead of `waiter`, and requests or has reserved `resource` in a mode that
+        conflicts with `target`. Returns b"" if there is none.
+        """
         held = self.held_by(waiter.txn)
         if waiter.skips_queue or held.get(resource) == target:
             return b""
         for other in self._queues.get(resource, {}).values():
             is_ahead = other.skips_queue or other.priority < waiter.priority
-            # Nobody queues behind a transaction that waits for its locks.
+            # If `other` waits for a lock that this waiter holds, queueing behind it would be a deadlock.
             if is_ahead and self._clashes(other, {resource: target}) and not self._clashes(other, held):
                 return other.txn
         for priority, reservation in self.reservations.items():

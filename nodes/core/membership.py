@@ -5,7 +5,8 @@ commands and the balancer's moves are kept in the cluster membership, which is p
 every node. Each group's current leader derives its `next_step` from it, so a change survives any number of failovers.
 
 *Invariants*: consecutive sets of voters differ by at most one node, so their majorities overlap. A former member may
-return to a group, because its node keeps its promises (`ReplicatedLog.tombstone`). Node numbers are never reused.
+return to a group, because its node remembers how it has voted (`ReplicatedLog.tombstone`). Node numbers are never
+reused.
 *Left out*: joint consensus, which changes many voters at once. See docs/architecture/10-members.md.
 """
 
@@ -89,8 +90,9 @@ class Split(msgspec.Struct, array_like=True, frozen=True):
 class Members(msgspec.Struct, array_like=True, frozen=True):
     """Lists a group's current and former members by node number. The first voter is the preferred leader.
 
-    Only `s0` uses `membership`. `membership_slot` is the slot of `s0` whose cluster membership caused this group's last
-    change. A leader that knows only an older cluster membership must not undo that change.
+    The `former` members are listed so that they still hear of their removal. Only `s0` uses `membership`.
+    `membership_slot` is the slot of `s0` whose cluster membership caused this group's last change. A leader that knows
+    only an older cluster membership must not undo that change.
     """
 
     voters: tuple[int, ...]
@@ -129,7 +131,9 @@ def initial_configuration(*voters: int) -> Configuration:
 
 
 class ReplicaAdded(msgspec.Struct, array_like=True, frozen=True, tag=196):
-    """Records that this replica started with an empty store when the `members` of `slot` were chosen."""
+    """This journal record says that the replica joined its group with an empty store, when the `members` of `slot` were
+    chosen.
+    """
 
     slot: int
     members: Members
@@ -140,8 +144,10 @@ class ReplicaAdded(msgspec.Struct, array_like=True, frozen=True, tag=196):
 
 
 class ReplicaRemoved(msgspec.Struct, array_like=True, frozen=True, tag=197):
-    """Records that this node has no replica of the group since the membership change at `slot`. The records
-    of its tombstone follow."""
+    """This journal record says that the node has no replica of the group since the membership change at `slot`.
+
+    The few records that it must still keep follow (`ReplicatedLog.tombstone`).
+    """
 
     slot: int
 
@@ -168,8 +174,12 @@ def newer(one: Configuration, other: Configuration) -> Configuration:
 
 
 def check_change(old: Members, new: Members, leader: int) -> None:
-    """Raises ChangeRefused unless every old majority overlaps every new one. A leaving leader must hand over first, or
-    it could be the only holder of entries that the others need (case R19)."""
+    """Raises ChangeRefused unless the `leader` may change the members from `old` to `new` in one step.
+
+    At most one voter may come or go, so that every old majority overlaps every new one. A leaving leader must hand over
+    first, or it could be the only holder of entries that the others need (case R19 in
+    tests/nodes/core/contract/test_members.py).
+    """
     if leader not in new.voters:
         raise ChangeRefused(f"n{leader} leads, and has to hand over before it leaves")
     if len(set(new.all)) != len(new.all) or not new.voters:
@@ -187,9 +197,12 @@ def next_step(members: Members, goal: tuple[int, ...], ready: Collection[int], k
     them.
 
     The steps are, in this order: drop the learners that are not wanted, add a new voter as a learner, promote it,
-    remove a surplus voter, and sort the voters. The `ready` members have a store and have caught up. Without a majority
-    of them, a change of the voters could be neither finished nor undone. `s0` `keeps_learners`, and a voter that it
-    gives up becomes one.
+    remove a surplus voter, and sort the voters. From the voters (1, 2, 3) to the goal (1, 2, 4), it adds the learner 4,
+    promotes it, and removes 3.
+
+    The `ready` members have a store and have caught up. The voters change only if a majority of the new ones is ready,
+    because the change could otherwise be neither finished nor undone. `keeps_learners` is true for `s0`, which every
+    node must have: a voter that it gives up becomes a learner.
     """
     unwanted = [node for node in members.learners if node not in goal and not keeps_learners]
     incoming = [node for node in goal if node not in members.voters]

@@ -1,8 +1,10 @@
-"""The oracle issues 64-bit timestamps: 48 bits of milliseconds from a majority's clock, and a 16-bit counter.
+"""The oracle issues 64-bit timestamps: 48 bits of milliseconds (`Host.clock_ms`), and a 16-bit counter.
 
-`Oracle` runs on the leader of `c1`. It issues values only up to its *reservation*, an applied entry of its own epoch. A
-new leader starts at the highest reservation in the log. `TimestampBatcher` runs on every node and batches the requests
-of one loop turn into a numbered message. A reply serves only the callers that waited when that message was first sent.
+`Oracle` runs on the leader of `c1`. It issues values only up to its *reservation*, a limit that it has written to the
+group's log and applied. A new leader starts above the highest reservation in the log, and so above all issued values.
+
+`TimestampBatcher` runs on every node and batches the requests of one loop turn into a numbered message. A reply serves
+only the callers that waited when that message was first sent, because its values may be older than any later call.
 
 *Invariants*: no value is issued twice. If one was answered before another was requested, it is the smaller one.
 *Left out*: the quorum round that proves the leadership (the log's read index), and leases.
@@ -26,7 +28,10 @@ def at_ms(clock_ms: int) -> int:
 
 class TimestampRequest(msgspec.Struct, array_like=True, tag=17):
     """Requests `count` timestamps. (boot, request_id) identifies the request, and stays the same when it is resent.
-    `epoch` is that of the node's replica of `c1` (`Host.is_confirmed_by`)."""
+
+    `epoch` is that of the node's own replica of `c1`, or 0. It can save the oracle a quorum round
+    (`Host.is_confirmed_by`).
+    """
 
     node: int
     boot: int
@@ -79,8 +84,9 @@ class Oracle:
 
         It reaches `ahead_ms` beyond the clock, and has room for `extra` more values.
 
-        Values that are already ahead of the clock get only a small margin. Each new leader starts above the previous
-        reservation, so a full margin would push them another `ahead_ms` away from the clock.
+        If the issued values are already ahead of the clock, it reaches only MIN_RESERVATION_MS beyond them. Each new
+        leader starts above the previous reservation, so with a full margin each failover would push the values another
+        `ahead_ms` away from the clock.
         """
 
         def target(divisor: int) -> int:

@@ -1,10 +1,13 @@
 """Confirms in batches that this replica still leads (read index; Ongaro's dissertation, section 6.4).
 
-All tokens requested between two drains share one *round*: a numbered heartbeat that the second drain sends. Once a
-majority has answered that round or a later one, this replica was the leader when the round began. So every entry that
-any replica had applied by then was known here as chosen, or precedes this leader's first entry. That bound is the *read
-index*. A read waits until the leader has applied it, because the leader's disk may be the slowest. A caller that reads
-no state, such as the oracle, asks only for the *proof* of leadership and skips that wait.
+A *drain* is a call that collects the log's pending output (replicated_log.py). All requests between two drains share
+one *round*: a numbered heartbeat that the second drain sends. Once a majority has answered that round or a later one,
+this replica was the leader when the round began.
+
+The round's *read index* is the last slot that was then known here as chosen, or the slot of this leader's first entry
+if that is later. No replica can have applied more by then. A read also waits until that slot is delivered here, because
+the leader's disk may be the slowest. A caller that reads no state, such as the oracle, asks only for the *proof* of
+leadership and skips that wait.
 
 *Invariants*: only a round that began after a token was requested confirms it, and a read also needs its index
 delivered. Rounds are numbered within an epoch, and answers carry the epoch. Each token is reported once.
@@ -46,6 +49,7 @@ class ReadIndexQueue:
     def begin(self, read_slot: int) -> None:
         """Starts a round for all requested tokens. Reads also wait until `read_slot` is delivered here."""
         self.round += 1
+        # A mere proof gets the read index 0, which is always delivered.
         for slot, tokens in ((0, self._leadership_checks), (read_slot, self._reads)):
             if tokens:
                 self._running.append((self.round, slot, tokens))
@@ -62,7 +66,10 @@ class ReadIndexQueue:
         return False
 
     def confirmed(self, acked_round: int, delivered_slot: int) -> list[int]:
-        """Removes and returns the tokens of answered rounds. A read stays until its index is delivered."""
+        """Removes and returns the tokens of the rounds up to `acked_round`, which a majority has answered.
+
+        A read stays until `delivered_slot` has reached its read index.
+        """
         tokens: list[int] = []
         undelivered = []
         while self._running and self._running[0][0] <= acked_round:

@@ -24,8 +24,8 @@ Both protocols guarantee the following (docs/architecture/3-replicated-logs.md):
   peer that needs dropped entries appears in the leader's `lagging_peers`, gets a copy of the store, and calls
   `install`.
 - A replica that has lost its store starts with an empty one. If the log is complete, it is delivered again. Otherwise
-  the replica `needs_snapshot` until `install`. It still votes and acknowledges, because its promises are in the
-  journal, but it delivers nothing, does not stand for election and does not lead.
+  the replica `needs_snapshot` until `install`. It still votes and acknowledges, because its votes and entries are in
+  the journal, but it delivers nothing, does not stand for election and does not lead.
 - Members change one voter at a time, through entries that are delivered like all others (nodes/core/membership.py).
   `reconfigure` is refused until the previous change and an entry of the leader's own epoch are chosen.
 - `sends` may be sent at once, but `sends_after_sync` only when the records of the same drain are durable. A replica
@@ -62,7 +62,8 @@ class Timing:
     """Holds the timeouts of a log and the limits of its messages. All times are in ticks.
 
     Each election timeout is drawn uniformly from [election_min, election_max]. A leader and its followers wait `grace`
-    longer for each other. An election that has failed is repeated without it.
+    longer for each other, so a configuration can make them more patient without slowing down a repeated election.
+    Unanswered messages are sent again after `retransmit`.
     """
 
     heartbeat: int = 2
@@ -70,7 +71,7 @@ class Timing:
     election_max: int = 32
     grace: int = 0
     retransmit: int = 6
-    max_batch_bytes: int = 1 << 20  # limits the entries of one Append or Accept, which always has room for one
+    max_batch_bytes: int = 1 << 20  # limits the entries of one Append or Accept; a larger entry is sent alone
     max_inflight_bytes: int = 8 << 20  # limits the unacknowledged entries per peer
 
     @property
@@ -97,8 +98,9 @@ NO_STORE = -1  # a peer's `deliverable_slot` while it has no store, or has not r
 def has_usable_store(peer: int, deliverable_slot: int, configuration: Configuration) -> bool:
     """Returns whether a peer has a store, judged by the slot up to which it has reported that it can apply entries.
 
-    A learner must have reached the slot of the current members. Otherwise the report may come from its previous
-    replica, or a late announcement of its removal could still delete this one.
+    A learner must have reached the slot of the current members, because its node may have been in the group before. A
+    lower report could come from that earlier replica. And until the new one has reached that slot, a late announcement
+    of the earlier removal could still delete it.
     """
     return deliverable_slot >= (0 if peer in configuration.members.voters else configuration.slot)
 
@@ -164,7 +166,9 @@ class ReplicatedLog(ABC):
 
     @abstractmethod
     def decline_transfer(self, sender: int) -> None:
-        """Refuses a handover, so that the leader `sender` need not wait. It replaces `receive` for that message."""
+        """Refuses a handover, so that the leader `sender` need not wait. Call it instead of passing the leader's
+        request to `receive`.
+        """
 
     @abstractmethod
     def compact(self, slot: int) -> None:
@@ -209,8 +213,9 @@ class ReplicatedLog(ABC):
 
     @abstractmethod
     def is_caught_up(self, peer: int) -> bool:
-        """Returns whether `peer` is active, has its store, and lags by at most MAX_LAG_ENTRIES. A new leader does not
-        know that yet."""
+        """Returns whether `peer` is active, has its store, and lags by at most MAX_LAG_ENTRIES. A new leader returns
+        False until the peer has answered.
+        """
 
     @property
     @abstractmethod
@@ -235,7 +240,10 @@ class ReplicatedLog(ABC):
     @property
     @abstractmethod
     def highest_slot(self) -> int:
-        """Returns an upper bound for the slots in all records of this replica, including truncated entries."""
+        """Returns an upper bound for the slots in all records of this replica, including truncated entries.
+
+        Compaction uses it to tell when an old segment of the journal is no longer needed.
+        """
 
     @abstractmethod
     def size_bytes(self) -> int:
@@ -262,8 +270,10 @@ class ReplicatedLog(ABC):
 
     @abstractmethod
     def tombstone(self, chosen: LogPosition) -> list[Any] | None:
-        """Returns all that a removed replica must remember: its records after installing a store at `chosen`. A replica
-        that is built from them has only lost that store, so it keeps every promise (decision 026).
+        """Returns the few records that a node must keep after its replica was removed (decision 026).
+
+        They are those of a replica that has just installed a store at `chosen`. If the node returns to the group, a
+        replica that is built from them is like one that has lost its store, so it cannot vote twice in one epoch.
 
         Returns None if the log has later entries that may count, as after the node has been added again.
         """
@@ -271,7 +281,10 @@ class ReplicatedLog(ABC):
     @property
     @abstractmethod
     def majority_clock_ms(self) -> int:
-        """Returns the latest wall time that a majority of the members, counting this one, is known to have reached."""
+        """Returns the latest wall time that a majority of the voters is known to have reached.
+
+        The oracle uses it, so that a single clock that runs ahead does not move the timestamps.
+        """
 
     @abstractmethod
     def progress(self) -> dict[int, int]:
@@ -299,5 +312,6 @@ class LogFactory(Protocol):
 
         `applied` must already be durable in the store. `config` holds the members in the store, or else the initial
         members, which also suffice for a replica that `needs_snapshot`. `preferred` marks the preferred leader, whose
-        first election timeout is 1 to 3 ticks (pre-vote still applies). Raises Corrupt if the records are inconsistent.
+        first election timeout is 1 to 3 ticks (pre-vote still applies). Inconsistent records raise Corrupt in Raft,
+        and fail an assertion in Paxos.
         """

@@ -5,10 +5,13 @@
       │ <───────────────────────────── ChunkAck(id, offset)
       │                                     the last one is answered when the store is installed
 
-Messages may be lost, duplicated, reordered or delayed, so each carries the `transfer_id` and an offset. A lagging
-replica that has overtaken the copy, or now leads, acknowledges the whole copy. One that has restarted or switched to
-another transfer answers NOT_STARTED, and the leader resumes at the reported offset. Chunks of an older transfer are
-ignored.
+A *snapshot* here is a copy of a replica's whole database file. Messages may be lost, duplicated, reordered or delayed,
+so chunks and their answers carry the `transfer_id` and an offset. Without progress, the leader goes back to the offset
+that was reported last.
+
+A replica that has caught up with the copy's slot meanwhile, or now leads, acknowledges the whole copy. One that has
+restarted or switched to another transfer answers NOT_STARTED, which counts as the offset 0. Chunks of an older transfer
+are ignored.
 
 *Invariants*: chunks are written in order, and chunks of different transfers are never mixed.
 *Left out*: files, threads and finding lagging replicas (nodes/replicas/snapshot_transfer.py). See
@@ -49,7 +52,9 @@ class ChunkAck(msgspec.Struct, array_like=True, tag=91):
 
 
 class SnapshotRequest(msgspec.Struct, array_like=True, tag=92):
-    """A replica that has lost its store asks the leader for a copy every REQUEST_TICKS. Its log starts after `slot`."""
+    """A replica that has lost its store asks the leader for a copy every REQUEST_TICKS. Its log starts after `slot`, so
+    the copy must have applied at least that slot.
+    """
 
     slot: int
 
@@ -100,7 +105,11 @@ class SnapshotSender:
         return self.acknowledged >= self.size
 
     def due(self) -> Iterator[int]:
-        """Yields the offsets of the chunks to send now. If the caller breaks off, the last one stays due."""
+        """Yields the offsets of the chunks to send now.
+
+        A chunk counts as sent only when the caller asks for the next one. So a caller that reaches its rate limit can
+        leave the loop, and gets the same offset again next time.
+        """
         while self._sent < min(self.size, self.acknowledged + WINDOW * self.chunk_bytes):
             yield self._sent
             self._sent += self.chunk_bytes

@@ -1,6 +1,7 @@
 """Defines work on a shard's store that may take too long for the event loop, so a worker runs it (nodes/workers).
 
 Each kind runs on an `Evaluator`: a view of the store's file in a worker process, or the engine itself in the simulator.
+A *fragment* is one shard's part of a statement, and an *image* describes one changed row (nodes/sql/schema.py).
 """
 
 from __future__ import annotations
@@ -59,7 +60,7 @@ class ReadRows(msgspec.Struct, array_like=True, tag="read"):
         size = 0
         for fragment in self.fragments:
             rows.append(evaluator.read(fragment, self.ts, budget_ms))
-            # A single statement has its own limit.
+            # The evaluator itself limits the result of a single fragment.
             size += bytes_of(rows[-1]) if len(self.fragments) > 1 else 0
             if error := check_reply_size(size):
                 raise StoreError.of(error)
@@ -87,7 +88,9 @@ class Evaluate(msgspec.Struct, array_like=True, tag="evaluate"):
             for image in evaluation.images if size > SAFE_BYTES else ():
                 check_row(image.row or ())
         except TooLarge as refusal:
-            refusal.info.detail = {"changes": 0}  # an UPDATE in pages may succeed, because it empties dropped columns
+            # The gateway may then run an UPDATE page by page. That can succeed, because it also empties the dropped
+            # columns, whose values still take room in the row.
+            refusal.info.detail = {"changes": 0}
             return Evaluation([], [], refusal.info)
         error = check_step_size(size - len(_encode(self.staged)))
         return evaluation if error is None else Evaluation([], [], error)

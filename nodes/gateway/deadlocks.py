@@ -72,7 +72,8 @@ class DeadlockHandler:
     def _named_lock_edges(self) -> list[WaitEdge]:
         """Returns the edges that lead to and from the claims of named locks.
 
-        A client releases no claim during a call or a wait, so each edge is as current as the report.
+        A client names its claims with each call, and releases none during a call or a wait. So only these periods give
+        edges: between two calls, the gateway's list may be outdated.
         """
         edges: list[WaitEdge] = []
         for request in self._requests:
@@ -95,9 +96,10 @@ class DeadlockHandler:
             waiter.skips_queue = waiter.lock_wait is not None
 
     def on_deadlock(self, sender: int, message: Deadlock) -> None:
-        """Makes the first waiter of the cycle restart its statement or abort, if it is one of this gateway's.
+        """Carries out the detector's verdict, if the victim is one of this gateway's transactions.
 
-        The gateways of the other members get the message too, and only add to the victim's trace.
+        The victim is the waiter of the cycle's first edge. It runs its statement again if the message `restarts` it,
+        and aborts otherwise. The gateways of the other members get the message too, and only add to the victim's trace.
         """
         victim_edge = message.cycle[0]
         victim = victim_edge.waiter
@@ -143,8 +145,9 @@ def _claim_edges(claims: list[str], txn: bytes) -> list[WaitEdge]:
 
 
 def _vertices(claims: list[str]) -> list[bytes]:
-    """Returns the ids of the claims in the graph of waits.
+    """Returns the ids of the claims in the graph of waits: the byte 0xff, and then the text that the client has sent.
 
-    The ids of transactions never begin with the byte 0xff, so a client cannot pass one off as a claim.
+    The ids of transactions never begin with that byte, so a client cannot forge edges of a transaction by naming it as
+    a claim.
     """
     return [b"\xff" + claim[:MAX_NAME_CHARACTERS].encode() for claim in claims[:MAX_CLAIMS]]

@@ -66,9 +66,10 @@ class FeedServer:
         return lambda: task.cancel(Unavailable("the client has gone"))
 
     async def _versions(self, request: VersionsRequest) -> Any:
-        """Returns a backup's next VersionsPage of one shard, encoded or not.
+        """Returns a backup's next VersionsPage of one shard, as a struct or already encoded.
 
-        For a shard that has split, the page only names its successors.
+        The page has the row versions that were committed after `scan.after` (0: a full backup), up to `scan.until` (0:
+        now). For a shard that has split, it only names the successors.
         """
         gateway = self._gateway
         scan = request.scan
@@ -83,14 +84,15 @@ class FeedServer:
             return VersionsPage(ts)
         gateway.snapshots.refuse_cancelled(request.user, ts)
         while shard not in gateway.host.shards.retired:
-            with suppress(StalePlan):  # the fragment has no plan, so the shard has split
+            with suppress(StalePlan):  # the fragment names no table version, so only a split can cause this
                 return await self._read_versions(request, ts, deadline)
         return VersionsPage(ts, successors=[f"s{child}" for child in gateway.host.shards.live_within(shard)])
 
     async def _read_versions(self, request: VersionsRequest, ts: int, deadline: int) -> msgspec.Raw:
         """Reads one page of row versions from the shard, and returns it encoded.
 
-        The fragment names locks on whole tables, so that its snapshot waits for the commits in flight.
+        A snapshot read takes no locks, but waits for the commits in flight that conflict with those which its fragment
+        names. So this fragment names whole tables.
         """
         gateway = self._gateway
         scan = request.scan
@@ -161,6 +163,7 @@ class FeedServer:
             check_reserved_table(request.table, request.user)
         if not 1 <= request.limit <= MAX_PAGE_CHANGES:
             raise BadRequest(f"a page has 1 to {MAX_PAGE_CHANGES} changes, not {request.limit}")
+        # Both counts already include this request.
         of_users = self._open.total() - self._open[0]
         if request.user and (self._open[request.user] > MAX_OPEN_PER_USER or of_users > MAX_OPEN):
             message = f"n{self._gateway.host.node} has too many open requests for changes"
@@ -182,7 +185,7 @@ class FeedServer:
     ) -> TableDef:
         """Returns the table, or raises BadRequest if the user may not read it.
 
-        A role that relies on grants waits for the newest catalog.
+        Unless the role may read all tables, it first waits for the newest catalog, so that it misses no REVOKE.
         """
         statements = self._gateway.statements
         if not statements.authorizer.reads_all(request.user, request.role_id):

@@ -142,7 +142,9 @@ class Gateway(Services):
         """
         try:
             one_shot = OneShotRequest(self, request, user, priority, on_started if single_attempt else None)
-        except Exception as error:  # an earlier request under the same key would have failed here, too
+        except Exception as error:
+            # The request is malformed. Its idempotency key need not be looked up, because an earlier copy of the
+            # request would have failed here, too.
             on_end(error if isinstance(error, StoreError) else internal_error(error))
             return lambda: None
         self.start(one_shot, on_end)
@@ -182,14 +184,15 @@ class Gateway(Services):
             raise BadRequest("session_token must come from a reply")
         if len(self.attempts.running) + len(self.reads.running) + len(self._deadlines.waiting) >= MAX_IN_FLIGHT:
             if user == 0 and SYSTEM_PREFIX in request.statements[0].sql:
-                return  # whoever causes the load must not hold up their own revocation
+                # An operator must still reach the system tables, to revoke the credential that causes the load.
+                return
             raise Unavailable(f"n{self.host.node} has too many requests under way; nothing happened")
 
     def _respond(self, one_shot: OneShotRequest, result: Reply | StoreError) -> None:
         """Counts a finished request, and answers its client if that still waits."""
         seconds = (self.host.env.clock_us() - one_shot.begun_us) / 1e6
         outcome = result.info.code if isinstance(result, StoreError) else result.state
-        # A request is not counted if it will come again, as a write or with an advisory lock.
+        # A request is not counted if its session will send it again: as a write, or after taking an advisory lock.
         is_restarted = isinstance(result, SelectWrites) and not one_shot.request.read_only
         if isinstance(result, Reply) or not (is_restarted or missing_lock(result.info)):
             if one_shot.kind != RequestKind.READ or not one_shot.is_on_system_table():
@@ -243,7 +246,11 @@ class Gateway(Services):
             session.on_step_response(sender, message)
 
     def _on_in_doubt(self, sender: int, message: InDoubt) -> None:
-        """Answers a prepared shard that has not heard the outcome, through the transaction if it is still here."""
+        """Answers a prepared shard that has not heard the outcome.
+
+        If the transaction is still here, it answers itself. Otherwise the shard is told that this gateway does not have
+        it.
+        """
         if message.txn in self.attempts.running:
             self.attempts.running[message.txn].on_in_doubt(message)
         elif (session := self.interactive.session_of(message.txn)) is not None:

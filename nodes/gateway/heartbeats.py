@@ -64,7 +64,10 @@ class HeartbeatSender:
             self._send(self._shards(), SnapshotHeartbeat(oldest))
 
     def _hold_txns(self, interactive: Iterable[bytes]) -> None:
-        """Tells all groups the time of the oldest long transaction. Any shard may be the next one that it needs."""
+        """Tells all groups the time of the oldest long transaction, so that they keep the outcomes from then on.
+
+        Even the shards that it has not used get the heartbeat, because it may need any of them next.
+        """
         attempts = self._gateway.attempts
         txns = [*interactive, *attempts.sessions, *attempts.running]
         oldest = attempts.renew([txn for txn in txns if txn in self._earlier_txns])

@@ -79,7 +79,7 @@ from txstore.protocol.requests import (
 MAX_SAVEPOINTS = 100
 CallResult = Reply | Results | StoreError
 Respond = Callable[[CallResult], None]
-MAX_OPEN = 4_000  # as many as an SQL server has connections
+MAX_OPEN = 4_000  # one for each connection that an SQL server takes (txstore/server/pgwire/server.py)
 MAX_OPEN_PER_USER = 500  # user 0, a program that holds the cluster secret, has no limit of its own
 MAX_OUTCOMES = 1_000  # of ended transactions, kept for late calls
 BEGIN_MS = 10_000  # a new transaction waits this long for its timestamp
@@ -106,7 +106,7 @@ class InteractiveTxn:
         self.record = host.trace.begin(txn, attempt=1, shards=[], statements=[], before=None)
         self._access = LockingAccess(host, self.session, self.record)
         self.begun_at = self.used_at = host.now  # the ticks of its begin and of its last answer
-        self.last: list[Statement] = []  # the beginning of its current or last statements, for reports
+        self.last: list[Statement] = []  # the texts of its current or last statements, cut short, for reports
         # These two describe the last call that the client numbered.
         self.seq = 0
         self.op: int = TxnOp.RUN
@@ -116,7 +116,7 @@ class InteractiveTxn:
         self.is_done = False
         self.skips_queue = False  # the deadlock detector lets its client pass the other waiters of that lock
         self.only_waits = False  # it exists only to report such a wait, so the user's limit does not count it
-        self.may_idle = False  # only the settings of its SQL session limit its pauses
+        self.may_idle = False  # `interactive_idle_ms` does not apply, because its SQL session has its own timeouts
         self.outcome: Reply | StoreError | None = None
         self._is_failed = False  # a statement has failed, so only a rollback may follow
         self._is_numbered = False  # the running call has a number, so its answer is kept
@@ -134,7 +134,10 @@ class InteractiveTxn:
 
     @property
     def has_due_checks(self) -> bool:
-        """Returns whether the parts of a COPY have left checks for its end."""
+        """Returns whether checks of constraints that are not deferred still wait.
+
+        Only a COPY leaves such checks, because a later part of it may add a missing parent (`LockingAccess.defer`).
+        """
         return not all(map(self._access.is_deferred, self._access.deferred))
 
     @property
@@ -196,7 +199,8 @@ class InteractiveTxn:
             ]
             begun_us = self._host.env.clock_us()
             for statement in message.statements:
-                # now() has whole milliseconds, and no later one may lie before this time.
+                # This is rounded down to whole milliseconds, like now(). Otherwise the now() of a later transaction
+                # could lie before it.
                 statement.statement_us = statement.statement_us or begun_us // 1000 * 1000
                 if not statement.is_internal:
                     self._context = statement.context
@@ -285,7 +289,8 @@ class InteractiveTxn:
         self._task = Task(step.run(self._access, deadline_after(self._host.now, timeout_ms)), on_done)
 
     def _on_known_done(self, step: StepRun, begun_us: int, error: StoreError | None) -> None:
-        if step.rows is None and error is None:  # it has declined, and will be recorded when it comes again
+        # The step has declined. The session runs the statement again in the general way, which records it.
+        if step.rows is None and error is None:
             self._registry.gateway.statistics.current.pop(self.txn, None)
             self.record.remove_last_statement()
         self._on_executed(begun_us, error or [])
@@ -316,7 +321,8 @@ class InteractiveTxn:
             self._access.repeatable_ts = 0
 
     async def _run_planned(self, statements: list[Statement], bounds: list[BoundStatement], deadline: int) -> Results:
-        """Runs the statements, after it has written the buffered index entries that they could not work with."""
+        """Runs the planned statements. It first writes the buffered index entries, unless this call
+        allows buffering."""
         self._access.allows_buffering = _allows_buffering(statements, bounds[0])
         if self._access.buffered and not self._access.allows_buffering:
             self.session.lock_timeout_ms = statements[0].lock_timeout_ms
@@ -345,14 +351,14 @@ class InteractiveTxn:
     def _on_executed(self, begun_us: int, results: Results | StoreError) -> None:
         """Counts the statements of a call, and answers it.
 
-        After a failure, only a rollback can follow, so the statements have changed nothing.
+        An error marks the transaction as failed, so that only a rollback may follow. A missing advisory lock does not.
         """
         self.session.abort_if_split(self._host.shards.retired)  # the node may have learnt of it meanwhile
         statistics = self._registry.gateway.statistics
         bounds = statistics.current.pop(self.txn, [])
         seconds = (self._host.env.clock_us() - begun_us) / 1e6
         if isinstance(results, StoreError) and missing_lock(results.info) is not None and not self.is_done:
-            self._respond(results)  # the statement is undone, and will come again
+            self._respond(results)  # the statement is undone; its session takes the advisory lock, and sends it again
             return
         statistics.record_run(bounds, self.user, seconds, is_failed=isinstance(results, StoreError))
         if isinstance(results, StoreError):
@@ -514,7 +520,9 @@ class InteractiveTxn:
             self._host.trace.end(
                 self.record, TxnState.ABORTED if cause else TxnState.UNDECIDED, code=info.code, cause=info.message
             )
-            if self._task is not None:  # after any other error, an internal transaction would run again
+            # The running call may wait for an internal transaction. That is retried after an abort, unless the error
+            # has the SQLSTATE CANCELLED (`run_internal_txn`).
+            if self._task is not None:
                 self._task.cancel(Unavailable("the transaction has ended", sqlstate=CANCELLED))
         if cause:
             self._host.counts.abort(cause)
@@ -532,8 +540,9 @@ class InteractiveTxn:
 def _allows_buffering(statements: list[Statement], first: BoundStatement) -> bool:
     """Returns whether a call may leave new index entries buffered in the gateway (see `LockingAccess`).
 
-    A call that meets buffered entries runs again, which must not repeat code or use up values of sequences. Under
-    SERIALIZABLE, readers lock ranges of indexes, so late entries would cause more deadlocks.
+    A call that needs an index with buffered entries is undone and runs again. So it must be a single statement that can
+    be repeated: one that runs no code of users, and uses up no values of sequences. Buffering also needs READ
+    COMMITTED. Under SERIALIZABLE, readers lock ranges of indexes, so late entries would cause more deadlocks.
     """
     statement = statements[0]
     if len(statements) > 1 or statement.isolation is not Isolation.READ_COMMITTED or statement.fires_triggers:
@@ -629,7 +638,8 @@ class InteractiveTxns:
             callback(self._late_response(txn, self._outcomes.get(txn), message.op))
 
     def abandon(self, message: TxnRequest) -> None:
-        """Handles a client that left before its answer: asks for a rollback, except after COMMIT."""
+        """Handles a client that left before the answer to an unnumbered call: asks for a rollback, except
+        after COMMIT."""
         if message.op != TxnOp.COMMIT:
             self.handle(replace(message, op=TxnOp.ROLLBACK, statements=[]), lambda result: None)
 

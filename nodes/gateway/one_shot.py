@@ -10,10 +10,10 @@ statements to the shards in one round if it can, or else runs them in *steps*, a
 
 *Invariants*:
 - A retry takes a new id and keeps its priority. It begins only when the last attempt certainly did not happen.
-- A single-attempt request has one attempt, which begins only after its id was sent to the client. A client that reads
-  its connection to a clean end without seeing an id concludes that no attempt began.
-- A request with an idempotency key hears "did not happen" only after the key's commit group was asked, later than the
-  refusal.
+- A *single-attempt* request leaves all retries to its client. Its attempt begins only after the id was sent to the
+  client. So a client that reads its connection to a clean end without seeing an id knows that no attempt began.
+- Before a request with an idempotency key reports "did not happen", it asks the key's commit group, because an earlier
+  copy of the request may have committed. It asks after its own failure, so it sees every commit before that.
 """
 
 from __future__ import annotations
@@ -101,7 +101,7 @@ class OneShotRequest:
         self.id = ""  # the id of the newest attempt
         self.kind = RequestKind.WRITE  # becomes READ if it reads a snapshot
         self.begun_us = gateway.host.env.clock_us()
-        self.read_id = ""  # the list of running work gives it this id if it has no attempt
+        self.read_id = ""  # its id in the list of running work, if it has no attempt
         self.begun_at = gateway.host.now  # in ticks
         self.bounds: list[BoundStatement] = []  # its planned statements
         self.task: Task | None = None
@@ -150,7 +150,7 @@ class OneShotRequest:
                 return await self._fetch_spooled(page)
             if self.request.session_token or self._as_of is not None or self.request.load_ts:
                 await self._check_timestamps()
-            # The priority identifies the client's retry of a write that was too large (`_use_pages`).
+            # A client's retry keeps its priority. So that shows whether the first try was too large (`_use_pages`).
             if self._priority and self._priority in self._gateway.large_writes:
                 self.request = replace_fields(self.request, statements=in_pages(self.request.statements))
             reply = await with_restarts(self._run_once, self._prepare_restart)
@@ -213,6 +213,7 @@ class OneShotRequest:
         if self._prefers_cache():
             # Only a gathered plan can read this node's copy of the table, and `in_pages` asks for such a plan.
             (bound,) = await statements.plan(in_pages(self.request.statements), now_us, self.user, self._deadline)
+            # The new plan is used only if its first table is still the same.
             if bound.entry_ids[:1] == self.bounds[0].entry_ids[:1]:
                 bound.fragments = self.bounds[0].fragments  # in case the copy is lost
                 self.bounds = [bound]
@@ -270,8 +271,9 @@ class OneShotRequest:
             self.request.needs_snapshot_ts = True
 
     def _needs_locks(self) -> bool:
-        """Returns whether the request needs an attempt, or can read a snapshot.
+        """Returns True if the request needs an attempt, and False if it can read a snapshot.
 
+        Even a request that only reads needs an attempt if it has an idempotency key, or sets `read_only` to False.
         Raises a StoreError if the options of the request contradict its statements.
         """
         request = self.request
@@ -374,16 +376,20 @@ class OneShotRequest:
         )
 
     def _refuse_older_schema(self, ts: int) -> None:
-        """Raises SnapshotTooOld if a stale read's snapshot `ts` is older than its plans, so that `run` takes a fresh
-        one.
+        """Raises SnapshotTooOld if the schema has changed between a stale read's snapshot `ts` and its plans.
 
-        Such a read learns its timestamp only after it was planned.
+        A read with `max_staleness_ms` learns its timestamp only after it was planned, so it must check this afterwards.
+        `_prepare_restart` then repeats it at a fresh snapshot.
         """
         if self.request.max_staleness_ms and ts and self._cancelled is None and self._is_planned_after(ts):
             raise SnapshotTooOld(f"the schema has changed since {ts}")
 
     def _is_planned_after(self, ts: int) -> bool:
-        """Returns whether the plans may rely on names or definitions that did not hold at the snapshot."""
+        """Returns whether the plans may rely on names or definitions that did not hold at the snapshot `ts`.
+
+        That is so if the schema has changed since, and a plan depends on the whole catalog (`bound.catalog`), on an
+        entry that has changed, or on the absence of a name that existed then.
+        """
         catalog = self._gateway.catalog
         return catalog.changed_at > ts and any(
             bound.catalog >= 0 or catalog.has_changed(bound.entry_ids, ts) or catalog.had_any(bound.absent, ts)
@@ -475,8 +481,9 @@ class OneShotRequest:
     async def _try_single_round(self) -> AttemptOutcome | None:
         """Tries to run and commit a bound INSERT or UPDATE in one round (single_round.py).
 
-        Returns None if nothing has happened, and the request needs steps. Every retry needs them. A retry is recognized
-        by having a priority, because a client may have sent it.
+        Returns None, before any attempt, if the request is not suited to that. A retry never is, and it is recognized
+        by already having a priority, from this gateway or from its client. If the round has failed but steps may
+        succeed, it raises Restart, unless the client does the retrying.
         """
         bound = self.bounds[0]
         request = self.request
@@ -535,7 +542,8 @@ class OneShotRequest:
         """
         attempts = self._gateway.attempts
         host = self._host
-        # The id needs a recent timestamp. An attempt in steps that lacks a final priority needs a fresh one for that.
+        # The id needs a recent timestamp. An attempt in steps also needs a final priority from the start. If it has
+        # none yet, that takes a fresh timestamp (nodes/core/txn/priorities.py).
         if not attempts.has_recent_timestamp() or (
             work is not None and not (self._priority and priorities.has_timestamp(self._priority))
         ):
@@ -603,6 +611,7 @@ class OneShotRequest:
             self.on_attempt(self.id)
         number = 1 if self._record is None else self._record.attempt + 1
         first = self.request.statements[0]
+        # The trace keeps the cluster's own routine work apart, so that it does not displace the attempts of users.
         is_routine = (
             self.bounds[0].reserved_table.startswith((CANARY_TABLE, SYSTEM_PREFIX))
             or first.sql == CREATE_CANARY
@@ -650,7 +659,7 @@ class OneShotRequest:
                 attempts.remember_outcome(record.txn, TxnState.COMMITTED, CHANGED_NOTHING)
         elif isinstance(outcome, Unknown):
             host.trace.end(record, TxnState.UNDECIDED, code=OutcomeUnknown.code, cause=outcome.reason)
-        elif self._needs_steps(outcome):  # the counters are for aborts that an operator should look into
+        elif self._needs_steps(outcome):  # this is routine, so it does not count as an abort in the metrics
             host.trace.end(record, TxnState.ABORTED, code=TransactionAborted.code, cause=NEEDS_STEPS)
             attempts.remember_outcome(record.txn, TxnState.ABORTED, NEEDS_STEPS)
         else:
@@ -679,9 +688,10 @@ class OneShotRequest:
         return is_transient and not is_fenced(refusal) and self._on_started is None and self._host.now < self._deadline
 
     async def _assign_priority(self, deadline: int) -> None:
-        """Gives the request a final priority, unless it has one.
+        """Replaces the request's provisional priority with a final one, from the oracle's time, unless it has that.
 
-        Without it, a retry would lose to every transaction that began meanwhile.
+        A provisional priority loses to every final one. So without this, a retry would lose even to transactions that
+        began after it.
         """
         if not priorities.has_timestamp(self._priority):
             await self._gateway.attempts.fetch_timestamp(deadline)

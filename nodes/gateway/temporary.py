@@ -54,8 +54,11 @@ class TempSchemaSweeper:
                     await self._drop_if_free(databases[namespace], namespace, entry.short_name)
 
     async def _drop_if_free(self, database: str, namespace: str, schema: str) -> None:
-        """Drops the schema. Raises ExpectationFailed if its session is alive, and so still holds the lock."""
-        # This lists at most one holder of the lock, and expects no row.
+        """Drops the schema. Raises ExpectationFailed if its session is alive, and so still holds the lock.
+
+        The check and the drop are two requests. That is safe, because a lock that is free is never taken again.
+        """
+        # The parameters are the lock's name and a LIMIT of 1, and the gateway appends the time. It expects 0 rows.
         is_free = Statement(library_sql.LOCK_LIST_ONE, [temporary.lock_name(schema), 1], 0, appends_timestamp=True)
         context = StatementContext(database=database, namespace=namespace, temp_schema=schema)
         drop = Statement(temporary.drop_sql(schema), context=context)

@@ -130,7 +130,7 @@ PROCESS = (
     Metric("txstore_network_received_bytes_total", MetricKind.COUNTER,
            help="Bytes received from other nodes and clients. It jumps while a store is copied."),
     Metric("txstore_helpers_busy", MetricKind.GAUGE,
-           help="Worker processes that run long statements now. At 8, further statements wait."),
+           help="Worker processes that run long statements now. If all are busy, further statements wait."),
     Metric("txstore_helper_tasks_waiting", MetricKind.GAUGE,
            help="Long statements that wait for a worker process. Look for expensive statements if it stays above 0."),
     Metric("txstore_sql_plans_total", MetricKind.COUNTER,

@@ -4,7 +4,7 @@ The port needs no credential, so its cost is bounded. The server of prometheus-c
 a thread for every connection and has no time limit.
 
 *Invariants*: the node's event loop collects samples at most once in CACHE_S. At most TIMEOUT_S / PAUSE_S connections
-are open.
+are open, because one is accepted per PAUSE_S and each is closed after TIMEOUT_S.
 """
 
 from __future__ import annotations
@@ -71,7 +71,11 @@ class MetricsEndpoint:
                 await asyncio.get_running_loop().sock_sendall(accepted, head.encode() + body)
 
     async def _recent_text(self) -> bytes:
-        """Returns the metrics as text. Requests within CACHE_S share one collection, which outlasts their timeouts."""
+        """Returns the metrics as text.
+
+        Requests within CACHE_S share one collection. A request that times out does not cancel it, so collections cannot
+        pile up on a node whose loop hangs.
+        """
         now = asyncio.get_running_loop().time()
         if self._text is None or (self._text.done() and now >= self._stale_at):
             self._text = asyncio.create_task(self._new_text())

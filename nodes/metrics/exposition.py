@@ -27,6 +27,7 @@ class _Samples:
             if metric is None:  # A node of a newer version has sent it.
                 continue
             if metric.name not in families:
+                # prometheus-client appends `_total` to a counter's name itself.
                 families[metric.name] = Family(metric.name.removesuffix("_total"), metric.help, metric.kind)
             families[metric.name].add_sample(name, dict(labels), value)
         return families.values()

@@ -11,7 +11,8 @@ node: the connection is closed, with one line in the log.
 `close` or a refusal. A connection is closed when its send buffer exceeds a limit, so a slow reader cannot block the
 node or exhaust its memory.
 
-*Left out*: backpressure on a fast sender. The driver refuses excess work instead.
+*Left out*: backpressure on a fast sender. The *driver*, which handles the node's messages (nodes/replicas/driver.py),
+refuses excess work instead.
 """
 
 from __future__ import annotations
@@ -141,9 +142,9 @@ class ConnectionOwner(ABC):
 class Connection(asyncio.Protocol):
     """One TLS connection to another node or from a client. Use it only on the loop's thread.
 
-    `dialled_node` is the number of the node that was dialled, or 0 for an accepted connection. `role` is that in the
-    other end's certificate, and is "" until the handshake is done. `peer` describes the other end if it is a node.
-    `ended` resolves when the connection is gone.
+    `dialled_node` is the number of the node that was dialled, or 0 for an accepted connection. `role` is the role that
+    the other end's certificate names, such as NODE. It is "" until the handshake is done. `peer` describes the other
+    end if it is a node. `ended` resolves when the connection is gone.
     """
 
     __slots__ = (
@@ -196,7 +197,10 @@ class Connection(asyncio.Protocol):
         self._output.append(payload)
 
     def send_now(self, payload: bytes) -> None:
-        """Sends a message that is a whole batch, without waiting for another turn of the loop."""
+        """Sends a message at once, after any that are queued.
+
+        Use it if no other message will follow in this turn of the loop, so that waiting could not save a write.
+        """
         if not self._is_closed:
             self._output.append(len(payload).to_bytes(LENGTH_BYTES, "big"))
             self._output.append(payload)

@@ -1,11 +1,12 @@
 """Accepts connections on a node's port while it has file descriptors to spare.
 
 The journal, the stores and other nodes all need descriptors. The system gives each new socket the lowest free number,
-so that number shows how many are in use.
+so all numbers below it are in use. A socket whose number is too close to the process's limit is closed again.
 
-*Invariants*: `RESERVED_FOR_FILES` descriptors always stay free, and `RESERVED_FOR_NODES` more are never given to
-clients. At most `max_unauthenticated` connections are unauthenticated; a new one displaces the oldest. A genuine
-handshake takes milliseconds, so it succeeds however many unauthenticated clients wait.
+*Invariants*: no accepted connection keeps one of the highest `RESERVED_FOR_FILES` numbers. No client keeps one of the
+`RESERVED_FOR_NODES` below these; transport.py checks that once the certificate is known. At most `max_unauthenticated`
+connections are unauthenticated, and a new one displaces the oldest. So idle connections cannot lock anybody out: a
+genuine handshake is displaced only if that many arrive within the milliseconds that it takes.
 *Left out*: limits per user. Nodes authenticate programs, and only the web server authenticates users.
 """
 

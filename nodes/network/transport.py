@@ -6,8 +6,8 @@ nodes never have to agree on one connection. Peers and clients share a port and 
 *Invariants*:
 - A peer's messages come only from its newest connection, in order and at most once. During a certificate renewal, the
   last messages of the previous connection may be interleaved with them.
-- Each connection gets one write per turn of the loop, clients before peers. So an attempt's id (`AttemptStarted`)
-  leaves for the client before any peer can act on the attempt.
+- Queued frames are written to clients before any are written to peers, usually once per turn of the loop. So an
+  attempt's id (`AttemptStarted`) leaves for the client before any peer can act on the attempt.
 - `on_peer_lost` is called once per outage, although both connections usually break. It is called again if messages
   were still delivered in between, so that it always follows the last message of a dead peer.
 - A peer's identity is authenticated. The node, not the transport, checks its incarnation (`incarnations`).
@@ -62,7 +62,8 @@ class Transport(ConnectionOwner):
     - After `on_peer_up`, `send` reaches the peer.
     - `on_client_lost` is called once per connection, whichever end closed it.
 
-    A `removed` node receives only a notice, which calls its `on_removed` (set it before `start`).
+    A node in `removed` gets only a notice of its removal, upon which its own transport calls `on_removed`. Set that
+    attribute before `start`.
     """
 
     def __init__(
@@ -236,7 +237,8 @@ class Transport(ConnectionOwner):
     def check_node(self, connection: Connection, peer: Introduction) -> None:
         """Refuses a node of another cluster, a node other than the dialled one, and this node itself.
 
-        It records the incarnation of any other.
+        It records the incarnation of a node that passes. If the peer's cluster was recovered from this one after a lost
+        majority, it calls `on_rebuilt` before it refuses.
         """
         name = node_name(peer.node)
         cluster = self._cluster_id()
@@ -257,7 +259,8 @@ class Transport(ConnectionOwner):
             raise TemporaryRefusal(message)
         user = connection.certificate.user
         free = self.limits.clients - self.clients
-        if user and self._clients_of[user] >= free:  # an application may take half of what the others leave
+        # An application may have only as many connections as are still free, which is half of what the others leave.
+        if user and self._clients_of[user] >= free:
             message = f"{node_name(self._node)} has {self._clients_of[user]} connections of this application"
             raise TemporaryRefusal(f"{message}, and keeps the rest for others")
         if descriptors_left(connection.descriptor) <= RESERVED_FOR_FILES + RESERVED_FOR_NODES:
@@ -362,7 +365,9 @@ class Transport(ConnectionOwner):
     def _on_accepted(self, connection: Connection, peer: int, is_renewal: bool) -> None:
         """Makes an established connection the one on which this node receives from the peer.
 
-        Unless it only `is_renewal` of a certificate, it shows that the older connection has broken, which is an outage.
+        If there is an older one, the peer must have found that broken, so this counts as an outage. The exception is a
+        connection that `is_renewal`: the peer has dialled it only because of a new certificate, and closes the older
+        one itself.
         """
         if peer in self.removed:
             self._notify_removed(connection)

@@ -181,7 +181,10 @@ def _pack_numeric(text: str) -> bytes:
 
 
 def _unpack_numeric(data: bytes) -> str:
-    """Returns a text with an exponent, so that a few bytes cannot grow to a hundred thousand zeros."""
+    """Reads the layout that `_pack_numeric` describes, and returns a text such as 123456e-1.
+
+    With the exponent, a few bytes cannot grow to a hundred thousand zeros.
+    """
     count, weight, sign, scale = struct.unpack(">HhHH", data[:8])
     digits = struct.unpack(f">{count}H", data[8:])
     if special := next((word for word, code in _SPECIAL_NUMERICS.items() if code == sign), ""):
@@ -217,9 +220,10 @@ def _too_long() -> TooLarge:
 
 
 def _join_limited(texts: Iterable[str], data: bytes) -> str:
-    """Joins the texts of the parts of the binary value `data` with commas. Raises TooLarge.
+    """Joins the texts of the parts of the binary value `data` with commas.
 
-    Each level of nesting doubles the quotes of the parts, so their length is limited.
+    Each level of nesting escapes the quotes and backslashes of its parts again, which doubles their number. So this
+    raises TooLarge once the parts have over _MAX_GROWTH characters for each byte of `data`, or over _MAX_CHARACTERS.
     """
     parts = []
     room = min(_MAX_GROWTH * len(data), _MAX_CHARACTERS)
@@ -282,7 +286,7 @@ def _pack_array(oid: int, element: BinaryCodec, text: str) -> bytes:
     values = list[bytes | None]()
     depth = 0
     counts = [0] * (_MAX_DIMENSIONS + 2)  # of the lists or values that begin at each depth
-    for token in (match[0] for match in _ARRAY_TOKEN.finditer(text, start)):  # findall would keep the GIL
+    for token in (match[0] for match in _ARRAY_TOKEN.finditer(text, start)):  # findall would block other threads
         counts[depth] += token != "}"
         depth += (token == "{") - (token == "}")
         if token[0] == '"':
@@ -290,6 +294,7 @@ def _pack_array(oid: int, element: BinaryCodec, text: str) -> bytes:
         elif token not in ("{", "}"):
             values.append(None if token == "NULL" else element.pack(token))
     # All lists at one depth have the same length, which is the size of that dimension.
+    # For {{a,b,c},{d,e,f}}, the counts begin with 1, 2, 6, and the sizes are 2 and 3.
     sizes = [counts[level + 1] // counts[level] for level in range(_MAX_DIMENSIONS) if counts[level + 1]]
     lower_bounds = [int(bound) for bound in re.findall(r"\[(-?\d+)", text[:start])] or [1] * len(sizes)
     shape = b"".join([struct.pack(">ii", *dimension) for dimension in zip(sizes, lower_bounds, strict=True)])
@@ -447,7 +452,7 @@ class BinaryCodecs:
     """Converts the values of one statement from and to the binary format.
 
     `user_types` has the definitions of the statement's types that are not built in, by oid. The methods raise
-    BadRequest.
+    BadRequest or TooLarge.
     """
 
     def __init__(self, encoding: Encoding, user_types: Mapping[int, UserType]) -> None:

@@ -33,13 +33,14 @@ MAX_COMMANDS = 50_000
 MAX_QUERY_TOKENS = 100_000
 MAX_REREAD_CHARACTERS = 20_000  # of a statement that the event loop scans again
 
-# A SELECT that begins with one of these words may be the session's to run (sessions/session_functions.py).
+# If one of these words is among the three tokens after SELECT, the session may be able to run the statement itself
+# (nodes/gateway/sessions/session_functions.py).
 _SESSION_FUNCTIONS = frozenset((
     "current_setting", "set_config", "txstore", "pg_backend_pid", "pg_advisory_unlock_all", "current_user",
     "session_user", "current_database", "pg_listening_channels", "pg_cancel_backend",
     "pg_terminate_backend",
 ))  # fmt: skip
-# No rollback undoes a call of these.
+# No rollback undoes a call of these, so the session must not retry it. "fence" stands for txstore.fence.
 _LASTING_FUNCTIONS = frozenset(("pg_cancel_backend", "pg_terminate_backend", "fence"))
 PARAMETER = re.compile(r"\$[0-9]{1,9}")
 _ESCAPE = re.compile(r"''|\\([0-7]{1,3}|x[0-9a-fA-F]{1,2}|.)", re.S)
@@ -74,15 +75,15 @@ class SqlCommand(msgspec.Struct, array_like=True, frozen=True, gc=False):
     may_read_catalogs: bool = False
     returns_rows: bool = False
     shifts: tuple[tuple[int, int], ...] = ()  # where each added cast ends in `sql`, and how many characters it added
-    literals: tuple[str, ...] = ()  # the values of parameters that follow the client's own (`_long_command`)
+    literals: tuple[str, ...] = ()  # long strings that have become parameters, after the client's own (`_long_command`)
     is_concurrent: bool = False  # it creates, rebuilds or drops an index CONCURRENTLY
     locks_rows: bool = False  # it is a SELECT with FOR UPDATE or the like
     creates_temporary: bool = False
     is_internal: bool = False  # the server has written it, and it needs no privileges
-    may_read_tables: bool = False  # pools test their connections with `SELECT 1`, which belongs to no shard
+    may_read_tables: bool = False  # otherwise txstore.shard does not apply, so a pool's `SELECT 1` still works
     reads_session_views: bool = False  # see nodes/gateway/sessions/session_views.py
     has_lasting_call: bool = False  # it calls a function of the session that no rollback undoes
-    is_malformed: bool = False  # see `Syntax` in nodes/grammar.py
+    is_malformed: bool = False  # it has a syntax error, which the embedded PostgreSQL will report
     count: int = 0  # the highest number of a parameter
 
     def replace(self, **changes: Any) -> SqlCommand:
@@ -153,9 +154,10 @@ class NeedsParser(Exception):
 
 
 def split(text: str, may_parse: bool = True) -> tuple[SqlCommand, ...]:
-    """Returns the commands of a query, without the empty statements.
+    """Returns the commands of a query, without the empty statements. Raises BadRequest or TooLarge.
 
-    Raises BadRequest or TooLarge. Unless it `may_parse`, it raises NeedsParser where it would have to run the parser.
+    Unless it `may_parse`, it raises NeedsParser where it would have to run PostgreSQL's parser. That does not apply to
+    a text of over MAX_CHARACTERS, which only a worker should split.
     """
     is_long = len(text) > MAX_CHARACTERS
     parts = split_statements(text, MAX_CHARACTERS if is_long else 0)
@@ -172,8 +174,8 @@ def split(text: str, may_parse: bool = True) -> tuple[SqlCommand, ...]:
 def cached(user: int, text: str) -> tuple[SqlCommand, ...] | None:
     """Returns what `split` would return, or None if the cache has neither the text nor its shape.
 
-    The *shape* of a text is the text without its literals. Each `user` has entries of their own, so that no user's text
-    decides how that of another is read.
+    The *shape* of a text is the text without its literals, so `… WHERE id = 1` and `… WHERE id = 2` have the same. Each
+    `user` has entries of their own, so that no user's text decides how that of another is read.
     """
     if len(text) > CACHED_CHARACTERS:
         return None
@@ -188,8 +190,9 @@ def cached(user: int, text: str) -> tuple[SqlCommand, ...] | None:
 def remember(user: int, text: str, commands: tuple[SqlCommand, ...]) -> None:
     """Caches the `commands` into which `split` has turned a text, unless they are too long.
 
-    Django writes values into its texts, so a command is also cached under its shape where that is safe. No valid value
-    changes the command of a statement that only the store reads.
+    Django writes values into its texts, which therefore seldom repeat. So a single command is also cached under its
+    shape, if other literals would change only its `sql`. That excludes DDL, malformed statements, and commands that
+    keep tokens or placeholders, whose positions would move.
     """
     if len(text) > CACHED_CHARACTERS:
         return
@@ -286,8 +289,8 @@ def _names_catalog(token: str) -> bool:
 def _long_command(text: str, tokens: Sequence[Token]) -> SqlCommand:
     """Returns a command of a very long query, in which long strings have become parameters.
 
-    Django puts values into the text, and a node could not read the typed tree of a constant that has megabytes.
-    PostgreSQL infers the type of a parameter in the same way as that of a string.
+    Django puts values into the text, and the nodes could not read PostgreSQL's parse tree of a constant that has
+    megabytes. The meaning stays, because PostgreSQL infers the type of a parameter in the same way as that of a string.
     """
     count = max([int(mark.text[1:]) for mark in tokens if PARAMETER.fullmatch(mark.text)], default=0)
     pieces = []

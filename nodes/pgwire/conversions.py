@@ -176,14 +176,14 @@ class ReadCopyData(msgspec.Struct, array_like=True, tag="read copy"):
             raise TooLarge(f"a row of COPY has at most {MAX_MESSAGE_BYTES} bytes")
         progress = CopyProgress(format.expects_header, format.is_finished, rest=len(data))
         width = len(self.layout.types.oids)
-        # The batches end before the first row of another width. For a table without columns, an empty line is a valid
-        # row.
+        # The batches end before the first row with the wrong number of values. An empty line is read as [""], which is
+        # a valid row for a table without columns.
         end = next((index for index, row in enumerate(rows) if len(row) != width and (width or row != [""])), len(rows))
         if end < len(rows):
             progress.malformed = rows[end]
         start = 0
         while start < end:
-            # A long row that began in an earlier piece gets a batch of its own, because it may fill a request.
+            # A long row that began in an earlier piece gets a batch of its own, because it alone may fill a request.
             is_long_row = not start and self.before.rest > BATCH_BYTES
             batch = rows[start : min(end, start + (1 if is_long_row else BATCH_ROWS))]
             progress.batches.append(CopyBatch(msgspec.json.encode(batch).decode(), len(batch)))

@@ -74,7 +74,7 @@ class CopyFormat(ABC):
     def read(self, data: bytearray, is_last: bool) -> list[Row]:
         """Removes the complete rows from `data`, and returns them. Raises BadRequest.
 
-        If the data `is_last`, no more will follow, so an unfinished row is an error.
+        If the data `is_last`, no more will follow, so an unfinished row is an error. Only its line end may be missing.
         """
 
     def _consume(self, data: bytearray, count: int) -> None:

@@ -51,7 +51,9 @@ def cancelled(reason: str = "user request") -> errors.BadRequest:
 def error_fields(error: errors.StoreError) -> dict[str, str]:
     """Returns the fields of the ErrorResponse for an error, by their letters.
 
-    Any error after which the transaction can simply run again becomes a serialization failure, unless it is a deadlock.
+    An error after which the transaction can simply run again becomes a serialization failure (40001), which
+    applications know to retry. A deadlock keeps its own sqlstate, and a cancel or a wait for a lock that has timed out
+    gets 57014.
     """
     info = error.info
     # The two defaults are undefined_object and internal_error.

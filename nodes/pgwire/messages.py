@@ -99,7 +99,9 @@ def framed(kind: bytes, body: bytes = b"") -> bytes:
 
 
 def strings(*texts: str, encoding: Encoding = UTF8) -> bytes:
-    """Returns the texts, each ended by NUL. A character that the encoding lacks becomes a question mark."""
+    """Returns the texts, each ended by NUL. A NUL within a text is dropped, and a character that the encoding lacks
+    becomes a question mark.
+    """
     return b"".join([text.replace("\0", "").encode(encoding.codec, "replace") + b"\0" for text in texts])
 
 

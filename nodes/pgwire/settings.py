@@ -175,8 +175,9 @@ _FIXED = {
 }  # fmt: skip
 # These take any value, and have no effect.
 _TUNING_SETTINGS = {"jit": "off", "synchronize_seqscans": "on", "work_mem": "32MB", "synchronous_commit": "on"}
-# For these, "on" and "off" mean the same, as they do in a PostgreSQL that has no policies, only standard strings, and
-# no read-only transaction that can fail. Only check_function_bodies has an effect: it travels in `StatementContext`.
+# These take "on" or "off". Only check_function_bodies has an effect: it travels in `StatementContext`. The others have
+# nothing to act on, because the store has no row policies, only standard strings, and read-only transactions that never
+# fail for a conflict.
 _NO_OP_SETTINGS = {
     "row_security": "on", "check_function_bodies": "on", "escape_string_warning": "on",
     f"default_{DEFERRABLE}": "off", DEFERRABLE: "off",
@@ -223,8 +224,12 @@ class SessionSettings:
     session (`_initial`), and the defaults. `server_values` are settings that the client cannot change. The other
     attributes follow from the settings, and are kept because every statement needs them.
 
-    `statement_timeout_ms` limits a whole statement, and is 0 unless the client has set it. `request_timeout_ms` limits
-    each of its requests, such as a batch of COPY. The request gets the longer `timeout_ms`, to learn its outcome.
+    Three of them follow from `statement_timeout`:
+
+    - `statement_timeout_ms` limits a whole statement. It is 0, for no limit, while that setting has only its default.
+    - `request_timeout_ms` is how long the session waits for one request to the store, such as a batch of COPY.
+    - `timeout_ms` is sent with that request. It is longer, so that a request which the session has cancelled still has
+      time to learn its outcome.
     """
 
     def __init__(self, user: str, pid: int, database: DatabaseInfo = _DEFAULT_DATABASE, user_id: int = 0) -> None:
@@ -243,7 +248,7 @@ class SessionSettings:
 
     def _on_change(self) -> None:
         """Computes all attributes that follow from the settings."""
-        self._is_dirty = True
+        self._is_dirty = True  # `unreported_changes` must compare the values again
         self.version += 1
         self._values = {**self._initial, **self._changed, **self._local}
         self._values.setdefault(DEFERRABLE, self[f"default_{DEFERRABLE}"])
@@ -263,7 +268,8 @@ class SessionSettings:
             self._defaults = self._defaults | dict.fromkeys(new_custom_names, "")
         self.reads_past = bool(self[AS_OF]) or self[STALENESS] != "0"
         self.reads_all_latest = not (self.reads_past or self[SHARD])
-        self.plan_scope = msgspec.msgpack.encode((self._user_id, self.context, self.times))  # see `KnownStatements`
+        # Sessions with the same scope share their known statements (nodes/gateway/sessions/short_path.py).
+        self.plan_scope = msgspec.msgpack.encode((self._user_id, self.context, self.times))
         self.timeouts_ms = {name: _milliseconds(self[name]) for name in _TIMEOUTS}
         self.has_timeouts = any(self.timeouts_ms.values())
         timeout_ms = _milliseconds(self["statement_timeout"])
@@ -274,7 +280,10 @@ class SessionSettings:
 
     @contextmanager
     def without_default_timeout(self) -> Iterator[None]:
-        """Lets a schema change take as long as its tables need, unless the client has set a timeout."""
+        """Lifts the timeout of requests for a `with` block, unless the client has set `statement_timeout`.
+
+        A schema change or the end of a large COPY may then take as long as its tables need.
+        """
         saved = self.request_timeout_ms, self.timeout_ms
         if not self.statement_timeout_ms:
             self.request_timeout_ms = self.timeout_ms = MAX_TIMEOUT_MS
@@ -327,7 +336,10 @@ class SessionSettings:
         self._on_change()
 
     def set(self, name: str, text: str | None, is_local: bool = False) -> None:
-        """Runs SET, or SET LOCAL if the value `is_local`. A `text` of None resets the setting. Raises BadRequest."""
+        """Runs SET, or SET LOCAL if the value `is_local`. A `text` of None resets the setting.
+
+        Raises BadRequest or TooLarge.
+        """
         # A reset validates the current value, so that an unknown or fixed setting is refused as it is for SET.
         checked_text = self[name] if text is None and name in self else text or ""
         value = validate(name, checked_text, self)

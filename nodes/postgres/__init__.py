@@ -3,7 +3,7 @@ and evaluates those that the shards cannot (docs/architecture/8-sql.md).
 
 The code in these folders runs in worker processes, except for `server/`. A *task* is a struct that the node sends to a
 worker, which calls its `run`. An *entry* is an object of the store's catalog, such as a table, an index or a view.
-Docstrings name files relative to this package. A part imports only those below it in this table.
+Docstrings name a file in another folder relative to this package. A part imports only those below it in this table.
 
 | part | what it does |
 |---|---|

@@ -3,9 +3,11 @@
 Rows go in by COPY, and come back by a SELECT that also computes their keys in the store's indexes. A table without a
 usable primary key has a *hidden key* in the store. PostgreSQL does not have that column, so it is put back here.
 
-*Invariant*: loading never validates a stored row. It may have aged, passed its CHECK in another time zone, or be too
-long for an index that did not see it. COPY always applies these *rules* (CHECKs, domains and indexes), so they are
-suspended where that matters.
+A table's *rules* are its CHECKs, its domains and its indexes. A stored row may break one: its CHECK may depend on the
+date or the time zone, or it may be too long for an index that never saw it. COPY always applies the rules. So callers
+suspend them (`suspend_rules_sql`), either at once or after a first attempt has failed.
+
+A *ctid* is the place of a row's version in PostgreSQL's table. An update gives the row a new one.
 """
 
 from __future__ import annotations
@@ -156,7 +158,7 @@ def _act_as_owner_sql(sql_name: str) -> str:
 
 
 def changes_catalog(table: TableDef) -> bool:
-    """Returns whether `copy_in` may leave dead rows in PostgreSQL's catalogs."""
+    """Returns whether `copy_in` may leave dead rows in PostgreSQL's catalogs, which count towards their next VACUUM."""
     return table.is_materialized_view or (table.calls_routine and any(column.is_generated for column in table.columns))
 
 
@@ -204,6 +206,7 @@ def refuse_unreadable(connection: PostgresConnection, table: TableDef) -> None:
     """Raises NotSupported for a value that PostgreSQL prints but does not read, such as an overloaded REGPROC, and
     for the REGROLE of a role that may be dropped or renamed."""
     for column in (table.columns[at] for at in table.visible):
+        # The ids of the store's users and groups begin at ADMIN.
         if column.type.startswith("REGROLE") and connection.rows(
             f"SELECT 1 FROM {table.sql_name} WHERE {ADMIN} <= ANY(ARRAY[{quote(column.name)}]::oid[]) LIMIT 1"
         ):
@@ -216,7 +219,9 @@ def refuse_unreadable(connection: PostgresConnection, table: TableDef) -> None:
 
 
 def refuse_unstable(database: EmbeddedDatabase, table: TableDef) -> None:
-    """Raises NotSupported if a deferred trigger would see other values in a generated column."""
+    """Raises NotSupported if one of the table's generated columns does not get the same value when it is computed
+    again. A deferred trigger would then see other values than those that were stored.
+    """
     if database.connection.is_watched and any(column.is_generated for column in table.columns):
         database.connection.run(f"CALL txstore_refuse_unstable({quote_literal(table.sql_name)})")
 
@@ -300,6 +305,7 @@ def _may_run_code(index: TableDef) -> bool:
     """
     detail = indexes.detail_of(index)
     has_cast = any(")::" in sql for sql in (detail.condition, *[key.expression for key in detail.keys]))
+    # Names that end with a dot are schemas. Any other dependency besides the table may be a domain.
     return index.calls_routine or (has_cast and not all(name.endswith(".") for name in index.depends_on[1:]))
 
 
@@ -387,6 +393,7 @@ def is_same(copy: TableDef, fetched: list[FetchedRow], stored: Sequence[Row]) ->
     """
     if copy.origin is None or copy.origin.columns is None:
         return False
+    # `origin.columns` has the old position of each column, or -1 for a new one.
     positions = list(zip(copy.origin.columns, copy.columns, strict=True))
     visible = copy.visible
     expected = [[column.missing_value if at < 0 else row[at] for at, column in positions] for row in stored]

@@ -58,11 +58,13 @@ class _WorkerState:
         self.catalogs = Catalogs()
         self._open: dict[tuple[str, str], EmbeddedDatabase] = {}  # by name and suffix, the least recently used first
         self.plans = PlanCache()
-        self._planned_for: tuple[Evaluator, int, int] | None = None  # the store, `catalog_ts` and the layer
+        self._planned_for: tuple[Evaluator, int, int] | None = None  # the store, `catalog_ts` and version of `plans`
 
     @contextmanager
     def maintenance(self) -> Iterator[None]:
-        """Marks work that is not the fault of the task's user."""
+        """Tells the node that the enclosed work, such as connecting or loading entries, serves later tasks too, and so
+        is not the fault of this task's user.
+        """
         self.on_maintenance(True)
         try:
             yield
@@ -103,6 +105,7 @@ class _WorkerState:
         try:
             catalog = self.read_catalogs(evaluator, 0).of(context, NO_LAYER)
             detail = database_def(catalog.entries.database)
+            # After a change of the catalog, another worker may have dropped types that this session still knows.
             if self.connected(detail).revision not in (None, catalog.revision):
                 self.disconnect()
             self.connected(detail).read_loaded()
@@ -239,7 +242,8 @@ class PlanStatements(msgspec.Struct, array_like=True, tag="plan"):
 
     def run(self, evaluator: Evaluator) -> PreparedRequest:
         plans: dict[int, msgspec.Raw] = {}
-        firsts: dict[Any, tuple[int, Binder]] = {}  # the first statement with each key, and its plan
+        # For each `PlanKey`, which begins with the text, this has the number of its first statement and its plan.
+        firsts: dict[Any, tuple[int, Binder]] = {}
         same_plan_as: dict[int, int] = {}
         planned_bytes = 0
 

@@ -53,7 +53,11 @@ class EventKind(StrEnum):
 
 
 class RequestCounters:
-    """Counts this gateway's commits, aborts and reads, in total and for each recent second."""
+    """Counts this gateway's commits, aborts and reads, in total and for each recent second.
+
+    `totals` is indexed by `Tally`, and lacks the current second until `roll` closes it. `outcomes`, `durations` and
+    `lock_waits` serve the metrics.
+    """
 
     def __init__(self) -> None:
         self.totals = [0, 0, 0]
@@ -116,7 +120,9 @@ class EventLog:
 
 
 def merged_series(series: Iterable[list[list[int]]]) -> list[list[int]]:
-    """Sums the series of all nodes, up to the last second that every node has completed."""
+    """Sums the nodes' results of `RequestCounters.series`, up to the last second that every node has completed. A later
+    second would lack some nodes, and look like a drop in throughput.
+    """
     nonempty = [node_series for node_series in series if node_series]
     if not nonempty:
         return []
@@ -129,7 +135,11 @@ def merged_series(series: Iterable[list[list[int]]]) -> list[list[int]]:
 
 
 def merged_events(events: dict[int, list[dict[str, Any]]]) -> list[dict[str, Any]]:
-    """Merges the events of several nodes, newest first. `seen_by` lists the nodes that saw one within SAME_EVENT_MS."""
+    """Merges the events of several nodes, which are given by node number, and returns the newest first.
+
+    Equal events that different nodes saw within SAME_EVENT_MS become one, whose `seen_by` lists those nodes. So if n3
+    fails, "n3 lost" appears once, seen by [1, 2].
+    """
     in_order = sorted(
         ({**event, "seen_by": [node]} for node, node_events in events.items() for event in node_events),
         key=lambda event: (event["at_ms"], event["seen_by"]),

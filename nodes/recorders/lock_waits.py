@@ -67,10 +67,13 @@ class LockWaits:
                 del self._blockers[txn]
 
     def longest_blocking(self, participant: Participant) -> tuple[float, int]:
-        """Returns for how many seconds the oldest waiter's blocker has made others wait, and the id of the table.
+        """Returns for how many seconds the oldest waiter's blocker has made others wait, and the id of the contested
+        table.
 
-        The time includes earlier waiters that have given up. The result is (0, 0) if nobody waits."""
+        The time includes earlier waiters that have given up. The result is (0, 0) if nobody waits for a lock.
+        """
         for txn, since_ms in self.waiters.items():
+            # This is (blocking transaction, (table id, key)), or None. The oldest waiter comes first in `waiters`.
             blocker = participant.locks.blocker_of(txn)
             if blocker is not None:
                 blocking_txn = blocker[0]
@@ -87,7 +90,9 @@ class LockWaits:
 
 
 def _waiting_statement(machine: StateMachine, txn: bytes, resource: object) -> int:
-    """Returns the statement that planned the wanted lock, or else the transaction's first one on this shard."""
+    """Returns the index of the statement that planned the lock on `resource`, or else of the transaction's first one on
+    this shard.
+    """
     participant = participant_of(machine)
     fragments = participant.active[txn].fragments if participant and txn in participant.active else []
     for fragment in fragments:

@@ -43,9 +43,11 @@ STATEMENT_CHARACTERS = 2_000
 PARAMS_KEPT = 40
 STEPS_KEPT = 200
 DISTINCT_KEPT = 200  # sequences of statement texts whose last commit stays on record
-DECISION_INSERT = "INSERT INTO txstore_decisions"  # the in-doubt page links to these while a database is down
+# A transaction that ends with this statement decides a distributed transaction over other databases. Its record is kept
+# longer, because that transaction stays in doubt for as long as one of those databases is down.
+DECISION_INSERT = "INSERT INTO txstore_decisions"
 NOTABLE_KEPT = 16  # attempts that wait for their steps to be fetched
-NOTABLE_AFTER_US = 1_000_000  # this long after its end, the shards have finished an attempt too
+NOTABLE_AFTER_US = 1_000_000  # the fetch waits this long after an attempt's end, so that the shards have finished it
 
 # This says in words why a shard has refused an attempt.
 CAUSES = {
@@ -91,7 +93,7 @@ class AttemptRecord:
         self.code = self.cause = ""
         self.retried_as = b""
         self.statements: list[tuple[str, tuple[type, ...]]] = []
-        self.plans: dict[int, str] = {}  # the outlines, by the position in `statements`
+        self.plans: dict[int, str] = {}  # the plans as short texts, by the position in `statements`
         self.search_text = ""  # the first search fills it, because lowering a text that is not ASCII is slow
         self.steps: list[Event] = []
         self.remote_steps: list[TraceStep] = []
@@ -114,7 +116,9 @@ class AttemptRecord:
         return pattern.search(self.search_text) is not None
 
     def add_statements(self, statements: Iterable[Statement]) -> None:
-        """Records statement texts. An interactive transaction calls it for each request."""
+        """Records the statements' texts and the types of their parameters. Beyond STATEMENTS_KEPT, it only counts them
+        in `omitted`. An interactive transaction calls it for each request.
+        """
         self.search_text = ""
         for statement in statements:
             if len(self.statements) >= STATEMENTS_KEPT:
@@ -209,10 +213,10 @@ class TraceRecorder:
         return record
 
     def _retire(self, record: AttemptRecord) -> None:
-        """Drops a record from the newest, but keeps the last commit of each sequence of statement texts.
+        """Drops a record from the newest, but keeps the last commit of each distinct sequence of statement texts.
 
-        An application repeats only a few such sequences, so a change that somebody made by hand stays on record under
-        load.
+        An application repeats only a few such sequences. So a rare transaction, such as a change by hand, stays on
+        record even when load has displaced it from the newest.
         """
         del self._records[record.txn]
         if record.commit_ts:
@@ -232,6 +236,7 @@ class TraceRecorder:
         record.code = code
         record.cause = cause
         record.steps.append((now, TraceEvent.ANSWERED, record.txn, "", state))
+        # The store's own periodic work competes for the list of slow attempts only if it took a second or more.
         is_routine = now - record.begun_us < NOTABLE_AFTER_US and record in self._routine
         is_slow = not is_routine and self._slow.offer(now, now - record.begun_us, record)
         if state == TxnState.ABORTED:
@@ -331,6 +336,7 @@ class SlowLog:
     """Keeps the slowest attempts of the current and the previous hour of activity."""
 
     def __init__(self) -> None:
+        # A min-heap of (duration in µs, serial number, record), so the fastest one is displaced first.
         self._heap: list[tuple[int, int, AttemptRecord]] = []
         self._previous: list[tuple[int, int, AttemptRecord]] = []
         self._rotates_at_us = 0

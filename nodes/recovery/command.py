@@ -90,7 +90,7 @@ class Recovery:
             raise Unrecoverable("it has no data of a cluster")
         identity: ClusterIdentity = own_records[ClusterIdentity]
         with closing(SqliteStores(data / files.REBUILDING / "engines", open_store)) as stores:
-            check_upgradable(own_records, data / files.REBUILDING / "engines")  # superseded stores are deleted by now
+            check_upgradable(own_records, data / files.REBUILDING / "engines")  # SqliteStores has deleted stale files
             survivor = Survivor(
                 self._config.node, identity, own_records.get(RecoveryPoint, RecoveryPoint()), records, stores
             )
@@ -114,7 +114,8 @@ class Recovery:
     def _check_silent(self, survivor: Survivor, identity: ClusterIdentity) -> None:
         """Raises Refused if any other node of the cluster still answers, or if the cluster was already rebuilt.
 
-        Even a node that makes no majority with this one may have one with nodes that this one never heard of.
+        One answering node is enough, even if the two are no majority. It may form a majority with nodes that joined
+        without this one's knowledge, and the old cluster would then run beside the rebuilt one.
         """
         joined = {descriptor.node: (descriptor.host, descriptor.port) for descriptor in survivor.membership.joined}
         addresses = self._config.nodes | joined | self._config.joined
@@ -136,7 +137,11 @@ class Recovery:
                 )
 
     def _report(self, survivor: Survivor, lost: dict[bytes, int], archive: str) -> Path:
-        """Prints and saves what will be lost. Returns where the old data will be."""
+        """Prints what will be lost, and saves it in the folder `archive`, which will also get the old data. Returns
+        that folder's final path.
+
+        `lost` maps transaction ids to their commit timestamps, or to 0 if the outcome is unknown.
+        """
         # The commits come first, by timestamp, and then the transactions whose outcome is unknown (0).
         ordered = sorted(lost, key=lambda txn: (not lost[txn], lost[txn], txn))
         lines = [f"{ids.to_text(txn)}  {_time(lost[txn]) if lost[txn] else 'outcome unknown'}" for txn in ordered]

@@ -6,7 +6,8 @@ The node's folder may be a mount point, so everything happens inside it. One sub
     rebuilt      is complete and confirmed; the old files are being moved into its `before-recovery-…`
     installing   has all old files; its contents are being moved up
 
-*Invariant*: the old files are never changed or deleted. A node does not start while one of the last two names exists.
+*Invariant*: the old files are only moved, and never changed or deleted. A node does not start while one of the last two
+names exists.
 """
 
 from __future__ import annotations
@@ -32,6 +33,7 @@ def _node_files(folder: Path) -> list[Path]:
 
 
 def _journal_files(folder: Path) -> list[Path]:
+    """Returns the journal's segments, and the marker file that names the newest one (nodes/storage/journal.py)."""
     return sorted([*folder.glob("segment-*"), *folder.glob("begun-*")])
 
 
@@ -57,7 +59,7 @@ def write_journal(data: Path, records: list[bytes]) -> None:
     """Writes a new journal with these records in `rebuilding`. Raises OSError unless they are durable."""
     failures: list[BaseException] = []
     with closing(Journal(data / REBUILDING, on_durable=lambda _: None, on_failure=failures.append)) as journal:
-        list(journal.replay())
+        list(journal.replay())  # a journal must be replayed before it is written, even an empty one
         journal.append(records)
         ticket = journal.submit()
     if journal.durable < ticket:
@@ -72,7 +74,9 @@ def discard(data: Path) -> None:
 
 
 def commit(data: Path) -> None:
-    """Makes the recovery final. `rebuilding` must have a folder for the old files."""
+    """Makes the recovery final: it syncs `rebuilding`, and renames it to `rebuilt`. The caller must have created the
+    folder `before-recovery-…` in it, and calls `install` next.
+    """
     _sync([*(data / REBUILDING).rglob("*"), data / REBUILDING])
     _move(data / REBUILDING, data / REBUILT)
 

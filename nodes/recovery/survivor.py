@@ -106,6 +106,7 @@ class StoppedReplica:
         self.node = node
         self.name = name
         self._added_at = first.slot
+        # The log of a split's child begins after CHILD_BASE_SLOT (see `with_child_base` in nodes/replicas/driver.py).
         self.records = [Compacted(CHILD_BASE_SLOT, 0), *records] if first.slot == CHILD_BASE_SLOT else records
         self.store = cast(SqliteStore, stores.open(name))
         self.configuration = newer(self.store.configuration or first, first)
@@ -116,7 +117,10 @@ class StoppedReplica:
         return LogPosition(self.store.applied, self.store.epoch)
 
     def catch_up(self, slot: int) -> None:
-        """Applies the entries up to a slot that is chosen and durable here."""
+        """Applies the entries up to a slot that is chosen and durable here, and keeps the later ones in `tail`. Raises
+        Unrecoverable if the store and the log do not reach that slot.
+        """
+        # The replica was removed and added again after the point, so its log lacks the entries up to `slot`.
         if self.store.applied < slot < self._added_at:
             raise Unrecoverable(f"its replica of {self.name} has lost its store in a move")
         is_shard = isinstance(self.store, SqliteEngine)
@@ -165,7 +169,9 @@ class StoppedReplica:
             coordinator.flush()
 
     def restart_log(self, members: Members) -> list[bytes]:
-        """Applies new members, and returns the records of an empty log that begins after them."""
+        """Applies an entry that sets the new `members`, and returns the journal records of an empty log that begins
+        after it.
+        """
         slot = self.store.applied + 1
         epoch = self.store.epoch
         self._apply([Entry(slot, epoch, encode_members(members))])
@@ -272,6 +278,8 @@ class Survivor:
         if not self.ts:
             raise Unrecoverable("it has never been up to date in all groups at once")
         for name, engine in self._shards.items():
+            # Versions that ended up to `horizon` are deleted. That does no harm if the shard has no commit after the
+            # point.
             if name not in self._later and self.ts < min(engine.watermarks.horizon, engine.watermarks.largest_ts):
                 time = f"{ids.time_at(self.ts):%Y-%m-%d %H:%M:%S} UTC"
                 raise Unrecoverable(f"some groups are complete only up to {time}, and {name} keeps no history that old")
@@ -292,7 +300,8 @@ class Survivor:
     def _is_kept(self, txn: bytes) -> bool:
         """Returns whether the transaction is still committed after the rewind, and so is not lost.
 
-        A tail may have a late copy of an entry whose transaction had already committed.
+        A tail may have a late copy of an entry whose transaction had already committed. The outcome is at the commit
+        group or the anchor, which the id names (docs/reference/glossary.md).
         """
         return any(self._has_committed(group, txn) for group in (ids.commit_group_of(txn), ids.anchor_of(txn)))
 
@@ -313,7 +322,9 @@ class Survivor:
         yield from (entry.until for entry in self._tails() if isinstance(entry, ReserveTimestamps))
 
     def _sequence_rows(self) -> dict[int, list[list[int]]]:
-        """Returns the newest rows of each sequence, from the stores and from the tails of the logs."""
+        """Maps each sequence's id to its newest rows, from the stores and from the tails of the logs. A row is [id,
+        last value, is called] (nodes/sql/sequences.py).
+        """
         rows: dict[int, list[list[int]]] = {}
         for engine in [store for name, store in self._shards.items() if ids.group_code(name) not in self._splits]:
             for sequence in [
@@ -343,14 +354,18 @@ class Survivor:
 
 
 def _advance_sequence(engine: SqliteEngine, sequence: TableDef, drawn: list[list[int]], skipped: int, ts: int) -> None:
-    """Commits a sequence's furthest known state at `ts`, plus `skipped` values but at most a hundredth of those left.
+    """Moves a sequence past all values that may have been handed out, and commits that at `ts`.
 
-    `drawn` has the sequence's rows from before the rewind.
+    It takes the furthest state among the rewound row and `drawn`, the rows from before the rewind (see
+    `_sequence_rows`). Then it skips `skipped` values, but at most a hundredth of those left, so that a small sequence
+    is not used up.
     """
+    # This has one row (commit timestamp, id, last value, is called), or none if the sequence was never used.
     current = rewind.current_rows(engine, sequence)
     state = sequences.from_row(current[0][2:]) if current else sequences.initial(sequence)
     for later in (sequences.from_row(row[1:]) for row in drawn):
         state = sequences.after(sequence, state, max(0, sequences.distance(sequence, state, later)))
+    # `after` stops at the end of the sequence, so this counts the values that are left.
     left = sequences.distance(sequence, state, sequences.after(sequence, state, 1 << 64))
     row = [sequence.id, *sequences.to_row(sequences.after(sequence, state, min(skipped, left // 100)))]
     engine.begin()

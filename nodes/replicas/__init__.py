@@ -1,4 +1,5 @@
 """Runs a node's replicas, and carries out what their state machines decide.
 
-Start with `driver.py`. The other modules are jobs that the driver or one of its replicas owns, and calls on each tick.
+Start with `driver.py`. Most other modules are background jobs that the driver or one of its replicas owns, and calls on
+each tick (50 ms).
 """

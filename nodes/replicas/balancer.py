@@ -1,7 +1,11 @@
 """Runs the balancer on the leader of `s0`: collects the nodes' reports, logs its decisions, and answers operators.
 
-nodes/core/balancer/ makes all decisions. Everything here is in memory, and a new leader learns it again in seconds.
-*Invariant*: an order is confirmed only once the chosen members of `s0` reflect it.
+nodes/core/balancer/ makes all decisions. They are logged as a change of the `Members` of `s0`, whose field `membership`
+holds the cluster's nodes, the settings and the running moves. The leaders of the groups then carry out the moves
+(mover.py). Everything else here is in memory, and a new leader learns it again from the nodes' reports (reporter.py).
+
+*Invariant*: an operator's order, such as a move or the removal of a node, is confirmed only once `s0` has chosen
+members that reflect it.
 """
 
 from __future__ import annotations
@@ -64,6 +68,7 @@ class Balancer:
         """Answers the waiting requests, and makes a round of decisions if one is due."""
         group = self._driver.groups.get(ids.group_code(SYSTEM_SHARD))
         now = self._driver.now
+        # Only a leader with the newest membership acts. A dropped request is repeated by its gateway.
         if group is None or not group.served_epoch or group.configuration.slot < self._placement.membership_slot:
             self._requests.clear()
             return
@@ -111,7 +116,9 @@ class Balancer:
     # -- the cluster's state
 
     def _watch_nodes(self) -> bool:
-        """Notes which nodes are up. Returns False while a connected one has had no time for its first report."""
+        """Notes which nodes are up. Returns False while a connected one has had no time for its first report, because a
+        decision would then take it for down.
+        """
         driver = self._driver
         now = self._driver.now
         nodes = self._placement.nodes()
@@ -133,8 +140,8 @@ class Balancer:
         return leaders
 
     def _measure_loads(self) -> None:
-        """Updates the moving average of each group's load, and notes the hot groups. One without a leader keeps its
-        load.
+        """Updates the moving average of each group's load, and notes since when each has been *hot*, which is above the
+        setting `split_load` (0: no limit). A group without a leader keeps its load.
         """
         now = self._driver.now
         limit = self._placement.membership.settings.split_load
@@ -143,6 +150,7 @@ class Balancer:
             before = self._loads.get(name, float(report.load))
             self._loads[name] = before + weight * (report.load - before)
         hot = [name for name, load in self._loads.items() if 0 < limit < load]
+        # A group that has just become hot gets `now - 1`, because a `hot_ms` of 0 means that it is not hot.
         self._hot_since = {name: self._hot_since.get(name, now - 1) for name in hot}
 
     def state(self, system: Replica) -> ClusterState:

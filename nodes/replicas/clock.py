@@ -4,7 +4,7 @@ If the wall clock is set back, this clock runs at half speed until the two agree
 still, and "five seconds ago" remains a recent moment. If the wall clock is set forward, this clock follows at once.
 Retention periods do not use it (nodes/core/txn/retention.py).
 
-*Invariant*: this clock never goes back. It is read once per tick, and reports each jump of the wall clock.
+*Invariant*: this clock never goes back. It is read once per tick, and reports jumps of JUMP_MS or more.
 """
 
 from __future__ import annotations
@@ -27,10 +27,14 @@ class SlewingClock:
         self._on_jump = on_jump
         self._monotonic_ms = env.monotonic_ms()
         self.last_ms = env.clock_ms()
+        # The wall clock minus the monotonic one. Apart from drift, it changes only when the wall clock is set.
         self._offset_ms = self.last_ms - self._monotonic_ms
 
     def read_ms(self) -> int:
-        """Returns the approximate number of milliseconds since 1970."""
+        """Returns the approximate number of milliseconds since 1970.
+
+        For example, if the wall clock is set back by 10 s, this one agrees with it again 20 s later.
+        """
         monotonic_ms = self._env.monotonic_ms()
         wall_ms = self._env.clock_ms()
         self.last_ms = max(wall_ms, self.last_ms + (monotonic_ms - self._monotonic_ms) // 2)

@@ -4,9 +4,12 @@ A log is compacted when it is long or idle, or when it keeps old journal segment
 one store at a time. Then the log drops its entries, except some for replicas that are slightly behind. A leader keeps
 more, within limits, for a replica that is further behind.
 
-A segment is released once all logs have dropped its entries and rewritten their remaining state (terms, promises,
-bases). A small log, or one that cannot apply its entries, is rewritten completely instead. A *boundary* records how far
-each log reached when a segment began. Boundaries are journalled, so they survive a restart.
+The logs of all groups share the journal, whose files are *segments*. A segment is released once all logs have dropped
+its entries, and have journalled their remaining state again (term, promise, first slot). A small log, or one that has
+blocked the release for too long, is instead *rewritten*: it journals its entries again too.
+
+A *boundary* records how far each log reached when a segment began. A log *pins* a boundary while it still has an entry
+up to that slot. Boundaries are journalled, so they survive a restart.
 
 *Invariants*: an entry leaves the log and the journal only after the store has confirmed its slot as durable. A segment
 is released only after the records that replace it are durable. See docs/architecture/2-wire-and-journal.md.
@@ -90,8 +93,12 @@ class Compaction:
         return group.synced_slot >= slot
 
     def _has_unsynced_spills(self, group: Replica) -> bool:
-        """Returns whether the store needs a sync because of a large transaction. Otherwise SQLite would checkpoint its
-        many pages on the event loop (measured: 80 ms for each shard, and all shards at about the same time)."""
+        """Returns whether the store needs a sync because a large transaction has spilled its uncommitted writes into
+        it.
+
+        The sync runs in a thread. Without it, SQLite would checkpoint those many pages on the event loop (measured: 80
+        ms for each shard, and all shards at about the same time).
+        """
         if not isinstance(group.machine, Shard) or not group.machine.state.spilled:
             return False
         return group.applied_slot > group.synced_slot and self.driver.now - group.sync_begun_at >= CHECK_TICKS
@@ -100,7 +107,8 @@ class Compaction:
         """Returns how many applied entries the log should keep, or None if no compaction is due."""
         constants = self.driver.constants
         if self._blocks_journal(group):
-            # Drop only what the segment requires or is already durable, because under load a store always lags a bit.
+            # Drop the entries of the oldest segments, and those that the store already has durably. A target nearer to
+            # the applied slot might never be met, because under load the synced slot always lags a little.
             return max(0, group.applied_slot - max(group.synced_slot, self._boundaries[0].slots[group.code]))
         if retained >= constants.compact_entries:
             return constants.kept_entries
@@ -111,7 +119,12 @@ class Compaction:
         return None
 
     def _slowest_slot(self, group: Replica, retained: int) -> int:
-        """Returns the slot after which a leader keeps entries for its slowest replica, unless they are too many."""
+        """Returns the last slot that may be dropped without leaving a peer behind.
+
+        A leader keeps the entries after a store copy in transit, or else those that its slowest replica lacks. It gives
+        up on that replica, and returns the applied slot, if the journal needs the space or the log is too long.
+        `retained` counts the applied entries in the log.
+        """
         threshold = self.driver.constants.compact_entries
         if (snapshot_slot := self._snapshot_slot(group)) is not None:
             return snapshot_slot
@@ -144,6 +157,7 @@ class Compaction:
                 group.fail_if_damaged(store, error)
             elif store is group.store and not group.stopped:
                 group.synced_slot = max(group.synced_slot, slot or 0)
+            # Another store may be waiting for its sync. After a failure, the next regular check tries again.
             if slot:
                 self._check_logs()
 
@@ -167,6 +181,7 @@ class Compaction:
         return self._is_long() and self._pins(group, self._boundaries[0])
 
     def _is_long(self) -> bool:
+        """Returns whether the journal has more full segments than `journal_segments`."""
         return len(self._boundaries) > self.driver.constants.journal_segments
 
     def _choose_segments(self) -> None:

@@ -10,8 +10,11 @@
 Checksums detect pages that changed on the disk. This comparison detects the rest: lost writes, and pages that changed
 in memory or in the write-ahead log. It also reads every page of the tables from time to time.
 
+A *part* is a run of consecutive rows, and its *digest* is their hash. A timestamp is *closed* as of a slot if the log
+up to that slot has every commit at or below it. So all replicas that have applied the slot must see the same rows.
+
 *Invariant*: a replica counts as different only if a majority of the voters agrees on another digest of the same rows.
-Each of these has the slot in its file and can write, so a complete store can replace the one that is given up.
+A voter answers only if its file has the slot and its disk has room, so that a sound store can replace the damaged one.
 Without a majority, the leader only logs the disagreement.
 *Left out*: the stores of coordinator groups, and a shard's records of transactions.
 """
@@ -30,7 +33,7 @@ from nodes.sql.schema import UNCOMMITTED, TableDef
 from txstore.errors import StoreDamaged, StoreError
 
 INTERVAL_TICKS = 200
-STAGGER_TICKS = 23  # between two shards, so that one worker serves all and the others can end
+STAGGER_TICKS = 23  # shifts the shards' checks against each other, so that one worker process suffices for all
 IDLE_PARTS = 12  # a node reads about this many parts of idle shards in an interval
 MAX_IDLE_INTERVALS = 12  # less than half the time after which the check `replica_lag` warns
 MAX_TABLES = 100  # limits the tables in one part, because many tables have no rows
@@ -108,14 +111,15 @@ class ConsistencyChecker:
         if not isinstance(machine, Shard) or machine.leadership is None:
             return
         self._count += 1
+        # The epoch in the upper bits keeps the ids of different leaders apart.
         self._request_id = request_id = group.served_epoch << 32 | self._count
-        first, after = self._next
+        first_table, after = self._next
         engine = cast(Engine, group.store)
         # A definition that is not committed is left out, because a replica may undo it before it reads.
         tables = [
-            table for table in engine.tables() if table.id >= first and engine.defined_at(table.id) != UNCOMMITTED
+            table for table in engine.tables() if table.id >= first_table and engine.defined_at(table.id) != UNCOMMITTED
         ]
-        self._tables = [_range_of(table, after if table.id == first else []) for table in tables[:MAX_TABLES]]
+        self._tables = [_range_of(table, after if table.id == first_table else []) for table in tables[:MAX_TABLES]]
 
         def closed(ts: int, slot: int) -> None:
             for node in group.configuration.members.voters:
@@ -163,7 +167,8 @@ class ConsistencyChecker:
         group = self._group
         self._pending = None
         group.flush()
-        # A blocked flush leaves the file behind the log. And a full node could neither send a store nor receive one.
+        # The worker reads the file, which lacks the slot if the flush was blocked. A node with a full disk (`refusal`)
+        # stays out, because it could neither send a copy of its store nor receive one.
         if group.stop_reason or group.store.applied < message.slot or group.refusal:
             return
 
@@ -176,6 +181,7 @@ class ConsistencyChecker:
 
 
 def _range_of(table: TableDef, after: list[Any]) -> TableRange:
+    """Describes the rows of `table` whose primary key follows `after` ([]: all rows), by their names in SQLite."""
     keys = [table.columns[index].physical for index in table.primary_key]
     columns = [column.physical for column in table.columns if column.physical not in keys]
     return TableRange(table.id, table.physical, columns, keys, after)

@@ -1,7 +1,8 @@
 """Answers late messages to a shard that has split and was then deleted (docs/architecture/21-splits.md).
 
-No replica of such a shard is left, so each node answers its own messages. The timestamp of the split is all that it
-needs: an older transaction's outcome has expired, and a younger one never ran there.
+No replica of such a shard is left, so the router sends its messages to the sender's own node, which answers them here.
+The timestamp of the split is all that it needs. A transaction whose id is older may have committed there, and its
+outcome has expired. One whose id is younger never ran there, because the shard took no more work.
 """
 
 from __future__ import annotations
@@ -19,8 +20,8 @@ from txstore.protocol.requests import TxnState
 def answer(node: LocalNode, shard: str, split_ts: int, sender: int, message: Any) -> None:
     """Answers a message in place of the deleted `shard`, which had split at `split_ts`.
 
-    The shard had ended all its transactions before the split, so a commit only needs its acknowledgement. It has
-    forgotten their outcomes.
+    The shard had ended all its transactions before the split. So if a coordinator repeats the outcome of a commit, the
+    shard has already applied it, and only the acknowledgement is missing.
     """
     if isinstance(message, messages.Outcome) and message.commit:
         node.to_leader(message.commit_group, messages.Acknowledge([message.txn], shard))

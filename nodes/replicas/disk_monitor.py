@@ -29,8 +29,10 @@ class DiskMonitor:
         self._since = 0  # the tick at which the problem began or ended
 
     def update(self, error: str) -> None:
-        """Updates the state. `error` is the problem of the node's reserve or journal; if it is "", that of any store
-        counts.
+        """Starts or stops refusing writes. The node calls it several times a second.
+
+        `error` is the problem of the node's disk reserve or journal, or "". If they have none, a running replica's
+        store may still have one.
         """
         driver = self._driver
         error = error or next(
@@ -51,8 +53,10 @@ class DiskMonitor:
         self.write_error = error
 
     def _refusal(self, error: str) -> ErrorInfo:
-        """Returns the error for writes. It lets clients retry at once while another node may take over, and later asks
-        them to wait.
+        """Returns the error for writes.
+
+        For HAND_OVER_TICKS, clients may retry at once, because another node is probably taking over. After that, the
+        error has `retry_after_s`, which stops the client's own retries.
         """
         is_lasting = self._driver.now - self._since >= HAND_OVER_TICKS
         detail = {"retry_after_s": RETRY_AFTER_S} if is_lasting else {}

@@ -2,14 +2,17 @@
 
     make durable → send → apply → answer                                    (docs/architecture/7-node.md)
 
-Each turn of the event loop makes one journal submission for all groups, and one frame for each peer. The driver is
+Events only collect effects. A *turn*, which is one callback of the event loop, then carries them out together. It makes
+at most one journal submission for all groups, and sends the messages for each peer as one batch. The driver is
 synchronous and has no sockets. The node (nodes/runtime/node.py) or the simulator supplies network and journal.
 
 A *group* is one replicated log with its state machine: a shard (`s1`, or `s0` for the catalog and the membership) under
 Raft, or a coordinator group (`c1`) under Multi-Paxos. `Group` runs this node's replica of one, and `Driver` runs all of
 them. An *epoch* is a Raft term or a Paxos ballot, and a *slot* is a position in a log. To *drain* a log is to collect
 its pending effects: journal records, messages, chosen entries and confirmed reads. A *promise* is a message that
-relies on a record, such as a vote or an acknowledgement.
+relies on a record, such as a vote or an acknowledgement. A replica *serves* once it leads and has applied an entry of
+its own epoch, and with it all earlier ones.
+
 *Invariants*: a promise is sent only when the records of its drain and all earlier ones are durable. An attempt's id is
 sent to the client before any part of the attempt reaches a peer or the journal. A replica that cannot apply an entry
 stops, reports why, and is never driven again.
@@ -119,7 +122,8 @@ class Group:
     """Connects one replica's log with its state machine. It is the machine's `Host`, and applies the log's effects.
 
     A follower collects entries until the next tick, or until a local read needs them, because batches are cheaper. It
-    applies only one spill of a large transaction in each turn of the event loop, however far it is behind.
+    applies at most one *spill* (an entry with a large transaction's uncommitted writes) at a time, however far it is
+    behind, so that heartbeats get through in between.
 
     *Invariants*: the machine leads once the leader's first own entry is applied. When the log changes its epoch or
     leader, the machine stops leading before it sees another message. It proposes only in the epoch that it serves.
@@ -190,7 +194,9 @@ class Group:
 
     @property
     def preferred(self) -> int:
-        """Returns the node that should lead: the first voter that is not leaving the cluster."""
+        """Returns the node that should lead: the first voter that is not leaving the cluster, or the first of all if
+        all are leaving.
+        """
         leaving = self.driver.placement.membership.leaving
         voters = self.configuration.members.voters
         if not leaving:
@@ -216,6 +222,7 @@ class Group:
         self._mark_dirty()
 
     def is_confirmed_by(self, node: int, epoch: int) -> bool:
+        # This node and `node` must be a majority on their own, as two of three voters are.
         members = self.log.configuration.members
         return 0 < epoch == self.served_epoch and len({self.node, node}.intersection(members.voters)) >= members.quorum
 
@@ -380,7 +387,9 @@ class Group:
 
     @property
     def lacks_first_store(self) -> bool:
-        """Returns whether the store from a split would fit this replica's log."""
+        """Returns whether this replica has no store, and its log still begins where that of a split's child begins.
+        Only then can it use the store that a split builds (splitter.py).
+        """
         return self.log.needs_snapshot and self.log.first_slot == CHILD_BASE_SLOT + 1
 
     @property
@@ -395,7 +404,11 @@ class Group:
         return parent is not None and (parent.splitter.is_building or self.now < self._started_at + APPLY_SPLIT_TICKS)
 
     def begin_with(self, store: NewStore) -> None:
-        """Installs the store that a split has built. The parent's leader stands for election at once."""
+        """Installs the store that a split has built for this child.
+
+        The first voter, which led the parent, stands for election at once, so that the child takes writes without
+        waiting for an election timeout.
+        """
         self.transfer.install(store, 0)
         if not (self.stop_reason or self.leader) and self.configuration.members.voters[0] == self.node:
             cast(RaftReplica, self.log).campaign()
@@ -430,7 +443,9 @@ class Group:
         self._mark_dirty()
 
     def hand_over(self, to: int) -> None:
-        """Transfers the leadership when the open transactions have ended, if `to` can still take it then."""
+        """Transfers the leadership to `to` once the open transactions have ended, if `to` is still caught up then.
+        `transfer_leadership` does not wait for them.
+        """
         self.wake()
         self.machine.prepare_handover(lambda: self.transfer_leadership(to) if self.log.is_caught_up(to) else None)
 
@@ -510,7 +525,11 @@ class Group:
 
     @property
     def failure(self) -> str:
-        """Returns `stop_reason`, unless this replica waits for its first store after a split or a return."""
+        """Returns why the replica counts as failed in the status and the metrics, or "".
+
+        That is `stop_reason`, except that a new learner or a split's child has not failed while it waits for its first
+        store.
+        """
         is_joining = self.group != SYSTEM_SHARD and self.node in self.driver.placement.members(self.group).learners
         return self.stopped if (is_joining or self.is_new_child) and not self._damage else self.stop_reason
 
@@ -591,6 +610,7 @@ class Group:
             if len(waiting[end - 1].data) > LARGE_ENTRY_BYTES:
                 self.driver.followers_apply_at = self.driver.now + PAUSE_TICKS
         self._unapplied = waiting[end:]
+        # The rest is applied after the event loop has had its turn.
         if self._unapplied:
             self.driver.env.call_soon(self._apply_more)
         return waiting[:end]
@@ -630,8 +650,10 @@ class Group:
 
 
 def with_child_base(records: list[Any]) -> list[Any]:
-    """Returns a replica's journal records. If a split has made it, they first say that its log begins after
-    CHILD_BASE_SLOT.
+    """Returns a replica's journal records, ready for its log.
+
+    The log of a split's child begins after CHILD_BASE_SLOT, which stands for the rows that it inherits
+    (nodes/core/engine.py). The journal has only the ReplicaAdded for that, so a Compacted is put in front.
     """
     if any(isinstance(record, ReplicaAdded) and record.slot == CHILD_BASE_SLOT for record in records):
         records = [Compacted(CHILD_BASE_SLOT, 0), *records]
@@ -639,10 +661,10 @@ def with_child_base(records: list[Any]) -> list[Any]:
 
 
 class _AwaitingSync(NamedTuple):
-    """The effects of one turn that wait until the journal has synced `ticket`.
+    """The effects of one turn that wait until the journal has synced the submission with the number `ticket`.
 
-    `sends` has (node, group code, message). `write_seqs` has the logs to notify, each with its own number for the
-    write.
+    `sends` has (node, group code, message). `write_seqs` has the groups to notify, each with the number that its log
+    gave to the write. `callbacks` come from `Driver.persist` and from the compaction.
     """
 
     ticket: int
@@ -767,7 +789,7 @@ class Driver:
         self.placement.update_members(name, config)
         self.build_machine(group)
         self.quiescence.add(group)
-        self.quiescence.wake(self.placement.parent_of(name))  # it may have to build the store
+        self.quiescence.wake(self.placement.parent_of(name))  # the parent of a split may have to build this store
         self.groups[group.code] = group
         self.dirty[group] = None
         self.router.add_local(name, lambda: log.leader or self.router.leader_after(name, log.epoch))
@@ -999,7 +1021,7 @@ class Driver:
             self._records += states
             self._callbacks.append(self.compaction.on_durable)
         self._send_all()
-        self._submit()  # comes last, because the journal's thread would compete with this one
+        self._submit()  # comes last, because the journal's thread would compete with the sends for the GIL
         self._is_turn_due = False
         if rounds == MAX_ROUNDS:
             self.wake()  # a long chain of local messages must not monopolize the event loop
@@ -1033,13 +1055,15 @@ class Driver:
             self.gossip.on_request(sender, message)
             return
         group = self.groups.get(code)
+        # The shard has split, and was deleted afterwards.
         if group is None and (split_ts := self.placement.membership.deleted.get(code)):
             deleted_shards.answer(self, ids.group_name(code), split_ts, sender, message)
             return
         if group is None or group.stopped:
             if type(message) not in LOG_MESSAGES:
                 self.gossip.redirect(sender, ids.group_name(code))
-                if self.placement.is_joining(code):  # after a split, the redirect may well name this node again
+                # The replica is about to start and may become the leader, as after a split. So keep the message.
+                if self.placement.is_joining(code):
                     self._early.append((sender, code, message))
             return
         if type(message) in LOG_MESSAGES:

@@ -1,8 +1,9 @@
 """Passes the leaders' announcements on to the nodes that have missed them (decision 027).
 
-An announcement names a group's members and its leader (placement.py). A leader announces a change only once. So each
-node also sends a digest of its announcements to one peer after another. A peer whose digest differs answers with all of
-its own (anti-entropy). At rest that costs a node two small messages a second, however many groups and nodes there are.
+An announcement names a group's members and its leader (placement.py). Except in `s0`, a leader announces a change only
+once, and a node that is down misses it. So each node also sends a digest of its announcements to one peer after
+another. A peer whose digest differs answers with all of its own (anti-entropy). At rest, a node sends two small
+messages a second for this, however many groups and nodes there are.
 
 *Invariant*: an announcement is passed on unchanged, so its receiver can treat it like a late message of the leader.
 """
@@ -51,13 +52,16 @@ class Gossip:
                 self._driver.send(sender, group, announcement)
 
     def redirect(self, sender: int, group: str) -> None:
-        """Answers a message for a group without a running replica here. The sender repeats it at its next tick."""
+        """Answers a message for a group without a running replica here, with the group's announcement and its presumed
+        leader. The sender can then repeat the message at the right node.
+        """
         driver = self._driver
         if (announcement := self._placement.announcements().get(group)) is not None:
             driver.send(sender, group, announcement)
         driver.send(sender, GATEWAY, LeaderRedirect(b"", group, driver.router.leader_of(group)))
 
     def _digest(self) -> int:
+        """Returns a checksum of the version, which is (slot, epoch), of each group's newest announcement."""
         versions = sorted(
             [(group, announcement.version) for group, announcement in self._placement.announcements().items()]
         )

@@ -1,8 +1,8 @@
 """Starts a node's replicas from their journal records and their stores (docs/architecture/4-engine.md).
 
 A replica with a damaged store stops, rewrites its log to the journal, and restarts with an empty store. The log is
-sound, because the journal has its own checksums. If the log is complete, it is applied again. Otherwise the leader
-sends a copy of its store (snapshot_transfer.py).
+sound, because the journal has its own checksums. If the log still begins with the group's first entry, it is applied
+again. Otherwise the leader sends a copy of its store (snapshot_transfer.py).
 
 *Invariants*: no promise, vote or acknowledged entry is forgotten. A replica without a store neither stands for election
 nor leads (`ReplicatedLog.needs_snapshot`). A damaged file is deleted only after a sound store has replaced it.
@@ -56,7 +56,11 @@ class ReplicaLoader:
         self.driver.add_replica(name, store, records, damage)
 
     def rebuild(self, group: Replica) -> None:
-        """Restarts a replica that has stopped because its store is damaged."""
+        """Restarts a replica that has stopped because its store is damaged.
+
+        The whole log is journalled first, because the new replica starts from these records and takes them for durable.
+        The store is set aside once the last of them is synced.
+        """
         group.transfer.close()
         records = group.log.state_records(entries=True)
         *first, last = [encode_record((group.code, record)) for record in (LogReset(), *records)]

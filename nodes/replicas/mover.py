@@ -1,10 +1,12 @@
 """Carries out the balancer's moves in the groups that this node leads (docs/architecture/22-balancer.md).
 
-A leader compares its group's members with the goal in the cluster membership, and takes the one step that follows. It
-keeps no plan, so its successor continues in the same way.
+A *move* asks for a group's split, or names the voters that it should have. The running moves are part of the cluster's
+*membership*, which `s0` logs. A leader compares its group's members with that goal, and takes the one step that follows
+(`next_step` in nodes/core/membership.py). It keeps no plan, so its successor continues in the same way.
 
 *Invariants*: the voters change only if a majority of the new ones has a store and has caught up. A shard's members do
-not change while it splits. An older membership never undoes the work of a newer one.
+not change while it splits. An older membership never undoes the work of a newer one, because each change records the
+slot of the membership that caused it.
 """
 
 from __future__ import annotations
@@ -30,7 +32,7 @@ class Mover:
     def __init__(self, driver: LocalNode, placement: Placement) -> None:
         self._driver = driver
         self._placement = placement
-        self._handovers: dict[int, tuple[int, int]] = {}  # maps a move to its count of attempts, and the last tick
+        self._handovers: dict[int, tuple[int, int]] = {}  # move id -> (handovers tried, tick of the last)
 
     def tick(self) -> None:
         driver = self._driver
@@ -75,12 +77,16 @@ class Mover:
             self._hand_over(group, move, [goal[0]])
 
     def _must_hand_over_first(self, members: Members, step: Members, goal: tuple[int, ...]) -> bool:
-        """Returns whether the step would promote this leader's successor on the same host. That host would then have
-        two votes for as long as the handover waits for transactions."""
+        """Returns whether this leader should hand over before the `step`, because the step promotes its replacement on
+        the same host.
+
+        That host would otherwise have two votes for as long as the handover waits for transactions. This does not apply
+        if all voters of the goal are on this host.
+        """
         hosts = {node: self._placement.locality_of(node).host for node in step.voters}
-        neighbors = {node for node in hosts if hosts[node] == hosts[self._driver.node]}
-        is_promotion = not neighbors.issubset(members.voters)
-        return is_promotion and self._driver.node not in goal and not neighbors.issuperset(goal)
+        on_this_host = {node for node in hosts if hosts[node] == hosts[self._driver.node]}
+        is_promotion = not on_this_host.issubset(members.voters)
+        return is_promotion and self._driver.node not in goal and not on_this_host.issuperset(goal)
 
     def _hand_over(self, group: Replica, move: Move, successors: list[int]) -> None:
         """Hands the leadership to one of the `successors`. It tries them in turn, because one may fail to take over."""

@@ -3,8 +3,9 @@
 Each leader announces its group's members to all nodes, when it is new or a change is settled. A new member then
 starts a replica, a former member deletes its own, and every node updates its routing. mover.py changes the members.
 
-*Invariants*: a replica is started or deleted only after the journal has recorded that. It starts with an empty store.
-A deleted replica leaves a tombstone, from which the next one starts (decision 026).
+*Invariants*: the node joins a group, or deletes its store, only after the journal has recorded that. A replica that
+joins starts with an empty store. A deleted replica leaves a *tombstone*: a few records with its term and vote, or its
+promise. If the node returns to the group, it starts from these, and so cannot vote twice in one epoch (decision 026).
 An older membership entry never overrides a newer one.
 """
 
@@ -42,7 +43,7 @@ from nodes.replicas.interfaces import LocalNode, Replica
 from txstore.protocol import ids
 
 ANNOUNCE_TICKS = 100  # how often `s0` is announced again, and missed announcements are acted on
-INTRODUCE_TICKS = 20  # how often some groups without a leader repeat their members
+INTRODUCE_TICKS = 20  # the interval of `_introduce` and `_introduce_children`
 NO_MEMBERS = initial_configuration()
 _CHANGES = (ReplicaAdded, ReplicaRemoved)
 NEVER_AGAIN = 1 << 62  # exceeds every slot, so no late announcement starts the replica again
@@ -69,8 +70,8 @@ class Placement:
         self._announcements: dict[str, MembersAnnouncement] = {}
         self._joining: dict[int, ReplicaAdded] = {}  # the replicas that start once the journal has this record
         self._blocked: list[int] = []  # those of them whose stores could not be created
-        self.announced_count = 0  # it rises when this node begins to lead a group, or such a group has new members
-        self._connected_slot = 0  # the network knows the nodes that joined up to this slot of `s0`, chosen or not
+        self.announced_count = 0  # counts this node's own announcements; reporter.py reports early when it rises
+        self._connected_slot = 0  # the last membership entry of `s0`, chosen or not, that the network was given
 
     def local_groups(self, records: Mapping[int, Iterable[Any]]) -> Iterator[str]:
         """Yields the groups that have a replica on this node, according to the journal's `records` by group code.
@@ -182,7 +183,9 @@ class Placement:
         return code in self._joining or self._is_due_child(code)
 
     def on_retired(self, shard: int) -> None:
-        """Learns that a shard has split. Until its children's members are known, its own serve as a guess."""
+        """Learns that the shard with this number (0: none) has split, and so have its ancestors. Until its children's
+        members are known, its own voters serve as a guess.
+        """
         if not shard or shard in self.driver.shards.retired:
             return
         self.on_retired(self.driver.shards.parent_of(shard))
@@ -204,7 +207,8 @@ class Placement:
                     ids.group_name(child), Configuration(CHILD_BASE_SLOT, Members(members.split.voters))
                 )
                 driver.env.call_soon(partial(self._start_child, child))
-        for move in members.membership.moves:  # after a restart, nobody may be left to announce that group
+        # A move of a child proves that its parent has split. After a restart, no announcement may be left to say so.
+        for move in members.membership.moves:
             self.on_retired(self.parent_of(move.group))
         for shard in members.membership.deleted:
             self.on_retired(shard)
@@ -212,7 +216,9 @@ class Placement:
                 driver.env.call_soon(partial(self._delete, shard))
 
     def _is_due_child(self, code: int) -> bool:
-        """Returns whether this node is a first voter of a split's child, and has not started its replica yet."""
+        """Returns whether this node is one of the voters with which a split's child begins, and has not started its
+        replica yet.
+        """
         config = self._configs.get(ids.group_name(code), NO_MEMBERS)
         is_new = code not in self.driver.groups and code not in self.removed_at
         return is_new and config.slot == CHILD_BASE_SLOT and self.driver.node in config.members.voters
@@ -333,7 +339,11 @@ class Placement:
             self._on_left_out(group, message)
 
     def _on_left_out(self, group: Replica, message: MembersAnnouncement) -> None:
-        """Deletes the replica, unless the announcement is so old that this node may have been added again."""
+        """Deletes the replica, because the announcement does not list this node.
+
+        If the local log has entries beyond the announcement, this node may have been added again since. It then keeps
+        the replica, and asks for a fresh announcement.
+        """
         tombstone = group.log.tombstone(LogPosition(message.applied_slot, message.epoch))
         if tombstone is None:
             for node in message.members.voters:
@@ -354,7 +364,9 @@ class Placement:
         self._persist(code, partial(self._join, code))
 
     def _join(self, code: int) -> None:
-        """Starts a replica that the journal has. Without disk space or descriptors, a later tick tries again."""
+        """Starts a replica whose ReplicaAdded is durable. Without disk space or file descriptors, `_reconcile` tries
+        again later.
+        """
         try:
             if code not in self.driver.groups:
                 self.driver.join(code, [self._joining[code], *self._tombstones.get(code, ())])
@@ -400,6 +412,7 @@ def _after(record: Any, records: Iterable[Any]) -> list[Any]:
 
 
 def describe_members(members: Members) -> str:
+    """Formats members for the log, as in "n1, n2 (learning: n4)"."""
     voters = ", ".join(map(ids.node_name, members.voters))
     learners = ", ".join(map(ids.node_name, members.learners))
     return f"{voters} (learning: {learners})" if learners else voters

@@ -9,7 +9,7 @@ leader's partners are all other members. A replica wakes when
 - a partner drops its claim, falls silent or loses its connection, or a silent one returns.
 
 Its log then catches up on the time, so its timeouts end when they would have ended anyway. Every heartbeat repeats all
-claims, so the next one makes up for a lost, late or doubled one.
+claims, so the next one makes up for a lost, late or duplicated one.
 
 *Invariant*: a claim only moves timers. It chooses no entry and confirms no read, so safety does not depend on it.
 *Left out*: `s0` and the coordinator groups, whose number does not grow with the data.
@@ -38,7 +38,9 @@ class ClaimedRole(IntEnum):
 
 
 def claim_bit(code: int, role: ClaimedRole) -> int:
-    """Returns the bit of a heartbeat that claims `role` in the shard with this code."""
+    """Returns the bit of a heartbeat that claims `role` in the shard with this code. For `s3`, these are the bits 6
+    (leads) and 7 (follows).
+    """
     return 1 << (2 * code + role)
 
 
@@ -50,8 +52,8 @@ class _Peer:
         self.received = 0  # the claims in the peer's last heartbeat
         self.received_at = 0  # the tick of that heartbeat
         self.expected = 0  # quiescent replicas wake when one of these is missing
-        self.excused = 0  # quiescent leaders do without these, and wake when the peer returns
-        self.is_live = False
+        self.excused = 0  # those of replicas that quiesced while the peer was away, and wake on its return
+        self.is_live = False  # a heartbeat has arrived recently, and the connection has not been lost since
 
 
 class _Claim(NamedTuple):
@@ -181,6 +183,7 @@ class Quiescence:
             claim = _Claim(claim_bit(code, ClaimedRole.FOLLOWS), claim_bit(code, ClaimedRole.LEADS), (group.leader,))
         self._set_claim(code, claim)
         self._report_contacts(log, claim)
+        # A leader needs no claim from a member that is away, as long as the log allows it with the `live` ones.
         live = [node for node in claim.partners if self._peers[node].is_live]
         if all(self._peers[node].received & claim.answer for node in live) and log.may_quiesce(live):
             due = group.idle_until()

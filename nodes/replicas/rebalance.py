@@ -4,7 +4,8 @@ A replica that was elected while the preferred leader was away hands back once t
 almost caught up for a while. After a deliberate handover, by an operator or a node that is low on disk space, the
 leadership stays where it is until the preferred leader has been away, or the balancer moves the group.
 
-The wait doubles after each return, so a preferred leader that keeps stalling gets the group less and less often.
+The *preferred leader* is normally the group's first voter (`Group.preferred`). The wait doubles after each return, up
+to MAX_BACKOFF_FACTOR times the first. So a preferred leader that keeps stalling gets the group less and less often.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ class LeaderRebalancer:
     def __init__(self, after: int) -> None:
         self._after = self._wait = max(1, after)
         self._caught_up_ticks = 0  # how long the preferred leader has been caught up since it was last away
-        self._is_due = False  # the preferred leader was away, or this leadership did not begin with a handover
+        self._is_due = False  # whether to return the group at all; a deliberate handover leaves it False
 
     def begin(self, was_transferred: bool) -> None:
         """Starts a leadership. `was_transferred` means that another leader asked for it."""
@@ -38,7 +39,11 @@ class LeaderRebalancer:
         self._is_due = True
 
     def is_idle(self, is_active: bool) -> bool:
-        """Returns whether ticks change nothing while the preferred leader stays active, or stays away."""
+        """Returns whether `tick` would change nothing, so that the replica may quiesce (quiescence.py).
+
+        `is_active` says whether the preferred leader answers. If it does, no return must be due. If it does not, its
+        absence must already be noted.
+        """
         return not self._is_due if is_active else self._is_due and not self._caught_up_ticks
 
     def tick(self, is_active: bool, is_caught_up: bool) -> bool:

@@ -5,7 +5,7 @@ at a slot by promising that its log up to that slot has every commit at or below
 
 A log alone cannot tell an idle group from one in which this replica lags. So the node asks the leaders:
 
-    draw a timestamp ──> each shard closes it, or less ──> each coordinator group names its slot ──> RecoveryPoint
+    draw a timestamp ──> each shard closes it, or an earlier one ──> each coordinator names its slot ──> RecoveryPoint
 
 An answer counts once the local replica has applied its slot. The coordinator groups are asked only for a timestamp that
 all shards have closed, so their slots cover the decisions of all commits up to it. Only live shards are asked, because
@@ -28,8 +28,8 @@ from nodes.replicas.interfaces import LocalNode
 from nodes.sql.shard_map import ShardMap
 from txstore.protocol import ids
 
-POLL_TICKS = 10  # while there are commits above the point
-POLL_GROUPS = 32  # a poll wakes every shard, so each such number of groups adds one interval
+POLL_TICKS = 10  # the time between two polls while there are commits above the point
+POLL_GROUPS = 32  # a poll wakes every shard, so that time grows by POLL_TICKS for each 32 groups
 
 
 class RecoveryPoints:
@@ -110,7 +110,7 @@ class RecoveryPoints:
 
     def _poll(self, ts: int) -> None:
         self._is_drawing = False
-        self._asked_ts = self._point.ts  # the last request may have been lost
+        self._asked_ts = self._point.ts  # asks the coordinator groups again, in case a request was lost
         self._ask("s", ts)
 
     def _ask(self, kind: str, ts: int) -> None:
@@ -138,6 +138,7 @@ class RecoveryPoints:
         """Journals the point at `ts`, unless this node does not know the timestamp of some split yet."""
         driver = self._driver
         slots = {name: answer.slot for name, answer in self._closed.items()}
+        # A shard's number is also its group code. A retired shard's slot is recorded only if its split is applied here.
         splits = {shard: driver.placement.split_ts(shard) for shard in self._shards.retired}
         for group in [driver.groups[shard] for shard in splits if shard in driver.groups]:
             if isinstance(group.machine, Shard) and group.machine.state.split is not None:

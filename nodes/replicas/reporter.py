@@ -15,12 +15,14 @@ from txstore.errors import ReplicaStopped
 
 REPORT_TICKS = 40
 CHECK_TICKS = 4
-NOTICE_TICKS = 1_000 // TICK_MS  # after this, busy clients have heard that their node is leaving
+NOTICE_TICKS = 1_000 // TICK_MS  # by then, replies have told active clients that their node is leaving
 
 
 class Reporter:
-    """Sends this node's report to the leader of `s0`: every REPORT_TICKS, and sooner when the balancer may await a
-    change.
+    """Sends this node's report to the leader of `s0` every REPORT_TICKS.
+
+    It reports sooner when `s0` has a new leader or a new membership, or when this node has announced a group's leader
+    or members. The balancer may be waiting for that before its next step.
     """
 
     def __init__(self, driver: LocalNode, placement: Placement, disk: DiskMonitor, gateway: Gateway, boot: int) -> None:
@@ -81,6 +83,7 @@ class Reporter:
         return is_in_time and any(tick <= self._staying_at + NOTICE_TICKS for tick in begun)
 
     def _of_leader(self, group: Replica, load: int) -> LeaderReport:
+        """Returns the report on a group that this node leads. `load` is in requests per second."""
         copies = group.transfer.progress().values()
         return LeaderReport(
             epoch=group.served_epoch,

@@ -1,8 +1,9 @@
 """Guesses which node leads each group.
 
-A node with a replica asks its own log. For other groups it believes the leader that has announced the newest epoch, or
-else tries the preferred one. The hint in a refusal overrides that, but only briefly, because it may lead to a node that
-never answers. A wrong guess costs a refusal, but never affects correctness.
+A node with a replica asks its own log. For other groups it believes the leader that has announced the newest epoch
+(placement.py), or else tries the first voter. A node that does not lead refuses the message, and names the leader that
+it knows. That *hint* overrides the guess, but only briefly, because it may lead to a node that never answers. A wrong
+guess costs a refusal, but never affects correctness, because only a real leader can serve the message.
 """
 
 from __future__ import annotations
@@ -38,7 +39,9 @@ class Router:
         return leader if announced_epoch > epoch else 0
 
     def on_deleted(self, group: str, node: int) -> None:
-        """From now on, this `node` answers for the group itself (deleted_shards.py)."""
+        """Routes the messages for a deleted shard to `node`, the local node, which answers them itself
+        (deleted_shards.py).
+        """
         self.members.pop(group, None)
         self.add_local(group, lambda: node)
 
@@ -75,6 +78,7 @@ class Router:
     def on_leader_hint(self, group: str, refused_by: int, leader: int) -> None:
         """Updates the guess after `refused_by` has answered that it does not lead. `leader` is its hint, or 0."""
         nodes = self.members.get(group)
+        # A refusal from any node but the presumed leader is late, and changes nothing.
         if nodes is None or group in self._local or self.leader_of(group) != refused_by:
             return
         # Without a useful hint, the guess moves on to the next voter.

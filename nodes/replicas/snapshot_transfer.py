@@ -2,11 +2,11 @@
 protocol).
 
 For each replica that lags or asks, the leader copies its store in a thread and sends it in chunks. It does so even
-before it serves: if the third replica is gone for good, its first entry may depend on that lagging replica. The lagging
-replica writes the chunks, syncs them in a thread, and then swaps its store and state machine within one turn.
+before its own first entry is chosen: if one of three voters is gone, that entry needs the lagging replica's vote. The
+lagging replica writes the chunks, syncs them in a thread, and then swaps its store and state machine within one turn.
 
 *Invariants*: a store is replaced only by one that has applied more, and never on a leader. The log learns of the new
-store once it is durable. A copy is deleted when its lagging replica has it or is gone for good, or this node stops
+store once it is durable. A copy is deleted when its peer has it or no longer counts as lagging, or when this node stops
 leading.
 """
 
@@ -90,7 +90,9 @@ class SnapshotTransfer:
         return not self._outgoing and not self._lagging_peers()
 
     def oldest_slot(self) -> int | None:
-        """Returns the slot after which the log is still needed by peers that are getting a copy or just got one."""
+        """Returns the lowest slot among the copies that peers are getting or have just got, or None without any. The
+        peers need the log's entries after it, so compaction.py keeps them.
+        """
         slots = [slot for peer, slot in self._slots.items() if self._is_busy_with(peer)]
         return min(slots, default=None)
 
@@ -111,6 +113,9 @@ class SnapshotTransfer:
         return list(dict.fromkeys([*self.group.log.lagging_peers(), *filter(self.needs_snapshot, self._requests)]))
 
     def _is_busy_with(self, peer: int) -> bool:
+        """Returns whether a copy for the peer is being made or sent, or the last one ended less than COOLDOWN_TICKS
+        ago.
+        """
         is_cooling_down = self._cooldown_until.get(peer, 0) > self.group.now
         return self.group.log.is_leader and (peer in self._copying or peer in self._outgoing or is_cooling_down)
 
@@ -203,7 +208,11 @@ class SnapshotTransfer:
             self._acknowledge(sender, message.transfer_id, message.size)
 
     def _is_useful(self, slot: int) -> bool:
-        """Returns whether this replica could install a store at `slot`, and would advance by it."""
+        """Returns whether this replica should install a store that has applied `slot`.
+
+        It must not lead, the store must be ahead of its own, and no gap may remain between the store and the start of
+        its log.
+        """
         group = self.group
         return not group.log.is_leader and slot > group.delivered_slot and slot >= group.log.first_slot - 1
 

@@ -6,10 +6,12 @@
 The leader *copies* the rows into a file for each child, and *catches up* by repeating the shard's later writes in both.
 To *drain* the shard is to pause new transactions until the open ones have ended.
 
-Only the log entry counts. All else is in memory or in temporary files, and begins again after a failure.
+The split happens when its log entry is chosen. All else is in memory or in temporary files, and begins again after a
+failure.
 
 *Invariants*: a child's store is installed only if it has exactly the parent's state at the split, and the child's log
-still begins there. From the proposal until its entry is applied or the leadership ends, the shard stays closed.
+still begins there. The shard admits no new transaction from the proposal until its entry is applied or the leadership
+ends.
 """
 
 from __future__ import annotations
@@ -31,7 +33,7 @@ from nodes.storage.sqlite.split import CopySlots
 from txstore.errors import ReplicaStopped, StoreError
 from txstore.protocol import ids
 
-REQUEST_TICKS = 10_000 // TICK_MS  # a request lapses unless it is repeated
+REQUEST_TICKS = 10_000 // TICK_MS  # a SplitRequest lapses after this long, unless mover.py repeats it
 RETRY_TICKS = 100
 COPY_TIMEOUT_MS = 3_600_000
 CATCH_UP_IMAGES = 500  # catching up writes about this many rows in one turn of the event loop
@@ -94,7 +96,7 @@ class Splitter:
         self._failure = ""
         self._build: _Build | None = None
         self._drain: Drain | None = None
-        self._pauses = 0  # counts the times that the shard was drained, to recognize the timestamp of an earlier one
+        self._pauses = 0  # numbers the drains, so that `_propose` ignores a timestamp drawn for an earlier one
         self._is_step_due = False
 
     @property
@@ -219,7 +221,9 @@ class Splitter:
                 self._fail(failure)
 
     def _resumes(self, build: _Build, error: BaseException | None) -> bool:
-        """Handles the end of a job, and returns whether its build goes on."""
+        """Handles the end of a worker's or a thread's job, and returns whether its build goes on. A build that was
+        given up meanwhile is discarded only now, because the job had its files.
+        """
         build.is_busy = False
         if build is not self._build:
             self._discard(build)
@@ -273,10 +277,11 @@ class Splitter:
         self._group.timestamp(partial(self._propose, drain, self._pauses))
 
     def _propose(self, drain: Drain, pause: int, ts: int) -> None:
-        """Proposes the split at `ts`, unless the shard's `pause` has ended or its members are changing.
+        """Proposes the split at `ts`, unless the drain with the number `pause` has ended or the members are changing.
 
-        The timestamp was drawn in this pause, so it is above all commits of the shard. This node comes first among the
-        children's voters, because only it has their stores.
+        The timestamp was drawn while the shard was drained, so it is above all commits of the shard. This node becomes
+        the children's first voter, and so their preferred leader, because the other voters begin to build their stores
+        only after the split.
         """
         group = self._group
         members = self._group.configuration.members

@@ -1,1 +1,4 @@
-"""A node reports its status and the traces of transactions to people. No decision depends on these reports."""
+"""Builds the reports that operators and monitoring ask a node for: status, metrics, running work and traces.
+
+fan_out.py collects them from all nodes. No state machine reads a report.
+"""

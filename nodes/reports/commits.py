@@ -1,8 +1,8 @@
 """Finds transactions by their commit timestamps, in the outcomes that their commit groups keep on disk.
 
-Outcomes are ordered by id. An id begins with a timestamp that precedes its commit, usually by milliseconds. So the
-leader reads backwards from the last timestamp that is wanted, one short page for each request. No index is needed,
-which every commit would have to pay for.
+Outcomes are ordered by transaction id. An id begins with a timestamp that precedes its commit, usually by milliseconds.
+So the leader reads backwards from the last timestamp that is wanted, one short page for each request, and soon meets
+the wanted commits. That saves an index by commit timestamp, which every commit would have to pay for.
 """
 
 from __future__ import annotations
@@ -49,6 +49,8 @@ def of_node(driver: Driver, request: NodeCommitsRequest) -> NodeCommitsResponse:
 
 
 def of_leader(commit_group: str, responses: Iterable[NodeCommitsResponse]) -> CommitsPage | StoreError:
-    """Returns the page of the newest leader that answered."""
+    """Returns the page of the newest leader that answered, or Unavailable. A node that does not lead answers with no
+    page and the epoch 0.
+    """
     page = max(responses, key=lambda response: response.epoch).page
     return page if page is not None else Unavailable(f"no leader of {commit_group} listed its commits; ask again")

@@ -26,14 +26,15 @@ from txstore.protocol.workload import TxnSearch, Workload
 
 PageCallback = Callable[[TxnSummaryPage | StoreError], None]
 
-WAIT_S = 0.75  # well below PROBE_INTERVAL_S, after which a client turns to another node
+WAIT_S = 0.75  # below a client's PROBE_INTERVAL_S (txstore/client/exchange.py), after which it doubts this node
 # While a group is in transition, a status asks again every ASK_AGAIN_S for up to TRANSITION_S, to avoid a false alarm.
 TRANSITION_S = 0.6
 ASK_AGAIN_S = 0.15
-# Fetching a trace makes every node scan its ring buffer. So the whole cluster fetches at most one in this many ticks.
+# Fetching the steps of a slow or aborted attempt makes every node scan its ring buffer. So a node pauses for this many
+# ticks times the number of nodes after each fetch (`tick`), which keeps the cluster's total rate the same at any size.
 NOTABLE_TICKS = 7
-# A node that has missed a deadline gets a status request with this id, which no fan-out has. Its answer ends its
-# silence before the next fan-out would leave it out.
+# A node that has missed a deadline gets a status request with this id, which no fan-out has. If it answers, it counts
+# as responsive again, so the next fan-out waits for it.
 PROBE = 0
 STATUS_WAIT_MS = 1_000  # a trace waits this long for its transaction's status
 CATALOG_TICKS = 40  # a search waits this long for the catalog to catch up
@@ -213,7 +214,7 @@ class FanOut:
             return
         try:
             txn = ids.from_text(text)
-        except ValueError as error:  # a key has a status, and no steps
+        except ValueError as error:  # an idempotency key also ends here, because only a transaction has steps
             callback(NotFound(f"no such transaction: {error}"))
             return
 
@@ -304,6 +305,7 @@ class FanOut:
             return
 
         def keep(responses: Responses) -> None:
+            # Steps without a group are the gateway's own, which the record has already.
             record.remote_steps = [step for step in transactions.merged_steps(responses) if step.group][:STEPS_KEPT]
 
         self._ticks_until_fetch = NOTABLE_TICKS * len(self._host.addresses)

@@ -51,7 +51,7 @@ def _waiting(leadership: ShardLeadership) -> dict[bytes, list[bytes]]:
     locks = leadership.participant.locks
     waiters = dict[bytes, list[bytes]]()
     for txn in locks.waiting():
-        if (blocker := locks.blocker_of(txn)) is not None:
+        if (blocker := locks.blocker_of(txn)) is not None:  # (blocking transaction, contested resource)
             waiters.setdefault(blocker[0], []).append(txn)
     return waiters
 
@@ -62,6 +62,7 @@ def _shard_report(
     """Describes a transaction in doubt at one shard. Its locks are counted by table and mode."""
     held = leadership.participant.locks.held_by(txn)
     counts = Counter((_name(driver, table), mode.name, bool(key)) for (table, key), mode in held.items())
+    # A lock without a key covers the whole table, which TableLockCount shows as 0 keys.
     locks = [
         TableLockCount(table, mode, count if has_key else 0) for (table, mode, has_key), count in sorted(counts.items())
     ]

@@ -39,8 +39,8 @@ CatalogRequest = TablesRequest | DefinitionsRequest | DatabasesRequest
 
 
 def answer(catalog: Catalog, request: CatalogRequest) -> TablesResponse | DefinitionsResponse | DatabasesResponse:
-    """Returns the response to a request for tables, definitions or databases. Raises BadRequest for an unknown
-    database.
+    """Returns the response to a request for tables, definitions or databases. Raises BadRequest if it asks for the
+    tables of an unknown database.
     """
     if isinstance(request, TablesRequest):
         return TablesResponse(request.request_id, tables(catalog, request))
@@ -53,8 +53,10 @@ def answer(catalog: Catalog, request: CatalogRequest) -> TablesResponse | Defini
 
 
 def tables(catalog: Catalog, request: TablesRequest) -> list[TableInfo]:
-    """Returns the one table that the request names, or else its page of at most MAX_TABLES tables in the order of
-    names.
+    """Returns the one table that the request names, or else a page of at most MAX_TABLES tables in the order of their
+    names. A page leaves out the store's own system tables.
+
+    The catalog keeps the databases apart by a prefix of each name, the *namespace* (txstore/protocol/namespaces.py).
     """
     namespace = database_def(require_database(catalog.table, request.database)).namespace
     if request.name:
@@ -83,7 +85,9 @@ def definitions(catalog: Catalog, after: int) -> list[SchemaObject]:
 
 
 def shards(host: GatewayHost) -> list[ShardInfo]:
-    """Returns every live shard, `s0` first."""
+    """Returns every shard that has not split, `s0` first. Each has its hash slots as [(first, last)], and `s0` has
+    none.
+    """
     ranges = {number: host.shards.slots_of(number) for number in sorted(host.shards.live)}
     slots = {f"s{number}": [(slot_range[0], slot_range[-1])] for number, slot_range in ranges.items()}
     return [_shard(name, owned, host) for name, owned in {"s0": [], **slots}.items()]

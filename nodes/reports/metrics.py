@@ -24,7 +24,7 @@ from txstore.protocol.ids import node_name
 from txstore.protocol.samples import Histogram, Sample, sample, with_label
 from txstore.version import VERSION
 
-# These causes of aborts are reported even at zero. Prometheus misses the first events of a series that begins higher.
+# These causes of aborts are reported even at zero, because Prometheus sees no increase in a series' first sample.
 USUAL_CAUSES = ("wounded", "timed_out")
 
 
@@ -104,7 +104,7 @@ def _of_gateway(driver: Driver) -> Iterator[Sample]:
 def _of_locks(driver: Driver) -> Iterator[Sample]:
     held = 0
     waiters = 0
-    longest = [(0.0, 0)]  # (seconds, table id) of the longest blocking at each leader
+    longest = [(0.0, 0)]  # for each leader, (seconds, table id) from `LockWaits.longest_blocking`
     for group in driver.groups.values():
         participant = participant_of(group.machine)
         if participant is not None:

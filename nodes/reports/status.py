@@ -16,8 +16,9 @@
      "per_second": [[17…, 5, 0, 2]],
      "changes": [{"at_ms": 17…, "kind": "leads", "node": 2, "group": "s1", "words": "", "seen_by": [2]}]}
 
-Only a wide status has `nodes`, other nodes' groups, `per_second` (second, committed, aborted, read) and `changes`
-(activity.py). Their times use the answering node's wall clock, `clock_ms`.
+The example leaves out some fields of the answering node, which `Node.local_status` adds (nodes/runtime/node.py). Only a
+wide status has `nodes`, other nodes' groups, `per_second` (second, committed, aborted, read) and the events in
+`changes` (nodes/recorders/activity.py). Their times use the answering node's wall clock, `clock_ms`.
 
 - `nodes` omits waiting and gone nodes. `since_ms` is when a node connected or, if it is down, was last heard. `boot`
   counts its starts. `refusal` says why its disk makes it refuse writes. `clock_ahead_ms` is its clock's offset from the
@@ -87,6 +88,9 @@ def of_node(driver: Driver, wide: bool) -> Status:
 
 
 def of_journal(journal: Journal, released: int) -> Status:
+    """Returns the journal's part of the status: its number of syncs, its last durable submission, and its current
+    segment. `released` is the last segment that is no longer needed.
+    """
     return {
         "fdatasync": journal.syncs,
         "durable": journal.durable,
@@ -152,7 +156,10 @@ def merged(
     since_ms: dict[int, int],
     members: dict[str, Members],
 ) -> Status:
-    """Merges the statuses of the nodes that answered, and shows the others as down."""
+    """Merges the `statuses` of the nodes that answered, and shows the other nodes in `addresses` as down.
+
+    These two and `since_ms` (see the module's docstring) are by node number. `members` is by group name.
+    """
     nodes = [
         {
             "node": number,
@@ -186,8 +193,11 @@ def merged(
 
 
 def is_in_transition(wide: Status) -> bool:
-    """Returns whether a group lacks its leader or a voter, although no node of it has failed. Each handover, move,
-    split and deletion looks like that for a moment, also because the nodes answer at different times."""
+    """Returns whether a group lacks its leader or a voter's replica, although none of its voters is down or stopped.
+
+    Each handover, move, split and deletion looks like that for a moment, also because the nodes answer at different
+    times. The fan-out then asks again, instead of raising a false alarm.
+    """
     up = {node["node"] for node in wide["nodes"] if node["up"]}
     for group in wide["groups"]:
         voters = set(group["members"])
@@ -232,7 +242,11 @@ def joining_node(statuses: Iterable[Status], node: int) -> NodeDescriptor | None
 
 
 def _merged_membership(statuses: dict[int, Status], known: set[int]) -> Status:
-    """Merges the nodes' views of the membership. A gone node stays gone; for leaving nodes, the leader of `s0` wins."""
+    """Merges the nodes' lists of waiting, leaving and gone nodes. `known` has the nodes that are members already.
+
+    A node is gone if any status says so. Where the statuses name different successors for a leaving node, that of the
+    leader of `s0` wins, because it comes last.
+    """
     leader_last = sorted(statuses.values(), key=_leads_system)
     removed = sorted({node for status in leader_last for node in status["gone"]})
     leaving = {
@@ -274,8 +288,10 @@ def _node_details(response: Status | None) -> Status:
 
 
 def _merged_group(name: str, statuses: dict[int, Status], members: Members) -> Status:
-    """Merges what the replicas of one group report. The leader with the newest epoch counts, and so does the furthest
-    log.
+    """Merges what the replicas of one group report.
+
+    If several claim to lead, the one with the newest epoch counts. Each replica's `lag` is measured against the highest
+    chosen slot that any of them knows.
     """
     reports = [group for status in statuses.values() for group in status["groups"] if group["group"] == name]
     replicas = [replica for group in reports for replica in group["replicas"]]

@@ -1,7 +1,11 @@
-"""Checks the annotations that programs add to traces about their work elsewhere, such as in their own databases.
+"""Checks the annotations that programs add to the traces of transactions.
+
+An *annotation*, called a note in error messages, is a step that a program took outside the store, such as preparing a
+transaction in its own database (`Cluster.annotate`).
 
 *Invariants*: an annotation decides nothing, and its size is bounded. A message's annotations are kept all together or
 not at all.
+
 *Left out*: whether an annotation is true. A program's clock may differ from those of the nodes.
 """
 
@@ -30,6 +34,7 @@ def _step_of(annotation: TraceAnnotation, cluster_id: bytes, user: int) -> tuple
         raise NotFound(f"no such transaction: {error}; no note was kept") from error
     if refusal := _refusal(txn, annotation, cluster_id, user):
         raise refusal
+    # The step's node is 0, because no node took it.
     return txn, TraceStep(
         annotation.at_us, 0, annotation.group, annotation.step, {"note": annotation.detail} if annotation.detail else {}
     )

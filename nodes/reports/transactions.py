@@ -48,7 +48,11 @@ def rank_of_cursor(after: str) -> Rank:
 
 
 def rank(transaction: TxnSummary, category: str) -> Rank:
-    """Works like `AttemptRecord.rank`, except that transactions in doubt are listed oldest first."""
+    """Returns the sort key, which is (value, id). The value is the duration for the slow ones, and else the start.
+
+    It agrees with `AttemptRecord.rank`. Transactions in doubt get the negated time of their id, so the oldest come
+    first.
+    """
     txn = ids.from_text(transaction.id)
     if category == TxnFilter.IN_DOUBT:
         return -ids.time_of(txn), txn
@@ -56,7 +60,11 @@ def rank(transaction: TxnSummary, category: str) -> Rank:
 
 
 def matcher(driver: Driver, category: str, search: TxnSearch) -> Callable[[AttemptRecord], bool]:
-    """Returns the test for records. Raises BadRequest for a search that no transaction can match."""
+    """Returns a function that tells whether an attempt's record matches the `search`. Raises BadRequest for an invalid
+    search.
+
+    A record keeps only hashes of the locks that it planned. So a search by table or key compares the hash of that lock.
+    """
     if category == TxnFilter.IN_DOUBT:
         raise BadRequest("transactions in doubt cannot be searched: use another filter", sqlstate="22023")
     if max(len(search.statement), len(search.table), len(search.key)) > SEARCH_CHARACTERS:
@@ -121,7 +129,9 @@ def merged(responses: dict[int, Any], nodes: list[int], category: str, limit: in
 
 
 def merged_steps(responses: dict[int, Any]) -> list[TraceStep]:
-    """Sorts the steps by time and removes duplicates, because a gateway may have copied another node's steps."""
+    """Returns the steps of all responses by time. It removes duplicates, because a gateway may have copied another
+    node's steps into its record (`FanOut.tick`).
+    """
     every = (step for _, response in sorted(responses.items()) for step in response.steps)
     unique = {
         (step.at_us, step.node, step.group, step.step, step.detail.get("group"), step.detail.get("waiter")): step

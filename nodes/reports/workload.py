@@ -127,7 +127,11 @@ def _cancel_request(request: OneShotRequest) -> None:
 
 
 def _cancel_snapshot(driver: Driver, user: int, ts: int) -> Workload:
-    """Cancels a user's snapshot or load at `ts`, and the running requests that belong to it."""
+    """Cancels a user's long read or load, and the running requests that belong to it.
+
+    Both consist of many requests. Those of a read share the snapshot `ts`, and those of a load share `load_ts`, the
+    commit timestamp of its first batch.
+    """
     usage = driver.gateway.snapshots.cancel(user, ts)
     for request in list(driver.gateway.requests):
         if ts and request.user == user and ts in (request.snapshot_ts, request.request.load_ts):
@@ -136,7 +140,11 @@ def _cancel_snapshot(driver: Driver, user: int, ts: int) -> Workload:
 
 
 def _snapshot_id(driver: Driver, user: int, ts: int) -> str:
-    """Returns the id under which a user's snapshot is listed. It names no node, so all nodes give it the same one."""
+    """Returns the id under which a user's long read or load at `ts` is listed.
+
+    It is a transaction id that begins with "r", and whose node, boot and counter are 0. So all nodes give it the same
+    one.
+    """
     return f"r{ids.to_text(ids.new_txn_id(ts, 0, 0, 0, ORACLE_GROUP, driver.cluster_id, user))[1:]}"
 
 
@@ -150,8 +158,10 @@ def _snapshot(driver: Driver, usage: SnapshotUsage) -> ActiveRequest:
 
 
 def _request(driver: Driver, request: OneShotRequest) -> ActiveRequest:
-    """Describes a running request. A read gets its id only here, so that reads which nobody looks at pay nothing for
-    it.
+    """Describes a running request.
+
+    A read has no transaction id. It gets an id when it is first listed here, so that it can be cancelled, and reads
+    that nobody looks at pay nothing for one.
     """
     attempts = driver.gateway.attempts
     state = RequestState.READING if request.kind == RequestKind.READ else RequestState.PLANNING
@@ -192,7 +202,9 @@ def _texts(statements: list[Statement]) -> list[str]:
 
 
 def _locks(group: Group, participant: Participant) -> list[TxnLocks]:
-    """Lists the longest waits with their blockers, and the oldest other transactions."""
+    """Lists the locks at one shard: of the transactions that have waited longest, of their blockers, and of the oldest
+    others.
+    """
     lock_table = participant.locks
     now_ms = group.driver.env.monotonic_ms()
     # Each wait is (blocker, wanted resource), or None if it has just ended.

@@ -51,7 +51,7 @@ from txstore.protocol.relay import NodeState
 from txstore.protocol.requests import OpenTxnInfo, Reply, Statement, are_values
 from txstore.protocol.roles import ADMIN
 
-MAX_NODES_WITH_HINT = 3  # in a larger cluster, the oracle's leader is the busiest node even without clients
+MAX_NODES_WITH_HINT = 3  # a larger cluster recommends no gateway: the oracle's leader is its busiest node already
 _TRANSACTIONAL = (ExecuteRequest, BeginRequest, TxnRequest)  # these run statements; every other message is a request
 SchemaRequest = listing.CatalogRequest | messages.AccessRequest | messages.RolesRequest
 # Only operators may send these.
@@ -228,6 +228,7 @@ class ClientHandler:
 
     def _on_txn_request(self, gateway: Gateway, connection: Connection, message: TxnRequest) -> None:
         if _validate_params(connection, message.request_id, message.statements):
+            # A commit is answered like a one-shot request.
             response = self._execute_response if message.op == TxnOp.COMMIT else TxnResponse
             callback = self._responder(connection, message.request_id, response)
             running = self._running.setdefault(connection, {})
@@ -268,10 +269,10 @@ class ClientHandler:
             running[message.request_id] = stop
 
     def _execute_response(self, request_id: int, reply: Reply) -> ExecuteResponse:
-        """Returns the response for a reply, with the gateway that the client should use next.
+        """Returns the response for a reply, with the gateway that the client should use next (0: any).
 
-        A small cluster recommends the oracle's leader unless that is busy, because it gets timestamps and decisions
-        locally.
+        A small cluster recommends the node that leads the oracle's group, because a gateway there gets timestamps and
+        commit decisions without a network hop. That node stops recommending itself while its event loop is busy.
         """
         gateway = self._gateway()
         nodes = self._nodes()
@@ -315,9 +316,12 @@ class ClientHandler:
     def _priority(
         self, connection: Connection, message: ExecuteRequest | BeginRequest, horizon: int = 0
     ) -> bytes | None:
-        """Returns the message's priority, or b"" if it has none. If the priority is invalid, sends an error and returns
-        None. A priority must not precede the timestamp `horizon`. An ExecuteRequest needs none: its priority lasts for
-        only one request."""
+        """Returns the priority that the message brings from an earlier attempt (priority.py), or b"" if it has none.
+
+        If the priority is forged, belongs to another user or is older than the timestamp `horizon`, this sends an error
+        and returns None. An ExecuteRequest has no horizon, because its priority wins conflicts only until that one
+        request ends.
+        """
         if not message.priority:
             return b""
         try:
@@ -373,7 +377,8 @@ def _from_catalog(gateway: Gateway, connection: Connection, message: SchemaReque
         return messages.AccessResponse(message.request_id, authorizer.summary(message.roles))
     if isinstance(message, messages.RolesRequest):
         return messages.RolesResponse(message.request_id, authorizer.roles_version())
-    # The table of decisions belongs to the library. rights.py checks which applications may ask for it.
+    # txstore's Python package keeps the decisions of distributed transactions in this table. It needs no privilege on
+    # the database, because rights.py checks which applications may ask for it.
     if isinstance(message, messages.TablesRequest) and message.name != "txstore_decisions":
         authorizer.connect(message.user, role, message.database)
     if isinstance(message, messages.DefinitionsRequest) and not authorizer.reads_all(message.user, role):

@@ -1,17 +1,17 @@
 """Reads and checks a node's configuration, from a TOML file or the environment (docs/reference/configuration.md).
 
-node = 1                               its number among [nodes]
+node = 1                               its number; one that is not in [nodes] asks to join
 listen = "127.0.0.1:7101"
 data = "…/nodes/n1/data"
 secrets = "…"                          the folder of the credentials (txstore/protocol/credentials.py)
-shards = 6
-replicas = 3
+shards = 6                             the number of user shards at the bootstrap
+replicas = 3                           the number of replicas of a group at the bootstrap
 engine = "sqlite"
 advertise = "db4.example:7101"         optional: where others dial a joining node; defaults to `listen`
 metrics = "127.0.0.1:9101"             optional: where the node serves /metrics
 host = "db1"                           optional: its machine; defaults to the host at which others dial it
 zone = "east"                          optional: its rack or data centre
-[nodes]                                the initial nodes, number -> address; any other node asks to join
+[nodes]                                the initial nodes, number -> address
 1 = "127.0.0.1:7101"
 [joined]                               optional: later members, which a joining node also contacts
 4 = "127.0.0.1:7104"
@@ -97,8 +97,8 @@ class Config:
     def locality(self) -> Locality:
         """Returns the node's host and zone, by which the balancer spreads replicas.
 
-        The host defaults to the one at which others dial the node. A loopback address means a trial cluster on one
-        machine, in which each node stands for a host.
+        The host defaults to the one at which others dial the node. If that is a loopback address or 0.0.0.0, as in a
+        trial cluster on one machine, each node counts as a host of its own.
         """
         dialled, _ = self.nodes.get(self.node, self.advertise)
         return Locality(self.host or (dialled.lower() if _names_machine(dialled) else node_name(self.node)), self.zone)

@@ -289,7 +289,7 @@ class Node:
             self._on_removed()
 
     def _on_removed(self) -> None:
-        """Marks the data as that of a removed node, and exits after one more tick."""
+        """Marks the data as that of a removed node, so that it does not start again, and exits after one more tick."""
         self.config.removed_file.touch()
         log.critical("n%d %s", self.node_id, REMOVED)
         if self.driver is not None:
@@ -322,7 +322,7 @@ class Node:
         return self._node_list
 
     def _pending_joins(self) -> list[tuple[int, str, str]]:
-        """Returns the nodes that ask to join."""
+        """Returns (number, address, incarnation) for each node that asks to join."""
         pending = self._peers.pending_joins(self._bootstrapper.waiting, self._transport.is_active)
         return [status.waiting_entry(descriptor) for descriptor in pending.values()]
 
@@ -341,6 +341,7 @@ class Node:
         if isinstance(message, Announce) and peer in self._peers.membership.removed:
             self._transport.remove_peer(peer)  # notifies the removed node, even if it has also lost its data
             return
+        # A joining node learns its first membership from the bootstrap, because it has no replica of `s0` yet.
         has_membership = self.driver is not None and self.driver.placement.membership_slot > 0
         if (
             isinstance(message, BootstrapComplete)
@@ -366,6 +367,7 @@ class Node:
         """Runs one tick. `phase` is its position in the heartbeat interval (ticker.py)."""
         self._ticks += 1
         self._bootstrapper.tick(self._ticks)
+        # A node that was just admitted has no replica until it hears the members of `s0`.
         if self.driver is not None and not self.driver.groups and self._ticks % TICKS_PER_SECOND == 0:
             self._bootstrapper.announce()  # discovers more nodes, because any of them may announce the members of s0
         self._fan_out.tick()
@@ -415,7 +417,9 @@ class Node:
         return self._metrics.collect(self.driver)
 
     def _broken_objects(self) -> list[str]:
-        """Describes the definitions that a worker could not load, and that the catalog still has."""
+        """Describes the schema objects that a worker could not create in the embedded PostgreSQL, and that the catalog
+        still has in that version.
+        """
         descriptions = []
         for (id, version), description in self._env.workers.broken_entries.items():
             entry = self.driver.catalog.table_of(id) if self.driver else None
@@ -500,6 +504,8 @@ def serve(config: Config) -> int:
     """Runs a node until SIGTERM or a failure, and returns the exit status.
 
     That is 0 after a signal, 2 for a wrong configuration, EXIT_NOT_A_MEMBER, or 74 if the node cannot start otherwise.
+    A running node may also end the process without returning: with 74 if its journal fails, and with 70 after an
+    unexpected exception.
     """
     if config.removed_file.exists():
         log.critical("n%d %s", config.node, config.removed_file.read_text() or REMOVED)

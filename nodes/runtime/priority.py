@@ -1,6 +1,7 @@
 """Signs the priority of a transaction, so that a caller can send it back but cannot forge one to win locks.
 
-A priority says how old a transaction is. The older one wins a conflict, and a retry keeps its first attempt's priority.
+A priority says how old a transaction is. The older one wins a conflict, and a retry keeps its first attempt's priority,
+so that it cannot starve.
 
 The text is the priority and the first 12 bytes of its HMAC-SHA256, in hexadecimal. Only nodes know the key.
 A priority ends with its user's number, so the signature covers that too. REST and the details of errors call this text
@@ -24,6 +25,7 @@ class PrioritySigner:
     """Converts priorities to signed texts and back. All nodes of a cluster pass the same `secret`."""
 
     def __init__(self, secret: bytes) -> None:
+        # The secret has other uses, so priorities get a key of their own.
         self._key = hmac.digest(secret, _PURPOSE, "sha256")
 
     def to_text(self, priority: bytes) -> str:

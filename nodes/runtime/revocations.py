@@ -1,7 +1,8 @@
 """Follows the serial numbers of the revoked certificates, which are in a system table.
 
-*Invariants*: a node never forgets a revocation. It keeps a copy in a file, which counts even without a majority, or
-after a restore of older rows. After a start, it admits applications only once it has read the table.
+*Invariants*: a node only adds to its set of revocations, and keeps a copy in a file. So they still hold when the table
+cannot be read for lack of a majority, or when older rows are restored. After a start, the node admits applications only
+once it has read the table.
 """
 
 from __future__ import annotations
@@ -26,6 +27,7 @@ from txstore.protocol.requests import Reply, Request, Statement
 
 POLL_TICKS = 1_000 // TICK_MS
 TIMEOUT_MS = 30_000
+# The table's shard key `part` is always 0, which keeps all its rows on one shard.
 QUERY = f"SELECT serial FROM {CREDENTIALS_TABLE} WHERE part = 0 AND is_revoked"
 
 log = logging.getLogger("txstore.node")
@@ -65,6 +67,7 @@ class Revocations:
             self._read(gateway)
 
     def _read(self, gateway: Gateway) -> None:
+        # Without the table, nothing has been revoked yet.
         if gateway.catalog.table(CREDENTIALS_TABLE) is None:
             self._is_reading = False
             self._is_loaded = True

@@ -1,12 +1,15 @@
 """Holds the messages of an application to the rights in its certificate (docs/how-to/access.md).
 
-An application is one user. The *library* is txstore's Python package, which keeps locks, feeds, jobs and the decisions
-of distributed transactions in reserved tables. An application reaches those only with the library's own statements
-(txstore/protocol/library_sql.py), whose parameters are checked here. Whether another statement writes or changes the
-schema shows in its plan, so the gateway checks that against `Statement.lacks`. The application's role may limit it
+An application acts as one user. Only its plan shows whether a statement writes or changes the schema. So this module
+notes the missing rights in `Statement.lacks`, and the gateway checks them. The application's SQL role may limit it
 further.
 
+The *library* is txstore's Python package, which keeps locks, feeds, jobs and the decisions of distributed transactions
+in reserved tables. An application reaches those only with the library's own statements
+(txstore/protocol/library_sql.py), whose parameters are checked here.
+
 *Invariant*: a kind of message that is not listed here is refused.
+
 *Left out*: applications with the same right share the names of locks, feeds and jobs.
 """
 
@@ -68,8 +71,8 @@ _STATEMENTS: dict[str, tuple[str, ...]] = {
     library_sql.FEED_FIND: (FEEDS,),
     **dict.fromkeys(library_sql.MAP_WRITES, (MAPREDUCE,)),
 }
-# The first parameter of these statements is the lock's name. Each maps to its number of parameters, and to the index of
-# the parameter that names the owner, or 0 if none does.
+# The first parameter of these statements is the lock's name. Each maps to its number of parameters (without the
+# timestamp that the gateway appends), and to the index of the parameter that names the owner, or 0 if none does.
 _LOCK_STATEMENTS: dict[str, tuple[int, int]] = {
     library_sql.LOCK_CLEAR: (2, 0),
     library_sql.LOCK_AHEAD: (4, 0),
@@ -121,6 +124,7 @@ def _check_other_user(message: Any, application: Certificate) -> None:
     There are two such cases, both for `txstore.backend`: an application adds its decision to the transaction of its SQL
     connection, and its times to that transaction's trace.
     """
+    # The TxnRequest must run exactly one statement, and have no sequence number, as from `Cluster.attach`.
     is_allowed = isinstance(message, messages.AnnotateRequest) or (
         isinstance(message, TxnRequest)
         and (message.op, message.seq, len(message.statements)) == (TxnOp.RUN, 0, 1)
@@ -152,6 +156,9 @@ def _fences(conditions: list[Statement], application: Certificate) -> list[State
 
 
 def _is_fence(statement: Statement) -> bool:
+    """Returns whether the statement checks that a lease is held. Its parameters are the lock's name, the claim and the
+    lease.
+    """
     types = [type(param) for param in statement.params] if isinstance(statement.params, list) else []
     return statement.sql == library_sql.LOCK_FENCE and types == [str, str, str]
 
@@ -167,7 +174,7 @@ def _restricted(statement: Statement, application: Certificate) -> Statement:
     if statement.now_us or statement.statement_us or statement.drawn or statement.session or statement.fires_triggers:
         raise Forbidden("an application may not choose the time, values of sequences or its session; nothing happened")
     _require(application, READ)
-    statement.random_seed = statement.random_seed.without_secrets()  # or it could have them drawn twice
+    statement.random_seed = statement.random_seed.without_secrets()  # or it could repeat the UUIDs of a statement
     statement.lacks = tuple([right for right in (WRITE, SCHEMA) if right not in application.rights])
     statement.context = replace(statement.context, session_role_id=role_of(application.rights))
     return statement
@@ -189,6 +196,7 @@ def _library_statement(statement: Statement, application: Certificate) -> Statem
     elif sql in _LOCK_STATEMENTS and len(params) == _LOCK_STATEMENTS[sql][0]:
         _require(application, _lock_right(params[0]))
         checked.appends_timestamp = sql != library_sql.LOCK_RELEASE
+        # The application cannot name another owner, such as user 0, which may act on any lease.
         if owner_index := _LOCK_STATEMENTS[sql][1]:
             params[owner_index] = application.user
     elif _is_decision_insert(statement):

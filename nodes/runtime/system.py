@@ -21,7 +21,9 @@ WARM_UP_MS = 60_000  # the timeout of a warm-up, and the pause before a failed o
 
 
 class SystemEnvironment:
-    """Provides the event loop, the system's clocks and randomness, workers, and two threads for store transfers."""
+    """Provides the event loop, the system's clocks and randomness, the worker processes, and two threads for slow work
+    on store files, such as syncs, copies and deletions.
+    """
 
     def __init__(self, loop: asyncio.AbstractEventLoop, fork_server: ForkServer) -> None:
         self.rng = random.Random()
@@ -32,7 +34,9 @@ class SystemEnvironment:
         self._warm_up()
 
     def _warm_up(self) -> None:
-        """Has a worker connect to PostgreSQL, so that the first statement is not slow. It also reports the build."""
+        """Has a worker connect to the embedded PostgreSQL, so that the first statement is not slow. The result
+        describes PostgreSQL's build: its ICU, its libc and its extensions.
+        """
         self.work(None, WarmUp(), 0, WARM_UP_MS, self._on_warm)
 
     def _on_warm(self, build: Any, error: object) -> None:

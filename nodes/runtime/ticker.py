@@ -3,7 +3,7 @@
 Waking up costs an idle node more than the tick itself. So while it journals nothing, it wakes only for heartbeats and
 then runs the ticks in between. Nodes on one machine send their heartbeats together, so each is already awake when the
 others' arrive. Measured with three idle nodes of ten groups on two cores: 4.1 and 4.2 % of a core in total, against 6.0
-and 6.4 % without both measures.
+and 6.4 % with neither measure (two runs each).
 
 *Invariants*: ticks count the time that the node was running; after a pause it catches up on one heartbeat interval at
 most. A tick has the same position within that interval in all processes of the machine.
@@ -50,7 +50,7 @@ class Ticker:
 
     def _wait(self) -> None:
         """Schedules the next wake-up: at the next tick, or at the next heartbeat if nothing was journalled since the
-        last one.
+        previous wake-up.
         """
         previous_ticket = self._last_ticket
         self._last_ticket = self._ticket()

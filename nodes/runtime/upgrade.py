@@ -34,7 +34,7 @@ def check_upgradable(record_types: Collection[type], engines: Path) -> None:
         raise DataTooOld("its data is older than txstore 0.4.0, and is unchanged. Upgrade to 0.4.0 first")
     names: set[str] = set()
     for path in engines.glob("s*.db"):
-        # Another node replaces a damaged store, and that one has checked its own.
+        # A damaged store is skipped. It will be replaced by a copy from another node, which has passed this check.
         with suppress(StoreDamaged), closing(SqliteEngine(path)) as engine:
             names.update(entry.local_name for entry in engine.tables() if has_obsolete_form(entry))
     if names:
@@ -46,8 +46,8 @@ def check_upgradable(record_types: Collection[type], engines: Path) -> None:
 
 
 def has_obsolete_form(entry: TableDef) -> bool:
-    """Returns whether a catalog entry has a form from before 0.4.0, which that version kept unconverted but never
-    wrote.
+    """Returns whether a catalog entry has a form from before 0.4.0. That version could still read such entries, and
+    left them unconverted. This one cannot read them.
     """
     if entry.job_id:  # a schema change is still filling it, so it has no script yet
         return False

@@ -9,4 +9,8 @@ Terms that all its modules use:
 - A *fragment* is one shard's part of a statement: SQL for the engine, its parameters and its locks.
 - A statement is *pushed down* if the shards run it themselves. It is *gathered* if the gateway reads the rows that it
   needs, and PostgreSQL evaluates it over them.
+- The *engine's form* of a value is the one that SQLite stores, such as microseconds for a time (values/types.py).
+- The *event loop* is the node's main thread, which must stay responsive. A *worker* is a process of the node that does
+  the long work, and talks to PostgreSQL (time_budget.py).
+- `s0` is the system shard, which keeps the catalog. The *user shards* hold the rows.
 """

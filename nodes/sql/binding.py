@@ -42,7 +42,7 @@ from nodes.sql.values.text_format import is_small_number, reader
 from txstore.errors import BadRequest, ConstraintViolation, StoreError, TooLarge
 from txstore.protocol.requests import Description, Params, Value
 
-MAX_LOCKED_KEYS = 1_000  # a statement that names more keys locks their parent in the lock tree instead
+MAX_LOCKED_KEYS = 1_000  # a statement that names more keys locks a shorter key prefix, or the whole table, instead
 MAX_KEY_COMBINATIONS = 100  # the same limit for combinations of several lists, where a short text can name many keys
 MAX_KEY_BYTES = 2_000  # such a key fits in an index of PostgreSQL; a longer one only if it can be compressed
 LONG_KEY = "long_key"  # marks the error after which an INSERT is planned again, for PostgreSQL to run it
@@ -66,7 +66,11 @@ def snapshot_of(table: TableDef, ts_parameter: int) -> str:
 
 
 class ParameterEncoder:
-    """Checks a statement's parameters, and appends the times of the statement and of its transaction."""
+    """Checks a statement's parameters, and appends the times of the statement and of its transaction.
+
+    `parameters` has their types, and `names` is as in `Plan`. `encoders` convert Python values, and `readers` convert
+    the texts that an SQL session sends.
+    """
 
     __slots__ = ("encoders", "readers", "names", "has_bytes")
 
@@ -77,7 +81,10 @@ class ParameterEncoder:
         self.has_bytes = BYTEA in parameters
 
     def refuse_base64(self, params: Params) -> None:
-        """Raises BadRequest if a BYTEA parameter is a string, which is allowed only in JSON requests."""
+        """Raises BadRequest if a BYTEA parameter is a string.
+
+        The encoder would decode it as base64, which is right only for JSON requests. Call this for the others.
+        """
         values = [params.get(name) for name in self.names or ()] if isinstance(params, dict) else params
         for encode, value in zip(self.encoders, values, strict=False):
             if encode is types.encoder(BYTEA) and type(value) is str:
@@ -138,7 +145,10 @@ class KeyLocator:
         self.shard_at = [key_columns.index(column) for column in table.shard_by if column in key_columns]
 
     def locate(self, values: Sequence[Value], shards: ShardMap) -> tuple[list[bytes], int]:
-        """Returns the lock-tree path over the first `depth` values, and the number of the shard."""
+        """Returns the lock-tree path over the first `depth` values, and the number of the shard.
+
+        The path has the encoding of each key prefix, shortest first: for the key (a, b), those of (a) and of (a, b).
+        """
         path = self.path(values)
         if self.shard_depth:
             shard_key = path[self.shard_depth - 1]
@@ -182,7 +192,7 @@ class KeyRouter:
         parts = route.parts
         intention = route.intention
         mode = route.mode
-        self.point = depth == len(table.primary_key)
+        self.point = depth == len(table.primary_key)  # `point` and `is_narrow` are as in `Fragment`
         self.every_shard = not set(table.shard_by) <= set(key_columns)
         self.keys = KeyLocator(table, key_columns, depth)
         self.parts = [list(dict.fromkeys(part)) for part in parts]
@@ -191,8 +201,8 @@ class KeyRouter:
         self.is_narrow = depth > 0 and self.single is not None and not self.every_shard
         self.intention = intention
         self.mode = mode
-        self.intention_lock = Lock(table.id, b"", intention)  # a NULL key matches nothing, so no row needs a lock
-        # This is the lock on the table itself.
+        self.intention_lock = Lock(table.id, b"", intention)  # all that a statement takes if its key has a NULL
+        # The table gets the full mode if the statement names no key prefix, and otherwise only the intention lock.
         self.table = self.intention_lock if depth else Lock(table.id, b"", mode)
 
     def targets(self, pool: Sequence[Value], shards: ShardMap) -> LocksByShard:
@@ -225,7 +235,10 @@ class KeyRouter:
 
 
 def _values_at(pool: Sequence[Value], positions: list[int]) -> list[Value]:
-    """Returns the values at these positions of the pool. A whole IN list may have a single position."""
+    """Returns the values at these positions of the pool.
+
+    A template has a whole IN list as one array parameter (literals.py). Then the result is that array.
+    """
     first = pool[positions[0]]
     return first if isinstance(first, list) else [pool[position] for position in positions]
 
@@ -274,6 +287,7 @@ class SearchBinder:
         if search.bounds is not None:
             limit, offset = _bounds(search.bounds, pool)
             values = [*values, limit, offset]
+        # With `bounds`, the last two of the `values` are LIMIT and OFFSET.
         if len(targets) > 1 and search.merged.current:
             merge = MergePlan(merge.decode, search.merged.current, search.names, values[: search.merged.values])
             if search.bounds is not None:
@@ -281,7 +295,8 @@ class SearchBinder:
                 values = [*values[:-2], limit if limit < 0 else min(limit + offset, _MAX), 0]
         values = values[: texts.values]
         row_locks = search.locking
-        if row_locks is not None and row_locks.wait == WaitPolicy.SKIP_LOCKED:  # the shard itself finds the free rows
+        # With SKIP LOCKED, the shard locks the free rows as it finds them. So only the lock on the table remains.
+        if row_locks is not None and row_locks.wait == WaitPolicy.SKIP_LOCKED:
             row_locks = RowLocks(row_locks.mode, row_locks.wait, row_locks.keys, limit)
             targets = {shard: [lock for lock in locks if not lock.key] for shard, locks in targets.items()}
         fragments = {
@@ -353,7 +368,7 @@ class InsertBinder:
         check_copies([pool[position] for sources in insert.rows for position in sources])
         values_of: dict[int, list[Value]] = {}
         locks_of: dict[int, dict[bytes, Lock]] = {}
-        order = []
+        order = []  # for each row of VALUES, its shard and its number among the rows of that shard
         for sources in insert.rows:
             row = [pool[position] for position in sources]
             path, shard = self._keys.locate(self._key_of(row), shards)
@@ -409,9 +424,11 @@ def placeholders(width: int, rows: int, before: int) -> str:
 
 
 def _with_row_count(plan: GatherPlan, values: list[Value]) -> GatherPlan:
-    """Returns the plan with the number of rows that its INSERT unnests from these values. Other plans stay as they are.
+    """Returns the plan of an `INSERT … SELECT * FROM unnest($1, …)`, adapted to the length of the arrays in `values`.
+    Other plans stay as they are.
 
-    An INSERT that knows its number of rows needs no run that only counts the values of its sequences.
+    The length tells how many values the INSERT takes from each sequence, so that no trial run has to count them. The
+    result lacks its bound plan if only PostgreSQL can evaluate these arrays.
     """
     bound_plan = plan.bound_plan
     if isinstance(bound_plan, BoundInsert) and bound_plan.arrays:
@@ -426,7 +443,10 @@ def _with_row_count(plan: GatherPlan, values: list[Value]) -> GatherPlan:
 
 
 def _is_checked_first(plan: Plan) -> bool:
-    """Returns whether a user shard checks the plan before the statement can show or change anything."""
+    """Returns whether a user shard checks the plan before the statement can show or change anything.
+
+    Only then can the shards confirm the role's privileges too (`Plan.grants`), which saves asking `s0`.
+    """
     if plan.is_explained or plan.catalog >= 0 or any(id == CATALOG_TABLE for _, id, _ in plan.entries):
         return False
     if (gathered := plan.gathered) is None:
@@ -435,7 +455,10 @@ def _is_checked_first(plan: Plan) -> bool:
 
 
 def _has_integer_literals(plan: Plan) -> bool:
-    """Returns whether a template takes every number of nine digits for each of its literals."""
+    """Returns whether this is a template whose literals are all INT or BIGINT, without a cast that may fail.
+
+    Any number of up to nine digits is then a valid value, so `Binder.takes_literals` need not convert it.
+    """
     if plan.template is None or plan.template.casts.current:
         return False
     return {INT, BIGINT}.issuperset(plan.parameters[-len(plan.template.literals) :])
@@ -448,6 +471,7 @@ class Binder:
         self.plan = plan
         self.valid_version = -1  # the catalog version for which the plan was last found valid
         self.arguments = ParameterEncoder(plan.parameters, plan.names, plan.times.zone)
+        # A parameter of a type that the engine does not know may be an array, whose elements the gateway must count.
         self.has_lists = any(type_name not in types.NATIVE.values() for type_name in plan.parameters)
         self._merge = MergePlan(
             tuple([position for position, column in enumerate(plan.columns) if types.decoder(column.type)])
@@ -503,7 +527,11 @@ class Binder:
         return bound
 
     def takes_literals(self, texts: list[str]) -> bool:
-        """Returns whether this template may run with these values of its literals."""
+        """Returns whether this template may run with these values of its literals.
+
+        It may if PostgreSQL would certainly accept each one, and give it the same meaning. Otherwise the statement's
+        own text must be analysed, which gives PostgreSQL's error (literals.py).
+        """
         assert self.plan.template is not None, "only a template has literals"
         casts = self.plan.template.casts
         count = len(texts)
@@ -519,7 +547,8 @@ class Binder:
                 )
         except StoreError:
             return False
-        pairs = zip(self.plan.parameters[-count:], values, strict=True)  # an array with a wrong element stays a text
+        # The reader of an array raises no error for an invalid element, but returns the text instead of a list.
+        pairs = zip(self.plan.parameters[-count:], values, strict=True)
         return all(isinstance(value, list) for name, value in pairs if name in _NATIVE_ARRAYS)
 
     def describe(self) -> BoundStatement:
@@ -538,6 +567,7 @@ class Binder:
             reads_only=True,
         )
         bound.text = plan.text
+        # Any value but -1 makes the gateway ask `s0` (`BoundStatement.catalog`).
         bound.catalog = 0
         parameters = plan.parameters[: -len(plan.template.literals)] if plan.template else plan.parameters
         only_session = plan.gathered is not None and plan.gathered.has_effects and not plan.entries

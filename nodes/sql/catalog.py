@@ -1,7 +1,9 @@
 """Finds the catalog's entries by name, by the identifiers of a statement, and by what they depend on.
 
-An entry is one schema object (schema.py). Its full name begins with the *namespace* of its database. A *marker* is an
-entry that only serves to make older plans stale (txstore/protocol/namespaces.py).
+An entry is one schema object (schema.py). Its full name begins with a prefix for its database, the *namespace*. A plan
+is stale once an entry appears under a name that the plan needs to be absent. A *marker* is an entry that is added for
+this purpose, and stands for no object (txstore/protocol/namespaces.py). A *staged* entry is one that a running schema
+change is still filling (`TableDef.job_id`).
 """
 
 from __future__ import annotations
@@ -23,7 +25,7 @@ class Catalog:
         # A worker has a catalog for each database, and sets these three for the task at hand.
         self.database = require_database(lambda name: None, DEFAULT_CONTEXT.database)
         self.search_path = DEFAULT_CONTEXT.search_path
-        self.dropped_names: set[str] = set()  # of committed entries, which the task's own transaction has given up
+        self.dropped_names: set[str] = set()  # committed names that the task's transaction has dropped or renamed
         self.by_name: dict[str, TableDef] = {}
         self.by_id: dict[int, TableDef] = {}
         self._by_first_id: dict[int, TableDef] = {}
@@ -89,7 +91,9 @@ class Catalog:
         return self.by_name.get(name)
 
     def created_as(self, id: int) -> TableDef | None:
-        """Returns the entry that first had this id."""
+        """Returns the entry that was created with this id, or None. TRUNCATE or a copy may since have given it another
+        id (`TableDef.first_id`).
+        """
         return self._by_first_id.get(id) or self.by_id.get(id)
 
     @property
@@ -102,7 +106,9 @@ class Catalog:
 
     @property
     def path_schemas(self) -> list[TableDef]:
-        """Returns the entries of the schemas on the search path, as far as they have entries."""
+        """Returns the entries of the schemas on the search path. A schema that does not exist has none, and neither has
+        `public` until it is changed.
+        """
         return [schema for schema in map(self.schema, self.search_path) if schema is not None]
 
     def mentioned(self, identifiers: Collection[str]) -> list[TableDef]:
@@ -127,8 +133,13 @@ class Catalog:
         return bool(dot) and head not in schemas and self.schema(head) is not None
 
     def absent_names(self, identifiers: Collection[str]) -> tuple[str, ...]:
-        """Returns the names under which a new entry could give a statement with these identifiers another meaning: the
-        marker of the database, and what would come earlier on the search path."""
+        """Returns the names under which a new entry could give a statement with these identifiers another meaning. Its
+        plan is stale once one of them exists.
+
+        They are the marker that a rename or a drop of the database adds, and the names that would come earlier on the
+        search path. With the path `a, public` and a statement on `public.t`, that is `a.t`, or the schema `a` if it
+        does not exist.
+        """
         detail = database_def(self.database)
         absent = set[str]()
         if self.database.short_name not in BUILT_IN:
@@ -176,7 +187,9 @@ class Catalog:
         return [part for part in self._owned(table) if part.is_stored_index]
 
     def staged(self, table: TableDef) -> list[TableDef]:
-        """Returns the indexes that are still being built, and that may refuse a value."""
+        """Returns the indexes that are still being built, and that may refuse a value, such as one that is too long.
+        Only these staged entries have a script (`_staged` in ddl/planner.py).
+        """
         return [part for part in self._owned(table) if part.job_id and part.script]
 
     def _owned(self, table: TableDef) -> list[TableDef]:
@@ -209,7 +222,10 @@ class Catalog:
 
 
 def name_in_catalog(kind: EntryKind, schema_name: str, short_name: str) -> str:
-    """Returns the name within its database. The entry has the database's namespace in front of that."""
+    """Returns an entry's name within its database. Its full name has the database's namespace in front of that.
+
+    Examples are `t` for the table public.t, `s.t` for the table s.t, `s.` for the schema s, and `s.c (collation)`.
+    """
     if kind in (*IMPLICIT_KINDS, EntryKind.COLLATION):  # each has a name space of its own
         return f"{short_name} ({kind})" if kind == EntryKind.EXTENSION else f"{schema_name}.{short_name} ({kind})"
     if kind == EntryKind.SCHEMA:

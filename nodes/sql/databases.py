@@ -44,7 +44,9 @@ def _statements(name: str, detail: DatabaseDef) -> list[str]:
     locale = asdict(detail.locale)
     options = "".join([f" {option.upper()} {literal(value)}" for option, value in locale.items() if value])
     statements = [f"ALTER {target} RESET ALL" if name in BUILT_IN else f"CREATE {target} TEMPLATE template0{options}"]
-    if name == DEFAULT_DATABASE:  # the second one fails if a starting server has changed the locale in between
+    # The locale is set before the rows are restored, and again afterwards. The second time does nothing, or fails if a
+    # starting server has changed the locale in between.
+    if name == DEFAULT_DATABASE:
         statements[:0] = [set_locale_sql(detail.locale == DEFAULT_LOCALE)] * 2
     statements.append(f"ALTER {target} IS_TEMPLATE {detail.is_template} ALLOW_CONNECTIONS {detail.allows_connections}")
     if detail.reads_committed:
@@ -75,7 +77,8 @@ def find_database(lookup: Callable[[str], TableDef | None], name: str) -> TableD
 def _is_database(entry: TableDef) -> bool:
     """Returns whether the entry is a database.
 
-    Its name is no proof: early builds of 0.3.0 allowed it for any object.
+    The prefix of its name is not enough, because early builds of 0.3.0 allowed such names for any object. Its kind is
+    not enough either, because a marker has that kind too.
     """
     return entry.kind == EntryKind.DATABASE and entry.name.startswith(DATABASE_PREFIX)
 
@@ -95,7 +98,8 @@ def require_database(lookup: Callable[[str], TableDef | None], name: str, namesp
 def session_defaults(lookup: Callable[[str], TableDef | None], entry: TableDef) -> dict[str, str]:
     """Returns the settings with which the sessions of a database begin.
 
-    The built-in databases are as old as their cluster, so they share the default isolation level of one.
+    The default isolation level depends on the version that created the database (`DatabaseDef.reads_committed`). All
+    built-in databases were created with their cluster, so they take it from the default database.
     """
     origin = require_database(lookup, DEFAULT_DATABASE) if entry.short_name in BUILT_IN else entry
     level = Isolation.READ_COMMITTED if database_def(origin).reads_committed else Isolation.SERIALIZABLE

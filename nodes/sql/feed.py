@@ -1,11 +1,12 @@
 """Builds the fragments that read a table's changes, and merges them into a page (docs/architecture/17-change-feeds.md).
 
-A feed consists of *streams*, each of which reads one part of the changes of one entry of the catalog. Most have one. A
-table with a hidden key has one stream for its deletes, and one for its inserts and updates. A TRUNCATE or a copy of the
-table makes a new entry, and so adds more. Changes are ordered by commit timestamp, then by stream, and then by key. So
-a position does not depend on the shards, which split.
+A feed consists of *streams*, each of which reads one part of the changes of one entry of the catalog. Most feeds have
+one stream. A table with a hidden key (`TableDef.has_hidden_key`) has one for its deletes, and one for its inserts and
+updates. A TRUNCATE or a copy of the table makes a new entry, and so adds more. Changes are ordered by commit timestamp,
+then by stream, and then by key. So a position does not depend on the shards, and stays valid when they split.
 
-*Invariant*: consecutive pages have each change once. A page ends within a transaction only if it has no other.
+*Invariant*: consecutive pages have each change once. A page ends in the middle of a transaction only if all its changes
+belong to that transaction.
 """
 
 from __future__ import annotations
@@ -43,8 +44,8 @@ class FeedPhase(StrEnum):
 class FeedPosition(msgspec.Struct, array_like=True, frozen=True):
     """Marks how far a client has read a feed.
 
-    It follows all commits to the table with this id up to `ts`. With a `phase`, it also follows the changes of the
-    commit `ts + 1` up to the row `key` in that phase.
+    The client has read all commits up to the timestamp `ts`, of the table whose entry has the id `table`. With a
+    `phase`, it has also read the changes of the commit `ts + 1` up to the row `key` in that phase.
     """
 
     ts: int
@@ -75,8 +76,10 @@ def read_position(text: str) -> FeedPosition | None:
 
 
 def after_empty(page: msgspec.Raw) -> FeedPosition | None:
-    """Returns the position of an encoded `Changes` that has no changes, although more are ready. Otherwise returns
-    None.
+    """Returns the position at which to read on, if an encoded `Changes` has no changes although more are ready.
+    Otherwise returns None.
+
+    The gateway skips such pages, like the one at the end of a replaced table.
     """
     _, changes, _, position, has_more = _decode_page(page)
     # MessagePack encodes an empty list in one byte.
@@ -101,7 +104,9 @@ class FeedStream(NamedTuple):
 
     @property
     def ts(self) -> int:
-        """Returns the timestamp of the snapshot that reads it."""
+        """Returns the timestamp of the snapshot that reads it. The last rows of a replaced table exist only before the
+        commit that has replaced it.
+        """
         return self.after if self.part == FeedPart.LAST_ROWS else self.until
 
     @property
@@ -175,7 +180,11 @@ class Lineage:
 
 
 def _in_origin(copy: TableDef, origins: tuple[int, ...], position: int | str) -> int | str:
-    """Returns a column's position before the copy, or else the SQL of the value that it has in older rows."""
+    """Returns the position that a column of `copy` had in the table from which it was copied. For a new column, it
+    returns the SQL of the value that it has in older rows.
+
+    `origins` is `TableOrigin.columns`. If `position` is already such SQL, it stays as it is.
+    """
     if isinstance(position, str):
         return position
     if position < len(origins) and origins[position] >= 0:
@@ -278,10 +287,11 @@ class MergeChanges(msgspec.Struct, array_like=True, tag="merge changes"):
     def _first_changes(self) -> tuple[list[_RawChange], int]:
         """Returns the changes that certainly come next, and the commit timestamp of the one after them, or 0."""
         candidates = list[_RawChange]()
-        # No change can be missing up to the frontier.
+        # The frontier is the place in the order up to which all shards have sent all their changes.
         frontier: _Order = ((self.ts if self.unread is None else self.unread.ts) + 1, len(self.responses), [])
         for source, response in enumerate(self.responses):
             for rows in response.rows:
+                # A shard answers with one row: its changes, and the commit timestamp of its next change or 0.
                 ((changes, next_ts),) = _decode_rows(rows)[0].rows
                 candidates += [_RawChange(source, *fields) for fields in changes]
                 if next_ts:  # the shard's next change may be anywhere after its last one
@@ -298,7 +308,11 @@ class MergeChanges(msgspec.Struct, array_like=True, tag="merge changes"):
         return candidates, frontier[0] if frontier[0] <= self.ts else 0
 
     def _paired(self, selected: list[_RawChange]) -> list[RowChange]:
-        """Makes one change of a commit's delete and insert that have the same primary key, but other hidden keys."""
+        """Returns the changes in the client's form.
+
+        In a table with a hidden key, an update may be stored as a delete and an insert under different hidden keys. If
+        these belong to one commit and have the same declared primary key (`identity`), they become one update again.
+        """
         changes: dict[int, RowChange] = {}
         deleted: dict[tuple[Value, ...], int] = {}
         for number, change in enumerate(selected):

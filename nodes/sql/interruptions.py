@@ -48,7 +48,7 @@ class MissingLock(msgspec.Struct, array_like=True):
 def missing_lock(error: ErrorInfo | None) -> MissingLock | None:
     """Returns the `MissingLock` that an error carries, or None for any other error.
 
-    The result stays part of the error, so the caller may complete it.
+    The error keeps the returned object, so whatever the caller sets in it travels on with the error.
     """
     if error is None or MISSING_LOCK not in error.detail:
         return None

@@ -160,5 +160,5 @@ def slot_of(key: bytes) -> int:
 
 
 def shard_slot(types: Sequence[str], values: Sequence[Value]) -> int:
-    """Returns the slot of the shard key with these values."""
+    """Returns the hash slot of the shard key with these values. shard_map.py says which shard owns it."""
     return slot_of(encode(types, values))

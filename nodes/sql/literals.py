@@ -41,6 +41,7 @@ _FORMS = {
     schema.TIMESTAMP: re.compile(f"{_DATE}(?:[T ]{_TIME})?"),
     schema.TIMESTAMPTZ: re.compile(f"{_DATE}(?:[T ]{_TIME}(?:Z|[+-](?:0[0-9]|1[0-4])(?::[0-5][0-9])?)?)?"),
 }
+# Valid JSON may still be refused as JSONB: for the character NUL, or for a number with a huge exponent.
 _REFUSED_IN_JSONB = re.compile(r"\\u0000|[eE][-+]?[0-9]{4,}+\s*+(?:[,\]}]|\Z)")
 # These match the text before the first literal of an IN list, and that between two of its literals.
 _LIST_START = re.compile(r"(?<!NOT) IN ?\( ?\Z", re.I)
@@ -72,7 +73,11 @@ class SplitText:
         )
 
     def masked(self, mask: int) -> str:
-        """Returns the text with only the kinds of the literals whose bits are set. No valid statement has NUL."""
+        """Returns the text in which some literals are replaced by their kinds, which serves as the key of a template.
+
+        Bit n of `mask` stands for the n-th literal. Each kind is enclosed in NULs, which no valid statement has, so the
+        result cannot equal a client's text.
+        """
         return self.replaced(
             {position: f"\0{kind}\0" for position, kind in enumerate(self.kinds) if mask >> position & 1}
         )
@@ -140,7 +145,10 @@ def _kind(literal: str) -> str:
 
 
 def has_plain_form(type: str, value: str) -> bool:
-    """Returns whether the value means the same as a parameter of this type, unless that type's reader refuses it."""
+    """Returns whether a literal's value may be passed as a parameter of this type without changing its meaning.
+
+    It checks only the form. The type's reader (values/text_format.py) may still refuse the value, such as `2024-02-30`.
+    """
     if type in _FORMS:
         return _FORMS[type].fullmatch(value) is not None
     if type.endswith("[]"):
@@ -166,7 +174,8 @@ def _is_plain_array(element: str, value: str) -> bool:
     if value.count(",") >= MAX_ELEMENTS or not arrays.is_plain(value):
         return False
     values = [item for item in arrays.parse(value, str) if item is not None]
-    if element == schema.BOOLEAN:  # a single one stays a literal, because PostgreSQL simplifies its comparison
+    # `has_plain_form` refuses a lone BOOLEAN, because PostgreSQL simplifies a comparison with that literal.
+    if element == schema.BOOLEAN:
         return {"t", "f"}.issuperset(values)
     return all(has_plain_form(element, item) for item in values)
 

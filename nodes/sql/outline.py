@@ -51,6 +51,7 @@ def _read(plan: GatherPlan, scan_number: int, earlier: set[int]) -> str:
     stored = plan.tables[scan.table]
     table = stored.table
     equal = [equality for equality in scan.equal if equality.source is None or equality.source[0] in earlier]
+    # Each equality gets one placeholder value, because the choice of an index does not depend on the values.
     row_filter = RowFilter([([equality.compared], [(None,)]) for equality in equal], scan.conjuncts)
     row_filter.ranges = [(bound.compared, bound.operator, None) for bound in scan.ranges]
     order = top_n.order if top_n is not None and top_n.scan == scan_number else scan.first_by

@@ -41,8 +41,10 @@ class KeyRoute(msgspec.Struct, array_like=True):
     """Says which nodes of the lock tree a statement names, and so which shards it needs.
 
     `key_columns` lists the first `depth` columns of the primary key, and then the other columns of the shard key if
-    they are known. `parts` has the pool positions of each one's values. The nodes get `mode`, and their ancestors
-    `intention`.
+    they are known. `parts` has the pool positions of each one's values. The nodes get the lock `mode`, and their
+    ancestors `intention`.
+
+    For the primary key (a, b, c) and `WHERE a = $1 AND b IN ($2, $3)`, `depth` is 2 and `parts` is [[0], [1, 2]].
     """
 
     key_columns: list[int]
@@ -114,9 +116,10 @@ class IndexedTable(msgspec.Struct, array_like=True):
 class EqualityFilter(msgspec.Struct, array_like=True):
     """Says that a scan only needs rows in which the engine's expression `compared` has one of some values.
 
-    These are the `constants`, the results of `computed`, the elements of the parameter `array`, or the values of the
-    column `source[1]` in the rows of the scan `source[0]`. `column` is the position of the compared column, or -1.
-    The values still need the `folding`, if there is one.
+    These are the `constants`, the results of `computed`, or the elements of the parameter at the position `array`. In a
+    join, `source` is (number of another scan, position of a column), and the values are those of that column in the
+    rows of that scan. `column` is the position of the compared column, or -1 if `compared` is no plain column. With a
+    `folding`, the values must first be mapped to their keys, such as lower case for CITEXT (values/collations.py).
     """
 
     compared: str
@@ -165,14 +168,18 @@ class Scan(msgspec.Struct, array_like=True):
     first_by: list[SortKey] | None = None
     row_mode: LockMode = LockMode.NONE  # see `ReadContext`
     first_count: int = 1
-    planning: int = 0  # the number of its plan within a run of code, if a probe has counted these
+    planning: int = 0  # which nested statement has it, in code that may catch lock errors (gather/nested.py); else 0
     has_row_mark: bool = False  # FOR UPDATE or FOR SHARE locks its rows
     is_key_share: bool = False  # that mark is FOR KEY SHARE
 
 
 class TopN(msgspec.Struct, array_like=True):
-    """Says that the first rows of `scan` in this `order` are enough, once the statement returns as many rows as its
-    LIMIT. `limit` computes LIMIT and OFFSET. Unless the order `is_full_order`, later sort keys break ties."""
+    """Says that an `ORDER BY … LIMIT` needs only the first rows of `scan` in this `order`, provided that these give a
+    full result. Otherwise the gateway reads more.
+
+    `limit` computes LIMIT and OFFSET. If `is_full_order` is False, the ORDER BY has further keys after those in
+    `order`.
+    """
 
     scan: int
     order: list[SortKey]
@@ -193,8 +200,8 @@ class ForeignKeyRef(msgspec.Struct, array_like=True):
     key: TableDef
     child: int
     parent: int
-    may_have_orphans: bool = False
-    shows_child_key: bool = True  # in an error, because the role may read its columns
+    may_have_orphans: bool = False  # the key is NOT VALID
+    shows_child_key: bool = True  # an error may show the key's values, because the role may read these columns
     shows_parent_key: bool = True
 
     @property
@@ -208,7 +215,10 @@ MAX_COUNTED_ROWS = 50_000  # see `GatherPlan.sequences_for`
 
 
 class BoundPlan(msgspec.Struct, array_like=True, dict=True):
-    """A bound plan lets the event loop run a gathered statement. A node attaches its operators (nodes/sql/bound/)."""
+    """The base of the plans by which the event loop runs a gathered statement without PostgreSQL (nodes/sql/bound/).
+
+    It has a `__dict__`, in which a node caches what it has built to run the plan (`operators_of`).
+    """
 
 
 class BoundSelect(BoundPlan, tag="select"):
@@ -224,9 +234,10 @@ class BoundSelect(BoundPlan, tag="select"):
 class BoundInsert(BoundPlan, tag="insert"):
     """Plans an INSERT for the event loop.
 
-    The `query` returns each of the `count` new rows that is valid, followed by its RETURNING. After the CLOCKS, it
-    takes a value from each of the `draws`, which are positions in `GatherPlan.sequences`. An index limits the length of
-    the `sized` columns.
+    The `query` computes `count` new rows, and returns those that satisfy NOT NULL and the CHECKs, each followed by the
+    values of RETURNING. Its parameters are those of the statement, the CLOCKS, and then the next value of each sequence
+    in `draws`, which has positions in `GatherPlan.sequences`. `sized` has the positions of the columns whose values may
+    be too long for an index.
 
     `arrays` are the positions of the parameters that the INSERT unnests. If there are any, the query makes one row from
     an element of each.
@@ -250,13 +261,13 @@ class BoundUpdate(BoundPlan, tag="update"):
     constants: list[Any]
     condition: ShardSql
     update: ShardSql  # up to its WHERE
-    folded: ShardSql  # expressions whose errors count even if there is no row
+    folded: ShardSql  # expressions such as `1 / $1`, whose errors PostgreSQL reports even if it finds no row
     tracked: str  # lists all columns, with NULL for those that no plain index or foreign key has
     opaque_changes: ShardSql  # the condition that a change needs PostgreSQL
     indexed_changes: ShardSql  # the condition that a change affects any index or foreign key
     indexes: list[int]  # the positions of the table's plain indexes
     sized: list[int]  # see `BoundInsert`
-    tries_one_round: bool  # `indexed_changes` is probably false
+    tries_one_round: bool  # `indexed_changes` is probably false, so the UPDATE alone is tried first
 
 
 class BoundChange(BoundPlan, tag="change"):
@@ -311,15 +322,16 @@ class GatherPlan(msgspec.Struct, array_like=True):
     context: StatementContext = DEFAULT_CONTEXT
     has_effects: bool = False  # it calls pg_notify, set_config or a function for advisory locks
     notifies: bool = False
-    runs_code: bool = False  # its runs fill in the rest (nodes/postgres/routines/code.py)
+    runs_code: bool = False  # it may run users' functions, so only runs show its scans (gather/nested.py)
     own_scan: Scan | None = None  # the rows that a statement with code changes, if it names their keys
-    draws_per_row: list[int] = []  # from each of the `sequences`, if it inserts all rows of one function
+    draws_per_row: list[int] = []  # the values that one row takes from each of the `sequences`; see `sequences_for`
 
     def sequences_for(self, row_count: int, is_bound: bool = False) -> list[tuple[TableDef, int]]:
-        """Returns `sequences` with their numbers of values, if the statement inserts `row_count` rows of one function.
+        """Returns `sequences` with their numbers of values, for an INSERT of `row_count` rows from a function such as
+        `unnest`. `is_bound` says that a bound plan runs it.
 
-        Knowing these numbers saves the run which would count the values. A small INSERT without a bound plan keeps that
-        run, so that an error uses up as few values as in PostgreSQL.
+        Without these numbers, a trial run must first count the values. A small INSERT without a bound plan keeps that
+        run, so that an error uses up as few values as in PostgreSQL. So does one of over MAX_COUNTED_ROWS rows.
         """
         if not self.draws_per_row or not (is_bound or MAX_INSERTED_ROWS < row_count <= MAX_COUNTED_ROWS):
             return self.sequences
@@ -388,7 +400,7 @@ class Template(msgspec.Struct, array_like=True):
 
     literals: list[int]
     casts: ShardSql
-    has_lists: bool = False  # it is that of the text `with_lists_as_arrays`
+    has_lists: bool = False  # its IN lists have become arrays (`SplitText.with_lists_as_arrays`)
 
 
 class Plan(msgspec.Struct, array_like=True):
@@ -397,8 +409,9 @@ class Plan(msgspec.Struct, array_like=True):
     `parameters` has the types of the parameters, and `names` their names if they are written as `:name`. `changed`
     names the tables that it writes or locks.
 
-    `entries` has the name, id and version of each entry that the plan relies on. The plan is valid while these keep
-    their ids and versions, and, if `catalog` is not -1, while the catalog has that version.
+    `entries` has the name, id and version of each entry that the plan relies on. The plan is valid while those in
+    `entries`, `database` and `grants` are unchanged, and no entry has a name in `absent`. Unless `catalog` is -1, the
+    catalog must also keep that version.
     """
 
     kind: PlanKind
@@ -412,7 +425,7 @@ class Plan(msgspec.Struct, array_like=True):
     pushdown: SearchPlan | InsertPlan | None = None
     gathered: GatherPlan | None = None
     is_explained: bool = False
-    is_reusable: bool = True
+    is_reusable: bool = True  # it may be cached
     constraints: tuple[tuple[str, ...], bool] | None = None  # the names in SET CONSTRAINTS, and whether it defers them
     times: TimeSettings = DEFAULT_TIMES
     type_ids: dict[int, int] = {}  # see `Description`
@@ -422,7 +435,7 @@ class Plan(msgspec.Struct, array_like=True):
     outline: str = ""  # see outline.py
     explain_format: ExplainFormat = ExplainFormat.TEXT
     grants: list[tuple[str, int, int]] = []  # see `Fragment`
-    denial: ErrorInfo | None = None  # its role may only have it described
+    denial: ErrorInfo | None = None  # its role lacks a privilege, so it can be described, but running it raises this
 
 
 # -- bound statements
@@ -468,7 +481,7 @@ class GatherStatement(msgspec.Struct, array_like=True):
     may_spool: bool = False
     absent: tuple[str, ...] = ()
     drawn: list[SequenceState] = []  # the states before the values that it has already taken from its sequences
-    unused: dict[int, tuple[int, bool, int]] | None = None  # the `blocks` of a run that needed an advisory lock
+    unused: dict[int, tuple[int, bool, int]] | None = None  # values of sequences from an undone run (`Statement.drawn`)
     grants: list[tuple[str, int, int]] = []  # see `Fragment`
     copy_part: CopyPart | None = None
 
@@ -477,9 +490,9 @@ class BoundStatement(msgspec.Struct, array_like=True):
     """Holds a statement that is ready to run: each shard's fragment (0 is `s0`), and how to merge the answers.
 
     `expect_rows` is -1 unless the client demands that count. `reads_only` comes from the plan, and `from_json` and
-    `as_text` from the statement. `reserved_table` names the changed table if that table is reserved for programs that
-    hold the cluster secret. A statement with a `gathered` plan runs in PostgreSQL, and its `fragments` are only the
-    alternative.
+    `as_text` from the statement. `reserved_table` names a table that it uses in a way which is reserved for programs
+    that hold the cluster secret (prepare.py). A statement with a `gathered` plan may have `fragments` too, by which the
+    shards can run it without the help of an index.
     """
 
     kind: PlanKind
@@ -498,7 +511,7 @@ class BoundStatement(msgspec.Struct, array_like=True):
     constraints: tuple[tuple[str, ...], bool] | None = None  # see `Plan`
     as_text: bool = False
     description: Description | None = None  # the statement is only described
-    unlockable_table: str = ""  # it is a user's own statement, and reads this table, which users must not lock
+    unlockable_table: str = ""  # see `prepare.refuse_locks_on_system_tables`
     zone: str = ""  # see `TimeSettings`
     absent: tuple[str, ...] = ()  # see `Plan`
     outline: str = ""  # see outline.py
@@ -516,7 +529,9 @@ class BoundStatement(msgspec.Struct, array_like=True):
 
     @property
     def is_direct(self) -> bool:
-        """Returns whether running its fragments is all that it takes."""
+        """Returns whether the shards run the statement by themselves: it has fragments, and is neither gathered nor
+        explained.
+        """
         return bool(self.fragments) and self.gathered is None and not self.is_explained
 
     @property

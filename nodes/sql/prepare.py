@@ -33,7 +33,8 @@ contents. Everybody may read them, except those with SYSTEM_PREFIX."""
 
 LONG_BYTES = 2 << 20  # see `has_long_values`
 MAX_TEMPLATE_CHARACTERS = 10_000  # outside of strings; measured: 1.5 ms. The gateway limits the whole text.
-# A template costs a second analysis. If this many in a row have not helped a shape, only every 32nd text gets one.
+# A template costs a second analysis. After TEMPLATE_ATTEMPTS texts of one shape in a row have found no template, only
+# one text in TEMPLATE_RETRY gets another.
 TEMPLATE_ATTEMPTS = 4
 TEMPLATE_RETRY = 32
 
@@ -68,14 +69,16 @@ def has_long_values(statement: Statement) -> bool:
 def _split(statement: Statement) -> SplitText | None:
     """Splits the statement's text at its literals, or returns None if it gets no template.
 
-    It gets one only if it has literals, and comes from an SQL session, whose clients put values into the text.
+    It gets one only if it has literals, is short enough, and comes from an SQL session, whose clients put values into
+    the text.
     """
     if not (statement.as_text or statement.is_described) or statement.page is not None:
         return None
     if "\0" in statement.sql or isinstance(statement.params, dict):
         return None
     is_long = len(statement.sql) > MAX_TEMPLATE_CHARACTERS
-    if is_long and sum(map(len, statement.sql.split("'")[::2])) > MAX_TEMPLATE_CHARACTERS:  # an estimate is enough
+    # Every second piece between single quotes is outside of strings. That ignores comments, but an estimate is enough.
+    if is_long and sum(map(len, statement.sql.split("'")[::2])) > MAX_TEMPLATE_CHARACTERS:
         return None
     split = SplitText(statement.sql)
     return split if any(split.kinds) else None
@@ -90,8 +93,11 @@ def _template_key(statement: Statement, split: SplitText, literals: int) -> Plan
 
 
 class _Shape:
-    """Remembers which `literals` were parameters in the last template for texts of one shape. That is only a hint for
-    computing the key. `misses` counts the texts that have found no template since one did."""
+    """Remembers which `literals` were parameters in the last template for texts of one shape, so that the next such
+    text can compute the template's key. A wrong guess only misses the cache.
+
+    `misses` counts the texts in a row that have found no template.
+    """
 
     def __init__(self) -> None:
         self.literals = 0  # a bit for each
@@ -102,7 +108,10 @@ class PlanCache:
     """Keeps plans while the entries that they rely on are unchanged, and evicts the least recently used."""
 
     def __init__(self, size: int = 2_000, weight: int = 4 << 20, is_short_lived: bool = False) -> None:
-        """Limits the number of plans, and their total weight: the bytes of their texts and of their encoded form."""
+        """Limits the number of plans, and their total weight: the bytes of their texts and of their encoded form.
+
+        The cache of a transaction with uncommitted schema changes `is_short_lived`.
+        """
         self._size = size
         self._is_short_lived = is_short_lived
         self._free_bytes = weight
@@ -161,10 +170,11 @@ class PlanCache:
         return replace(statement, params=[*statement.params, *values]), binder
 
     def wants_template(self, statement: Statement, catalog: CatalogLookup) -> bool:
-        """Returns whether the worker should also make a template. Call it before a worker plans the statement.
+        """Returns whether the worker should also make a template. Call it before a worker plans the statement, because
+        it counts a miss.
 
-        A text with parameters must miss twice, because its literals seldom change. So must every text in a short-lived
-        cache.
+        A text with parameters gets a template only at the second miss of its shape, because its literals seldom change.
+        So does every text in a short-lived cache.
         """
         split = _split(statement)
         if split is None or self.get(key_of(statement), catalog) is not None:
@@ -182,7 +192,8 @@ class PlanCache:
         split = SplitText(statement.sql)
         literals = sum([1 << position for position in binder.plan.template.literals])
         if binder.plan.template.has_lists:
-            self._shape_of(split).misses = 0  # its hits count for the other shape
+            # Hits will only reset the misses of the shape with arrays, so those of the original shape are reset here.
+            self._shape_of(split).misses = 0
             split = SplitText(split.with_lists_as_arrays())
         self._shape_of(split).literals = literals
         self._store(_template_key(statement, split, literals), binder, size)
@@ -299,7 +310,8 @@ def _bind(number: int, statement: Statement, binder: Binder, shards: ShardMap, n
 
 
 def _choose_paging(statement: Statement, bound: BoundStatement) -> None:
-    """Chooses between the fragments and the gathered plan, for a statement that asks for pages or is too large.
+    """Chooses between the fragments and the gathered plan, for a statement that asks for a `page` of its result, or
+    that runs `in_pages` because it was too large for the shards. It removes the other one from `bound`.
 
     Such a SELECT has a gathered plan even if the shards could run it.
     """
@@ -319,7 +331,8 @@ def _choose_paging(statement: Statement, bound: BoundStatement) -> None:
 
 
 def _is_streamed(plan: GatherPlan, may_spool: bool) -> bool:
-    """Returns whether each page is computed by itself (gather/pages.py), and not kept in files (*spooled*).
+    """Returns whether each page of the result is computed by itself (gather/pages.py). The alternative is to compute
+    the whole result once, and to keep it in files, which is called *spooling*.
 
     In another order than that of the key, the shards would sort the table again for each page. So such a result is
     spooled if that is allowed.
@@ -337,7 +350,9 @@ def may_be_stale(error: StoreError) -> bool:
 
 
 def check_reserved_table(reserved_table: str, user: int) -> None:
-    """Refuses this use of a reserved table by a web server's `user`. User 0 is a program with the cluster secret."""
+    """Raises BadRequest if a statement of `user` has a `BoundStatement.reserved_table`. User 0 is a program with the
+    cluster secret, which may use such tables.
+    """
     if reserved_table and user:
         raise BadRequest(f"permission denied for table {reserved_table}", sqlstate="42501")
 

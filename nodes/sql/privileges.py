@@ -5,7 +5,8 @@ changes and reads of the past. Roles are ids. An *ACL* is a tuple of grants, or 
 
 One entry of the catalog has all roles. A cluster that stores no users lacks it, and there every user is ADMIN.
 
-*Invariant*: an entry may name a role that was deleted. Such a grant counts for nobody, and ORPHAN is such an owner.
+*Invariant*: an entry may still name a role that was deleted. The grants to and by that role then count for nobody, and
+the role ORPHAN owns its objects (`Roles.effective`).
 """
 
 from __future__ import annotations
@@ -40,9 +41,9 @@ from txstore.protocol.roles import (
 
 ROLES_ENTRY = "txstore_system_roles"
 FIRST_UNPINNED_ID = 12_000  # PUBLIC and PostgreSQL's predefined roles have lower ids
-DENIED_WRITE = "writes"  # this detail marks the denial of a statement that also needs the right to write at all
+DENIED_WRITE = "writes"  # a key in the detail of a "permission denied" error, which says that the statement writes
 PUBLIC_SCHEMA = "public."  # the name of its entry within a database
-PUBLIC_DROPPED = "DROP SCHEMA public"  # as its script (nodes/postgres/catalog/public_schema.py)
+PUBLIC_DROPPED = "DROP SCHEMA public"  # that entry's script after a drop (nodes/postgres/catalog/public_schema.py)
 
 # By default, everybody has these privileges on objects of these kinds.
 _PUBLIC_DEFAULTS = {
@@ -74,7 +75,7 @@ class Roles:
         return self if self.version == (0 if entry is None else entry.version) else Roles(entry)
 
     def of(self, role: int) -> frozenset[int]:
-        """Returns the roles whose privileges `role` has. ADMIN stands for all."""
+        """Returns the roles whose privileges `role` has. If ADMIN is among them, it has those of all roles."""
         if role not in self._memberships:
             self._memberships[role] = memberships(self.by_id, role)
         return self._memberships[role]
@@ -117,7 +118,8 @@ class Roles:
     def holds(self, role: int, privilege: str, entry: TableDef, database: TableDef) -> bool:
         """Returns whether the role has a privilege such as "SELECT" on an entry of this database.
 
-        It checks that without PostgreSQL, for connections and feeds.
+        It does not know that everybody may by default use types and routines, for which `with_default_acl` writes out
+        the ACL.
         """
         effective = self.effective(entry.privileges)
         own_roles = self.of(role)
@@ -152,7 +154,9 @@ class Roles:
         return WRITE_ALL in self.of(role) or any(self.holds(role, name, entry, database) for name, entry in grants)
 
     def users_losing(self, old: Privileges, new: Privileges) -> set[int]:
-        """Returns the numbers of the users who may lose a privilege by this change, and perhaps ALL_APPLICATIONS."""
+        """Returns the ids in Django of the users who may lose a privilege if `old` becomes `new`, for a `Revocation`.
+        It includes ALL_APPLICATIONS if the role of an application may lose one.
+        """
         grantees = {grantee for grantee, _, _ in _rights(old) - _rights(new)}
         if old.owner != new.owner:
             grantees.add(old.owner)
@@ -168,7 +172,9 @@ class Roles:
 
 
 def with_default_acl(entry: TableDef) -> Privileges:
-    """Writes out what PUBLIC may do with an entry that has no grants."""
+    """Returns the entry's privileges. If it has no ACL, the result has one with what PUBLIC may do by default, such as
+    EXECUTE for a routine.
+    """
     privileges = entry.privileges
     if privileges.acl is not None or entry.kind not in _PUBLIC_DEFAULTS:
         return privileges
@@ -207,8 +213,11 @@ def _reassigned(grant: Grant, new_owners: dict[int, int]) -> Grant:
 
 
 def past_catalog(past: list[TableDef], today: list[TableDef], is_for_tools: bool) -> list[TableDef]:
-    """Returns the past entries with today's roles, owners and privileges. A dump shows the privileges of its snapshot
-    instead, because the database for tools has no rows to protect."""
+    """Returns the `past` entries with today's roles, owners and privileges, for a read of an old snapshot.
+
+    With `is_for_tools`, the entries keep the owners and privileges of their snapshot, which a dump must show. That is
+    safe, because the embedded database that answers tools such as pg_dump never gets rows.
+    """
     by_name = {entry.name: entry for entry in past}
     current = {entry.first_id or entry.id: entry for entry in today}
     pairs = [] if is_for_tools else [(old, current.get(old.first_id or old.id)) for old in past]
@@ -232,6 +241,9 @@ def past_catalog(past: list[TableDef], today: list[TableDef], is_for_tools: bool
 
 
 def _may_have_lost_column(old: TableDef, new: TableDef) -> bool:
+    """Returns whether the old version of a table may have a column that today's lacks. After a copy, which changes the
+    id, the positions cannot tell.
+    """
     return old.kind == EntryKind.TABLE and (old.id != new.id or not set(old.visible).issubset(new.visible))
 
 
@@ -259,7 +271,8 @@ def privileges_for_past(old: TableDef, new: TableDef | None, are_tables_reshaped
             if old.id == new.id and old.columns[position] == new.columns[position]
         }
         if now.acl and _may_have_lost_column(old, new):
-            # A later grant was not meant to show that column.
+            # A grant from after the drop must not reveal the dropped column. So only the owners, and those who could
+            # read the table then, keep their grants.
             readers = {
                 now.owner,
                 then.owner,

@@ -19,7 +19,7 @@ from txstore.protocol.lexer import name, tokenize
 _CATCHING = {"others", "sqlstate", "integrity_constraint_violation", "unique_violation", "foreign_key_violation",
              "exclusion_violation"}  # fmt: skip
 _CATCHING_LOCKS = {"others", "sqlstate", "lock_not_available", "object_not_in_prerequisite_state"}
-# These run the CHECK of a domain that a value chooses, so no dependency shows it.
+# These functions take a type as an argument. So they may run the CHECK of any domain, and no dependency shows which.
 _CONVERTS_TO_ANY_TYPE = re.compile(r"\b(pg_input_\w+|(domain|array|record|range|multirange)_in)\(")
 _OWN_PATH = re.compile(r"^ SET search_path TO (.*)", re.M)
 _WRITING = {"insert", "update", "delete", "merge", "execute"}
@@ -41,7 +41,10 @@ def _bodies(code: str) -> list[str]:
 
 
 def unrecorded_names(script: str) -> set[str]:
-    """Returns the names in a routine's script that neither follow a rename nor prevent a drop."""
+    """Returns the names in a routine's body and in its own search path.
+
+    PostgreSQL records no dependencies for these, so they neither follow a rename nor prevent a drop.
+    """
     return set[str]().union(*map(identifiers_in, [*_bodies(script), *_OWN_PATH.findall(script)]))
 
 
@@ -51,7 +54,10 @@ def named_by(entries: Catalog, entry: TableDef) -> list[TableDef]:
 
 
 def may_undo_setting(entries: Catalog, routine: TableDef, setting: str) -> bool:
-    """Returns whether the routine has a SET clause for the setting, and may call `set_config` under it."""
+    """Returns whether the routine has a SET clause for the setting, and may also call `set_config`, directly or not.
+
+    The end of such a routine undoes a local `set_config` of that setting.
+    """
     if not re.search(rf'^ SET "?{re.escape(setting)}"? TO ', routine.script.partition("\nAS $")[0], re.M | re.I):
         return False
     return any(
@@ -99,7 +105,9 @@ def is_checked_by_routine(entries: Catalog, table: TableDef) -> bool:
 
 
 def with_stored_results(entries: Catalog, callers: Iterable[TableDef]) -> list[TableDef]:
-    """Returns the routines that the indexes or generated columns among `callers` may call, also through a domain."""
+    """Returns the routines whose results are stored: those that the indexes or generated columns among `callers` may
+    call, directly, through other routines, or through a domain.
+    """
 
     def called_by(entry: TableDef) -> list[TableDef]:
         used = [*entries.dependencies(entry), *named_by(entries, entry)]

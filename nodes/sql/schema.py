@@ -1,10 +1,12 @@
 """Defines the catalog's entries, schema changes and fragments, which `s0`, the engines and the planner share.
 
-Every schema object is an entry of the catalog: tables, indexes, sequences, foreign keys, views, types and schemas. The
-first three have rows. A schema change increments the catalog version and stamps it on the entries that it changes. Ids
-are taken from the same counter, so they are never reused. A change that has to convert rows makes a new entry with a
-new id, so the columns of an entry only grow, and older plans can still read older snapshots. Primary key columns are
-NOT NULL, and `shard_by` is a subset of them.
+Every schema object is an entry of the catalog (`TableDef`), and `EntryKind` lists their kinds. Only tables, indexes and
+sequences have rows. A schema change increases the catalog version, and stamps it on the entries that it changes. Ids
+are taken from the same counter, so they are never reused.
+
+A change that has to convert rows makes a new entry with a new id, and a dropped column stays as a hidden one. So the
+columns of an entry only grow, and older plans can still read older snapshots. Primary key columns are NOT NULL, and
+`shard_by` is a subset of them.
 """
 
 from __future__ import annotations
@@ -66,7 +68,7 @@ class EntryKind(StrEnum):
 
 
 ROUTINES = (EntryKind.FUNCTION, EntryKind.PROCEDURE, EntryKind.AGGREGATE)
-# A statement can use these without their names.
+# A statement can use these without naming them, such as the operators of an extension.
 IMPLICIT_KINDS = (EntryKind.EXTENSION, EntryKind.SEARCH_CONFIGURATION, EntryKind.SEARCH_DICTIONARY)
 # See `catalog.name_in_catalog`.
 _KIND_SUFFIXES = tuple([f" ({kind})" for kind in (*IMPLICIT_KINDS, EntryKind.COLLATION)])
@@ -114,7 +116,7 @@ class ColumnDef(msgspec.Struct, array_like=True, frozen=True):
     """Describes a column. Values are in the engine's form.
 
     A new row gets `default` if `has_default`, or its transaction's time if `default_is_now`. PostgreSQL computes every
-    other default from `default_sql`. Rows that are older than the column have the value `before`. PostgreSQL does not
+    other default from `default_sql`. Rows that are older than the column have its `missing_value`. PostgreSQL does not
     see a hidden column, which is a dropped one or the key of a table without a usable primary key.
     """
 
@@ -124,7 +126,7 @@ class ColumnDef(msgspec.Struct, array_like=True, frozen=True):
     has_default: bool = False
     default: Any = None
     default_is_now: bool = False
-    before: tuple[Any] | None = None  # None means `default`
+    before: tuple[Any] | None = None  # holds the `missing_value`, which may be NULL; None means `default`
     stored_as: str = ""  # its name in the engine, which never changes; "" means `name`
     is_hidden: bool = False
     is_generated: bool = False
@@ -173,8 +175,9 @@ class IndexDef(msgspec.Struct, array_like=True, frozen=True, tag="index"):
     """Describes an index. It has rows only if it has `keys` (nodes/sql/gather/indexes.py).
 
     `columns` are the positions of all columns that it depends on. A partial index has PostgreSQL's `condition`, whose
-    conjuncts in the engine's dialect are `conjuncts`. Unless it `is_lossless`, different values may have the same key.
-    An exclusion constraint is such a unique index over its equality columns: only rows with the same key can conflict.
+    conjuncts in the engine's dialect are `conjuncts`. Unless it `is_lossless`, different values may have the same key,
+    such as a hash. An exclusion constraint is a unique index over its equality columns that is not lossless: only rows
+    with the same key can conflict, and PostgreSQL decides whether they do.
     """
 
     keys: tuple[IndexKey, ...] = ()
@@ -201,12 +204,13 @@ class ForeignKeyDef(msgspec.Struct, array_like=True, frozen=True, tag="foreign k
     is_match_full: bool
     has_action: bool
     timing: ConstraintTiming
-    compared_as: tuple[str, ...] = ()  # foldings, or types by `foreign_keys.expand_type`; older entries lack them
+    compared_as: tuple[str, ...] = ()  # each column's `parent` for values/foreign_keys.py; older entries lack them
 
 
 class SequenceDef(msgspec.Struct, array_like=True, frozen=True, tag="sequence"):
-    """Describes a sequence. `first` and `is_called` are its state until its row exists (sequences.py).
-    `cache` has no effect."""
+    """Describes a sequence. Its row is created on first use, and until then `first` and `is_called` are its
+    `SequenceState` (sequences.py). `cache` has no effect.
+    """
 
     first: int
     increment: int
@@ -289,8 +293,11 @@ class OnCommitDef(msgspec.Struct, array_like=True, frozen=True, tag="on commit")
 
 
 class TableOrigin(msgspec.Struct, array_like=True, frozen=True):
-    """Names the table that a copy or a TRUNCATE has replaced. If all rows have kept their values, `columns` has the old
-    position of each column, or -1 for a new one."""
+    """Holds the id of the table that a copy or a TRUNCATE has replaced, so that a change feed can continue across that.
+
+    If all rows have kept their values, `columns` has the old position of each column, or -1 for a new one. Otherwise it
+    is None.
+    """
 
     table: int
     columns: tuple[int, ...] | None = None
@@ -305,8 +312,9 @@ class TableDef(msgspec.Struct, array_like=True, frozen=True):
 
     `primary_key` and `shard_by` hold positions in `columns`, in key order. The rows are complete from the version
     `complete_at` on. An entry with a `job_id` is *staged*: it is still being filled for a schema change, and only that
-    change knows it. A table gets a new `id` when it is emptied or copied, and then has its `first_id` and its `origin`
-    too. Only a shard's own copy has `gaps` (nodes/storage/sqlite/layout.py).
+    change knows it. A table gets a new `id` when it is emptied or copied, and then `first_id` is its original id, and
+    `origin` names its predecessor. `gaps` lists unused columns in a shard's SQLite table, so only that shard's own
+    definition has any (nodes/storage/sqlite/layout.py).
     """
 
     id: int
@@ -334,7 +342,9 @@ class TableDef(msgspec.Struct, array_like=True, frozen=True):
     privileges: Privileges = NO_GRANTS
 
     def __hash__(self) -> int:
-        """Lets a definition be the key of a cache, whatever the defaults of its columns are."""
+        """Hashes only the id and the version, which is fast, and works even if the default of a column cannot be
+        hashed.
+        """
         return hash((self.id, self.version))
 
     @property
@@ -393,7 +403,8 @@ class TableDef(msgspec.Struct, array_like=True, frozen=True):
     def may_have_orphans(self) -> bool:
         """Returns whether this foreign key is NOT VALID, so that some children may lack their parent.
 
-        If these words only occur in a name or a comment, they cause needless checks, but no harm.
+        It only searches the script for these words. If a name or a comment has them, that causes needless checks, but
+        no harm.
         """
         return " NOT VALID" in self.script
 
@@ -449,9 +460,12 @@ class Change(msgspec.Struct, array_like=True, frozen=True, tag=4):
 
 
 class CatalogLayer(msgspec.Struct, array_like=True, frozen=True):
-    """Holds a transaction's uncommitted schema changes. No other layer has its `version`.
+    """Holds a transaction's uncommitted schema changes, which a worker lays over the committed catalog. Its `version`
+    identifies it among all layers.
 
-    Each of its `entries` is encoded by itself, so that the next layer costs gateway and workers only the new ones."""
+    Each of its `entries` is encoded by itself, so that after another change, the gateway and the workers need to encode
+    and decode only the new ones.
+    """
 
     version: int = 0
     entries: tuple[bytes, ...] = ()
@@ -549,8 +563,10 @@ class RowLocks(msgspec.Struct, array_like=True, frozen=True):
 
     The last `keys` values of a row are its key, and the shard strips them. If `keys` is 0, the plan's locks suffice.
     NOWAIT raises 55P03 unless all locks are free. SKIP_LOCKED omits locked rows and returns at most `limit` others (-1
-    means all); it returns no rows if the fragment's own `locks` are not free. If it `peeks`, it locks no row.
-    A peek that `is_page` returns its rows like any other page of a gathered read.
+    means all); it returns no rows if the fragment's own `locks` are not free.
+
+    If it `peeks`, it returns the free rows without locking them, so that PostgreSQL can first choose among them. A peek
+    that `is_page` returns its rows like any other page of a gathered read.
     """
 
     mode: LockMode
@@ -559,7 +575,7 @@ class RowLocks(msgspec.Struct, array_like=True, frozen=True):
     limit: int = -1
     peeks: bool = False
     is_page: bool = False
-    is_key_share: bool = False  # a search of a snapshot could do with a weaker lock
+    is_key_share: bool = False  # the clause is FOR KEY SHARE, for which `mode` S is stronger than needed
 
 
 class FeedPart(IntEnum):
@@ -593,7 +609,8 @@ class FeedScan(msgspec.Struct, array_like=True, frozen=True):
     identity: list[int] = []
 
 
-ALL_APPLICATIONS = -1  # as a user; the id of a transaction does not tell the role of an application
+# In `Revocation.users`, this stands for all applications, because a transaction's id does not tell their roles apart.
+ALL_APPLICATIONS = -1
 
 
 class Revocation(msgspec.Struct, array_like=True, frozen=True):
@@ -664,7 +681,7 @@ class Image(msgspec.Struct, array_like=True, gc=False, omit_defaults=True):
     old_key: list[Any] | None
     old_ts: int
     row: list[Any] | None
-    old_bytes: int = 0  # of the old version if it is wide, because moving it to the history takes time
+    old_bytes: int = 0  # the size of an old version over 64 KiB, which takes long to move to the history; else 0
 
 
 class ShardRows(msgspec.Struct, array_like=True):

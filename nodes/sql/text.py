@@ -61,8 +61,11 @@ class StatementText(NamedTuple):
     """Holds a statement's text as PostgreSQL gets it, and what was removed from the client's text.
 
     `names` lists the `:name` parameters by first use, and is None for positional ones. `name_list` holds the columns of
-    SHARD BY, or the names after SET CONSTRAINTS. `shifts` undo the changes of length. For each round of edits, they
-    have the start of each edit (-1 for a removal), and by how many characters it has made the text longer.
+    SHARD BY, or the names after SET CONSTRAINTS.
+
+    `shifts` lets `position` map the position of an error back to the client's text. It has a list for each call of
+    `edited`, with a pair for each edit: its start in the new text (-1 for a removal), and by how many characters it has
+    made the text longer.
     """
 
     sql: str
@@ -95,7 +98,8 @@ class StatementText(NamedTuple):
 def style_of(params: Params) -> ParameterStyle:
     """Returns how a statement with these parameters marks them.
 
-    `?` and `:` also have a meaning in PostgreSQL, so they mark parameters only if the request has such ones.
+    `?` and `:` also have a meaning in PostgreSQL. So `?` marks a parameter only if the request has a list of values,
+    and `:name` only if it has a dict. A text with `$1` keeps its numbers in any style.
     """
     if not params:
         return ParameterStyle.NUMBERED
@@ -105,7 +109,8 @@ def style_of(params: Params) -> ParameterStyle:
 def read(sql: str, style: ParameterStyle) -> StatementText:
     """Converts the text of one statement, whose parameters have this `style`, for PostgreSQL.
 
-    Raises BadRequest for a text that is too long, or that is a kind of statement which the store does not run.
+    Raises TooLarge for too long a text or too many parameters, NotSupported for a kind of statement that the store does
+    not run, and BadRequest for other mistakes.
     """
     if len(sql) > MAX_LENGTH:
         raise TooLarge(f"a statement has over {MAX_LENGTH} characters: send many rows in several statements")
@@ -144,7 +149,7 @@ def identifiers_in(sql: str) -> set[str]:
         for spelling in {value, _ELEMENT_QUOTING.sub(r"\1", value)}:
             paths = spelling.strip().split(".")[-2:]  # within a string, even a name such as a-b needs no quotes
             names.update(_quoted_names(spelling), map(name, filter(None, [*_WORD.findall(spelling), *paths])))
-    return names | {word[1:] for word in names if word.startswith("_")}  # `_x` is the array of the type x
+    return names | {word[1:] for word in names if word.startswith("_")}  # PostgreSQL names the array type of x `_x`
 
 
 def uses_name(sql: str, names: re.Pattern[str], followed_by: str = "") -> bool:
@@ -239,7 +244,12 @@ def _joined(data: bytes) -> str:
 
 
 def with_conflict_target(sql: str, target: str) -> str:
-    """Returns the text with `target` in place of the parentheses after each ON CONFLICT that parameters follow."""
+    """Returns the text with `target` in place of the parentheses after ON CONFLICT, wherever a parameter occurs in or
+    after them.
+
+    PostgreSQL cannot tell which index a target with parameters means until it has their values. With a made-up target,
+    it can still plan the statement (nodes/postgres/planning/analysis.py).
+    """
     tokens = tokenize(sql)
     lexemes = [token.text for token in tokens]
     for position in reversed(range(2, len(lexemes))):
@@ -361,7 +371,8 @@ def _number_parameters(
 def _strip_ddl_clauses(tokens: list[Token], edits: list[tuple[Token, str]]) -> tuple[str, ...] | None:
     """Appends the `edits` that remove SHARD BY and CONCURRENTLY, and returns the columns of SHARD BY or None.
 
-    No index blocks writers, so CONCURRENTLY makes no difference. Raises NotSupported for some forms of DDL.
+    The store decides by itself whether writers can continue while an index is built (ddl/passes.py), so CONCURRENTLY
+    makes no difference. Raises NotSupported for some forms of DDL.
     """
     lexemes = [token.text for token in tokens]
     if lexemes[:2] == ["comment", "on"] and lexemes[2] == "rule":

@@ -1,11 +1,11 @@
 """Limits how long SQL may run on a node's event loop, where other work waits for it.
 
 Statements that access rows by key run on the loop, because they usually take microseconds. But a single LIKE can take a
-second, so they get a time budget. Every function whose cost grows with its arguments first checks the budget and the
-size of the arguments. `BudgetExceeded` interrupts the statement before it has changed anything, and a worker process
-runs it again (nodes/workers).
+second, so they get a time budget. Each of our scalar functions whose cost grows with its arguments first checks the
+budget and the size of the arguments (values/functions.py). `BudgetExceeded` interrupts the statement before it has
+changed anything, and a worker process runs it again (nodes/workers).
 
-*Invariant*: at most one call, with short arguments, runs between two checks of the clock.
+*Invariant*: at most one such call, with short arguments, runs between two checks of the clock.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from typing import Any
 from txstore.errors import TooLarge
 from txstore.protocol.limits import MAX_MESSAGE_BYTES
 
-# These two are bytes; see `check_copies`.
+# The most bytes that a statement may copy into its keys or rows, on the event loop and anywhere (`check_copies`).
 MAX_COPIED_ON_LOOP = 256 << 10
 MAX_COPIED = MAX_MESSAGE_BYTES
 # The total characters or bytes of a call's arguments. Measured: no function takes over 1 ms at this size.
@@ -41,7 +41,10 @@ class TimeBudget:
         self._deadline = 0.0
 
     def limited_to(self, milliseconds: float) -> TimeBudget:
-        """Starts the budget for a `with` block. A join has a dozen of these, and `contextmanager` would cost more."""
+        """Starts the budget, and returns it as a context manager that ends it.
+
+        It is written by hand, because one join enters it a dozen times, and `contextlib.contextmanager` is slower.
+        """
         self.begin(milliseconds)
         return self
 

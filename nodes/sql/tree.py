@@ -198,8 +198,8 @@ def parse(text: str, is_wrapped: bool = True) -> Any:
 def parse_datum(token: str) -> bytes:
     """Returns the bytes of a constant that is printed as `:constvalue 3 [ 1 -2 3 ]`.
 
-    It reads them in pieces, because a plan has the result of a call such as `repeat` as a constant, which may fill a
-    row.
+    It reads them in pieces, because they may be megabytes: PostgreSQL's planner turns a call such as `repeat('x',
+    1000000)` into a constant.
     """
     numbers = array("h")
     for piece in _BYTES.finditer(token, token.index("[") + 2):
@@ -214,7 +214,10 @@ def constants(tree: Node) -> list[Node]:
 
 
 def bind(nodes: list[Node], printed: Sequence[str]) -> None:
-    """Gives the constants in `nodes` the `printed` values, which is much faster than parsing their tree again."""
+    """Gives the constants in `nodes` other values, which are `printed` as for `parse_datum`.
+
+    Executions of one nested statement differ only in these, and this is much faster than parsing each one's tree.
+    """
     for node, value in zip(nodes, printed, strict=True):
         node["datum"] = parse_datum(value)
 
@@ -232,9 +235,8 @@ def walk(tree: Any) -> Iterator[Node]:
 
 
 def numbers(items: list[str] | None) -> list[int]:
-    """Converts a printed list of integers, ids or bits, such as `(i 1 2)`.
-
-    Its first item is a letter that says which.
+    """Converts a printed list of integers, ids or bits, such as `(i 1 2)`, to [1, 2]. It drops the first item, a letter
+    that names the kind of list.
     """
     return [int(item) for item in items or () if not item.isalpha()]
 

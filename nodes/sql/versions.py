@@ -51,8 +51,9 @@ def _stored_columns(entry: TableDef) -> list[StoredColumn]:
         last_value, is_called = _sequence_texts(sequences.initial(entry))
         return [StoredColumn("last_value", 0, last_value), StoredColumn("is_called", 1, is_called)]
     if entry.kind == EntryKind.INDEX:
-        may_call_routine = entry.calls_routine or entry.detail is None  # the staged index of a copy does not tell
-        has_rows = len(entry.primary_key) > 1
+        # A backup holds the rows of an index only if a routine of a user may have computed its keys.
+        may_call_routine = entry.calls_routine or entry.detail is None  # a copy's staged index has no `detail`
+        has_rows = len(entry.primary_key) > 1  # its keys and the tie (gather/indexes.py)
         return [StoredColumn("keys", 1, None)] if may_call_routine and has_rows else []
     return [
         StoredColumn(
@@ -86,7 +87,7 @@ class RowConverter:
 
 def _identity(key: list[Any]) -> bytes:
     """Returns the bytes that identify the row with this key in a backup."""
-    return msgspec.msgpack.encode([value if value != 0 else 0 for value in key])  # the key -0 is the key 0
+    return msgspec.msgpack.encode([value if value != 0 else 0 for value in key])  # -0.0 and 0.0 are the same key
 
 
 def _sequence_texts(state: SequenceState) -> list[str | None]:

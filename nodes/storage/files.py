@@ -9,7 +9,8 @@ from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 
-# Linux caches a write in units as large as that write, and a later sync of a few bytes walks over its whole unit.
+# `write` cuts its data into pieces of this size. Linux caches a write in units as large as that write, and a later sync
+# of a few bytes walks over their whole unit. So one large write would slow down the following small syncs.
 WRITE_BYTES = 64 << 10
 
 
@@ -71,6 +72,7 @@ class FileSystem:
         os.fsync(fd)
 
     def sync_directory(self, directory: Path) -> None:
+        """Makes the creation, renaming and removal of the directory's files durable."""
         fd = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
         try:
             os.fsync(fd)

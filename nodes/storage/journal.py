@@ -14,8 +14,9 @@ The caller names the first segment that it still needs (`release`). The next seg
 once it is durable the older segments are deleted. A new segment starts early if that frees several old ones, because
 startup reads them all.
 
-The older segments cannot show that the newest one is lost, and with it this node's votes and promises. So an empty
-*marker* file `begun-N` names the newest segment. It is created when that segment is durable, before its first batch.
+If the newest segment were lost, the older ones would still look like a complete journal, and the node would forget its
+last votes and promises. So an empty *marker* file `begun-N` names the newest segment, and startup requires that
+segment. The marker is created when the segment is durable, before its first batch.
 """
 
 from __future__ import annotations
@@ -60,8 +61,8 @@ class Journal:
 
     The constructor locks the directory, and raises Unavailable if another process holds it. The caller first consumes
     all of `replay`, and then calls `append` and `submit` from a single thread. The writer thread calls
-    `on_durable(ticket)` and `on_failure(error)`. After `on_failure` the process must exit. `write_error` explains why
-    writes are blocked, or is "".
+    `on_durable(ticket)` and `on_failure(error)`. A ticket covers all earlier ones, which may get no call of their own.
+    After `on_failure` the process must exit. `write_error` explains why writes are blocked, or is "".
     """
 
     def __init__(
@@ -148,11 +149,15 @@ class Journal:
 
     @property
     def segment(self) -> int:
-        """Returns the current segment's number. Records submitted before it began are in it or in older segments."""
+        """Returns the current segment's number. The older segments have only records that were submitted before this
+        call.
+        """
         return self._number
 
     def release(self, first: int) -> None:
-        """Allows deleting the segments before `first`. The records that replace them must be durable."""
+        """Allows deleting the segments before `first`, which happens when the next segment begins. The records that
+        replace theirs must be durable already.
+        """
         assert first <= self._number, "the current segment cannot be released"
         self._needed = max(self._needed, first)
 
@@ -297,6 +302,7 @@ class Journal:
         # A partly written batch must stay in its segment, or its remains would look like damage.
         if self._is_partly_written or not self._has_batches():
             return False
+        # A new header is also the only way to record which segments may be deleted.
         return self._end + size > self._segment_bytes or self._count_obsolete() >= MAX_OBSOLETE_SEGMENTS
 
     def _count_obsolete(self) -> int:

@@ -1,7 +1,8 @@
 """Merges the rows of several shards into the result that a single database would give (docs/architecture/8-sql.md).
 
-The part of a query that was not pushed down runs in an in-memory SQLite database. Rows from a single shard, and rows
-whose order does not matter, are only concatenated.
+Each shard has run its *fragment* of the statement. What remains, such as sorting all rows or adding up the shards'
+counts, runs in an in-memory SQLite database (`MergePlan.sql`). If only one shard has answered, or nothing remains, the
+rows are only concatenated.
 """
 
 from __future__ import annotations
@@ -67,6 +68,7 @@ def merge(bound: BoundStatement, rows: dict[int, ShardRows]) -> Result:
     else:
         merged = _concatenate(plan, rows)
         count = sum(response.row_count for response in rows.values())
+    # The rows are still in the engine's form. The client gets them as PostgreSQL's texts, or as typed values.
     if bound.as_text:
         merged = format_rows(merged, [column.type for column in bound.columns], bound.zone)
     elif plan.decode:
@@ -75,7 +77,9 @@ def merge(bound: BoundStatement, rows: dict[int, ShardRows]) -> Result:
 
 
 def _to_client_row(row: list[Value], bound: BoundStatement) -> list[Value]:
-    """Converts a row for the client. Works on a copy, because the shard may still hold the original."""
+    """Converts the values at the positions in `MergePlan.decode` from the engine's form to the client's. Works on a
+    copy, because the shard may still hold the original.
+    """
     row = list(row)
     for position in bound.merge.decode:
         row[position] = to_client(bound.columns[position].type, row[position])
@@ -84,6 +88,7 @@ def _to_client_row(row: list[Value], bound: BoundStatement) -> list[Value]:
 
 def _concatenate(plan: MergePlan, rows: dict[int, ShardRows]) -> list[list[Value]]:
     """Joins the rows by shard number, or in the order of the inserted rows if they come from an INSERT's RETURNING."""
+    # An INSERT without RETURNING has an `order` too, but no rows.
     if plan.order is not None and any(response.rows for response in rows.values()):
         return collect_rows(rows[shard].rows[index] for shard, index in plan.order)
     return collect_rows(row for shard in sorted(rows) for row in rows[shard].rows)

@@ -4,7 +4,8 @@ A node refuses writes while its disk is nearly full. But it still needs a little
 prepared transactions, the oracle and compaction, and for flushing recent writes so that they can be read. So it keeps a
 placeholder file next to the journal, and deletes it when almost no other space is left.
 
-*Invariant*: even if five nodes on one disk release their reserves, the freed space does not admit new writes.
+*Invariant*: even if five nodes on one disk release their reserves, the freed space does not admit new writes. A node
+releases its reserve when less than one reserve is free, so less than six are free afterwards, and writes need eight.
 *Left out*: quotas and other write errors, which the writer detects (`Journal.write_error`, `Store.write_error`).
 """
 

@@ -3,10 +3,12 @@
     segment = header, batches, zeros   header = magic 8 | format 4 | segment 8 | first sequence 8 | oldest 8 | crc32c 4
     batch   = mark 4 | crc32c 4 | length 4 | sequence 8 | segment 8 | payload    payload = MessagePack list of bins
 
-All numbers are big-endian. A batch's CRC covers the rest of its header and its payload. Sequence numbers count all
-batches of the journal from 1, so a lost segment or batch leaves a gap. `oldest` is the first segment that was still
-needed when this one began, so the loss of the first segment is detected too. Zeros follow the last batch, because a
-sync that does not extend the file takes half the time.
+The sizes are in bytes, and all numbers are big-endian. Each *bin* (byte string) is one record. A batch's CRC covers the
+rest of its header and its payload. Sequence numbers count all batches of the journal from 1, so a lost segment or batch
+leaves a gap. `oldest` is the first segment that was still needed when this one began, so the loss of the first segment
+is detected too. Zeros follow the last batch, because a sync that does not extend the file takes half the time.
+
+A write is *torn* if a crash has interrupted it. It was never reported as durable, so it may be discarded.
 
 *Invariants*: a batch is written only when all earlier ones are synced, and a segment only when the previous one is
 complete. So only the very last batch can be torn. Invalid bytes in the last segment with no valid batch after them are
@@ -130,6 +132,7 @@ class Segment:
         """Raises a specific error for a readable but wrong header. A torn header may contain anything."""
         _, format_number, number, first_sequence, _ = _HEADER.unpack(header)
         is_intact = _CRC.pack(google_crc32c.value(header)) == self._data[_HEADER.size : _HEADER_BYTES]
+        # No version has the format 0, but a torn header may have zeros there.
         if format_number not in (0, FORMAT) and (is_intact or not is_torn):
             advice = "start the version of txstore that wrote it"
             raise self._corrupt(f"it has format number {format_number}, this program reads {FORMAT}: {advice}")

@@ -6,7 +6,7 @@ until a sound copy has arrived, because it may hold the last copy of some row. T
 is built as `PARENT.split-N`, and is then installed like a copy.
 
 *Invariants*: after any crash, the highest N is a complete store, and an older one is never opened again. A process
-never reuses a number, because worker processes identify stores by their paths.
+never gives a new store the number of one that was in use, because worker processes identify stores by their paths.
 """
 
 from __future__ import annotations
@@ -85,6 +85,9 @@ class SqliteStores:
             os.close(directory_fd)
 
     def quarantine(self, group: str) -> None:
+        """Closes the group's damaged store and renames it to `GROUP.damaged`. If that file exists already, the larger
+        of the two is kept.
+        """
         path = self._path(group, self._numbers[group])
         for store in [store for store in self._open if store.path == path]:
             self._open.remove(store)
@@ -170,7 +173,9 @@ class ChildFile:
         self._engine: ChildEngine | None = None
 
     def open(self, content: bytes) -> ChildEngine:
-        """Opens the file that `CopySlots` has written. `content` is unused, because only a store in memory has one."""
+        """Opens the file that `CopySlots` (sqlite/split.py) has written. `content` is that task's result, which is
+        empty unless the stores are in memory.
+        """
         self._engine = ChildEngine(Path(self.path), self.slots)
         return self._engine
 

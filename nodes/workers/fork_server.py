@@ -5,6 +5,8 @@ of CPU time and 40 MB.) So the node can kill a worker in the middle of any state
 
 The node sends a socket, and the fork server forks a child that serves it. When the node's connection closes, the fork
 server kills its own process group, so no worker outlives the node. See decision 011.
+
+It also forks the *supervisor*, the process that keeps the embedded PostgreSQL running, and replaces it if it is killed.
 """
 
 from __future__ import annotations
@@ -105,7 +107,7 @@ def _fork_postgres_supervisor(channel: socket.socket, server: PostgresServer) ->
     if os.fork() == 0:
         channel.close()
         supervisor_socket.close()
-        os.setpgrp()  # it must survive the fork server's group, to clean up after it
+        os.setpgrp()  # it must survive when the fork server kills its group, so that it can still stop PostgreSQL
         set_process_name("txstore-pgctl")
         signal.signal(signal.SIGCHLD, signal.SIG_DFL)
         try:

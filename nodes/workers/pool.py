@@ -11,18 +11,21 @@ background, which cannot be undone. If enough long tasks run already, it is stop
 task has side effects, so it can start again. A cancelled or late task gets a moment to end, and then it is killed.
 
 Many users could keep all workers busy with tasks that are not yet known to be long. So under *contention*, when several
-users have tasks, only a few such *foreground* tasks run at once, and they count as long sooner. While there are
-background workers, theirs are *demoted* to a lower priority. Interactive flows are exempt, and have their own quota. A
-new worker is slow until PostgreSQL has filled its caches, so one warm worker is reserved for interactive flows.
+users have tasks, only a few such *foreground* tasks run at once, and they count as long sooner. If background workers
+exist as well, a worker that takes a foreground task is *demoted* to a priority in between. Interactive flows are not
+demoted, and have their own quota. A new worker is slow until PostgreSQL has filled its caches, so one warm worker is
+reserved for interactive flows.
 
-An application has only one user, so its few slow statements must not stop its other ones. A long task that is *slow*
-leaves its place in the flow to the next one. If its flow has enough slow tasks already, it is stopped and waits.
+An application is a single user, and its few slow statements must not stop its other ones. So a long task becomes *slow*
+after SLOW_S, and then does not count against MAX_PER_FLOW. If its flow has enough slow tasks already, it is stopped and
+waits.
 
 Continuous backups and splits have flows that never go to the background, because they must keep up with the commits.
 
 *Invariants*: `callback` is called exactly once, after `submit` has returned, unless the task is cancelled first. A flow
-runs at most MAX_SLOW_PER_FLOW slow tasks and MAX_PER_FLOW others. At most MAX_LONG long tasks run, so short ones never
-wait for their end. A task is started at most twice.
+runs at most MAX_SLOW_PER_FLOW slow tasks and MAX_PER_FLOW others. At most MAX_LONG long tasks run, which is fewer than
+MAX_WORKERS, so they cannot occupy all workers. A task is started at most twice, because one that was stopped comes back
+as long and slow, and so is not stopped again.
 """
 
 from __future__ import annotations
@@ -68,7 +71,7 @@ MAX_PER_FLOW = 2  # running tasks that are not slow
 MAX_SLOW_PER_FLOW = 3
 MAX_WAITING = 64  # queued tasks per flow; user 0, a program with the cluster secret, has no limit
 RETRY_DELAY_S = 0.1  # the pause after a worker failed to start
-IDLE_TIMEOUT_S = 30.0  # workers that are idle for this long exit, except the last one with normal priority
+IDLE_TIMEOUT_S = 30.0  # workers that are idle for this long exit, except the last one outside the background
 SCHED_IDLE_TIMEOUT_S = 0.5  # a SCHED_IDLE worker exits sooner, because it would be needlessly slow after the peak
 LONG_CPU_S = 0.25  # after this much CPU time, a task loses its priority, and is charged all the time that it takes
 CONTENDED_LONG_CPU_S = 0.04  # the same under contention, while a light flow has no worker
@@ -93,7 +96,11 @@ class Priority(Enum):
 
 
 class Flow(NamedTuple):
-    """The unit of fair queueing: one user's tasks of one kind. One that `must_keep_up` serves a backup or a split."""
+    """The unit of fair queueing: one user's tasks of one kind.
+
+    It `is_for_scans` if its tasks run fragments on a shard's store. One that `must_keep_up` serves a continuous backup
+    or a split.
+    """
 
     user: int
     is_for_scans: bool
@@ -219,11 +226,16 @@ class Worker(asyncio.Protocol):
 
     @property
     def foreground_flow(self) -> Flow | None:
-        """Returns the flow of its task, if that competes with the node for the CPU."""
+        """Returns the flow of its task if that competes with the node for the CPU, and None if the worker is idle, is
+        in the background, or has been seen sleeping.
+        """
         return None if self.pending is None or self.is_background or self.slept_s else self.pending.flow
 
     def is_sleeping(self) -> bool:
-        """Returns whether its task sleeps, in PostgreSQL or for a lock. Its process in PostgreSQL may have ended."""
+        """Returns whether its task waits without using the CPU, in PostgreSQL or for a lock.
+
+        That is so if the worker and its backend both sleep. A backend that has exited counts as sleeping.
+        """
         states = (process.state() for process in reversed(self._processes))
         return not self._is_in_maintenance and all(state in (SLEEPING, EXITED) for state in states)
 
@@ -345,7 +357,7 @@ class WorkerPool:
 
     def _dispatch(self) -> None:
         """Gives waiting tasks to idle workers, and starts more workers if tasks are left that could run."""
-        self._usage.pay(self._loop.time())
+        self._usage.pay(self._loop.time())  # the flows' debts shrink as time passes
         flows = [*self._busy, *(queue.flow for queue in self._waiting)]
         self._is_contended = len({flow.user for flow in flows}) >= CONTENTION_USERS
         while (assignment := self._next()) is not None:
@@ -550,6 +562,7 @@ class WorkerPool:
             and self._may_use_reserved(pending.flow)
         ):
             self._reserved = worker
+        # A worker's priority cannot rise again, so one whose low priority is not needed any more is stopped.
         is_surplus = worker.is_background and self._count_background() > MAX_BACKGROUND
         is_needlessly_slow = worker.priority is Priority.DEMOTED and not self._count_background()
         if is_surplus or is_needlessly_slow:

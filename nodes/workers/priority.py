@@ -20,7 +20,7 @@ import psutil
 from nodes.pidfd import pidfd_open, pidfd_send_signal
 
 NICENESS = 5  # of workers and the embedded PostgreSQL, so that they leave the node a good share of the CPU
-SESSION_NICENESS = 10  # a session competes with all of the node's processes together
+SESSION_NICENESS = 10  # of a backend's session, which as a group competes with the node's whole session
 CONTENDED_NICENESS = 12  # of a demoted worker
 MAX_NICENESS = 19  # of a background worker
 # On a host that other programs keep busy, set this environment variable. Busy workers then keep their priority.
@@ -63,13 +63,18 @@ class ProcessHandle:
         return EXITED
 
     def demote(self) -> None:
-        """Gives the process a priority between the first and the lowest one."""
+        """Gives the process CONTENDED_NICENESS, which lies between that of a new worker and that of a
+        background one."""
         if not self._keeps_priority:
             with suppress(PermissionError, ProcessLookupError):
                 os.setpriority(os.PRIO_PROCESS, self.pid, CONTENDED_NICENESS)
 
     def lower_priority(self) -> None:
-        """Gives the process the lowest priority. This may fail, so it must be called again and again."""
+        """Gives the process the lowest priority.
+
+        Linux may refuse that for the moment (see `_set_session_priority`), so callers repeat the call at each poll.
+        After a success it does nothing.
+        """
         if not self._is_lowered and not self._keeps_priority:
             with suppress(OSError):  # the limit on changes of groups is reached, or the node has no descriptor left
                 with suppress(PermissionError, ProcessLookupError, FileNotFoundError):
@@ -86,7 +91,9 @@ class ProcessHandle:
             Path(f"/proc/{self.pid}/autogroup").write_text(str(niceness))
 
     def set_sched_idle(self) -> None:
-        """Lets every other process preempt this one at once. At the lowest priority, it would finish its time slice."""
+        """Lets every other process preempt this one at once. With the highest niceness alone, it would still finish its
+        time slice.
+        """
         if not self.is_sched_idle and not self._keeps_priority:
             self.is_sched_idle = True
             with suppress(PermissionError, ProcessLookupError):

@@ -61,7 +61,7 @@ def serve(channel: socket.socket) -> None:
     process.on_maintenance = lambda begins: send(Maintenance(begins))
     process.on_broken = lambda entries: send(BrokenEntries(entries))
     send(WorkerReady(os.getpid()))
-    garbage = GcTrigger()  # planning leaves few cycles, but large ones
+    garbage = GcTrigger()  # planning leaves reference cycles that are large, but too few to reach GC_THRESHOLD
     while (body := _read_frame(channel)) is not None:
         send(runner.run(body))
         garbage.poll()

@@ -70,7 +70,8 @@ class MergeRows(msgspec.Struct, array_like=True, tag="merge"):
     def run(self, evaluator: Evaluator | None) -> tuple[list[Result] | msgspec.Raw, list[int]]:
         """Returns the results and their row counts.
 
-        The results are one encoded list, unless a large one may go out as JSON text.
+        The results are one encoded list. If the client uses JSON, they are a list of Results instead, in which the
+        large ones are already JSON text.
         """
         results = results_of(self.bounds, {shard: decode_rows(rows) for shard, rows in self.rows.items()})
         encoded = msgspec.msgpack.encode(results)
@@ -133,10 +134,10 @@ class BackendConnected(msgspec.Struct, array_like=True, tag="connected"):
 
 
 class Maintenance(msgspec.Struct, array_like=True, tag="maintenance"):
-    """A worker begins or ends work on its embedded database that any task could have met, and that later tasks profit
-    from.
+    """A worker reports that it begins or ends upkeep of its embedded database.
 
-    The pool does not charge that time to the task's user, up to a limit.
+    Any task could have been the one to trigger that work, and later tasks profit from it. So the pool does not charge
+    its time to the task's user, up to a limit.
     """
 
     begins: bool

@@ -109,7 +109,8 @@ class distributed_snapshot(_MultiDatabaseDecorator):  # noqa: N801 (it is used a
 
     It raises:
 
-    - `TypeError` if `using` is empty or a string.
+    - `TypeError` if `using` is empty or a string, or if the function is a coroutine function, a generator or a Celery
+      task object.
     - `RuntimeError` if a database is not PostgreSQL, is a standby, or is already in a transaction.
     - Django's `OperationalError` if an unsettled distributed transaction prevents the snapshot for ten seconds.
     """

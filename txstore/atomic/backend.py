@@ -1,7 +1,8 @@
 """Lets a database of `txstore.backend` take part in a distributed transaction.
 
-Its transaction is one of the store, so it needs no PREPARE: it inserts the decision, and its commit decides. Users may
-not write decisions, so the program's own client inserts it, into the transaction that the SQL server holds open.
+That database is the store itself, reached through its SQL server, so it needs no PREPARE. The *decision* to commit the
+other databases (decisions.py) is inserted into its transaction, and takes effect when that commits. An SQL session may
+not write decisions. So this program's Python client attaches to the session's open transaction, and inserts it there.
 """
 
 from __future__ import annotations
@@ -68,6 +69,10 @@ class BackendBranch:
             raise RuntimeError(f"{message}: use only one of them; nothing was done")
 
     def commit(self, branches: Sequence[Branch]) -> DecisionRef:
+        """Commits the store's transaction together with the decision for `branches`.
+
+        If the block has written and locked nothing in the store, the decision is inserted on its own.
+        """
         if not self._id:
             return group_commit.decide(branches)
         if branches:

@@ -105,6 +105,7 @@ def read_health(alias: str, name: str) -> DatabaseHealth:
     """Reads the health of the database `alias`, which messages will call `name`. Raises Django's database errors."""
     with connections[alias].cursor() as cursor:
         cursor.execute(HEALTH_QUERY)
+        # `oldest` has the fields of PreparedTxn. Its first, the name, is None if nothing is prepared.
         slots, *oldest = cursor.fetchone()
     return DatabaseHealth(name, "", slots, PreparedTxn(*oldest) if oldest[0] else None)
 

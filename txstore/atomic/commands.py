@@ -18,8 +18,8 @@ from psycopg.sql import quote
 from txstore.atomic.databases import IDENTITY, sqlstate
 from txstore.atomic.snapshot import LOCK_SHARED
 
-# Deferred constraints run before the first PREPARE, so that deadlocks.py sees their waits and recovery does not abort
-# a transaction that waits for them.
+# This checks the deferred constraints before any database has prepared. If PREPARE checked them, deadlocks.py would
+# not see their lock waits, and recovery could meanwhile abort the branches that are already prepared.
 CURRENT_XID = "SET CONSTRAINTS ALL IMMEDIATE; SELECT pg_current_xact_id_if_assigned()"
 # With these sqlstates, PostgreSQL says that a prepared transaction is gone, or that another session is finishing it.
 UNDEFINED_OBJECT = "42704"
@@ -29,7 +29,10 @@ _identities = WeakKeyDictionary[Connection[Any], str]()
 
 
 def has_written(connection: Any) -> bool:
-    """Returns whether the transaction has changed anything, which is when PostgreSQL assigns it an id."""
+    """Returns whether PostgreSQL has assigned the transaction an id, which it does at the first write or row lock.
+
+    This also checks the deferred constraints, and raises their errors.
+    """
     # psycopg begins the transaction only with its first statement.
     is_unused = connection.connection.info.transaction_status == TransactionStatus.IDLE
     return not is_unused and bool(_run(connection, CURRENT_XID))

@@ -7,11 +7,12 @@
     4. COMMIT PREPARED in each of them                      a decision that nobody needs    recovery deletes it
     5. the functions of `transaction.on_commit` run         functions that have not run     lost, as with `atomic`
 
-A *branch* is the part of the transaction in one database. Databases that were only read commit before step 3. If only
-one database was written, it commits alone, and steps 2 to 4 do not take place.
+A *branch* is the part of the transaction in one database. The *decision* has a row for each branch (decisions.py), and
+*recovery* finishes what a dead process has left (recovery.py). Databases that were only read commit before step 2. If
+only one database was written, and the store has no work of its own, that database commits without steps 2 to 4.
 
-*Invariants*: nothing is committed before step 3, and nothing is rolled back after it. If the outcome of step 3 is
-unknown, the branches stay prepared, and recovery settles them.
+*Invariants*: no prepared branch is committed before step 3, and none is rolled back once step 3 has committed. If the
+outcome of step 3 is unknown, the branches stay prepared, and recovery settles them.
 """
 
 from __future__ import annotations
@@ -67,11 +68,18 @@ class StoreBranch(Protocol):
 
     @property
     def key(self) -> str:
-        """Returns the key that can fence the store's transaction, or "" if it has none."""
+        """Returns the id or idempotency key of the store's transaction, or "" if it has none.
+
+        It becomes part of each branch's name, so that recovery can *fence* that transaction: abort it unless it has
+        committed.
+        """
 
     def commit(self, branches: Sequence[Branch]) -> DecisionRef | None:
-        """Commits with the decision for `branches`. Returns None if an earlier request under the same key has
-        committed, so that these branches must be rolled back."""
+        """Commits the store's work together with the decision for `branches`, and says which transaction did so.
+
+        Returns None if an earlier request under the same idempotency key has committed. These branches would repeat its
+        work, so they must be rolled back.
+        """
 
     def rollback(self) -> None:
         """Rolls back the store's work."""
@@ -96,6 +104,7 @@ class ClientBranch:
             return group_commit.decide(branches)
         txn = self._scope.txn
         if branches:
+            # `is_internal` lets the statement write the reserved table of decisions.
             txn.submit([Statement(*decisions.insert(branches), is_internal=True)])
         txn.commit()
         return DecisionRef(txn.id)
@@ -243,7 +252,7 @@ def two_phase_commit(aliases: Sequence[str], scope: TxnScope, store: StoreBranch
             for alias in stacks.keys() - written:
                 stacks[alias].close()  # readers commit first, so their failure still aborts all writes
             # A single writer needs no PREPARE, and commits when its atomic block ends. After a PREPARE, the session has
-            # no transaction left for that block to commit.
+            # no transaction left for that block to commit. The store counts as a writer if it has work of its own.
             if len(written) + store.participates > 1:
                 _prepare(written, store, branches)
     except BaseException:

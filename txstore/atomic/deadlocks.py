@@ -4,8 +4,9 @@ When a statement of this process takes longer than DEADLOCK_TIMEOUT_S, a thread 
 cycle that appears in two readings is a deadlock, because a waiting transaction releases nothing in between. The process
 of the youngest transaction in the cycle cancels its own statement, which then raises PostgreSQL's usual deadlock error.
 
-*Left out*: Waits for rows of txstore's tables end by their time limit. Sessions of other database users need
-`lock_timeout`, because PostgreSQL hides their statements.
+*Left out*: two kinds of cycles. One through rows of txstore's own tables ends only by the store's time limit. One
+through a session of another database user needs `lock_timeout`, because PostgreSQL hides that session's statements, and
+with them the label that names its transaction (statements.py).
 """
 
 from __future__ import annotations

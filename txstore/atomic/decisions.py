@@ -6,11 +6,12 @@ for days.
 
 Recovery forbids a decision that has not arrived. It *fences* the key of the store's transaction, which aborts that
 transaction unless it has committed. If there is no key, it inserts an *abort record* under the primary key of the
-branch's row, so that a late decision fails as a duplicate. That record stays forever. A fence lasts only for an hour,
-so the table refuses a decision that arrives more than EXPIRES after the first PREPARE. *Assumes*: clocks differ by less
-than EXPIRES.
+branch's row, so that a late decision fails as a duplicate. That record stays forever. The store forgets a fence after
+`outcomes_kept_ms`, an hour by default, and a decision could slip through then. So a CHECK of the table refuses a
+decision that arrives more than EXPIRES after the first PREPARE. *Assumes*: clocks differ by less than EXPIRES.
 
-The ids of an application's rows begin with its user number, and the nodes let it change no others.
+An *application* is a program with a credential and a user number of its own (txstore/protocol/applications.py). The ids
+of its rows begin with that number, and the nodes let it change no others.
 """
 
 from __future__ import annotations
@@ -62,7 +63,10 @@ class Branch(NamedTuple):
 
     @property
     def name(self) -> str:
-        """Returns the name of the prepared transaction, as pg_prepared_xacts shows it. `parse` takes it apart."""
+        """Returns the name of the prepared transaction, as pg_prepared_xacts shows it: `txstore:CLUSTER:KEY:ID:NUMBER`.
+
+        Recovery finds the key and the row in this name (`parse`).
+        """
         return f"{self.prefix}{self.key}:{self.row[0]}:{self.row[1]}"
 
 
@@ -126,7 +130,8 @@ def may_settle(cluster: Cluster, name: str) -> bool:
 def new_row(user: int = 0) -> DecisionKey:
     """Returns an unused primary key for a row of this user.
 
-    The rows of a process share their id, and thus a shard, which can commit them alone.
+    The rows of a process share their id, which is the table's shard key. So one shard can commit them without a
+    two-phase commit in the store.
     """
     id, numbers = _key_sequence(os.getpid())
     # The number must fit into a 32-bit column, so the id changes whenever it wraps around.
@@ -147,6 +152,7 @@ def insert(branches: Sequence[Branch]) -> Insert:
     """Returns the statement whose commit decides that these branches commit."""
     values: list[str | int | datetime] = []
     for branch in branches:
+        # The values are in the order of `library_sql.DECISION_COLUMNS`.
         values += [*branch.row, branch.database, name_of(branch.alias), branch.prepared, branch.prepared + EXPIRES]
     return library_sql.decision_insert(len(branches)), values
 
@@ -167,7 +173,7 @@ def is_commit(cluster: Cluster, row: DecisionKey) -> bool:
 
 
 def transaction_of(cluster: Cluster, row: DecisionKey) -> str:
-    """Returns the transaction that inserted the row, or "" if no node remembers it."""
+    """Returns the id of the transaction that inserted the row, for its trace, or "" if no node remembers it."""
     with suppress(StoreError):
         summaries = cluster.transactions(
             search=TxnSearch("INSERT", "txstore_decisions", f"{row[0]},{row[1]}")
@@ -183,7 +189,10 @@ def older_than(cluster: Cluster, age: timedelta, database: str) -> set[DecisionK
 
 
 def delete(cluster: Cluster, rows: Collection[DecisionKey]) -> None:
-    """Deletes these rows in small transactions, which lock single rows and never wait for a worker process."""
+    """Deletes these rows in batches, each with one id and up to DELETE_BATCH_SIZE numbers.
+
+    Such a small statement locks only its rows, and does not wait for one of the node's worker processes.
+    """
     for id, group in itertools.groupby(sorted(rows), key=lambda row: row[0]):
         numbers = [number for _, number in group]
         for start in range(0, len(numbers), DELETE_BATCH_SIZE):

@@ -1,8 +1,11 @@
 """Writes the decisions of this process, several in one transaction of the store when threads commit at the same time.
 
+A *decision* is the set of rows that commits a distributed transaction's prepared branches (decisions.py).
+
 Nobody waits for a group to fill: a group consists of the decisions that arrived while the previous one was written.
 
-*Invariant*: each decision gets the outcome of the one transaction that may have inserted its rows.
+*Invariant*: each decision gets the outcome of the one transaction that may have inserted its rows. A decision is sent
+again only after a violated constraint, which shows that the first transaction inserted nothing.
 """
 
 from __future__ import annotations
@@ -40,9 +43,10 @@ _queue = SimpleQueue[_PendingDecision]()
 
 
 def decide(branches: Sequence[Branch]) -> DecisionRef:
-    """Has the decision for these branches inserted, and waits for that.
+    """Has the writing thread insert the decision for these branches, and waits until that is committed.
 
-    Raises Conflict if recovery was first, or another StoreError.
+    Raises Conflict if the decision comes too late, because it has expired or recovery has aborted a branch. Any other
+    StoreError says in its `outcome` whether the decision was inserted.
     """
     pending = _PendingDecision(branches, time.monotonic() + TIMEOUT_S, SimpleQueue())
     _queue.put(pending)

@@ -10,11 +10,13 @@ but slower than GRACE_S learns that its transaction did not happen.
 The process that commits a branch also deletes its decision. If it dies first, recovery does: it reads the decisions and
 then the branches. A branch is prepared before it is decided, so one that is missing by then has been committed.
 
-A branch from before the recovery of a lost majority is never rolled back. Its decision may have been lost after another
-database had committed, so only an operator can settle it unless that decision exists.
+A cluster that has lost its majority is rebuilt from one node (docs/how-to/lost-majority.md). A branch from before that
+is committed if its decision exists, and is otherwise left to an operator. Rolling it back would be unsafe, because the
+decision may have been lost after another database had committed.
 
-*Invariant*: recovery never touches prepared transactions of other programs or database users. It reports old ones.
-An application settles only its own branches, and the cluster's own programs settle those of all.
+*Invariant*: recovery finishes only prepared transactions that are named as branches of this cluster, and that its
+database user owns or may finish as a superuser. It reports the others once they are old. An application rolls back only
+its own branches, and the cluster's own programs settle those of all applications.
 """
 
 from __future__ import annotations
@@ -107,6 +109,7 @@ def clean_up() -> None:
             name = f"{name_of(branch.alias)} ({position + 1})" if position else name_of(branch.alias)
             if txn_id:  # recovery may not have found the transaction
                 owner = owner_of(txn_id) if decision_owner(branch.row[0]) else 0
+                # Each is a step for the trace: the transaction, its time, its name, the database, and who did it.
                 annotations[owner] += [
                     (txn_id, _us(branch.prepared), "prepared", name, ""),
                     (txn_id, _us(branch.at), "committed", name, branch.by),
@@ -204,6 +207,7 @@ def _settle(store: Cluster, alias: str, name: str, since: datetime) -> str:
     if not commands.finish(connections[alias], command, name):
         return ""
     if command == "COMMIT":
+        # This id is only for the trace. If the key was an idempotency key, `status.transaction` has committed under it.
         txn_id = (status.transaction or status.id) if status else decisions.transaction_of(store, row)
         decided = decisions.DecisionRef(txn_id)
         cleanup_queue.append(CommittedBranch(row, decided, alias, since, decisions.now(), "by recovery"))
@@ -229,7 +233,10 @@ def delete_decisions(alias: str) -> None:
 
 
 def watch(**_: Any) -> None:
-    """Starts any missing background threads, also for newly added databases. A forked process must call it again."""
+    """Starts any missing background threads, also for newly added databases. A forked process must call it again.
+
+    It ignores keywords, so that it can receive Django's signal `request_started` (apps.py).
+    """
     with _lock:
         _start("writes decisions", group_commit.write_forever)
         _start("deletes decisions", clean_up_forever)

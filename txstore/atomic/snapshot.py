@@ -1,7 +1,8 @@
 """Takes a snapshot of several databases while no distributed transaction is partly committed.
 
 A writer holds the advisory lock LOCK in shared mode in each database, from before its PREPARE until its commit there.
-A reader takes that lock exclusively in all databases, so nothing is partly committed. It then begins a REPEATABLE READ
+A reader takes that lock exclusively in all databases. Then nothing is partly committed: a writer prepares in all its
+databases before it commits in any, so it would still hold the lock in one of them. The reader begins a REPEATABLE READ
 transaction in each database, which preserves that moment, and releases the locks.
 
 New commits wait meanwhile. If a running commit takes long, for example because its process died, the reader lets them

@@ -1,10 +1,10 @@
 """Labels and checks the statements that a function sends to its databases within `distributed_atomic`.
 
-Each begins with a comment that names its transaction, `/*txstore:…*/`. So PostgreSQL's log and its list of sessions
-show what belongs together, and deadlocks.py finds who waits for whom across databases.
+Each statement gets a leading comment that names its transaction, `/*txstore:…*/`. So PostgreSQL's log and its list of
+sessions show what belongs together, and deadlocks.py finds who waits for whom across databases.
 
-*Invariant*: no statement may end the transaction of one database alone. A text with several commands can still do so.
-That is detected afterwards, and the other databases are rolled back.
+A COMMIT or ROLLBACK would end the transaction of one database alone, so such a statement is refused before it runs. One
+that hides among several commands in a text is detected only afterwards, and the other databases are rolled back.
 """
 
 from __future__ import annotations
@@ -79,6 +79,7 @@ def _has_restarted(cursor: Any, sql: str) -> bool:
     if ";" not in sql or not isinstance(cursor, Cursor) or not cursor.nextset():
         return False
     tags = {result.statusmessage for result in cursor.results()}
+    # The caller still expects the cursor to be at its first result.
     cursor.set_result(0)
     # A rollback to a savepoint has the tag ROLLBACK too, so that tag counts only if the text may say AND CHAIN.
     return bool(tags & {"COMMIT", "BEGIN", "START TRANSACTION"}) or ("ROLLBACK" in tags and "CHAIN" in sql.upper())

@@ -1,7 +1,7 @@
 """Provides the asyncio client. The tasks of an event loop share one instance.
 
 A cancelled call ends at once and closes its connection. Its request may still happen, and the caller has no id for it.
-So give writes an idempotency key if you cancel them, or rely on their `timeout`, which always reports the outcome.
+So give writes an idempotency key if you cancel them, or use their `timeout`, whose error says what is known.
 
 The client belongs to the first loop that uses it, and raises RuntimeError in any other. After that loop has closed, or
 in a forked child, it starts afresh in the next loop.
@@ -125,8 +125,11 @@ class AsyncSocket(asyncio.BufferedProtocol):
         self._transport.abort()
 
     def abandon(self) -> None:
-        """Points the descriptor at the null device. A forked child must not close the transport, because it shares the
-        selector with its parent. A closed loop drops its transports itself."""
+        """Drops the socket in a forked child, by pointing its descriptor at the null device.
+
+        Closing the transport would unregister the socket from the selector, which the child shares with its parent.
+        After its loop has closed, a transport needs nothing from here.
+        """
         if not self._loop.is_closed() and not self._transport.is_closing():
             with open(os.devnull, "rb") as devnull:
                 os.dup2(devnull.fileno(), self._descriptor, inheritable=False)
@@ -212,7 +215,7 @@ class AsyncCluster(BaseCluster):
     any other until that loop has closed.
 
     A cancelled call ends at once, but its transaction may still happen. So give writes an idempotency key if you cancel
-    them, or rely on their `timeout`, which reports the outcome.
+    them, or use their `timeout` instead, whose error says whether they happened, did not happen, or may have.
     """
 
     _env = AsyncioEnvironment

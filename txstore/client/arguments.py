@@ -50,7 +50,9 @@ def key(key: str | UUID) -> str:
 
 
 def as_of_text(as_of: AsOf) -> str:
-    """Returns `as_of` as the text that a request carries."""
+    """Returns `as_of` as the text that a request carries, such as "-5000ms" for an age of five seconds. Raises
+    BadRequest for a negative age, or a datetime without a zone.
+    """
     if isinstance(as_of, timedelta):
         if as_of < timedelta(0):
             raise BadRequest(f"`as_of` says how long ago, so {as_of!r} would be in the future; nothing was asked")
@@ -63,8 +65,8 @@ def as_of_text(as_of: AsOf) -> str:
 
 
 def token(token: int | str) -> int:
-    """Returns a session token as a number. It also accepts a string, as REST returns it, and otherwise raises
-    BadRequest.
+    """Returns a session token as a number. REST returns tokens as strings, so those are accepted too. Raises BadRequest
+    for anything that is not a timestamp.
     """
     try:
         number = int(token)

@@ -8,11 +8,13 @@ The *gateway* is the node that takes a request and runs its statements. It is ch
 3. The *home* node of the client or the session, which knows its plans and its latest schema changes. A session stays
   there. Other calls overflow to the nodes with the fewest running calls, BATCH_CALLS at a time.
 
-Calls that run no statements go round robin.
+Rules 2 and 3 apply only to one-shot requests, once a reply has brought the list of nodes. Other calls go round robin.
+So do stale reads, retries after *unavailable*, and the begin of an interactive transaction, which stays at that node.
 
 A node that failed or fell silent is *suspect*, and comes last until it answers again. Every SUSPECT_S, one call may try
-it to see whether it is back. For AVOID_S it is nobody's home, and neither is a node that has answered *unavailable*. A
-discovered address that has never answered is tried ever less often, because a firewall may hide it for good.
+it to see whether it is back. For AVOID_S it is nobody's home, and neither is a node that has answered *unavailable*,
+unless that would exclude more than half of the nodes. A discovered address that has never answered is tried ever less
+often, because a firewall may hide it for good.
 
 *Invariant*: a call's candidates contain each node at most once, and each address that the application gave.
 """
@@ -100,7 +102,9 @@ class LoadBalancer:
         return ring[0] if ring[0] in usable else usable[lap % len(usable)]
 
     def on_gateway_hint(self, sender: int, number: int) -> None:
-        """Records that `sender` recommends the node with this number as the gateway, or none (0)."""
+        """Records that the node at the index `sender` recommends a gateway. `number` is that node's number in the
+        cluster, not an index, or 0 for no recommendation.
+        """
         node = self._directory.index_of.get(number, ANY)
         self._is_searching = not self._directory.has_list or (number != 0 and node == ANY)
         if node == self._preferred:
@@ -114,7 +118,9 @@ class LoadBalancer:
             self._spread_until = self._now() + SPREAD_S
 
     def candidates(self, first: int = ANY) -> Candidates:
-        """Returns all nodes, beginning with `first` unless it is suspect. That may be a node that is leaving."""
+        """Returns all nodes in round-robin order, with `first` in front unless it is suspect. `first` may be a node
+        that is leaving the cluster. Without it, a local node comes first.
+        """
         turn = next(self._round_robin)
         if first == ANY and (local := self._serving_local()):
             first = local[turn % len(local)]

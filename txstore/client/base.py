@@ -1,8 +1,10 @@
 """Defines every call of the client once, as a coroutine (docs/reference/client.md).
 
-`AsyncCluster` inherits them, and `Cluster` wraps each as a blocking method. Every call returns within its timeout or
-raises a StoreError, whose `info.outcome` says whether it happened. The work is done in `submission` (one-shot
-requests), `transaction` (interactive transactions), `rpc` and `pool`. `loading`, `feeds` and `locks` add more calls.
+`AsyncCluster` inherits them, and `Cluster` wraps each as a blocking method. Every request is answered within its
+timeout or raises a StoreError, whose `info.outcome` says whether it happened. Some calls make several requests.
+
+The work is done in `submission` (one-shot requests), `transaction` (interactive transactions), `rpc` and `pool`.
+`loading`, `feeds` and `locks` add more calls.
 """
 
 from __future__ import annotations
@@ -51,7 +53,8 @@ class BaseCluster(BulkMixin, FeedMixin, LockMixin):
 
     - `timeout` is in seconds, and None stands for the default that `connect` was given.
     - An error is a `StoreError`, whose `info.outcome` says whether the request happened.
-    - `Unavailable` means that the cluster could not serve the request in time, and that nothing happened.
+    - `Unavailable` means that the cluster could not serve the request in time, and that nothing was committed. But
+      an operator's order, such as `add_node`, may have taken effect although its answer was lost.
     - `BadRequest` means that an argument is invalid, and `Forbidden` that the credential or the user lacks a right.
     - A timestamp is an integer from the cluster's clock, such as the `commit_ts` of a reply.
     """
@@ -113,15 +116,19 @@ class BaseCluster(BulkMixin, FeedMixin, LockMixin):
 
         `user` is the primary key of a user in the admin, from 1 to 16,777,215, or 0 for the program itself. Other
         numbers raise `BadRequest`. Statements run with that user's privileges, and each user has separate transactions
-        and idempotency keys. The new client is cheap to create, shares this client's connections, and closes with it.
+        and idempotency keys. With an application's credential, statements for another user raise `Forbidden`.
+
+        The new client is cheap to create, shares this client's connections, and closes with it.
         """
         return type(self)(self._pool, self._timeout, user, self._channel.database, self._channel.session)
 
     def for_session(self, number: int) -> Self:
-        """Returns a client that sends its requests to the same node, however many other calls run there.
+        """Returns a client whose one-shot requests stay at one node while it answers, however many other calls run
+        there.
 
-        Number the sessions from 1: consecutive numbers get different nodes. The new client shares this client's
-        connections, and closes with it.
+        Number the sessions from 1: consecutive numbers spread over the nodes. A cluster of up to three nodes may
+        recommend one node instead, which all sessions then use. The new client shares this client's connections, and
+        closes with it.
         """
         return type(self)(self._pool, self._timeout, self._channel.user, self._channel.database, number)
 
@@ -347,8 +354,8 @@ class BaseCluster(BulkMixin, FeedMixin, LockMixin):
     async def cancel(self, id: str, timeout: float | None = None) -> bool:
         """Ends the transaction or read that `running` lists under `id`, and returns True.
 
-        Returns False if the call came too late: the transaction has committed, or the read is over. A retry that a
-        conflict has started before has a new id, and goes on.
+        Returns False if the call came too late: the transaction has committed, or the read is over. If the transaction
+        had already lost a conflict and is being retried, the retry has a new id, and is not cancelled.
 
         Raises `Forbidden` unless the caller is its user or an operator. If the cluster cannot confirm the end in time,
         the call raises `OutcomeUnknown` for a transaction, and `Unavailable` for a read.
@@ -426,7 +433,7 @@ class BaseCluster(BulkMixin, FeedMixin, LockMixin):
         `last_ts`.
 
         `commit_group` names the group, such as `"c1"`. The page's `ids` maps commit timestamps to transaction ids. Pass
-        its `next` as `after` until that is `""`; a page may be empty although more follow.
+        its `next` as `after` until that is `""`; a page may be empty although more follow. The pages go back in time.
 
         Raises `NotFound` for an unknown group, and `BadRequest` for an invalid range.
         """
@@ -548,8 +555,8 @@ class BaseCluster(BulkMixin, FeedMixin, LockMixin):
     async def transfer_leader(self, group: str, node: int, timeout: float | None = None) -> requests.Leadership:
         """Makes the node with the number `node` the leader of `group`, such as `"s1"`, and returns once it leads.
 
-        The result has the `group`, its `leader`, and the leader's `epoch`. The group's preferred leader takes over
-        again the next time that it returns from an outage.
+        The result has the `group`, its `leader`, and the leader's `epoch`. The group's preferred leader, which is
+        normally its first member, takes over again the next time that it returns from an outage.
 
         The call needs the operators' credential. Raises `NotFound` if the group does not exist or has no replica on
         that node, and `Unavailable` while the node is down or far behind.

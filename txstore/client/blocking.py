@@ -68,7 +68,8 @@ class Lock:
 
     @property
     def token(self) -> int:
-        """A number that is greater for every later holder, so that other systems can refuse former holders.
+        """The lease's fencing token: a number that is greater for every later holder. Another system can refuse a
+        former holder by rejecting a token below the highest that it has seen.
 
         Raises `BadRequest` before the first `acquire`.
         """
@@ -185,7 +186,8 @@ class Cluster:
 
     - `timeout` is in seconds, and None stands for the default that `connect` was given.
     - An error is a `StoreError`, whose `info.outcome` says whether the request happened.
-    - `Unavailable` means that the cluster could not serve the request in time, and that nothing happened.
+    - `Unavailable` means that the cluster could not serve the request in time, and that nothing was committed. But
+      an operator's order, such as `add_node`, may have taken effect although its answer was lost.
     - `BadRequest` means that an argument is invalid, and `Forbidden` that the credential or the user lacks a right.
     - A timestamp is an integer from the cluster's clock, such as the `commit_ts` of a reply.
     """
@@ -248,15 +250,19 @@ class Cluster:
 
         `user` is the primary key of a user in the admin, from 1 to 16,777,215, or 0 for the program itself. Other
         numbers raise `BadRequest`. Statements run with that user's privileges, and each user has separate transactions
-        and idempotency keys. The new client is cheap to create, shares this client's connections, and closes with it.
+        and idempotency keys. With an application's credential, statements for another user raise `Forbidden`.
+
+        The new client is cheap to create, shares this client's connections, and closes with it.
         """
         return Cluster(self._base.on_behalf_of(user))
 
     def for_session(self, number: int) -> Cluster:
-        """Returns a client that sends its requests to the same node, however many other calls run there.
+        """Returns a client whose one-shot requests stay at one node while it answers, however many other calls run
+        there.
 
-        Number the sessions from 1: consecutive numbers get different nodes. The new client shares this client's
-        connections, and closes with it.
+        Number the sessions from 1: consecutive numbers spread over the nodes. A cluster of up to three nodes may
+        recommend one node instead, which all sessions then use. The new client shares this client's connections, and
+        closes with it.
         """
         return Cluster(self._base.for_session(number))
 
@@ -326,7 +332,7 @@ class Cluster:
         """Yields the rows of a SELECT's result of any length, each as a list, from one snapshot.
 
         It fetches them with `page`, which describes the arguments and errors. `timeout` applies to each page. The
-        iterator holds nothing on the nodes, so the caller may stop at any time.
+        caller may stop at any time: the iterator holds no locks, and whatever a node keeps for it expires.
         """
         page = None
         while page is None or page.next:
@@ -400,8 +406,10 @@ class Cluster:
 
 
 def read_feed(client: Callable[[], Cluster], table: str, position: AsOf, **options: Any) -> Iterator[Changes]:
-    """Yields the pages of a `FeedReader` with these arguments, in the caller's thread. It calls `client` for each
-    request.
+    """Yields the pages of a table's changes after `position` for ever, in the caller's thread.
+
+    `options` are fields of `FeedReader` (feeds.py). `client()` is called for each request, so that a server can replace
+    its client meanwhile.
     """
     reader = FeedReader(lambda: client()._base, table, position, **options)
     while True:

@@ -55,8 +55,10 @@ class CancelScope:
                 self._interrupt()
 
     def wait(self, wait: Callable[[], T], interrupt: Callable[[], object]) -> T:
-        """Returns `wait()`, or raises `Cancelled`. Meanwhile, `cancel` calls `interrupt()` to end the wait. The client
-        calls this.
+        """Runs one blocking wait of the client, and returns its result or raises `Cancelled`. Applications do not call
+        this.
+
+        While `wait()` runs, `cancel` calls `interrupt()` from its own thread to end it early.
         """
         with self._lock:
             if self.is_cancelled:

@@ -68,8 +68,11 @@ class Connection:
     async def open(
         cls, env: ClientEnvironment, address: Address, bundle: Bundle, seconds: float, grace_s: float = 0.0
     ) -> Connection:
-        """Connects and authenticates within `seconds`. A node that has shown its certificate is alive, and gets
-        `grace_s` more, because a new attempt would only add to its load. Raises Unreachable or AuthenticationFailed."""
+        """Connects and authenticates within `seconds`. Raises Unreachable or AuthenticationFailed.
+
+        `bundle` has the client's certificate and key. A node that has shown its own certificate is alive, so it gets
+        `grace_s` more seconds: a new handshake would only add to its load.
+        """
         deadline = Deadline(env, seconds)
         name = "{}:{}".format(*address)
         try:

@@ -1,7 +1,7 @@
 """Keeps the addresses that a client knows, and follows the lists of nodes that come with replies (decision 028).
 
 The nodes' addresses may be useless to a client behind a tunnel or outside of their containers. So it adopts them only
-once it has reached a node at exactly the address that is listed for that node.
+once it has got a list through an address that is itself in that list, which shows that such addresses work from here.
 
 *Invariants*: an address keeps its index for ever. An older list never replaces a newer one of the same cluster.
 """
@@ -38,6 +38,7 @@ class NodeDirectory:
 
     def update(self, nodes: NodeList, sender: int, cluster_id: bytes) -> None:
         """Takes the list that came from the address with the index `sender`."""
+        # The slots of different clusters cannot be compared, so the list of another cluster is always taken.
         if cluster_id == self._cluster_id and nodes.slot < self._slot:
             return
         self._cluster_id = cluster_id

@@ -26,8 +26,11 @@ class Socket(Protocol):
         """Sends all the data. After an OSError, including TimeoutError, the remainder is never sent."""
 
     async def receive(self, seconds: float, min_bytes: int = 1) -> bytes:
-        """Returns the received bytes, or b"" at a clean end of the stream. Raises TimeoutError or another OSError. It
-        may wait up to `seconds` for `min_bytes` bytes, and then returns those that have arrived."""
+        """Returns the received bytes, or b"" at a clean end of the stream. Raises TimeoutError or another OSError.
+
+        `min_bytes` is a hint: the call may wait up to `seconds` for that many, and then returns those that have
+        arrived.
+        """
 
     def is_idle(self) -> bool:
         """Returns whether the socket is open and has nothing to read, not even the end of the stream."""

@@ -1,5 +1,7 @@
 """Sends one request over one connection and waits for the answer. If that fails, it reports what is known.
 
+An *attempt* is one try to commit a request. The node sends its id in `AttemptStarted`, and the final answer later.
+
 A node never acts on a partial frame, so a failed send raises `NotSent`. After a complete send there are three cases:
 - `AttemptStarted` has arrived: that attempt may have any status.
 - The stream ended cleanly without `AttemptStarted`: no attempt began, because a node writes `AttemptStarted` first.
@@ -33,7 +35,7 @@ from txstore.protocol.messages import AttemptStarted, ErrorResponse, ExecuteRequ
 from txstore.protocol.timing import Deadline
 
 PROBE_INTERVAL_S = 1.0
-# A node may be silent while it writes a large request. So each of these many bytes adds one more PROBE_INTERVAL_S.
+# A node may be silent while it works on a large request. So the interval grows by PROBE_INTERVAL_S per this many bytes.
 BYTES_PER_PROBE_INTERVAL = 5 << 20
 COALESCE_S = 0.1
 MAX_VALUES = 4 << 20  # in one request, because a node decodes each of them on its event loop
@@ -57,8 +59,11 @@ class NotSent(Exception):
 
 
 class ResponseLost(Exception):
-    """The request was sent but not answered. `id` is the attempt's id, or "". `at_eof` means that the stream ended
-    cleanly, so nothing is missing. `timed_out` means that the wait timed out."""
+    """The request was sent but not answered.
+
+    `id` is the attempt's id, or "" if none has arrived. `at_eof` means that the stream ended cleanly, so everything
+    that the node wrote has arrived. `timed_out` means that the node was silent, and the connection may still be intact.
+    """
 
     def __init__(self, id: str, reason: str, *, at_eof: bool = False, timed_out: bool = False) -> None:
         super().__init__(reason)
@@ -99,8 +104,12 @@ class Exchange:
     async def run(
         self, response_type: type[Response], until: Deadline, should_give_up: GiveUpPolicy
     ) -> Response | ErrorResponse:
-        """Sends the request and returns a `response_type` or ErrorResponse. After BadRequest or TooLarge, nothing was
-        sent and the connection is intact. After NotSent or ResponseLost, the caller must close the connection."""
+        """Sends the request, and returns a `response_type` or an ErrorResponse.
+
+        After BadRequest or TooLarge, nothing was sent and the connection is intact. After NotSent or ResponseLost, the
+        caller must close the connection. `should_give_up` is asked whenever the node has stayed silent for another
+        interval after a probe.
+        """
         payload = _encode(self._request)
         self._probe_interval_s *= 1 + len(payload) // BYTES_PER_PROBE_INTERVAL
         try:

@@ -16,7 +16,7 @@ from txstore.protocol.messages import ChangesRequest, ChangesResponse
 
 MAX_WAIT_S = 60.0
 HEARTBEAT_S = 1.0  # a followed table that does not change gives an empty page this often
-MIN_POLL_S = 0.005  # a reader that has caught up asks at most this often, so that changes come together
+MIN_POLL_S = 0.005  # a reader that has caught up asks at most this often, so that a page has several changes
 RETRY_S = 0.25  # the pause after a retryable error
 
 
@@ -42,8 +42,8 @@ class FeedMixin(ABC):
         - `after` is the `position` of the previous page, a time in the forms of `as_of` (see `query`), or `""` for now.
         - `until` is a time after which the page has no commit.
         - `limit` is the most changes in the page, from 1 to 10,000.
-        - `wait` is how long a call without `until` first waits for a change, from 0 to 60 seconds. It adds to
-          `timeout`.
+        - `wait` is how long a call without `until` first waits for a change, from 0 to 60 seconds. The call may then
+          take up to `timeout` plus twice that long.
 
         Each of the page's `changes` has a `commit_ts`, and the row `before` and `after` as a dict or None. The next
         page begins at its `position`, and is ready if it `has_more`.
@@ -59,7 +59,7 @@ class FeedMixin(ABC):
         seconds = self._seconds(timeout)
 
         def make_request(request_id: int, ms: int) -> ChangesRequest:
-            # The wait leaves a quarter of the timeout for the read.
+            # The wait leaves a quarter of the timeout (250 ms for each of its seconds) for the read.
             wait_ms = max(0, min(round(wait * 1_000), ms - round(seconds * 250)))
             return ChangesRequest(request_id, table, first, last, limit, wait_ms, ms, self._channel.database)
 

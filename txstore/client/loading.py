@@ -5,7 +5,8 @@ them.
 A load commits each batch of records as one transaction. If the store refuses a batch, the load finds the line at fault.
 
 *Invariant*: batches commit in the order of the file, each under an idempotency key that follows from the load's key and
-the number of rows before it. So the committed rows are always the file's first ones, and none is committed twice.
+the number of rows before it. So the committed rows are always the file's first ones, and a load that is resumed with
+the same key commits none of them twice.
 """
 
 from __future__ import annotations
@@ -55,7 +56,8 @@ class LoadBatch(NamedTuple):
     def statements(self) -> list[Statement]:
         """Returns the batch's statements, each with a JSON array of the records as its parameter."""
         rows = serial_rows = b"[%b]" % b",".join([record.text for record in self.records])
-        if len(rows) > 2 * BATCH_BYTES and len(self.texts) > 1:  # a request has no room for a long row twice
+        # A request has no room for a very long row twice, so the second statement then gets only its own columns.
+        if len(rows) > 2 * BATCH_BYTES and len(self.texts) > 1:
             serial_rows = json.encode(
                 [{name: row.get(name) for name in self.serial_columns} for row in _decode_rows(rows)]
             )
@@ -90,7 +92,9 @@ def batches(layout: TableLayout, records: Iterator[Record], skip: int, max_rows:
 
 
 def _check_columns(layout: TableLayout, first: Record, others: Iterable[Record]) -> Iterator[Record]:
-    """Yields all records. Raises BadRequest for one with a value that the INSERT would ignore."""
+    """Yields all records. Raises BadRequest for one that names an unknown column, or a column that the first record has
+    left to its default. The INSERT would silently ignore such a value.
+    """
     loaded = {column.name for column in layout.loaded(first.names)}
     checked_names: Collection[str] = ()
     for record in chain([first], others):
@@ -117,8 +121,12 @@ def is_row_error(error: StoreError) -> bool:
 
 
 async def locate_bad_row(error: StoreError, batch: LoadBatch, txn: AsyncTransaction) -> StoreError:
-    """Returns the error of the batch's first line that fails, or `error` if that cannot be found. It bisects the batch
-    in a transaction that keeps each good half, and that never commits."""
+    """Returns the error of the batch's first line that fails, with that `line` in its detail, or `error` if none is
+    found.
+
+    It bisects the batch in `txn`, which it always rolls back. Each half that succeeds stays inserted meanwhile, so that
+    a conflict between two rows, such as a duplicate key, shows at the later one.
+    """
     with suppress(StoreError):
         await txn.begin()
         try:
@@ -198,6 +206,9 @@ class BulkMixin(ABC):
     ) -> Rows:
         """Returns one page of a SELECT's result, as `Rows`. The page may be empty although more follow.
 
+        A page is the query's result for the next rows of one of its tables, the *paged table*. That is the table of the
+        ORDER BY, or else the first one that can serve (docs/how-to/loading.md).
+
         - `cursor` is `""` for the first page. Then pass each page's `next`, with the same query, until that is `""`.
         - `page_rows`, from 1 to 50,000, is how many rows of the paged table make up a page. A filter can make the page
           shorter, and a join longer.
@@ -223,7 +234,7 @@ class BulkMixin(ABC):
         """Yields the rows of a SELECT's result of any length, each as a list, from one snapshot.
 
         It fetches them with `page`, which describes the arguments and errors. `timeout` applies to each page. The
-        iterator holds nothing on the nodes, so the caller may stop at any time.
+        caller may stop at any time: the iterator holds no locks, and whatever a node keeps for it expires.
         """
         page = None
         while page is None or page.next:
@@ -288,7 +299,8 @@ class BulkMixin(ABC):
         """Writes a table or a view to a file, as of one snapshot. Returns the number of `rows`, and the snapshot's
         `ts`.
 
-        - `target` is a path or a binary file. A path gets its file only once that is complete.
+        - `target` is a path or a binary file. A path gets its file only once that is complete, unless it names a link,
+          a device or a pipe.
         - `format` is `"csv"`, `"jsonl"` or `"parquet"`. By default it follows from the file's name.
         - `progress` is called after each page, with the number of rows so far.
         - `timeout` applies to each page, in seconds.

@@ -71,6 +71,7 @@ class LockMixin(ABC):
 
     async def _next_leader(self, name: str, current: Claim | None, timeout: float | None = None) -> Claim | None:
         """Waits until the leader is not `current`, and returns the new one or None. `timeout` applies to each poll."""
+        # This compares the ids of the two claims, or None for no leader.
         while ((leader := await self.leader(name, timeout)) and leader.id) == (current and current.id):
             await self._channel.env.sleep(MAX_POLL_S)
         return leader

@@ -47,9 +47,12 @@ def next_cursor(request: Request, reply: Reply, shard: str = "") -> str:
     """Returns the cursor of the page that follows the one in `reply`, or "" after the last page."""
     following = reply.results[0].next
     after = "" if following == END_OF_SHARD else base64.urlsafe_b64encode(following).decode().rstrip("=")
+    # The snapshot's timestamp is 0 if none was drawn, but a cursor needs a positive one.
     return after and f"{reply.ts or 1}.{_checksum(request, shard)}.{after}"
 
 
 def _checksum(request: Request, shard: str) -> str:
+    """Returns eight hex digits that tie a cursor to its query, parameters and shard. They catch mistakes,
+    not forgery."""
     (statement,) = request.statements
     return f"{zlib.crc32(msgspec.msgpack.encode((statement.sql, statement.params, shard), order='sorted')):08x}"

@@ -210,7 +210,7 @@ class ConnectionPool:
         return self._balancer.candidates(self._directory.index_of.get(node_id, ANY))
 
     def gateways(self, session: int) -> Candidates:
-        """Returns the nodes for a transaction or read to try, beginning with the best gateway."""
+        """Returns the nodes for a one-shot request to try, beginning with the best gateway. `session` is 0 for none."""
         return self._balancer.gateways(session)
 
     def in_order(self) -> Candidates:
@@ -229,7 +229,7 @@ class ConnectionPool:
         """Pops the next candidate and sends it a request. Returns the answer, and the attempt's id or "".
 
         `make_request(request_id)` builds the message once a connection is ready. Raises NodeDown if there is none by
-        `begin`, and the errors of `Exchange.run`.
+        the deadline `begin`, and the errors of `Exchange.run`, which waits for the answer until the deadline `until`.
         """
         if self.env.owner_changed():
             self.abandon_connections()
@@ -363,7 +363,11 @@ class ConnectionPool:
         return connection
 
     def _check_cluster(self, connection: Connection) -> None:
-        """Ends this client's work if it meets a cluster both before and after its recovery from a lost majority."""
+        """Raises NodeDown if this client has met its cluster both before and after a recovery from a lost majority.
+
+        The two have different histories, so the client may have seen commits that no longer exist. All its later calls
+        fail too.
+        """
         with self._lock:
             self._has_seen_fork |= ids.have_forked(self._cluster_id, connection.cluster_id)
             self._cluster_id = connection.cluster_id or self._cluster_id
@@ -437,8 +441,11 @@ os.register_at_fork(after_in_child=_abandon_all_pools)
 
 
 class UserChannel:
-    """Sends requests through the pool on behalf of one user. User 0 is the program that holds the cluster secret.
-    Raises BadRequest if `user` does not fit in an id."""
+    """Sends requests through the pool on behalf of one user, for one database and session (balancer.py).
+
+    User 0 is the program itself, which acts with its credential's own rights. The constructor raises BadRequest if
+    `user` does not fit in a transaction id.
+    """
 
     __slots__ = ("_pool", "user", "env", "database", "session")
 

@@ -39,8 +39,10 @@ async def call_any_node(
 async def _try_each_node(
     channel: UserChannel, make_request: RequestFactory, response_type: type[Response], deadline: Deadline
 ) -> Response:
-    """Tries each node once and waits half of the remaining time for it. The node gets a slightly shorter timeout, so
-    that its own timeout error can still arrive."""
+    """Tries each node once, and gives each half of the remaining time, so that a silent node leaves time for the next.
+
+    The node gets a slightly shorter timeout than the client waits, so that its own timeout error can still arrive.
+    """
     reasons = []
     candidates = channel.candidates()
     while candidates:
@@ -82,8 +84,11 @@ async def look_up_status(channel: UserChannel, id: str, fence: bool, seconds: fl
 
 
 async def fence_attempt(channel: UserChannel, id: str, reason: str, seconds: float) -> int:
-    """Fences an attempt whose answer was lost, and returns its commit timestamp. Raises Unavailable if it will never
-    commit, and OutcomeUnknown if its status stays unknown. `reason` says how the answer was lost."""
+    """Fences an attempt whose answer was lost, which aborts it unless it has committed. Returns its commit timestamp.
+
+    Raises Unavailable if it will never commit, and OutcomeUnknown if its status stays unknown. `reason` says how the
+    answer was lost, and begins the errors' messages.
+    """
     try:
         status = await look_up_status(channel, id, fence=True, seconds=seconds)
     except StoreError as error:

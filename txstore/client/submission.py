@@ -8,8 +8,8 @@ retries an attempt that certainly did not happen, with the first attempt's prior
 (see `may_retry`).
 
 If an answer is lost, the client fences the attempt at another node. Then it has either committed, and the reply lacks
-its results, or it never will and can be retried. The client leaves a silent node if it knows the attempt's id or the
-request only reads. Otherwise it keeps waiting, because no other node could report the outcome.
+its results, or it never will and can be retried. The client leaves a silent node if it knows the attempt's id, or if
+the request only reads or has a key. Otherwise it keeps waiting, because no other node could report the outcome.
 
 A request with an idempotency key happens at most once, so after a lost answer it is simply resent and gets its results.
 If the client has to give up, it fences the attempts that are still open.
@@ -90,11 +90,11 @@ class Submission:
                 # starve.
                 self._priority = self._priority or str(error.info.detail.get("age", ""))
                 if self._read_only and not self._request.read_only and error.info.sqlstate == READ_ONLY_TRANSACTION:
-                    self._read_only = None  # a function of the SELECT writes
+                    self._read_only = None  # the SELECT calls a function that writes, so it runs again as a write
                     continue
                 is_aborted = isinstance(error, TransactionAborted) and may_retry(error, self._begin_by.left())
                 if is_aborted and self._attempts == 1 and self._priority:
-                    continue  # the attempt lost no conflict, so there is nobody to wait for with a backoff
+                    continue  # the store aborted it without a conflict, so the first retry needs no pause
                 self._rotates |= isinstance(error, Unavailable)  # the gateway may be the cause
                 left = self._begin_by.left() - MIN_ATTEMPT_S
                 if not may_retry(error, left) or not await backoff.pause(left):
@@ -132,6 +132,7 @@ class Submission:
     def _make_request(self, request_id: int) -> ExecuteRequest:
         left_ms = milliseconds(self._begin_by.left())
         request = replace(self._request, timeout_ms=left_ms, read_only=self._read_only)
+        # True is `single_attempt`: the client, and not the gateway, does the retrying.
         return ExecuteRequest(request_id, request, True, self._priority)
 
     def _should_give_up(self, attempt_id: str) -> bool:
@@ -151,7 +152,11 @@ class Submission:
         raise error
 
     def _count_attempts(self, reply: Reply) -> Reply:
-        """Adds this call's attempts to the reply. A repeat of one of them does not count as `repeated`."""
+        """Adds this call's earlier attempts to the reply.
+
+        The reply stays `repeated` only if an earlier call ran the request. It is not if the commit was one of this
+        call's own attempts, whose answer was lost.
+        """
         reply.attempts += self._attempts - 1
         reply.repeated = reply.repeated and reply.id not in self._unresolved
         return reply
@@ -202,8 +207,11 @@ class Submission:
 
 
 def may_retry(error: StoreError, left: float) -> bool:
-    """Returns whether the attempt certainly did not happen and a retry could succeed in `left` seconds. After a lock
-    timeout, more time must be left than the attempt waited."""
+    """Returns whether the attempt certainly did not happen, and a retry could succeed in `left` seconds.
+
+    After a lock timeout, more time must be left than the attempt waited, and more than RESERVE_S, because the holder
+    probably still has the lock.
+    """
     conflict = error.info.conflict
     min_left_s = 0.0
     if conflict is not None and conflict.cause == LOCK_TIMED_OUT:
@@ -237,8 +245,8 @@ def _is_read_only(request: Request) -> bool | None:
 def _seeded(statement: Statement) -> Statement:
     """Returns the statement with a fixed seed, so that it draws the same random values if it runs again as a write.
 
-    Otherwise only the runs that write would draw anew, and a function that writes at random would do so less often than
-    it should.
+    Take a SELECT whose function writes if random() < 0.1. Its read-only run fails in a tenth of the calls, and only
+    those run again. If they drew anew, only a hundredth of the calls would write.
     """
     seed = secrets.token_hex(14)
     return replace(statement, random_seed=RandomSeed(seed, seed))

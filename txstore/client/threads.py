@@ -4,7 +4,7 @@ No method ever suspends, so `run` finishes a coroutine in one step, without an e
 the GIL, so a receive makes only one: the timeout and the minimum size are socket options, which rarely change.
 
 Another thread can cancel any wait (`cancellation.py`). It interrupts a socket by shutting it down. A pause or a dial
-first runs to its end, which takes at most a second.
+first runs to its end. A pause is short, and a dial takes at most the client's `connect_timeout`.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ def run(coroutine: Coroutine[Any, Any, T]) -> T:
 
 
 def check_no_gevent() -> None:
-    """Raises RuntimeError if gevent has patched this process. Its sockets ignore the options that limit our waits."""
+    """Raises RuntimeError if gevent has patched this process. Its sockets ignore SO_RCVTIMEO, so waits hang."""
     if socket.socket.__module__.startswith("gevent"):
         raise RuntimeError("txstore's client does not work under gevent; nothing was sent. Use threads or asyncio")
 

@@ -1,8 +1,9 @@
 """Runs an interactive transaction (docs/architecture/5-shard-transactions.md).
 
 A failed statement changes nothing, and only a rollback, whole or to a savepoint, may follow. Once a transaction has
-lost a conflict or its node, every later call raises that error. A commit whose answer was lost is fenced, so it has
-either happened or never will. As in submission.py, each call reserves the end of its timeout for that fence.
+been aborted, as after a lost conflict, every later call but `rollback` raises that error. A commit whose answer was
+lost is *fenced*: it is aborted unless it has committed, which settles its outcome. As in submission.py, each call
+reserves the end of its timeout for that fence.
 
 The id names the *gateway*, the node that holds the transaction. The client tries that node first; any other node
 forwards to it. The client that began a transaction numbers its requests. If a numbered request is refused or its reply
@@ -10,8 +11,8 @@ is lost, the client resends it, through any node: the gateway answers a repeat o
 After RESEND_TIMEOUT_S the client gives up, because the transaction is probably gone. A rollback is always safe to
 repeat and has no number.
 
-*Invariants*: a number belongs to only one request. Once a request is in doubt, only a rollback may follow. A commit
-raises "did not happen" only if that is certain.
+*Invariants*: a number belongs to only one request. Once it is unknown whether a request has run, only a rollback may
+follow. A commit raises "did not happen" only if that is certain.
 """
 
 from __future__ import annotations
@@ -51,8 +52,11 @@ T = TypeVar("T")
 
 
 class TxnChannel:
-    """Talks to the gateway of the transaction `id`. `was_lost` means that a reply to the last request was lost, so the
-    request may have run, whatever a later reply said."""
+    """Talks to the gateway of the transaction `id`, and numbers the requests if it `is_numbered`.
+
+    `was_lost` means that a reply to the last request was lost. That request may then have run, even if its resend was
+    answered with an error.
+    """
 
     def __init__(self, channel: UserChannel, id: str, is_numbered: bool) -> None:
         self.was_lost = False
@@ -105,8 +109,12 @@ class TxnChannel:
 
 
 class _RetryingRequest(Generic[Response]):
-    """Retries one request until it is answered. With `can_fence`, the caller can learn the outcome without waiting for
-    a silent node. `is_in_doubt` means that the request may have run."""
+    """Sends one request of a transaction to one node after another, until it is answered.
+
+    Unless it `is_repeatable`, it is not sent again once it may have reached the gateway. It leaves a silent node only
+    if it is repeatable, or if the caller `can_fence` to learn the outcome. `is_in_doubt` means that the request may
+    have run without a final answer.
+    """
 
     def __init__(
         self,
@@ -320,7 +328,12 @@ class AsyncTransaction:
         return self.reply
 
     async def _resolve_commit(self, error: StoreError, seconds: float) -> Reply:
-        """Fences the transaction after an inconclusive commit. Even NOT_OPEN does not prove that it aborted."""
+        """Fences the transaction after an inconclusive commit. Returns the reply if it has committed, and otherwise
+        raises.
+
+        Even NOT_OPEN does not prove that it aborted: a gateway also forgets a transaction that has committed, as in a
+        restart.
+        """
         self._final_state = "may be committed"
         try:
             commit_ts = await fence_attempt(self._channel, self.id, str(error), seconds)
@@ -383,7 +396,10 @@ class AsyncTransaction:
 
 
 def is_rolled_back(error: StoreError) -> bool:
-    """Returns whether the error says that the node rolled the transaction back. Only such errors carry a priority."""
+    """Returns whether the error says that the node rolled the transaction back.
+
+    The detail "age" is a sign of that: it is the priority for a retry, which a node sends only after an abort.
+    """
     if isinstance(error, TransactionAborted | LockLost):
         return error.info.sqlstate != NOT_OPEN
     return "age" in error.info.detail or (isinstance(error, Conflict) and error.info.retryable)

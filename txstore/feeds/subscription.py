@@ -1,7 +1,9 @@
 """Runs a named subscription: follows a table, hands each page to a function, and then saves the position.
 
-*Invariants*: a position is saved only after its page was delivered, so each change is delivered at least once. Only
-the holder of the subscription's lock saves it, so it never moves back by accident.
+A *page* is a batch of changes, and its *position* says where the next page begins (txstore/protocol/feed.py).
+
+*Invariants*: a position is saved only after its page was delivered, so each change is delivered at least once. Saving
+commits only while the subscription's lock is held, so a process that has lost the lock cannot set the position back.
 """
 
 from __future__ import annotations
@@ -119,6 +121,7 @@ class Subscription:
         self._create_table()
         for (position,) in library_cluster().query(library_sql.FEED_FIND, [self.name]):
             return str(position)
+        # As in `move_to`, the timestamp 1 lies so far in the past that the page gives only the position.
         return self._save(lock, self._source().changes(self.table, until=1).position)
 
     def _create_table(self) -> None:

@@ -6,6 +6,6 @@
 | `tasks.py` | what a worker does with one shard |
 | `table.py` | how both sides keep a task in the store |
 
-*Invariant*: a message names only a job and a shard. The functions that a worker imports come from a reserved table, so
-only a program with the right `mapreduce` can choose them.
+*Invariant*: Celery's message has only a job, a shard and the length of a lease. The functions that a worker imports are
+named in a reserved table, so only a program whose credential has the right `mapreduce` can choose them.
 """

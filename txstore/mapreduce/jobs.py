@@ -112,8 +112,8 @@ def map_reduce(
 class _Dispatcher:
     """Sends the tasks of one job to the workers.
 
-    It sends a task again every `ttl` seconds while no worker holds its lock, because a message may die with a worker
-    too.
+    A worker holds a task's lock while it runs the task. As long as none does, the task is sent again every `ttl`
+    seconds, because a worker may also die after taking the message and before taking the lock.
     """
 
     def __init__(self, cluster: Cluster, job: str, ttl: float) -> None:
@@ -148,6 +148,7 @@ def _wait(dispatcher: _Dispatcher, concurrency: int, progress: Progress | None, 
             raise JobFailed(
                 f"{len(unfinished)} of {len(states)} tasks are not done after {timeout:g} s; does a worker run?"
             )
+        # The list is sorted, so the same tasks stay in front until they are done. That limits how many are under way.
         for shard in unfinished[:concurrency]:
             dispatcher.send_if_due(shard)
         time.sleep(POLL_S)

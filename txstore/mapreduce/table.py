@@ -55,7 +55,10 @@ def lock_name(job: str, shard: str) -> str:
 
 
 def create(cluster: Cluster, job: str, shards: list[str], definition: JobSpec) -> None:
-    """Inserts a task for each shard. It also creates the table, and deletes the rows that killed callers have left."""
+    """Inserts a task for each shard.
+
+    It also creates the table, and deletes rows that are over a day old, which killed callers have left.
+    """
     cluster.execute(library_sql.MAP_CREATE, timeout=TIMEOUT_S)
     statements = [(library_sql.MAP_DELETE_OLD, []), (library_sql.MAP_INSERT, [job, shards, _pack(definition)])]
     cluster.execute_many(statements, timeout=TIMEOUT_S, idempotency_key=uuid4())
@@ -109,6 +112,7 @@ class MapTask(NamedTuple):
 
     def _update(self, sql: str, *values: Value) -> list[list[Value]]:
         """Runs a statement that must change this task's row, with the lock as its fence, and returns its rows."""
+        # The 1 is `expect_rows`. The random idempotency key lets the client repeat the statement after a lost answer.
         return self.cluster.execute(sql, [self.job, self.shard, *values], 1, TIMEOUT_S, uuid4(), self.lock).rows
 
 

@@ -45,7 +45,10 @@ def fold(reduced: dict[Any, Any], pairs: Iterable[tuple[Any, Any]], reduce: Call
 
 
 def _run(task: MapTask) -> None:
-    """Runs one attempt, and stores its result or its error. It raises an interruption, which stores neither."""
+    """Runs one attempt, and stores its result or its error.
+
+    After an interruption (`_is_interruption`), it stores neither and raises the error, so that the task is sent again.
+    """
     attempt_number, definition = task.begin()
     if attempt_number > MAX_ATTEMPTS:
         task.fail(f"it was begun {MAX_ATTEMPTS} times, and each time its worker died or lost the store")
@@ -76,7 +79,7 @@ def _map_and_reduce(task: MapTask, job: JobSpec) -> dict[Any, Any]:
 
 
 def _is_interruption(error: Exception) -> bool:
-    """Returns whether the error says nothing about the job's query and functions."""
+    """Returns whether the error is no fault of the job: the lock is lost, the job is over, or the store has failed."""
     if isinstance(error, LockLost | ExpectationFailed):
         return True
     return isinstance(error, StoreError) and (error.info.retryable or error.info.outcome == TxnOutcome.UNKNOWN)

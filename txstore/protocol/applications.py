@@ -25,7 +25,7 @@ FEEDS = "feeds"
 MAPREDUCE = "mapreduce"
 DEFAULT_RIGHTS = (READ, WRITE, ATOMIC, LOCKS, FEEDS)
 RIGHTS = (*DEFAULT_RIGHTS, SCHEMA, MAPREDUCE, MONITOR)
-USERS = range(9_000_000, 16_000_000)  # Django's users have lower numbers
+USERS = range(9_000_000, 16_000_000)  # the user numbers of applications; Django's users have lower ones
 CREDENTIALS_TABLE = "txstore_system_credentials"
 
 
@@ -35,7 +35,8 @@ def user_of(name: str) -> int:
 
 
 def limit_of(user: int, limit: int) -> int:
-    """Scales a limit of each user. An application serves many people, so it gets ten times as much."""
+    """Returns this user's value of a per-user `limit`. An application serves many people, so it gets ten times
+    as much."""
     return 10 * limit if user in USERS else limit
 
 
@@ -61,7 +62,10 @@ def role_of(rights: frozenset[str]) -> int:
 
 
 def decision_prefix(user: int) -> str:
-    """Returns the beginning of the ids of an application's decisions, or "" for user 0, who may write all."""
+    """Returns the beginning of the ids of an application's decisions.
+
+    It is "" for user 0, which stands for the cluster's own programs, and may write all decisions.
+    """
     return f"app{user}-" if user else ""
 
 

@@ -57,7 +57,8 @@ SCANNED_CHARACTERS = 2_000  # `is_plain_select` looks no further
 
 
 def outer_tokens(tokens: list[str]) -> list[int]:
-    """Returns the positions of the tokens that are not within parentheses."""
+    """Returns the positions of the tokens that are not within parentheses. An outermost ")" is among them, but
+    no "("."""
     depths = accumulate([(token == "(") - (token == ")") for token in tokens])
     return [index for index, depth in enumerate(depths) if depth == 0]
 
@@ -100,9 +101,10 @@ def is_transaction_boundary(sql: str) -> bool:
 
 
 def is_plain_select(sql: str) -> bool:
-    """Guesses whether a statement only reads.
+    """Guesses whether a statement only reads, so that the client may send it as read-only, and again after a lost
+    answer.
 
-    A wrong guess costs one round trip, because the node then refuses the statement.
+    A wrong True does no harm: the node refuses a write in a read-only request, which costs one round trip.
     """
     return _begins_like_plain_select(sql[:SCANNED_CHARACTERS])
 

@@ -14,7 +14,9 @@ report what they would do there, and the session carries that out when it gets t
 | WROTE_ROWS      | ""                       | None: a SELECT has written     |
 | CHANGED_SCHEMA  | ""                       | None: code has run DDL         |
 
-Some effects outlast a failure, so an error has them in its detail EFFECTS.
+ALTER may give a sequence a new id in the catalog. Effects name it by its first one, so that it keeps its `currval`.
+
+No rollback undoes LOCK, UNLOCK, NEXTVAL or SETVAL. So an error carries the effects before it, in its detail EFFECTS.
 """
 
 from __future__ import annotations

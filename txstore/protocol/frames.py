@@ -5,7 +5,7 @@
 A `FrameDecoder` takes pieces of any size and returns whole bodies. It refuses an excessive length before it buffers the
 body, so an untrusted client cannot make it use much memory.
 
-*Invariants*: each body is returned once, in order. It holds at most one frame of `limit` bytes and the last piece.
+*Invariants*: each body is returned once, in order. A decoder holds at most one frame and the last piece of the stream.
 *Left out*: the contents of a body (`codec.py`), encryption (`tls.py`), and the check of WIRE_VERSION (`handshake.py`).
 """
 

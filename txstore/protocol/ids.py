@@ -1,15 +1,20 @@
 """Names nodes, groups and transactions.
 
-A node is a small positive number (`1` is shown as `n1`). A group is `c1`..`c9` (coordinator) or `s0`..`s999` (shard). A
-gateway generates a transaction id of 25 bytes for every *attempt* (docs/architecture/7-node.md):
+A node is a small positive number (`1` is shown as `n1`). A group is a coordinator (`c1`, `c2`, …) or a shard (`s0`,
+`s1`, …). A gateway generates a transaction id of 25 bytes for every *attempt* to commit (docs/architecture/7-node.md).
+These are its fields, with their sizes in bytes:
 
     time 8 | node 1 | boot 3 | counter 5 | owner 3 | commit group 2 | cluster 3        all big-endian
 
-The numbers are bytes. `time` is a timestamp of the cluster's oracle: milliseconds since 1970, shifted left by 16 bits.
-`commit_group` is the group that commits the attempt and keeps its outcome. Beside a coordinator group, it may name an
-*anchor*: a shard that does so instead if it is the only one (decision 031). `owner` is the user who began it, or 0 for
-a program with the cluster secret. A transaction's *priority* is derived from the first 20 bytes of its first id
-(nodes/core/txn/priorities.py), so priorities are unique and compare as bytes.
+- `time` is a timestamp of the cluster's oracle: milliseconds since 1970, shifted left by 16 bits.
+- `node` is the gateway's node, `boot` counts that node's starts, and `counter` tells apart the ids of one start.
+- `owner` is the user who began the transaction, or 0 for a program with the cluster secret.
+- The commit group commits the attempt and keeps its outcome. If it is a coordinator, the same two bytes may also name
+  an *anchor*: a shard that takes its place if the transaction uses no other shard (decision 031).
+- `cluster` is the beginning of the cluster's id.
+
+A transaction's *priority* is derived from the first 20 bytes of its first id (nodes/core/txn/priorities.py), so
+priorities are unique and compare as bytes.
 
 *Invariants*: an id is never generated twice, because `boot` is durable before its first use. The id determines the
 commit group.
@@ -111,7 +116,7 @@ def anchor_of(txn: bytes) -> str:
 def _groups(encoded: bytes) -> tuple[str, str]:
     """Returns the names of the commit group and of the anchor, or "" for no anchor, from their two bytes in an id.
 
-    The names are cached, because one transfer needs them nine times.
+    The names are cached, because one transfer between two accounts needs them nine times.
     """
     code = int.from_bytes(encoded, "big")
     anchor = code >> _ANCHOR_SHIFT & MAX_ANCHOR if code & _COORDINATOR_BIT else 0
@@ -151,8 +156,11 @@ def key_of(text: str) -> bytes:
 
 
 def stored_key(text: str, user: int) -> bytes:
-    """Returns the stored form of an idempotency key, hashed with the user so that users do not share keys. The keys of
-    user 0 are stored unchanged, so the program can reach any user's record by its stored form."""
+    """Returns the stored form of an idempotency key, which is hashed with the user so that users do not share keys.
+
+    The keys of user 0, the cluster's own programs, are stored unchanged. So these can reach any user's record by giving
+    its stored form as the key.
+    """
     key = key_of(text)
     return hashlib.blake2b(key, digest_size=16, salt=user.to_bytes(3, "big")).digest() if user else key
 
@@ -181,7 +189,10 @@ def is_rebuilt_from(cluster: bytes, ancestor: bytes) -> bool:
 
 
 def have_forked(cluster: bytes, other: bytes) -> bool:
-    """Returns whether two different cluster ids go back to the same bootstrap, which drew their first 16 bytes."""
+    """Returns whether two different cluster ids go back to the same cluster, as after a recovery (`is_rebuilt_from`).
+
+    The first 16 bytes of an id are drawn once, at the bootstrap.
+    """
     return cluster != other and cluster[:16] == other[:16]
 
 

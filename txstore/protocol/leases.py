@@ -8,8 +8,9 @@ module.
 background. A claim that cannot be granted at once queues, and polls with snapshot reads, which take no locks. It polls
 often only while few are ahead of it and the queue has just moved.
 
-*Invariant*: `is_held` counts a lease from before its request was sent. So it turns false before the store's time ends
-the lease, unless that time jumps ahead or this machine is suspended. Only a fence protects data in those cases.
+*Invariant*: `is_held` turns false before the store ends the lease. It measures the ttl from the moment before the
+request was sent, and the store only from when the request ran. That fails if the store's time jumps ahead or this
+machine is suspended, and then only a fence protects data.
 """
 
 from __future__ import annotations
@@ -41,6 +42,7 @@ RENEW_FRACTION = 1 / 3  # a lease is renewed when this part of its ttl has passe
 RETRY_S = 0.05  # the pause after a renewal has failed
 log = logging.getLogger("txstore.client")
 
+# SQL sessions use this to notice a cancel, and to pass the other waiters where that resolves a deadlock.
 OnPoll = Callable[[], Awaitable[bool]]
 """Runs before each try, and may end the wait by raising a StoreError. After True, a claim waits only for the
 holders."""
@@ -78,8 +80,8 @@ class LeaseClient:
         """Takes the lock `name` for `ttl` seconds, and returns the lease. `holder` is the text that others see in the
         claim.
 
-        It waits for up to `wait` seconds, which may be 0 or infinite, and then raises LockNotAvailable. While it waits,
-        it outlasts an unavailable cluster.
+        It waits for up to `wait` seconds, which may be 0 or infinite, and then raises LockNotAvailable. If the cluster
+        is unavailable, it keeps trying for that time, and then raises Unavailable.
         """
         lock_table.check_text("name", name)
         lock_table.check_text("holder", holder, may_be_empty=True)
@@ -109,7 +111,10 @@ class LeaseClient:
             raise errors.LockLost.from_lease_check(error, lock_table.name_of(lease)) from None
 
     async def release(self, lease: str) -> bool:
-        """Ends the lease with this id. Returns False if it is certain that the lease had been deleted before."""
+        """Ends the lease with this id. Returns False if it is certain that the lease had been deleted before.
+
+        After a lost answer, that cannot be told, and it returns True.
+        """
         try:
             reply, is_repeat = await self._submit_idempotent(lock_table.release(lease, self._user))
         except errors.BadRequest as error:
@@ -154,7 +159,7 @@ class _Acquisition:
         self._ttl = ttl
         self._on_poll = on_poll
         self._now = leases.env.now
-        self._ticket = lock_table.NO_TICKET
+        self._ticket = lock_table.NO_TICKET  # its place in the queue; lower ones come first
         self._may_have_row = False  # in the table of locks, so that `withdraw` must delete it
         self._queued_at = -WAITER_TTL_S  # when it last wrote its row in the queue
         self._ahead = 0  # the number of claims that must end before this one is granted
@@ -206,6 +211,7 @@ class _Acquisition:
 
     async def _wait(self, deadline: Deadline) -> None:
         """Pauses, counts the claims ahead, and keeps its place behind them."""
+        # The pause grows with the number of claims ahead, and with the time for which that number has not changed.
         pause = MIN_POLL_S * self._ahead**2 + (self._now() - self._moved_at) / 10
         await self._leases.env.sleep(max(0.0, min(pause, MAX_POLL_S, deadline.left())))
         reply = await self._leases.submit(lock_table.claims_ahead(self._request, self._ticket))
@@ -214,6 +220,7 @@ class _Acquisition:
         if ahead != self._ahead:
             self._ahead = ahead
             self._moved_at = self._now()
+        # A waiter's row expires too, so it is written again after a third of its lifetime.
         if ahead and self._now() - self._queued_at > WAITER_TTL_S / 3:
             sent_at = self._now()
             self._may_have_row = True
@@ -315,8 +322,8 @@ class AsyncLock:
     async def acquire(self, blocking: bool = True, timeout: float | None = None) -> bool:
         """Takes the lock, and returns False if it is not free in time.
 
-        It waits for `timeout` seconds, or not at all unless it is `blocking`. Without arguments, it waits as `lock` was
-        told to.
+        It waits for `timeout` seconds, or not at all unless it is `blocking`. Without a timeout, it waits for the
+        `wait` with which the lock was made.
         """
         try:
             await self._take(wait_timeout(blocking, self._options.wait if timeout is None else timeout))

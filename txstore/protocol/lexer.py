@@ -1,5 +1,7 @@
 """Splits SQL into tokens as PostgreSQL does, except that each character of an operator is a token of its own.
 
+Only `::` stays one token, and so does a named parameter such as `:id`.
+
 `split_literals` uses the same rules to find only the values, which is much faster. The pieces between them serve as the
 key of a cache. For `SELECT A FROM t WHERE b >= 'X'`:
 
@@ -51,7 +53,7 @@ _LOWER = str.maketrans("ABCDEFGHIJKLMNOPQRSTUVWXYZ", "abcdefghijklmnopqrstuvwxyz
 class Token(NamedTuple):
     """One token, which stands at `sql[start:end]`."""
 
-    text: str  # in lower case, unless it is quoted
+    text: str  # in lower case, unless it is in single or double quotes; so a string in dollar quotes loses its case
     start: int
     end: int
 
@@ -81,7 +83,7 @@ def scan(sql: str, max_length: int = 0) -> Iterator[Token]:
         position = match.end()
         comment_depth = 0
         if text := match["token"]:
-            # Quoted tokens keep their case. As in PostgreSQL, only the letters of ASCII are folded.
+            # Tokens in ' or " keep their case. As in PostgreSQL, only the letters of ASCII are folded.
             folded = text if text[-1] in "\"'" else text.lower() if text.isascii() else text.translate(_LOWER)
             # Calling Token() would take twice as long.
             yield tuple.__new__(Token, (folded, position - len(text), position))
@@ -100,8 +102,11 @@ def scan(sql: str, max_length: int = 0) -> Iterator[Token]:
 
 @lru_cache(maxsize=8)  # a session and then the gateway look at the same text
 def split_literals(sql: str) -> tuple[tuple[str, ...], tuple[str, ...]]:
-    """Returns the pieces of a text, and the string or the signed number after each, which is "" after the last one.
-    From a nested comment or a malformed token on, the rest is one piece. So is a text with too many literals."""
+    """Returns the pieces of a text, and the string or the signed number after each, which is "" after the last piece.
+
+    From a nested comment or a malformed token on, the rest of the text is one piece. A text with MAX_LITERALS or more
+    literals is one piece as a whole.
+    """
     pieces: list[str] = []
     literals: list[str] = []
     position = 0

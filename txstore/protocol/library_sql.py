@@ -21,7 +21,8 @@ LOCK_CREATE = """CREATE TABLE IF NOT EXISTS txstore_locks (
     name TEXT, claim TEXT, lease TEXT NOT NULL, is_shared BOOLEAN NOT NULL, holder TEXT NOT NULL, owner BIGINT NOT NULL,
     ticket BIGINT NOT NULL, expires BIGINT NOT NULL, PRIMARY KEY (name, claim)
 ) SHARD BY (name)"""
-# This deletes the caller's own claim $2, and all expired claims.
+# $1 is always the name of the lock.
+# This deletes the caller's own claim $2, and all expired claims to that lock.
 LOCK_CLEAR = "DELETE FROM txstore_locks WHERE name = $1 AND (claim = $2 OR expires <= $3)"
 # This finds up to 50 claims that conflict with the claim $2, and are granted or have a ticket before its ticket $3.
 # $4 says whether the claim $2 is shared.
@@ -29,6 +30,7 @@ LOCK_AHEAD = """SELECT claim FROM txstore_locks WHERE name = $1 AND claim <> $2 
     AND NOT (is_shared AND $4) AND expires > $5 LIMIT 50"""
 # $1 to $7 are the columns from `name` to `ticket`. $8 is the claim's lifetime, as a difference of timestamps.
 LOCK_INSERT = "INSERT INTO txstore_locks VALUES ($1, $2, $3, $4, $5, $6, $7, $8::bigint + $9::bigint)"
+# $2 and $3 are the claim and the nonce from the id of a lease. In _IS_OWNER, $4 is the calling user.
 _HELD = "name = $1 AND claim = $2 AND lease = $3"
 _IS_OWNER = "(owner = $4::bigint OR $4::bigint = 0)"  # user 0 may act on any lease
 LOCK_FENCE = f"SELECT 1 FROM txstore_locks WHERE {_HELD} AND expires > $4"
@@ -36,6 +38,7 @@ LOCK_FENCE = f"SELECT 1 FROM txstore_locks WHERE {_HELD} AND expires > $4"
 LOCK_RENEW = f"""UPDATE txstore_locks SET expires = $5::bigint + $6::bigint
     WHERE {_HELD} AND {_IS_OWNER} AND expires > $6"""
 LOCK_RELEASE = f"DELETE FROM txstore_locks WHERE {_HELD} AND {_IS_OWNER}"
+# This lists up to $2 claims, with the holders of each lock before its queue.
 _LIST = """SELECT name, claim, lease <> '', is_shared, holder, owner, expires FROM txstore_locks
     WHERE {} AND expires > $3 ORDER BY name, lease = '', ticket, claim LIMIT $2"""
 LOCK_LIST_ONE = _LIST.format("name = $1")
@@ -56,6 +59,7 @@ MAP_CREATE = """CREATE TABLE IF NOT EXISTS txstore_map_tasks (
     attempts INT NOT NULL DEFAULT 0, mapped BIGINT NOT NULL DEFAULT 0, error TEXT, result BYTEA,
     PRIMARY KEY (job, shard))"""
 MAP_DELETE_OLD = "DELETE FROM txstore_map_tasks WHERE created_at < now() - interval '1 day'"
+# $1 is the job, $2 the array of its shards, and $3 its definition.
 MAP_INSERT = "INSERT INTO txstore_map_tasks (job, shard, definition) SELECT $1::text, unnest($2::text[]), $3::bytea"
 MAP_DELETE = "DELETE FROM txstore_map_tasks WHERE job = $1"
 _UPDATE = "UPDATE txstore_map_tasks SET {} WHERE job = $1 AND shard = $2 AND result IS NULL AND error IS NULL"
@@ -76,6 +80,7 @@ DECISION_CREATE = """CREATE TABLE IF NOT EXISTS txstore_decisions (
 ) SHARD BY (id)"""
 DECISION_COLUMNS = "id", "part", "database", "alias", "prepared", "expires"
 DECISION_FIND = "SELECT database FROM txstore_decisions WHERE id = $1 AND part = $2"
+# This finds up to $4 decisions for the database $1 from before the time $2. The pattern $3 matches the caller's ids.
 DECISION_OLD = "SELECT id, part FROM txstore_decisions WHERE database = $1 AND decided < $2 AND id LIKE $3 LIMIT $4"
 
 

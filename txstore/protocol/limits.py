@@ -2,6 +2,7 @@
 
 MAX_ROW_BYTES = 16 << 20
 
+# An *image* is the record of a changed row in a shard's log, with the row's new values.
 MAX_MESSAGE_BYTES = 2 * MAX_ROW_BYTES + (1 << 20)
 """Limits a request, a result, a log entry and a line of a file. Each has room for one row twice: as text, in which
 hex digits and escapes take two bytes for one, or as its image together with the result of RETURNING."""

@@ -3,8 +3,9 @@
 Most functions return the statements of one transaction, which leases.py sends. library_sql.py has their texts.
 
 A row is one *claim* to a lock, which either waits or has been granted as a *lease*. It counts until it `expires`. That
-and the `ticket`, which orders the queue, are timestamps of the oracle, which the gateway adds as the last parameter. A
-*fence* is a condition with which another transaction commits only while a lease holds.
+is a timestamp of the cluster's oracle, so no client's clock matters: the gateway adds the present timestamp as the last
+parameter. The `ticket` orders the queue, and is the timestamp at which the waiter first looked at it. A *fence* is a
+condition with which another transaction commits only while a lease holds.
 
 *Invariant*: a grant deletes the expired claims, and a fence reads its own claim, under the usual row locks. So a fenced
 transaction is serialized before every later grant that conflicts with its lease, whatever clocks and pauses do.
@@ -70,7 +71,7 @@ class Claim(NamedTuple):
 
 
 def claims_ahead(request: ClaimRequest, ticket: int) -> list[Statement]:
-    """Returns the query for some of the claims that must end before this one can be granted."""
+    """Returns the query for up to 50 of the claims that must end before this one can be granted."""
     return [_with_timestamp(library_sql.LOCK_AHEAD, [request.name, request.claim, ticket, request.is_shared])]
 
 
@@ -85,8 +86,10 @@ def queue(request: ClaimRequest, ticket: int, seconds: float) -> list[Statement]
 def grant(request: ClaimRequest, ticket: int, nonce: str, seconds: float) -> list[Statement]:
     """Returns the transaction that grants a lease of this many `seconds`.
 
-    It fails with ExpectationFailed unless the lock is free. Each attempt needs a new `nonce` of 16 hexadecimal digits,
-    so that one which commits late cannot bring back a lease that has ended.
+    It fails with ExpectationFailed if a conflicting claim is granted, or waits with an earlier ticket.
+
+    Each attempt needs a new `nonce` of 16 hexadecimal digits, which becomes part of the lease's id. An earlier attempt
+    whose answer was lost may still commit, and must not bring back a lease that has ended since.
     """
     is_free = _with_timestamp(
         library_sql.LOCK_AHEAD, [request.name, request.claim, ticket, request.is_shared], expect_rows=0

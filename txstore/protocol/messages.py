@@ -1,7 +1,8 @@
 """Defines the messages between a client of the Python library and a node. Each frame holds one, in MessagePack.
 
 A message is encoded as an array of its `tag` and its fields, so their order is part of the wire format. `FromClient`
-and `ToClient`, at the end, list the messages of each direction. requests.py defines most of what they carry.
+and `ToClient`, at the end, list the messages of each direction, except for RelayResponse, which only an SQL server
+gets. requests.py defines most of what they carry.
 
 Each call has a `request_id`. Answers carry it and may arrive in any order. A `single_attempt` call gets exactly one
 attempt, and `AttemptStarted` leaves the gateway before that attempt's first message, so a client that loses the
@@ -108,7 +109,11 @@ class TxnOp(IntEnum):
 
 
 class _TxnOptions(ClientMessage, array_like=True, kw_only=True):
-    """Holds those fields of TxnRequest that follow `user` on the wire, because `user` must keep its position."""
+    """Holds those fields of TxnRequest that follow `user` on the wire.
+
+    msgspec puts keyword-only fields last, and `user` is one. As ordinary fields of TxnRequest, these would change its
+    position.
+    """
 
     lock_timeout_ms: int = 0  # limits each wait of the deferred checks of COMMIT, unless it is 0
     held_locks: list[str] = []  # as in a Request
@@ -119,12 +124,12 @@ class TxnRequest(_TxnOptions, array_like=True, tag=11):
     """Acts in an open transaction, through any node. A call is refused while another one is running.
 
     RUN runs the `statements` atomically, SAVEPOINT creates the savepoint `name`, and ROLLBACK_TO rolls back to it.
-    COMMIT first runs them as `Request.conditions`. The answer is ExecuteResponse for COMMIT, TxnResponse for the other
-    ops, or ErrorResponse. A caller may number its calls from 1 in `seq`; a repeat of the last number then gets the
-    same answer.
+    COMMIT first runs the `statements` as `Request.conditions`. The answer is ExecuteResponse for COMMIT, TxnResponse
+    for the other ops, or ErrorResponse. A caller may number its calls from 1 in `seq`; a repeat of the last number then
+    gets the same answer.
 
-    WAIT tells the deadlock detector of a `wait`, which lasts until the next call. Its result has a `row_count` of 1 if
-    the client must skip the lock's queue.
+    WAIT tells the deadlock detector that the client waits for the named lock in `wait`, until its next call. The result
+    has a `row_count` of 1 if the client should pass the lock's other waiters, because that resolves a deadlock.
     """
 
     request_id: int
@@ -470,7 +475,10 @@ class TableSizesRequest(ClientMessage, array_like=True, tag=142):
 
 
 class CancelRequest(ClientMessage, array_like=True, tag=143):
-    """Stops the one-shot request with this id. The answer lists it if it was running. A write also needs a fence."""
+    """Stops the one-shot request with this id. The answer, a WorkloadResponse, lists it if it was running.
+
+    A write may still commit, so the caller must also fence it (TxnLookupRequest).
+    """
 
     request_id: int
     id: str

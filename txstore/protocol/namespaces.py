@@ -4,13 +4,15 @@ All databases share one catalog. A *namespace* is the prefix of the names of one
 
 | name                | entry                                                                       |
 |---------------------|-----------------------------------------------------------------------------|
-| `accounts`          | an object of the database `txstore`, whose *namespace* is ""                |
+| `accounts`          | an object of the database `txstore`, whose namespace is ""                  |
 | `@shop#17/accounts` | an object of the database that was created as `shop`, with the id 17        |
 | `@/shop`            | the database that is called `shop` now                                      |
-| `@shop#17.0/`       | a *marker*: that database does not have its first name yet, or not any more |
+| `@shop#17.0/`       | a marker: that database has lost its first name, or is still being copied   |
 | `@shop#17.0.2/`     | a marker: that database has overloaded built-in functions for a third time  |
 
-A plan relies on the absence of its database's next marker. So adding that marker makes the plans of the database stale.
+A *marker* is an entry whose mere existence makes plans stale. Each plan lists names that must stay absent, and the next
+markers of its database are among them (nodes/sql/catalog.py). So renaming or dropping a database, or overloading a
+built-in function in it, only has to add one entry.
 
 *Invariant*: a namespace never serves a second database, and no object's own name has one of these forms.
 """
@@ -24,7 +26,8 @@ DATABASE_PREFIX = "@/"
 BUILT_IN = {DEFAULT_DATABASE: "", **{name: f"@{name}#0/" for name in ("postgres", "template0", "template1")}}
 """Maps the databases that every cluster has to their namespaces. They get an entry when they are first altered."""
 
-_PREFIX = re.compile(r"(?:#[^/]*/[^/]*/)?(@(?:\w*#[\d.]+)?/)", re.ASCII)  # a staged entry has two more parts in front
+# An entry that a schema change is still building (a staged one) has two more parts in front of its namespace.
+_PREFIX = re.compile(r"(?:#[^/]*/[^/]*/)?(@(?:\w*#[\d.]+)?/)", re.ASCII)
 
 
 def new_namespace(database: str, id: int) -> str:
@@ -36,7 +39,9 @@ def new_namespace(database: str, id: int) -> str:
 
 
 def marker_name(namespace: str, renames: int) -> str:
-    """Returns the name of the marker for a database that lacks the name it had after this many `renames`."""
+    """Returns the name of the marker which says that a database has lost the name that it had after this many
+    `renames`.
+    """
     return f"{namespace[:-1]}.{renames}/"
 
 

@@ -3,8 +3,9 @@
 A link is a connection from the SQL server to a node that carries only batches of these *items*
 (docs/architecture/15-postgresql-protocol.md). A session is known by its `pid`.
 
-In each direction, a session may have WINDOW_BYTES under way that the other end has not acknowledged. Each Input and
-Output does that with `taken`: the number of bytes that its sender has consumed since the session began.
+In each direction, the sender pauses once a session has WINDOW_BYTES under way that the other end has not acknowledged.
+Each Input and Output acknowledges with `taken`: the number of bytes that its sender has accepted since the session
+began.
 """
 
 from __future__ import annotations
@@ -29,8 +30,8 @@ class Account(msgspec.Struct, array_like=True, frozen=True):
     """Describes one of Django's users, as far as a session needs that.
 
     `settings` come from ALTER ROLE … SET. `granted` lists the actions that only its privileges in the store allow, and
-    not its permissions in Django (txstore/server/roles/admission.py). If it `may_hold_locks`, it keeps them while its
-    session is idle.
+    not its permissions in Django (txstore/server/roles/admission.py). Unless the user `may_hold_locks`, the gateway's
+    idle timeout ends a SERIALIZABLE transaction of that user, so that its locks cannot stop the writers for long.
     """
 
     id: int
@@ -140,7 +141,7 @@ class Opened(Item):
 class Phase(Enum):
     """The state of a session after an Output. If the node fails, this decides what the client is told."""
 
-    IDLE = 0  # it has answered all that it has taken
+    IDLE = 0  # it has answered all input up to `Output.taken`
     BUSY = 1
     WITHIN_MESSAGE = 2  # the data may end in the middle of a message, so that no error can follow it
     CLOSED = 3  # the session has ended
@@ -150,8 +151,8 @@ class Output(Item, gc=False):
     """Carries bytes from a session to its client. Without `data`, it only acknowledges input, or updates the other
     fields.
 
-    `txn` is the id of the transaction that may commit next, or "". Unless it `is_last_attempt`, another id may follow
-    without a message from the client.
+    `txn` is the id of the transaction that may commit next, or "". The SQL server gives it to the client if the node
+    fails. Unless it `is_last_attempt`, the node may retry under another id without waiting for the client.
     """
 
     pid: int

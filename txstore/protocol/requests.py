@@ -67,9 +67,13 @@ def are_values(values: Collection[Any]) -> bool:
 
 
 class PageRequest(msgspec.Struct, array_like=True, frozen=True):
-    """Asks for the part of a SELECT's result that about `rows` rows of its table give. `after` is the `next` of the
-    previous part, which must have been read at the same timestamp. With a `shard`, only that shard's rows of the table
-    count, and the last part has END_OF_SHARD as its `next`."""
+    """Asks for one page of a SELECT's result: the part that comes from about `rows` rows of its table.
+
+    `after` is the `next` of the previous page, which must have been read at the same timestamp. With a `shard`, only
+    that shard's rows of the table count, and the last page has END_OF_SHARD as its `next`.
+
+    The pages of a *spooled* result are not computed again, but wait in files on a node's disk.
+    """
 
     rows: int
     after: bytes = b""
@@ -107,14 +111,14 @@ class StatementContext(msgspec.Struct, frozen=True, omit_defaults=True, cache_ha
     """Holds what gives a statement's text its meaning, and so is part of the key of its plan."""
 
     database: str = DEFAULT_DATABASE
-    namespace: str = ""  # a session names that of its database, so that it never reaches a later one of that name
+    namespace: str = ""  # set by SQL sessions, so that they never reach a new database with the same name
     search_path: tuple[str, ...] = ("public",)  # the names of schemas, with the user's name in place of "$user"
     checks_bodies: bool = True  # the setting check_function_bodies
     thresholds: tuple[tuple[str, str], ...] = ()  # those of TRIGRAM_THRESHOLDS that the session has changed
     temp_schema: str = ""  # that of the SQL session, which is also on the search path (temporary.py)
     refilled: str = ""  # the statement may write the materialized view with this SQL name
     role: str = ""  # as after SET ROLE
-    role_id: int = ADMIN  # the node sets this and the next one
+    role_id: int = ADMIN  # the node sets this to the id of current_user, and the next one to that of session_user
     session_role_id: int = ADMIN
     is_definer: bool = False  # the node keeps `role_id`, which owns a SECURITY DEFINER function or a refilled view
 
@@ -128,8 +132,11 @@ TRIGRAM_THRESHOLDS = {  # the settings of pg_trgm, with their defaults
 
 
 class RandomSeed(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """Decides the random values of a statement: those of random(), and the secrets such as UUIDs. The gateway chooses
-    each part that is empty."""
+    """Decides the random values of a statement, so that it draws the same ones if it runs again.
+
+    `for_numbers` seeds random(), and `for_secrets` the values that must not be guessed or repeated, such as UUIDs. The
+    gateway chooses each part that is empty.
+    """
 
     for_numbers: str = ""
     for_secrets: str = ""
@@ -168,10 +175,13 @@ class Statement(msgspec.Struct, array_like=True):
 
     With `from_json`, bytes may be given as base64, and a large result comes back as JSON text. `is_internal` marks a
     statement that the calling program adds to a user's request: it may change reserved tables, and may differ between
-    repeats under one idempotency key. The gateway sets `in_pages` for an INSERT with a long key, and for a statement
-    that is too large for the shards.
+    repeats under one idempotency key.
 
-    If it `is_restore`, its rows or definitions were stored before, and are not judged. That needs the cluster secret.
+    With `in_pages`, the embedded PostgreSQL runs the statement in place of the shards, page by page where it can. The
+    gateway sets that for an INSERT with a long key, and for a statement that is too large for the shards.
+
+    `is_restore` marks rows or definitions from a backup. They were accepted once, so they skip some checks that new
+    ones must pass. That needs the cluster secret.
 
     If it `appends_timestamp`, the gateway draws a timestamp from the oracle, and appends it to the list `params`. The
     first statement's `lock_timeout_ms`, unless it is 0, limits each wait of the request for a lock (55P03).
@@ -181,8 +191,8 @@ class Statement(msgspec.Struct, array_like=True):
     times.
 
     `now_us` and `statement_us` are the times at which its transaction and it began, in microseconds since 1970. The
-    gateway chooses those that are 0. `session` is a JSON object of what the SQL session's functions show
-    (nodes/postgres/setup/).
+    gateway chooses those that are 0. `session` is a JSON object with the SQL session's settings, advisory locks and
+    values of sequences, for functions such as current_setting (nodes/postgres/setup/60-session.sql).
     """
 
     sql: str
@@ -208,7 +218,7 @@ class Statement(msgspec.Struct, array_like=True):
     # This is what an earlier run has taken from each sequence, by its id: the last value and `is_called` before that,
     # and the number of values.
     drawn: dict[int, tuple[int, bool, int]] | None = None
-    writes: bool = False  # a SELECT with functions of users counts as a write
+    writes: bool = False  # it is a SELECT that has turned out to write or lock, as through a function
     fires_triggers: bool = False  # in place of its text, the deferred triggers run with its `session`
     random_seed: RandomSeed = NO_SEED  # a statement that runs again draws the same values
     copy_part: CopyPart | None = None
@@ -229,9 +239,9 @@ class Request(msgspec.Struct, array_like=True):
     max_staleness_ms: int = 0  # lets a request of SELECTs see data this old, so that nearby replicas can answer
     session_token: int = 0  # comes from a reply; this request sees everything that the earlier one read or wrote
     conditions: list[Statement] = []
-    load_ts: int = 0  # names the load that this batch belongs to, by the commit timestamp of its first batch
+    load_ts: int = 0  # for a batch of a bulk load (txstore/client/loading.py): the commit timestamp of its first one
     needs_snapshot_ts: bool = True  # False saves a round trip, but the reply's `ts` may be outdated for other rows
-    held_locks: list[str] = []  # the claims of the named locks that the caller cannot release before the reply
+    held_locks: list[str] = []  # claims of the caller's named locks, for the deadlock detector (lock_table.py)
 
 
 class NamedLockWait(msgspec.Struct, array_like=True, frozen=True):

@@ -23,8 +23,12 @@ def schema_of(name: str) -> str:
 def on_path(own: str, path: tuple[str, ...]) -> tuple[str, ...]:
     """Returns the search path with the session's `own` temporary schema, or "" for none, in the place of ALIAS.
 
-    That schema also comes in front, where it serves only to find objects, unless the path has it later. Temporary
-    schemas that the path names directly are left out.
+    Unless ALIAS comes later in the path, that schema is also put in front, where it serves only to find objects.
+    Temporary schemas that the path names directly are left out. If `own` is T:
+
+        (public)            becomes  (T, public)
+        (public, pg_temp)   becomes  (public, T)
+        (pg_temp, public)   becomes  (T, T, public)
     """
     schemas = [own if schema == ALIAS else schema for schema in path if not schema_of(schema)]
     return tuple(filter(None, schemas if ALIAS in path[1:] else [own, *schemas]))

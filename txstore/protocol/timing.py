@@ -10,7 +10,7 @@ from typing import Any, Protocol
 
 
 class Wakeup(Protocol):
-    """Wakes one call that waits in a queue."""
+    """A signal for which one task can wait with a timeout, and which another task or thread sets."""
 
     async def wait(self, seconds: float) -> None:
         """Waits for `set` or for the timeout."""

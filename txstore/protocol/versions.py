@@ -30,7 +30,12 @@ class VersionScan(msgspec.Struct, array_like=True, frozen=True):
 
     @property
     def is_urgent(self) -> bool:
-        """Returns whether the log of an archive may be waiting for it. The rows of a full backup can take hours."""
+        """Returns whether a continuous backup may be waiting for this scan, which reads recent changes or the
+        definitions.
+
+        A node never demotes such a scan to the background (nodes/workers/pool.py), so that the backup keeps up. The
+        rows of a full backup can wait, because they may take hours anyway.
+        """
         return self.after > 0 or self.shard == CATALOG_SHARD
 
 
@@ -48,12 +53,12 @@ class StoredColumn(msgspec.Struct, array_like=True, frozen=True):
 class DefinitionVersion(msgspec.Struct, array_like=True, frozen=True):
     """One version of an object of the schema, which defines or drops it at `ts`.
 
-    `columns` are those that a restore writes. For a sequence, they are its last value and whether that was used, and
-    their missing values count until the sequence has a row. A schema change is still filling an object that
-    `is_staged`.
+    `columns` are those that a restore writes. A sequence has two: its last value, and whether that was used. Until the
+    sequence has a row, it has their `missing_value`s. An object that `is_staged` is still hidden, while a schema change
+    fills or removes it.
 
-    An index has a column only if its rows are saved, because it calls a routine. Each of these rows has the `key` of
-    the indexed row and then its own encoded keys, all in hexadecimal.
+    An index has a column only if it calls a routine, because only then does a backup save its rows. Each of these rows
+    has the `key` of the indexed row and then its own encoded keys, all in hexadecimal.
     """
 
     ts: int

@@ -16,9 +16,9 @@ COORDINATION_TABLES = ("txstore_feeds", "txstore_locks", "txstore_map_tasks", "t
 """Programs create these tables when they first need them. Users must not lock them, because that would stop others."""
 SYSTEM_PREFIX = "txstore_system_"
 """Only the cluster's own programs may read or change tables with this prefix, and listings leave them out."""
-CANARY_TABLE = "txstore_canary"
+CANARY_TABLE = "txstore_canary"  # the monitoring tries out real transactions on it (monitoring/checks/canary.py)
 CREATE_CANARY = f"CREATE TABLE {CANARY_TABLE} (id BIGINT PRIMARY KEY, turns BIGINT NOT NULL)"
-OTHER_STATEMENTS = "(other statements)"
+OTHER_STATEMENTS = "(other statements)"  # the statistics count under this text what a period has no room for
 
 
 class RequestState(StrEnum):
@@ -39,7 +39,8 @@ class ActiveRequest(msgspec.Struct, array_like=True):
     """A request or an open transaction at the gateway `node`. `statements` are its current or last ones, shortened.
 
     `id` is a transaction id. A request without one, such as a read, has an id of the same form that begins with "r".
-    So has a snapshot or a load of many requests. Each node that has served some of them lists it.
+    A series of requests that read one snapshot, or that belong to one bulk load, is also listed under such an id, by
+    each node that has served some of them.
 
     `rows_read` counts the rows that these requests have returned, or that a schema change has passed over.
     `bytes_read` came from snapshots of the shards. `rows_written` includes index entries, and writes that were undone.

@@ -67,7 +67,10 @@ class Membership:
             time.sleep(SYNC_INTERVAL_S if self.is_registered else RETRY_INTERVAL_S)
 
     def _join(self, cluster: Cluster) -> bool:
-        """Takes the next step of joining, and returns whether it was the last. Each step can be repeated."""
+        """Takes the next step of joining, and returns whether it was the last. Each step can be repeated.
+
+        nodes/reports/status.py explains the lists `waiting`, `leaving` and `gone` of the status.
+        """
         host = self._host
         status = cluster.status()
         own_nodes = host.node_ports.keys() - status["gone"]
@@ -79,6 +82,7 @@ class Membership:
             return False
         # Make the nodes that this host replaces leave, one in each step.
         if former := registry.predecessors(status, host, self._data_dir.hosts()):
+            # This host's node takes the old one's place only if every host has one node, and enough nodes stay.
             is_one_for_one = all(any_host.nodes == 1 for any_host in (host, *self._data_dir.hosts()))
             staying = len(status["nodes"]) - len(status["leaving"])
             with store.operator_client() as operator:
@@ -123,6 +127,7 @@ class AgentServer(ThreadingTCPServer):
         super().__init__((host.listen, host.agent_port), AgentHandler)
 
     def verify_request(self, request: Any, client_address: Any) -> bool:
+        """Returns whether there is room for another connection from this address, and counts it if so."""
         if has_room := len(self._peers) < MAX_CONNECTIONS and self._peers.count(client_address[0]) < MAX_PER_ADDRESS:
             self._peers.append(client_address[0])
         return has_room
@@ -164,7 +169,12 @@ class AgentHandler(BaseHTTPRequestHandler):
         self.wfile.write(data)
 
     def _answer(self, secret: str, body: bytes) -> Any:
-        """Returns the answer for the request's path. Raises DataDirError for an unknown path or a wrong secret."""
+        """Returns the answer for the request's path. Raises DataDirError for an unknown path or a wrong secret.
+
+        - `/authority` gives the public certificate of the cluster's authority to anybody.
+        - `/join` admits the host in the body, and needs the secret of a join token.
+        - `/report` describes this host, with the log of the program in the body, and needs `reports.secret`.
+        """
         data_dir = self.server.data_dir
         if self.path == "/authority":
             return data_dir.ca_file.read_text()
@@ -181,6 +191,7 @@ class AgentHandler(BaseHTTPRequestHandler):
         data_dir.authority()  # without its key, the new host could not issue its certificates
         for port in host.node_ports.values():
             self._check_reachable(host, port)
+        # The new host's certificate gets this host's further names too, such as that of a load balancer.
         names = list(dict.fromkeys([*data_dir.require_host().names, *host.names]))
         host = registry.admit(store.cluster(), replace(host, names=names))
         logger.info("admitted %s as %s; it asked from %s", host.address, host.node_names, self.client_address[0])
@@ -200,6 +211,7 @@ class AgentHandler(BaseHTTPRequestHandler):
                 is_this_host = ip_address(probe.getpeername()[0]).is_loopback
         except OSError as error:
             raise Unavailable(f"it cannot reach {address} ({error}); {advice}") from error
+        # A remote host has named a loopback address, such as localhost.
         if is_this_host and not ip_address(self.client_address[0]).is_loopback:
             raise DataDirError(f"The other hosts would reach themselves at {address}: {advice}.")
 

@@ -16,7 +16,10 @@ CREATE_DATABASE = "txstore.create_database"
 
 
 class Store(models.Model):
-    """Carries the permissions, and has no table. Migrations create the groups `readers`, `writers` and `operators`."""
+    """Carries the permissions on the store, because Django ties each permission to a model. It has no table.
+
+    Migrations create the groups `readers`, `writers` and `operators`.
+    """
 
     class Meta:
         managed = False
@@ -141,8 +144,8 @@ class EndedSession(models.Model):
 class ReplicaState(models.Model):
     """Says which version of the shared rows this host's database has (txstore/server/state/replica.py).
 
-    In its only row, `head` has the version of each shared table, as JSON. `migrations` counts the migrations whose rows
-    have reached the store.
+    In its only row, `head` has the version of each shared table, as JSON. `migrations` is how many of Django's
+    migrations had been applied when their changes of shared rows were last sent to the store.
     """
 
     head = models.TextField()
@@ -164,9 +167,10 @@ class CheckKind(StrEnum):
 
 
 class ServiceInstance(models.Model):
-    """Registers one instance of a service (txstore/server/services/). `passed_at` is when its check last passed.
+    """Registers one instance of a service (txstore/server/services/).
 
-    `kind` is the value of a `CheckKind`.
+    With the `kind` TTL, the instance must register again within `ttl_s`, which renews `registered_at`. With HTTP or
+    TCP, the worker probes its address, and `passed_at` is when a probe from this host last passed.
     """
 
     service = models.CharField(max_length=100)

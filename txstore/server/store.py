@@ -1,8 +1,9 @@
 """Gives the servers and the commands their client of the cluster.
 
-A process shares one client. It is created at the first use, and replaced when nodes join or leave the data directory.
+The threads of a process share one client, apart from costly requests. It is created at the first use, and replaced when
+the data directory lists other addresses of nodes.
 
-*Invariant*: a replaced client stays open as long as anybody uses it, such as the stream of a feed.
+This module never closes a replaced client, because somebody may still use it, such as the stream of a change feed.
 """
 
 from __future__ import annotations
@@ -27,6 +28,7 @@ if TYPE_CHECKING:  # programs without Django's apps use this module, too
 REFRESH_INTERVAL_S = 5.0
 CONNECTIONS = 128  # per node; this exceeds the web server's threads, so they never wait for a connection
 
+# A request is *costly* if the web server is overloaded and is slowing its caller down (web/admission.py).
 is_costly_request = ContextVar("txstore.costly_request", default=False)
 """Is true while a costly request is served, which makes `cluster` return a second client with its own connections.
 

@@ -10,6 +10,8 @@ For example, T1 reads x = [] and appends 1 to y, and T2 reads y = [] and appends
 element, so there is an rw edge in both directions. No serial order explains this cycle, which graph.py names G2-item.
 
 There is an analyzer for each kind of data in history.py. It also reports the anomalies that need no cycle.
+
+In the explanation of an edge, {0} is its source, {1} its target and {2} the key. {3} and {4} are values of that key.
 """
 
 from abc import ABC, abstractmethod
@@ -338,7 +340,11 @@ class RegisterAnalyzer(Analyzer):
     def _orders(
         self, key: Hashable, reads: list[ExternalRead], final_writes: dict[Any, HistoryTxn]
     ) -> list[VersionOrder]:
-        """Returns a minimal version order. The initial version precedes each one whose writer read no other."""
+        """Returns the pairs of versions whose order is known. It leaves out many pairs that follow from the others.
+
+        A version follows the one that its writer read, or the initial one if its writer read no other. Real time adds
+        more pairs.
+        """
         value_read = {external.txn: external.value for external in reads}
         orders = [
             VersionOrder(value_read[writer], value)
@@ -349,7 +355,8 @@ class RegisterAnalyzer(Analyzer):
         orders += [VersionOrder(INITIAL, value) for value in final_writes if value not in replacing]
         written, observed = self._by_time(value_read, final_writes)
         accepted = [*orders, *written]
-        if _has_cycle(accepted + observed):  # a stale read implies a wrong order, so it must not be used as evidence
+        # A stale read suggests a wrong order of versions, so an order from a read counts only if it contradicts none.
+        if _has_cycle(accepted + observed):
             for order in observed:
                 accepted += [order] if not _has_cycle([*accepted, order]) else []
         else:
@@ -368,6 +375,7 @@ class RegisterAnalyzer(Analyzer):
         written = []
         observed = []
         for earlier, later in realtime_order(sorted({*value_read, *value_written}, key=lambda txn: txn.number)):
+            # This is the register's value when `earlier` ended: what it wrote, or else what it read.
             left_behind = value_written.get(earlier, value_read.get(earlier))
             if left_behind is INITIAL:
                 continue
@@ -426,7 +434,8 @@ class SetAnalyzer(Analyzer):
 def realtime_order(history: Iterable[HistoryTxn]) -> Iterator[tuple[HistoryTxn, HistoryTxn]]:
     """Yields the pairs (earlier, later) in the transitive reduction of "ended before the other began".
 
-    Aborted transactions are left out. One with an unknown outcome may commit at any later time, so it precedes nothing.
+    So if T1, T2 and T3 ran one after the other, it yields (T1, T2) and (T2, T3), but not (T1, T3). Aborted transactions
+    are left out. One with an unknown outcome may commit at any later time, so it precedes nothing.
     """
     candidates = [txn for txn in history if txn.outcome != TxnOutcome.DID_NOT_HAPPEN]
     # An event is (time, is_end, index). At equal times the beginnings sort first, so such transactions are concurrent.

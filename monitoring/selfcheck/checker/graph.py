@@ -157,7 +157,11 @@ class CycleSearch:
         return self._edges(_short_cycle(self._subgraph(kinds)), kinds)
 
     def _single(self, plain: int, anti: int) -> list[Edge]:
-        """Finds one rw edge, and a path back without any. Earlier searches have shown that the rest is acyclic."""
+        """Finds a cycle of one rw edge and a path back without any, or returns [].
+
+        The searches for G0 and G1c have found nothing, so the `plain` edges form no cycle and can be sorted
+        topologically.
+        """
         dag = self._subgraph(plain)
         bits = {vertex: 1 << index for index, vertex in enumerate(dag)}
         # Compute what each vertex reaches as a bit mask, because a search for each rw edge would take quadratic time.
@@ -174,7 +178,10 @@ class CycleSearch:
         return [self.graph.edge(path[-1], path[0], anti), *self._edges(path, plain)]
 
     def _nonadjacent(self, plain: int, anti: int) -> list[Edge]:
-        """Finds a cycle without consecutive rw edges. Earlier searches have ruled out those with fewer than two."""
+        """Finds a cycle without consecutive rw edges, or returns [].
+
+        It has at least two rw edges, because the earlier searches would have found one with fewer.
+        """
         product = nx.DiGraph()  # A vertex is a transaction and the kinds of the edge that led there.
         for source, target in self._subgraph(plain).edges:
             product.add_edges_from(((source, kinds), (target, plain)) for kinds in (plain, anti))

@@ -14,7 +14,11 @@ SAMPLES_KEPT = 64
 
 
 class LoadMeter:
-    """Counts `requests`, and samples the first column of the key that they lock."""
+    """Counts a group's `requests` on its leader, and samples their keys, so that the balancer can tell a hot key from
+    load that a split would divide.
+
+    A sample is the first key or key prefix that a request locks, or b"" if it locks none.
+    """
 
     def __init__(self) -> None:
         self.requests = 0
@@ -38,7 +42,8 @@ class LoadMeter:
         """Returns whether a split would divide the load.
 
         The most frequent key stays in one child, and requests without a key go to both. So more than a third of the
-        samples must have other keys.
+        samples must have other keys. Of 64 samples, 40 for one key and 24 for others are divisible, but 50 and 14 are
+        not.
         """
         counts = Counter([key for key in self._keys if key])
         return 3 * (counts.total() - max(counts.values(), default=0)) > len(self._keys)

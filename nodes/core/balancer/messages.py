@@ -10,10 +10,11 @@ from nodes.core.locality import Locality
 class LeaderReport(msgspec.Struct, array_like=True, frozen=True):
     """Describes a group that the reporting node leads in `epoch`.
 
-    `slot` is that of the group's newest members, which may not be chosen unless the group `is_stable`. `load` counts
-    requests per second. It `is_divisible` unless most of it goes to one key or to all keys. A shard `is_expired` if it
-    has split and need not be kept any longer. `phase` is the step of a running split. `copied_bytes` of `total_bytes`
-    is the progress of the copies of its store that the leader is sending.
+    - `slot` is the log slot of the group's newest members. They may not be chosen unless the group `is_stable`.
+    - `load` counts requests per second. It `is_divisible` by a split unless most of it goes to one key or to all keys.
+    - A shard `is_expired` if it has split and need not be kept any longer.
+    - `phase` is the step of a running split.
+    - `copied_bytes` of `total_bytes` is the progress of the copies of its store that the leader is sending.
     """
 
     epoch: int
@@ -35,7 +36,7 @@ class NodeReport(msgspec.Struct, array_like=True, frozen=True, tag=248):
     of `s0`. While it `has_clients`, its removal would abort their work.
     """
 
-    sent_at: tuple[int, int]  # (boot, tick)
+    sent_at: tuple[int, int]  # (count of the node's starts, tick)
     locality: Locality
     free_bytes: int
     spare_bytes: int

@@ -25,8 +25,9 @@ from txstore.protocol.placement import (
 )
 
 ORDERED = "an operator has ordered it"
-MIN_SPLIT_BYTES = 256 << 10  # below the size of an empty store, shards would split down to single slots
-# These settings have their own lowest and highest values.
+# With a `split_bytes` below the size of an empty store, every shard would split until it has a single hash slot.
+MIN_SPLIT_BYTES = 256 << 10
+# These settings have their own (lowest, highest) values. All others range from 0 to 2**50.
 _RANGES = {"is_paused": (0, 1), "replicas": (1, MAX_REPLICAS), "max_moves": (1, 64)}
 
 
@@ -52,8 +53,10 @@ def _refusal(message: str) -> BadRequest:
 
 
 def _check_removal(before: Constraints, after: Constraints, command: MembershipCommand) -> None:
-    """Raises BadRequest if a removal would leave too few hosts, or a group without a majority. Removing a node that is
-    down endangers no majority, because it is part of none.
+    """Raises BadRequest if a removal would leave too few hosts, or a group without a majority.
+
+    `before` and `after` describe the cluster without and with the command. A replica that is down counts towards no
+    majority, so only the groups in which the node has a working store are checked.
     """
     name = node_name(command.node)
     hosts = after.host_count(after.staying)
@@ -112,8 +115,9 @@ def _split(constraints: Constraints, order: SplitShard) -> Move | None:
 
 
 def _move(constraints: Constraints, order: MoveReplica) -> Move | None:
-    """Returns the move that the order asks for, or None if it is the group's latest move. Raises BadRequest or
-    NotFound.
+    """Returns the move that the order asks for. Raises BadRequest or NotFound.
+
+    Returns None for a repeated order: the group's latest move, running or done, is already this one.
     """
     state = constraints.state
     source = order.source

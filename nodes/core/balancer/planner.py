@@ -43,6 +43,7 @@ def next_move(state: ClusterState) -> Move | None:
     transaction.
     """
     running = [move for move in state.membership.moves if state.groups[move.group].leader]
+    # A move copies a store if it names a voter that the group lacks.
     copying = [
         move for move in running if _is_rebuild(state, move) or {*move.voters} - {*state.groups[move.group].voters}
     ]
@@ -98,6 +99,7 @@ def replica_move(group: GroupState, source: int, target: int, reason: str) -> Mo
         kind = MoveKind.ADD_REPLICA
     else:
         kind = MoveKind.REMOVE_REPLICA
+    # The first voter is the preferred leader, so its replacement takes the leadership too.
     hands_over = source == group.voters[0]
     return Move(kind, group.name, voters, reason, source, target, hands_over, group.is_retired)
 
@@ -112,9 +114,10 @@ def _leader_move(group: GroupState, target: int, reason: str) -> Move:
 
 
 def mark_dead(state: ClusterState) -> ClusterState:
-    """Returns the state with those nodes marked as dead that have been down for longer than `dead_after_s`.
+    """Returns the state with those nodes marked as dead that have been down for longer than `dead_after_s` (0: never).
 
-    A node stays dead until it reports, although a new leader of `s0` counts its time from zero.
+    A dead node stays dead until it reports again. That needs its own rule, because a new leader of `s0` counts every
+    node's `down_ms` from zero.
     """
     after_ms = state.membership.settings.dead_after_s * 1_000
     already_dead = state.membership.dead
@@ -194,8 +197,9 @@ def _expired_shards(state: ClusterState) -> dict[int, int]:
 
 
 def _is_drained(state: ClusterState, node: int) -> bool:
-    """Returns whether the node is only a learner of `s0`. All leaders must know the current membership, because one
-    with an older membership might still add the node.
+    """Returns whether a leaving node can be removed, because nothing is left of it but a learner of `s0`.
+
+    All leaders must know the current membership, because one with an older membership might still add the node.
     """
     system = state.groups[SYSTEM_SHARD].members
     if node in system.voters or any(node in move.voters for move in system.membership.moves):
@@ -385,8 +389,10 @@ class Planner:
     # -- leaders
 
     def _handovers(self, groups: list[GroupState], totals: Counter[int]) -> list[tuple[GroupState, int, int]]:
-        """Returns each possible (group, source, target) whose totals differ by two or more, widest gap first. A node
-        does not get back a group that it has recently handed over.
+        """Returns each possible (group, source, target) whose totals differ by two or more.
+
+        The widest gap comes first, and equal gaps keep the order of `groups`. A node does not get back a group that it
+        has recently handed over.
         """
         since_ms = self._state.clock_ms - HAND_BACK_AFTER_MS
         recent = [move for move in self._state.membership.ended_moves if move.ended_ms > since_ms]
@@ -401,8 +407,9 @@ class Planner:
         return sorted(handovers, key=lambda handover: totals[handover[2]] - totals[handover[1]])
 
     def _system_leaders(self) -> Iterator[Move]:
-        """Yields handovers that spread the leaders of the system groups. The oracle moves last, because all
-        transactions wait for its handover.
+        """Yields handovers that spread the leaders of the system groups.
+
+        Among equally useful ones the oracle's comes last, because all transactions wait for it.
         """
         counts = self._led(lambda group: int(not group.shard))
         groups = sorted(self._system, key=lambda group: group.name == ORACLE_GROUP)
@@ -411,14 +418,20 @@ class Planner:
             yield _leader_move(group, target, f"{reason} {counts[target]}")
 
     def _relieves(self, source: int, target: int, load: int) -> bool:
-        """Returns whether it is worth a handover to shift this load away from an overloaded node."""
+        """Returns whether it is worth a handover to shift this `load` from `source` to `target`.
+
+        The source must serve more than `split_load`, and LOAD_GAP times as much as the target. The load must narrow
+        their gap noticeably, and must not merely swap their roles.
+        """
         high = self._loads[source]
         low = self._loads[target]
         is_overloaded = 0 < self._settings.split_load < high and high > LOAD_GAP * low
         return is_overloaded and TOLERANCE * (high - low) < load < (high - low) / LOAD_GAP
 
     def _leaders_by_load(self) -> Iterator[Move]:
-        """Yields handovers that relieve an overloaded node, beginning with the busiest shards."""
+        """Yields handovers that relieve an overloaded node. For equal gaps between two nodes, the busiest shard comes
+        first.
+        """
         loads = self._loads
         for group, source, target in self._handovers(sorted(self._shards, key=lambda shard: -shard.load), loads):
             if self._relieves(source, target, group.load):
@@ -426,10 +439,11 @@ class Planner:
                 yield _leader_move(group, target, f"{reason} serves {loads[target]:,}")
 
     def _leaders_by_count(self) -> Iterator[Move]:
-        """Yields handovers that even out how many groups each node leads, beginning with the least busy shards.
+        """Yields handovers that even out how many groups each node leads, preferring idle shards for equal gaps.
 
         The oracle's work grows with the cluster. It counts as two groups with three nodes, and as more than a node's
-        share of the shards with nine. No handover may concentrate a load that matters.
+        share of the shards with nine. A shard with load moves only if the target then serves no more than the source
+        did, or than half of `split_load`.
         """
         nodes = max(3, len(self._constraints.alive))
         loads = self._loads

@@ -154,8 +154,10 @@ class Constraints:
         return count_neighbors(self._hosts, self._zones, [voter for voter in group.voters if voter != source], node)
 
     def places(self, group: GroupState, source: int, nodes: Iterable[int]) -> list[int]:
-        """Returns those of the `nodes` whose host may get the replica of `source`, or a new one if `source` is 0. A
-        replica shares a host only if it did so before, as in a cluster that began on one machine.
+        """Returns those of the `nodes` that may get the replica of `source`, or a new one if `source` is 0.
+
+        A replica may share its new host with no more of the group's other voters than it does now. That is usually
+        none, but a cluster that began on one machine has several.
         """
         shared = self.crowding(group, source, source)[0]
         return [node for node in nodes if node not in group.voters and self.crowding(group, source, node)[0] <= shared]

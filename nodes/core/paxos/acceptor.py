@@ -2,8 +2,9 @@
 
 It accepts any ballot that is at least the promised one (case P07), and accepting implies promising (P06). Entries up to
 `chosen` are never overwritten, so their ballots are not kept. Entries below `first_slot` exist only in the store.
+messages.py explains the cases, and nodes/core/replicated_log.py the terms *record*, *drain* and *store*.
 
-*Invariants*: the promised ballot never decreases. Every change is recorded in the same drain, and replaying the records
+*Invariants*: the promised ballot never decreases. The next drain has a record of each change, and replaying the records
 restores the state, except that `chosen` may lag. Only chosen entries are trimmed, and a chosen slot accepts nothing.
 """
 
@@ -84,8 +85,12 @@ class Acceptor:
 
     # -- chosen entries
     def learn_accepted(self, ballot: int, chosen: int) -> None:
-        """Marks the entries accepted under `ballot` as chosen, up to the slot that its leader reports as `chosen`. A
-        membership change is recorded as chosen before it takes effect, because the old members may then disappear."""
+        """Marks the entries accepted under `ballot` as chosen, up to the slot that its leader reports as `chosen`.
+
+        It stops at an entry of another ballot, which may differ from the chosen one. If a membership change is among
+        the entries, `chosen` is journalled before that is delivered. The old members may disappear afterwards, so after
+        a restart nobody might be left to tell this replica again.
+        """
         slot = self.chosen + 1
         first_change_slot = 0
         while slot <= chosen and self.ballots.get(slot) == ballot:
@@ -95,6 +100,7 @@ class Acceptor:
             slot += 1
         self.chosen = slot - 1
         if first_change_slot:
+            # The slot counts as not durable again, which delays its delivery until the record is.
             self.outbox.touch(first_change_slot)
             self._record_appended()
             self._write_chosen()
@@ -189,7 +195,11 @@ class Acceptor:
 
     # -- draining
     def write_records(self, max_lag: int) -> None:
-        """Records appended entries. Also records `chosen`, along with other records or if it lags by over `max_lag`."""
+        """Records the appended entries.
+
+        Also records `chosen` if other records are written anyway, or if the journal's value lags by more than `max_lag`
+        slots.
+        """
         self._record_appended()
         if self.chosen > self._journalled_chosen + (0 if self.outbox.records else max_lag):
             self._write_chosen()

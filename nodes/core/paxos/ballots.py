@@ -1,7 +1,7 @@
 """A ballot is the integer `number * 256 + node`. Ballots order a group's leaders (Paxos Made Simple, section 2.2).
 
 *Invariants*: no two nodes share a ballot (case P08). A node never reuses one, because it picks a ballot above its own
-durable promise, and durably promises the new ballot before using it (P09).
+durable promise, and durably promises the new ballot before using it (P09). messages.py explains the cases.
 """
 
 from __future__ import annotations
@@ -19,5 +19,8 @@ def node_of(ballot: int) -> int:
 
 
 def next_ballot(above: int, node: int) -> int:
-    """Returns the lowest ballot of `node` whose number is greater than that of `above`."""
+    """Returns the lowest ballot of `node` whose number is greater than that of `above`.
+
+    For example, node 1 outbids 515 (number 2, node 3) with 769 (number 3, node 1).
+    """
     return ballot_of((above >> 8) + 1, node)

@@ -7,7 +7,7 @@ Answers arrive in pages. These are consistent, because an acceptor accepts no lo
 membership change that phase 1 finds, a majority of the new members must answer too, because they may have chosen later
 slots. An empty slot gets a no-op, so the log has no gaps (P16). An acceptor that has trimmed a requested slot does
 not count, because its answer lacks that value.
-See Paxos Made Simple, section 3, and docs/architecture/3-replicated-logs.md.
+See Paxos Made Simple, section 3, and docs/architecture/3-replicated-logs.md. messages.py explains the cases.
 """
 
 from __future__ import annotations
@@ -21,7 +21,11 @@ from nodes.core.paxos.messages import Message, Prepare, PreVoteRequest, Promise,
 
 
 class PreVoteRound:
-    """Tracks one pre-vote. `granted` holds the nodes that have agreed so far."""
+    """Tracks one pre-vote, which asks whether the others miss their leader too before this node raises the ballot.
+
+    `granted` holds the nodes that have agreed so far. `attempt` tells the answers to this round from those to earlier
+    ones.
+    """
 
     __slots__ = ("_chosen", "_members", "attempt", "granted")
 
@@ -47,7 +51,8 @@ class PrepareRound:
     def __init__(self, ballot: int, from_slot: int, me: int) -> None:
         self.ballot = ballot
         self.from_slot = from_slot
-        self._next_slot = {me: 0}  # maps a node to the first slot of its next page, or to 0 after its last page
+        # Maps a node to the first slot of its next page, or to 0 after its last page. This node needs no pages.
+        self._next_slot = {me: 0}
         self._proposals: dict[int, list[Proposal]] = {}
 
     def prepares(self, members: Members) -> list[tuple[int, Message]]:

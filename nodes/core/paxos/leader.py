@@ -4,6 +4,7 @@ A slot is chosen when a majority has durably accepted it and all earlier slots u
 leader's own acceptance also counts only once it is durable. A membership change takes effect at the following slot.
 
 *Invariants*: `chosen` never decreases. *Left out*: choosing slots out of order.
+messages.py has a chart of the protocol and explains the cases. nodes/core/read_index.py explains the rounds of reads.
 """
 
 from __future__ import annotations
@@ -20,7 +21,11 @@ from nodes.core.replicated_log import MAX_LAG_ENTRIES, NO_STORE, Timing, has_usa
 
 
 class PeerProgress:
-    """Holds what the leader knows about another member."""
+    """Holds what the leader knows about another member.
+
+    `accepted` decides what is chosen and what is sent next. It skips the slots that were chosen without this peer, so
+    it does not say what the peer has. `durable_slot` does, and tells whether the peer has caught up.
+    """
 
     __slots__ = (
         "_last_range", "accepted", "durable_slot", "idle_ticks", "inflight", "inflight_bytes", "known_slot",
@@ -57,7 +62,9 @@ class PeerProgress:
             self.inflight_bytes -= self.inflight.popleft()[1]
 
     def on_stored(self, slot: int) -> None:
-        """Records that the peer holds all entries up to `slot`."""
+        """Records that the peer holds all entries up to `slot`, and so also those of its last accepted range if that
+        follows.
+        """
         first, last = self._last_range
         self.durable_slot = max(self.durable_slot, slot, last if first <= slot + 1 else 0)
 

@@ -2,7 +2,9 @@
 
 An entry is delivered when it is chosen and durable here, and all earlier ones are delivered (case P14). An entry that
 follows one of a newer epoch is delivered as a no-op, so a leader's first entry ends all older epochs
-(docs/architecture/3-replicated-logs.md). Missing entries are fetched from the leader, one page at a time.
+(docs/architecture/3-replicated-logs.md). Otherwise an entry of a deposed leader could surface in a later phase 1, and
+take effect after a successor has acted without it. Missing entries are fetched from the leader, one page at a time.
+messages.py explains the cases.
 
 *Invariants*: each slot is delivered once, without gaps. The epochs of entries delivered with data never decrease.
 """
@@ -74,8 +76,9 @@ class Learner:
             self.configuration = newer(self.configuration, config)
 
     def configurations(self, above: list[Entry]) -> list[Configuration]:
-        """Returns the members in effect after the chosen prefix, followed by each change that would take effect among
-        the consecutive entries `above` that prefix."""
+        """Returns the members in effect after the last chosen slot, followed by each change that would take effect
+        among the entries `above`, which continue the log from there.
+        """
         retained = [self._acceptor.entries[slot] for slot in range(self.delivered + 1, self._acceptor.chosen + 1)]
         configurations = [self.configuration]
         epoch = self.epoch

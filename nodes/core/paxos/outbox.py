@@ -1,7 +1,11 @@
 """Tracks the records that are not durable yet, and holds back the messages that depend on them.
 
-*Invariants*: a promise is drained together with the records that it depends on, or after they are durable. A slot
-counts as durable only when all records for that slot and for lower ones are durable.
+A *drain* hands the pending records and messages to the caller, which writes the records under a `write_seq`
+(nodes/core/replicated_log.py). A message in `sends_after_sync`, such as Promise or Accepted, must not leave before all
+earlier records are durable.
+
+*Invariants*: such a message is drained together with a write, or after all earlier writes are durable. A slot counts as
+durable only when all records for that slot and for lower ones are durable.
 """
 
 from __future__ import annotations
@@ -76,7 +80,7 @@ class PaxosOutbox:
     def _drain_sends_after_sync(self, effects: LogEffects) -> None:
         if effects.write_seq or self._durable_seq == self._last_seq:
             effects.sends_after_sync.extend(self.sends_after_sync)
-        else:  # the promises depend on records of an earlier drain, and this drain would not wait for their sync
+        else:  # the messages depend on records of an earlier drain, and this drain has no write that would delay them
             self._deferred.append((self._last_seq, self.sends_after_sync))
         self.sends_after_sync = []
 

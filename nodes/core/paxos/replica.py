@@ -14,6 +14,7 @@ nodes/core/replicated_log.py defines the terms, and messages.py has a chart of t
 - The reported epoch is the highest durably promised ballot, so a restart cannot lower it.
 - The chosen slot is journalled together with other records. It gets a write of its own only when a membership change
   is chosen, or at a heartbeat tick if the journal lags by MAX_UNRECORDED_CHOSEN slots.
+
 *Left out*: leases. See Lamport, Paxos Made Simple, and Chandra et al., Paxos Made Live.
 """
 
@@ -338,8 +339,10 @@ class PaxosReplica(ReplicatedLog):
         return self._learner.configuration.members
 
     def _may_campaign(self) -> bool:
-        """Returns whether this replica has its store and is a voter. A removed member that still runs may campaign too,
-        because the others may lack entries that it has trimmed.
+        """Returns whether this replica has its store, and is a voter or a removed member.
+
+        A removed member that still runs may be the only one that can lead, because the others may lack entries that it
+        has trimmed. It hands over afterwards (`_step_down_if_removed`).
         """
         return self._me in self._members.voters + self._members.former and not self._learner.needs_snapshot
 
@@ -403,8 +406,8 @@ class PaxosReplica(ReplicatedLog):
         if not isinstance(role, PrepareRound) or role.ballot != message.ballot:
             return
         if message.trimmed >= role.from_slot:
-            # The answer lacks chosen entries, so it does not count. The candidate goes on, because the others may still
-            # form a majority, and the sender cannot lead if it has lost its store.
+            # The answer lacks chosen entries, so it does not count. The candidate does not yield to the sender, which
+            # may have lost its store and be unable to lead. The other answers may still form a majority.
             return
         if not role.add_promise(sender, message):
             return
@@ -441,7 +444,8 @@ class PaxosReplica(ReplicatedLog):
 
     def _on_take_over(self, sender: int, message: TakeOver) -> None:
         if message.ballot == self._acceptor.promised and sender == self._leader and self._may_campaign():
-            self._was_transferred = sender in self._members.voters  # a removed leader had no choice but to go
+            # A leader that was removed had to pass the group to somebody, so that is no deliberate handover.
+            self._was_transferred = sender in self._members.voters
             self._prepare()
 
     # -- phase 2

@@ -9,6 +9,7 @@ The log starts after `base`, the last compacted entry. Slots are consecutive, an
 is durable. Chosen entries are never truncated (the caller asserts this). No record of this replica reaches above
 `highest_slot`, even if it was truncated. The last membership entry is in effect whether or not it is chosen, and
 truncating it restores the previous members (case R18). See the Raft paper, 5.3 and 7, and the dissertation, 4.1.
+messages.py explains these sources and the cases.
 """
 
 from __future__ import annotations
@@ -113,7 +114,11 @@ class RaftLog:
         return self._entries[begin:], size
 
     def last_slot_below(self, slot: int, epoch: int) -> int:
-        """Returns the last slot up to `slot` whose epoch is at most `epoch`. No later slot can match the peer's log."""
+        """Returns the last slot up to `slot` whose epoch is at most `epoch`, or the base if there is none.
+
+        If a peer has `epoch` at `slot`, its earlier entries have no higher epoch, so the two logs can agree only up to
+        the result. For example, with the epochs 1 1 4 4 in the slots 1 to 4, `last_slot_below(4, 2)` is 2.
+        """
         end = max(0, min(slot, self.last_slot) - self.first_slot + 1)
         return self.first_slot - 1 + bisect_right(self._entries, epoch, hi=end, key=_epoch_of)
 
@@ -160,7 +165,9 @@ class RaftLog:
 
     @property
     def chosen_configuration(self) -> Configuration:
-        """Returns the members as the store has them, ignoring entries that may never be chosen."""
+        """Returns the oldest members that this log knows, which are certainly chosen. They come from a store or from
+        compacted entries, and later entries may have changed them.
+        """
         return self._configurations[0]
 
     def set_configuration(self, configuration: Configuration) -> None:

@@ -15,7 +15,8 @@
 Understandable Consensus Algorithm. "The dissertation" is Ongaro, Consensus: Bridging Theory and Practice. A *case* such
 as R05 names a tested scenario. Most of them are transcripts in tests/nodes/core/raft/scripts/.
 
-*Invariants*: messages have the tags 100..129, records have 130..149, and no tag is reused.
+The messages here have tags from 100 up, and the records from 130 up. Each must be unique in its union in
+nodes/messages.py.
 A follower that needs compacted entries gets a copy of the store instead (nodes/core/snapshot_transfer.py).
 """
 
@@ -30,7 +31,10 @@ NO_VOTE = 0  # No node has this number. It marks a vote that was not cast.
 
 
 class RequestPreVote(msgspec.Struct, array_like=True, tag=100, frozen=True):
-    """Asks whether the receiver would vote in `term` for a log with this last entry. It changes no state."""
+    """Asks whether the receiver would vote in `term` for a log with this last entry. It changes no term or vote.
+
+    With `wants_entries`, it also asks for the entries that the sender lacks (see PreVote).
+    """
 
     term: int
     last_slot: int
@@ -39,8 +43,11 @@ class RequestPreVote(msgspec.Struct, array_like=True, tag=100, frozen=True):
 
 
 class PreVote(msgspec.Struct, array_like=True, tag=101, frozen=True):
-    """Answers a RequestPreVote for the term `proposed`. `term` is the voter's own term. A voter that cannot lead
-    adds the next entries that are `missing` from the log of a candidate that wants them."""
+    """Answers a RequestPreVote for the term `proposed`. `term` is the voter's own term.
+
+    A replica with a longer log refuses its vote. If it cannot lead either, as after the loss of its store, that could
+    block every election. So it adds the next entries that are `missing` from the log of a candidate that wants them.
+    """
 
     term: int
     proposed: int
@@ -49,7 +56,9 @@ class PreVote(msgspec.Struct, array_like=True, tag=101, frozen=True):
 
 
 class RequestVote(msgspec.Struct, array_like=True, tag=102, frozen=True):
-    """Asks for a vote. With `transfer`, the leader wants this election, so its followers need not protect it."""
+    """Asks for a vote. With `transfer`, the leader wants this election, so a follower votes although it has just heard
+    from it.
+    """
 
     term: int
     last_slot: int
@@ -106,7 +115,7 @@ class HeartbeatReply(msgspec.Struct, array_like=True, tag=108, frozen=True):
     term: int
     round: int
     clock_ms: int
-    deliverable_slot: int = 0  # see `has_usable_store`
+    deliverable_slot: int = 0  # the last slot that is chosen and durable there, or NO_STORE (replicated_log.py)
 
 
 class TimeoutNow(msgspec.Struct, array_like=True, tag=109, frozen=True):

@@ -4,7 +4,8 @@ While the leader does not know where the logs agree, it *probes* one slot at a t
 messages, and `next_slot` runs ahead of `match_slot` as far as the limit on bytes in flight allows.
 
 *Invariants*: `match_slot` never decreases and is below `next_slot`. The bytes in flight are those sent above it since
-the last probe. A follower that needs a snapshot is probed without entries. See the Raft paper, sections 5.3 and 7.
+the last probe. A follower that needs a *snapshot*, a copy of the leader's store, is probed without entries.
+See the Raft paper, sections 5.3 and 7.
 """
 
 from __future__ import annotations
@@ -34,7 +35,7 @@ class Progress:
         self._inflight: deque[tuple[int, int]] = deque()  # (last slot, bytes) of each message not yet acknowledged
         self.sent_at = now  # Each Append and each acknowledgement restarts the retransmission timer.
         self.last_contact = now
-        self.round = 0  # This is the last read round that the follower answered.
+        self.round = 0  # This is the last read round that the follower answered (nodes/core/read_index.py).
 
     @property
     def is_behind(self) -> bool:

@@ -65,7 +65,8 @@ _NEVER = -(1 << 60)  # This tick precedes all others.
 # These are the ranges of the preferred leader's first election timeout, and of the timeout after a leader is lost.
 _PREFERRED_TICKS = (1, 3)
 _LEADER_LOST_TICKS = (1, 4)
-# Only every so many pre-votes ask for entries. They may be large, and may change the members for the worse.
+# Only every fourth pre-vote asks for missing entries (see PreVote). They may be large, and may name members among
+# which the candidate finds no majority.
 _PRE_VOTES_PER_FETCH = 4
 
 _FROM_LEADERS = frozenset({Append, Heartbeat, TimeoutNow})
@@ -180,7 +181,10 @@ class RaftReplica(ReplicatedLog):
         self.role.on_peer_lost(peer)
 
     def on_chosen(self, position: LogPosition) -> None:
-        """Learns that an entry is chosen, before a heartbeat says so. A log that has it also has all earlier ones."""
+        """Learns from outside the protocol that an entry is chosen, before a heartbeat says so.
+
+        If this log has that entry, its earlier entries match the leader's too, so all of them are chosen.
+        """
         if isinstance(self.role, Follower) and position.slot > self.commit_index and self.log.has(*position):
             self.advance_commit(position.slot)
 
@@ -232,7 +236,7 @@ class RaftReplica(ReplicatedLog):
         """Returns the next entries that a pre-candidate lacks, or None if it should get none.
 
         A replica that cannot lead passes its longer log on, because it would otherwise block every election that needs
-        its vote. A candidate whom these entries remove is of more use without them.
+        its vote. A candidate that these entries remove from the voters gets none, because it could then not campaign.
         """
         log = self.log
         slot = message.last_slot
@@ -411,6 +415,8 @@ class RaftReplica(ReplicatedLog):
         return [*records, LogSuffix(retained)] if entries and retained else records
 
     def tombstone(self, chosen: LogPosition) -> list[Any] | None:
+        # A log that is more up to date than `chosen` may have entries for which this replica has counted towards a
+        # majority.
         if (self.log.last_epoch, self.log.last_slot) > (chosen.epoch, chosen.slot):
             return None
         state = HardState(self.term, self.vote) if self.term >= chosen.epoch else HardState(chosen.epoch, NO_VOTE)
@@ -470,7 +476,9 @@ class RaftReplica(ReplicatedLog):
         self.election_at = self.now + self._rng.randint(self.timing.election_min, self.timing.election_max)
 
     def shorten_election_timer(self) -> None:
-        """Shortens the election timeout and stops protecting the leader, which is known to be gone."""
+        """Shortens the election timeout, and lets this replica answer candidates at once, because the leader seems to
+        be gone.
+        """
         self._last_contact = _NEVER
         self.election_at = min(self.election_at, self.now + self._rng.randint(*_LEADER_LOST_TICKS))
 
@@ -551,7 +559,7 @@ class Role:
         self.handlers: dict[type, Callable[[int, Any], None]] = {}
 
     def receive(self, sender: int, message: Any) -> None:
-        """Handles a message of the current term."""
+        """Handles a message of the current term, or a PreVote, which may carry an older one."""
         handler = self.handlers.get(type(message))
         if handler is not None:
             handler(sender, message)
@@ -909,8 +917,12 @@ class Leader(Role):
         return slot
 
     def transfer(self, to: int | None) -> None:
-        """Starts a handover, unless one is running. If it takes longer than the minimum election timeout, this replica
-        stands for election in a new term. That shows callers that their refused proposals are lost (decision 004)."""
+        """Starts a handover, unless one is running.
+
+        Proposals are refused meanwhile. If it takes longer than the minimum election timeout, this replica does not
+        just go on, but stands for election in a new term. Its state machine relies on that: it takes a refused proposal
+        for the end of its leadership (decision 004).
+        """
         to = self._most_caught_up() if to is None else to
         if to not in self.peers or to not in self.replica.members.voters or self._transfer_to is not None:
             return
@@ -940,6 +952,7 @@ class Leader(Role):
         now = self.replica.now
         timing = self.replica.timing
         silent_since = now - timing.leader_timeout
+        # The leader counts itself.
         active = 1 + sum([progress.last_contact > silent_since for progress in self._voting])
         if active < self.replica.members.quorum:
             self.replica.become_follower(self.replica.term, None)
@@ -1046,7 +1059,9 @@ class Leader(Role):
         return self.replica.majority_of([self.reads.round, *rounds])
 
     def _ask_all_voters(self) -> None:
-        """Forgets the quickest voters, and repeats a round that they have not answered."""
+        """Makes the next read round go to all voters again (see `_send_heartbeats`). If the quickest voters have left a
+        round unanswered, a heartbeat repeats it to all.
+        """
         if self._quickest:
             self._quickest = []
             self._heartbeat_due |= self._acked_round() < self.reads.round
@@ -1054,8 +1069,9 @@ class Leader(Role):
     def _send_heartbeats(self) -> None:
         """Sends a regular heartbeat to all peers, or else begins the round of a read.
 
-        A read's round goes to the peers for which it has news, and to the voters. After the first round of a tick it is
-        *thrifty*: it asks only the quickest majority, as in Egalitarian Paxos (Moraru et al. 2013).
+        A read's round goes to the voters, and to the peers that do not know the commit index yet. Once a majority has
+        answered in this tick, further rounds ask only the voters that were quickest. That saves messages, like the
+        *thrifty* mode of Egalitarian Paxos (Moraru et al. 2013).
         """
         replica = self.replica
         needed = replica.members.quorum - 1

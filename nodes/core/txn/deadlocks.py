@@ -7,8 +7,8 @@ remedies then applies, to the youngest member for which it works:
 1. A member that only stands behind another waiter skips the queue.
 2. A member whose running statement has taken the contested lock releases that statement's locks, and runs it again.
 3. A one-shot request is aborted, and is retried.
-4. An interactive transaction that holds the contested lock, or waits for a named one, is aborted. Only this remedy
-   reaches an application.
+4. An interactive transaction that holds the contested lock is aborted, or one that waits for a named lock
+   (docs/how-to/locks.md). Only this remedy reaches an application.
 
 *Invariant*: all edges of a confirmed cycle existed when the second round began. Any message may be lost, because the
 reports repeat for as long as the waits last.
@@ -120,9 +120,11 @@ class DeadlockDetector:
         """Sends the messages that apply the remedy to the first waiter of a confirmed cycle."""
         host = self._host
         remedy = _remedy(cycle, 0)
+        # The next rounds ignore this waiter's edges for a while, so that they do not break the same cycle again.
         for _, edges in self._reports.values():
             self._remedied.update([(edge, host.now) for edge in edges if edge.waiter == cycle[0].waiter])
         if remedy != Remedy.ABORT:  # a member that gives way keeps its place in the queue, so the winner must pass it
+            # The last edge is that of the member that waits for the one that gives way.
             winner = cycle[0] if remedy == Remedy.SKIP_QUEUE else cycle[-1]
             if winner.source == GATEWAY:
                 host.send(ids.node_of(winner.waiter), GATEWAY, SkipQueue(winner.waiter, winner.statement))
@@ -146,14 +148,19 @@ def find_cycles(edges: Sequence[WaitEdge]) -> list[Cycle]:
     while len(cycles) * len(edges) <= MAX_SEARCHED_EDGES and (cycle := _any_cycle(graph)):
         remedies = [_remedy(cycle, index) for index in range(len(cycle))]
         cheapest = min(remedies)
+        # The largest priority is the youngest.
         first = max([(edge.priority, index) for index, edge in enumerate(cycle) if remedies[index] == cheapest])[1]
         cycles.append(cycle[first:] + cycle[:first])
+        # After its remedy, this member waits for nobody.
         del graph[cycle[first].waiter]
     return cycles
 
 
 def _without_claims(cycle: Cycle) -> Cycle:
-    """Returns the cycle with only transactions as members: an edge to a named lock's claim leads on to the holder."""
+    """Returns the cycle with only transactions as members, for the gateways.
+
+    A named lock's holder appears in the graph as a *claim* (see WaitKind). The two edges A → claim → B become A → B.
+    """
     following = [*cycle[1:], cycle[0]]
     return [
         replace(edge, blocker=next_edge.blocker) if next_edge.kind == WaitKind.CLAIM else edge
@@ -174,15 +181,20 @@ def _any_cycle(graph: dict[bytes, dict[bytes, WaitEdge]]) -> Cycle:
 
 
 def _remedy(cycle: Cycle, index: int) -> Remedy:
-    """Returns the cheapest way in which the waiter of the edge at `index` can break the cycle."""
+    """Returns the cheapest way in which the waiter of the edge at `index` can break the cycle.
+
+    `outgoing` is the edge on which that member waits, and `incoming` the one on which its predecessor waits for it.
+    """
     outgoing = cycle[index]
     incoming = cycle[index - 1]
     if outgoing.kind == WaitKind.QUEUE:
         return Remedy.SKIP_QUEUE
     if outgoing.kind == WaitKind.NAMED_LOCK:
         return Remedy.ABORT
+    # Giving up locks helps only if the predecessor waits for one that this member holds.
     if incoming.kind != WaitKind.HOLDER:
         return Remedy.NONE
+    # The statement that waits is also the one that took the contested lock.
     if outgoing.statement and incoming.blocker_statement == outgoing.statement:
         return Remedy.RESTART_STATEMENT
     return Remedy.ABORT if outgoing.is_interactive else Remedy.RETRY_REQUEST

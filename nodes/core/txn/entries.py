@@ -1,4 +1,9 @@
-"""Defines the log entries (tags 40-59) and stored records of transactions. messages.py shows when each is proposed."""
+"""Defines the log entries (tags 40-59) and stored records of transactions.
+
+messages.py defines the terms, and has a chart with the entries of a commit. An *image* is one changed row. A *spill*
+moves a large transaction's uncommitted images into the store. A *fence* is a request to abort a transaction unless it
+has committed.
+"""
 
 from __future__ import annotations
 
@@ -43,8 +48,11 @@ class UnprepareTxn(msgspec.Struct, array_like=True, tag=52):
 
 
 class CommitTxn(msgspec.Struct, array_like=True, tag=41):
-    """Commits a one-shard transaction at its commit group. `commit_ts` is 0 if it changed nothing. It is logged even
-    then, because a late duplicate of its Execute might change something, and must be answered from the record."""
+    """Commits a one-shard transaction at its commit group. `locks` and `rows` are as in PrepareTxn.
+
+    `commit_ts` is 0 if a one-shot request has writing statements that changed nothing. It is logged even then, because
+    a late duplicate of its Execute might find rows to change, and must be answered from the record instead.
+    """
 
     txn: bytes
     images: list[Image]
@@ -99,7 +107,10 @@ class UndoSpill(msgspec.Struct, array_like=True, tag=51):
 
 
 def is_spill(data: bytes) -> bool:
-    """Returns whether an encoded entry is a Spill or an UndoSpill. Its second byte is its tag."""
+    """Returns whether an encoded entry is a Spill or an UndoSpill, without decoding it.
+
+    Its first byte is MessagePack's array header, and the second is its tag.
+    """
     return len(data) > 1 and data[1] in (50, 51)
 
 
@@ -140,8 +151,10 @@ class ExpireDecisions(msgspec.Struct, array_like=True, tag=48):
 
 class FenceKey(msgspec.Struct, array_like=True, tag=49):
     """Prevents any commit under this idempotency key, unless one has happened. `created_ts` is a fresh oracle
-    timestamp. The entry has no effect if `since` is set and is at or below the watermark, because an earlier commit may
-    then have been forgotten.
+    timestamp.
+
+    `since` is a timestamp from before the key's first use, or 0. The entry has no effect if the group's records of that
+    time have expired, because a commit under the key may then have been forgotten.
     """
 
     key: bytes
@@ -156,8 +169,11 @@ CoordinatorEntry = DecideTxn | DoneTxns | ReserveTimestamps | ExpireDecisions | 
 
 
 class OutcomeRecord(msgspec.Struct, array_like=True):
-    """A shard keeps this record of a finished transaction to answer duplicates. A one-shard commit has `rows`, and a
-    failed statement has `error`. If nothing was changed, `seen_ts` is the shard's largest commit_ts at that time."""
+    """A shard keeps this record of a finished transaction to answer duplicates.
+
+    A one-shard commit has `rows`, and a failed statement has `error`. If a commit changed nothing, `seen_ts` is the
+    shard's largest commit_ts at that time, for `Finished.seen_ts`.
+    """
 
     commit: bool
     commit_ts: int

@@ -3,7 +3,8 @@
 Ids begin with their time, and almost every id that is looked up is newer than almost all stored ones. So the filter
 keeps the newest ids, and only an upper bound for the rest.
 
-*Invariant*: there are no false negatives. False positives occur, for example after a rollback or an expiry.
+*Invariant*: there are no false negatives. Every id up to the bound is reported as present, so false positives are
+common among old ids. Each only costs a lookup.
 """
 
 from __future__ import annotations

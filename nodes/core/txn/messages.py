@@ -1,7 +1,8 @@
 """Defines the messages between gateways, participants and coordinators (docs/architecture/6-two-phase-commit.md).
 
 A *gateway* is the node that drives a client's request, and a *participant* is a shard that the transaction uses. A
-transaction's *commit group* decides it and keeps its outcome. That is a coordinator group, or its only shard.
+transaction's *commit group* decides it and keeps its outcome. That is a coordinator group, or its only shard. The id of
+an interactive transaction may also name an *anchor*: a shard that commits it if it uses no other (decision 031).
 
     gateway            shard leaders             coordinator group
       │ Execute(PREPARE) ─> locks, evaluate
@@ -24,8 +25,7 @@ group, which answers with `Outcome`. Messages may be lost, duplicated, reordered
 In all messages, `txn` is a transaction id, `gateway` and `leader` are node numbers, and `request_id` matches an answer
 to its request. A *fragment* is the part of a statement that one shard runs (nodes/sql/schema.py).
 
-Messages use the tags 1-39, and some from 200 up. Log entries use 40-59 (entries.py), the bootstrap 60-69, and the
-replicated logs 100 and up.
+These messages use the tags 1-39, and some from 200 up. A tag must be unique in `NodeMessage` (nodes/messages.py).
 """
 
 from __future__ import annotations
@@ -87,11 +87,13 @@ class Execute(msgspec.Struct, array_like=True, tag=1):
 
     All steps of one SQL statement have the same number in `statement`. After a deadlock, two empty steps prepare the
     statement for another try: one with `restart` RELEASE, and one with AWAIT. A transaction `is_interactive` if a
-    client holds it open. The server cannot retry such a transaction, so it is never wounded (aborted in favour of an
-    older one).
+    client holds it open. The server cannot retry such a transaction, so it is not wounded (aborted in favour of an
+    older one). Only a REVOKE that has waited too long does that (`Participant._preempt_for`).
 
-    A step that `prepares` waits for no lock or worker. It is answered when its tentative PrepareTxn is applied. A step
-    that `probes` waits for its planned locks only if they name stored rows. Otherwise it fails with WOULD_WAIT.
+    A step that `prepares` is answered when its tentative PrepareTxn is applied (decision 016). It fails with WOULD_WAIT
+    if it needs a worker or has to wait for a lock. A step that `probes` tries a statement by key under locks, in place
+    of a search in a snapshot. It waits for its planned locks only if they name committed rows, as that search would.
+    Otherwise it fails with WOULD_WAIT too.
     """
 
     txn: bytes
@@ -145,8 +147,11 @@ class StepResponse(msgspec.Struct, array_like=True, tag=24):
 
 
 class Finished(msgspec.Struct, array_like=True, tag=3):
-    """Reports a one-shard commit, or confirms that a read-only interactive transaction still held its locks here. If
-    nothing was written, `commit_ts` is 0 and `seen_ts` serves as the session token."""
+    """Reports a one-shard commit, or confirms that a read-only interactive transaction still held its locks here.
+
+    `commit_ts` is 0 if the transaction needed no timestamp, because it wrote nothing. A snapshot at or above `seen_ts`
+    shows all that it read and wrote here, so the client gets that as its session token.
+    """
 
     txn: bytes
     shard: str
@@ -268,7 +273,11 @@ class InDoubtResponse(msgspec.Struct, array_like=True, tag=10):
 
 
 class Wound(msgspec.Struct, array_like=True, tag=11):
-    """A shard reports to the gateway of a prepared transaction that an older one waits for this lock."""
+    """A shard asks the gateway of the prepared `txn` to abort it, because the older `winner` waits for its lock
+    (`table`, `key`).
+
+    The shard has voted, so it cannot abort the transaction itself.
+    """
 
     txn: bytes
     shard: str
@@ -295,7 +304,8 @@ class WaitEdge(msgspec.Struct, array_like=True, frozen=True):
     because of the lock (`table`, `key`).
 
     `priority` and `is_interactive` describe the waiter. `statement` is the number of the statement that waits, and
-    `blocker_statement` that of the statement that took the lock. Each is 0 unless that statement could be restarted.
+    is 0 unless that is a step which waits for a shard's lock. `blocker_statement` is the number of the blocker's
+    current statement if that took the lock and could be restarted, and otherwise 0.
     """
 
     source: str
@@ -344,7 +354,11 @@ class Deadlock(msgspec.Struct, array_like=True, tag=233):
 
 
 class GiveWay(msgspec.Struct, array_like=True, tag=234):
-    """A gateway asks a shard to fail this step if it waits, and to reserve its locks for the next try."""
+    """A gateway asks a shard to fail this step if it waits, and to reserve its locks for the next try. That breaks a
+    deadlock.
+
+    `step` is 0 for a one-shot request, which is aborted instead.
+    """
 
     txn: bytes
     step: int
@@ -497,8 +511,11 @@ class KeyStatusResponse(msgspec.Struct, array_like=True, tag=23):
 
 
 class ClosedTimestampRequest(msgspec.Struct, array_like=True, tag=25):
-    """A gateway asks a shard's leader for a closed timestamp at or below the oracle timestamp `ts`. A coordinator
-    group is only asked for a timestamp that all shards have closed."""
+    """A gateway asks a shard's leader for a closed timestamp at or below the oracle timestamp `ts` (see the response).
+
+    A coordinator group closes nothing itself. It is asked only about a `ts` that all shards have closed, and answers
+    with a slot up to which its log has the decisions of those commits.
+    """
 
     gateway: int
     ts: int
@@ -595,7 +612,9 @@ class SnapshotHeartbeat(msgspec.Struct, array_like=True, tag=204):
 
 
 class TxnHeartbeat(msgspec.Struct, array_like=True, tag=205):
-    """A gateway tells every replica of a group the time in the id of its oldest running transaction."""
+    """A gateway tells every replica of a group the time in the id of its oldest running transaction, so that this id
+    does not expire (retention.py).
+    """
 
     ts: int
 

@@ -14,9 +14,9 @@ timestamp after B began, so that timestamp is greater than A's (nodes/core/oracl
 *One-shot requests* prevent deadlocks among themselves by wound-wait: an older one aborts (*wounds*) a younger one that
 is in its way, and a younger one waits. deadlocks.py finds all other deadlocks. The timestamp makes a transaction older,
 and is set only once. A shard may learn the timestamp late, or never if it has already prepared, and until then it
-treats the transaction as younger than it is. So a transaction that waits without wounding waits for one whose final
-priority is higher, and such waits form no cycle. If a shard sends a wound because it does not know the timestamp, the
-gateway ignores that wound.
+treats the transaction as younger than it is. So a request that waits without wounding waits for one that is really
+older, and such waits form no cycle. If a shard sends a wound because it does not know the timestamp, the gateway
+ignores that wound (`Attempt.on_wound`).
 
 *Left out*: ordering concurrent one-shot requests. No client can observe which of them began first.
 """
@@ -36,7 +36,9 @@ def provisional_priority(txn: bytes) -> bytes:
 
 
 def timestamp_priority(ts: int, txn: bytes) -> bytes:
-    """Returns the priority for `ts`, which the oracle must have issued after the transaction began."""
+    """Returns the priority for `ts`, which the oracle must have issued after the transaction began. `ts` replaces the
+    time in the first eight bytes of the id.
+    """
     return ts.to_bytes(8, "big") + ids.priority_of(txn)[8:]
 
 

@@ -4,10 +4,12 @@ Oracle time follows the wall clocks, which can jump. A jump must not shorten a r
 on the difference between two timestamps. Instead, each replica periodically records the newest timestamp that it knows.
 A value recorded an hour ago was issued at least an hour ago, and so were all smaller ones.
 
-Long work *holds* a timestamp: each heartbeat of its gateway starts the retention period anew (decision 015).
+A long read or transaction *holds* its timestamp: its gateway sends heartbeats, and each one starts the retention period
+of that timestamp anew (decision 015).
 
 *Invariant*: no value counts as older than it is. A restart loses the samples, and ticks pause while a node is stopped.
-Both only make the replica keep data longer. A restart also loses the holds, but the new period outlasts them.
+Both only make the replica keep data longer. A restart also loses the holds. That is safe, because without old samples
+nothing expires for a whole retention period, and no lost hold would have lasted longer.
 """
 
 from __future__ import annotations
@@ -32,6 +34,7 @@ class Holds:
         # An earlier hold that is not lower can never be the minimum again.
         while holds and holds[-1][1] >= ts:
             holds.pop()
+        # A lower hold of the same tick makes this one needless.
         if not holds or holds[-1][0] < now:
             del holds[: self._count_before(self._kept_ms, now)]
             holds.append((now, ts))
@@ -68,7 +71,11 @@ class RetentionClock:
         del self._samples[: max(0, self._samples_before(kept_ms) - 1)]
 
     def history_horizon(self) -> int:
-        """Returns the oldest snapshot that must stay readable. A hold keeps one for at most `snapshot_age_max_ms`."""
+        """Returns the oldest snapshot that must stay readable: that of `history_kept_ms` ago, or an older one that is
+        held.
+
+        A hold does not protect a snapshot that is older than `snapshot_age_max_ms`.
+        """
         constants = self._host.constants
         expired = self.issued_before(constants.history_kept_ms)
         held = self.snapshots.oldest(constants.history_kept_ms, self._host.now)
@@ -86,6 +93,7 @@ class RetentionClock:
         return self._samples[count - 1][1] if count else 0
 
     def _samples_before(self, age_ms: int) -> int:
-        """Counts the samples that are at least `age_ms` old. The tick of a sample was partly over, so it is not
-        counted."""
+        """Counts the samples that are at least `age_ms` old. A sample may have been taken at the very end of its tick,
+        so its age counts from the next one.
+        """
         return bisect_right(self._samples, self._host.now - 1 - age_ms // TICK_MS, key=itemgetter(0))

@@ -39,11 +39,11 @@ class TraceEvent(StrEnum):
     RELEASED = "released"  # it only read, and released its locks after a quorum round, without an entry
     REJECTED = "turned down"  # it was aborted here without an entry
 
-    # Every replica of the commit group traces this step.
+    # Every replica of a coordinator group traces this step.
     DECISION = "decision applied"  # the first DecideTxn for the id is applied
 
 
-# This table names the parts of each event's detail.
+# This table names the parts of each event's detail, as users see them. "home" is the transaction's commit group.
 DETAILS: dict[TraceEvent, tuple[str, ...]] = {
     TraceEvent.BEGUN: ("attempt", "home"),
     TraceEvent.SENT: ("to_node",),

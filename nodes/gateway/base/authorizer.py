@@ -89,7 +89,9 @@ class Authorizer:
         """Returns the context with the ids of its current role and its login role, and the former's access level."""
         roles = self._roles
         role = login = self.connect(user, context.session_role_id, context.database)
-        if context.is_definer:  # a worker has chosen the owner; rights.py refuses this from others
+        # A replayed statement of a SECURITY DEFINER function runs as the function's owner, whose id a worker has filled
+        # in (nodes/postgres/routines/replay.py). rights.py refuses such a context from an application.
+        if context.is_definer:
             role = context.role_id
         elif context.role:
             if context.role not in roles.by_name:
@@ -108,8 +110,12 @@ class Authorizer:
     def _login(self, user: int, certified: int) -> int:
         """Returns the id of the user's own role. Raises BadRequest if the catalog does not have that role.
 
-        An application's role is `certified` by nodes/runtime/rights.py. The invariants run as MAX_USER. In a cluster
-        that stores no users, `user` is only a label that a program with the cluster secret has chosen.
+        - An application has the role `certified`, which nodes/runtime/rights.py has taken from its credential.
+        - User 0 is the administrator. So is every user of a cluster that stores no users, because there `user` is only
+          a label that a program with the cluster secret has chosen.
+        - MAX_USER gets the role READER. The monitoring runs the users' invariant queries under that number
+          (monitoring/invariants/snapshots.py).
+        - Any other user has a role of its own, whose id follows from its number.
         """
         if user in applications.USERS:
             role = certified
@@ -179,7 +185,10 @@ class Authorizer:
         return RolesVersion(self._roles.version, digest_of(self._roles.all) if self._roles.version else "")
 
     def summary(self, roles: list[int]) -> AccessSummary:
-        """Names an object that one of the `roles` owns or has a privilege on. It prefers one that they may change."""
+        """Tells whether any of the `roles` is in use: it names one object that such a role owns or has a privilege on.
+
+        It prefers an object that they may change. The name is "" if there is none.
+        """
         self._follow()
         if self._used is None:
             self._used = _uses(_lasting(list(self._catalog.objects)))
@@ -198,7 +207,11 @@ def _lasting(entries: list[TableDef]) -> list[TableDef]:
 
 
 def _uses(entries: list[TableDef]) -> dict[int, tuple[bool, str]]:
-    """Maps each role to whether it may do more than read, and to an object that names it."""
+    """Maps the id of each role that owns an entry, or appears in its privileges, to `(may_write, example)`.
+
+    `example` names one such entry, as in "table accounts". It is one that the role may change, if `may_write` says that
+    there is any.
+    """
     uses_by_role: dict[int, tuple[bool, str]] = {}
     for entry in entries:
         # USAGE on a sequence allows nextval, which writes.

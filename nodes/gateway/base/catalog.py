@@ -58,7 +58,11 @@ class Catalog:
         return None if self._engine is None else self._engine.table_named(name)
 
     def table_in(self, database: str, name: str) -> TableDef | None:
-        """Looks up a name that a client has given within a database. A name with a namespace finds nothing."""
+        """Looks up a name that a client has given within a database.
+
+        A full name begins with the *namespace* of its database (decision 019). A `name` that already has one finds
+        nothing, so that a client cannot reach into another database.
+        """
         database_entry = find_database(self.table, database)
         return (
             None
@@ -76,7 +80,7 @@ class Catalog:
 
     @property
     def changed_at(self) -> int:
-        """Returns a timestamp after which this node knows of no schema change."""
+        """Returns an upper bound for the timestamp of the last schema change that this node has applied."""
         return 0 if self._engine is None else self._engine.watermarks.largest_ts
 
     @property
@@ -101,7 +105,9 @@ class Catalog:
 
     @property
     def objects(self) -> list[TableDef]:
-        """Returns the entries that users have created and that are complete, in any order."""
+        """Returns the users' schema objects, in any order. It leaves out staged entries, roles, and the catalog's own
+        table.
+        """
         entries = [] if self._engine is None else self._engine.tables()
         return [
             entry

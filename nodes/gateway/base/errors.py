@@ -57,7 +57,7 @@ class GatewayCause(StrEnum):
 
 
 def is_fenced(refusal: Refused) -> bool:
-    """Returns whether a fence has ended the transaction.
+    """Returns whether a *fence* has ended the transaction: a request to abort it unless it has committed.
 
     A fenced transaction is never retried under a new id, because the fence promised that it will not happen.
     """
@@ -154,7 +154,7 @@ def _explained(refusal: Refused, winner: str, where: str) -> tuple[str, str]:
 
 
 def key_values(table: TableDef, key: bytes) -> list[Value]:
-    """Decodes a key or key prefix into the client's values. Those of system tables are not shown."""
+    """Decodes a key or key prefix into the client's values, with long texts cut. Returns [] for a system table."""
     if table.name.startswith(SYSTEM_PREFIX):
         return []
     types = [table.columns[position].type for position in table.primary_key]
@@ -171,7 +171,10 @@ def describe_named_lock(name: bytes) -> str:
 
 
 def describe_lock(table: TableDef | None, key: Sequence[Value]) -> str:
-    """Describes a node of the lock tree: a row, the rows with a key prefix, or a table."""
+    """Describes what a lock covers: a whole table if `key` is empty, and otherwise a row or the rows with a key prefix.
+
+    For example: "the row (id) = (7) of accounts". `table` is None if the catalog does not have it.
+    """
     if table is None:
         return "a table"
     if not key:
@@ -192,7 +195,8 @@ def _short(text: str) -> str:
 class StalePlan(Exception):
     """Signals that a statement must be planned again, because a shard has another version of a table, or has split.
 
-    `version` is that shard's catalog version, or 0 if it is unknown.
+    `version` is that shard's catalog version, which this node should reach before it plans again
+    (`StatementProcessor.catch_up`). It is 0 if that is unknown.
     """
 
     def __init__(self, version: int) -> None:

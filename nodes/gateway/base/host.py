@@ -65,7 +65,10 @@ class GatewayHost(Protocol):
         """Returns the current epoch of the local replica, or 0 if there is none (see `Host.is_confirmed_by`)."""
 
     def replica_states(self, shards: list[str], ts: int) -> ReadIndexResponse:
-        """Describes the running replicas of these shards. That wakes none of them."""
+        """Answers a request for read indexes at `ts` (dispatch/local_reads.py), for this node's replicas of the shards.
+
+        It leaves out the replicas that do not run, and wakes no idle one.
+        """
 
     def read_replica(self, shard: str, chosen: LogPosition, fragments: list[Fragment], ts: int) -> msgspec.Raw | None:
         """Runs the fragments on the local replica at once, and returns their encoded rows as of `ts`.

@@ -16,8 +16,8 @@ from nodes.sql.prepare import PlanCache
 from nodes.sql.schema import NO_LAYER, CatalogLayer, Change, EntryKind, TableDef, TableOrigin
 from txstore.errors import TooLarge
 
-# The changed entries are limited, because each task of a worker carries them, and `s0` applies them in one turn of its
-# event loop.
+# The size of the changed entries is limited, because each task for a worker carries them all, and `s0` applies them in
+# one turn of its event loop.
 MAX_LAYER_BYTES = 4 << 20
 CACHED_PLANS = 200
 CACHED_BYTES = 256 << 10
@@ -95,8 +95,11 @@ class PrivateCatalog:
         replaced = None if entry.origin is None else self._changed.get(entry.origin.table)
         if replaced is None:
             return entry
-        if not self._is_new(replaced.id):  # the positions of the origin would refer to columns that nobody has seen
+        # The origin's column positions may refer to columns that this transaction has added. No feed has seen those,
+        # so the positions are dropped.
+        if not self._is_new(replaced.id):
             return replace(entry, origin=TableOrigin(replaced.id)) if self._is_wider(replaced) else entry
+        # The replaced table is itself new, so the entry takes over that table's origin.
         return replace(entry, origin=None if replaced.origin is None else TableOrigin(replaced.origin.table))
 
     def _is_wider(self, entry: TableDef) -> bool:
@@ -111,10 +114,11 @@ class PrivateCatalog:
         return sorted(self._unfilled - written)
 
     def net_change(self, written: Container[int]) -> Change:
-        """Returns all changes as one, without a version.
+        """Returns all changes as one, without a version, for the commit.
 
-        If statements have `written` a table that was also copied, its feed must show the copy as new rows. So its
-        origin loses the mapping of the columns.
+        `written` has the ids of the tables in which statements have changed rows. If such a table was also copied, its
+        change feed must show the copy as new rows. So the copy's origin loses its column positions, which would claim
+        that all rows have kept their values (`TableOrigin`).
         """
         put = []
         for entry in self.own_entries:

@@ -1,4 +1,4 @@
-"""Runs a statement again. This is the only loop that does so, and `Reason` lists why (docs/architecture/8-sql.md).
+"""Runs a statement again after a failure that can be mended. `Reason` lists these (docs/architecture/8-sql.md).
 
 Something must change before the next run, and the *owner* of that thing calls `with_restarts`. A session owns its
 advisory locks, a request its plan and its attempt, and a transaction its locks and its snapshot. These loops are
@@ -30,10 +30,10 @@ class Reason(Enum):
     STALE_PLAN = auto()  # a table has changed, or a shard has split: plan again
     TOO_LARGE = auto()  # the shards cannot run it in one piece: let PostgreSQL run it in pages
     WRITES = auto()  # a function of a SELECT writes: run it as a write
-    NEEDS_STEPS = auto()  # one round was not enough: run it in steps
+    NEEDS_STEPS = auto()  # one round of messages was not enough: run it in several (execution/multi_step.py)
     LOST_CONFLICT = auto()  # its attempt was aborted: make another with the same priority
     GAVE_WAY = auto()  # it was part of a deadlock: release its locks, and wait for the other transaction
-    BUFFERED_ENTRIES = auto()  # it needs index entries that the gateway still has: write them first
+    BUFFERED_ENTRIES = auto()  # it needs index entries that the gateway has held back: write them first
     SEARCH_ABANDONED = auto()  # its way to find rows has failed: release its locks, try the next (isolation.py)
     ROW_CHANGED = auto()  # a row is newer than its snapshot: keep its locks, and take a new snapshot
     SNAPSHOT_TOO_OLD = auto()  # a stale read does not fit its plan: take a fresh snapshot
@@ -103,7 +103,9 @@ _REASONS: dict[type, Reason | None] = {
 
 
 def in_pages(statements: list[Statement]) -> list[Statement]:
-    """Returns copies of the statements that PostgreSQL will run, page by page, in place of the shards."""
+    """Returns copies of the statements that are marked to be planned as gathered ones: PostgreSQL then runs them, page
+    by page where it can, in place of the shards.
+    """
     return [replace(statement, in_pages=True) for statement in statements]
 
 

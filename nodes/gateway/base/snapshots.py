@@ -4,8 +4,8 @@ Clients never close a snapshot. They name it with `as_of`, at any node, until th
 the snapshot for a while: heartbeats.py then tells the shards to keep the old versions that it needs. A snapshot in long
 use also appears in the list of running work, where its user or an operator can cancel it.
 
-A load or a restore also consists of many requests that name one timestamp, so it is listed and cancelled in the same
-way.
+A load or a restore also consists of many requests. They all carry one timestamp as a label (`Request.load_ts`), so the
+load is listed and cancelled in the same way.
 """
 
 from __future__ import annotations

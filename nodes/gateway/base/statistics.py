@@ -1,9 +1,10 @@
 """Counts a gateway's statements by normalized text, by table and shard, and by key, for the reports on the workload.
 
-The counts of ten seconds form a *period*. The gateway keeps the last few closed periods, until the Celery worker has
-copied them.
+The counts of ten seconds form a *period*. The gateway keeps the last MAX_PERIODS closed periods, so that the Celery
+worker has time to copy them. A text is *normalized* if its literals are replaced with placeholders.
 
-*Invariants*: a period has a bounded size, and one user can fill only a part of it. No text contains a literal.
+*Invariants*: a period has a bounded size. No user but user 0 can add more than MAX_TEXTS_PER_USER texts to it. No text
+contains a literal.
 """
 
 from __future__ import annotations
@@ -72,6 +73,7 @@ class StatementStatistics:
             counts.total_s += max(seconds, 0.0) / len(bounds)
             if seconds > counts.longest_s:
                 counts.longest_s = seconds
+            # A gathered statement reports the fragments that it has really sent (`ShardReads.accesses`).
             if bound.gathered is None:
                 self.record_access(bound.fragments.items())
 
@@ -99,7 +101,9 @@ class StatementStatistics:
             self._texts_of_user.clear()
 
     def periods(self, after: int, now: int) -> list[StatisticsPeriod]:
-        """Returns the oldest closed periods whose number is above `after`."""
+        """Returns the oldest closed periods whose number is above `after`, at most PERIODS_PER_RESPONSE. `now` is a
+        tick.
+        """
         after = 0 if after > self._period_id else after  # the caller knew an earlier cluster
         newer = [replace(period, age_ms=(now - end) * TICK_MS) for end, period in self._closed if period.number > after]
         return newer[:PERIODS_PER_RESPONSE]
@@ -134,7 +138,8 @@ class StatementStatistics:
     def _count_key(self, key: Resource) -> None:
         """Counts one use of a key, so that the frequent keys are found in bounded memory (Misra and Gries, 1982).
 
-        A count is too low by at most 1/512 of all uses.
+        When too many keys are tracked, all counts fall by one, and the keys at 0 are dropped. So a count is too low by
+        at most 1/MAX_TRACKED_KEYS of all uses.
         """
         self._keys[key] = self._keys.get(key, 0) + 1
         if len(self._keys) > MAX_TRACKED_KEYS:

@@ -1,7 +1,8 @@
 """Runs coroutines without an event loop, so that a request reads from top to bottom and the simulator can still run it.
 
-A task runs at once until it awaits a future, and continues within the call that resolves that future. A StoreError is a
-result. Any other exception is a bug: it propagates to the caller and ends the node.
+A task runs at once until it awaits a future, and continues within the call that resolves that future. A StoreError that
+escapes from it is passed to its callback, like a result. Any other exception is a bug: it propagates to whoever has
+started or continued the task, and ends the node.
 """
 
 from __future__ import annotations
@@ -109,8 +110,8 @@ class Deadlines:
     def until(self, deadline: int, what: str = "", group: str = "") -> Future[None]:
         """Returns a future that fails with Unavailable at the tick `deadline`, unless the caller resolves it before.
 
-        The error says that `group` did not send `what`. Without these two, the future is a pause, and ends without an
-        error.
+        The error reads "no `what` by the deadline", and explains why `group` might not answer. Without `what`, the
+        future is a pause, and ends without an error.
         """
         future: Future[None] = Future()
         self.waiting.append((future, deadline, what, group))

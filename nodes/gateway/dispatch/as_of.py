@@ -32,14 +32,14 @@ _UNIT_MS = {"ms": 1, "s": 1_000, "m": 60_000, "h": 3_600_000}
 class AsOf:
     """The time at which a request reads: the timestamp `ts` or, if that is 0, the time `ago_ms` ago.
 
-    That time must not be below `session_token`. In the methods, `newest` is the newest timestamp of the oracle that the
-    caller knows.
+    That time must not be below `session_token`, the timestamp up to which the client has already seen commits. In the
+    methods, `newest` is the newest timestamp of the oracle that the caller knows.
     """
 
     ts: int = 0
     ago_ms: int = 0
     session_token: int = 0
-    is_recent: bool = False  # the same request has just fetched `ts`, so no replica has closed it yet
+    is_recent: bool = False  # `ts` was just fetched, so a follower read is not worth trying (follower_reads.py)
 
     def is_near_future(self, newest: int) -> bool:
         """Returns whether `ts` is in the future, but close enough to wait for."""

@@ -101,8 +101,10 @@ class AttemptRegistry:
     def choose_coordinator(self) -> str:
         """Returns the commit group for a transaction that may need several shards (decision 028).
 
-        A group that this node leads saves a round trip. Other nodes take the groups in turn, each for a whole tick, so
-        that their requests share frames."""
+        It prefers a coordinator group that this node leads, which saves a round trip. A node that leads none takes the
+        available groups in turn. It stays with each for a whole tick, so that the messages of that tick go to one
+        leader, and share frames.
+        """
         host = self._host
         groups = ids.coordinator_groups(self._host.coordinators)
         for group in groups:
@@ -137,9 +139,11 @@ class AttemptRegistry:
         attempt.start()
 
     def renew(self, txns: list[bytes]) -> int:
-        """Records a heartbeat for those of these ids that are not outdated.
+        """Records that a heartbeat is being sent for these long transactions, except for those that are already too
+        old.
 
-        Returns the timestamp in the oldest of them, or 0 if there is none.
+        The heartbeat keeps the groups from forgetting their period, so they may still commit (`refuse_outdated`).
+        Returns the timestamp in the oldest renewed id, which the heartbeat carries, or 0 if there is none.
         """
         self._renewed = {txn: self.newest_ts for txn in txns if self.refuse_outdated(txn) is None}
         if not self._renewed:
@@ -148,10 +152,11 @@ class AttemptRegistry:
         return ids.time_of(min(self._renewed))
 
     def refuse_outdated(self, txn: bytes) -> Refused | None:
-        """Returns a refusal if the id is too old to commit, and None otherwise.
+        """Returns a refusal if the transaction is too old to commit, and None otherwise.
 
-        An id can become old between two heartbeats, because the oracle leapt or this node was cut off. Its commit group
-        may have forgotten that period, and could then not say that the attempt never committed.
+        It is too old if neither its id nor its last heartbeat lies within `txn_age_max_ms`. That can happen between two
+        heartbeats, if the oracle's time has leapt or this node was cut off. Its commit group may have forgotten the
+        outcomes of that period, and could then not say that the attempt never committed.
         """
         horizon = self.newest_ts - at_ms(self._host.constants.txn_age_max_ms)
         if ids.time_of(txn) >= horizon or self._renewed.get(txn, 0) >= horizon:
@@ -173,7 +178,9 @@ class AttemptRegistry:
         return Unavailable(f"{message}; it did not happen"), GatewayCause.UNANSWERED
 
     def remember_outcome(self, txn: bytes, state: TxnState, reason: str) -> None:
-        """Remembers a final outcome that no log may have: an abort, or a commit that changed nothing."""
+        """Remembers a final outcome for status requests, because it may be in no group's log: an abort, or a commit
+        that changed nothing.
+        """
         self.outcomes[txn] = (state, reason)
         if len(self.outcomes) > MAX_OUTCOMES:
             del self.outcomes[next(iter(self.outcomes))]
@@ -219,7 +226,7 @@ class AttemptRegistry:
             self._request_timestamp(partial(self._assign_priority, due))
 
     def _assign_priority(self, due: list[Attempt]) -> None:
-        """Gives the attempts that have run for a while their priority, all from one timestamp."""
+        """Replaces the provisional priorities of the `due` attempts that still run, all from one timestamp."""
         self._is_prioritizing = False
         for attempt in due:
             if attempt.txn in self.running:

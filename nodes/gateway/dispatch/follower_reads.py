@@ -8,8 +8,9 @@ this.
     stale read ──> the largest ts that every shard has closed at a slot applied here ──> SnapshotRead(ts, slot)
     read of the past ──> its own ts, if every shard has closed that or a later one   ──> SnapshotRead(ts, slot)
 
-*Invariants*: a timestamp's age is measured on this node's monotonic clock, from before the fetch of an equal or lower
-timestamp. If a replica refuses, or nothing recent enough is closed, the read silently falls back to the leaders.
+*Invariants*: a closed timestamp never counts as younger than it is. Its age is measured on this node's monotonic clock,
+from the moment at which the node asked the oracle for an equal or lower one. If a replica refuses, or nothing recent
+enough is closed, the read silently falls back to the leaders.
 *Left out*: network distance. A node without a replica asks any connected node that has one.
 """
 
@@ -124,7 +125,8 @@ class ClosedTimestamps:
         # The oracle issued this timestamp after each fetch of an equal or lower one had begun.
         fetched_ms = max((fetched_ms for fetched_ms, ts in self._fetches if ts <= message.ts), default=-1)
         if fetched_ms >= 0 and (not closed or message.ts > closed[-1].ts):
-            self._observe(message.ts)  # it may answer the request for a recovery point
+            # The gateway may not have seen this timestamp, because nodes/replicas/recovery_points.py asks, too.
+            self._observe(message.ts)
             closed.append(ClosedTimestamp(message.ts, message.slot, fetched_ms))
 
     def tick(self) -> None:
@@ -178,9 +180,9 @@ class FollowerRead:
         ticks_left = max(1, deadline - host.now)
         self._request_id = request_id
         self._replicas = {shard: self._replica(shard, request_id) for shard in parts}
-        is_local = set(self._replicas.values()) == {host.node}  # a local read may be slow, but cannot be lost
+        is_local = set(self._replicas.values()) == {host.node}  # a local read cannot be lost, so it may take longer
         timeout = ticks_left if is_local else REMOTE_TIMEOUT_TICKS
-        # Half of the time is left for the leaders.
+        # At least half of the time is left for the leaders, in case the replicas fail.
         self._times_out_at = host.now + min(timeout, max(1, ticks_left // 2))
         for shard, fragments in parts.items():
             ts, slot, _ = closed[shard]

@@ -38,8 +38,9 @@ class _ForwardedCall:
 class Forwarder:
     """Sends calls to other nodes, and runs those that they send here.
 
-    It resends a call until it is answered, while the holder is connected. The holder recognizes a repeat by its request
-    id, and runs `handle(message, callback)` only once.
+    It resends a call until it is answered, while the holder is connected. The holder runs `handle(message, callback)`
+    for the first copy. It recognizes a repeat by its request id, while the call runs and while its answer is among the
+    last MAX_RESPONSES.
     """
 
     def __init__(self, host: GatewayHost, handle: Callable[[TxnRequest, Respond], None]) -> None:

@@ -3,7 +3,8 @@
 
 A client chooses the key, and at most one request commits under it. The commit group stores the key together with the
 decision, the results and a *digest* of the request. The digest tells a repeat from another request that reuses the key.
-It covers the user's statements, their parameters and expected row counts, and `read_only`, but not the timeout.
+It covers `read_only` and the user's statements, with their parameters, expected row counts, time settings, databases
+and search paths. It does not cover the timeout.
 """
 
 from __future__ import annotations
@@ -53,6 +54,7 @@ class IdempotencyKey:
 
     def replay(self, record: KeyRecord) -> Reply | StoreError:
         """Returns the answer to this request, given that its key already has a record."""
+        # A record without a transaction means that the key was fenced.
         if not record.txn:
             return TransactionAborted("nothing will ever be committed under this key: it is fenced")
         if record.digest != self._digest:
@@ -94,8 +96,9 @@ def idempotency_key_of(request: Request, user: int) -> IdempotencyKey | None:
 def status_of_key(text: str, status: KeyStatusResponse, since: int) -> TxnStatus | StoreError:
     """Turns the commit group's answer into the status of the key `text`. Returns NotFound for an unknown key.
 
-    `since` is a timestamp before the key's first use, or 0. A key without a known commit is EXPIRED if that precedes
-    the commit group's records: a commit may have been forgotten, even if the key was fenced later.
+    `since` is a timestamp before the key's first use, or 0. The commit group has records only from `known_since` on. If
+    `since` is not later than that, a key without a known commit is EXPIRED: a commit may have been forgotten, even if
+    the key was fenced afterwards.
     """
     record = status.record
     if (record is None or not record.txn) and 0 < since <= status.known_since:

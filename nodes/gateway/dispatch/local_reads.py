@@ -6,7 +6,8 @@ A shard's *read index* says how far a replica must have applied the log to serve
 transactions in flight may still change. The shard's leader gives it, and it counts once a majority is known to be in
 that leader's epoch. reads.py asks for read indexes when a statement will need several rounds.
 
-The timestamp comes first. Each transaction that commits below it is then in flight or applied on all its shards.
+The timestamp is fetched before the read indexes. So when a leader answers, each transaction that commits below that
+timestamp is already applied there, or is in flight and holds its locks.
 
 *Invariant*: a replica is read at `ts` only under a read index for `ts` or a later timestamp, when it has applied that
 slot, and if the read conflicts with none of those locks. In every other case the caller asks the leader.
@@ -36,8 +37,8 @@ MAX_PAIRED_REPLICAS = 3  # among this many, the leader and the gateway are a maj
 class ReadIndex(NamedTuple):
     """Holds a LeaderState that a majority has confirmed.
 
-    The log up to `chosen` has all commits at or below `ts`, except for writes under `locks`. That maps each (table,
-    key) to its mode.
+    The log up to `chosen` has all commits at or below `ts`, except for writes under `locks`. These are the locks of the
+    transactions in flight, as the mode of each (table id, key).
     """
 
     ts: int
@@ -112,7 +113,11 @@ class LocalReads:
         self._resume([shard for shard in self._waiting if shard not in barrier.missing], own.ts)
 
     def _witnesses(self, shard: str) -> list[int]:
-        """Returns the other nodes whose answers can confirm the shard's leader."""
+        """Returns the other nodes whose answers can confirm the shard's leader.
+
+        With at most MAX_PAIRED_REPLICAS members, a follower asks only the leader, because the two of them are a
+        majority.
+        """
         host = self._host
         leader = host.leader_of(shard)
         members = host.members_of(shard)
@@ -169,7 +174,11 @@ class LocalReads:
                     self._waiting.setdefault(shard, []).append((ts, resume))
 
     def wait_for_index(self, shard: str, ts: int, resume: Callable[[], None]) -> bool:
-        """Returns whether a read index for `ts` is on its way. If so, an answer within this tick calls `resume`."""
+        """Returns whether the caller should wait, because a read index for `ts` is missing but on its way.
+
+        If so, `resume` is called when the shard is settled. If that does not happen within this tick, it is never
+        called, and the read's own `tick` asks the leader.
+        """
         if self._index_for(shard, ts) is not None:
             return False
         requested = [barrier_ts for barrier_ts, barrier in self._barriers.items() if shard in barrier.missing]

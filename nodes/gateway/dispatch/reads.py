@@ -5,8 +5,8 @@ rows.
 
 The timestamp is fresh from the oracle, or a past one that the oracle is known to have reached. Replicas serve a past
 timestamp if it is closed (follower_reads.py). Otherwise the leaders do, and after a leader change the read is resent at
-the same timestamp. A read of the LATEST rows needs no oracle, and a snapshot of several rounds tries this node's
-replicas (local_reads.py).
+the same timestamp. A read of the LATEST rows skips the oracle if it asks one shard for a few keys. A snapshot that is
+read in several rounds tries this node's replicas (local_reads.py).
 """
 
 from __future__ import annotations
@@ -136,7 +136,9 @@ class LeaderRead:
             self._host.timestamp(self._on_timestamp)
 
     def _is_short(self) -> bool:
-        """Returns whether it asks only one shard, and that can answer on its event loop."""
+        """Returns whether the read asks only one shard, and for so few keys that its leader can answer without a
+        worker.
+        """
         return len(self._parts) == 1 and all(may_run_inline(part.fragments) for part in self._parts.values())
 
     def on_rows(self, message: SnapshotRows) -> None:
@@ -229,7 +231,7 @@ class LeaderRead:
         rows = None if local is None else local.read(shard, self._parts[shard].fragments, self._ts)
         if rows is None:
             self._send(shard)
-        else:  # a message lets the driver interrupt a long chain of rounds
+        else:  # the rows go as a message to this node, so that a long chain of rounds does not hold up the event loop
             host.send(host.node, GATEWAY, SnapshotRows(self._request_id, shard, rows))
 
     def _on_follower_rows(self, rows: Rows | None) -> None:

@@ -179,9 +179,11 @@ class WatchRpc(Rpc):
 
 
 class SequenceRpc(Rpc):
-    """Asks for values of a sequence, and ends with the state before them, or with None if the leader declines.
+    """Asks a shard's leader for `count` values of a sequence.
 
-    If it `corrects` the request with that id, it gives `count` of that one's values back instead.
+    It ends with the sequence's state before these values, or with None if the leader declines, so that the caller must
+    run a transaction. If `corrects` is the id of an earlier request, it takes nothing, and gives back the last `count`
+    values of that one.
     """
 
     response_type = SequenceResponse
@@ -274,7 +276,10 @@ class TransferLeaderRpc(Rpc):
 
 
 class AdminRpc(Rpc):
-    """Asks `s0` to record an admin command, and ends with the AdminResponse that confirms it."""
+    """Asks `s0` to record an admin command, and ends with the AdminResponse that confirms it.
+
+    If `command` is None, it records nothing, and only fetches that response.
+    """
 
     response_type = AdminResponse
 
@@ -480,10 +485,18 @@ class RpcClient:
         return _combine_status(status, gateway_status) if status.state == TxnState.UNDECIDED else status
 
     async def _find_decision(self, txn: bytes, fence: bool, deadline: int) -> TxnStatus:
-        """Asks the groups that may have committed the transaction (decision 031).
+        """Asks the groups that may have committed the transaction, and with `fence` also fences it there.
 
-        An abort at the anchor decides nothing, because a two-phase commit need not include that shard. The coordinator
-        group is fenced last, so its fence shows that no commit can follow. But the anchor may have forgotten one."""
+        A transaction whose id names an *anchor* shard commits either there in one phase, or at its coordinator group in
+        two (decision 031). So it asks in this order:
+
+        - The coordinator group. A commit, or an abort that no fence has caused, is the answer.
+        - The anchor. A commit is the answer. An abort is not, because a two-phase commit need not include that shard.
+        - With `fence`, the coordinator group again, which is fenced only now. So a fence at that group proves to later
+          callers that neither way can commit any more.
+
+        If the anchor's records have expired, it may have forgotten a commit, and the answer is EXPIRED.
+        """
         group = ids.commit_group_of(txn)
         anchor = ids.anchor_of(txn)
         status = await self._ask_group(group, txn, fence and not anchor, deadline)
@@ -504,7 +517,7 @@ class RpcClient:
         if group[0] == "s" and self._host.shards.nearest_known(code) != code:
             try:
                 await self._reads.find_shard(group, deadline)
-            except NotFound:  # an id names a child only after the split, so a recovery has undone that
+            except NotFound:  # the shard existed when the id was made, so a recovery has undone its split
                 return TxnStatus(
                     ids.to_text(txn), TxnState.ABORTED, TxnOutcome.DID_NOT_HAPPEN, 0, f"{group} was lost in a recovery"
                 )
@@ -546,9 +559,10 @@ class RpcClient:
         deadline: int,
         callback: Callable[[KeyStatusResponse | None, StoreError | None], None],
     ) -> None:
-        """Asks a key's commit group for its record.
+        """Asks a key's commit group for its record, and with `fence` first makes sure that the key cannot commit any
+        more.
 
-        The commit group answers at a read index that it takes after this call.
+        The answer reflects every decision that the group made before this call. `since` is as in `txn_status`.
         """
         self._start(IdempotencyKeyRpc, (text, key, fence, since), deadline, callback)
 

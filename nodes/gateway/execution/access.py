@@ -47,8 +47,8 @@ from txstore.protocol.effects import Effect
 from txstore.protocol.requests import StatementContext
 
 _STATEMENT_SAVEPOINT = ""  # no client can give a savepoint this name
-# No table has the id 0. A shard refuses this step, and does so only after a read index
-# (nodes/core/txn/participant/execution.py).
+# This fragment tests whether a shard's leader still leads. No table has the id 0, so the shard refuses it as stale, but
+# only after it has confirmed its leadership with a majority (nodes/core/txn/participant/execution.py).
 _LEADERSHIP_PROBE = Fragment(0, "", [], [(0, 0)], [], writes=False, point=True)
 
 # This fragment does nothing. Copies of it carry only locks or checks.
@@ -93,8 +93,8 @@ class _SavedState(NamedTuple):
 async def across_splits(host: GatewayHost, work: Callable[[], Awaitable[T]]) -> T:
     """Runs `work`, and again whenever it raises StalePlan because a shard has split.
 
-    This is for work that no statement's new plan would repeat. Each run must route by the node's current map, and leave
-    nothing behind if it raises StalePlan.
+    A statement gets over a split by being planned again. This is for work outside that loop, such as deferred checks
+    and backfills. Each run must route by the node's current map, and leave nothing behind if it raises StalePlan.
     """
     while True:
         shards = host.shards
@@ -159,7 +159,7 @@ class SnapshotAccess:
     def can_restart(self) -> bool:
         """Returns whether it may switch to a fresh snapshot.
 
-        It may not if the client or another statement needs this one.
+        It may not if the client has named this one with `as_of`, or if other statements share it.
         """
         return self._as_of is None and self.is_single_statement
 
@@ -235,7 +235,9 @@ class LockingAccess:
         rows = await self.run_on_latest(checked, deadline)
         for fragments in parts.values() if self.snapshot is not None else ():
             self.statement_locks.update([lock for fragment in fragments for lock in _locks_on_existing(fragment)])
-            if ts and fragments and not fragments[0].sql:  # code has come to further tables since its snapshot
+            # A first fragment without SQL is a plan check. After the snapshot was taken, it locks tables that the
+            # statement's code has reached only since then.
+            if ts and fragments and not fragments[0].sql:
                 self.statement_locks.update([(lock.table, lock.key, lock.mode) for lock in fragments[0].locks])
         return rows
 
@@ -262,8 +264,9 @@ class LockingAccess:
     async def try_statement(self, work: Awaitable[None], probes: bool) -> bool:
         """Runs `work` once as a statement, and returns whether it has succeeded.
 
-        If it fails for any reason, its steps are undone, and the caller must `release_statement`. If it `probes`, a
-        step fails rather than wait for the lock of a row that is not stored (see `Execute`).
+        If it fails for any reason, its steps are undone, and the caller must `release_statement`. With `probes`, a step
+        does not wait for the lock of a key that has no committed row, such as one that another transaction is
+        inserting. It fails instead (see `Execute`).
         """
         self._is_in_statement = True
         self.session.begin_statement()
@@ -310,7 +313,12 @@ class LockingAccess:
 
     @property
     def preferred_shards(self) -> Collection[str]:
-        """Returns the shards for new rows that may go anywhere, or none if all are equally good."""
+        """Returns the shards on which to put new rows of a table without a primary key, or none if all are equally
+        good.
+
+        Such rows get a hidden key, which the gateway may choose. A small transaction prefers the shards that it already
+        uses, so that fewer take part in its commit.
+        """
         return self.session.shards if self.rows_written < MAX_COLOCATED_ROWS else ()
 
     @property
@@ -326,14 +334,18 @@ class LockingAccess:
                     raise Restart(Reason.BUFFERED_ENTRIES)
 
     async def flush(self, deadline: int) -> None:
-        """Writes the buffered entries. That is a statement of its own, because no other one may release their locks."""
+        """Writes the buffered index entries, and ends the buffering for the rest of the transaction.
+
+        That is a statement of its own. Otherwise a statement that restarts would release the locks of these entries
+        with its own.
+        """
         self._has_flushed = True
         if not self.buffered:
             return
         writing = partial(self.as_statement, partial(self._write_buffered, deadline), deadline)
         try:
             await across_splits(self._host, writing)
-        except StalePlan:  # the locks of their rows keep the indexes from changing
+        except StalePlan:  # the transaction's locks should have kept the indexes from changing, so it cannot go on
             raise table_changed() from None
 
     async def _write_buffered(self, deadline: int) -> None:
@@ -371,7 +383,8 @@ class LockingAccess:
     ) -> Rows:
         """Sends one step, and keeps its changes if all shards succeed. Raises Restart, StalePlan or a StoreError.
 
-        `restart` is 0, RELEASE or AWAIT. For that and `prepares`, see `Execute`.
+        `restart` makes the step release the statement's locks, or wait for the contested ones. A step that `prepares`
+        also asks for the shards' votes. `Execute` in nodes/core/txn/messages.py has the details.
         """
         if self.buffered:
             self.refuse_buffered(parts)
@@ -423,10 +436,12 @@ class LockingAccess:
         return any(gathered.plan.runs_code or table in tables for _, table in self.written)
 
     async def with_verified_errors(self, work: Awaitable[T], deadline: int) -> T:
-        """Runs `work`, and raises an error that may follow from its rows only after these are confirmed.
+        """Runs `work`. If it fails with an error that its rows may have caused, it first makes sure that they were
+        current.
 
-        A deposed leader may have sent outdated rows, which otherwise only the commit would notice. So every shard must
-        first confirm that it still has the transaction's locks.
+        A deposed leader may have sent outdated rows. The commit would notice that, but a failed statement never gets
+        there, and the client would see a false error. So every shard must first confirm that it still has the
+        transaction's locks.
         """
         try:
             return await work
@@ -450,7 +465,10 @@ class LockingAccess:
             self.session.savepoints.pop(name, None)
 
     def savepoint(self, name: str) -> None:
-        """Sets a savepoint, which replaces an older one of that name. It forgets the states of those that are gone."""
+        """Sets a savepoint, which replaces an older one of that name.
+
+        It also drops the saved states of the savepoints that the session does not have any more.
+        """
         self.session.savepoint(name)
         self._saved = {
             saved_name: state for saved_name, state in self._saved.items() if saved_name in self.session.savepoints
@@ -462,7 +480,8 @@ class LockingAccess:
     def rollback_to(self, name: str) -> None:
         """Returns to a savepoint.
 
-        That also restores the checks that have passed since then, because the rows that they found may be gone.
+        The deferred checks that have passed since then become due again, because the rows that satisfied them may be
+        gone.
         """
         self.session.rollback_to(name)
         self.own_rows.on_undone()
@@ -551,7 +570,10 @@ class LockingAccess:
         self.triggers = DeferredEvents(shared, len(shared), statement, size)
 
     def take_events(self, is_commit: bool) -> DeferredEvents | None:
-        """Removes and returns the first events that are due, as many as one run can fire, or None if none is due."""
+        """Removes and returns the first events that are due, up to about FIRED_BYTES, or None if none is due.
+
+        At the commit all are due. Before it, only those are whose triggers SET CONSTRAINTS has made immediate.
+        """
         if self.triggers is None:
             return None
         statement = self.triggers.statement
@@ -582,7 +604,10 @@ def _unchanged_since(fragment: Fragment, ts: int) -> Fragment:
 
 
 def _locks_on_existing(fragment: Fragment) -> list[tuple[int, bytes, LockMode]]:
-    """Returns the (table, key, mode) of the fragment's locks on rows that may exist already."""
+    """Returns the (table, key, mode) of the fragment's locks on rows that may exist already.
+
+    `SnapshotSearch` counts these, to see whether a run has got any lock that the run before it did not have.
+    """
     if fragment.is_insert:
         return []
     # SKIP LOCKED has the keys of its chosen rows only as parameters, so these stand in for a key.

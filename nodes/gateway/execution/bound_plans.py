@@ -65,7 +65,8 @@ async def finished_run(
     """Works like `run_bound_plan`, but returns the finished run, whose rows are not encoded."""
     plan = None if bound.is_explained or gathered.page is not None else gathered.plan.bound_plan
     access = reads.access
-    # In a snapshot, only PostgreSQL tells which rows FOR UPDATE has chosen, and an UPDATE must not lock an unseen key.
+    # Two kinds of plan do not suit a statement that searches a snapshot before it locks (isolation.py). A bound SELECT
+    # cannot tell which rows FOR UPDATE has chosen, and an UPDATE by key would lock a row that the snapshot may lack.
     in_snapshot = reads.searches is not None
     run: PlanRun | None = None
     if isinstance(plan, BoundSelect) and not in_snapshot:
@@ -110,11 +111,12 @@ async def _insert(
 ) -> PlanRun | None:
     """Draws the values of the sequences, and runs a bound INSERT. Returns None after a fallback.
 
-    With ON CONFLICT DO NOTHING, a duplicate leads to a second run, which looks for the conflicts first.
+    With ON CONFLICT DO NOTHING, the first run assumes that all rows are new. Only if it meets a duplicate does a second
+    run look for the conflicts first, which takes one more step.
     """
     await draw(gateway.sequences.source_for(access), context, gathered, reads.deadline, gathered.lock_timeout_ms)
     bound.effects = drawn_values(gathered)
-    for skips_conflicts in (False, True):  # most rows are new, and looking for conflicts takes a step
+    for skips_conflicts in (False, True):
         run = InsertRun(plan, gathered, context, gateway.statements.seed())
         run.skips_conflicts = skips_conflicts
         run.preferred_shards = access.preferred_shards
@@ -126,7 +128,9 @@ async def _insert(
             if not gathered.plan.resolves_conflicts:
                 raise
             reads.start_over()
-            if access.repeatable_ts:  # an index does not tell whether the row of a duplicate is newer than a snapshot
+            # Under REPEATABLE READ, a duplicate that is newer than the snapshot is an error. An index entry does not
+            # show that, so PostgreSQL takes over.
+            if access.repeatable_ts:
                 break
         else:
             access.buffered = access.buffered + run.buffered
@@ -155,7 +159,7 @@ async def _try_run(reads: ShardReads, run: PlanRun) -> PlanRun | None:
     except StoreError as error:
         sqlstate = error.info.sqlstate
         has_ended = isinstance(access, LockingAccess) and access.session.state == SessionState.DONE
-        # An index may be younger than the snapshot.
+        # SnapshotTooOld may only mean that an index is younger than the snapshot. The general way then scans the table.
         may_succeed = isinstance(error, (NeedsPostgres, SnapshotTooOld)) or sqlstate.startswith(VALUE_ERRORS)
         if has_ended or sqlstate == UNIQUE_VIOLATION or not may_succeed:
             raise

@@ -14,8 +14,9 @@ that it drew from sequences. A write by key that has a footprint begins with its
 rows, and twice drawn the same number of values, it also takes these values first. So a write with an audit trigger
 takes one run.
 
-*Invariant*: only a run counts that had every row which its statements could have found. All reads belong to the
-transaction, so the statement is serializable like any other. That run has no row that SKIP LOCKED only peeked at.
+*Invariant*: a run counts only if it had every row that its statements could have found, and none that SKIP LOCKED has
+only *peeked* at, which means read without a lock. All reads belong to the transaction, so the statement has the same
+isolation as any other.
 """
 
 from __future__ import annotations
@@ -82,7 +83,7 @@ class CodeExecutor(ExternalExecutor):
             self._reads.log = None
         self.replay: list[Replayed] = []
         self._lock_timeout_ms = access.session.lock_timeout_ms if isinstance(access, LockingAccess) else 0
-        self._known: set[bytes] = set()  # `Discovery.known` before the last run
+        self._known: set[bytes] = set()  # the hashes of the scans that are read; `Discovery.known` may be reset to it
         self._peeked: dict[int, list[bytes]] = {}  # the rows that SKIP LOCKED could choose in the last run
         self._wanted: dict[int, int] = {}  # how many more rows SKIP LOCKED wants, if it has seen only the first ones
         self._searched: set[int] = set()  # the tables that any run has scanned
@@ -125,7 +126,9 @@ class CodeExecutor(ExternalExecutor):
     async def _anticipate(self, footprint: Footprint) -> None:
         """Reads the statement's own rows, and takes the values that the footprint predicts, before the first run.
 
-        Only a statement that has succeeded in this catalog has a footprint, so its role may lock these rows.
+        Its *own* rows are those that it names by key, as opposed to those that its triggers look for. PostgreSQL has
+        not checked the role's privileges yet. But the statement has a footprint only if it has succeeded with this role
+        and this catalog, so it may lock these rows.
         """
         row_count = 1
         if (scan := self._plan.own_scan) is not None:
@@ -138,7 +141,8 @@ class CodeExecutor(ExternalExecutor):
             row_count = sum([batch.row_count for batch in fetched[0].batches])
         if not footprint.is_steady or not footprint.draws or not row_count:
             return
-        await self._lock_marked(GatherResult(), self._rows)  # values rise in the order of the locks
+        # The rows are locked first, so that statements on the same row get their values in the order in which they run.
+        await self._lock_marked(GatherResult(), self._rows)
         planned = [sequence.id for sequence, _ in self._plan.sequences]
         entries = [self._gateway.catalog.table_of(id) for id in footprint.draws if id not in planned]
         expected = [(without_ddl(entry), -1) for entry in entries if entry is not None]  # -1: the count is unknown
@@ -245,7 +249,7 @@ class CodeExecutor(ExternalExecutor):
             return True
         if run.has_timed_out:
             discovery.timeout_ms = min(discovery.timeout_ms * TIMEOUT_GROWTH, MAX_TIMEOUT_MS)
-            # The code may be trying a lock in a loop.
+            # The code may be retrying a LOCK TABLE NOWAIT in a loop, so the refusals are forgotten.
             discovery.table_locks = {key: True for key, is_granted in discovery.table_locks.items() if is_granted}
             self._forget_lock_errors()
             return True
@@ -263,15 +267,17 @@ class CodeExecutor(ExternalExecutor):
         return is_extended or run.lacks_changes
 
     def _follow_search(self, run: CodeResult) -> bool:
-        """Notes what the run has scanned, and which tables it has marked for row locks.
+        """Notes what the run has scanned, and in which tables it locks rows, as with FOR UPDATE.
 
-        Returns whether the run has locked rows of a snapshot without being asked to tell which, so that another must.
+        Returns whether another run must follow. That is so if the run has revealed such a table, and had rows of it:
+        only a run that knows of the table in advance reports which of its rows it has locked.
         """
         marked_before = set(self._row_marks)
         self._note_row_marks()
         self._searched |= super()._searched_tables()
         self._may_catch_lock_errors = run.may_catch_lock_errors
-        # A replay must find the rows that this trial has found.
+        # A snapshot will not do if the statements will be replayed (replay.py), because they must find the same rows
+        # again. Nor will it if rows that need locks are in temporary files.
         if self._discovery.is_replayed or any(table in self._complete for table in self._row_marks):
             self._require_range_locks()
         return any(self._rows[table] for table in self._row_marks if table not in marked_before)
@@ -285,7 +291,11 @@ class CodeExecutor(ExternalExecutor):
             raise SelectWrites(self._gathered.random_seed)
 
     def _end_peeking(self) -> bool:
-        """Returns whether SKIP LOCKED needs another run: with all free rows, or with only those that it has locked."""
+        """Returns whether SKIP LOCKED needs another run.
+
+        If it has got too few rows from the first ones that it peeked at, the next run peeks at all free rows. Otherwise
+        a last run follows without the peeked rows, so that the result rests only on locked ones.
+        """
         discovery = self._discovery
         wanted = self._wanted
         self._wanted = {}
@@ -312,7 +322,8 @@ class CodeExecutor(ExternalExecutor):
             outcome.error.detail[NOTICES] = run.notices
         with self._inherit_priority():
             ranges = await self._sequence_ranges()
-            if self._has_guessed and missing_lock(outcome.error) is None:  # the run after that lock takes them
+            # A statement that has stopped at an advisory lock keeps its values, for the run after it has that lock.
+            if self._has_guessed and missing_lock(outcome.error) is None:
                 await ranges.give_back_unused(outcome.seq_states)
             self._bound.drawn = ranges.blocks()
             await self._conclude(outcome, ranges)
@@ -336,7 +347,8 @@ class CodeExecutor(ExternalExecutor):
     async def _lock_table(self, request: TableLockRequest) -> bool:
         """Carries out a LOCK TABLE of the code. Returns whether the lock is granted; only NOWAIT can make that False.
 
-        One shard comes first, so that two requests do not each get a part.
+        It locks the first shard before the others. Otherwise two requests could each get some of the shards, and
+        deadlock.
         """
         self._require_writing(request.mode != ACCESS_SHARE)
         access = self._reads.access
@@ -378,7 +390,8 @@ class CodeExecutor(ExternalExecutor):
     def _forget_lock_errors(self) -> None:
         """Drops the errors that `_pass_lock_error` has left.
 
-        Call it if the next run may take another way, and so number other plans.
+        Call it if the next run may take other branches of the code, because the numbers would then denote other
+        statements.
         """
         if self._discovery.lock_errors:
             self._discovery.lock_errors.clear()
@@ -388,7 +401,7 @@ class CodeExecutor(ExternalExecutor):
     async def _read_more(self, run: CodeResult) -> bool:
         """Reads all that the run has looked for, and returns whether it has missed rows.
 
-        If SKIP LOCKED has chosen a row in vain, nothing is read for that run.
+        If SKIP LOCKED has chosen rows that are all taken, or one that has changed, it reads nothing, and returns True.
         """
         self._has_new_rows = False
         if run.chosen and not await self._lock_peeked(run.chosen):

@@ -3,9 +3,9 @@
 An *effect* is something that a statement does besides changing rows, such as pg_notify, set_config, nextval or taking
 an advisory lock (txstore/protocol/effects.py). PostgreSQL only reports these, because its runs are rolled back.
 
-An SQL session that commits by itself also sends the notifications, in order with those of its NOTIFY. The gateway sends
-all others, as the last write of their transaction. This module also makes the other such write, for ON COMMIT DELETE
-ROWS.
+Notifications are rows in a table. If an SQL session holds the transaction open, it sends those of pg_notify itself, in
+order with those of its NOTIFY. In any other transaction that writes, the gateway adds them as a *last write*, just
+before the commit. The other last write empties the temporary tables that have ON COMMIT DELETE ROWS.
 """
 
 from __future__ import annotations
@@ -40,8 +40,9 @@ def record_effects(
 ) -> msgspec.Raw:
     """Keeps a statement's effects in `access`, unless its SQL session keeps them itself.
 
-    Returns the encoded `result`, with the effects that are left to the session if there is one. Raises BadRequest for
-    pg_notify in a read without a session, and TooLarge for too many bytes of notifications.
+    Returns the encoded `result`. If the statement comes from an SQL session, the result also carries the effects,
+    except for the notifications that the gateway will send. Raises BadRequest for pg_notify in a read without a
+    session, and TooLarge for too many bytes of notifications.
     """
     notifies = any(effect.kind == EffectKind.NOTIFY for effect in effects)
     if isinstance(access, LockingAccess) and not (gathered.session and access.returns_effects):
@@ -66,7 +67,9 @@ def extended(result: Result | msgspec.Raw, notices: list[dict[str, str]], effect
 
 
 def has_last_writes(gateway: Services, access: LockingAccess) -> bool:
-    """Returns whether the gateway may have to write something before the commit."""
+    """Returns whether the gateway may have to write before the commit: for deferred triggers, notifications, or ON
+    COMMIT DELETE ROWS.
+    """
     return bool(access.events or _notified(access) or emptying_statements(gateway, access))
 
 
@@ -94,7 +97,8 @@ async def notifying_statements(gateway: Services, access: LockingAccess, deadlin
     if gateway.catalog.table(notifications.TABLE) is None:
         await run_internal_txn(gateway, 0, deadline, create_table, access.session.priority)
     pid, database = access.sender
-    slot = -1 - gateway.host.rng.randrange(notifications.SLOTS)  # the negative slots are not those of the sessions
+    # The slot is the key of the row that has the notifications. It is negative, because sessions use the others.
+    slot = -1 - gateway.host.rng.randrange(notifications.SLOTS)
     return notifications.notify_statements(slot, pid, database, sent)
 
 

@@ -1,4 +1,4 @@
-"""Runs the statements of a request one after the other, for those requests that need more than one round.
+"""Runs the statements of a request one after the other, on a snapshot or as steps of a transaction.
 
 A statement is *direct* if the shards can run it themselves, so that the gateway only merges their rows. Any other one
 is usually *gathered*: PostgreSQL evaluates it over rows from the shards (gathering.py, code.py). `Executor` has three
@@ -76,7 +76,11 @@ class _LockingRun:
         self.abandoned: list[Search] = []  # the ways that have failed
 
     def may_use_pages(self, failure: Exception) -> bool:
-        """Returns whether the statements should run again in pages after this failure. After a Restart, they do."""
+        """Returns whether the statements should run again as gathered ones, page by page, after a TOO_LARGE.
+
+        A Restart with that reason asks for it. A StoreError leads to it only if pages can help, and the transaction is
+        still alive.
+        """
         if not isinstance(failure, StoreError):
             return True
         return needs_pages(failure, self.statements, self.bounds) and self.access.session.state != SessionState.DONE
@@ -105,7 +109,9 @@ class Executor:
             return await self._direct(bounds)
         if isinstance(self._access, SnapshotAccess):
             self._access.mode = ReadMode.MULTI_ROUND
-        for later in bounds[1:]:  # if the batch runs again, an earlier statement may set their sequences back
+        # If the batch runs again, its later statements must not reuse the values that they have drawn before, because
+        # an earlier statement may call setval.
+        for later in bounds[1:]:
             if later.gathered is not None:
                 later.gathered.drawn = []
         results: list[Result | msgspec.Raw] = []
@@ -262,7 +268,8 @@ class Executor:
                 effects = await replay(statements[0], self._recorded, now_us, self._deadline)
                 return [extended(results[0], [], effects if statements[0].session else [])]
             return results
-        if missing_lock(failure.info) is not None:  # the holder of that lock may need the same rows
+        # The session will now wait for an advisory lock. Its holder may need the rows that this statement has locked.
+        if missing_lock(failure.info) is not None:
             await access.release_statement(self._deadline)
         raise failure
 
@@ -329,8 +336,9 @@ class Executor:
     async def _by_key(self, access: LockingAccess, bound: BoundStatement) -> Results:
         """Runs a statement that names the keys of its rows, and keeps only the locks of rows that it uses.
 
-        If it uses none, it releases its locks. If it uses only some, it raises Restart, so that the next run searches a
-        snapshot.
+        Take `UPDATE … WHERE id IN (1, 2) AND …`, which locks both keys before it sees the rows. If it changes both, it
+        is done. If it changes none, it releases its locks. If it changes only one, it raises Restart, so that the next
+        run searches a snapshot, and locks only that row.
         """
         key_count = isolation.named_keys(bound)
         access.session.probes = True
@@ -405,10 +413,11 @@ class Executor:
             locking.snapshot = None
 
     async def check_and_prepare(self, conditions: list[Statement], now_us: int) -> None:
-        """Works like `check`, but first tries the checks in the round that prepares.
+        """Works like `check`, but first tries to save a round: the reads of the deferred checks travel with the
+        prepare.
 
-        If that meets a lock or a problem, it is taken back, and they run again in steps, which can wait and report
-        errors (decision 016).
+        If that step meets a lock or a problem, it is taken back. The checks then run again in ordinary steps, which can
+        wait and report errors (decision 016).
         """
         access = self._access
         assert isinstance(access, LockingAccess), "only writes are checked"
@@ -429,8 +438,9 @@ class Executor:
         """Does all that must precede the commit, and raises a StoreError unless the transaction may commit.
 
         In this order, it writes the buffered index entries, fires the deferred triggers, checks the deferred
-        constraints, makes the last writes (effects.py), and runs the `conditions`. Each of these expects the lease of a
-        named lock, and fails with LockLost.
+        constraints, makes the last writes (effects.py), and runs the `conditions`. A condition is a statement which
+        verifies that the client still holds a named lock, whose name is its first parameter. If one fails, the error is
+        LockLost.
         """
         access = self._access
         assert isinstance(access, LockingAccess), "only writes are checked"
@@ -443,7 +453,7 @@ class Executor:
         try:
             checking = partial(access.as_statement, partial(reads.check, access.deferred), self._deadline)
             await access.with_verified_errors(across_splits(self._gateway.host, checking), self._deadline)
-        except StalePlan:  # the locks of the statements keep their tables from changing
+        except StalePlan:  # the transaction's locks should have kept the tables from changing, so it cannot go on
             raise table_changed() from None
         notifying = await notifying_statements(self._gateway, access, self._deadline)
         for last_writes in filter(None, [emptying_statements(self._gateway, access), notifying]):

@@ -1,6 +1,7 @@
 """Writes the result of EXPLAIN: what each shard was asked, what was gathered, and what PostgreSQL did with it.
 
-EXPLAIN runs a SELECT. For a write it gathers the rows and evaluates the statement, but changes nothing.
+Even without ANALYZE, EXPLAIN runs a plain SELECT. It also evaluates a gathered write, but changes nothing. A statement
+that the shards would run under locks is only described.
 The formats other than TEXT have PostgreSQL's shape. Their top node is a custom scan with these `Steps`, and with
 PostgreSQL's plan below it. Tools take its `Plan Rows` for the size of the result, so that is the true number.
 """
@@ -76,7 +77,10 @@ async def direct(
 
 
 def _condition_text(fragment: Fragment, has_limit: bool) -> str:
-    """Returns the fragment's WHERE clause. If it has a limit, the text goes on to its ORDER BY and LIMIT."""
+    """Returns the fragment's WHERE clause. If it has a limit, the text goes on to its ORDER BY and LIMIT.
+
+    The two parentheses at the end of such a fragment belong to the query around it, and are left out.
+    """
     start, end = fragment.condition
     text = fragment.sql[start:].removesuffix("))") if has_limit else fragment.sql[start:end]
     return _short(text.strip() or "all rows")

@@ -164,7 +164,7 @@ class GatherExecutor:
         """Evaluates the statement and writes its changes, in the first way that works: in memory, on the cached tables,
         or through temporary files.
 
-        A text that was a large read before begins with the cached tables.
+        If the same text has been a large read before (table_cache.py), it tries the cached tables first.
         """
         cache = self._gateway.table_cache
         bound = self._bound
@@ -261,7 +261,8 @@ class GatherExecutor:
     async def _run_unpaged(self) -> GatherResult:
         """Gathers all rows at once, evaluates the statement, and writes its changes.
 
-        With ORDER BY … LIMIT it tries the first rows of one table, and then more until they are enough.
+        With ORDER BY … LIMIT it reads only the first rows of one table. A join or a filter may leave too few of them,
+        so it repeats that with LIMIT_GROWTH times as many, until the result is full or the table has no more.
         """
         top_n = self._plan.top_n
         wanted, limit = (0, 0) if top_n is None else await self._limits(top_n)
@@ -280,7 +281,7 @@ class GatherExecutor:
             limit *= LIMIT_GROWTH
 
     async def _limits(self, top_n: TopN) -> tuple[int, int]:
-        """Returns how many rows the statement wants, and how many to read at first, where 0 means all."""
+        """Returns the statement's LIMIT, and how many rows to read at first, where 0 means all."""
         limit_and_offset = await self._reads.compute(ComputeValues(top_n.limit, self._gathered.values))
         wanted, offset = [value or 0 for value in limit_and_offset]
         self._needed = wanted + offset
@@ -340,7 +341,7 @@ class GatherExecutor:
                     locate.is_full_order = plan.top_n.is_full_order
                 plans.append(await self._reads.compute(locate))
             by_scan.update(zip(numbers, await self._fetch_scans(plans), strict=True))
-            # The limit is doubled, because scans may share their rows.
+            # It allows twice the bytes here, because rows that several scans have found reach PostgreSQL only once.
             if sum([fetched.size for fetched in by_scan.values()]) > 2 * MAX_GATHERED_BYTES:
                 raise too_many_rows([read_plan.table for read_plan in plans])
         return by_scan
@@ -413,7 +414,8 @@ class GatherExecutor:
             if outcome.error is not None and is_overflow(outcome.error):
                 raise StoreError.of(outcome.error)
             if plan.sequences and not plan.skip_locked_scans and outcome.error is None:
-                await self._lock_marked(outcome, rows)  # values that are drawn under a lock rise in its order
+                # The locks come first, so that statements on the same row draw values in the order in which they run.
+                await self._lock_marked(outcome, rows)
             if await ranges.extend_if_exhausted(outcome.seq_states):
                 continue
             if outcome.locked or outcome.locked_files:
@@ -442,10 +444,12 @@ class GatherExecutor:
                 self._locked = {}  # its mode may be stronger
 
     async def _lock_marked(self, outcome: GatherResult, rows: list[dict[bytes, None]]) -> None:
-        """Locks the rows of a snapshot that PostgreSQL has locked. Raises `concurrent_update` if one has changed since.
+        """Locks on the shards those rows of a snapshot that PostgreSQL has locked, as for FOR UPDATE. Raises
+        `concurrent_update` if one has changed since the snapshot.
 
-        Neither an error nor ON CONFLICT DO NOTHING tells which row has caused it, and that row may just be being
-        deleted. So both lock all rows that the statement could write.
+        After an error, or with ON CONFLICT, it also locks all searched rows of the tables that the statement writes.
+        The error or the conflict may be due to a row that another transaction is just deleting, and PostgreSQL does not
+        say which row that is.
         """
         plan = self._plan
         if self._reads.searches is None or missing_lock(outcome.error) is not None:
@@ -469,7 +473,9 @@ class GatherExecutor:
             parts = await self._reads.compute(RereadRows(context, table, packed))
             read_plans.append(ReadPlan(context, table, parts, "by key"))
         for read_plan, locked in zip(read_plans, await self._reads.fetch(read_plans), strict=True):
-            if read_plan.context.row_mode == LockMode.KS:  # its rows may have changed, but must still be there
+            # FOR KEY SHARE allows a row to have changed, but not to be gone. The parameters are the keys' values, so
+            # they tell how many rows were asked for.
+            if read_plan.context.row_mode == LockMode.KS:
                 key_values = sum([len(fragment.params) for part in read_plan.parts.values() for fragment in part])
                 if sum([batch.row_count for batch in locked.batches]) < key_values // len(read_plan.table.primary_key):
                     raise concurrent_update()
@@ -481,11 +487,13 @@ class GatherExecutor:
     def _locking_context(self, table: int) -> ReadContext:
         """Returns the context that locks a table's rows in the strongest way among its marks."""
         marks = self._row_marks.get(table) or [Scan(table)]
-        # The order is KS, S, NX, X: a `row_mode` weakens the S of a read or the X of a write.
+        # From the weakest, the modes are FOR KEY SHARE (KS), FOR SHARE (S), FOR NO KEY UPDATE (NX) and FOR UPDATE (X).
+        # A `row_mode` weakens the S of a read to KS, or the X of a write to NX.
         strongest = max(marks, key=lambda scan: (scan.writes, not scan.row_mode))
         wait = WaitPolicy.NOWAIT if any(scan.wait == WaitPolicy.NOWAIT for scan in marks) else WaitPolicy.WAIT
         has_other_keys = any(detail_of(index).is_unique for index in self._plan.tables[table].indexes)
-        if all(scan.is_key_share for scan in marks) and not has_other_keys:  # KS keeps only the primary key
+        # KS protects only the primary key, whereas FOR KEY SHARE must protect every unique key.
+        if all(scan.is_key_share for scan in marks) and not has_other_keys:
             return msgspec.structs.replace(self._context, wait=wait, row_mode=LockMode.KS)
         return msgspec.structs.replace(self._context, writes=strongest.writes, wait=wait, row_mode=strongest.row_mode)
 
@@ -497,7 +505,8 @@ class GatherExecutor:
             outcome.error.detail[EFFECTS] = earlier_effects(self._reads.access) + self._page_effects + outcome.effects
         if (missing := missing_lock(outcome.error)) is not None:
             missing.drawn = ranges.blocks()
-            # The secrets are drawn anew, because the key of the lock could tell the next run what this one has drawn.
+            # The next run repeats random(), but gets new secrets, such as UUIDs. Code could otherwise learn them in
+            # advance, by passing them out in the key of the lock.
             missing.seed = self._gathered.random_seed.without_secrets()
         else:
             await ranges.store_setval(outcome.seq_states)
@@ -568,7 +577,8 @@ class GatherExecutor:
     async def _lock_chosen(self, outcome: GatherResult, scans: dict[int, Fetched]) -> None:
         """Locks the rows that SKIP LOCKED has chosen.
 
-        Raises _RetrySkipLocked if it has peeked at too few, or if one of them is taken or has changed.
+        Raises _RetrySkipLocked if it has peeked at too few, or if one of them is taken or has changed. A row has
+        changed if the bytes that the locking read returns are not among those that were peeked at.
         """
         plan = self._plan
         top_n = self._plan.top_n
@@ -766,12 +776,13 @@ class ExternalExecutor(GatherExecutor):
 
 
 class PageExecutor(GatherExecutor):
-    """Runs a SELECT for one page of its result. No node keeps state: the page ends with a cursor that names its last
-    row.
+    """Runs a SELECT for one page of its result. The page ends with a cursor that names its last row, so any node can
+    serve the next one.
 
     The pages follow the order of one scan, the plan's `stream`. A page that is too large is tried again with fewer
-    rows, and the following pages grow back. The smallest one finds its row by the keys of each shard's next row, so
-    that only one wide row moves. If even that row joins too many others, the page goes through temporary files.
+    rows, and the following pages grow back. The smallest page has a single row. It first reads only the sort keys of
+    each shard's next row, and then the one row that comes first, so that only one large row is transferred. If even
+    that row joins too many others, the page goes through temporary files.
     """
 
     async def _run_unpaged(self) -> GatherResult:
@@ -780,7 +791,8 @@ class PageExecutor(GatherExecutor):
     async def _evaluate_externally(self) -> GatherResult:
         if self._last or self._shards:
             return await self._fitting_page(is_external=True)
-        # The first page takes the whole result at once. Otherwise each page might write a table to files again.
+        # This is the first page, so it computes the whole result, and the later pages come from files (spool.py).
+        # Otherwise each page might write a table to files again.
         return await ExternalExecutor(self).run_external({})
 
     async def _fitting_page(self, is_external: bool) -> GatherResult:

@@ -80,13 +80,17 @@ def searches_by_key(bound: BoundStatement) -> bool:
 
 
 def _locks_only_rows(fragment: Fragment) -> bool:
+    """Returns whether the fragment locks only single rows, and no more strongly than PostgreSQL would.
+
+    FOR KEY SHARE does not qualify, because a search of a snapshot can do with a weaker lock.
+    """
     if fragment.rows is None:
         return fragment.point
     return fragment.rows.wait == WaitPolicy.SKIP_LOCKED or (fragment.point and not fragment.rows.is_key_share)
 
 
 def has_pushed_search(bound: BoundStatement) -> bool:
-    """Returns whether the statement has fragments with which the shards search a table themselves."""
+    """Returns whether the statement has fragments with which the shards search a table themselves (a *pushdown*)."""
     return bound.kind != PlanKind.INSERT and any(fragment.tables for fragment in bound.fragments.values())
 
 
@@ -153,8 +157,9 @@ class SnapshotSearch:
         """Runs `work`, and then checks that its searches would still find the same rows. It also does that before it
         raises an error that may follow from them.
 
-        In PostgreSQL, each query of a function has a new snapshot. So code may lock a row, and then expect to see all
-        that its last holder has written. One snapshot serves only if it is still valid under these locks.
+        In PostgreSQL, each query of a function has a new snapshot. So code may lock an account, and then sum up its
+        transfers, expecting to see those of the lock's last holder. Here all queries share one snapshot, which is right
+        only if nothing that they have read has changed by the time they have their locks.
         """
         held_before = len(self._access.statement_locks)
         try:

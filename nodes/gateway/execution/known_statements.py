@@ -49,8 +49,9 @@ MAX_RUNNING = 256  # beyond this, reads take the general way, which limits each 
 class KnownStatement:
     """A statement that is ready to be bound and run.
 
-    It serves all texts that differ from `sample` only in the literals of the plan's template, if it has one. `writers`
-    turn the values of its columns into text, and `description` is its RowDescription message.
+    It serves all texts that differ from `sample` only in the literals of the plan's template, if it has one. If it
+    `needs_grants`, its role may run it only because of GRANTs, which the shards then confirm. `writers` turn the values
+    of its columns into text, and `description` is its RowDescription message.
     """
 
     def __init__(self, binder: Binder, sample: SplitText, needs_grants: bool, is_read: bool) -> None:
@@ -155,7 +156,8 @@ class KnownStatements:
     def learn(self, scope: bytes, user: int, sql: str, statement: Statement) -> None:
         """Makes a statement that has just run known, if it suits the short path.
 
-        `sql` is its text as the client has sent it.
+        `sql` is its text as the client has sent it, and `statement.sql` the text that was planned. Later texts are
+        bound by the positions of their literals, so both must have the same ones.
         """
         catalog = self._gateway.catalog
         if self._catalog_version != catalog.version or len(self._known) > MAX_KNOWN:
@@ -205,7 +207,8 @@ class KnownStatements:
 def _shape_of(text: SplitText) -> tuple[str, ...]:
     """Returns the key of a template: the text between the literals, and the kinds of these.
 
-    The kinds count, because a negative or a large number needs another template, which must not displace the first.
+    `id = 7` and `id = 8` have the same shape. A negative or a large number is of another kind, because it needs another
+    template, which must not displace the first.
     """
     return text.pieces + tuple(text.kinds)
 
@@ -220,6 +223,7 @@ def _is_short(bound: BoundStatement) -> bool:
         or bound.catalog >= 0
     ):
         return False
+    # Shard 0 is the catalog's.
     if bound.reserved_table or bound.unlockable_table or 0 in bound.fragments:
         return False
     if not bound.reads_only and not is_single_write(bound):

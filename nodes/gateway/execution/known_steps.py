@@ -94,5 +94,5 @@ class StepRun:
         """
         for (sequence, count), start in zip(gathered.plan.sequences, gathered.drawn, strict=False):
             taken = after(sequence, start, count)
-            if distance(sequence, start, taken) == count:  # at its limit, it has given out fewer
+            if distance(sequence, start, taken) == count:  # a sequence that has hit its limit has given out fewer
                 await self._gateway.sequences.give_back(sequence, taken, count)

@@ -100,11 +100,12 @@ async def _join_any_shard(gateway: Services, access: LockingAccess, deadline: in
 async def run_internal_txn(gateway: Services, user: int, deadline: int, work: TxnBody, priority: bytes = b"") -> None:
     """Runs `work` in a transaction of its own, and again after a conflict.
 
-    Raises StalePlan or a StoreError, which says that nothing happened, because no caller shows the effects of such a
-    transaction to a client.
+    Raises StalePlan or a StoreError. The error says "nothing happened" even if the commit's outcome is unknown. That is
+    true for the client, because such a transaction only does preparatory work, such as filling a hidden index.
 
-    A caller that holds locks meanwhile must pass its `priority`. Otherwise `work` could wait behind a transaction that
-    waits for the caller, and the deadlock detector would not see that cycle.
+    A caller that holds locks meanwhile must pass its `priority`. The deadlock detector connects the two transactions by
+    it (deadlocks.py), and would otherwise miss the cycle in which `work` waits for a transaction that waits for the
+    caller.
     """
     attempts = gateway.attempts
     while True:

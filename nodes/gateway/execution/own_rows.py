@@ -3,9 +3,10 @@
 A query that meets none of these rows can read a plain snapshot. A row that the transaction has written needs no
 snapshot, and no check as the parent of a foreign key (docs/architecture/5-shard-transactions.md).
 
-*Invariants*: a row that is not *touched* has no write of the transaction. A row that is *present* exists, and the
-transaction holds at least NX on it, the lock of an UPDATE that keeps the key. In case of doubt, a row is touched, and
-not present.
+*Invariants*: every row that the transaction may have written is *touched*. A row is *present* only if it certainly
+exists, and the transaction holds at least the lock of an UPDATE on it (NX). For example, `UPDATE … WHERE id = 7` makes
+row 7 touched, and also present if it has changed one row. `UPDATE … WHERE balance < 0` touches the whole table, and
+makes no row present.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Carries out the schema changes of a function or a DO block (decision 021).
 
 PostgreSQL has run the code, and rolled it back. Its transaction now replays the statements that had an effect, as if
-the client had sent them. So they get the same locks, passes and checks of privileges.
+the client had sent them. So they get the same locks, backfills and checks of privileges.
 """
 
 from __future__ import annotations
@@ -36,6 +36,7 @@ async def replay(
     ddl = begin_ddl()
     access = ddl.access
     earlier_effects = ddl.access.effects
+    # True if an SQL session holds the transaction open. It then keeps the effects itself (effects.py).
     session_commits = access.returns_effects and bool(statement.session)
     kinds = (
         [EffectKind.NEXTVAL, EffectKind.SETVAL, EffectKind.NOTIFY, EffectKind.DEFERS]
@@ -78,7 +79,8 @@ async def _run_steps(
                 await executor.run_with_locks(nested, now_us, lambda bounds: None, bounds)
     except (BadRequest, ConstraintViolation) as error:
         error.info.detail = {key: value for key, value in error.info.detail.items() if key not in _OF_OWN_TEXT}
-        # These classes are bad data and violated constraints. The code has ended, so its handler cannot get them.
+        # These classes of SQLSTATEs are bad data and violated constraints. In PostgreSQL, the code's EXCEPTION clause
+        # could catch such an error. Here the code has already ended, so the case is refused.
         if error.info.sqlstate[:2] in ("22", "23") and steps[0].may_be_caught:
             message = f"an exception handler around a schema change that the stored rows refuse ({error})"
             raise NotSupported(f"{message}: correct the rows") from None

@@ -6,9 +6,10 @@ A *backfill* (`TablePass`) runs over a table's rows page by page, to fill an ind
 into a new table. It writes to *staged* entries of the catalog, which stay hidden until the commit. It is *online* if
 other writers go on meanwhile.
 
-Only the last two steps belong to the request's transaction. The others are transactions of their own, whose effects
-nobody sees. If the change fails, the staged entries are dropped. If that fails too, or the gateway dies, the leader of
-`s0` drops them when the request's time is up, or when its heartbeats have stopped for `txn_age_max_ms`.
+The request's transaction holds the locks of the last two steps, and commits the new entries. The staging, and all
+writes to staged entries, are *internal* transactions of their own. If the change fails, the staged entries are dropped.
+If that fails too, or the gateway dies, the leader of `s0` drops them when the request's time is up, or when its
+heartbeats have stopped for `txn_age_max_ms`.
 """
 
 from __future__ import annotations
@@ -190,9 +191,10 @@ class SchemaChanger:
         if access.session.shards:  # staging would wait for this transaction's own locks
             raise table_changed()
         self._has_staged = True
-        # Backfills that wrote no index entries run again, because an index without entries may have missed writes.
+        # Writers have kept the filled indexes up to date. Any other backfill may have missed writes, and runs again.
         self._done = [backfill for backfill in self._done if backfill.indexes]
         await self._run_internal_txn(partial(_apply_ddl, commit, self._deadline))
+        # The fragment for `s0` has the catalog version with which it was planned, and the commit has raised that.
         await self._statements.catch_up(commit.catalog[0].catalog + 1, self._deadline)
 
     async def _run_internal_txn(self, work: TxnBody, priority: bytes = b"") -> None:
@@ -242,6 +244,8 @@ class SchemaChanger:
 
     async def _backfill(self, backfill: TablePass, access: LockingAccess) -> None:
         """Runs one backfill over all pages of its table."""
+        # An online validation runs in internal transactions, which could wait for the locks that this transaction
+        # already holds. So it runs offline, unless it fills an index.
         if backfill.is_online and backfill.validates and access.session.shards:
             if backfill.indexes:  # internal transactions would wait for this transaction's own locks
                 raise table_changed()
@@ -381,7 +385,7 @@ async def wait_for_catalog(gateway: Services, deadline: int) -> None:
 async def _drop_staged(gateway: Services, job_id: str) -> None:
     """Drops the staged entries of a job, in as many transactions as that takes.
 
-    A request without statements plans that.
+    A DdlRequest with the job's id and no statements asks the planner for that change.
     """
     deadline = gateway.host.now + CLEAN_UP_TICKS
     while True:
@@ -400,8 +404,8 @@ async def _apply_ddl(commit: CatalogCommit, deadline: int, access: LockingAccess
 
     `s0` comes last, so that a change which waits for its table does not delay changes of other tables.
     """
-    # A shard commits the change of its last step, even of a failed one, so a change that does nothing must reach it
-    # too.
+    # A shard commits the schema change that its last step has carried, even if that step has failed. So a shard which
+    # an earlier plan has used, and this one does not, gets an empty step.
     parts = {shard: [NO_OP] for shard in access.session.shards} | commit.parts
     catalog = {"s0": parts.pop("s0")}
     for step in (parts, catalog) if parts else (catalog,):

@@ -1,7 +1,7 @@
 """Takes values from sequences. Each sequence is one row, which a transaction of its own advances.
 
 So, as in PostgreSQL, no transaction waits for another one's values, and values that are not used leave gaps. A node
-takes exactly as many values as its statements need, so they rise in the order of the statements. It ignores CACHE,
+keeps no stock of values for later statements, so they rise in the order of the statements. It ignores CACHE,
 because setval could not reach the values that another node keeps. It asks the row's leader first, which reserves values
 in advance (nodes/core/txn/participant/sequences.py). It runs the transaction itself only if that one declines, for
 example because it would have to wait for a lock.
@@ -11,7 +11,8 @@ it, and its length. `SequenceAllocator` takes such blocks for the whole node, an
 has changed sequences. `SequenceRanges` holds the blocks of one statement.
 
 *Invariant*: a sequence's transaction inherits the priority of the oldest transaction that needs its values. Otherwise
-it could wait behind a schema change which waits for that transaction, and no wound would end that cycle.
+it could wait behind a schema change which waits for that transaction. With the older priority, it aborts that change
+instead (wound-wait, see nodes/core/txn/priorities.py).
 """
 
 from __future__ import annotations
@@ -74,8 +75,8 @@ class SequenceAllocator:
     def inherit_priority(self, used: Collection[int], access: LockingAccess) -> Iterator[None]:
         """Makes the transactions of the sequences with these ids inherit the priority of `access` while the block runs.
 
-        It leaves out the sequences that `access` has locked. It does not wait for their transactions, so they would
-        show a deadlock where there is none.
+        It leaves out the sequences that `access` has locked by a schema change. `access` advances those itself
+        (`TxnSequences`), so an edge to their transactions would show a deadlock where there is none.
         """
         ids = [id for id in used if id not in access.sequences]
         priority = access.session.priority
@@ -118,7 +119,9 @@ class SequenceAllocator:
     ) -> None:
         """Stores the `state` that setval has left. Raises StalePlan or a StoreError.
 
-        A statement that has `seen` the earlier state and moves it ahead does not undo what others took since then.
+        `seen` is the earlier state, if the statement has read it. If setval has moved the sequence ahead of that, the
+        new state is stored only if it is still ahead. So `setval(s, last_value + 10)` does not set the sequence back
+        behind values that others have taken meanwhile.
         """
         is_ahead = seen is not None and sequences.is_ahead(sequence, state, seen)
         update = sequences.update_to_set(sequence, state, is_ahead)
@@ -126,7 +129,11 @@ class SequenceAllocator:
             raise StalePlan(0)
 
     async def give_back(self, sequence: TableDef, taken: SequenceState, count: int) -> None:
-        """Gives back the `count` values up to `taken`, if they are still the last ones. It waits for no lock."""
+        """Gives back the `count` values that end at the state `taken`, so that they leave no gap.
+
+        It does nothing unless they are the last that this node has drawn from the leader's reserve. It waits for no
+        lock.
+        """
         last_draw = self._last_draws.pop(sequence.id, None)
         if last_draw is None:
             return
@@ -311,8 +318,10 @@ async def stored_state(sequence: TableDef, reads: ShardReads, context: ReadConte
 class SequenceRanges:
     """Holds the values that one evaluation may take from its sequences, which follow the states `starts`.
 
-    If their number is not known, a first run with arbitrary values shows it. A run that `is_dry_run` takes nothing. All
-    lists are in the order of `GatherPlan.sequences`. The parameter `ends` has the states that a run has left.
+    If their number is not known, a first run starts each sequence at an arbitrary value, only to count them. The real
+    values are taken then, and the run is repeated (`extend_if_exhausted`). With `is_dry_run`, as for EXPLAIN, nothing
+    is taken. All lists are in the order of `GatherPlan.sequences`. The parameter `ends` has the states that a run has
+    left.
     """
 
     def __init__(self, source: SequenceSource, gathered: GatherStatement, deadline: int, is_dry_run: bool) -> None:
@@ -322,7 +331,8 @@ class SequenceRanges:
         self._plan = plan
         self._deadline = deadline
         self._is_dry = is_dry_run
-        # With setval, each sequence starts as called, because only then does every setval show (`read_sequences`).
+        # If the statement may call setval, each sequence starts with `is_called`. Only then can `read_sequences`, in
+        # nodes/postgres/execution/evaluation.py, tell a sequence that was set from one that was left alone.
         self.starts = [SequenceState(arbitrary_value(sequence), plan.sets_sequences) for sequence, _ in plan.sequences]
         self._counts = [0] * len(self.starts)  # how many values it has really taken after each start
         self._drawn = gathered.drawn
@@ -425,7 +435,11 @@ class SequenceRanges:
         ]
 
     async def _take(self, position: int, count: int) -> None:
-        """Extends a block to `count` values. It begins anew if someone else has taken the values that follow."""
+        """Extends the block at this `position` to `count` values.
+
+        A block must be consecutive. So if someone else has taken the values that follow it, it takes a whole new block,
+        and the old values become a gap.
+        """
         sequence = self._plan.sequences[position][0]
         reserved = self._counts[position]
         start = await self._source.take(sequence, count - reserved, self._deadline, self._lock_timeout_ms)

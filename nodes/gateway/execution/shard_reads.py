@@ -45,7 +45,7 @@ _decode_parts = msgspec.msgpack.Decoder(FragmentsByShard).decode
 class RowBatch(NamedTuple):
     """Holds what one fragment has read: the `row_count`, and the rows themselves, `packed`.
 
-    `last` has the key of its last row, if it reads a page.
+    If it reads a page, `last` is a packed row with the key of its last one, after which the next page begins.
     """
 
     shard: str
@@ -57,7 +57,8 @@ class RowBatch(NamedTuple):
 class Fetched(NamedTuple):
     """Holds the rows of a read plan.
 
-    It `is_truncated` if a limit has left some out. `untruncated` has what the shards sent, if that was more.
+    It `is_truncated` if a limit may have left some out. If the gateway has cut the shards' rows down to the first ones
+    overall, `untruncated` has all that they sent.
     """
 
     batches: list[RowBatch]
@@ -171,7 +172,11 @@ class ShardReads:
         return [(int(shard[1:]), fragment) for (_, shard), fragment in self.touched.items()]
 
     def will_write(self, table: TableDef) -> None:
-        """Has the next round wait for every LOCK TABLE that excludes writers."""
+        """Notes that the statement will write the table, although it first searches a snapshot, which takes no locks.
+
+        The next plan check then takes the table's intention lock (IX), and so waits for every LOCK TABLE that excludes
+        writers.
+        """
         if table.id not in self._written:
             self._written.add(table.id)
             self._unvalidated += ((table.id, table.version),)
@@ -355,10 +360,11 @@ class ShardReads:
             raise table_changed()
 
     async def pass_in_one_round(self, checks: Sequence[ConstraintCheck]) -> bool:
-        """Returns whether one round has shown that all checks hold.
+        """Returns whether one round has shown that all checks hold. False means that they must run in the ordinary way.
 
-        It reads nothing if they are likely to need more. After that round it waits for no worker. It may raise a
-        StoreError.
+        That round also prepares the transaction (`Executor.check_and_prepare`), so nothing slow may follow it. It
+        therefore tries only few checks that look up parents by their primary key, and judges the rows on the event
+        loop. It may raise a StoreError.
         """
         is_large = sum([len(given.keys) for given in checks]) > ONE_ROUND_BYTES
         if is_large or any(given.reason != CheckReason.NEW_CHILDREN for given in checks):

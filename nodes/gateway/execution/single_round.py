@@ -30,15 +30,16 @@ from nodes.sql.time_budget import length_of
 from txstore.errors import ErrorInfo, LockNotAvailable, StoreError
 from txstore.protocol.requests import Result
 
-BUSY_MS = 100  # the longest wait for a lock; other one-shot requests release theirs sooner
+BUSY_MS = 100  # a round with two phases waits this long for a lock; most one-shot requests release theirs sooner
 
 
 async def single_round(
     gateway: Services, bound: BoundStatement, gathered: GatherStatement, deadline: int
 ) -> SingleRound | None:
-    """Returns the round that runs the statement, for which it draws the values of an INSERT's sequences.
+    """Returns the round that runs the statement, or None if the statement needs steps.
 
-    Returns None if the statement needs steps, even as the only one of its transaction.
+    For an INSERT, it first draws the values of its sequences. They stay in `gathered.drawn`, so that the steps can use
+    them.
     """
     plan = None if bound.is_explained else gathered.plan.bound_plan
     context = ReadContext(0, gateway.host.shards)
@@ -49,7 +50,7 @@ async def single_round(
         return SingleRound(bound, {update.shard: update.if_only_row_changes(bound.expect_rows)}, None)
     if not isinstance(plan, BoundInsert) or gathered.plan.resolves_conflicts:
         return None
-    try:  # the request has no id yet by which its client could cancel a long wait for a sequence
+    try:  # the wait is short, because the request has no id yet by which its client could cancel it
         await draw(gateway.sequences, context, gathered, deadline, BUSY_MS)
     except LockNotAvailable:
         return None
@@ -115,6 +116,7 @@ class SingleRound:
     def accesses(self) -> list[tuple[int, Fragment]]:
         """Returns the writes and the reads of parents, each with its shard's number, for the statistics."""
         fragments = [(int(shard[1:]), fragment) for shard, part in self.parts.items() for fragment in part]
+        # The last fragment of an UPDATE is the write itself. Those before it only guard it.
         return fragments[-1:] if self._insert is None else fragments
 
     def lock_timeout_ms(self, wanted_ms: int) -> int:

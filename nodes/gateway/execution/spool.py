@@ -36,7 +36,8 @@ class Spool:
         self._host = host
         self._rpc = rpc
         self._statements = statements
-        # These are (user, cursor) pairs of results that nobody needs any more. Any thread may add one.
+        # These are (user, cursor) pairs of results that nobody needs any more. A finalizer adds them, on any thread,
+        # and `tick` closes them.
         self.unwanted: list[tuple[int, bytes]] = []
         self._expires_at: dict[str, int] = {}  # the tick of its deletion, by directory
         self._results: dict[str, tuple[int, int]] = {}  # the user and the number of the last page, by directory
@@ -75,9 +76,11 @@ class Spool:
             self.delete(cursor.directory)
             return msgspec.msgpack.encode([])
         self.keep(cursor.directory, user, last_page)
+        # The client only keeps the result from expiring.
         if page.only_keeps:
             return msgspec.msgpack.encode([])
         content: bytes = await self._statements.compute(ReadTempFile(cursor.file), user, deadline)
+        # After the last page the files go soon, unless the client has promised to close the result itself.
         if cursor.page == last_page and not page.will_close:
             self._expires_at[cursor.directory] = self._host.now + REPEAT_TICKS
         return content

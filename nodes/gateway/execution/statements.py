@@ -110,7 +110,7 @@ class StatementProcessor:
         statements = await self._completed(statements, deadline)
         while True:
             prepared = None if catalog_ts else self._bind_inline(statements, now_us, private)
-            # A role that relies on grants gets a new plan only from a current catalog.
+            # A role that relies on GRANTs gets a new plan only from a current catalog, so that no REVOKE is missed.
             if prepared is None and (is_current or level != AccessLevel.GRANTED):
                 prepared = await self._plan_in_worker(statements, now_us, user, deadline, catalog_ts, private)
             if prepared is not None and prepared.error is not None and LONG_KEY in prepared.error.detail:
@@ -128,9 +128,10 @@ class StatementProcessor:
                 is_current = True
 
     async def _completed(self, statements: list[Statement], deadline: int) -> list[Statement]:
-        """Returns the statements with the timestamp appended that they ask for.
+        """Returns the statements, with a fresh timestamp appended to the parameters of those that ask for one.
 
-        It also learns of the shards that their pages name.
+        If a statement asks for the page of a named shard, it also makes sure that this node knows that shard, which may
+        come from a recent split.
         """
         needs_timestamp = False
         for statement in statements:
@@ -240,7 +241,11 @@ class StatementProcessor:
         return self._host.env.clock_us()
 
     def seed(self) -> bytes:
-        """Returns 14 bytes that no other call returns, and that rise with the time."""
+        """Returns 14 bytes that no other call in the cluster returns: the time in milliseconds, the node, its boot and
+        a counter.
+
+        They make the hidden keys of new rows, seed random values, and name temporary directories and jobs.
+        """
         host = self._host
         self._seeds = self._seeds + 1
         # The first two bytes of the time are always zero.
@@ -353,9 +358,10 @@ class StatementProcessor:
 
 
 def _leave_to_shards(prepared: PreparedRequest, level: AccessLevel | None, may_check_grants: bool) -> bool:
-    """Has the shards check all that the plans rely on. Returns False if only `s0` can tell that they are current.
+    """Returns whether the outcome of planning can be used without first refreshing the catalog from `s0`.
 
-    For an error, it returns whether that stands even with a newer catalog.
+    An error can if a newer catalog would not change it. Plans can if the shards will check all that they rely on. To
+    that end, it attaches the role's grants to the plans that need them, provided that the shards `may_check_grants`.
     """
     if prepared.error is not None:
         return not prepared.may_be_stale
@@ -378,7 +384,10 @@ def _characters(statements: Sequence[Statement]) -> int:
 
 
 def _elements(statement: Statement, binder: Binder) -> int:
-    """Estimates the number of values within arrays and JSON. Binding does not look into JSON that comes as text."""
+    """Estimates the number of values within arrays and JSON, as one for every four encoded bytes.
+
+    JSON that comes as text does not count, because binding does not look into it.
+    """
     params = statement.params
     if statement.as_text and not isinstance(params, dict):
         params = [value for value, type in zip(params, binder.plan.parameters, strict=False) if type.endswith("[]")]

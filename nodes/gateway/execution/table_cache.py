@@ -95,7 +95,10 @@ class TableCache:
         return hash(text) in self._texts
 
     def replaces_pushdown(self, bound: BoundStatement) -> bool:
-        """Returns whether this SELECT was a large read before, and its table has a copy."""
+        """Returns whether a SELECT that the shards could run themselves should read this node's copy instead.
+
+        It should if it was a large read before, and its table has a copy.
+        """
         if not self._copies or not bound.fragments or bound.gathered is not None or not self.was_large(bound.text):
             return False
         tables = next(iter(bound.fragments.values())).tables
@@ -150,6 +153,7 @@ class TableCache:
             changes: Any = await snapshot.run(parts, reads.deadline)
             task = ReadCache([cached.table for cached in copies], since, snapshot.ts, list(changes.values()), work)
             response: tuple[list[int], GatherResult | None] = await reads.compute(task)
+            # `reached` has the timestamp of each copy after these changes. `outcome` is None if `work` has not run.
             reached, outcome = response
             for position, copy in enumerate(copies):
                 # The worker reports 0 for a copy that is lost.
@@ -159,7 +163,8 @@ class TableCache:
                     copy.ts = max(copy.ts, reached[position])
             if outcome is not None or not all(cached.ts for cached in copies):
                 return outcome
-            # If they are not behind, then a statement with a later snapshot has come first.
+            # Copies that are behind the snapshot get another round of changes. Otherwise a statement with a later
+            # snapshot has moved them past this one, and only a fresh snapshot can help.
             if min(reached) >= snapshot.ts and (work is None or not snapshot.restart()):
                 break
         return None

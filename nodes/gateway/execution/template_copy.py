@@ -3,7 +3,8 @@
 This serves CREATE DATABASE … TEMPLATE. schema_changes.py calls it when the new database's entries are staged, and so
 still hidden. Rows and index entries are copied as they are stored, so PostgreSQL sees none of them.
 
-*Invariant*: all rows come from one snapshot, and the sequences are read after it.
+*Invariant*: all rows come from one snapshot. The sequences are read after it, so that no copied row has a value which
+the new database could draw again.
 """
 
 from __future__ import annotations

@@ -79,7 +79,8 @@ class TransactionalDdl:
     async def run(self, statements: list[Statement], now_us: int, deadline: int) -> Results:
         """Runs DDL statements, and returns one result for each. If one fails, all are undone."""
         results: list[Result] = []
-        with self.access.atomic(SAVEPOINT):  # a query that needs an advisory lock comes again
+        # The savepoint also undoes a CREATE TABLE AS whose query stops at an advisory lock, so that it can run again.
+        with self.access.atomic(SAVEPOINT):
             for number, statement in enumerate(statements):
                 try:
                     changer = await self._change(statement, now_us, deadline)
@@ -170,8 +171,8 @@ class TransactionalDdl:
         """Sends `change` to `s0` as a step of `access`, and raises the catalog's version by `increase`. Returns the new
         version.
 
-        If another change has come first, it tries again. A step that is refused keeps its lock, so no other change can
-        win again.
+        `s0` refuses the step if another change has come first. It then waits for that version, and tries again. The
+        refused step keeps its lock on the catalog, so no further change can get in between.
         """
         catalog = self.gateway.catalog
         while True:
@@ -189,7 +190,8 @@ class _TxnSchemaChanger(SchemaChanger):
     """Makes one change. Its staged entries and its passes belong to the transaction, which locks their tables."""
 
     def __init__(self, txn: TransactionalDdl, statements: list[Statement], deadline: int, now_us: int) -> None:
-        # Not even a library may keep a reserved name locked for its user.
+        # The statements lose `is_internal`, which would let a client library change reserved tables for its user. That
+        # user could keep the transaction open, and the table's name locked.
         super().__init__(
             txn.gateway, [replace(statement, is_internal=False) for statement in statements], txn.user, deadline, now_us
         )
@@ -273,8 +275,8 @@ class _TxnSchemaChanger(SchemaChanger):
     async def _lock(self, fragment: Fragment, ddl: Change) -> None:
         """Takes the locks that the change's fragment names.
 
-        A step that fails may keep some of its locks. So the row of each sequence gets a step of its own, after which it
-        is certain who advances that sequence.
+        Once the transaction has locked a sequence, it must advance that itself (`TxnSequences`). A step that fails may
+        keep some of its locks, so each sequence gets a step of its own, whose outcome leaves no doubt.
         """
         txn = self._txn
         locks = fragment.locks
@@ -336,7 +338,7 @@ class _TxnSchemaChanger(SchemaChanger):
 
     async def _run_internal_txn(self, work: TxnBody, priority: bytes = b"") -> None:
         """Runs `work` within the client's transaction, and not in one of its own."""
-        with self._txn.access.atomic():  # a page that is too large is tried again
+        with self._txn.access.atomic():  # a page that is too large must be undone, because a smaller one follows
             await work(self._txn.access)
 
     async def _read_last_values(self, sequences: list[TableDef]) -> None:

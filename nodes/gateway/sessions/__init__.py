@@ -9,7 +9,7 @@ Each layer imports only those below it.
 |---|---|
 | `manager.py` | opens sessions, and hands them what arrives on the links |
 | `handler.py` | answers the messages of the simple and the extended protocol |
-| `short_path.py` | answers a simple statement that the node has seen before, without the layers below |
+| `short_path.py` | answers a simple statement that the node has seen before, straight from its plan |
 | `statements/` | runs utility statements, such as SET, FETCH and COPY |
 | `session.py` | holds a connection's settings, portals and notifications |
 | `store/` | runs all other statements, and keeps the transaction block and the advisory locks |

@@ -1,8 +1,10 @@
 """Looks up the database of a new session, and runs the statements about databases.
 
-DROP DATABASE and ALTER DATABASE … RENAME first wait until no other session uses the database, unless FORCE is given.
-DROP then ends the sessions that are left. That reaches the sessions of the same SQL server on all nodes. The sessions
-of other SQL servers lose a dropped database at their next statement.
+DROP DATABASE without FORCE, and ALTER DATABASE … RENAME, first wait for the other sessions in the database to end, and
+fail after five seconds. DROP then ends any sessions that are left.
+
+Both steps see only the sessions of the same SQL server, on whichever node they are. A session of another SQL server
+gets an error at its next statement in a dropped database.
 """
 
 from __future__ import annotations
@@ -35,7 +37,7 @@ async def find(gateway: Gateway, name: str) -> DatabaseInfo:
     """Returns the database to which a new session connects. Raises FatalError.
 
     If `s0`, the shard of the catalog, has no leader, this node's copy of the catalog serves, so that a new session can
-    still read stale rows. Each of its statements is checked anyway.
+    still read stale rows. The database is looked up again for each of its statements.
     """
     is_current = False
     with suppress(Unavailable):
@@ -66,7 +68,7 @@ async def run(
     """
     statement.check_may_reread()
     command = database_commands.parse(statement.sql)
-    # A default that no session could take is refused here, by trying it on settings of no session.
+    # A default that no session could take is refused here, by trying it on throwaway settings.
     if command.action == DatabaseAction.SET and command.value is not None:
         SessionSettings("", 0).set_initial(command.setting, command.value)
     if (

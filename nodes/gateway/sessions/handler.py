@@ -35,7 +35,7 @@ from txstore.protocol.requests import Column
 
 MAX_BATCH_STATEMENTS = 1_000  # of one query that are sent to the store as one request
 
-# These messages do not start the time of a statement. The last three are CopyData, CopyDone and CopyFail, which may
+# These messages do not start a statement's timeouts. The last three are CopyData, CopyDone and CopyFail, which may
 # still arrive after a COPY has failed.
 _PASSIVE_MESSAGES = (FLUSH, CLOSE, b"d", b"c", b"f")
 _PIPELINED = (PARSE, BIND, DESCRIBE, EXECUTE, CLOSE)  # a retry can run these again
@@ -55,10 +55,10 @@ class ProtocolHandler:
         self._channel = channel
         self._session = session
         self._short_path = ShortPath(session)
-        # The short path has begun the present statement, and started its time, but could not answer it.
+        # The short path has begun the present statement and started its timeouts, but could not answer it.
         self._has_declined = False
         self._is_skipping = False  # after an error in the extended protocol, until Sync
-        self._has_executed = False  # since the last ReadyForQuery
+        self._has_executed = False  # a Query or an Execute has come since the last ReadyForQuery
         self._undescribed: Portal | None = None  # its Describe waits for the Execute that follows
 
     async def run(self) -> None:
@@ -85,7 +85,9 @@ class ProtocolHandler:
         self._has_declined = not await self._short_path.answer_step(step)
 
     def _begin_statement(self) -> None:
-        """Starts the time of a statement, unless the short path has already done that."""
+        """Starts the timeouts of a statement, and forgets an old request to cancel, unless the short path has done
+        that.
+        """
         if not self._has_declined:
             self._session.notifications.set_idle(False)
             self._session.transactions.interrupts.clear_pending()
@@ -187,7 +189,9 @@ class ProtocolHandler:
             self._short_path.learn(text, parsed[0], [])
 
     async def _run_all(self, parsed: tuple[SqlCommand, ...]) -> None:
-        """Runs the commands of a Query and sends their results. The last ones go as one request if they can."""
+        """Runs the commands of a Query and sends their results. The last ones go as one request if `_can_batch` allows
+        it.
+        """
         session = self._session
         tail_start = _start_of_tail(parsed)
         for index, command in enumerate(parsed):
@@ -235,9 +239,10 @@ class ProtocolHandler:
         return []
 
     def _can_batch(self, parsed: tuple[SqlCommand, ...]) -> bool:
-        """Returns whether these last statements of a query can be one request.
+        """Returns whether these last statements of a query can be one one-shot request.
 
-        Such a request takes locks, so reads take part only if an idempotency key requires that.
+        They must be the whole transaction, and be all DDL or all writes. A read would take locks in such a request, so
+        it takes part only if the session has an idempotency key, which an interactive transaction cannot use.
         """
         kinds = {command.kind for command in parsed}
         if len(parsed) == 1 or self._session.transactions.has_begun or len(parsed) > MAX_BATCH_STATEMENTS:
@@ -319,7 +324,8 @@ class ProtocolHandler:
                     command.kind in (CommandKind.READ, CommandKind.WRITE)
                     and await session.retries.source.next_type() == SYNC
                 ):
-                    # The client only wants to see the statement's errors, so the description goes to a copy.
+                    # A Parse before Sync must report the statement's errors itself. A copy is described, because the
+                    # client is not told the columns, and so the statement must not count as `is_described`.
                     await utility.describe(session, PreparedStatement(statement.command, statement.oids))
         session.statements.put(name, statement, statement.size)
         self._channel.send(messages.PARSE_COMPLETE)
@@ -347,7 +353,7 @@ class ProtocolHandler:
         elif len(cells) <= PARAMETERS_PER_TURN:
             portal.params = self._as_texts(cells)
         else:
-            # The values are counted, because the user's other sessions run meanwhile.
+            # The values count against the user's memory, because other sessions run between the parts.
             with session.user.reserving(fields.at + CELL_BYTES * len(cells)):
                 for first in range(0, len(cells), PARAMETERS_PER_TURN):
                     await session.user.tasks.take_turn()
@@ -442,9 +448,10 @@ class ProtocolHandler:
             await self._commit_before_sync()
 
     async def _execute(self, name: str, portal: Portal, is_first: bool, describes: bool, max_rows: int) -> None:
-        """Sends up to `max_rows` rows of a portal. At the portal's first Execute, its statement runs.
+        """Sends up to `max_rows` rows of a portal, or all if that is 0. At its first Execute (`is_first`), its
+        statement runs.
 
-        If it `describes`, it also answers the Describe that has waited.
+        If it `describes`, it also answers the Describe that has waited for this Execute.
         """
         try:
             if is_first:
@@ -465,7 +472,8 @@ class ProtocolHandler:
     async def _commit_before_sync(self) -> None:
         """Commits an implicit transaction if Sync comes next.
 
-        The Sync itself could not run it again after a conflict.
+        This happens within the attempt of `AutoRetry.run`, so that a conflict at the commit leads to a retry. When the
+        Sync itself is handled, the retries are over.
         """
         block = self._session.transactions.block
         is_implicit = block is not None and block.txn is not None and not block.is_explicit
@@ -512,9 +520,11 @@ _HANDLERS: dict[bytes, Callable[[ProtocolHandler, MessageReader], Awaitable[None
 
 
 def _start_of_tail(parsed: tuple[SqlCommand, ...]) -> int:
-    """Returns the index of the first of the last commands that might be sent as one request.
+    """Returns the index of the first of the last commands that might be sent as one request, or their number if none
+    can.
 
-    The session runs none of these itself, and either all or none of them are DDL.
+    These are all statements for the store, and either all or none of them are DDL. In `SET …; CREATE …; INSERT …;
+    UPDATE …`, the tail starts at the INSERT.
     """
     start = len(parsed)
     while (
@@ -527,6 +537,7 @@ def _start_of_tail(parsed: tuple[SqlCommand, ...]) -> int:
 
 
 def _is_undone_by_rollback(command: SqlCommand) -> bool:
+    """Returns whether a rollback takes back all that the command does, so that a retry may run it again."""
     if command.kind == CommandKind.UTILITY:
         return command.tag in ("SET", "RESET", "SHOW", "NOTIFY")
     return not command.is_concurrent and not command.has_lasting_call
@@ -542,7 +553,9 @@ def _may_look_ahead(portal: Portal) -> bool:
 
 
 def _shown(command: SqlCommand) -> str:
-    """Returns the text that the admin shows for a command. One about roles shows only its tag, to hide passwords."""
+    """Returns the text that the list of connections shows for a command. One about roles may have a password, so it
+    shows only its tag.
+    """
     return command.tag if command.kind == CommandKind.UTILITY and command.manages_roles else command.sql
 
 

@@ -3,8 +3,8 @@
 Each SQL server has one *link* to this node, which carries batches of items for all its sessions
 (txstore/protocol/relay.py). Each session runs as a task, and is known by its `pid`.
 
-*Invariants*: an exception in a session ends only its connection. The sessions of an SQL server that has gone, or is
-silent for SILENT_MS, are rolled back.
+*Invariants*: an exception in a session ends only its connection. The sessions of an SQL server are rolled back if it
+has gone, or sends no heartbeat for the longer of SILENT_MS and `interactive_idle_ms` (nodes/constants.py).
 """
 
 from __future__ import annotations
@@ -112,10 +112,11 @@ class SessionManager:
     def _drain(self) -> None:
         """Ends each open session after its transaction, because this node leaves the cluster.
 
-        Sessions that open later stay until the node ends, because their SQL server knows no other node.
+        Sessions that open later stay until the node ends. An SQL server chooses a leaving node only if it has no better
+        one.
         """
         for server in self._servers.values():
-            self._on_heartbeat(server)  # its batch tells the server of the new members
+            self._on_heartbeat(server)  # its batch has the new list of nodes, which shows this one as leaving
             for session in server.sessions.values():
                 session.terminate_when_idle(f"terminating connection because n{self._host.node} leaves the cluster")
 
@@ -172,6 +173,7 @@ class SessionManager:
     # -- sessions
 
     def _open(self, server: _Server, request: relay.Open) -> None:
+        """Starts the task of a new session. It ignores a request with an invalid user, or with a pid that is in use."""
         account = request.account
         if not 0 < account.id <= ids.MAX_USER or request.pid in server.channels:
             return

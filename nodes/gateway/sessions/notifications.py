@@ -4,16 +4,16 @@ All three take effect when their transaction commits. A session gets notificatio
 
 Notifications reach the sessions of all nodes (docs/architecture/17-change-feeds.md). A transaction that notifies writes
 one row of `txstore_notifications`. While any of its sessions listens, a node follows that table's *change feed*, which
-lists the committed changes in order. The rows are overwritten in place, so nobody has to delete them. Within the node,
-a page of the feed takes this way:
+lists the committed changes in order. A new row replaces an older one with the same key, so the table needs no cleaning
+(txstore/protocol/notifications.py). Within the node, a page of the feed takes this way:
 
     NotificationHub (one per node) -> _UserSubscribers (one per user) -> SessionNotifications -> client
 
 A `channel` is mostly the name on which a session listens. The class `Channel` is unrelated: it is a client's
 connection.
 
-*Invariant*: a session that stays connected gets each notification of its channels once, in commit order. The listeners
-of one user cannot delay those of another.
+*Invariant*: a session that stays connected gets each notification of its channels once, in commit order. One that may
+have missed some is disconnected. The hub never waits for a listener, so a slow user does not hold up the others.
 """
 
 from __future__ import annotations
@@ -116,7 +116,7 @@ def size_of(notifications: list[EncodedNotification]) -> int:
 
 
 class _UserSubscribers:
-    """Serves the listeners of one user, in a task of its own."""
+    """Hands batches to the listening sessions of one user, in a task that runs in that user's turns."""
 
     def __init__(self, user: UserState) -> None:
         self.subscribers: dict[str, set[Subscriber]] = {}  # by channel
@@ -186,6 +186,8 @@ class NotificationHub:
 
     async def now(self) -> int:
         """Returns a timestamp above all commits so far."""
+        # The page starts at the present ("") and ends at the timestamp 1. So it is empty, and `resolved` is the
+        # present.
         return (await self._changes("", "1", 0)).resolved
 
     def add(self, channel: str, subscriber: Subscriber, since: int) -> None:
@@ -218,9 +220,10 @@ class NotificationHub:
         return msgspec.msgpack.decode(answer, type=Changes) if isinstance(answer, msgspec.Raw) else answer
 
     async def _next_page(self, number: int, position: str, wait_ms: int) -> Changes | None:
-        """Returns the next page, for which it outlasts an unavailable cluster.
+        """Returns the next page of the feed, and tries again for as long as the errors are retryable.
 
-        Returns None once nobody needs the feed with this number.
+        `number` is the `_feed_number` at which the calling task began. Returns None once that has changed, because all
+        its listeners have gone.
         """
         while number == self._feed_number:
             try:
@@ -302,6 +305,7 @@ class SessionNotifications:
         if command != NotifyCommand.UNLISTEN:
             await self._hub.create_table()
         actions = self._transactions.current_block().notify_actions
+        # `size` is a running total, so ROLLBACK TO only has to cut the list.
         size = (actions[-1].size if actions else 0) + bytes_of(channel, payload)
         check_size(size)
         if command != NotifyCommand.UNLISTEN:
@@ -340,9 +344,10 @@ class SessionNotifications:
         return True
 
     async def _commit_in_turn(self, block: TransactionBlock, last: list[Statement]) -> None:
-        """Commits the block with its `last` writes.
+        """Commits the block, after the `last` statements, which write its row of notifications.
 
-        Large notifications delay the feed, which all users share, so a user commits them one at a time.
+        Large notifications delay the feed, which all users share, so a user commits them one at a time. Small ones get
+        a semaphore of their own, and so never wait.
         """
         is_large = block.notify_actions[-1].size > SMALL_BYTES
         turn = self.user.notify_locks[block.txn is not None] if is_large else Semaphore()
@@ -397,6 +402,7 @@ class SessionNotifications:
             self._hub.add(channel, self, since[channel])
         for channel in self._since.keys() - since.keys():
             self._hub.remove(channel, self)
+        # Each channel counts against the user's memory like four empty notifications.
         self.user.release(4 * ENTRY_BYTES * len(self._since))
         self.user.hold(4 * ENTRY_BYTES * len(since))
         self._since = since

@@ -66,8 +66,10 @@ class Portal:
     """A prepared statement with the values of its parameters, and with its rows once it has run.
 
     `formats` are the format codes of the result, as in Bind. `rows` is None until the statement has run. A portal that
-    `is_holdable` outlives its transaction, once that has committed. If it `is_autocommit`, no other statement follows
-    before the end of a block that BEGIN did not open.
+    `is_holdable` outlives its transaction, once that has committed.
+
+    `is_autocommit` says that no other statement follows before the Sync, or the end of the Query. Unless a transaction
+    has already begun, the statement may then commit by itself, as a one-shot request.
     """
 
     def __init__(
@@ -81,7 +83,7 @@ class Portal:
         self.rows: ResultSet | None = None
         self.created_at = time.monotonic_ns()
         self.is_uncommitted = True  # its transaction is still open
-        # These two serve a cursor with FOR UPDATE (`check_not_stale` in statements/cursors.py). The first is
+        # These two serve a cursor with FOR UPDATE (statements/cursors.py explains its digests). The first is
         # `Transactions.write_count` when its rows were last known to be current. The second has the settings at its
         # DECLARE, if its rows have digests.
         self.write_count = 0
@@ -101,7 +103,11 @@ class Portal:
 
     @property
     def may_fail_after_running(self) -> bool:
-        """Returns whether the rows may not fit what the client has asked for, or was told."""
+        """Returns whether sending the rows can fail after the statement has run.
+
+        The columns may differ from those that were described, or not fit the number of formats, or have no binary
+        format.
+        """
         return self.statement.is_described or len(self.formats) > 1 or any(self.formats)
 
 
@@ -120,5 +126,8 @@ def formats_for(codes: list[int], count: int) -> list[int]:
 
 
 def oids_in(formats: list[int], oids: list[int]) -> list[int]:
-    """Returns the ids for `ValueTypes`: a value's own if it is binary, and otherwise that of TEXT."""
+    """Returns the oids with which `ValueTypes` converts values in these formats.
+
+    A binary value keeps its own oid. A text value gets that of TEXT, whose binary form is just the text.
+    """
     return [oid if format else types.TEXT for format, oid in zip(formats, oids, strict=True)]

@@ -5,7 +5,8 @@ This module serves those that have needed an interactive transaction of the stor
 answers stay unsent until they have committed, and the client's messages are recorded, so that the next attempt can read
 them again.
 
-*Invariant*: a transaction runs again only if it certainly did not happen, and the client has seen none of its answers.
+*Invariant*: a transaction runs again only if it certainly did not happen, and the client has seen none of its answers
+except the request for the data of a COPY (`begin_copy`).
 """
 
 from __future__ import annotations
@@ -94,7 +95,7 @@ class AutoRetry:
         self._transactions = transactions
         self._start: OutputPosition | None = None  # where the answers begin; None if nothing can run again
         self._bytes = 0  # what this object counts against the user's memory
-        self._saved_bytes = 0  # see `run`
+        self._saved_bytes = 0  # what the caller of `run` keeps for the next attempt
         # These two are `AdvisoryLocks.lasting_calls` and `Transactions.begun_count` before the attempt.
         self._lock_calls = 0
         self._txn_count = 0
@@ -148,9 +149,10 @@ class AutoRetry:
         if not isinstance(failure, StoreError) or transactions.locks.lasting_calls != self._lock_calls:
             return False
         sqlstate = error_fields(failure)["C"]
-        # Only the client can end a deadlock over advisory locks that outlast the transaction.
+        # A rollback keeps the session's own advisory locks, so a retry could run into the same deadlock.
         may_recur = transactions.locks.outlast_transaction
         is_conflict = sqlstate == SERIALIZATION_FAILURE or (sqlstate == DEADLOCK_DETECTED and not may_recur)
+        # A one-shot request has already had its retries (store/requests.py).
         was_interactive = transactions.begun_count > self._txn_count
         if not (is_conflict and was_interactive and self._rewind()):
             return False
@@ -180,9 +182,9 @@ class AutoRetry:
         return self._channel.discard_after(self._start)
 
     async def yield_control(self) -> None:
-        """Lets other users run.
+        """Lets other users run, and flushes the collected answers if there are many.
 
-        If many answers are waiting, it flushes them, unless their transaction may run again.
+        The answers of a transaction that may still run again are held back, until they take too much memory.
         """
         holds_back = False
         if self._start is not None and (block := self._transactions.block) is not None and block.txn is not None:
@@ -203,7 +205,9 @@ class AutoRetry:
                 self._is_copying = True
 
     def record(self, kind: bytes, body: bytes) -> None:
-        """Keeps a message from the channel for later attempts, as far as there is room."""
+        """Keeps a message from the channel for later attempts. If there is no room, the running attempt becomes the
+        last one.
+        """
         if self._start is None or self._user.spooled_bytes + len(body) > MAX_SPOOLED_BYTES:
             self._start = None
             return

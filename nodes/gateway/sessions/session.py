@@ -42,7 +42,8 @@ from txstore.protocol.limits import MAX_MESSAGE_BYTES
 from txstore.protocol.relay import SessionState, SignalBackend
 from txstore.protocol.requests import FIRST_TYPE_ID, Column, DatabaseInfo, Result, Statement
 
-# A longer message ends the connection. So this has room for a row that is too big, which then gets an ordinary error.
+# A longer message ends the connection. This is twice the store's limit, so that a row which is only somewhat too big
+# gets an ordinary error instead.
 MAX_FRONTEND_MESSAGE_BYTES = 2 * MAX_MESSAGE_BYTES
 MAX_SPLIT_COMMANDS = 200  # a worker splits a query with more
 SHOWN_CHARACTERS = 1_000  # of the current statement, in the admin
@@ -95,11 +96,14 @@ class SqlSession:
                 self.warn("WARNING", error.info.sqlstate, str(error))
         for name, value in [*account.settings, *settings.items()]:
             self.settings.set_initial(name, value)
+        # The check is skipped for a user who may write by Django's permissions alone, and has set no role.
         if account.granted or not account.may_write or self.settings.context.role:
             self._authorize()
 
     async def check_role(self) -> None:
-        """Raises BadRequest unless the latest catalog lets the user have the role that was just set."""
+        """Raises BadRequest unless the user may take the role that SET ROLE has just chosen. It uses the latest
+        catalog.
+        """
         await self.transactions.current_catalog()
         self._authorize()
 
@@ -290,7 +294,9 @@ class SqlSession:
         return await self.transactions.interrupts.wait(converted, converted.cancel)
 
     async def split(self, text: str) -> tuple[SqlCommand, ...]:
-        """Returns the commands of a query. A worker splits a text that is long, or that needs the parser."""
+        """Returns the commands of a query. A worker process splits a text that is long, or that needs PostgreSQL's
+        parser.
+        """
         if (cached := commands.cached(self.user.account.id, text)) is not None:
             return cached
         parsed: tuple[SqlCommand, ...] | None = None
@@ -303,9 +309,10 @@ class SqlSession:
         return parsed
 
     async def query_within(self, tokens: TokenStream, start: int, end: int) -> SqlCommand:
-        """Returns the query that a command such as DECLARE has from its token `start` to before its token `end`.
+        """Returns the query within a command such as DECLARE, from the token with the index `start` to the one before
+        `end`.
 
-        The query must be a statement for the store, and no schema change.
+        Raises a syntax error if that is a utility statement or DDL.
         """
         outer = tokens.command
         if start >= end:
@@ -321,10 +328,10 @@ class SqlSession:
         return query.replace(start=outer.start + offset)
 
     async def send_part(self, rows: ResultSet, data: bytes) -> None:
-        """Sends `data`, which has some of the `rows` in encoded form, and raises the error of an interrupt between two
-        parts.
+        """Sends `data`, which is one encoded batch of `rows`, and lets others run before the next batch.
 
-        Both forms count against the user's memory until the client reads.
+        While it waits, both the rows and their encoded form count against the user's memory. If more batches follow and
+        the statement can still be cancelled, this raises the error of an interrupt.
         """
         self.channel.send(data)
         if self.channel.needs_flush or not rows.is_exhausted:
@@ -533,7 +540,8 @@ async def _state_of(session: SqlSession, id: str, fence: bool) -> str:
     """Returns the state of the transaction `id`. With `fence`, it first aborts the transaction unless that has
     committed.
 
-    It does not raise Unavailable, whose "did not happen" could be mistaken for the state.
+    Unavailable becomes OutcomeUnknown here. The client would be told "the transaction did not happen", and could take
+    that for the state of `id`.
     """
     try:
         return (await session.transactions.requester.status(id[:200], fence)).state
@@ -543,9 +551,10 @@ async def _state_of(session: SqlSession, id: str, fence: bool) -> str:
 
 
 async def _signal_backend(session: SqlSession, pid: str, terminates: bool) -> str:
-    """Cancels the statement of the session `pid`, or ends that session. Returns "t" if it exists, and otherwise "f".
+    """Cancels the statement of the session `pid`, or ends that session. Returns "t" if it was found, and otherwise "f".
 
-    An administrator reaches the sessions of all users. This needs no worker, which the other session may keep busy.
+    Only an administrator finds the sessions of other users. The session runs this without a worker process, because the
+    very statement that it should stop may occupy that.
     """
     number = int(pid) if pid.isdecimal() and len(pid) <= 10 else 0
     await session.user.check_now()

@@ -1,8 +1,9 @@
-"""Recognizes a SELECT that only calls functions about the session, with constants as their arguments.
+"""Recognizes a SELECT that only calls functions about the session, with constants or parameters as their arguments.
 
 An example is `SELECT set_config('app.tenant', '7', false), pg_backend_pid()`. session.py runs such a SELECT without the
-store. So like SET and SHOW, it may choose the snapshot of its transaction. In other statements, the embedded PostgreSQL
-runs these functions as far as it can (decision 023).
+store. So it does not count as the transaction's first query, and can still set `txstore.as_of`, as SET can. In other
+statements, the embedded PostgreSQL runs these functions as far as it can
+(docs/decisions/023-the-session-travels-with-the-statement.md).
 """
 
 from __future__ import annotations

@@ -59,7 +59,8 @@ def rewrite(
     ]  # fmt: skip
     with_clause = _WITH.format(f"${len(params) + 1}::text::json")
     sql = with_clause + _unqualified(command.sql)
-    # The clause counts like a cast, so that the position of an error still refers to the client's text.
+    # The clause is recorded like an added cast (`SqlCommand.shifts`), so that the position of an error can be traced
+    # back to the client's text.
     shifts = (
         (len(with_clause), len(with_clause)),
         *((end + len(with_clause), length) for end, length in command.shifts),
@@ -68,7 +69,8 @@ def rewrite(
 
 
 def _unqualified(sql: str) -> str:
-    """Puts spaces in place of `pg_catalog.` before the views, so that all positions stay."""
+    """Blanks out `pg_catalog.` before the two views, so that their names refer to the WITH clause. No
+    position changes."""
     tokens = tokenize(sql)
     pieces = list[str]()
     end = 0

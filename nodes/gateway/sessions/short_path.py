@@ -1,8 +1,11 @@
-"""Answers a known statement straight from the client's bytes, which saves most of the work of the general way.
+"""Answers a known statement straight from the client's bytes, without parsing or planning it.
+
+That saves most of the work of the *general way*, which leads through handler.py, session.py and store/runner.py.
 
 A *known statement* is a simple one whose text this node has seen before, and whose plan is ready
-(nodes/gateway/execution/known_statements.py). A `ReadRun` runs one as a read of its own. A `StepRun` runs one within a
-READ COMMITTED transaction. Either may *decline*, and the handler then runs the statement in the general way.
+(nodes/gateway/execution/known_statements.py). A `ReadRun` runs one outside any transaction, at its own snapshot. A
+`StepRun` runs one within a READ COMMITTED transaction. Either may *decline* to give an answer, and the handler
+then runs the statement in the general way.
 
 The short path takes a Query. For a read, it also takes the Bind, Execute and Sync with which drivers run a prepared
 statement.
@@ -32,12 +35,12 @@ from txstore.errors import StoreError, TooManyRequests
 from txstore.protocol.classifier import CommandKind
 from txstore.protocol.requests import FIRST_TYPE_ID, Result, Statement
 
-# A read that takes longer declines. The general way can be cancelled, shows up as running work, and takes part in
-# finding deadlocks.
+# A read that takes longer declines, because only the general way can be cancelled, is listed as running work, and is
+# known to the deadlock detector.
 MAX_WAIT_MS = 500
 
 _TAGS = {PlanKind.SELECT: "SELECT", PlanKind.INSERT: "INSERT 0", PlanKind.UPDATE: "UPDATE", PlanKind.DELETE: "DELETE"}
-_EXECUTE = framed(EXECUTE, bytes(5)) + framed(SYNC)  # all rows of the unnamed portal
+_EXECUTE = framed(EXECUTE, bytes(5)) + framed(SYNC)  # the portal's name is "", and 0 rows means all
 _DESCRIBE_AND_EXECUTE = framed(DESCRIBE, b"P\0") + _EXECUTE
 
 
@@ -70,7 +73,9 @@ class ShortPath:
     def _is_open(self) -> bool:
         """Returns whether the session may take the short path.
 
-        Above all, its next query must read the latest rows, in a snapshot of its own.
+        Its next query must read the latest rows of all shards, at a snapshot of its own. That holds outside a block,
+        and in a READ COMMITTED block that may write. The session must also use UTF-8, and its user's rights must be
+        fresh.
         """
         session = self._session
         if not session.settings.reads_all_latest or session.settings.encoding is not UTF8 or session.user.needs_check:
@@ -143,7 +148,7 @@ class ShortPath:
         known, bound = match
         self._sql = sql
         txn = None if block is None else block.txn
-        # A read runs by itself if it needs nothing of the transaction, such as the rows that this has written.
+        # A read runs outside the transaction if it cannot meet any row that the transaction has written.
         if known.is_read and (block is None or (txn is not None and txn.may_read_beside(bound))):
             return ReadRun(session.gateway, session.user.account.id, known, bound)
         is_step = txn is not None if known.is_read else is_single_write(bound)
@@ -206,6 +211,7 @@ class ShortPath:
         block.has_queried = True
         block.txn.note_query(self._sql, read.bound)
         if self._statement is not None:
+            # Within a block, the unnamed portal outlives the Sync. So it stays, without any rows left.
             portal = Portal(self._statement, [])
             portal.rows = ResultSet("SELECT", Result(read.known.columns), is_counted=True)
             with suppress(TooManyRequests):

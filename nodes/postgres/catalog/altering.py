@@ -1,10 +1,10 @@
-"""Finds the ALTER TABLE that leads from one script of an empty table to the next.
+"""Finds the ALTER TABLE statements that bring an empty table of the embedded PostgreSQL up to date.
 
 An entry's *script* is the SQL that creates it. database.py compares the script that it has loaded with the current one.
 
 Without an ALTER, each new column would make an embedded database drop the table, and load all its indexes and foreign
 keys again. The result must be what the new script creates. So no column is dropped, which would leave a gap in the
-numbers, and none is added together with its default, which PostgreSQL would evaluate.
+column numbers, and none is added together with its default, which PostgreSQL would evaluate.
 """
 
 from __future__ import annotations
@@ -30,6 +30,9 @@ class _Part(NamedTuple):
 def alter_table_sql(sql_name: str, old_script: str, new_script: str) -> str:
     """Returns the statements that turn the table of `old_script` into that of `new_script`. Returns "" unless the
     scripts differ only in defaults, and in added columns and CHECKs.
+
+    From `CREATE TABLE t (a integer)` to `CREATE TABLE t (a integer, b text DEFAULT ('x'))`, there are two statements:
+    one adds the column `b text`, and one sets its default.
     """
     head = f"CREATE TABLE {sql_name} ("
     if not (old_script.startswith(head) and new_script.startswith(head)):

@@ -38,7 +38,7 @@ _RETURNS_TIME = re.compile(rf"\n RETURNS (?:SETOF )?{_TIME}\n")
 _DECLARES_TIME = re.compile(
     rf"(?:declare|;) (?!begin |else |loop )\S+ (?:constant )?{_TIME} (?:not null )?(?:: =|=|default)$"
 )
-# These begin a part of a control structure, which ends with the other word.
+# A *head* is a part of PL/pgSQL that is no statement, such as `IF … THEN`. This maps its first token to its last one.
 _HEADS = (
     dict.fromkeys(("if", "elsif", "elseif", "when", "case"), "then")
     | dict.fromkeys(("for", "foreach", "while"), "loop")
@@ -58,6 +58,7 @@ def adapted_function(script: str) -> str:
     may_record = "\n LANGUAGE plpgsql\n" in head and "\n RETURNS trigger\n" not in head
     returns = _RETURNS_TIME.search(head)
     adapted = _adapted(body[len(tag) : -len(tag)], may_record, returns[1] if returns else "")
+    # If our additions contain the body's own dollar quote, they would end it early, so the body stays as it is.
     return script if tag in adapted else _with_body(script, tag + adapted + tag)
 
 
@@ -67,7 +68,9 @@ def is_recorded(script: str) -> bool:
 
 
 def written_body(script: str) -> str:
-    """Returns the body of a stored definition without its quotes, or "" if `adapted_function` leaves it alone."""
+    """Returns a routine's body as its user wrote it, without its quotes, for queries of `pg_proc.prosrc`. Returns "" if
+    `adapted_function` leaves the body alone, because PostgreSQL then has the right one.
+    """
     if adapted_function(script) == script:
         return ""
     return _body_of(script).split("$", 2)[-1].rsplit("$", 2)[0]
@@ -80,7 +83,9 @@ def refuse_markers(script: str) -> None:
 
 
 def restored_function(script: str, stored: str) -> str:
-    """Undoes `adapted_function`, unless DDL has replaced the body of the `stored` definition."""
+    """Undoes `adapted_function` in a `script` that PostgreSQL has printed after DDL. It puts back the user's own body
+    from the catalog's `stored` definition, unless the DDL has replaced the body.
+    """
     is_kept = _body_of(script) and _body_of(script) == _body_of(adapted_function(stored))
     return _with_body(script, _body_of(stored)) if is_kept else script
 
@@ -128,7 +133,7 @@ def _adapted(body: str, may_record: bool, returned_time: str = "") -> str:
         first = tokens[0].text
         whole = Token("", tokens[0].start, tokens[-1].end)
         sql = body[whole.start : whole.end]
-        if first == "notify" and len(tokens) in (2, 4):
+        if first == "notify" and len(tokens) in (2, 4):  # NOTIFY channel, optionally with a comma and a payload
             payload = body[tokens[3].start : whole.end] if tokens[2:] else "''"
             edits.append((whole, f"IF pg_notify({quote_literal(name(tokens[1].text))}, {payload}) IS NULL THEN END IF"))
         elif first == "lock":
@@ -145,7 +150,8 @@ def _adapted(body: str, may_record: bool, returned_time: str = "") -> str:
             edits.append((rest, f"{_EDGE}{_RECORD}(({_EDGE}{rest.text}{_EDGE})::text); {_MARK}{_EDGE}"))
         # These may have variables, so they stay as they are, and a copy of their text is recorded.
         elif records and first in (*_REPLAYABLE, "create"):
-            if first not in ("perform", "call"):  # PostgreSQL reports the others with a comment at their end
+            # The copy must equal the text that PostgreSQL reports. Except for these two, that keeps a final comment.
+            if first not in ("perform", "call"):
                 sql = body[whole.start : semicolon.start].rstrip()
             replayed_sql = code_with_calls("SELECT" + sql[len(first) :] if first == "perform" else sql)
             escaped = quote_literal(replayed_sql).replace("\\", "\\\\").replace("\n", "\\n")
@@ -193,6 +199,7 @@ def _statements(body: str) -> Iterator[tuple[list[Token], Token]]:
             first = places[token.start]
             end = _HEADS.get(token.text, ";")
         elif token.text == end:
+            # One of these tokens after the first word shows an assignment, as in `x := 1` or `x[1] = 2`.
             if end == ";" and tokens[first + 1].text not in (":", "=", ".", "["):
                 yield tokens[first : places[token.start]], token
             end = ""

@@ -18,7 +18,7 @@ from nodes.sql.schema import ROUTINES, EntryKind, TableDef
 from txstore.errors import BadRequest
 from txstore.protocol.lexer import name, tokenize
 
-_PARTS = (EntryKind.INDEX, EntryKind.TRIGGER, EntryKind.FOREIGN_KEY)
+_PARTS = (EntryKind.INDEX, EntryKind.TRIGGER, EntryKind.FOREIGN_KEY)  # these belong to their first dependency, a table
 _UNDEFINED = ("42P01", "42704", "42883")  # a table, a type or a function does not exist
 # These match the tokens of a statement, with a space after each.
 _WORD = r'(?:(?:"[^"]*")+|[\w$]+) '
@@ -41,11 +41,12 @@ _KINDS = {
 
 @contextmanager
 def naming_broken(database: EmbeddedDatabase, identifiers: set[str]) -> Iterator[None]:
-    """Encloses the analysis of a text, after its entries are loaded, so that its error names a broken entry that it
-    needs.
+    """Encloses the analysis of a text, after its entries are loaded. If the text needs a broken entry, the error names
+    that entry, instead of saying that it does not exist.
 
-    An identifier that matches a broken entry may as well mean a column. So the entry is refused in advance only if
-    PostgreSQL might take another object instead, or none. Otherwise it is refused once PostgreSQL misses an object.
+    An identifier that matches a broken entry may as well mean a column. So the text is normally refused only after
+    PostgreSQL has reported a missing object. It is refused in advance if PostgreSQL might not report one: it could take
+    another routine or another object of that name, or IF EXISTS could hide the error.
     """
     mentioned = database.entries.mentioned(identifiers) if database.broken else []
     broken = [entry for entry in mentioned if entry.name in database.broken]
@@ -109,6 +110,9 @@ def _is_in_public(entries: Catalog, entry: TableDef) -> bool:
 
 
 def _is_own_sequence(entries: Catalog, entry: TableDef, table: TableDef) -> bool:
+    """Returns whether the entry is a sequence that the table owns and nothing else uses, so that it goes with the
+    table.
+    """
     is_owned = entry.kind == EntryKind.SEQUENCE and f"; ALTER SEQUENCE {entry.sql_name} OWNED BY " in table.script
     return is_owned and entries.dependents(entry) == [table]
 
@@ -127,6 +131,7 @@ def _dependents(
     names = {entry.name for entry in everything}
     cascades = all(_spaced(sql).rstrip("; ").endswith(" cascade") for sql in statements)
     for entry in [] if cascades else dependents:
+        # A part or a sequence goes without CASCADE if its table, which is its first dependency, goes too.
         if entry.kind not in (*_PARTS, EntryKind.SEQUENCE) or entry.depends_on[0] not in names:
             message = f"cannot drop this, because the {entry.kind} {entry.sql_name} depends on it: use CASCADE"
             raise BadRequest(message, sqlstate="2BP01")

@@ -2,8 +2,8 @@
 
 A *folding* maps the texts that count as equal to one key, which indexes and searches can compare (decision 022).
 
-This module has a connection of its own, because a worker also needs keys in the middle of an evaluation, and for a
-shard.
+This module has a connection of its own. A worker needs keys also while its main connection is busy with a statement,
+and when it runs a shard's SQL in SQLite.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from nodes.sql.values.collations import Collation
 from txstore.errors import BadRequest
 
 MAX_CACHED_LENGTH = 200  # the keys of longer texts are not cached
-# PostgreSQL does not show ICU's sort key, but it hashes it. Three seeds give 192 bits.
+# No function of PostgreSQL returns ICU's sort key, but `hashtextextended` hashes that key. Three seeds give 192 bits.
 _HASHES = " || ".join([f"int8send(hashtextextended({{0}}, {seed}))" for seed in (1, 2, 3)])
 
 

@@ -65,7 +65,7 @@ TABLE_KINDS = (
 MAX_REASON_CHARACTERS = 200
 _SCRIPT_ERRORS = ("0A", "22", "23", "3F", "42", "P0")  # the classes of SQLSTATEs for which a script may be to blame
 _LACKS_LOCALE = re.compile(r"^(ICU is not supported|could not create locale|collation .* does not exist)")
-# A part's first dependencies are its tables.
+# A part's dependencies begin with its tables. This says how many these are; a foreign key also has the referenced one.
 _TABLE_COUNTS: dict[str, int] = {
     EntryKind.INDEX: 1,
     EntryKind.SEQUENCE: 1,
@@ -135,8 +135,8 @@ class EmbeddedDatabase:
     ) -> None:
         self.connection = connection
         self._is_for_tools = is_for_tools
-        # Entries of these kinds get the object id `type_id`, which is the same on all nodes. Dropping one costs a new
-        # connection.
+        # Entries of these kinds are *renumbered*: their type gets the object id `type_id`, which is the same on all
+        # nodes. Dropping one costs a new connection (see `sync`).
         self._renumbered = (
             [EntryKind.TYPE, EntryKind.DOMAIN, EntryKind.TABLE, EntryKind.VIEW, _MATERIALIZED]
             if is_for_tools
@@ -146,12 +146,12 @@ class EmbeddedDatabase:
         self._is_vacuuming = False
         self.entries = Catalog()
         self.roles = Roles(None)
-        self._access: tuple[int, str] | None = None  # what `_sync_roles` has last done
+        self._access: tuple[int, str] | None = None  # the roles' version and the script of the last `_sync_roles`
         self.context = DEFAULT_CONTEXT  # of the task
         self._caller: object = None  # the role and the search path of the last task
         self._has_other_callers = False  # since the last `recompile`
         self.is_changing = False  # the task runs DDL, so the catalog may lack some of its schemas
-        self.revision: object = None  # see `DatabaseCatalog`
+        self.revision: object = None  # the state of the catalog that it follows; see `DatabaseCatalog` in databases.py
         self._listing = ""  # the statement that has last filled pg_database
         self.times = DEFAULT_TIMES  # of the statement that is being analysed
         self.literals: list[int] = []  # the parameters of a template that stand for literals; see `OidResolver`
@@ -171,8 +171,10 @@ class EmbeddedDatabase:
         self._dead_rows = Counter[str](
             dict.fromkeys((loaded.sql_name for loaded in self._loaded.values()), MAX_DEAD_ROWS)
         )
+        # This is a rough count of the changes of PostgreSQL's catalogs since their last VACUUM.
         self._dead_entries = 0
-        # Only the workers' ordinary databases have no name. The last worker may have been killed while it was writing.
+        # `database` is "" for a worker's ordinary database. Its last worker may have been killed while it was writing,
+        # so the disk space of its tables is freed.
         if not connection.database:
             connection.send("CALL txstore_shrink(NULL)")
 
@@ -240,8 +242,8 @@ class EmbeddedDatabase:
             if self._loaded[name].kind not in (EntryKind.INDEX, EntryKind.FOREIGN_KEY, EntryKind.TRIGGER)
         ]
         script = [f"DROP {drop_keyword(loaded.kind)} IF EXISTS {loaded.sql_name} CASCADE" for loaded in drops]
-        # The drops may take several transactions. Their digests are cleared first, so that the next worker finishes the
-        # job if this one is killed.
+        # The drops may take several transactions. Their digests (element 0 of the JSON) are cleared first, so that the
+        # next worker finishes the job if this one is killed.
         if names:
             self._commit(
                 [f"UPDATE txstore_loaded SET entry = jsonb_set(entry, '{{0}}', '\"\"') WHERE name IN ({_list(names)})"]
@@ -275,7 +277,7 @@ class EmbeddedDatabase:
             self._commit(
                 [*script, f"DELETE FROM txstore_loaded WHERE name IN ({_list([*alterable])})", _insert_sql(loaded)]
             )
-        except (BadRequest, NotSupported, TooLarge):  # unlike CREATE TABLE, it computes the constants of a CHECK
+        except (BadRequest, NotSupported, TooLarge):  # ALTER computes a CHECK's constants, and CREATE does not
             return {}
         self._loaded |= loaded
         self._scripts |= {table.name: table.script for table in tables}
@@ -402,7 +404,10 @@ class EmbeddedDatabase:
         return dropped
 
     def named(self, identifiers: set[str]) -> list[TableDef]:
-        """Returns the entries that PostgreSQL needs to analyse a statement with these identifiers."""
+        """Returns the entries that PostgreSQL needs to analyse a statement with these identifiers. They include the
+        schemas of the search path, and the *implicit* entries, such as extensions, which a statement can use without
+        naming them.
+        """
         implicit = [*self.entries.implicit.values(), *self.entries.path_schemas]
         return self.with_dependencies(implicit + self.entries.mentioned(identifiers))
 
@@ -412,6 +417,7 @@ class EmbeddedDatabase:
         """
         named = self.named(identifiers)
         if self.reads_catalogs(identifiers, named):
+            # An entry with a `job_id` is still being filled by a schema change, and nothing else may see it.
             all_entries = [
                 entry for entry in self.entries.by_name.values() if not entry.job_id and entry.kind not in SHARED_KINDS
             ]
@@ -541,6 +547,7 @@ class EmbeddedDatabase:
         insert = _insert_sql(loaded)
         # The login borrows the loaded entries that the new ones need, and hands them back afterwards (privileges.py).
         needed = {dep for entry in entries for dep in self.entries.dependencies(entry) if dep.name in self._loaded}
+        # These tables get an index that depends on more than its table, such as on a function.
         indexed = {entry.depends_on[0] for entry in entries if entry.kind == EntryKind.INDEX and entry.depends_on[1:]}
         needed.add(self.public_schema)
         take_back = {entry: sql for entry in needed if (sql := privileges.take_back_sql(entry, entry.name in indexed))}
@@ -571,6 +578,7 @@ class EmbeddedDatabase:
         return script_with_keywords(script) if self._is_for_tools else script_with_calls(script)
 
     def hand_over_sql(self, entry: TableDef) -> str:
+        """Returns the statements that give a loaded entry its owner and its privileges (privileges.py)."""
         return privileges.hand_over_sql(entry, self.roles.effective(entry.privileges), self._is_for_tools)
 
     def _script(self, entry: TableDef) -> str:
@@ -816,7 +824,9 @@ def drop_keyword(kind: str) -> str:
 
 
 def may_check_domains(script: str) -> bool:
-    """Returns whether a printed definition may have a constant array or record."""
+    """Returns whether a definition, as PostgreSQL prints it, may have a constant array or record, such as
+    `'{1,2}'::d[]`. Reading such a constant runs the constraints of the domains in it.
+    """
     return "}'::" in script or ")'::" in script
 
 

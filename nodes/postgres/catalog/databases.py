@@ -51,7 +51,7 @@ class CommittedEntries:
         removed = [old[id] for id in old.keys() - self.by_id.keys()]
         removed += [old[entry.id] for entry in added if entry.id in old]
         for entry in removed:
-            # A name may have come twice if the store was read during a change. Both entries have new versions then.
+            # The name may be gone already. If the store was last read during a change, two entries may have had it.
             self.groups[_group_of(entry)].pop(entry.name, None)
         for entry in added:
             self.groups.setdefault(_group_of(entry), {})[entry.name] = entry
@@ -148,6 +148,7 @@ class Catalogs:
     """Splits the store's catalog by database. Call `read` before the other methods."""
 
     def __init__(self) -> None:
+        # The arguments of the last `read`, and the catalog's version at that time.
         self._source: tuple[Evaluator, int, bool, int] | None = None
         self._version = 0
         self._committed = CommittedEntries()
@@ -158,7 +159,7 @@ class Catalogs:
         return self._source == (evaluator, catalog_ts, is_for_tools, evaluator.catalog_version)
 
     def read(self, evaluator: Evaluator, catalog_ts: int, is_for_tools: bool) -> None:
-        """Reads the catalog from the store of `s0`, as of `catalog_ts` unless that is 0."""
+        """Reads the catalog from the store of the system shard `s0`, as of `catalog_ts` unless that is 0."""
         version = evaluator.catalog_version
         entries = evaluator.tables()
         if catalog_ts:
@@ -200,7 +201,7 @@ class Catalogs:
         committed = [entry for entry in self._committed.by_id.values() if entry.id not in hidden]
         committed.sort(
             key=lambda entry: entry.kind not in SHARED_KINDS
-        )  # a clean-up looks for a database's marker first
+        )  # databases come first, because `plan_clean_up` recognizes an unfinished one only as its first staged entry
         return Catalog(self._version, map(with_loadable_script, committed + own))
 
 

@@ -66,14 +66,22 @@ def hand_over_sql(entry: TableDef, privileges: Privileges, is_for_tools: bool) -
 
 
 def take_back_sql(entry: TableDef, is_indexed: bool) -> str:
-    """Returns the statement that lets the login create what depends on a loaded entry, or "". A table must have the
-    owner of its own sequences. An index is built as its table's owner, who may have lost a function by now."""
+    """Returns the statement that lets the login create an object that depends on this loaded entry, or "".
+    `hand_over_sql` undoes it.
+
+    Usually a grant suffices. The login becomes the owner again in two cases. A sequence must have the same owner as the
+    new table that owns it. And a table that `is_indexed` gets a new index, which PostgreSQL builds as the table's
+    owner, who may no longer have the privilege for a function in it.
+    """
     if entry.kind == EntryKind.SEQUENCE or is_indexed:
         return _set_sql(entry, "pg_catalog.format('[%s, null, [], []]', 'txstore'::regrole::oid)::jsonb")
     return _grant_sql(entry)
 
 
 def _set_sql(entry: TableDef, privileges: str) -> str:
+    """Returns the statement that sets an entry's owner and privileges. `privileges` is an SQL expression for a
+    `Privileges` as JSON, which is an array that begins with the owner's id.
+    """
     id = OWNED_KINDS[entry.kind][0].format(quote_literal(entry.sql_name))
     return f"CALL pg_catalog.txstore_set_privileges({id}, '{entry.kind}', {privileges})"
 

@@ -3,6 +3,8 @@
 An embedded database always has that schema, because the store's own tables are in it, and survive its drop. The
 script of its entry says what clients must see instead: it is a COMMENT, or `PUBLIC_DROPPED`. In the latter case, the
 transactions for clients' statements begin by dropping the schema, which their rollback undoes.
+
+A *dry run* tries DDL in the embedded database, and describes the objects before and after it (ddl/changes.py).
 """
 
 from __future__ import annotations
@@ -37,8 +39,11 @@ def action_of(sql: str) -> str:
 
 
 def unnamed_objects(statements: Sequence[str], entries: Catalog) -> set[str]:
-    """Returns the short names and kinds of what a drop of the schema may take along, so that these entries get loaded.
-    Dependencies do not show them, because no entry depends on the schema public.
+    """Returns identifiers for what a DROP of the schema may take along, so that these entries get loaded. Dependencies
+    do not show them, because no entry depends on the schema public.
+
+    The result has their kinds besides their short names, because `load_affected` (ddl/changes.py) follows an extension
+    or a collation only if the DDL has that keyword.
     """
     candidates = entries.by_name.values() if action_of(statements[0]) == "drop" else ()
     affected = [
@@ -102,6 +107,7 @@ def _refuse_objects_in_it(dry_run: DryRun) -> None:
     run keeps the schema for a statement that looks like one for the store's own tables.
     """
     for obj in dry_run.after.values():
+        # The name of a schema's entry ends with a dot, and only objects outside of public depend on one.
         has_schema = (
             obj.kind == EntryKind.SCHEMA or obj.tables or any(name.endswith(".") for name in obj.dependency_names)
         )

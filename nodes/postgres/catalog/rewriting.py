@@ -6,7 +6,8 @@ with ones that read what comes with the statement. It cannot replace keywords or
     CURRENT_DATE         becomes a call of the function "current_date"() from setup/
     'now'::timestamptz   is *written out*: the word becomes the statement's time
 
-An *edit* is a token of the text together with its replacement. A *lexeme* is the text of a token.
+An *edit* is a token of the text together with its replacement. A *lexeme* is the text of a token. The *typed tree* is
+PostgreSQL's parse tree after it has resolved names and types (nodes/sql/tree.py).
 """
 
 from __future__ import annotations
@@ -53,7 +54,8 @@ _BEFORE_EXPRESSION = frozenset((
     "returning", "select", "symmetric", "then", "using", "value", "when", "where", "while",
 ))  # fmt: skip
 _OPERATOR = re.compile(r"[-+*/<>=~!@#%^&|`?(\[,:]+")
-_FIRST = "SELECT;"  # PostgreSQL parses a text with two statements, and then refuses to analyse it
+# With this in front, preparing a text checks only its syntax: PostgreSQL parses it, and then refuses two statements.
+_FIRST = "SELECT;"
 
 
 def with_calls(connection: PostgresConnection, stmt: text.StatementText) -> text.StatementText:
@@ -69,7 +71,7 @@ def with_calls(connection: PostgresConnection, stmt: text.StatementText) -> text
         called = text.StatementText(stmt.sql, stmt.kind).edited(edits)
         if not (position := _syntax_error_at(connection, called.sql)):
             break
-        # The last call before the error must stay a keyword.
+        # The last call before the error has caused it, so that word stays as it was. `shifts[0]` has each edit's start.
         calls_before_error = sum(start < position for start, _ in called.shifts[0])
         del edits[max(0, calls_before_error - 1)]
     return stmt.edited(edits)
@@ -80,6 +82,7 @@ def with_type_names(entries: Catalog, stmt: text.StatementText) -> text.Statemen
     edits = []
     for token in tokenize(stmt.sql) if TYPE_BY_ID in stmt.sql else ():
         if match := _TYPE_ID.fullmatch(token.text):
+            # This reverses `type_id` in database.py.
             id, is_array = divmod(int(match[1]) - FIRST_TYPE_ID, 2)
             if entry := entries.created_as(id):
                 schema = "public." if len(tokenize(entry.sql_name)) == 1 else ""
@@ -162,7 +165,9 @@ def may_read_relative_times(texts: list[str], data: Iterable[bytes], runs_code: 
 
 
 def needs_soft_errors(sql: str) -> bool:
-    """Returns whether it may try a conversion without raising its error, which only built-in input functions allow."""
+    """Returns whether the statement may try a conversion without raising its error, as pg_input_is_valid does. Only
+    PostgreSQL's built-in input functions can report such a *soft* error.
+    """
     return text.uses_name(sql, _TESTS_TEXTS, followed_by="(")
 
 
@@ -269,8 +274,8 @@ def time_parameter(connection: PostgresConnection, type: str, value: str) -> str
 
 
 def date_parameters(sql: str, query: Node, function: Callable[[str], str]) -> list[tuple[Token, str]]:
-    """Returns the edits that keep `date($1)` the date of a TIMESTAMPTZ, although setup/ adds `date(text)`. `function`
-    gives the name of a function by its id.
+    """Returns the edits that turn `date($1)` into `date($1::timestamptz)`. PostgreSQL would infer that type by itself,
+    but setup/ adds a function `date(text)`, which it prefers. `function` gives the name of a function by its id.
     """
     starts = set()
     for node in tree.walk(query):

@@ -6,7 +6,8 @@ import re
 
 from txstore.errors import NotSupported, StoreError
 
-# Lists what must be the same on all nodes. A tailored collation also has the version of ICU's locale data.
+# Lists what must be the same on all nodes, as (name, value): the extensions, and the versions of ICU and the C library.
+# For ICU it asks the Swedish collation, because the version of a language's own rules also covers ICU's locale data.
 BUILD_SQL = """SELECT 'extensions', string_agg(name, ' ' ORDER BY name) FROM pg_available_extensions
 UNION ALL SELECT name, coalesce((SELECT pg_collation_actual_version(oid) FROM pg_collation
     WHERE collprovider::text = code AND oid < 16384 AND collversion IS NOT NULL

@@ -5,8 +5,8 @@ which outlives it and serves the next one. A worker reserves a database by locki
 same name in the server's socket directory. The size of that file records the database's state (`_SlotState`), so
 the state survives a worker that is killed.
 
-A rollback does not undo everything, such as setval. So a database is *tainted*, and is dropped, if code has run there
-that the sandbox (sandbox.py) has refused, or has not seen to its end.
+A rollback does not undo everything, such as setval. So a database is *tainted*, and is dropped before its next use,
+if the sandbox (sandbox.py) has refused users' code there, or if the connection ended while such code may have run.
 
 PostgreSQL's notices carry more than messages for the client: the trees of statements, and the reports of our functions
 in setup/. The connection passes them on to the sandbox, or collects them.
@@ -78,7 +78,7 @@ FILE_FUNCTIONS = "pg_(?:read_|ls_|stat_file)|lo_..port"
 _DENIED = re.compile(rf"permission denied for function (?!{FILE_FUNCTIONS})(\w+)")
 _SYSTEM = re.compile(r"permission denied for (table pg_(?!authid)\w+|schema pg_catalog)")
 _NOT_GRANTED = ("01006", "01007")  # the warnings privilege_not_revoked and privilege_not_granted
-_SLOT = re.compile(r"[a-z]+\d+_[0-9a-f]{16}")  # only the slots with a suffix, which `_drop_unused` may drop
+_SLOT = re.compile(r"[a-z]+\d+_[0-9a-f]{16}")  # the slots with a suffix (`suffix_of` in catalog/databases.py)
 
 _DATABASE_ID = "SELECT oid FROM txstore_real_pg_database WHERE datname = txstore_real_current_database()"
 
@@ -253,7 +253,9 @@ class PostgresConnection:
                 self.run("COMMIT")  # after an error, this rolls back
 
     def run(self, script: str, copies: Sequence[CopyData] = ()) -> list[Result]:
-        """Runs our own statements. Each COPY gets the next of `copies`. Returns the results that have columns."""
+        """Runs our own statements. Each COPY FROM STDIN among them gets the next of `copies` as its data. Returns the
+        results that have columns.
+        """
         self._begin(self._connection.send_query, script.encode())
         return [result for result in self._results(iter(copies)) if result.status == ExecStatus.TUPLES_OK]
 
@@ -558,7 +560,7 @@ def _shrink(socket_dir: Path, database: str) -> bool:
     connection = _connect(socket_dir, "txstore", database, "connect_timeout=2")
     try:
         if not _claim(connection):
-            return b"does not exist" in connection.error_message  # the server has started again
+            return b"does not exist" in connection.error_message  # a restart of the server has removed it
         return connection.exec_(b"CALL txstore_shrink(NULL)").status == ExecStatus.COMMAND_OK
     finally:
         connection.finish()
@@ -631,7 +633,9 @@ def drop_database(socket_dir: Path, database: str) -> bool:
 
 
 def _drop_unused(socket_dir: Path, connection: pq.abc.PGconn) -> None:
-    """Drops the free databases that were opened longest ago, down to MAX_DATABASES."""
+    """Drops the free databases that were opened longest ago, down to MAX_DATABASES. It counts and drops only those
+    whose names have a suffix, so the store's default database keeps its own.
+    """
     slots = [path for path in socket_dir.iterdir() if _SLOT.fullmatch(path.name)]
     excess = len(slots) - MAX_DATABASES
     for path in sorted(slots, key=lambda slot: slot.stat().st_mtime):

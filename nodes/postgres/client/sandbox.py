@@ -2,8 +2,8 @@
 
 *Code* means the users' functions, procedures, triggers and DO blocks. With `debug_print_parse`, PostgreSQL *reports*
 each statement before running it: a notice has its tree, and the *stack* of calls (the CONTEXT field, innermost first).
-So the statement that would switch these reports off is reported too. Code can add lines to its stack, but not remove
-any. connection.py passes the reports to a `Sandbox`.
+So the statement that would switch these reports off is reported too. Code can add lines to its stack, by line breaks
+in a name or in the text of a statement, but it cannot remove any. connection.py passes the reports to a `Sandbox`.
 
 *Invariant*: after a forbidden statement the connection is closed without a commit, and nothing that it sent is used.
 No exception handler can prevent that. Until then the code goes on, within the limits of setup/95-sandbox.sql, so its
@@ -43,7 +43,7 @@ _HARMLESS_SETTING = re.compile(
     re.I,
 )
 _RESERVED_NAME = re.compile(r' (?::funcname|:defnames) \((?:"(?:[^ \\]|\\.)*" ){0,2}"txstore_')
-# These are the refusals of the utility statements that have their own advice.
+# A *utility statement* is any that is not a query, such as DDL or SET. These ones are refused with their own advice.
 _NAMES = {
     "VARIABLESETSTMT": "SET or RESET in a function or a DO block: use set_config, or a SET clause of the function",
     "CONSTRAINTSSETSTMT": "SET CONSTRAINTS in a function or a DO block: send it as a statement of its own",

@@ -25,7 +25,8 @@ CACHE_DATABASE_ID = 1_000_000_000
 CACHE_DATABASE_IDS = 100_000_000  # each database of the store has its own, with one of this many ids
 _CACHES = "10????????"  # this pattern matches these ids
 MIN_COUNTED_BYTES = 2 << 20  # smaller files of a database are mostly its catalogs
-RESERVED_BYTES = 2 << 30  # stays free, or a tenth of a small disk, because the node's data may share the disk
+# This much of the disk must stay free, or a tenth of it if that is less, because the node's data may share the disk.
+RESERVED_BYTES = 2 << 30
 
 
 class TempSpace:
@@ -62,7 +63,10 @@ class TempSpace:
             raise _unusable(error) from error
 
     def check_backend(self, database_id: int, pid: int) -> None:
-        """Raises TooLarge if there is no space left, and this process of PostgreSQL has a share in that."""
+        """Raises TooLarge if the quota is exceeded or the disk is almost full, and the PostgreSQL process `pid` is
+        partly to blame: it has temporary files, or its database has large tables. The table cache's tables do not
+        count.
+        """
         has_tables = not fnmatch(str(database_id), _CACHES) and self.database_bytes(database_id)
         if has_tables or self._glob(f"data*/base/pgsql_tmp/pgsql_tmp{pid}.*"):
             self._check(0)

@@ -116,7 +116,8 @@ class PlanDdl(msgspec.Struct, array_like=True, tag="change"):
             return grants.plan_for_databases(database, self.request)
         if any(map(database_commands.is_database_command, self.request.statements)):
             return _plan_database(database, self.request)
-        # A one-shot request is outside of any transaction. The gateway must open one for the next two cases.
+        # A one-shot request is outside of any transaction. The gateway must open one for a statement that does
+        # more than DDL, such as CREATE TABLE AS, and for a change of the schema public together with other statements.
         is_one_shot = not self.request.last_version and not self.request.is_restore
         if is_one_shot and any(_creation_in(sql).needs_transaction for sql in self.request.statements):
             return DdlPlan(CatalogCommit([]), [], needs_transaction=True)
@@ -146,7 +147,8 @@ class PlanDdl(msgspec.Struct, array_like=True, tag="change"):
                 with suppress(NeedsForeignKeys):
                     return self._plan_change(database, identifiers, with_keys=False)
             except BadRequest as error:
-                if error.info.sqlstate != "2BP01":  # its detail should list all dependents
+                # If other objects depend on a dropped one, the error should list them all, so the keys are loaded too.
+                if error.info.sqlstate != "2BP01":
                     raise
         elif self.request.may_delete and (tables := self._truncated(database, identifiers)):
             return plan_truncation(self.request, database.entries, tables)
@@ -286,6 +288,7 @@ def _plan_database(database: EmbeddedDatabase, request: DdlRequest) -> DdlPlan:
     command = database_commands.parse(request.statements[0])
     if command.setting and command.value is not None:
         setting = f"{quote(command.setting)} TO {quote_literal(command.value)}"
+        # A name with a dot is a custom setting, which may have any value.
         try:  # PostgreSQL validates the default of a role in the same way
             database.connection.run("BEGIN" if "." in command.setting else f"BEGIN; ALTER ROLE txstore SET {setting}")
         finally:
@@ -303,8 +306,10 @@ def _creation_in(sql: str) -> Creation:
 
 
 def _refuse_domain_constants(database: EmbeddedDatabase, ids: list[str]) -> None:
-    """Raises NotSupported if the key of one of these indexes has a constant array or record with a domain in it. The
-    same refusal in an index's description comes too late for its keys, because describing them reads their text.
+    """Raises NotSupported if the key of one of these indexes has a constant array or record with a domain in it.
+
+    `txstore_describe` refuses such constants too. But that is too late for keys, because describing a key makes
+    PostgreSQL read its text again, which runs the domain's constraints.
     """
     query = f"SELECT 1 FROM pg_index WHERE indexrelid = ANY('{{{','.join(ids)}}}')"
     if database.connection.rows(f"{query} AND txstore_has_domain_constant(indexprs)"):
@@ -324,8 +329,11 @@ def _refuse_code_in_loading(database: EmbeddedDatabase, ids: list[str]) -> None:
 
 
 def init_sequences_sql(request: DdlRequest, affected: list[TableDef]) -> str:
-    """Returns the statements that give the sequences their last values, if those matter, against which PostgreSQL
-    checks new limits. All count as called, so that a RESTART shows."""
+    """Returns the statements that give the affected sequences their last values, against which PostgreSQL checks new
+    limits. A sequence that the request has no value for gets its first one.
+
+    All are marked as called (`is_called`). RESTART clears that mark, so the dry run's description shows it.
+    """
     sequences = [entry for entry in affected if entry.kind == EntryKind.SEQUENCE]
     values = [request.last_values.get(entry.id, definition_of(entry).first) for entry in sequences]
     return set_sequences_sql(sequences, [SequenceState(value, True) for value in values])
@@ -349,7 +357,8 @@ def load_affected(database: EmbeddedDatabase, identifiers: set[str], with_keys: 
     neighbours = partial(_affected, database.entries, "truncate" in identifiers, with_keys)
     named = database.entries.mentioned(identifiers)
     database.load([*database.entries.implicit.values(), *database.entries.path_schemas, *named])
-    # Many tables may use an extension or a collation, which only DDL that has this keyword can change.
+    # An extension or a collation may have many dependents. They are left out unless the DDL has the keyword EXTENSION
+    # or COLLATION, without which it cannot change one.
     named = [
         entry
         for entry in named
@@ -486,8 +495,10 @@ class BackfillPage(msgspec.Struct, array_like=True, tag="convert"):
         return written
 
     def _fill_and_change(self, database: EmbeddedDatabase, stored: list[Row]) -> None:
-        """Loads the rows and runs the DDL, in the order that `TablePass.names` asks for. It leaves the transaction
-        open.
+        """Loads the rows and runs the DDL, and leaves the transaction open.
+
+        If `TablePass.names` is None, the rows come first, and the DDL converts them. Otherwise the DDL runs on the
+        empty table, and the rows are then loaded into these columns, which checks them and fills the others.
         """
         table_pass = self.table_pass
         connection = database.connection

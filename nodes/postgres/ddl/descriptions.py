@@ -1,4 +1,4 @@
-"""Describes the objects of a dry run, before and after its DDL.
+"""Describes the objects of a dry run (changes.py), before and after its DDL. The ids are PostgreSQL's object ids.
 
 Most of them do not change, such as the other indexes of a table. So the description of a table, an index or a sequence
 is cached together with the versions of its rows in PostgreSQL's catalogs, which are much cheaper to read.
@@ -32,6 +32,7 @@ def describe_before(database: EmbeddedDatabase, ids: list[str]) -> Objects:
     for id, obj in _describe(database, objects, [id for id in ids if id not in described]).items():
         described[id] = obj
         if id in versions and not _uses_row_type(obj, objects):
+            # The cache maps an id to the object's row versions and its description.
             database.descriptions[id] = versions[id], obj
     return _completed(database, described, ids)
 
@@ -76,7 +77,9 @@ def _uses_row_type(obj: PgObject, objects: ObjectNames) -> bool:
 
 
 def _completed(database: EmbeddedDatabase, described: Objects, ids: list[str]) -> Objects:
-    """Returns copies in the order of `ids`, with what PostgreSQL does not know."""
+    """Returns copies of the descriptions in the order of `ids`. It adds each table's ON COMMIT from the catalog,
+    because the embedded PostgreSQL is never told that clause (planning/creation.py).
+    """
     copies = {id: copy(described[id]) for id in ids}
     for id, obj in copies.items():
         if obj.kind == EntryKind.TABLE and (stored := database.entry_of(id)):

@@ -35,6 +35,7 @@ _AFTER_A_TABLE = (["to"], ["from"], [","], ["."])
 # This finds the functions that an extension must not offer. They belong to the superuser, whose id is 10.
 _REVOKED_MEMBERS = "SELECT oid FROM pg_proc WHERE oid >= 16384 AND proowner = 10 AND proacl IS NOT NULL"
 _PUBLIC_ID = 2200  # of the schema public
+# The names of roles follow the first of these words.
 _BEFORE_ROLES = ("to", "from", "authorization", "role", "user", "by")
 
 
@@ -50,7 +51,9 @@ def _target(lexemes: list[str]) -> list[str]:
 
 
 def unnamed_objects(statements: Sequence[str], entries: Catalog) -> set[str]:
-    """Returns identifiers for what the statements may change without naming it. The store's own tables stay."""
+    """Returns identifiers for what the statements may change without naming it, so that these entries get loaded. That
+    concerns DROP OWNED, REASSIGN OWNED and ON ALL … IN SCHEMA. It leaves out the store's own tables.
+    """
     identifiers = set[str]()
     for lexemes in map(_lexemes, statements):
         is_by_owner = lexemes[1:2] == ["owned"]
@@ -145,7 +148,11 @@ def _read(database: EmbeddedDatabase, id: int, kind: EntryKind) -> Privileges:
 
 
 def changed_built_ins(database: EmbeddedDatabase, statements: Sequence[str]) -> list[TableDef]:
-    """Returns the new entries of the schema public and of databases, after the dry run. Raises NotSupported."""
+    """Returns new entries for the schema public and for the databases, where the dry run has changed their owners or
+    privileges. These are not among the objects that a dry run describes.
+
+    Raises NotSupported if DROP OWNED has dropped the schema public.
+    """
     if not (changes := list(filter(None, map(_lexemes, statements)))):
         return []
     has_public = bool(database.connection.rows(f"SELECT 1 FROM pg_namespace WHERE oid = '{_PUBLIC_ID}'"))
@@ -169,7 +176,9 @@ def changed_built_ins(database: EmbeddedDatabase, statements: Sequence[str]) -> 
 
 
 def _after_owned(database: EmbeddedDatabase, lexemes: list[str], old: Privileges) -> Privileges:
-    """Applies a DROP OWNED or a REASSIGN OWNED, which PostgreSQL has allowed, to a database."""
+    """Returns a database's privileges after a DROP OWNED or a REASSIGN OWNED, which PostgreSQL has allowed. PostgreSQL
+    cannot apply that itself, because the store's databases are only entries of the catalog.
+    """
     # The roles follow OWNED BY, with commas or TO between them.
     roles = [database.roles.named(name(word), database.context) for word in lexemes[3::2]]
     if lexemes[0] == "reassign":

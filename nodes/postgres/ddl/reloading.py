@@ -1,9 +1,10 @@
 """Refuses DDL after which an object could not be created again from its script, or would then mean something else.
 
-PostgreSQL never needs that. It prints some expressions in a form that it does not read, or reads with other operators,
-and it allows changes that an existing trigger or call would not have allowed. No embedded database could load or drop
-such an object, and no backup of it could be restored. So each doubtful object gets a *trial*: within the dry run
-(changes.py), it is created once more from its script, and the copy must use the same operators.
+An object's *script* is its definition as PostgreSQL prints it. PostgreSQL itself keeps parsed trees, so it does not
+ensure that it can read this text again. It prints some expressions in a form that it refuses, or reads with other
+operators. It also allows changes after which an existing trigger or call could not be created. No embedded database
+could load or drop such an object, and no backup of it could be restored. So each doubtful object gets a *trial*: within
+the dry run (changes.py), it is created once more from its script, and the copy must use the same operators.
 """
 
 from __future__ import annotations
@@ -54,8 +55,8 @@ def refuse_unloadable(database: EmbeddedDatabase, dry_run: DryRun) -> None:
 
 @contextmanager
 def reading_printed_texts() -> Iterator[None]:
-    """Encloses the steps that read PostgreSQL's printed expressions before the trials, so that they give the same
-    refusal.
+    """Encloses a step that has PostgreSQL read its own printed expressions before the trials begin. It turns an error
+    of syntax or of names (class 42, except for a missing privilege) into the refusal that a trial would give.
     """
     try:
         yield
@@ -142,6 +143,7 @@ def _has_same_operators(database: EmbeddedDatabase, id: str, trial: _Trial) -> b
     ]
     script = "; ".join(statements)
     try:
+        # These are the results of the two SELECTs.
         original, copy = database.connection.run(f"{_EMPTY_WRITE}; SAVEPOINT trial; {script}")
     except BadRequest as error:
         if error.info.sqlstate != "42501":

@@ -2,9 +2,10 @@
 
     BEGIN ── fill the tables ── the client's own text ── compare the tables with what they held ── ROLLBACK
 
-So an evaluation has no effect, and the gateway may repeat it with more rows. It returns the changes as *steps*, which
-the gateway sends to the shards. It also returns *dependent reads* for the rows that the changes may concern although
-they were not gathered, such as those with which ON CONFLICT collides, and the children of a deleted row.
+The gateway has *gathered* these rows from the shards. An evaluation has no effect, so the gateway may repeat it with
+more rows. It returns the changes as *steps*, which the gateway sends to the shards. It also returns *dependent reads*
+for the rows that the changes may concern although they were not gathered, such as those with which ON CONFLICT
+collides, and the children of a deleted row. loader.py explains *hidden keys* and a table's *rules*.
 
 A result that is too large for one answer is *spooled*: its later pages go to temporary files.
 """
@@ -80,10 +81,14 @@ _UNTOUCHED = " WHERE xmax = '0'"  # finds the rows that nothing has locked or ch
 class GatherResult(msgspec.Struct, array_like=True):
     """Holds what an evaluation found.
 
-    `result` is an encoded Result. `steps` are encoded Parts that write the changes. They, or the `error`, are right
-    unless the `dependent_reads` find new rows. `checks` follow the writes. `seq_states` has the state of each
-    sequence, even after an error. With `is_stale`, the catalog has changed since the statement was planned. With
-    SKIP LOCKED, `locked` has the number of rows that PostgreSQL has locked in each table, and a read to lock them.
+    - `result` is an encoded Result for the client. The default is MessagePack's nil.
+    - `steps` are the encoded messages that write the changes on the shards. They, or the `error`, are final unless the
+      `dependent_reads` find new rows.
+    - `checks` are the checks of constraints that must follow the writes.
+    - `seq_states` has the state of each sequence, even after an error.
+    - With `is_stale`, the catalog has changed since the statement was planned, and nothing has run.
+    - With SKIP LOCKED, `locked` maps a table's position to the number of rows that PostgreSQL has locked, and a read
+      that locks them on the shards.
     """
 
     result: msgspec.Raw = msgspec.field(default_factory=lambda: msgspec.Raw(b"\xc0"))
@@ -95,12 +100,13 @@ class GatherResult(msgspec.Struct, array_like=True):
     error: ErrorInfo | None = None
     is_stale: bool = False
     locked: dict[int, tuple[int, ReadPlan]] = {}
-    is_converted: bool = False  # a pass has copied rows, and changed their values
+    is_converted: bool = False  # a schema change has copied rows, and changed their values (ddl/changes.py)
     spooled_pages: int = 0  # that follow the `result`, or that were written before the `error`
     change_files: list[str] = []  # each has a GatherResult with further `steps` and `checks`
     needed_tables: set[int] = set()  # the ids of tables for which there would be too many `dependent_reads`
     locked_files: list[str] = []  # each has ChosenRows, in place of `locked`
-    touched: dict[int, bytes] = {}  # the packed rows that it has changed or locked; all, for a table that is missing
+    # The packed rows that it has changed or locked, by table position. If a table is missing here, all its rows count.
+    touched: dict[int, bytes] = {}
     effects: list[Effect] = []
 
 
@@ -128,9 +134,9 @@ class EvaluateGathered(msgspec.Struct, array_like=True, tag="gathered"):
     catalog_ts: int = 0
     as_text: bool = False
     user: int = 0
-    scanned: list[int] = []  # how many of each table's `rows` the scans have found; the later ones are locked already
+    scanned: list[int] = []  # how many items of each table's `rows` are from its scans; the rest is locked already
     spool: SpoolCursor | None = None  # where the rest of a large result may go
-    marked_tables: list[int] = []  # asks for their `GatherResult.touched`
+    marked_tables: list[int] = []  # the positions of the tables for which `GatherResult.touched` is wanted
     layer: CatalogLayer = NO_LAYER
     earlier_effects: list[Effect] = []
     explain_format: ExplainFormat = ExplainFormat.TEXT
@@ -321,7 +327,7 @@ class Evaluation:
 
     def _touched(self, tables: list[int], filled: list[Result]) -> dict[int, bytes]:
         """Returns the packed rows that the statement has changed or locked, for each of these tables. `filled` has all
-        their rows from before it ran. A table is left out if its rows cannot be told for sure.
+        their rows from before it ran. A table is left out if some of these rows cannot be matched to the gathered ones.
         """
         by_table = {}
         for at, before, after in zip(tables, filled, self._select_all(tables, _UNTOUCHED), strict=True):
@@ -331,7 +337,8 @@ class Evaluation:
                 loader.restore_hidden_keys(table, marked, self._rows[at])
             keys = {rows.key_of(table, fetched.row) for fetched in marked}
             touched = [row for row in self._rows[at] if rows.key_of(table, row) in keys]
-            if len(touched) == len(keys):  # a key that PostgreSQL spells differently must not spare its row the lock
+            # If the counts differ, PostgreSQL spells some key differently, and that row would not get its lock.
+            if len(touched) == len(keys):
                 by_table[at] = rows.pack(touched)
         return by_table
 
@@ -350,6 +357,7 @@ class Evaluation:
             outcome.locked[scan.table] = len(keys), self._locking_read(scan, keys)
 
     def _locking_read(self, scan: Scan, keys: Tuples) -> ReadPlan:
+        """Returns the read that locks the rows with these keys on the shards, in the way that the scan asks for."""
         table = self._plan.tables[scan.table].table
         context = msgspec.structs.replace(
             self._work.context, writes=scan.writes, wait=scan.wait, row_mode=scan.row_mode
@@ -409,6 +417,9 @@ class Evaluation:
         return self._database.connection.run("; ".join(script), [data for _, data in fills])
 
     def _begin_sql(self) -> str:
+        """Returns the statements that begin the transaction, and create the indexes that a schema change is still
+        building.
+        """
         staged = self._database.staged_indexes_sql(stored.table for stored in self._written)
         return f"BEGIN; SET CONSTRAINTS ALL DEFERRED; {staged}"
 
@@ -428,7 +439,7 @@ class Evaluation:
         script = [loader.set_clock_sql(now_us, session, work.gathered.statement_us)]
         script += [effects.begin_sql(work.is_dry_run)]
         script += [self._random_sql(), self._bodies_sql(), self._time_input_sql()]
-        # The sizes in pg_class would count the loaded rows. Only the workers' ordinary databases have no name.
+        # The sizes in pg_class would reveal the loaded rows. `database` is "" for a worker's ordinary database.
         if not self._database.connection.database and self._may_read_catalogs():
             self._database.count_dead_entries(1 + len(plan.tables))
             script += ["CALL txstore_hide_sizes()"]
@@ -508,6 +519,7 @@ class Evaluation:
             except BaseException:
                 connection.close()
                 raise
+        # The first page of a spooled SELECT counts only its own rows. `GatherResult.row_count` gets the total.
         count = len(first_page) if has_more and not self._plan.written else connection.row_count
         outcome = self._encode(first_page, count, int(has_more))
         outcome.row_count += connection.row_count - count
@@ -580,6 +592,8 @@ class Evaluation:
             for stored in self._written
         )
         limit = MAX_CHANGED_ROWS + max(map(len, self._rows))
+        # If the tables are too large, this condition makes PostgreSQL send no rows at all, so that they never reach our
+        # memory.
         guard = f"WHERE (SELECT {sizes}) <= {MAX_CHANGED_BYTES}"
         queries = [
             f"{loader.select_all_sql(stored.table, stored.indexes)} {guard} LIMIT {limit}" for stored in self._written
@@ -646,7 +660,8 @@ def as_changes(stored: IndexedTable, removed: list[loader.FetchedRow], added: li
         )
         unchanged = set(deleted) & set(inserted)
         detail = indexes.detail_of(index)
-        # A new value with the same hash must still be checked for conflicts.
+        # An index that is not lossless may give different values the same entry. So an entry counts as changed if the
+        # values behind it have changed, because these must be checked for conflicts.
         if detail.is_unique and not detail.is_lossless:
             old_values, new_values = (
                 {
@@ -680,10 +695,11 @@ def _too_many_changes() -> TooLarge:
 
 def set_sequences_sql(sequences: list[TableDef], states: list[SequenceState]) -> str:
     """Returns the statements that give the sequences these states, and mark all sequences as unused."""
+    # DISCARD SEQUENCES at the end makes `read_sequences` see only the values that are drawn afterwards.
     script = []
     for sequence, state in zip(sequences, states, strict=True):
         definition = definition_of(sequence)
-        # Version 0.3.0 did not check new limits.
+        # A stored value may be out of range, because version 0.3.0 did not check it against new limits.
         clamped = min(max(state.last_value, definition.min_value), definition.max_value)
         script.append(f"SELECT setval({quote_literal(sequence.sql_name)}, {clamped}, {state.is_called})")
     return "; ".join([*script, "DISCARD SEQUENCES"])

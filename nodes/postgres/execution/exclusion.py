@@ -1,4 +1,8 @@
-"""Has PostgreSQL check a deferrable exclusion constraint. Every other one is checked by the statement's evaluation."""
+"""Has PostgreSQL check a deferrable exclusion constraint, on the rows that the gateway has read for it.
+
+Such a check may come long after the statement that wrote the rows. An exclusion constraint that is not deferrable is
+checked within that statement's evaluation (evaluation.py).
+"""
 
 from __future__ import annotations
 

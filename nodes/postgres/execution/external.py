@@ -1,7 +1,8 @@
 """Evaluates a statement whose rows or changes do not fit in memory (docs/architecture/8-sql.md).
 
 It works like evaluation.py, but batch by batch. The rows come from temporary files, and the changes go to such files.
-A cursor that was opened before the statement still shows the old rows, in the order in which they were loaded.
+A cursor that was opened before the statement still shows the old rows, in the order in which they were loaded. So each
+loaded row can be paired with its *ctid*, which is the place of a row's version in PostgreSQL's table.
 
 *Invariant*: an insertion comes after the deletion of its key, even if the two are in different batches.
 """
@@ -78,8 +79,8 @@ class ExternalEvaluation(Evaluation):
         self._insertions: list[str] = []  # the files with new keys, which follow all others
 
     def _batches(self, at: int) -> Iterator[list[Row]]:
-        """Yields the rows of one table: first those in memory, and then those of each file. The dependent rows come in
-        memory, and take the place of their copies in the files.
+        """Yields the rows of one table: first those in memory, and then those of each file. The rows from dependent
+        reads are in memory. If a file has such a row too, that copy is skipped.
         """
         yield from super()._batches(at)
         table = self._plan.tables[at].table
@@ -176,6 +177,7 @@ class ExternalEvaluation(Evaluation):
         name = stored.table.sql_name
         for batch in self._batches(self._plan.written[number]):
             old_ctids = [ctid for (ctid,) in connection.rows(f"FETCH {len(batch)} FROM {_SECRET}old_ctids{number}")]
+            # For each old ctid, this gives that of the row's newest version.
             new_ctids = connection.rows(f"CALL txstore_newest({quote_literal(name)}, '{' '.join(old_ctids)}')")[0][
                 0
             ].split()
@@ -202,6 +204,7 @@ class ExternalEvaluation(Evaluation):
                 yield self._compare_batch(stored, [], nothing, [ctid for ctid, _ in sizes[part]])
 
     def _select(self, stored: IndexedTable, ctids: list[str]) -> Result:
+        """Returns the rows at these ctids, with their keys in the table's indexes."""
         query = f"{loader.select_all_sql(stored.table, stored.indexes)} WHERE ctid = ANY({_array(ctids)})"
         return self._connection.run(query)[0]
 
@@ -254,7 +257,7 @@ def _split(delta: TableDelta) -> tuple[TableDelta, TableDelta]:
 
 
 def _slices(sizes: list[int]) -> Iterator[slice]:
-    """Cuts rows of these sizes into batches."""
+    """Cuts rows with these sizes in bytes into batches. A row that exceeds BATCH_BYTES gets a batch of its own."""
     start = total = 0
     for at, size in enumerate(sizes):
         if at > start and (at - start >= BATCH_ROWS or total + size > BATCH_BYTES):

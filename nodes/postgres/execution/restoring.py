@@ -1,8 +1,8 @@
 """Writes the rows of a backup with the values that they had (docs/architecture/18-backups.md).
 
-No rule judges them, and no code of users runs: the backup has their generated columns, and their keys in each index
-that calls a routine. PostgreSQL computes only the keys of other expressions, and what a backup of 0.4.0 lacks. Code
-that runs for the latter can use no table (client/sandbox.py).
+No CHECK or domain validates them again. Normally no code of users runs either, because the backup has their generated
+columns, and their keys in each index that calls a routine. PostgreSQL computes only the keys of other expressions, and
+what a backup of version 0.4.0 lacks. The latter may run users' code, which can use no table (client/sandbox.py).
 """
 
 from __future__ import annotations
@@ -28,9 +28,10 @@ from txstore.protocol.versions import SavedRows
 
 
 class RestoreRows(msgspec.Struct, array_like=True, tag="restore"):
-    """A task that returns the steps which write rows of a backup to their table and its indexes.
+    """A task that returns the steps which write rows of a backup to their table and its indexes (evaluation.py).
 
-    The parameter of the statement has the encoded `SavedRows`. `seed` makes hidden keys.
+    The statement's only parameter has the encoded `SavedRows`. If the table has hidden keys (loader.py), they begin
+    with `seed`.
     """
 
     result_type: ClassVar[Any] = GatherResult
@@ -93,7 +94,7 @@ def _positions(table: TableDef, columns: list[str]) -> dict[int, str]:
 def _is_computed(index: TableDef) -> bool:
     """Returns whether an index has a condition or an expression, which only PostgreSQL can compute."""
     detail = indexes.detail_of(index)
-    return bool(detail.condition) or any(key.column < 0 for key in detail.keys)
+    return bool(detail.condition) or any(key.column < 0 for key in detail.keys)  # an expression has no column
 
 
 def _with_plain_keys(rows: list[Row], index_defs: list[TableDef]) -> list[loader.FetchedRow]:

@@ -4,8 +4,8 @@ nodes/gateway/execution/table_cache.py decides what is copied, and reads the row
 one worker at a time change the database. A SELECT takes its snapshot under that lock, and then runs without it.
 
 *Invariant*: a copy with a row in `txstore_cached` equals its table at each timestamp from `changed_ts` to `ts`. That
-row changes in one transaction with the copy. So every task can be repeated, and the gateway need not be trusted about
-it.
+row changes in one transaction with the copy. So every task can be repeated, and each checks that row instead of relying
+on what the gateway remembers of the copy.
 """
 
 from __future__ import annotations
@@ -87,6 +87,7 @@ class LockedCache:
             script.append(loader.copy_in(table, [])[0])
             copies.append(loader.copy_in(table, added)[1])
         script.append(
+            # `changes` counts the changed rows, so that `CleanCache` knows when a VACUUM is due.
             f"INSERT INTO txstore_cached AS c VALUES ({quote_literal(table.sql_name)}, {', '.join(map(str, state))}, 0)"
             f" ON CONFLICT (id) DO UPDATE SET (changed_ts, ts, pages) = {state[2:]},"
             f" changes = c.changes + {max(len(deleted), len(added))}"
@@ -115,8 +116,9 @@ def _delete_by_key_sql(table: TableDef, deleted: list[Row]) -> str:
 
 
 def _delete_by_values_sql(table: TableDef, deleted: list[Row]) -> str:
-    """Returns the DELETE for rows of a table with hidden keys. The copy lacks these keys, so the statement scans it for
-    as many equal rows. It fails, by a division by zero, unless it finds them all.
+    """Returns the DELETE for rows of a table with hidden keys (loader.py). The copy lacks these keys, so the statement
+    matches whole rows: if `deleted` has two equal rows, it deletes any two with these values. It fails, by a division
+    by zero, unless it finds them all.
     """
     name = table.sql_name
     records = ", ".join([quote_literal(_record(table, row)) for row in deleted])
@@ -247,11 +249,14 @@ class ReadCache(msgspec.Struct, array_like=True, tag="read cache"):
         state = cache.state(table)
         # The changes are complete only up to where the first shard's page ends.
         until = min([next_ts - 1 if next_ts else self.ts for _, next_ts in feeds])
-        if state.ts < since or until <= since < self.ts:  # copying again is faster than reading a large transaction
+        # The copy is lost if it is older than the changes. It is also given up if a page ends within the very first
+        # commit, because copying again is faster than reading such a large transaction.
+        if state.ts < since or until <= since < self.ts:
             return CopyState()
         if state.ts >= until:
             return state
         changes = [change for page, _ in feeds for change in page if state.ts < change[0] <= until]
+        # A key may have changed several times. Its first `before` is deleted, and its last `after` is added.
         oldest = {tuple(key): before for _, key, before, _, _ in reversed(changes)}
         newest = {tuple(key): after for _, key, _, after, _ in changes}
         state = state._replace(changed_ts=max([state.changed_ts, *(change[0] for change in changes)]), ts=until)
@@ -272,11 +277,11 @@ class _CachedEvaluation(Evaluation):
         self._unlock = cache.unlock
 
     def _load(self, entries: list[TableDef]) -> None:
-        # Each copy advances by itself.
+        # Foreign keys are left out, because each copy advances by itself, and a change of one must not act on another.
         super()._load([entry for entry in entries if entry.kind != EntryKind.FOREIGN_KEY])
 
     def _time_input_sql(self) -> str:
-        return ""  # its transaction is read-only
+        return ""  # that statement would change the catalogs, and this transaction is read-only
 
     def _fill(self) -> list[Result]:
         """Takes a snapshot of the copies, and then releases the cache's lock. The empty SELECT fixes the snapshot."""

@@ -7,8 +7,9 @@ Start at `_analyse`. A query gets one of three kinds of plan (docs/architecture/
   plan tells which rows. It may also get a *bound plan*, by which the gateway evaluates it without PostgreSQL.
 - If it may run a function or a trigger of a user, its runs find its rows (routines/code.py).
 
-A tree consists of dictionaries (nodes/sql/tree.py). `node[""]` is the type of a node, and the other keys are
-PostgreSQL's own field names.
+The *typed tree* is the parse tree after PostgreSQL has resolved names and types. A tree consists of dictionaries
+(nodes/sql/tree.py). `node[""]` is the type of a node, and the other keys are PostgreSQL's own field names. `Plan` and
+`GatherPlan` (nodes/sql/plan.py) explain the fields that this module sets.
 
 This module also refuses statements that depend on where and how PostgreSQL stores rows, because the rows are there only
 briefly. It finds these in the typed tree, which includes views and defaults. setup/ takes care of the functions about
@@ -61,7 +62,8 @@ from txstore.protocol.versions import RESTORE_ROWS
 TREE_BYTES = 8 << 20
 TREE_GROWTH = 500
 
-# The plan shows every condition at a plain scan, because the embedded database's indexes are not those of the shards.
+# These kinds of plan nodes are switched off, so that the plan shows every condition at a plain scan. Its choice of
+# indexes would be useless, because the embedded database's indexes are not those of the shards.
 _SWITCHES = ("indexscan", "indexonlyscan", "bitmapscan", "tidscan", "mergejoin", "memoize", "incremental_sort")
 _PLAIN_PLAN = "".join(f"SET LOCAL enable_{name} = off; " for name in _SWITCHES)
 # This takes the statements that enter the context, further settings, and the kind of tree to print.
@@ -71,7 +73,7 @@ _AUXILIARY_FIELDS = ("funcid", "opno", "consttype", "paramtype", "resulttype", "
 _ANALYZED_WRITE = "EXPLAIN ANALYZE of a write, because EXPLAIN changes nothing: leave out ANALYZE"
 _CALLS = ("FUNCEXPR", "AGGREF", "WINDOWFUNC", "COERCEVIAIO", "RELABELTYPE")  # a cast may be written as a call
 _CODE_KINDS = {"DOSTMT": PlanKind.BLOCK, "CALLSTMT": PlanKind.CALL}
-# DO and CALL keep their texts in a form that tree.py cannot parse.
+# DO and CALL keep their texts in a form that tree.py cannot parse. `describe` cuts that part out with this pattern.
 _RAW_NODES = re.compile(
     r"\A(\(\{QUERY[^{]*\{(?:DO|CALL)STMT)\s.*?(?<!\\)[)}](\}\s:resultRelation\s|\s:funcexpr\s)", re.S
 )
@@ -112,13 +114,13 @@ def _analyse(database: EmbeddedDatabase, sql: str, style: ParameterStyle, in_pag
         return Plan(PlanKind.DDL, normalized(sql))
     if stmt.kind == TextKind.CONSTRAINTS:
         constraints = _constraints(database, stmt)
-        is_reusable = stmt.name_list == ("",)  # only names depend on the catalog
+        is_reusable = stmt.name_list == ("",)  # this means ALL, which unlike a name does not depend on the catalog
         return Plan(PlanKind.CONSTRAINTS, normalized(sql), constraints=constraints, is_reusable=is_reusable)
 
     # Get the typed tree. If it shows times that depend on PostgreSQL's clock, edit the text and get it again.
     stmt = with_calls(database.connection, stmt)
     with client_error_positions(stmt):
-        loaded = database.referenced(identifiers := text.identifiers_in(stmt.sql))
+        referenced = database.referenced(identifiers := text.identifiers_in(stmt.sql))
         database.load(database.named(identifiers))
         plan, query = _describe_intact(database, stmt.sql, identifiers)
     refuse_physical(database, query)
@@ -135,28 +137,28 @@ def _analyse(database: EmbeddedDatabase, sql: str, style: ParameterStyle, in_pag
 
     if plan.kind in (PlanKind.BLOCK, PlanKind.CALL) or _runs_code(database, query):
         return _plan_code(database, plan, stmt.sql, query)
-    permission_checks.check(database, plan, query, loaded, lambda: _generic_plan(database, stmt.sql, loaded))
+    permission_checks.check(database, plan, query, referenced, lambda: _generic_plan(database, stmt.sql, referenced))
     if plan.denial is not None:
         return plan
 
     # Try pushdown first. The statement is gathered if that fails, or if an index or pages may serve it better.
-    table = None if _row_types(plan, loaded) else _plan_pushdown(database, plan, query)
+    table = None if _row_types(plan, referenced) else _plan_pushdown(database, plan, query)
     if (in_pages and _may_be_too_large(plan)) or _shows_stored_offsets(plan) or _is_styled(database, plan):
         plan.pushdown = None
     if auxiliary := _auxiliary_entries(database, query):
-        plan.pushdown = None  # a shard would check only the table
+        plan.pushdown = None  # a shard would check only the table's version, and miss a change of these entries
     if (
         plan.pushdown is None
         or (in_pages and plan.kind == PlanKind.SELECT)
         or _may_use_index(database, plan, table, query)
     ):
-        _plan_gathered(database, plan, stmt.sql, loaded, in_pages)
+        _plan_gathered(database, plan, stmt.sql, referenced, in_pages)
         plan.entries += [(entry.name, entry.id, entry.version) for entry in auxiliary]
     if stmt.is_explained:
         if plan.changed and text.asks_to_analyze(sql):
             raise NotSupported(_ANALYZED_WRITE)
         plan.changed = []
-    elif plan.gathered is not None and plan.catalog < 0 and _shows_stored_texts(database, plan, loaded):
+    elif plan.gathered is not None and plan.catalog < 0 and _shows_stored_texts(database, plan, referenced):
         with suppress(Untranslatable):
             _bind_in_advance(database, plan, plan.gathered, table, query)
     plan.outline = outline(plan)
@@ -238,8 +240,9 @@ def _runs_code(database: EmbeddedDatabase, query: Node) -> bool:
 def _plan_code(database: EmbeddedDatabase, plan: Plan, sql: str, query: Node) -> Plan:
     """Completes the plan of a statement that may run the code of users.
 
-    Planning could already call a function, so even the statement's own scans come from its runs. Any new entry may
-    change what a body means, so the plan holds only for this version of the catalog.
+    PostgreSQL is not asked for a generic plan, because planning could already call a function. So even the statement's
+    own scans come from its runs (routines/code.py). Any new entry may change what a routine's body means, so the plan
+    holds only for this version of the catalog.
     """
     if plan.kind == PlanKind.CALL and database.entry_of(query["utilityStmt"]["funcexpr"]["funcid"]) is None:
         raise NotSupported("CALL of one of the store's own procedures")
@@ -353,7 +356,10 @@ def _is_styled(database: EmbeddedDatabase, plan: Plan) -> bool:
 
 
 def _shows_stored_texts(database: EmbeddedDatabase, plan: Plan, loaded: list[TableDef]) -> bool:
-    """Returns whether the result is the same with and without PostgreSQL. A user's type may contain times."""
+    """Returns whether the stored texts of the result's values are what PostgreSQL would show, so that the gateway may
+    evaluate the statement without it. In a session with its own zone, no user's type qualifies, because it may contain
+    times.
+    """
     if plan.times.zone and not all(is_built_in(column.type) for column in plan.columns):
         return False
     return not (_row_types(plan, loaded) or _shows_stored_offsets(plan) or _is_styled(database, plan))
@@ -416,7 +422,8 @@ def _plan_pushdown(database: EmbeddedDatabase, plan: Plan, query: Node) -> Table
     changes = plan.kind != PlanKind.SELECT or bool(query["rowMarks"])
     refuse_other_sessions([table] if table else [], database.context)
     if table is not None and table.is_materialized_view and (changes or table.detail == MaterializedViewDef(False)):
-        return None  # PostgreSQL refuses these only when it runs them
+        # This writes a materialized view, or reads one without data. PostgreSQL refuses that only when it runs it.
+        return None
     if table is None or not changes or table.id != CATALOG_TABLE:
         with suppress(Untranslatable):
             plan.pushdown = plan_pushdown(query, table, database.entries, database, len(plan.parameters))
@@ -531,10 +538,13 @@ def _plan_gathered(database: EmbeddedDatabase, plan: Plan, sql: str, loaded: lis
 def _bind_in_advance(
     database: EmbeddedDatabase, plan: Plan, gathered: GatherPlan, table: TableDef | None, query: Node
 ) -> None:
-    """Sets `gathered.bound_plan`, or else may raise Untranslatable. `table` is the first one of the query."""
+    """Sets `gathered.bound_plan` if the gateway can evaluate the statement without PostgreSQL. Otherwise it leaves that
+    None, or raises Untranslatable. `table` is the first one of the query.
+    """
     planner = BoundPlanner(query, gathered, database.entry_of, database)
     entries = database.entries
     refuse_other_sessions([stored.table for stored in gathered.tables], database.context)
+    # Only PostgreSQL gives the error for a materialized view without data.
     if any(stored.table.detail == MaterializedViewDef(False) for stored in gathered.tables):
         return
     if plan.kind == PlanKind.SELECT:
@@ -619,9 +629,11 @@ def refuse_physical(database: EmbeddedDatabase, query: Node) -> None:
         if node[""] == "CURRENTOFEXPR":
             raise NotSupported("WHERE CURRENT OF: name the row by its primary key")
         is_size = node[""] == "FUNCEXPR" and _SIZES.fullmatch(database.function(node["funcid"]))
-        if is_size and all(argument[""] != "VAR" for argument in tree.walk(node["args"])):  # listings show NULL
+        # Tools that list tables pass a column as the argument. That is allowed, and gives NULL (setup/10-base.sql).
+        if is_size and all(argument[""] != "VAR" for argument in tree.walk(node["args"])):
             raise NotSupported(f"the function {database.function(node['funcid'])}: the admin shows the store's sizes")
     columns = [node for node in nodes if _system_column(node)]
+    # This concerns only users' tables ("r") and materialized views ("m"), and not PostgreSQL's catalogs.
     if columns and any(node.get("relkind") in ("r", "m") and int(node["relid"]) >= FIRST_USER_ID for node in nodes):
         allowed = {id(column) for column in _allowed_uses(database, query, nodes)}
         for name in [_system_column(column) for column in columns if id(column) not in allowed]:
@@ -635,7 +647,7 @@ def refuse_physical_conversion(ddl: str) -> None:
     lexemes = [token.text.strip('"') for token in tokenize(ddl)]
     if lexemes[0] == "alter" and "using" in lexemes:
         for at in range(lexemes.index("using"), len(lexemes)):
-            if lexemes[at] in _SYSTEM_COLUMNS.values() and lexemes[at - 2 : at] != [")", "."]:  # that is a field
+            if lexemes[at] in _SYSTEM_COLUMNS.values() and lexemes[at - 2 : at] != [")", "."]:  # (x).ctid is a field
                 raise NotSupported(f"the system column {lexemes[at]} in USING: use a column of your own")
 
 

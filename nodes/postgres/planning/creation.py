@@ -2,6 +2,9 @@
 
 PostgreSQL creates or empties the table WITH NO DATA, and ordinary statements fill it in the same transaction. A
 temporary object is an ordinary one in its session's schema. Whatever is malformed is left for PostgreSQL to report.
+
+For example, `CREATE TEMP TABLE t AS SELECT 1` becomes `CREATE TABLE S.t AS SELECT 1 WITH NO DATA`, where S is the
+session's schema (`read_creation`, `placed`). It is followed by `INSERT INTO S.t SELECT 1` (`fill_of`).
 """
 
 from __future__ import annotations
@@ -41,7 +44,7 @@ _INTO = re.compile(rf"into (?:(?P<temp>{_TEMP})(?!from |\. )|unlogged (?!from |\
 _ON_COMMIT = {"drop": OnCommit.DROP, "delete rows": OnCommit.DELETE_ROWS, "preserve rows": OnCommit.PRESERVE_ROWS}
 # These functions take the name of a relation as a string.
 _TAKE_NAMES = ("to_regclass", "nextval", "currval", "setval", "pg_get_serial_sequence")
-_HIDDEN = "table being filled"
+_HIDDEN = "table being filled"  # begins the name that a new table has while its query runs; see `fill_of`
 
 
 class Creation(NamedTuple):
@@ -64,6 +67,9 @@ class Creation(NamedTuple):
 
     @property
     def needs_transaction(self) -> bool:
+        """Returns whether the gateway has more to do than to change the catalog: fill or empty the table, or act at the
+        commit.
+        """
         return self.fills or self.kind == "refresh" or self.on_commit in (OnCommit.DROP, OnCommit.DELETE_ROWS)
 
     @property
@@ -194,7 +200,7 @@ def placed(database: EmbeddedDatabase, creation: Creation) -> tuple[StatementTex
     """
     temp_schema = database.context.temp_schema
     edits = list(creation.edits)
-    schema = name(creation.name[-3].text) if len(creation.name) > 1 else ""
+    schema = name(creation.name[-3].text) if len(creation.name) > 1 else ""  # the tokens end with schema, dot, name
     if not temp_schema and (creation.is_temporary or schema == temporary.ALIAS):
         raise NotSupported("temporary objects outside a session of PostgreSQL's protocol, or in a DO block")
     if creation.is_temporary and schema not in ("", temp_schema):
@@ -221,8 +227,9 @@ def placed(database: EmbeddedDatabase, creation: Creation) -> tuple[StatementTex
 
 
 def context_of_block(database: EmbeddedDatabase, sql: str) -> StatementContext:
-    """Returns the context in which a DO block runs. If it may create something, the temporary schema moves to the end
-    of its path, because `placed` does not see the statements within a block.
+    """Returns the context in which a DO block runs. If the block may create something, the temporary schema moves to
+    the end of its search path. Otherwise PostgreSQL would put new objects there, because `placed` does not see the
+    statements within a block.
 
     Raises NotSupported if that would change what a name means.
     """

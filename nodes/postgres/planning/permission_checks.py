@@ -24,7 +24,7 @@ from txstore.protocol.roles import ADMIN
 _BARRIER = re.compile("security_barrier=(?!false|off)")
 # Each of these functions needs one of these privileges on its sequence.
 _SEQUENCE_PRIVILEGES = {"nextval": "USAGE, UPDATE", "setval": "UPDATE"}
-# The role pg_read_all_data may read these tables, which describe the embedded server.
+# These tables, by id, describe the embedded server. PostgreSQL would let pg_read_all_data read them, so we refuse them.
 _HIDDEN_TABLES = {"1260": "pg_authid", "2619": "pg_statistic", "3429": "pg_statistic_ext_data"}
 _WRITES = ("INSERT", "UPDATE", "DELETE")
 
@@ -55,6 +55,7 @@ def check(
     except BadRequest as error:
         if error.info.sqlstate != "42501":
             raise
+        # The error's detail tells the gateway that the denied statement was a write.
         if not plan.is_explained and any(_writes(database, node) for node in tree.walk(query)):
             error.info.detail = {**error.info.detail, DENIED_WRITE: True}
         plan.denial = error.info
@@ -99,6 +100,7 @@ def acting_roles(
 def refuse_unauthorized(database: EmbeddedDatabase, roles: set[int], delta: TableDelta) -> None:
     """Raises BadRequest unless one of the roles may make the change. It does not rely on the embedded PostgreSQL."""
     table = database.entries.by_name[delta.table.name]
+    # A materialized view that is being filled needs no privilege for that.
     if database.context.refilled == table.sql_name:
         return
     for changed_rows, privileges in ((delta.removed, ("UPDATE", "DELETE")), (delta.added, ("UPDATE", "INSERT"))):

@@ -68,13 +68,15 @@ class _Candidate(NamedTuple):
 def make_template(database: EmbeddedDatabase, key: PlanKey, own: Plan) -> Plan | None:
     """Returns the template for the statement with this `key` and the plan `own`, or None if it can have none.
 
-    Raises StoreError if PostgreSQL refuses the text with parameters.
+    `key` has the text, the style of its parameters, whether it runs in pages, its time settings and its context. Raises
+    StoreError if PostgreSQL refuses the text with parameters.
     """
     fires_triggers = (
         own.kind in (PlanKind.INSERT, PlanKind.UPDATE, PlanKind.DELETE)
         and own.gathered is not None
         and own.gathered.runs_code
     )
+    # A plan with a `catalog` holds only for that version of the whole catalog.
     if own.is_explained or not own.is_reusable or (own.catalog >= 0 and not fires_triggers) or not own.entries:
         return None
     split, query = _read(database, key)
@@ -216,6 +218,7 @@ class _CandidateFinder:
             return None  # `_translated` does not know the zone
         if type.startswith(INTERVAL) and (self._times.interval_style or node["consttypmod"] != "-1"):
             return None  # both change how PostgreSQL reads the literal
+        # As in `price = 7`, where PostgreSQL casts the integer to the column's NUMERIC.
         is_widened = self._split.kinds[at] != STRING and parent.get("funcformat") == CoercionForm.COERCE_IMPLICIT_CAST
         if is_widened and len(parent["args"]) == 1 and _TYPES.get(int(parent["funcresulttype"])) in (NUMERIC, DOUBLE):
             # The parameter replaces the cast too, because only a bare parameter can name a key.
@@ -259,7 +262,10 @@ class _CandidateFinder:
         return right.get("elements") or []
 
     def _is_free(self, node: Node, query: Node, indexed: dict[str, str]) -> bool:
-        """Returns whether the expression depends on rows or the time, but on no column that `indexed` mentions."""
+        """Returns whether the expression depends on rows or the time, but on no column that `indexed` mentions.
+        `indexed` has SQL from the definitions of each table's indexes. PostgreSQL uses such an index only if it sees
+        the same literal.
+        """
         inputs = [part for part in tree.walk(node) if part[""] in ("VAR", "AGGREF") or self._is_clock(part)]
         return bool(inputs) and not any(self._is_in(part, query, indexed) for part in inputs if part[""] == "VAR")
 

@@ -8,6 +8,10 @@ A run *counts* if they find no new row, because it would have been the same on t
 For example, a function that looks up an order and then its customer takes three runs. The first one finds no order, but
 reports that scan. The second one has the order, and reports the scan for the customer. The third one counts.
 
+A run may report *details*: each row that it writes, and the values of each execution of a nested statement. They narrow
+the reads, but are costly for a *bulk* run, which has very many. A run may also start a sequence at an *arbitrary*
+value, only to learn how many real values the gateway must take.
+
 `_Run` makes one run, and `_Dependencies` evaluates its reports.
 """
 
@@ -60,7 +64,7 @@ from txstore.protocol.effects import EffectKind
 from txstore.protocol.limits import MAX_ROW_BYTES
 
 MAX_EVENT_BYTES = 2 * MAX_ROW_BYTES  # of one statement
-MAX_CACHED_CHARACTERS = 100_000  # a longer plan is parsed anew each time
+MAX_CACHED_CHARACTERS = 100_000  # a longer plan is parsed anew each time; see `_parsed`
 # These kinds of plan nodes are switched off, so that the plans show their conditions at plain scans.
 _SWITCHES = ("indexonlyscan", "bitmapscan", "mergejoin", "memoize", "incremental_sort")
 # This finds a call whose sequence or setting is not a plain constant, or that changes the search path.
@@ -78,7 +82,7 @@ class Footprint(msgspec.Struct, array_like=True, frozen=True):
     written: list[str]
     sequences: list[str]
     exact_keys: set[str]  # see `Discovery`
-    draws: dict[int, int] = {}  # the values for each own row, by the id of the sequence, if its code has read no rows
+    draws: dict[int, int] = {}  # by sequence id, the values drawn per row of the statement; empty if code reads rows
     is_steady: bool = False  # the execution before had the same `draws`
 
 
@@ -94,17 +98,19 @@ class Discovery(msgspec.Struct, array_like=True):
     exact_keys: set[str] = set()  # the foreign keys that PostgreSQL checks after each nested statement
     peeked: dict[int, tuple[Scan, PackedRows]] = {}  # the rows of each table that SKIP LOCKED may choose
     probed: set[str] = set()  # see nested_privileges.py
-    peeks_all: bool = False
-    reads_whole_tables: bool = False
+    peeks_all: bool = False  # SKIP LOCKED gets all free rows to choose from, and not only enough for its LIMIT
+    reads_whole_tables: bool = False  # too many runs have found new rows, so scans ignore their conditions
     is_replayed: bool = False  # the last run has changed the schema
-    has_run_ddl: bool = False  # any run has changed it; DDL must not meet the CHECKs that report rows
+    has_run_ddl: bool = False  # any run has changed it, so `_begin_sql` adds no CHECKs, which DDL would notice
     footprint: Footprint | None = None  # for the first run
     drawn: set[int] = set()  # the ids of the sequences whose values are no longer arbitrary
     is_bulk: bool = False  # a run has written many rows, or run many statements
     needs_details: bool = False  # without the report of each row and each execution, more rows would be read
     has_overflowed: bool = False  # these reports were too many
     table_locks: dict[str, bool] = {}  # whether each `TableLockRequest.key` was granted
-    lock_errors: dict[int, str] | None = None  # by `Scan.planning`; None until a handler may have to catch one
+    # The messages of failed row locks, which the run raises in the nested statement with that `Scan.planning`. It is
+    # None until the code may have to catch such an error.
+    lock_errors: dict[int, str] | None = None
 
     @property
     def omits_details(self) -> bool:
@@ -115,12 +121,14 @@ class Discovery(msgspec.Struct, array_like=True):
 class CodeResult(msgspec.Struct, array_like=True):
     """Holds the outcome of one run, and what the next one needs.
 
-    `result` is that of the evaluation. `plan` and `entries` are extended by what the run has used. The run counts
-    if it `is_complete`, and if neither the scans of `plan` nor its dependent reads find new rows.
+    `result` is that of the evaluation. `plan` and `entries` are extended by what the run has used. The run
+    `is_complete` if it has found out nothing that it should have known from its start (`_assumptions`). It counts if it
+    is complete, and if neither the scans of `plan` nor its dependent reads find new rows.
 
     `chosen` has the reads that lock the rows which SKIP LOCKED has chosen. The statement `writes` if the run has tried
-    to. If it `writes_at_once`, no missing row has caused that. `events` are the triggers that it has deferred, and
-    `replay` has its statements if it has changed the schema (replay.py).
+    to. It `writes_at_once` if already its first use of a table writes, so that no missing row can have caused that.
+    `events` are the triggers that it has deferred, and `replay` has its statements if it has changed the schema
+    (replay.py).
     """
 
     result: GatherResult
@@ -259,7 +267,8 @@ class _Run(Evaluation):
         if may_run_ddl and not self._discovery.events and not self._work.is_dry_run:
             database.is_changing = True
             self._recorder = ReplayRecorder(database, self._discovery.is_replayed, self._is_large or any(self._rows))
-        # Without indexes, plans tell their rows more exactly. But a query of information_schema can take seconds.
+        # Without index scans, plans show more exactly which rows they need. But they are too slow for many rows, and
+        # for queries of information_schema, which can then take seconds.
         self._uses_indexes = self._is_large or (may_run_ddl and database.reads_catalogs(words | in_text, []))
         self._uses_indexes |= self._discovery.is_bulk and self._discovery.needs_details
         may_use_any = may_run_ddl or database.reads_catalogs(words, reached)
@@ -267,6 +276,7 @@ class _Run(Evaluation):
             map(_COMPUTES_NAME.search, [self._plan.sql, *[routine.script for routine in self._code]])
         )
         self._may_use_any_entry = may_use_any
+        # For a statement that names pg_catalog, `referenced` returns all entries.
         database.load([*entries, *reached, *(database.referenced({"pg_catalog"}) if may_use_any else ())])
         database.refuse_broken(entry for entry in reached if entry.kind not in (EntryKind.INDEX, EntryKind.TRIGGER))
         self._refuse_broken_parts()
@@ -306,6 +316,7 @@ class _Run(Evaluation):
             report = f"txstore_version({at}, ROW({', '.join(_reported_items(self._plan, at))}))"
             check = f"CASE txstore_real_current_setting('debug_print_plan') WHEN 'on' THEN {report} END"
             table = self._plan.tables[at].table
+            # PostgreSQL runs CHECKs in the order of their names, so "~" comes after the usual ones.
             statement = f'ALTER TABLE {table.sql_name} ADD CONSTRAINT "~" CHECK ({check}) NOT VALID'
             script.append(loader.as_table(table, statement))
         return "; ".join(script)
@@ -419,7 +430,7 @@ class _Run(Evaluation):
         connection = self._database.connection
         try:
             connection.run(f"{ending}; DISCARD PLANS")
-        except StoreError:  # the sandbox relies on it
+        except StoreError:  # a plan that stays cached could later run without being reported
             connection.close()
             raise
         self._locked_ids = self._aside("CALL txstore_used_sequences(NULL)")[0][0].split()
@@ -436,8 +447,8 @@ class _Run(Evaluation):
                 self._discovery.peeked[at] = scan, [rows.pack(list(candidates.values()))]
 
     def _cannot_count(self) -> bool:
-        """Returns whether another run must follow anyway, because this one has used an unknown sequence, or has large
-        changes with arbitrary values.
+        """Returns whether another run must follow anyway, so that comparing the tables would be wasted. That is so if
+        this run has used a sequence that its plan lacks. It is also so if a large run has drawn arbitrary values.
         """
         plan = self._plan
         drawn = self._discovery.drawn
@@ -513,9 +524,11 @@ class _ExternalRun(_Run, ExternalEvaluation):
 
 
 class _Dependencies:
-    """Completes the `outcome` of a run, which may have called the routines `code`.
+    """Completes the `outcome` of a run from its reports. `code` has the routines that the run may have called.
 
-    A refusal becomes the error of the run, and so counts only if the run had all its rows up to that point."""
+    If the run has done something forbidden, that refusal becomes its error, instead of being raised. So the gateway
+    reports it only if the run had all its rows: with more rows, the code might have taken another branch.
+    """
 
     def __init__(
         self,
@@ -622,7 +635,10 @@ class _Dependencies:
         return bool(self._discovery.exact_keys) or not whole.issuperset(self._conflicting_tables())
 
     def _conflicting_tables(self) -> list[int]:
-        """Returns the written tables for which it is not enough that the engine refuses duplicates at the end."""
+        """Returns the positions of the written tables whose conflicting rows a run must see. For a table that only gets
+        plain INSERTs, and without a handler that may catch a violation, it suffices that the shards refuse duplicates
+        at the end.
+        """
         resolves = self._catches or self._planner.has_upserts
         return [
             at for at, operations in self._planner.operations.items() if resolves or operations != {CmdType.CMD_INSERT}
@@ -794,7 +810,9 @@ def _encoded(plan: str) -> bytes:
 
 
 def _assumptions(plan: GatherPlan, discovery: Discovery) -> tuple[object, ...]:
-    """Returns what a run must know before it begins."""
+    """Returns what a run must know before it begins, such as the written tables and the sequences. If the run itself
+    changes any of this, it must be repeated.
+    """
     stores_setval = plan.sets_sequences and not discovery.is_replayed
     return plan.written, plan.sequences, stores_setval, discovery.exact_keys, discovery.probed, discovery.is_replayed
 

@@ -14,7 +14,8 @@ import msgspec
 from nodes.sql.schema import Lock, LockMode, TableDef
 
 ACCESS_SHARE = "access share"
-# Each of PostgreSQL's modes gets the weakest one of the shards that excludes at least as much.
+# Each of PostgreSQL's modes maps to the weakest lock mode of the shards that excludes at least as much. S is shared, X
+# is exclusive, and I is the intention to take such locks on single rows.
 _SHARD_MODES = {
     ACCESS_SHARE: LockMode.IS,
     "row share": LockMode.IS,

@@ -20,8 +20,8 @@ from nodes.sql.tree import CmdType, Node
 class NestedPrivileges:
     """Checks the privileges for the statements that code has planned in one run.
 
-    `statements` are the trees of the first plans of the `recorder`, in its order. Methods name a statement by its
-    position there.
+    `statements` are the parsed `recorder.plans`, in the same order, although the last ones may be missing. Methods name
+    a statement by its position there. The *caller* is the role of the client's own statement.
     """
 
     def __init__(self, database: EmbeddedDatabase, recorder: Recorder, statements: list[Node]) -> None:
@@ -53,6 +53,7 @@ class NestedPrivileges:
         """Takes pairs of a statement and the id of a role. Maps each statement whose role lacks a privilege to the name
         of the relation.
         """
+        # `checkAsUser` is 0 unless the relation is used as another role, such as the owner of a view.
         wanted = [
             (at, role if info["checkAsUser"] == "0" else info["checkAsUser"], info["relid"], info["requiredPerms"])
             for at, role in runs

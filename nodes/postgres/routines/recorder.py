@@ -7,7 +7,8 @@ loop has one shape and many *executions*. A *version* is a row that the statemen
 *Invariant*: every plan that uses a table is reported before it runs, even if it fails. A plan with parameters is made
 anew for their values, or else holds for all values. No cached plan outlives the statement.
 
-Code can forge the other reports. That only makes the store read more rows.
+Code can forge the report of a version, but that only makes the store read more rows. The reports of probes
+(nested_privileges.py), table locks and events count only if their stack shows that our own function has sent them.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ from nodes.postgres.client.sandbox import PLANNED, Sandbox, is_raised_by, relati
 from nodes.postgres.routines.locking import TableLockRequest
 from txstore.errors import truncate_message
 
-MAX_EXACT_BYTES = 16 << 20  # of plans; later ones only tell their tables
+MAX_EXACT_BYTES = 16 << 20  # of plans; beyond this their constants are dropped, so that whole tables are read
 EXECUTION_BYTES = 700  # each execution counts as this much, so about 20,000 are examined
 MAX_BYTES = 64 << 20  # of all reports; beyond this, the code is refused
 MAX_VERSIONS = 20_000
@@ -28,7 +29,8 @@ MAX_VERSION_BYTES = 16 << 20
 BULK_REPORTS = 1_000  # of rows or of plans; so many cost more than the rest of a run
 MAX_NOTICE_BYTES = 256 << 10
 
-# PostgreSQL reads the literal 'now' by its own clock, which differs in each run.
+# PostgreSQL reads the literal 'now' by its own clock, which differs in each run. This query returns these times, so
+# that `Recorder.refuse_times` can recognize them.
 OWN_TIMES_SQL = "SELECT " + ", ".join(
     [f"pg_catalog.encode(pg_catalog.{type}_send('now'), 'hex')" for type in ("timestamptz", "timestamp", "time")]
 )
@@ -62,7 +64,7 @@ def has_scan(plan: str) -> bool:
 class Recorder(Sandbox):
     """A sandbox that lets code use tables, and records which rows it reads and writes.
 
-    - `plans` maps each shape to the constants of its executions, or to None if it needs whole tables.
+    - `plans` maps each shape to the constants of its executions, or to None if it scans no table or needs whole ones.
     - `versions` has the table's position and the text of each written row, or is None if they were too many.
     - `functions` has the ids of the functions that were called.
     - `physical` has the queries with system columns or TABLESAMPLE.
@@ -70,11 +72,13 @@ class Recorder(Sandbox):
     """
 
     def __init__(self) -> None:
-        self.plans: dict[str, dict[tuple[str, ...], int] | None] = {}  # each with its `Scan.planning`
+        # The constants of each execution map to the number that a probe has given its plan (`Scan.planning`), or to 0.
+        self.plans: dict[str, dict[tuple[str, ...], int] | None] = {}
         self.is_last_plan_new = False
         self.planners: dict[str, set[str]] = {}  # the ids of the roles that have made each plan, or "" without a probe
         self.inserted: set[str] = set()  # the ids of the probed tables on which an INSERT has begun
-        # The role and the number that a probe has reported, by the length of the stack: the planner may call code.
+        # The role and the number that a probe has reported for the plan that will follow. The key is the length of the
+        # stack, because planning may call a function, whose own plans are then reported first.
         self._planning: dict[int, tuple[str, int]] = {}
         self.table_lock: TableLockRequest | None = None  # the first one whose outcome is unknown
         self.functions: set[str] = set()

@@ -6,10 +6,12 @@ had an effect, as statements of its own. Marks are numbered by a counter that an
 statements a handler has undone.
 
 Recorded statements nest, because they call functions. One that contains DDL is replaced by its parts. Any other one
-is replayed as a whole, if it had an effect.
+is replayed as a whole, if it had an effect. For example, if `PERFORM f()` runs a CREATE TABLE and an INSERT, these two
+are replayed. If `f` only inserts, `SELECT f()` is replayed.
 
 *Invariant*: each effect belongs to exactly one replayed statement, or else the code is refused. Code can record any
-text, but only under its own role. A replay has a single role, so nobody can change what a definer's statements find.
+text, but only under its own role. A replay has a single role, so no other role's statement can change what those of a
+*definer*, which is a SECURITY DEFINER function, find.
 """
 
 from __future__ import annotations
@@ -79,8 +81,8 @@ class _Record(msgspec.Struct, eq=False):
     functions: set[str] = set()
     written: set[str] = set()  # the ids of all relations in its writes
     named: set[str] = set()  # the ids of the relations in its constants, such as sequences
-    scanned: dict[str, int] = {}  # when it last read each relation
-    time: int = 0  # times count the statements that were recorded before
+    scanned: dict[str, int] = {}  # by relation id, the time at which it last read that
+    time: int = 0  # when it began; a time is the number of statements that were recorded until then
 
     def is_in(self, stack: str) -> bool:
         """Returns whether a report with this stack comes from within the statement."""
@@ -117,8 +119,8 @@ class ReplayRecorder(Recorder):
     def begin(self, allows_ddl: bool) -> None:
         """Starts the recording. Call it with the statement's settings in force.
 
-        A statement that runs as a read passes False for `allows_ddl`. It may as well fail at its first DDL, because it
-        then comes again as a write.
+        A statement that runs as a read passes False for `allows_ddl`. Its run may then stop at its first DDL, because
+        the gateway must start it again as a write anyway.
         """
         call = f"CALL pg_catalog.txstore_begin_recording({allows_ddl}, {self._is_replayed})"
         script = f"SET LOCAL ROLE NONE; {call}; {set_role_sql(self._database)}; SELECT pg_catalog.txstore_styles()"
@@ -175,6 +177,7 @@ class ReplayRecorder(Recorder):
 
     def _on_plan(self, tree: str, stack: str) -> None:
         record = self._innermost(stack)
+        # This is the query with which PostgreSQL validates a new foreign key.
         if not self._has_rows and ") WHERE pk." in stack and words_of(record.sql).startswith("alter "):
             return  # the replay validates the new foreign key
         super()._on_plan(tree, stack)
@@ -218,7 +221,7 @@ class ReplayRecorder(Recorder):
         connection = self._database.connection
         ids = ",".join(self.functions)
         query = f"SELECT oid, proname FROM pg_catalog.pg_proc WHERE oid OPERATOR(pg_catalog.=) ANY('{{{ids}}}')"
-        names = dict(connection.rows(query))  # under the client's search path
+        names = dict(connection.rows(query))
         not_undone = {self._top, *self._marks[: int(connection.rows("SHOW txstore.recorded")[0][0])]}
         # Add up what each statement has done, together with those within it. `calls` has the names of their functions.
         calls: dict[_Record, set[str]] = {}
@@ -233,7 +236,7 @@ class ReplayRecorder(Recorder):
         chosen = [record for record in effectful if record in not_undone]
         if (
             len({record.role for record in effectful if record is not self._top}) > 1
-        ):  # code can make its own look undone
+        ):  # the undone ones count too, because code can make its own statements look undone
             raise _refusal("changes under several roles", "call a SECURITY DEFINER function by itself")
         for record in chosen:
             self._check(record, calls[record])

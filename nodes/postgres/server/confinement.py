@@ -46,7 +46,7 @@ class _Access(IntFlag):
 
     OF_FILES = EXECUTE | WRITE_FILE | READ_FILE | TRUNCATE  # the others apply only to directories
     RUN = EXECUTE | READ_FILE | READ_DIR
-    # No symbolic links: the node's workers open files in the same directory, and would follow them.
+    # It may not make symbolic links, because the node's workers open files in its directory, and would follow them.
     OWN = READ_FILE | READ_DIR | WRITE_FILE | TRUNCATE | REMOVE_DIR | REMOVE_FILE | MAKE_DIR | MAKE_REG | MAKE_SOCK
 
 
@@ -60,7 +60,7 @@ class _Landlock(IntEnum):
 
 _ASK_FOR_VERSION = 1
 _RULE_PATH_BENEATH = 1
-_ACCESS_BITS = {1: 13, 2: 14, 3: 15}  # how many kinds of access each version of Landlock knows
+_ACCESS_BITS = {1: 13, 2: 14, 3: 15}  # the kinds of access that we handle, by Landlock's version; later ones as 3
 _SCOPE_SIGNAL = 1 << 1
 _FIRST_VERSION_WITH_SCOPES = 6
 

@@ -107,7 +107,8 @@ def _link_from_venv(prefix: Path) -> None:
     link = _venv_prefix()
     if link is None or link.resolve() == prefix or not os.access(link.parent, os.W_OK):
         return
-    if conda.is_foreign(link) or BUILD.is_installed(link):  # its owner may use a build that root cannot
+    # A build that is installed there stays. The environment's owner may use it, even if `nobody` cannot reach it.
+    if conda.is_foreign(link) or BUILD.is_installed(link):
         return
     shutil.rmtree(link, ignore_errors=True)
     link.unlink(missing_ok=True)

@@ -104,7 +104,9 @@ class PostgresServer:
 
     @contextmanager
     def _locked_directory(self) -> Iterator[None]:
-        """Locks the directory, so that other nodes and systemd leave it alone. Someone may have deleted it before."""
+        """Locks `socket_dir`, so that `_delete_abandoned` of other nodes and systemd's cleaning of temporary files
+        leave it alone. It creates the directory again if someone has deleted it.
+        """
         _shared_directory()
         self.socket_dir.mkdir(0o700, exist_ok=True)
         if self._user is not None:
@@ -144,7 +146,9 @@ class PostgresServer:
 
     @contextmanager
     def _running(self, arguments: list[str], stderr: int | None) -> Iterator[tuple[subprocess.Popen[str], int]]:
-        """Yields the server's process, and a descriptor that becomes readable when that ends."""
+        """Yields the server's process, and a descriptor that becomes readable when that ends. Leaving the block stops
+        the server at once.
+        """
         with self._start("postgres", *arguments, stderr=stderr) as process, ExitStack() as cleanup:
             cleanup.callback(process.send_signal, signal.SIGQUIT)  # leaving the block waits for the process
             ended = pidfd_open(process.pid)
@@ -225,7 +229,9 @@ class PostgresServer:
 
 
 def _setup_script() -> str:
-    """Returns the files of SETUP in the order of their names, without empty lines, which would end the script."""
+    """Returns the files of SETUP in the order of their names. It removes empty lines, because in the single-user mode
+    (`-j`) a semicolon before an empty line ends the command, even within a function's body.
+    """
     return "\n".join(line for file in sorted(SETUP.glob("*.sql")) for line in file.read_text().splitlines() if line)
 
 

@@ -2,8 +2,9 @@
 
 The *context* (`StatementContext`) has the client's role, search path and thresholds for pg_trgm.
 
-*Invariant*: only a client's own text runs between `enter_sql` and `leave_sql`. Rows and definitions are loaded and read
-back under the server's defaults, so nothing that is stored depends on a session.
+A client's text runs between `enter_sql` and `leave_sql`. Rows and definitions are loaded and read back outside of
+these, under the server's defaults, so their stored texts do not depend on a session. The exception is a schema change
+whose new defaults and CHECKs need the client's settings while the rows are loaded (ddl/changes.py).
 """
 
 from __future__ import annotations
@@ -42,6 +43,7 @@ def _refill_sql(database: EmbeddedDatabase) -> str:
 
 
 def set_role_sql(database: EmbeddedDatabase) -> str:
+    """Returns the statement that switches the transaction to the client's role."""
     return f"CALL pg_catalog.txstore_set_role({database.context.role_id}, {database.context.session_role_id})"
 
 

@@ -25,11 +25,11 @@ from txstore.errors import NotSupported, TooLarge
 from txstore.protocol import effects, notifications
 from txstore.protocol.effects import Effect, EffectKind
 
-MAX_LOCK_CALLS = 10_000  # in the detail of an error
+MAX_LOCK_CALLS = 10_000  # a failed statement passes on at most this many calls on advisory locks
 # These functions have effects.
 FUNCTIONS = re.compile(r"pg_notify|set_config|pg_trgm[.]set_limit|pg_(try_)?advisory_\w+")
 
-# A plan depends on these settings.
+# These settings shape a statement's plan, and how its values are printed.
 _SHAPE_PLANS = ("timezone", "datestyle", "intervalstyle", "search_path")
 # These are the settings that a statement may change in its session.
 _SETTINGS = re.compile(

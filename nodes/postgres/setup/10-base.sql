@@ -1,6 +1,6 @@
 -- Prepares the database from which each worker's database is copied (server/process.py).
 -- Our own objects are in pg_catalog, so that tools do not show them. Those that change something are procedures:
--- a user's statement can call any function, but no procedure of ours (sandbox.py).
+-- a user's statement can call any function, but no procedure of ours (client/sandbox.py).
 
 CREATE ROLE txstore LOGIN IN ROLE pg_maintain;
 
@@ -13,7 +13,8 @@ DECLARE name text := (SELECT proname FROM pg_proc WHERE oid = target); BEGIN
         name, pg_get_function_arguments(target), pg_get_function_result(target), 'BEGIN ' || body || '; END');
 END $$;
 
--- Sizes and row counts are unknown. Tools ask for them when they list tables, and analysis.py refuses other uses.
+-- Sizes and row counts are unknown. Tools ask for them when they list tables, and planning/analysis.py refuses other
+-- uses.
 DO $$ DECLARE each regprocedure; BEGIN
     FOR each IN SELECT oid FROM pg_proc
         WHERE proname ~ '^pg_(((total_)?relation|table|indexes|database|tablespace)_size|stat_get_live_tuples)$'
@@ -33,7 +34,7 @@ CREATE PROCEDURE pg_catalog.txstore_hide_sizes() SECURITY DEFINER LANGUAGE plpgs
 END $$;
 
 -- These functions could run hidden statements, change the session, affect other sessions, or keep state in the server.
--- The second group would describe this server instead of the store. connection.py reports both as not supported.
+-- The second group would describe this server instead of the store. client/connection.py reports both as not supported.
 DO $$ DECLARE each regprocedure; BEGIN
     FOR each IN SELECT oid FROM pg_proc WHERE proname ~ ('^(set_config|currval|lastval|lo_.*|loread|lowrite|ts_stat'
         '|ts_rewrite|(query|table|cursor|schema|database)_to_xml.*|pg_(try_)?advisory_.*|pg_notify|pg_export_snapshot'
@@ -59,7 +60,7 @@ CREATE FUNCTION pg_catalog.txstore_shares_setting(name text) RETURNS bool IMMUTA
 CREATE FUNCTION pg_catalog.txstore_is_custom(name text) RETURNS bool IMMUTABLE LANGUAGE sql
     RETURN name ~* '^(?!(txstore|plpgsql|auto_explain)\.)[a-z_][a-z0-9_$]*(\.[a-z_][a-z0-9_$]*)+$';
 
--- Lists the store's databases, each with its columns of pg_database and a few more (databases.py).
+-- Lists the store's databases, each with its columns of pg_database and a few more (catalog/databases.py).
 CREATE TABLE pg_catalog.txstore_databases (facts jsonb, number int8);
 ALTER TABLE pg_catalog.txstore_databases OWNER TO txstore;
 GRANT SELECT ON pg_catalog.txstore_databases TO PUBLIC;
@@ -68,7 +69,7 @@ GRANT SELECT ON pg_catalog.txstore_databases TO PUBLIC;
 CREATE FUNCTION pg_catalog.txstore_session() RETURNS json STABLE LANGUAGE sql
     RETURN nullif(current_setting('txstore.session', true), '')::json;
 
--- Refuses something that PostgreSQL has. A handler may catch the error, but sandbox.py still gets the report.
+-- Refuses something that PostgreSQL has. A handler may catch the error, but client/sandbox.py still gets the report.
 CREATE FUNCTION pg_catalog.txstore_refuse(feature text) RETURNS void STABLE LANGUAGE plpgsql AS $$ BEGIN
     RAISE LOG SQLSTATE 'TX005' USING MESSAGE = feature;
     RAISE feature_not_supported USING MESSAGE = feature;
@@ -286,7 +287,7 @@ CREATE PROCEDURE pg_catalog.txstore_replace_time_input() SECURITY DEFINER LANGUA
 CREATE TABLE pg_catalog.txstore_loaded (name text PRIMARY KEY, entry jsonb NOT NULL);
 ALTER TABLE pg_catalog.txstore_loaded OWNER TO txstore;
 
--- Lists the cached tables (table_cache.py). `changes` counts rows since the last VACUUM.
+-- Lists the cached tables (execution/table_cache.py). `changes` counts rows since the last VACUUM.
 CREATE TABLE pg_catalog.txstore_cached (
     relation regclass, id int8 PRIMARY KEY, version int8, changed_ts int8, ts int8, pages int8, changes int8);
 ALTER TABLE pg_catalog.txstore_cached OWNER TO txstore;

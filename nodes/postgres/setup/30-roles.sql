@@ -175,7 +175,7 @@ END $$;
 CREATE FUNCTION pg_catalog.txstore_extension_id(name text) RETURNS oid STABLE LANGUAGE sql
     RETURN (SELECT oid FROM pg_extension WHERE extname = (parse_ident(name))[1]);
 
--- Until the rollback, no revoked privilege keeps the login from creating an object (reloading.py).
+-- Until the rollback, no revoked privilege keeps the login from creating an object (ddl/reloading.py).
 CREATE PROCEDURE pg_catalog.txstore_reset_privileges() SECURITY DEFINER LANGUAGE plpgsql
     SET search_path = pg_catalog, pg_temp AS $$ BEGIN
     UPDATE pg_class SET relacl = NULL WHERE oid >= 16384 AND relacl IS NOT NULL;

@@ -86,7 +86,7 @@ CREATE PROCEDURE pg_catalog.txstore_unmute() SECURITY DEFINER LANGUAGE plpgsql
     UPDATE pg_class SET relchecks = relchecks WHERE oid = ANY(ARRAY(TABLE muted));
 END $$;
 
--- The next two functions report to recorder.py. This one gets each row that a statement tries to write.
+-- The next two functions report to routines/recorder.py. This one gets each row that a statement tries to write.
 CREATE FUNCTION pg_catalog.txstore_version(target int, fields record) RETURNS bool STABLE LANGUAGE plpgsql
     SET TimeZone = 'UTC' SET DateStyle = 'ISO' SET IntervalStyle = 'postgres' AS $$ BEGIN
     RAISE LOG SQLSTATE 'TX002' USING MESSAGE = fields, DETAIL = target;
@@ -221,5 +221,5 @@ DECLARE tables regclass[] := ARRAY(SELECT DISTINCT tgrelid FROM pg_trigger WHERE
     CALL txstore_resume_constraints();
 END $$;
 
--- It would show the names of our cursors (external.py).
+-- It would show the names of our cursors (execution/external.py).
 REVOKE EXECUTE ON FUNCTION txstore_real_pg_cursor FROM PUBLIC;

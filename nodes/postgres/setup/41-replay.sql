@@ -1,4 +1,4 @@
--- Lets code change the schema (replay.py). bodies.py adds the calls of these functions.
+-- Lets code change the schema (routines/replay.py). catalog/bodies.py adds the calls of these functions.
 
 -- Holds until the rollback. 95-sandbox.sql learns `allows_ddl` from an idle setting that only a superuser can change.
 CREATE PROCEDURE pg_catalog.txstore_begin_recording(allows_ddl bool, replans bool) SECURITY DEFINER LANGUAGE plpgsql

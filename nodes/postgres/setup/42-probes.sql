@@ -1,5 +1,5 @@
--- Tells nested_privileges.py as which role the statements of users' code run. A probe can also fail a statement whose
--- rows are locked, so that a handler can catch that.
+-- Tells routines/nested_privileges.py as which role the statements of users' code run. A probe can also fail a
+-- statement whose rows are locked, so that a handler can catch that.
 
 -- Numbers the plans that code makes. A sequence counts them, because an exception would set back anything else.
 CREATE FUNCTION pg_catalog.txstore_number_planning() RETURNS int8 SECURITY DEFINER LANGUAGE plpgsql

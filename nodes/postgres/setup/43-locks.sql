@@ -1,4 +1,4 @@
--- Passes LOCK TABLE on to the store (locking.py).
+-- Passes LOCK TABLE on to the store (routines/locking.py).
 
 -- Has PostgreSQL check the lock as the caller, and returns false. At the first table that the transaction has not locked
 -- yet, it stops the run with an error that WHEN OTHERS does not catch. A table that the code has created has a low id.

@@ -1,8 +1,8 @@
--- Replaces the functions that change a session. The new ones only report their effects (effects.py), and keep
+-- Replaces the functions that change a session. The new ones only report their effects (session/effects.py), and keep
 -- txstore.session up to date for the rest of the statement.
 
--- Returns whether a client's text is running (context.py). Otherwise we are loading rows or reading them back, and the
--- function in an index or a generated column must not change how we do that.
+-- Returns whether a client's text is running (session/context.py). Otherwise we are loading rows or reading them back,
+-- and the function in an index or a generated column must not change how we do that.
 CREATE FUNCTION pg_catalog.txstore_is_in_statement() RETURNS bool STABLE LANGUAGE sql
     RETURN txstore_real_current_setting('role') <> 'none'
         AND txstore_real_current_setting('txstore.acts_as_owner', true) IS DISTINCT FROM 'on';

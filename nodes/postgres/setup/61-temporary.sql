@@ -1,4 +1,4 @@
--- Supports materialized views and temporary schemas (creation.py, decision 023).
+-- Supports materialized views and temporary schemas (planning/creation.py, decision 023).
 
 -- Only a table takes rows. So a materialized view passes for one while it is filled.
 CREATE PROCEDURE pg_catalog.txstore_as_table(view regclass, is_table bool) SECURITY DEFINER LANGUAGE plpgsql
@@ -29,7 +29,8 @@ CREATE FUNCTION pg_catalog.txstore_check_concurrent_refresh(view regclass, with_
     END IF;
 END $$;
 
--- CREATE SCHEMA refuses its name. Any role of its session may use it, and creation.py keeps other sessions out.
+-- CREATE SCHEMA refuses its name. Any role of its session may use it, and planning/creation.py keeps other sessions
+-- out.
 CREATE PROCEDURE pg_catalog.txstore_create_temp_schema(name name) SECURITY DEFINER LANGUAGE plpgsql
     SET search_path = pg_catalog, pg_temp SET allow_system_table_mods = on AS $$ BEGIN
     IF to_regnamespace(name) IS NULL THEN

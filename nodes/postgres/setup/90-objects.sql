@@ -11,7 +11,7 @@ CREATE FUNCTION pg_catalog.txstore_list_objects(ids oid[], newest oid, first_tab
 END $$;
 
 -- Returns a text for each table, index or sequence, which changes with any of its rows that txstore_describe or
--- txstore_privileges reads (descriptions.py). A new index or foreign key does not change that of its table.
+-- txstore_privileges reads (ddl/descriptions.py). A new index or foreign key does not change that of its table.
 CREATE FUNCTION pg_catalog.txstore_row_versions(ids oid[]) RETURNS TABLE (id oid, versions text) STABLE LANGUAGE plpgsql
     SET plan_cache_mode = force_generic_plan SET enable_seqscan = off SET enable_bitmapscan = off
     SET enable_hashjoin = off SET enable_mergejoin = off AS $$ BEGIN RETURN QUERY
@@ -36,8 +36,8 @@ CREATE FUNCTION pg_catalog.txstore_row_versions(ids oid[]) RETURNS TABLE (id oid
     WHERE c.oid = ANY(ids) AND relkind IN ('r', 'i', 'S');
 END $$;
 
--- Lists each use of an extension's operator in an object's expressions (reloading.py). Printing names the schema of a
--- function, but cannot do that for the operator behind IS DISTINCT FROM and the like.
+-- Lists each use of an extension's operator in an object's expressions (ddl/reloading.py). Printing names the schema of
+-- a function, but cannot do that for the operator behind IS DISTINCT FROM and the like.
 CREATE FUNCTION pg_catalog.txstore_operators(id oid) RETURNS oid[] STABLE LANGUAGE plpgsql
     SET search_path = pg_catalog, pg_temp SET plan_cache_mode = force_generic_plan SET enable_seqscan = off AS $$ BEGIN
     RETURN ARRAY(SELECT operator::oid FROM (

@@ -41,13 +41,14 @@ _NORMALIZERS: dict[str, Callable[[str], str | None]] = {
 
 T = TypeVar("T")
 Answers = dict[str, list[ShardRows]]  # for each shard, the result of each of its fragments
-Rounds = Generator[FragmentsByShard, Answers, None]
+Rounds = Generator[FragmentsByShard, Answers, None]  # see `PlanRun.rounds`
 
 
 class NeedsPostgres(StoreError):
     """Reports that only PostgreSQL can evaluate the statement with these values. No client sees this error."""
 
 
+# After one of these errors, the gateway gives up the bound plan, and PostgreSQL evaluates the statement.
 FALLBACKS = (StoreError, BudgetExceeded, apsw.Error, ArithmeticError, ValueError)
 
 
@@ -59,7 +60,9 @@ def _connection() -> apsw.Connection:
     statements again.
     """
     connection = apsw.Connection(":memory:", statementcachesize=256)
+    # A query's plan must not depend on its parameters, or else SQLite would prepare it again for other values.
     connection.config(apsw.SQLITE_DBCONFIG_ENABLE_QPSG, 1)
+    # An unknown name in double quotes must be an error, and not a string.
     connection.config(apsw.SQLITE_DBCONFIG_DQS_DML, 0)
     connection.limit(apsw.SQLITE_LIMIT_LENGTH, MAX_RESULT_BYTES)
     connection.pragma("temp_store", "MEMORY")
@@ -90,16 +93,20 @@ def query(sql: ShardSql, values: list[Value]) -> list[Row]:
 
 
 def check_folded(folded: ShardSql, values: list[Value]) -> None:
-    """Evaluates the expressions whose errors count even if there is no row.
+    """Evaluates the expressions that depend on no row, such as `1 / $1`. Raises one of the FALLBACKS if one fails.
 
-    Raises one of the FALLBACKS if one fails.
+    PostgreSQL's planner folds these to constants, so it reports their errors even if the statement finds no row.
     """
     if folded.current:
         query(ShardSql(f"SELECT {folded.current}", values=folded.values), values)
 
 
 def stored_values(gathered: GatherStatement, arrays: Sequence[int] = ()) -> list[Value]:
-    """Returns the values as the engine stores them. Those at the positions `arrays` are lists of such values."""
+    """Returns the statement's parameters and clocks as the engine stores them. Raises NeedsPostgres or BudgetExceeded.
+
+    Only types such as JSONB need a conversion, to the text that PostgreSQL would print. The parameters at the positions
+    `arrays` are lists, whose elements are converted.
+    """
     values = list(gathered.values)
     for position, type in enumerate(gathered.plan.parameters):
         if type in _NATIVE_TYPES:
@@ -163,7 +170,10 @@ def operators_of(bound_plan: BoundPlan, build: Callable[[], T]) -> T:
 
 
 def scratch_table(at: int, table: TableDef) -> str:
-    """Names the table for the rows of a plan's table `at`. All plans share few of them, whose columns are c0, c1, …"""
+    """Names the scratch table for the rows of `GatherPlan.tables[at]`. Its columns are c0, c1, …
+
+    The name depends only on that position and on the rounded number of columns, so all plans share a few tables.
+    """
     return f"rows{at}_{_width(table)}"
 
 

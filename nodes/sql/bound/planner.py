@@ -43,8 +43,8 @@ _ELEMENT_TYPES = types.NATIVE_ARRAYS | types.NORMALIZED_ARRAYS
 class IndexedColumns(NamedTuple):
     """Holds the positions of the columns that a table's indexes depend on.
 
-    An index may refuse the `sized` ones only for their length. Only PostgreSQL can validate the `opaque` ones, or
-    compute their index entries.
+    For a `sized` column, an index refuses only a value that is too long, which the event loop can test. For an `opaque`
+    one, only PostgreSQL can validate a value, or compute its index entry.
     """
 
     sized: set[int]
@@ -95,12 +95,14 @@ class BoundPlanner:
         if not select.is_grouped:  # ties come in the order of the keys, in which PostgreSQL would get the rows
             select.order += [(f"r{number}.rowid", "") for number in tables]
         sql = f"{select.select_list()} FROM {sources}{condition}{select.groups()}{select.sorts()}"
-        # The engine refuses NULL here, so that PostgreSQL gets to report a negative value.
+        # A negative LIMIT or OFFSET becomes NULL, which SQLite refuses. PostgreSQL then runs the statement, and reports
+        # its own error.
         limit, offset = (
             f"nullif(max({scope.translate(node).sql}, -1), -1)" if node else default
             for node, default in ((query["limitCount"], "-1"), (query["limitOffset"], "0"))
         )
-        sql += f" LIMIT {limit} + 0 * {offset} OFFSET {offset}"  # it skips the OFFSET after LIMIT 0
+        # SQLite does not evaluate the OFFSET after LIMIT 0. So the LIMIT includes it, to become NULL along with it.
+        sql += f" LIMIT {limit} + 0 * {offset} OFFSET {offset}"
         return BoundSelect(shard_sql(_short(sql)), shard_sql(_short(self._folded(scope))))
 
     def _add_tables(self, scope: Scope) -> dict[str, str]:
@@ -129,7 +131,9 @@ class BoundPlanner:
     # -- writes
 
     def _write_scope(self, indexed: IndexedColumns) -> tuple[IndexedTable, Scope, set[int]]:
-        """Returns the written table, the scope of its expressions, and all its opaque columns."""
+        """Returns the written table, the scope of its expressions, and the positions of all its opaque columns (see
+        `IndexedColumns`). Raises Untranslatable.
+        """
         query = self._query
         plan = self._plan
         stored = plan.tables[plan.written[0]]
@@ -173,6 +177,7 @@ class BoundPlanner:
         outputs = ["*", *(scope.translate(target["expr"]).sql for target in query["returningList"] or ())]
         translate = scope.translate if is_values else partial(scope.element_of, source=self._element)
         rows = ", ".join([self._row(scope, table, values, translate) for values in value_lists])
+        # The query must take exactly as many values from each sequence as the gateway will have drawn for it.
         counts = [count for _, count in self._plan.sequences]
         if not is_values:  # the plan does not know the number of rows, and the query has one
             ids = certain_draws([target["expr"] for target in query["targetList"]], self._names)
@@ -272,7 +277,8 @@ class BoundPlanner:
             [column.sql if position in tracked else "NULL" for position, column in enumerate(table.columns)]
         )
         assignments = ", ".join([f"{table.columns[position].sql} = {item.sql}" for position, item in changes.items()])
-        # Django's `save()` sets every column, and most of them to the values that they have.
+        # Django's `save()` sets every column, and most of them to the values that they have. So an UPDATE that sets all
+        # columns probably changes no indexed one.
         sets_all_columns = len(changes) + len(table.primary_key) == len(table.visible)
         return BoundUpdate(
             route=pushdown.route(table, equalities, pool, writes=True, changed=list(changes)),
@@ -328,7 +334,9 @@ class BoundPlanner:
         }
 
     def _folded(self, scope: Scope) -> str:
-        """Returns the SQL of the calls that may fail, and that PostgreSQL evaluates even if it finds no row."""
+        """Returns the SQL of the calls that depend on no row and may fail, such as `1 / $1`. PostgreSQL evaluates them
+        even if it finds no row (`evaluation.check_folded`).
+        """
         parts = ("targetList", "jointree", "havingQual", "rtable", "returningList")
         nodes = tree.walk([self._query[part] for part in parts])
         calls = [node for node in nodes if node[""] in ("FUNCEXPR", "OPEXPR")]
@@ -357,7 +365,9 @@ def _from_item(scope: Scope, node: Node, tables: dict[str, str]) -> str:
 
 
 def _is_plain(index: TableDef) -> bool:
-    """Returns whether every row has an entry that consists of its columns, and that needs no later check."""
+    """Returns whether the event loop can maintain this index: it is not partial or deferrable, and its keys are plain
+    columns that are stored without loss.
+    """
     detail = indexes.detail_of(index)
     has_columns = all(key.column >= 0 for key in detail.keys)
     return has_columns and detail.is_lossless and not detail.condition and detail.timing == ConstraintTiming.IMMEDIATE

@@ -38,7 +38,7 @@ from txstore.protocol.requests import Value
 
 MAX_ROWS = 500  # a statement reads at most this many rows
 MAX_VALUES = 10_000  # one fragment returns at most this many values
-MAX_TEXTS = 8  # a lookup keeps its SQL for this many numbers of keys
+MAX_TEXTS = 8  # the SQL of a lookup depends on its number of keys, and it caches this many variants
 
 
 class Lookup:
@@ -131,7 +131,8 @@ class ScanOperator:
         table = stored.table
         self._parameters = plan.parameters
         self._equal = [equal for equal in scan.equal if equal.source is None or equal.source[0] in done]
-        # The choice of an index depends on which expressions have values, and not on these values.
+        # The choice of an index depends on which expressions have values, and not on these values. So a filter with
+        # placeholders serves for all runs.
         shape = RowFilter([([equal.compared], [(None,)]) for equal in self._equal], scan.conjuncts)
         shape.ranges = [(bound.compared, bound.operator, None) for bound in scan.ranges]
         shape.order = order or []
@@ -209,7 +210,11 @@ class ScanOperator:
 
 
 class SearchOperators:
-    """Holds the operators of each round. `fallbacks` counts the runs in a row that it has not answered."""
+    """Holds the scan operators of a plan, grouped into the rounds in which they run.
+
+    `fallbacks` counts the runs in a row that were left to PostgreSQL, so that the gateway can stop trying the bound
+    plan.
+    """
 
     def __init__(self, plan: GatherPlan) -> None:
         self.fallbacks = 0
@@ -281,8 +286,9 @@ class SelectRun(PlanRun):
         yield {}
 
     def _choose_limit(self, values: list[Value]) -> int:
-        """Returns the LIMIT or 0, and sets how many rows its scan reads first. One more row shows whether the last one
-        has ties.
+        """Returns the statement's LIMIT or 0, and sets how many rows the scan that gives its order reads first.
+
+        That is LIMIT + OFFSET + 1, because one more row shows whether the last one has ties.
         """
         if (top_n := self.gathered.plan.top_n) is None:
             return 0
@@ -327,7 +333,7 @@ class SelectRun(PlanRun):
         rows: list[Row] = []
         for shard in fragments:
             answer = answers[shard][0]
-            answers[shard] = answers[shard][1:]  # a shard on this node may still hold the list
+            answers[shard] = answers[shard][1:]  # a copy, because a shard on this node may still use the same list
             self.scanned_rows += max(len(answer.rows), answer.scanned)
             if len(answer.rows) > lookup.max_rows:
                 raise NeedsPostgres("a shard has more rows than it has sent")

@@ -5,9 +5,10 @@
     ChangeRun    search the rows, and compute the new ones ─┘
 
 The operators are built once for each plan. A run serves one execution, and only returns fragments, which
-nodes/gateway/execution/bound_plans.py sends.
+nodes/gateway/execution/bound_plans.py sends. A *step* is one round of such fragments within a transaction.
 
-*Invariant*: a run writes the rows that PostgreSQL would, or raises one of the FALLBACKS, or a shard refuses its step.
+*Invariant*: a run writes the rows that PostgreSQL would. Otherwise it raises one of `evaluation.FALLBACKS`, or a shard
+refuses its step, and PostgreSQL evaluates the statement instead.
 """
 
 from __future__ import annotations
@@ -35,7 +36,10 @@ HIDDEN_KEY_CHOICES = 32  # this many keys are tried for each row, to find one on
 
 
 class WriteOperators:
-    """Turns the changed rows of a plan's table into steps and checks. `writers` also has those of its `indexes`."""
+    """Turns the changed rows of a plan's table into changes of its indexes, and into checks of its foreign keys.
+
+    `writers` has a `TableWriter` for the table and for each of its `indexes`, by their ids.
+    """
 
     def __init__(self, plan: GatherPlan, bound_plan: BoundInsert | BoundUpdate | BoundChange) -> None:
         stored = plan.tables[plan.written[0]]
@@ -94,8 +98,9 @@ def write_operators(plan: GatherPlan, bound_plan: BoundInsert | BoundUpdate | Bo
 class InsertRun(PlanRun):
     """Runs an INSERT. The values of its sequences must have been taken (`GatherStatement.drawn`).
 
-    Hidden keys begin with `seed`. If it `may_buffer`, it leaves the entries of indexes that are not unique to the
-    caller.
+    If the table has no usable primary key, each row gets a hidden key that begins with `seed`. If the caller sets
+    `may_buffer`, the run does not write the entries of indexes that are not unique, but returns them in `buffered`. The
+    transaction can write those later, because they cannot violate a constraint.
     """
 
     def __init__(self, bound_plan: BoundInsert, gathered: GatherStatement, context: ReadContext, seed: bytes) -> None:
@@ -169,8 +174,10 @@ class InsertRun(PlanRun):
         return valid
 
     def _assign_hidden_keys(self, added: list[Row]) -> None:
-        """Gives each new row its hidden key. Any rising keys will do, so it takes those that add no shard to the
-        commit.
+        """Gives each new row its hidden key, which is the seed and a rising number.
+
+        Any such number will do. So it tries several for each row, and takes the first whose hash falls on one of the
+        `preferred_shards`, which keeps the commit on few shards.
         """
         writer = self._operators.writers[self._operators.table.id]
         for row_number, row in enumerate(added):
@@ -180,8 +187,8 @@ class InsertRun(PlanRun):
                     break
 
     def _conflict_reads(self, delta: TableDelta) -> FragmentsByShard:
-        """Returns the fragments that look for the keys of new rows or index entries, if duplicates of these are
-        refused.
+        """Returns the fragments that look for stored rows or index entries with the keys of the new ones, for ON
+        CONFLICT DO NOTHING. There are none for a hidden key or an index that is not unique.
         """
         table = delta.table
         may_conflict = indexes.detail_of(table).is_unique if table.is_stored_index else not table.has_hidden_key
@@ -190,7 +197,11 @@ class InsertRun(PlanRun):
         return by_keys(context, table, keys, table.primary_key)
 
     def _drop_conflicts(self, deltas: list[TableDelta], lookups: list[FragmentsByShard], answers: Answers) -> None:
-        """Leaves out each row of which a lookup has found a key. The new rows have no key in common."""
+        """Removes each new row whose key a lookup has found in the table or in one of its indexes, together with its
+        index entries and its RETURNING.
+
+        The new rows cannot conflict with each other, because `evaluate` has refused that.
+        """
         remaining = {shard: iter(results) for shard, results in answers.items()}
         free = list(range(len(deltas[0].added)))
         for delta, lookup in zip(deltas, lookups, strict=True):
@@ -281,6 +292,7 @@ class UpdateRun(PlanRun):
         old = self._fragment(ShardSql(f"SELECT {update.tracked} FROM {operators.table.physical}"), ShardSql())
         new = self._fragment(update.update, ShardSql(f" RETURNING {update.tracked}"), writes=True)
         answers = yield {self.shard: [*self._refuse_if(update.opaque_changes), old, new]}
+        # The last two answers are those of `old` and `new`.
         change = TableDelta(operators.table, answers[self.shard][-2].rows, answers[self.shard][-1].rows)
         if sum(map(length_of, change.removed + change.added)) > MAX_RESULT_BYTES:
             raise BudgetExceeded
@@ -300,7 +312,9 @@ class UpdateRun(PlanRun):
         return [*self._refuse_if(self._update.indexed_changes), update]
 
     def _refuse_if(self, test: ShardSql) -> list[Fragment]:
-        """Returns a fragment that fails if the row satisfies `test`, or none if the test is empty."""
+        """Returns a fragment that fails if the row satisfies `test`, or none if the test is empty. It selects such a
+        row, and tells the shard to expect no rows.
+        """
         if not test.current:
             return []
         head = ShardSql(f"SELECT 1 FROM {self._operators.table.physical}")

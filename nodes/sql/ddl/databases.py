@@ -6,8 +6,9 @@ entry that holds a namespace under a name which no client can use (txstore/proto
     CREATE:  stage a marker ── copy the template's entries ── copy their rows ── the marker becomes the database
     DROP:    the database becomes a staged marker ── drop its entries in batches ── drop the marker
 
-Nobody can name the entries of a namespace that has only a marker. So each statement takes effect in one small change,
-and the clean-up of staged entries finishes a DROP just as it undoes a CREATE.
+A *staged* entry belongs to a running request, and a clean-up removes it if that request fails (planner.py). Nobody can
+name the entries of a namespace that has only a marker. So each statement takes effect in one small change, and the
+clean-up finishes a DROP just as it undoes a CREATE.
 """
 
 from __future__ import annotations
@@ -41,7 +42,7 @@ from txstore.protocol.roles import ADMIN, Privileges
 MAX_DATABASES = 1_000  # every embedded database lists them all
 _ALTERABLE = {"owner", "is_template", "allow_connections", "connection_limit", "tablespace"}
 _LOCALE = {"locale", "locale_provider", "lc_collate", "lc_ctype", "builtin_locale", "icu_locale", "icu_rules"}
-_FIXED = {  # patterns for the only values that these options may have
+_FIXED = {  # patterns for the only values that these options may have; "" refuses the option
     "connection_limit": "-1", "tablespace": "pg_default", "encoding": "utf[-_]?8|unicode|6",
     "strategy": "wal_log|file_copy", "oid": "", "collation_version": "",
 }  # fmt: skip
@@ -117,7 +118,8 @@ class DatabasePlanner:
             values = {**dict(old.settings), command.setting: command.value} if command.setting else {}
             return replace(old, settings=tuple([(name, text) for name, text in values.items() if text is not None]))
         options = dict(command.options)
-        if self._request.is_restore and "allow_connections" in options:  # a script of 0.4.0 names no level
+        # A restored script has READ_COMMITTED beside this option if the database had it. Scripts of 0.4.0 never do.
+        if self._request.is_restore and "allow_connections" in options:
             old = replace(old, reads_committed=options.pop("read_committed", "") == "true")
         new = _with_options(old, options, _ALTERABLE)
         if command.name == "template0" and new.allows_connections:
@@ -141,7 +143,7 @@ class DatabasePlanner:
             if namespace_of(entry.name) == detail.namespace and not is_own:
                 message = f"the database {old.short_name} has another locale, and already has the {entry.kind}"
                 raise BadRequest(f"{message} {entry.local_name}; it stays as it is", sqlstate="55000")
-        # A new cluster gets both defaults here. A restore then sets the level that its backup has.
+        # A new cluster gets the default locale and READ COMMITTED here. A restore sets its own isolation level later.
         detail = replace(detail, locale=locale, reads_committed=locale == DEFAULT_LOCALE)
         plan = self._change([database_entry(old.short_name, detail, old)])
         lock_namespace(plan.commit, detail.namespace)
@@ -204,7 +206,7 @@ class DatabasePlanner:
             return self._change([new])
         if marker is None:
             return self._change([replace(_marker(new, self._request.job_id), script=digest)], needs_staging=True)
-        if marker.script != digest:  # a clean-up that has begun has erased it
+        if marker.script != digest:  # the template has changed, or a clean-up has begun and replaced the digest
             raise template_changed()
         return self._fill(marker, sources)
 

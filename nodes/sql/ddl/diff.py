@@ -34,6 +34,7 @@ _NAMES_OBJECTS = re.compile(rf"'::({schema.OBJECT_ID_TYPES}|regrole)\[\]")
 _CHECKS_SEQUENCE = re.compile(r" CHECK \((?:[^';]|'[^']*+')*\b(nextval|setval|pg_sequence_last_value)\(")
 _CALLS_INTERNAL = re.compile(r"\btxstore_\w+\(")
 _READS_SEARCH_PATH = re.compile(r'\bcurrent_schemas?"?\(|\bCURRENT_SCHEMA\b')
+# `_refuse_changed_results` ignores changes of these kinds, which the function of an index cannot rely on.
 _NEVER_COMPUTED_WITH = (
     EntryKind.TABLE,
     EntryKind.VIEW,
@@ -53,8 +54,10 @@ MAX_CACHED = 1_000_000  # PostgreSQL counts through the cache in a loop that can
 
 
 class NeedsForeignKeys(Exception):
-    """Reports that the dry run has left out a foreign key that the change may affect. It must be repeated with these
-    keys.
+    """Reports that the dry run must be repeated with more foreign keys, because the change may affect one that was left
+    out.
+
+    The first dry run leaves out those that the text does not name, because they may lead to hundreds of tables.
     """
 
 
@@ -117,7 +120,7 @@ class SchemaDiff:
     def _refuse_changed_roles(self) -> None:
         """Refuses a new owner for a table with an index whose function depends on the role.
 
-        The keys of an index are computed as the owner of its table.
+        The keys of an index are computed as the owner of its table, so the stored ones would become wrong.
         """
         for id in [] if self._is_restore else self.of_kind(EntryKind.TABLE):
             if id not in self.old or self.before[id].privileges.owner == self.after[id].privileges.owner:
@@ -217,7 +220,11 @@ class SchemaDiff:
         return old, new
 
     def changed(self) -> dict[str, schema.TableDef]:
-        """Returns the entries that differ, and the tables whose plans rely on an index or a foreign key that does."""
+        """Returns the new entries that the change must write, by their ids in the embedded database.
+
+        These are the ones that differ. A table counts too if one of its indexes, foreign keys or types has changed,
+        because its new version makes the plans over it stale.
+        """
         before = self.before
         after = self.after
         ids = {id for id in before.keys() | after.keys() if before.get(id) != after.get(id)}
@@ -283,6 +290,7 @@ class SchemaDiff:
         shard_by = self._declared_shard_key(id, mapped) if previous is None else _inherited_shard_key(mapped, previous)
         table = replace(mapped.table, shard_by=shard_by, key_name=primary.short_name if primary and key else "")
         if old is not None:
+            # A table whose rows move keeps the id 0, and so gets a new one at the commit.
             table = replace(table, first_id=old.first_id or (old.id if is_moved else 0))
             if not is_moved:
                 table = replace(table, id=old.id, complete_at=old.complete_at, origin=old.origin)
@@ -308,7 +316,12 @@ class SchemaDiff:
         return schema.TableOrigin(old.id, tuple(columns))
 
     def _moves_rows(self, id: str, previous: MappedTable, key: list[int]) -> bool:
-        """Returns whether the stored rows no longer fit, or the table is emptied."""
+        """Returns whether the table needs a new entry with new storage, because its stored rows no longer fit, or it is
+        emptied.
+
+        `key` has the numbers of its new primary key's columns. PostgreSQL changes the `filenode` when it rewrites or
+        truncates a table.
+        """
         (old, new) = self.columns(id)
         table = previous.table
         old_key = [] if table.has_hidden_key else list(table.primary_key)
@@ -331,8 +344,9 @@ class SchemaDiff:
                 and len({types.family(self.names.type(str(version.type))) for version in (old[number], column)}) > 1
             ):
                 return True
-        # Writers could not maintain a new index with columns or types that they do not know yet, or that only
-        # PostgreSQL enforces.
+        # A new index is normally built while other writers maintain it. They cannot do that if the same change alters
+        # the columns or what the index depends on, or if only PostgreSQL enforces its uniqueness. Then the table is
+        # copied instead.
         return any(
             old != new
             or not self._altered.isdisjoint(index.dependency_names[1:])
@@ -495,6 +509,7 @@ def _refuse_mixed_lifetimes(before: Objects, after: Objects) -> None:
         # The schema is "" for a permanent object.
         own_schema = temporary.schema_of(obj.name)
         needed_schemas = {temporary.schema_of(name) for name in obj.dependency_names}
+        # For a foreign key, this has one item for the child table and one for the parent.
         emptied = [str(table) in after and after[str(table)].on_commit == OnCommit.DELETE_ROWS for table in obj.tables]
         if id in before and temporary.schema_of(before[id].name) != own_schema:
             raise NotSupported("cannot move objects into or out of temporary schemas")

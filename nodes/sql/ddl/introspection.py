@@ -36,11 +36,14 @@ MAX_COLUMNS = 1_000  # including hidden ones; the engine packs a row with one ca
 PLACEHOLDER_COLUMNS = (schema.ColumnDef("one", schema.BIGINT, True), schema.ColumnDef("next", schema.BIGINT, True))
 """Entries without rows have these columns, and never use them."""
 
-_HASHED = ("JSONB", "INTERVAL", "CHARACTER", "NUMRANGE", "NUMMULTIRANGE")  # equal values can have different texts
+# Equal values of these types can have different texts, so an index stores their hashes.
+_HASHED = ("JSONB", "INTERVAL", "CHARACTER", "NUMRANGE", "NUMMULTIRANGE")
 # This factor is NULL if the value is, and otherwise 1. Unlike IS NULL, it takes a row of NULLs for a value.
 _UNLESS_NULL = "CASE WHEN num_nulls({}) = 0 THEN 1 END"
 
-_RESERVED = ("_ts", "_end", "true", "false")  # the engine has the first two, and renames the others in a subquery
+# No stored column may have these names. The engine adds the first two itself, and SQLite renames the others in a
+# subquery.
+_RESERVED = ("_ts", "_end", "true", "false")
 
 
 class TypeNames(OidResolver, Protocol):
@@ -291,8 +294,8 @@ def _column(
 def _check(mapped: MappedTable, printed: str, names: OidResolver) -> str:
     """Returns the engine's SQL for the printed tree of a CHECK, or "" if only PostgreSQL can evaluate it.
 
-    The engine knows no session, so it gets no CHECK whose meaning depends on the time zone or the DateStyle. Such a one
-    translates differently under other settings.
+    The engine knows no session, so it gets no CHECK whose meaning depends on the time zone or the DateStyle. To find
+    out, this translates the CHECK again under arbitrary other settings, and compares the results.
     """
     default_scope = mapped.scope(names)
     other_scope = mapped.scope(names)
@@ -330,7 +333,7 @@ def index(
     """
     if not is_stored or not obj.keys:
         return entry(obj, schema.IndexDef(timing=obj.timing, is_primary=obj.is_primary))
-    if existing and not existing.is_stored_index:  # no pass would fill it
+    if existing and not existing.is_stored_index:  # it stays without rows, because no pass would fill it
         return replace(entry(obj, existing.detail), columns=existing.columns, primary_key=existing.primary_key)
     scope = mapped.scope(names)
     expressions = _parsed(obj.tree) or []
@@ -375,7 +378,8 @@ def _keys(
         )
     if obj.is_exclusion or obj.timing == ConstraintTiming.IMMEDIATE or _are_exact(index_keys):
         return index_keys or [schema.IndexKey("0", schema.BIGINT)]
-    if is_restore:  # the version that accepted such keys has compared their texts
+    # Only an older version has accepted such a deferrable constraint. It compared the texts, and so does its restore.
+    if is_restore:
         return [new if _are_exact([new]) else _as_text(key) for key, new in zip(obj.keys, index_keys, strict=True)]
     raise NotSupported("a deferrable constraint over JSONB, INTERVAL, TSQUERY, arrays or composite types")
 
@@ -387,9 +391,9 @@ def admits_duplicates(obj: PgObject, names: TypeNames) -> bool:
 
 
 def _are_exact(index_keys: list[schema.IndexKey]) -> bool:
-    """Returns whether different values get different keys.
+    """Returns whether different values get different keys (`IndexDef.is_lossless`).
 
-    That is not so for the keys from `_hashed` and `_constant`.
+    That is not so for the keys from `_hashed` and `_constant`, which it recognizes by the start of their expressions.
     """
     return not any(key.expression.startswith(("hash_record", "0 ")) for key in index_keys)
 
@@ -407,7 +411,8 @@ def _key(key: PgIndexKey, item: TypedExpr | None, names: TypeNames) -> schema.In
         return _folded(key, None if type == foreign_keys.CHARACTER else item, folding)
     if type in types.NATIVE.values():
         is_usable = item is not None and not item.may_fail and item.collation.is_deterministic
-        # An expression with the type INT marks an index of an older version (nodes/runtime/upgrade.py).
+        # nodes/runtime/upgrade.py recognizes the faulty hash indexes of old versions by an expression of the type INT.
+        # So new ones record BIGINT, which is encoded alike.
         type = schema.BIGINT if type == schema.INT and not key.number else type
         return schema.IndexKey(
             key.sql, type, item.compared if item and is_usable else "", item.column if item and key.number else -1

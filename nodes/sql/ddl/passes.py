@@ -37,7 +37,7 @@ from nodes.sql.values.types import may_be_unreadable
 from txstore.errors import NotSupported
 from txstore.protocol.lexer import words_of
 
-# These match the `words_of` a statement.
+# These patterns search a statement's tokens, which `words_of` has joined by spaces.
 _USING = re.compile(" using ")
 _PLAIN_CAST = re.compile(r' alter (?:column )?("\w+"|\w+) type (\w+) using \1 :: \2( ,| ;|$)')
 _VALIDATE = re.compile(" validate constraint ")
@@ -51,10 +51,14 @@ class TablePass(msgspec.Struct, array_like=True):
 
     It fills `indexes`, runs the `checks` of foreign keys, and writes the rows to `target` if it `copies`.
 
-    If `names` is None, PostgreSQL runs the DDL on the rows. Otherwise it runs the DDL first, because it would check
-    foreign keys against missing rows, restart new `sequences`, not notice that rows outgrow its page, or fail to read
-    values that become texts. `names` then maps the position of each stored value to the name of the column that gets
-    it.
+    If `names` is None, each page is loaded into the old table, and PostgreSQL then runs the DDL on it. Otherwise the
+    DDL runs first, and `names` maps the position of each stored value to the name of the column into which it is
+    loaded. That order is needed where DDL on loaded rows would go wrong:
+
+    - It would check foreign keys against parents that are not loaded.
+    - It would create the new `sequences` again for each page.
+    - It would not notice that rows become too large for a page of PostgreSQL.
+    - The old column could not load damaged values, which the change turns into texts.
     """
 
     source: TableDef
@@ -138,7 +142,10 @@ class PassPlanner:
         return id in diff.copied and (has_using or is_changed)
 
     def _keeps_texts(self, id: str) -> bool:
-        """Returns whether a change only makes TEXT of columns whose stored texts may be damaged, to repair them."""
+        """Returns whether the change does nothing but turn columns into TEXT whose stored texts PostgreSQL may be
+        unable to load (`may_be_unreadable`). That is how a user repairs them, so the pass must take the texts as they
+        are.
+        """
         (old, new) = self._diff.columns(id)
         diff = self._diff
         if old.keys() != new.keys() or len(diff.statements) > 1 or _USING.search(self._words[0]):

@@ -3,11 +3,12 @@
 Start reading at `plan_change`. The result is a `DdlPlan`, which nodes/gateway/execution/schema_changes.py carries out.
 
 A pass writes to *staged* entries, which an earlier change has created under hidden names. The final change gives them
-their real names. So a request that needs them is planned twice.
+their real names. So a request that needs them is planned at least twice.
 
-Every user shard gets the change under the X locks of its entries. Then `s0` gets it (attempt.py), under the X lock of
-the catalog table. `s0` compares the catalog version that the change was planned with, so schema changes happen one at a
-time, and the later of two concurrent ones is planned again. A change that does nothing only has that version compared.
+Every user shard gets the change under the X locks of its entries. Then `s0` gets it, under the X lock of the catalog
+table (nodes/core/txn/gateway/attempt.py). `s0` compares the catalog version that the change was planned with, so schema
+changes happen one at a time, and the later of two concurrent ones is planned again. A change that does nothing only has
+that version compared.
 
 A change also locks its new names, and takes IS on the entries that it builds on. So it waits for the uncommitted
 changes of a transaction that it would conflict with (nodes/gateway/execution/transactional_ddl.py).
@@ -139,8 +140,10 @@ def _changes_only_privileges(catalog: Catalog, entry: TableDef) -> bool:
 
 
 def _is_quick(change: Change, existing: Sequence[TableDef]) -> bool:
-    """Returns whether a shard can validate the change on its event loop. A new column may need a scan for rows that
-    grow.
+    """Returns whether a shard can validate the change on its event loop, which `Fragment.point` tells it.
+
+    The change must be small, and add no column to one of the `existing` entries. A new column's default may make rows
+    too large, which only a scan can show.
     """
     widths = {entry.id: len(entry.columns) for entry in existing}
     is_wider = any(len(entry.columns) > widths[entry.id] for entry in change.put if entry.id in widths)
@@ -158,14 +161,16 @@ def _locks(catalog: Catalog, change: Change) -> list[Lock]:
     }
     named = [entry for entry in change.put if not entry.job_id or entry.kind == EntryKind.DATABASE]
     names = [entry.name for entry in named if catalog.table(entry.name) is None]
-    # The members of an extension take names without locking them.
+    # An extension brings functions and types whose names are not locked one by one. So it locks all names instead.
     adds_members = any(
         entry.kind == EntryKind.EXTENSION and namespace_of(entry.name) == catalog.namespace for entry in named
     )
     return [
         *[Lock(id, b"", LockMode.X) for id in sorted(set(change.ids))],
         *[Lock(id, b"", LockMode.IS) for id in sorted(needed)],
-        *([Lock(CATALOG_TABLE, b"", LockMode.IX)] if names else []),  # the locks of very many names are escalated
+        # A name is locked like a row of the catalog table. IX makes that wait for a transaction whose very many names
+        # have been escalated to a lock on the whole table.
+        *([Lock(CATALOG_TABLE, b"", LockMode.IX)] if names else []),
         *[Lock(CATALOG_TABLE, keys.encode([TEXT], [name]), LockMode.X) for name in names],
         *([_namespace_lock(catalog.namespace, LockMode.X if adds_members else LockMode.S)] if names else []),
     ]
@@ -288,10 +293,11 @@ def plan_change(
     built_in: Sequence[TableDef] = (),
     unloaded: Sequence[TableDef] = (),
 ) -> DdlPlan:
-    """Plans the schema change that a dry run in the embedded database has shown (diff.py).
+    """Plans the schema change that a dry run in the embedded database has shown (diff.py). Raises NotSupported for
+    features that the store does not have.
 
-    `built_in` has further changed entries, for which the embedded database lists no objects, and `unloaded` has further
-    dropped ones. Raises NotSupported for features that the store does not have.
+    The dry run does not show everything. `built_in` has further changed entries, such as that of the schema `public`.
+    `unloaded` has further dropped ones, which the embedded database did not have.
     """
     diff = SchemaDiff(dry_run, entries, names, request.seq_states, request.empty_tables)
     put = diff.changed()
@@ -357,7 +363,8 @@ def _plan_purge(request: DdlRequest, entries: Catalog, marker: TableDef) -> DdlP
     """
     namespace = database_def(marker).namespace
     contents = [entry for entry in entries.by_name.values() if namespace_of(entry.name) == namespace]
-    contents.sort(key=lambda entry: not entry.job_id)  # the clean-up of a staged entry would need its table
+    # Staged entries go first, because their own clean-up would fail once their table is gone.
+    contents.sort(key=lambda entry: not entry.job_id)
     if has_more := len(contents) > BATCH_ENTRIES:
         commit = commit_of(request, entries, [replace(marker, script="-- purging")], contents[:BATCH_ENTRIES])
     else:
@@ -379,7 +386,9 @@ def _staged_by(request: DdlRequest, entries: Catalog) -> list[TableDef]:
 
 
 def _has_new_limits(old: TableDef, new: TableDef) -> bool:
-    """Returns whether a sequence keeps its last value, which may lie outside its new limits."""
+    """Returns whether this is a sequence that keeps its row but gets narrower limits, so that its last value may lie
+    outside of them.
+    """
     if old.kind != EntryKind.SEQUENCE or old.id != new.id:
         return False
     return (
@@ -389,7 +398,9 @@ def _has_new_limits(old: TableDef, new: TableDef) -> bool:
 
 
 def _needs_staging(diff: SchemaDiff, id: str) -> bool:
-    """Returns whether a pass has to write the rows of this entry, or it has to validate the writes beside a pass."""
+    """Returns whether this entry must exist before a pass runs: either the pass writes its rows, or it is a new index
+    that must already check the writes of others during the pass.
+    """
     entry = diff.new[id]
     checks_writes = bool(diff.after[id].using) and not diff.old_id(id) and diff.owner(id) not in diff.copied
     is_new_index = (entry.is_stored_index or checks_writes) and not entry.id
@@ -399,8 +410,8 @@ def _needs_staging(diff: SchemaDiff, id: str) -> bool:
 def _hidden_name(request: DdlRequest, entry: TableDef) -> str:
     """Returns the name of an entry while it is staged.
 
-    A name that PostgreSQL chooses may belong to another index in the next plan, so this includes a hash of the
-    definition.
+    PostgreSQL chooses the name of an unnamed index, and may give that name to another index when the request is planned
+    again. So the hidden name includes a hash of the definition.
     """
     return f"#{request.job_id}/{xxhash.xxh3_64_hexdigest(entry.script.encode())}/{entry.name}"
 
@@ -408,8 +419,9 @@ def _hidden_name(request: DdlRequest, entry: TableDef) -> str:
 def _staged(request: DdlRequest, diff: SchemaDiff, id: str) -> TableDef:
     """Returns the staged form of a new entry.
 
-    Writers maintain a staged index only if it has its `detail`. Its script makes an index that refuses the same values.
-    That one is not unique, because the engine finds the duplicates.
+    Other writers maintain a staged index only if it has its `detail`. The index of a copy lacks that, because writers
+    wait for the copy. If the index may refuse a value, its script lets writers create one like it in their embedded
+    database. That one is not unique, because the engine finds the duplicates.
     """
     table = diff.owner(id) or id
     entry = diff.new[id]

@@ -23,7 +23,8 @@ def with_loadable_script(entry: TableDef) -> TableDef:
         columns = ", ".join(f"{quote(column.name)} {column.type} NOT NULL" for column in entry.columns)
         script = f'CREATE TABLE {sql_name} ({columns}, PRIMARY KEY ("name"))'
         return replace(entry, short_name=entry.name, sql_name=sql_name, script=script)
-    # CREATE VIEW refuses such marks, but a restore takes them.
+    # The store refuses a new view whose script cannot be loaded (nodes/postgres/ddl/reloading.py), but a restore may
+    # bring one.
     if entry.kind == EntryKind.VIEW and " CYCLE " in entry.script:
         return replace(entry, script=_CYCLE_MARKS.sub(_without_casts, entry.script))
     return entry

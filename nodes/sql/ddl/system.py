@@ -37,7 +37,9 @@ def plan_system_change(request: DdlRequest, entries: Catalog) -> DdlPlan:
 
 
 def _roles(argument: str, entries: Catalog) -> list[TableDef]:
-    """Returns the entry with the new roles, or [] unless the current one has the version that the argument expects."""
+    """Returns the entry with the new roles. The argument has these, and the version of the entry that they replace. If
+    the entry has another version, it returns [], and nothing changes.
+    """
     version, roles = msgspec.json.decode(argument, type=tuple[int, tuple[Role, ...]])
     blank = introspection.entry(introspection.PgObject(EntryKind.ROLE, ROLES_ENTRY, ROLES_ENTRY, ROLES_ENTRY))
     old = entries.table(ROLES_ENTRY) or blank

@@ -16,9 +16,11 @@ MAX_DELETED_BYTES = 2 << 20
 
 
 def measurement(stored: IndexedTable) -> Fragment:
-    """Returns a fragment that locks a table, and counts its rows and their bytes up to the limit.
+    """Returns a fragment that locks a table, and counts its rows and their bytes, to find out whether they are few
+    enough to delete. It stops after MAX_DELETED_ROWS + 1 rows.
 
-    Its result has one row with these two numbers, or no row if the table is empty on that shard.
+    Its result has one row with these two numbers, both multiplied by the number of indexes plus one. It has no row if
+    the table is empty on that shard.
     """
     table = stored.table
     copies = 1 + len(stored.indexes)

@@ -3,7 +3,7 @@
 `steps` returns the writes. A *step* is one round of fragments within a transaction. `dependent_reads` returns the reads
 of rows that PostgreSQL has not seen but may need, and `checks` the constraints to check after the writes.
 
-An updated row is removed and added. The shard merges both into one image if its key stays the same.
+An updated row is removed and added. If its key stays the same, the shard logs both as one change (`schema.Image`).
 
 *Invariant*: on each shard, all deletions come before the first insertion, so rows can exchange their keys.
 """
@@ -38,7 +38,7 @@ class TableDelta:
     table: TableDef
     removed: list[Row] = field(default_factory=list)
     added: list[Row] = field(default_factory=list)
-    may_exist: bool = False  # the statement resolves conflicts, so it must not wait for those who only keep a key
+    may_exist: bool = False  # ON CONFLICT may find these keys taken, so it locks NX, which does not wait for KS
 
 
 Deltas = dict[int, TableDelta]  # by the id of the table or index
@@ -62,10 +62,10 @@ class TableWriter:
         self._locator = KeyLocator(table, table.primary_key, len(table.primary_key))
         self._tables = [(table.id, table.version)]
         self._insert = insert_head(table) + placeholders(len(table.columns), 1, 0)
-        # The entry with some keys may belong to another row while a unique index is built, or if its function lies.
-        # So a deletion then compares all columns, and not only the key.
-        may_be_foreign = table.job_id or (table.is_stored_index and table.calls_routine)
-        self._identity = list(range(len(table.columns)) if may_be_foreign else table.primary_key)
+        # An index entry with a row's keys may point to another row: while a unique index is still being built, or if a
+        # function of the index is not really IMMUTABLE. So a deletion then compares all columns, and not only the key.
+        may_be_of_other_row = table.job_id or (table.is_stored_index and table.calls_routine)
+        self._identity = list(range(len(table.columns)) if may_be_of_other_row else table.primary_key)
         head = f"DELETE FROM {table.physical}"
         self._delete = (
             f"{head} WHERE {reads.one_of([table.columns[position].sql for position in self._identity], 1, 0)}"
@@ -121,7 +121,8 @@ def steps(
     insertions: list[Piece] = []
     for delta in changes:
         writer = TableWriter(delta.table) if writers is None else writers[delta.table.id]
-        # With NX, the shard sees from its images which keys change, and takes X for those.
+        # An update may keep its keys, so it asks only for NX (FOR NO KEY UPDATE). The shard sees which keys really
+        # change, and takes X for those.
         mode = LockMode.NX if (delta.added and delta.removed) or delta.may_exist else LockMode.X
         if delta.removed:
             deletions += writer.pieces(context, delta.removed, False, mode)
@@ -163,8 +164,8 @@ def dependent_reads(context: ReadContext, plan: GatherPlan, changes: Deltas) -> 
 def conflict_reads(context: ReadContext, plan: GatherPlan, stored: IndexedTable, changes: Deltas) -> Iterator[ReadPlan]:
     """Yields the reads of the rows with which the new rows of one table may conflict.
 
-    The engine refuses a duplicate by itself. So these are needed only if the statement resolves conflicts, or if the
-    keys of an index are hashes.
+    The engine refuses a duplicate by itself. So these are needed only for ON CONFLICT, or if different values can have
+    the same key in an index, as with hashes. PostgreSQL must then compare the rows.
     """
     table = stored.table
     context = ReadContext(
@@ -196,7 +197,8 @@ def _unique_keys(changed: TableDelta) -> Tuples:
 
 
 def _replaced_keys(plan: GatherPlan, changed: TableDelta | None, parent: ForeignKeySide) -> Tuples:
-    """Returns the referenced values that rows of the parent no longer have, even if other rows have taken them.
+    """Returns the referenced values of the parent rows that were deleted or changed, whose children an action such as
+    CASCADE may reach. A value counts even if another row has taken it.
 
     It compares the texts, because an action also runs when 1.0 becomes 1.00.
     """
@@ -208,7 +210,9 @@ def _replaced_keys(plan: GatherPlan, changed: TableDelta | None, parent: Foreign
     def identity(row: Row) -> str:
         return repr([row[position] for position in (*table.primary_key, *columns)])
 
-    overlaps_pk = bool(set(columns) & set(table.primary_key))  # then rows that exchange their keys look unchanged
+    # A removed row is unchanged if an added one has the same `identity`. That does not hold if rows may have exchanged
+    # their primary keys, or were deleted and inserted again.
+    overlaps_pk = bool(set(columns) & set(table.primary_key))
     can_match = (not overlaps_pk or len(changed.removed) == 1) and not plan.may_replace_rows
     unchanged = {identity(row) for row in changed.added if can_match and not table.has_hidden_key}
     keys = dict.fromkeys(parent.key_in(row) for row in changed.removed if identity(row) not in unchanged)
@@ -238,10 +242,13 @@ def checks(context: ReadContext, plan: GatherPlan, changes: Deltas) -> list[Cons
 
 
 def new_children(check: ConstraintCheck, children: TableDelta, may_have_orphans: bool = False) -> list[ConstraintCheck]:
-    """Returns checks like this one for the keys of the added rows.
+    """Returns checks like `check` for the foreign-key values of the added rows. Raises ConstraintViolation for MATCH
+    FULL.
 
-    Under NOT VALID, a removed row does not prove that its parent exists. Then only a row that keeps its primary key is
-    spared, so that no orphan can move behind the pass of a VALIDATE CONSTRAINT."""
+    Usually a value that a removed row also had needs no check, because it had its parent. A NOT VALID key
+    `may_have_orphans`, so there only a row that keeps both its value and its primary key is spared. Otherwise an orphan
+    could move to a key that a running VALIDATE CONSTRAINT has already passed.
+    """
     key = check.constraint.detail
     assert isinstance(key, ForeignKeyDef), "only a foreign key has children"
     for row in children.added if key.is_match_full else ():

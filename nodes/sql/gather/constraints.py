@@ -2,7 +2,8 @@
 
 A foreign key holds unless some child has a key that no parent has. So one check serves for new children and for lost
 parents, and it is correct at any later time, such as at the commit. It locks what it looks for, like every read.
-A parent only has to keep its key, so it gets a key-share lock, and others may update its other columns meanwhile.
+A parent only has to keep its key. So it usually gets a key-share lock (KS), and others may update its other columns
+meanwhile. `_find_parents` has the exceptions.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ from txstore.errors import ConstraintViolation
 from txstore.protocol.requests import Value
 
 KEYS_PER_CHECK = 1_000
-# These two keep `merge_check` short enough for the event loop.
+# To stay short on the event loop, `merge_check` merges at most this many bytes of keys, and looks only this far back.
 MERGED_BYTES = 1_000
 MERGE_WINDOW = 200
 
@@ -71,6 +72,7 @@ class ConstraintCheck(msgspec.Struct, array_like=True, tag="check"):
 
     @property
     def size(self) -> int:
+        """Estimates the work of `run`, as in steps.py."""
         return 4 * len(self.keys) + sum(map(len, self.read_rows))
 
     @property
@@ -95,7 +97,8 @@ class ConstraintCheck(msgspec.Struct, array_like=True, tag="check"):
             present = {parent.key_in(row) for row in rows.unpack(self.parent.table, self.read_rows)}
             missing = [key for key in keys if key not in present]
             if missing and not self.is_recheck and set(detail.parent_columns) != set(self.parent.table.primary_key):
-                # A change of the key may have reached the index and not yet the row, for which KS does not wait.
+                # Another transaction's change of the key may have reached the index and not yet the row. KS does not
+                # wait for such an update, so the parents are read again under S, which does.
                 return msgspec.structs.replace(self, step=0, is_recheck=True).run()
             if missing and self.reason == CheckReason.NEW_KEY:  # the caller has just read the children
                 raise self.violation(missing[0])
@@ -107,7 +110,9 @@ class ConstraintCheck(msgspec.Struct, array_like=True, tag="check"):
         return None
 
     def holds_with(self, packed: PackedRows) -> bool:
-        """Returns whether these rows end the check. Raises ConstraintViolation."""
+        """Runs the step with these rows, and returns whether they prove that the constraint holds. Raises
+        ConstraintViolation.
+        """
         return msgspec.structs.replace(self, read_rows=packed).run() is None
 
     def _find_parents(self, parent: ForeignKeySide, keys: Tuples, columns: tuple[int, ...]) -> ReadPlan:
@@ -132,7 +137,10 @@ class ConstraintCheck(msgspec.Struct, array_like=True, tag="check"):
         ), read_plan
 
     def _check_unique(self, keys: Tuples) -> tuple[ConstraintCheck, ReadPlan] | None:
-        """Does `run` for a deferrable index: it asks for the entries with the keys, and then looks for duplicates."""
+        """Does `run` for a deferrable index: it asks for the entries with the keys, and then looks for duplicates.
+
+        For an exclusion constraint it only asks for the rows, which the caller has PostgreSQL compare.
+        """
         index = self.constraint
         if self.is_exclusion:
             parts = reads.by_keys(self.context, index, keys)
@@ -175,7 +183,9 @@ class ConstraintCheck(msgspec.Struct, array_like=True, tag="check"):
         return {"table": table.local_name, "constraint": self.constraint.short_name}
 
     def without(self, parents: Set[bytes]) -> list[ConstraintCheck]:
-        """Returns what is left to check if the parents with these encoded primary keys are known to stay."""
+        """Returns what is left to check if the `parents` certainly exist until the commit. These are the encoded
+        primary keys of rows that the transaction holds itself.
+        """
         key = self.constraint.detail
         table = self.parent.table
         if not parents or not isinstance(key, ForeignKeyDef) or len(self.keys) > MERGED_BYTES:

@@ -39,7 +39,9 @@ def detail_of(index: TableDef) -> IndexDef:
 
 
 def encode(type: str, compared: Value) -> bytes:
-    """Encodes a value that is already in its comparable form (`types.comparable`)."""
+    """Encodes one key of an entry. The value must already be in its comparable form (`types.comparable`), which is a
+    text for the types that keys.py lacks.
+    """
     return NULL if compared is None else VALUE + keys.encode((type if type in keys.TYPES else TEXT,), (compared,))
 
 

@@ -32,12 +32,14 @@ from nodes.sql.schema import EntryKind, TableDef, WaitPolicy
 from nodes.sql.tree import CmdType, Node, OnConflictAction, ParamKind
 from txstore.errors import NotSupported
 
-MAX_SEPARATE = 8  # more lookups of one kind are merged into one
-MAX_SCANS = 400  # the tables of further ones are read whole
+MAX_SEPARATE = 8  # more lookups that differ only in their values are merged into one scan
+MAX_SCANS = 400  # beyond this many scans in one run, further statements read their whole tables
 MAX_FIRST_ROWS = 1_000  # a larger LIMIT does not restrict its scan
 _TIMES = {"1082", "1114", "1184"}  # the ids of DATE, TIMESTAMP and TIMESTAMPTZ, whose functions may depend on settings
 
-# Maps the printed constants of each execution of a plan to its `Scan.planning`. It is None if they are not known.
+# The executions of one nested statement have the same plan with other constants. This maps the printed constants of
+# each to its `Scan.planning`: a number by which the next run can raise a lock error in that very execution, or 0.
+# It is None if the executions are not known.
 Executions = Mapping[tuple[str, ...], int] | None
 
 
@@ -45,10 +47,10 @@ class NestedPlanner(GatherPlanner):
     """Plans the reads that the statements of one run need. Call `add_writes`, then `add_scans` for each, and then
     `finish`.
 
-    It extends a copy of `plan` by the tables that the statements use; the earlier tables keep their positions. Its
-    scans are those of the statements whose hashes are not `known`. `operations` says how each table is written, and
-    `sampled` has the sequences whose states are read. With `peeks_all`, a LIMIT does not restrict the rows that SKIP
-    LOCKED may choose from.
+    It extends a copy of `plan` by the tables that the statements use; the earlier tables keep their positions. It
+    leaves out the scans whose hashes are `known`, because these have already been read. `operations` maps the position
+    of each written table to the ways in which it is written, such as INSERT. `sampled` has the sequences whose states
+    are read. With `peeks_all`, a LIMIT does not restrict the rows that SKIP LOCKED may choose from.
     """
 
     def __init__(
@@ -96,7 +98,10 @@ class NestedPlanner(GatherPlanner):
                 self._assigned.add((self._table_index(table), column))
 
     def may_mend(self, key: ForeignKeyRef) -> bool:
-        """Returns whether one write of the run may have violated the foreign key, and a later one mended that."""
+        """Returns whether one write of the run may have violated the foreign key, and a later one mended that.
+
+        A check after the run would miss such a violation, so PostgreSQL must check that key itself during the run.
+        """
         written = [
             (table, operation) for table in {key.child, key.parent} for operation in self.operations.get(table, ())
         ]
@@ -140,8 +145,9 @@ class NestedPlanner(GatherPlanner):
                     self.add_table(scanned[0], bool(statement["rowMarks"]))
 
     def _add_execution(self, statement: Node, nodes: list[Node], is_plain: bool, planning: int) -> None:
-        """Adds the scans of a plan whose constants are those of one execution. It `is_plain` if `_normalize` lost
-        nothing.
+        """Adds the scans of a plan whose constants are those of one execution.
+
+        It `is_plain` if `_normalize` has kept all its orders and conditions. Only then can a LIMIT restrict a scan.
         """
         collector = ScanCollector(statement, self._names, len(self.plan.parameters), self._scanned)
         collector.collect()
@@ -194,7 +200,9 @@ class NestedPlanner(GatherPlanner):
         plan.scans += scans
 
     def _normalize(self, node: Node) -> bool:
-        """Gives a node the form that scans.py knows. Returns False if that loses an order or a condition."""
+        """Rewrites a node in place to the form that scans.py knows: an index scan becomes a sequential one with the
+        same conditions. Returns False if that loses an order or a condition.
+        """
         kind = str(node[""])
         conditions = [*(node.get("qual") or ()), *(node.get("indexqualorig") or ())]
         if kind == "PARAM" and node["paramkind"] == ParamKind.PARAM_EXTERN:
@@ -204,7 +212,8 @@ class NestedPlanner(GatherPlanner):
         if kind not in ("SEQSCAN", "INDEXSCAN"):
             return kind != "INDEXONLYSCAN"
         if kind == "INDEXSCAN":
-            conditions.append({"": "OPAQUE"})  # the plan leaves out the condition of a partial index
+            # The plan leaves out the condition of a partial index. A node that nothing can translate stands for it.
+            conditions.append({"": "OPAQUE"})
         filters = [self._without_settings(condition) for condition in conditions]
         node[""] = "SEQSCAN"
         node["qual"] = filters

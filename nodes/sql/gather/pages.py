@@ -27,8 +27,8 @@ from txstore.protocol.requests import SPOOLED, Value
 class PageCursor(msgspec.Struct, array_like=True):
     """Says where the next page of a result begins.
 
-    That is after the row of `table` (an id) that has the comparable values `last` in this `order`. The page before it
-    could hold `rows` rows, and all pages see the time `now_us`.
+    That is after the row of `table` (an id) that has the comparable values `last` in this `order`. `rows` is how many
+    rows the previous page could hold. `now_us` is the statement's time, which all its pages share.
     """
 
     table: int
@@ -39,7 +39,9 @@ class PageCursor(msgspec.Struct, array_like=True):
 
 
 class SpoolCursor(msgspec.Struct, array_like=True):
-    """Names a page of a *spooled* result: one that no order of a scan can split, so that `node` keeps it in files."""
+    """Names a page of a *spooled* result: one that was computed as a whole, and that `node` keeps in files. That serves
+    the results which no order of a scan can split cheaply.
+    """
 
     node: Annotated[int, msgspec.Meta(ge=1, le=0xFFFF)]
     directory: str
@@ -63,7 +65,9 @@ def spool_lost(reason: str) -> BadRequest:
 
 
 def check_divisible(plan: GatherPlan | None) -> None:
-    """Raises NotSupported unless the result has a part for each shard."""
+    """Raises NotSupported unless a client can ask for the result shard by shard, which needs a scan of a user's table
+    whose rows give their results independently.
+    """
     if plan is None or plan.stream is None or plan.tables[plan.scans[plan.stream.scan].table].table.id == CATALOG_TABLE:
         message = "this query cannot be split by shard: select the rows of a table, and combine them in your program"
         raise NotSupported(message)
@@ -92,8 +96,8 @@ class NextRows(msgspec.Struct, array_like=True, tag="next rows"):
     """Merges the shards' answers into one page. This is a computation like those in steps.py.
 
     It returns the packed rows that certainly come next after `last`, and the values of the final one ([] if no rows
-    follow it). Each of the `pieces` is one answer. A piece with `limit` rows may lack later ones, so the page ends with
-    the first such piece to run out.
+    follow it). Each of the `pieces` is one answer. A shard that has sent `limit` rows may have more, which could come
+    before the remaining rows of other shards. So the page ends as soon as it has used up such a piece.
     """
 
     result_type: ClassVar[Any] = tuple[bytes, list[Any]]

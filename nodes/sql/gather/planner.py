@@ -84,7 +84,8 @@ class GatherPlanner:
             plan.stream = collector.stream() if is_split else None
         elif writes == [statement["planTree"]] and self._is_repeatable(writes[0]["lefttree"], statement["subplans"]):
             plan.paged_scan = self._paged(writes[0], collector.drivers(writes[0]["lefttree"]))
-            if plan.scans and not plan.scans[0].conjuncts:  # or else it would fetch the whole table
+            # Without any condition for the shards, the gateway would fetch the whole table.
+            if plan.scans and not plan.scans[0].conjuncts:
                 collector.add_whole_filter(writes[0]["lefttree"])
         plan.rounds = rounds_of(plan, collector.covered)
         self._add_projections(statement["permInfos"] or [])
@@ -99,7 +100,8 @@ class GatherPlanner:
             if (entry := self._entry_of(permission["relid"])) is not None and entry.name in self._positions:
                 numbers = [bit + _FIRST_ATTRIBUTE for bit in tree.numbers(permission["selectedCols"])]
                 selected.setdefault(self._positions[entry.name], set()).update(numbers)
-        for scan in self.plan.skip_locked_scans:  # its rows are compared when they are locked
+        # SKIP LOCKED reads its rows again when it locks them, and compares all their columns.
+        for scan in self.plan.skip_locked_scans:
             selected.pop(scan.table, None)
         for position, used in selected.items():
             table = self.plan.tables[position].table
@@ -120,7 +122,8 @@ class GatherPlanner:
         return self._positions[table.name]
 
     def _scanned(self, id: str) -> tuple[int, TableDef] | None:
-        """Serves as `ScanCollector.table_of`, and notes the scans of sequences and of PostgreSQL's catalogs."""
+        """Returns the position in the plan and the entry of the scanned table with this id, or None if it is no table
+        of the store. It also notes the scans of sequences and of PostgreSQL's catalogs."""
         entry = self._entry_of(id)
         if entry is not None and entry.kind == EntryKind.SEQUENCE:
             self.plan.sequences.append((without_ddl(entry), 0))
@@ -166,9 +169,10 @@ class GatherPlanner:
             )
 
     def _add_sequences(self, top: Node, nodes: list[Node], loaded: list[TableDef]) -> None:
-        """Adds the sequences that the statement may use, with their numbers of draws. Raises NotSupported.
+        """Adds the sequences that the statement may use, with their numbers of draws (see `GatherPlan.sequences`).
+        Raises NotSupported.
 
-        A sequence that is named by `pg_get_serial_sequence` may be any one, and all are `loaded` then.
+        The plan does not tell which sequence `pg_get_serial_sequence` names, so that call adds all `loaded` ones.
         """
         calls = [
             (self._names.function(node["funcid"]), node["args"][0])
@@ -250,9 +254,10 @@ class GatherPlanner:
 
     def _paged(self, write: Node, drivers: list[int]) -> int:
         """Returns the number of the scan over whose rows a write can run page by page, or -1. It is one of the
-        `drivers`.
+        `drivers` (see `ScanCollector.drivers`).
 
-        A later page must not see what an earlier one wrote, and a sequence must not be set twice.
+        A later page must not see what an earlier one wrote. So an INSERT must not read a written table, and an UPDATE
+        must not change the primary key, which could move a row into a later page. A sequence must not be set twice.
         """
         plan = self.plan
         if not plan.written:  # a MERGE that does nothing may name any view
@@ -302,7 +307,9 @@ def _id_in(argument: Node) -> str:
 
 
 def _nextval_calls(top: Node, names: OidResolver) -> list[str]:
-    """Returns the id of a sequence once for each value that INSERT … VALUES takes from it."""
+    """Returns the id of a sequence once for each value that the statement certainly takes from it. It counts them only
+    if the rows come from VALUES, or from a SELECT without FROM and WHERE.
+    """
     source = top["lefttree"] if top[""] == "MODIFYTABLE" else top
     if (
         source[""] not in ("RESULT", "VALUESSCAN")
@@ -335,8 +342,8 @@ def sequence_in(node: Node, names: OidResolver) -> str:
 
 
 def unique_keys(stored: IndexedTable) -> list[set[int]]:
-    """Returns the sets of columns that identify a row at any time: the primary key, and the keys of some unique
-    indexes.
+    """Returns the sets of columns that identify a row at any time: the primary key, and the keys of the unique indexes
+    that are finished, lossless, and neither partial nor deferrable.
     """
     details = [indexes.detail_of(index) for index in stored.indexes if not index.job_id]
     unique = [
@@ -351,7 +358,8 @@ def unique_keys(stored: IndexedTable) -> list[set[int]]:
 
 
 def rounds_of(plan: GatherPlan, covered: set[int]) -> list[list[int]]:
-    """Orders the scans into rounds, and returns the numbers of the scans in each. The `covered` ones are not read.
+    """Orders the scans into rounds, and returns the numbers of the scans in each. The `covered` ones are not read (see
+    `ScanCollector.cover`).
 
     It begins with the scans that find few rows, and continues with those that their rows restrict.
     """
@@ -430,8 +438,11 @@ def _has_ordered_key(stored: IndexedTable, order: list[SortKey]) -> bool:
 
 
 def uses_index(plan: GatherPlan) -> bool:
-    """Returns whether an index may find the rows of the plan's only scan better than the primary key, or
-    whether keys lead to the rows of all its min and max."""
+    """Returns whether gathering the rows may be faster than pushing the statement down.
+
+    That is so if an index finds the rows of the plan's only scan better than the primary key. It is also so if the
+    statement only asks for minimums and maximums, and an index or the primary key leads straight to each.
+    """
     if plan.scans and all(scan.first_by for scan in plan.scans):
         return all(_has_ordered_key(plan.tables[scan.table], scan.first_by or []) for scan in plan.scans)
     if len(plan.scans) != 1:

@@ -5,7 +5,7 @@ gathered statement or for the check of a constraint.
 
 A fragment returns one row: the number of rows that it found, these rows packed (rows.py), and the last one's key. It
 locks what it searches, like any other statement (binding.py). It may return more rows than were asked for. With SKIP
-LOCKED it returns such a row for each free one, and locks no range.
+LOCKED it returns one such row for each stored row that is not locked, and locks no range.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from nodes.sql.time_budget import check_copies
 from txstore.protocol.limits import MAX_MESSAGE_BYTES, MAX_ROW_BYTES
 from txstore.protocol.requests import Value
 
-MAX_VALUES = 10_000  # a fragment has this many values each for keys, for other equalities and for its conjuncts
+MAX_VALUES = 10_000  # the most parameters for a fragment's keys; with its other conditions, three times as many
 MAX_LOOKUP_KEYS = 50_000  # more keys are slower than a scan
 MAX_ENTRIES = 5_000  # on one shard; an index that finds more rows is slower than a scan
 LIMIT_GROWTH = 8  # the factor by which a LIMIT reads more, when its first rows were not enough
@@ -104,7 +104,8 @@ class RowFilter:
     def max_bytes(self, shards: ShardMap) -> int:
         """Returns how many bytes of rows one shard may return.
 
-        The shards share the room of a page, unless it cannot become smaller.
+        For a page, the shards share the room of one largest row, and the gateway asks for fewer rows if a shard exceeds
+        its share. Any other read, and a page that cannot become smaller, may fill a whole message.
         """
         can_shrink = self.limit > 1 if self.after is not None else self.last is not None and not self.projection
         return MAX_ROW_BYTES // max(len(shards.live), 2) if can_shrink else MAX_MESSAGE_BYTES
@@ -151,7 +152,9 @@ class RowFilter:
 
 
 def find(context: ReadContext, stored: IndexedTable, row_filter: RowFilter) -> ReadPlan:
-    """Returns the cheapest way to read the wanted rows."""
+    """Returns the read of the wanted rows: by an index if `best_index` finds one, and otherwise by primary key or by a
+    scan.
+    """
     table = stored.table
     if not all(tuples for _, tuples in row_filter.equal):
         return ReadPlan(context, table, {}, "nothing can match")
@@ -161,7 +164,8 @@ def find(context: ReadContext, stored: IndexedTable, row_filter: RowFilter) -> R
         keys = [()]  # a page is one fragment on each shard
     parts = read(context, table, keys, row_filter)
     access_path = "by key" if keys[0] else "scan"
-    order = list(row_filter.order) if row_filter.last is None else []  # a page keeps more than the first `limit` rows
+    # The gateway cuts a read with an order down to its first `limit` rows. A page of a result may keep more (pages.py).
+    order = list(row_filter.order) if row_filter.last is None else []
     direct = ReadPlan(context, table, parts, access_path, None, None, row_filter.limit, order, row_filter.is_full_order)
     if context.wait == WaitPolicy.SKIP_LOCKED or (index := best_index(stored, row_filter)) is None:
         return direct
@@ -233,6 +237,7 @@ def index_search(index: TableDef, table: TableDef, row_filter: RowFilter) -> tup
     for compared, operator, value in row_filter.ranges:
         if depth < len(keys) and compared == keys[depth].compared:
             params.append(indexes.encode(keys[depth].type, value))
+            # NULL sorts after all values in an index, so the second condition keeps it out of a range with `>`.
             conjuncts += [f"k{depth} {operator} ?{len(params)}", f"k{depth} < x'{indexes.NULL.hex()}'"]
     later_columns = [key.column if key.compared else -1 for key in keys[depth:]]
     # An index has NULL after all values. So it gives only ASC NULLS LAST and DESC NULLS FIRST, unless there is no NULL.
@@ -310,7 +315,7 @@ class _Search:
             [sort_key_sql(table, sort_key) for sort_key in row_filter.order] if row_filter.after is None else names
         )
         self._tail = f" ORDER BY {order}" if order else ""
-        self._limits: list[Value] = []  # LIMIT and OFFSET, if the shard sets them
+        self._limits: list[Value] = []  # the last two parameters with SKIP LOCKED: LIMIT and OFFSET
         self._row_locks = None if context.wait == WaitPolicy.WAIT else RowLocks(context.mode, context.wait, 0)
         if context.wait == WaitPolicy.SKIP_LOCKED:
             packed = f"CAST(json_array({rows.pack_row_sql(table)}) AS BLOB)"
@@ -373,7 +378,9 @@ class _Search:
 
 
 def reads_first_keys(table: TableDef, row_filter: RowFilter) -> bool:
-    """Returns whether the engine can stop after a few rows at one end of the table or of a range of an index."""
+    """Returns whether the engine can stop after a few rows at one end of the table or of a range of an index. Such a
+    read is cheap enough for the shard's event loop.
+    """
     if not row_filter.order or row_filter.order[0].column != table.primary_key[0] or row_filter.equal:
         return False
     return 0 < row_filter.limit <= MAX_KEYS_ON_LOOP and (table.is_stored_index or not row_filter.conjuncts)
@@ -382,8 +389,10 @@ def reads_first_keys(table: TableDef, row_filter: RowFilter) -> bool:
 def _condition(
     table: TableDef, keyed: list[str], row_filter: RowFilter, max_values: int
 ) -> tuple[list[str], list[Value]]:
-    """Returns the conditions besides those on the `keyed` columns, and their parameters. It leaves out conditions that
-    would need too many."""
+    """Returns the conditions besides those on the `keyed` columns, and their parameters.
+
+    It leaves out conditions that would need too many parameters. That only reads more rows, which PostgreSQL filters.
+    """
     conjuncts = [conjunct for conjunct in row_filter.conjuncts if last_parameter(conjunct) <= MAX_VALUES]
     others = [(exprs, tuples) for exprs, tuples in row_filter.equal if not set(exprs) <= set(keyed)]
     others = [(exprs, tuples) for exprs, tuples in others if last_parameter(",".join(exprs)) <= MAX_VALUES]
@@ -401,8 +410,8 @@ def _condition(
 
 
 def _used_values(sql: str, params: Sequence[Value]) -> list[Value]:
-    """Returns the parameters for `sql`. Those that it does not name become None, such as a long one that the statement
-    writes.
+    """Returns the parameters for `sql`. Those that it does not name become None, so that a long value which the
+    statement writes is not sent with each read.
     """
     if "?" not in sql:
         return []

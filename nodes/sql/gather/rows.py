@@ -43,7 +43,9 @@ def pack_sql(table: TableDef, projection: tuple[int, ...], max_bytes: int) -> st
 
 
 def last_key(table: TableDef, packed: str) -> str:
-    """Returns the engine's expression that packs the last of the `packed` rows again, with nothing but its key."""
+    """Returns the engine's expression that packs the last of the `packed` rows again, with nothing but its key. The
+    next page of a scan begins after that key.
+    """
     values = [
         f"{packed} -> '$[#-1][{position}]'" if position in table.primary_key else "NULL"
         for position in range(len(table.columns))
@@ -66,7 +68,7 @@ def _packed(column: ColumnDef) -> str:
 
 
 def unpack(table: TableDef, packed: Iterable[bytes]) -> list[Row]:
-    """Returns each row once, in the engine's form and in the order of the keys."""
+    """Decodes packed rows to the engine's form. Returns each row once, sorted by `in_key_order`."""
     rows = [row for piece in packed for row in _decode(piece)]
     for position, column in enumerate(table.columns):
         if column.type == BYTEA or column.type in types.FLOATS:
@@ -77,7 +79,11 @@ def unpack(table: TableDef, packed: Iterable[bytes]) -> list[Row]:
 
 
 def in_key_order(table: TableDef, rows: list[Row]) -> list[Row]:
-    """Returns each row once. Of two with the same key, the later one counts."""
+    """Returns each row once, sorted by primary key. Of two with the same key, the later one counts.
+
+    A key with a float may mix numbers with the text 'NaN'. Such keys are sorted by their `repr`, which gives a fixed
+    order, but not that of their values.
+    """
     if len(rows) < 2:
         return rows
     key_of = itemgetter(*table.primary_key)
@@ -87,14 +93,18 @@ def in_key_order(table: TableDef, rows: list[Row]) -> list[Row]:
 
 
 def max_count(packed: Iterable[bytes]) -> int:
-    """Returns the number of rows without decoding them, or more if their texts contain the separator."""
+    """Returns at least the number of rows, without decoding them. It counts the separators `],[`, which a text may
+    contain too.
+    """
     return sum([piece.count(b"],[") + 1 for piece in packed])
 
 
 def cost(packed: Sequence[bytes]) -> int:
-    """Estimates the work of handling these rows, as the bytes of narrow rows that take as long.
+    """Estimates the work of handling these rows, in bytes, as the `size` of a computation (steps.py).
 
-    Python works for each row, while the bytes of wide rows are decoded in C.
+    Python spends its time for each row, while C decodes the bytes of long values quickly. So a row counts as
+    _NARROW_ROW_BYTES plus an eighth of its size, but never as more than its size. Beyond _MAX_COUNTED_BYTES, the rows
+    are not counted, and the plain size is returned.
     """
     size = sum(map(len, packed))
     return size if size > _MAX_COUNTED_BYTES else min(size, _NARROW_ROW_BYTES * max_count(packed) + size // 8)

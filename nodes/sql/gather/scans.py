@@ -7,9 +7,10 @@ in a join, cannot change the answer, whichever plan PostgreSQL uses in the end.
 2. A join on `x.a = y.b` needs only those rows of x whose `a` is among the gathered `y.b`, if it discards the rows of
    x's side that match nothing. No LIMIT, window or DISTINCT ON may lie between the join and x.
 3. The same holds if `y.b` reaches the filter of x as the parameter of a subquery or a nested loop.
-4. EXISTS, min and max over a whole table each need one row.
+4. EXISTS over a whole table needs one row, and so does the min or the max of a column with integers or times.
 5. Whatever is not understood restricts nothing. More rows are never wrong, only slower.
-6. A subquery whose columns have effects computes them for all its rows, so no join, min, max or sort restricts it.
+6. A subquery whose columns have effects, such as `nextval`, computes them for all its rows. So no join, min, max or
+   sort above it restricts it.
 
 For example, `orders JOIN lines ON lines.order_id = orders.id WHERE orders.id = $1` has two scans. Rule 1 restricts that
 of `orders` to the id $1, and rule 2 that of `lines` to the ids of the gathered orders. planner.py decides which scan is
@@ -68,7 +69,7 @@ _ROW_BY_ROW = ("HASH", "MATERIAL", "MEMOIZE", "SORT", "INCREMENTALSORT", "RESULT
 _PASS_THROUGH = (*_ROW_BY_ROW, "AGG", "GROUP", "UNIQUE", "LIMIT", "WINDOWAGG", "CTESCAN")  # they show their inputs
 _KEEPING_ORDER = ("RESULT", "LOCKROWS", "SUBQUERYSCAN", "MATERIAL", "NESTLOOP")
 _COMMUTED = {"<": ">", "<=": ">=", ">": "<", ">=": "<="}
-# The name of a user's function begins with a dot.
+# `OidResolver.function` puts a dot in front of the name of a user's function, and any of these may have effects.
 _MAY_HAVE_EFFECTS = re.compile(r"\.|(nextval|setval|set_config|pg_notify)$|pg_(try_)?advisory_")
 # These are the ids of the type TEXT and of its operator `=`.
 _TEXT = "25"
@@ -260,7 +261,8 @@ class ScanCollector:
     def _add_filter(self, scan: Scan, scope: expressions.Scope, part: Node) -> None:
         """Adds one conjunct of a scan's filter, and also records it as an equality or a range if it is one.
 
-        A condition that can fail stays with PostgreSQL, which may never evaluate it.
+        A condition that can fail for some rows, such as `1 / x > 0`, stays with PostgreSQL. It may never evaluate that
+        for these rows, so the shards must not report the error.
         """
         item = scope.translate(part)
         equality = scope.equality(part)  # `_add_parameter` takes a list in a parameter
@@ -419,9 +421,9 @@ class ScanCollector:
     def cover(self, skipping: int, unique_keys: list[set[int]]) -> None:
         """Marks the other scans of a table as `covered` by the scan `skipping`, which has SKIP LOCKED.
 
-        All scans of a table see the same rows in the embedded database. So beside one that skips locked rows, the
-        others may only look those rows up again, by one of the sets of columns in `unique_keys`. Raises NotSupported
-        otherwise.
+        All scans of a table see the same rows in the embedded database, and these lack the locked rows. So another scan
+        may only look up the rows of `skipping` again, by one of the sets of columns in `unique_keys`. An example is
+        `UPDATE jobs … WHERE id = (SELECT id FROM jobs LIMIT 1 FOR UPDATE SKIP LOCKED)`. Raises NotSupported otherwise.
         """
         cte_ids = [node["ctePlanId"] for node in tree.walk(self.statement) if node[""] == "CTESCAN"]
         if len(set(cte_ids)) < len(cte_ids):  # the columns of a key could come from different rows
@@ -538,7 +540,11 @@ class ScanCollector:
         return scan, order
 
     def drivers(self, node: Node) -> list[int]:
-        """Returns the scans whose rows can be split: the results of `node` for the parts add up to its whole result."""
+        """Returns the scans whose rows can be split: the results of `node` for the parts add up to its whole result.
+
+        In `a LEFT JOIN b`, that is the scan of a. It is not that of b, where each part would yield the rows of a that
+        have no partner in it.
+        """
         if node[""] == "SEQSCAN" and id(node) in self._positions:
             number = self._positions[id(node)]
             scans_of_table = {
@@ -571,6 +577,7 @@ def _as_text(node: Node) -> Node:
 
 def _has_one_value(equal: EqualityFilter) -> bool:
     """Returns whether the equality compares a column with exactly one value."""
+    # A comma may separate two expressions, so any comma counts as a further value.
     computed = 0 if equal.computed is None else 1 + equal.computed.current.count(",")
     return equal.column >= 0 and len(equal.constants) + computed == 1
 
@@ -581,7 +588,9 @@ def _is_relabelled(coercion: Node) -> bool:
 
 
 def _fails_for_all_rows(scope: expressions.Scope, part: Node) -> bool:
-    """Returns whether only the operands that do not depend on the row can fail, or a pattern of LIKE."""
+    """Returns whether an error of this condition would not depend on the row, as in `x = 1 / $1`. An invalid pattern of
+    LIKE counts as such an error too.
+    """
     items = [scope.translate(argument) for argument in part["args"]] if part[""] == "OPEXPR" else []
     return bool(items) and not any(item.may_fail and item.uses_row for item in items)
 
@@ -597,10 +606,11 @@ def _bind_params(
 
 
 def scan_by_keys(query: Node, table: TableDef, position: int, scope: expressions.Scope) -> Scan | None:
-    """Returns the scan of an UPDATE or a DELETE from its typed tree, if its whole WHERE only names primary keys. Else
-    None.
+    """Returns the scan of an UPDATE or a DELETE whose whole WHERE only names primary keys, or else None. It becomes
+    `GatherPlan.own_scan`.
 
-    `position` is that of the table in `GatherPlan.tables`. Unlike PostgreSQL's planner, this calls no function.
+    It works from the typed tree `query`, because PostgreSQL's planner might call a user's function. `position` is that
+    of the table in `GatherPlan.tables`.
     """
     kind = KINDS.get(query["commandType"])
     if kind not in (PlanKind.UPDATE, PlanKind.DELETE) or len(query["rtable"]) > 1 or query["cteList"]:

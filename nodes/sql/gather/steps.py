@@ -1,7 +1,7 @@
 """Defines the computations between two reads of a gathered statement.
 
-Each is plain data with a `run` method, whose result has the type `result_type`. Its `size` estimates the work, in
-bytes. The gateway runs it on its event loop if that is small, and in a worker process otherwise
+Each is plain data with a `run` method, whose result has the type `result_type`. Most have a `size`, which estimates the
+work in bytes. The gateway runs a computation on its event loop if that is small, and in a worker process otherwise
 (nodes/gateway/execution/gathering.py). Rows come and go in packed form (rows.py).
 """
 
@@ -23,7 +23,7 @@ from nodes.sql.values import collations, types
 from nodes.sql.values.functions import evaluate
 from txstore.protocol.requests import Value
 
-VALUE_BYTES = 20  # the size that a value counts as
+VALUE_BYTES = 20  # each parameter, constant or array element adds this to the `size` of a `PlanRead`
 
 
 class PlanRead(msgspec.Struct, array_like=True, tag="locate"):
@@ -103,6 +103,7 @@ def fixed_values(equal: EqualityFilter, values: list[Any], parameters: list[str]
         return elements if is_usable else None
     if equal.computed is None:
         return equal.constants
+    # The commas estimate the number of expressions. Too long a list restricts nothing.
     if equal.computed.current.count(",") > MAX_LOCKED_KEYS:
         return None
     return equal.constants + ComputeValues(equal.computed, values).run()
@@ -185,7 +186,7 @@ class SameRows(msgspec.Struct, array_like=True, tag="same"):
 
 
 class NewRows(msgspec.Struct, array_like=True, tag="new"):
-    """Computes whether any of the `read_rows` is not among the `known` ones."""
+    """Computes whether any of the `read_rows` is not among the `known` ones, or has other values there."""
 
     result_type: ClassVar[Any] = bool
 

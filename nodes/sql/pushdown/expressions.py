@@ -76,7 +76,9 @@ class OidResolver(Protocol):
 
 
 def folding(names: OidResolver, type: str, collation: str) -> str:
-    """Returns the folding under which values of the type and the collation with these ids are equal, or ""."""
+    """Returns the folding (values/collations.py) under which values of the type and the collation with these ids are
+    equal, or "" if they need none.
+    """
     if names.extension_type(type) == collations.CITEXT:
         return collations.folding_of(names.collation(collations.DEFAULT))
     return "" if names.collation(collation).is_deterministic else collations.folding_of(names.collation(collation))
@@ -139,8 +141,11 @@ def derived(type: str, sql: str, *parts: TypedExpr, may_fail: bool = False, may_
 
 
 def _may_fold(items: Sequence[TypedExpr], deciding: Value = None) -> bool:
-    """Returns whether a constant operand may decide the result. PostgreSQL then evaluates no other operand, so this
-    raises `Untranslatable` if one may fail."""
+    """Returns whether PostgreSQL's planner may replace a call over these operands by a constant. It may if one of them
+    is the constant `deciding`, which is NULL for most operators, true for OR, and false for AND.
+
+    PostgreSQL then evaluates no other operand, but the engine might. So this raises `Untranslatable` if one may fail.
+    """
     may_fold = any(item.may_fold or item.constant == deciding for item in items)
     if may_fold and any(item.may_fail for item in items):
         raise Untranslatable
@@ -177,8 +182,9 @@ class Scope:
     """Translates the expressions of one statement.
 
     Its columns are those of `table`, which has the number `source` in the range table, PostgreSQL's list of the
-    statement's relations. `parameters` is the number of its parameters, which the clocks follow; these are not
-    available if it is -1. `override` may translate a node before the usual rules do.
+    statement's relations. `parameters` is the number of its parameters. The times for `now()` and the like follow them
+    as further parameters (`plan.CLOCKS`). If `parameters` is -1, as for a CHECK, these functions cannot be translated.
+    `override` may translate a node before the usual rules do.
 
     _RULES names the method for each kind of node. Such a method returns None or raises if it cannot translate its node.
     """
@@ -227,13 +233,16 @@ class Scope:
         return self.names.collation(node.get("inputcollid", collations.NONE))
 
     def equality(self, node: Node) -> tuple[TypedExpr, list[TypedExpr]] | None:
-        """Returns the expression over the row and its possible values, if the condition is `x = a` or `x IN (a, b)`."""
+        """Returns the expression over the row and its possible values, if the condition is `x = a` or `x IN (a, b)`.
+        Otherwise returns None.
+        """
         is_list = node[""] == "SCALARARRAYOPEXPR" and node["useOr"] == "true"
         if not (is_list or node[""] == "OPEXPR") or self.names.operator(node["opno"]) != "=":
             return None
         left, right = node["args"]
         if is_list and (listed := self._list_parameter(right)) is not None:
-            return self.translate(left), [listed] * MAX_ELEMENTS  # the plan must suit the longest list
+            # The parameter is repeated, so that the choice of locks assumes the longest list that it may hold.
+            return self.translate(left), [listed] * MAX_ELEMENTS
         operand = self.translate(left)
         values = self._list(right) if is_list else [self.translate(right)]
         if not is_list and not operand.uses_row:
@@ -383,7 +392,10 @@ class Scope:
         return TypedExpr(operators.LITERAL_INTERVAL, f"?{node['paramid']}")
 
     def _list(self, node: Node) -> list[TypedExpr]:
-        """Returns the elements of an array. NULL, which matches nothing, may be left out of a constant."""
+        """Returns the elements of an array. Raises Untranslatable.
+
+        A constant array gives one NULL at the end for all its NULLs, which has the same effect on IN and NOT IN.
+        """
         if node[""] == "ARRAYCOERCEEXPR" and node["elemexpr"][""] == "RELABELTYPE":
             return self._list(node["arg"])
         if node[""] == "ARRAYEXPR" and node["multidims"] == "false":
@@ -463,6 +475,7 @@ class Scope:
         type = types.NATIVE.get(int(node["coalescetype"]))
         is_usable = len(items) < MAX_DEPTH
         if type and is_usable:
+            # SQLite's coalesce needs at least two arguments.
             return derived(type, f"coalesce({', '.join([item.sql for item in items])}, NULL)", *items)
         return None
 
@@ -486,6 +499,7 @@ def _fixed_interval(node: Node) -> TypedExpr | None:
     if node.get("consttype") != _INTERVAL or "datum" not in node:
         return None
     micros, days, months = struct.unpack("<qii", node["datum"])
+    # A month has no fixed length. A million days still fit in 64 bits as microseconds, and exclude infinity.
     if months or abs(days) + abs(micros) / datetimes.DAY > 1e6:
         return None
     return TypedExpr(operators.FIXED_INTERVAL, literal(micros + days * datetimes.DAY), constant=(days, micros))

@@ -34,7 +34,7 @@ COMPARISONS = ("=", "<>", "<", "<=", ">", ">=")
 FIXED_INTERVAL = "span"  # the type of a constant interval without months, which is a pair of days and microseconds
 LITERAL_INTERVAL = "literal span"  # the type of a template's parameter that holds one as text (values/intervals.py)
 
-# These read a LITERAL_INTERVAL as microseconds.
+# These read the days and the time of a LITERAL_INTERVAL, such as '2 days 03:00:00', each as microseconds.
 _DAYS = f"(CASE WHEN instr({{1}}, 'day') THEN CAST({{1}} AS INTEGER) * {DAY} ELSE 0 END)"
 _TIME = "coalesce(pg_text_to_moment('1970-01-01 ' || substr({1}, nullif(instr({1}, ':'), 0) - 2) || 'Z'), 0)"
 
@@ -124,7 +124,11 @@ def template(name: str, types: Sequence[str], constants: Sequence[Any], result: 
 
 
 def case_template(name: str, casing: Casing) -> str | None:
-    """Returns the SQL of `lower` or `upper`, which cannot fail. The engine's own ones serve the texts in ASCII."""
+    """Returns the SQL of `lower` or `upper` (`name`) for a `Collation.casing`, or None if only PostgreSQL can compute
+    it.
+
+    SQLite's own functions know only ASCII, but are faster. So ours get only the texts that have other characters.
+    """
     if casing == Casing.SIMPLE:
         return f"(CASE WHEN length({{0}}) < octet_length({{0}}) THEN pg_{name}({{0}}) ELSE {name}({{0}}) END)"
     return f"{name}({{0}})" if casing == Casing.ASCII else None
@@ -159,7 +163,8 @@ def aggregate(name: str, type: str) -> tuple[str, list[str], str] | None:
     """Returns the templates for an aggregate over values of `type`, or None if the shards cannot evaluate it.
 
     These are its SQL over all rows, the partial aggregates of a shard, and the SQL that merges these. In the last one,
-    `{0}` and `{1}` stand for the partial aggregates.
+    `{0}`, `{1}` and so on stand for the partial aggregates. For example, `count` gives `count({0})` twice, and merges
+    by a sum.
     """
     if name == "count":
         return "count({0})", ["count({0})"], "coalesce(sum({0}), 0)"
@@ -178,7 +183,7 @@ def aggregate(name: str, type: str) -> tuple[str, list[str], str] | None:
 
 def _sum(type: str, is_averaged: bool) -> tuple[str, list[str], str]:
     """Returns the templates for a sum, as `aggregate` does."""
-    if type == BIGINT:  # the exact sum adds the upper and the lower 32 bits separately
+    if type == BIGINT:  # SQLite's sum could overflow, so the upper and the lower 32 bits are added separately
         halves = ["sum({0} >> 32)", "sum({0} & 4294967295)"]
         return f"pg_exact_sum({', '.join(halves)})", halves, "pg_exact_sum(sum({0}), sum({1}))"
     if type == DOUBLE:

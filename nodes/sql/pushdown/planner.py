@@ -8,7 +8,8 @@ A query has three forms. *Whole* runs when one shard has all its rows. Otherwise
 gateway runs *merged* over their rows. Groups that cannot span shards are computed on the shards; other groups come as
 partial groups and are grouped again.
 
-*Invariants*: all forms give the same rows. Hidden columns carry sort keys and never leave the merge.
+*Invariants*: *whole* gives the same rows as *partial* and *merged* together. The sort keys that the shards append to
+their rows serve only the merge, and are no part of the result.
 """
 
 from __future__ import annotations
@@ -65,7 +66,9 @@ class ConstantPool:
 
 
 def in_order(conditions: list[str]) -> str:
-    """Returns the conjunction of the conditions, as SQL that stops at the first one that is not true."""
+    """Returns the conjunction of the conditions, as SQL that evaluates them in this order, and stops at the first one
+    that is not true. SQLite's AND promises no order.
+    """
     guards = "".join(f" WHEN {condition} IS NOT 1 THEN 0" for condition in conditions)
     return f"CASE{guards} ELSE 1 END" if len(conditions) > 1 else conditions[0]
 
@@ -181,7 +184,7 @@ class Select:
         self.outputs = [scope.translate(target["expr"]) for target in targets if target["resjunk"] == "false"]
         self.is_grouped = bool(self.keys or query["hasAggs"] == "true" or query["havingQual"])
         if not self.outputs or (self.is_grouped and not self.keys and not self._aggregates):
-            raise Untranslatable  # the engine makes one group only for an aggregate in the result list
+            raise Untranslatable  # without GROUP BY, SQLite groups rows only if the result list has an aggregate
         self.having = f" HAVING {scope.translate(query['havingQual']).sql}" if query["havingQual"] else ""
         by_reference = {target["ressortgroupref"]: target["expr"] for target in targets}
         self.order = [
@@ -290,6 +293,7 @@ def plan_select(scope: Scope, query: Node) -> SearchPlan:
     pool = ConstantPool(scope.parameters)
     condition, equalities = where(scope, query["jointree"]["quals"])
     bounds = _bounds(scope, query, pool)
+    # The binder passes LIMIT and OFFSET after the parameters and the clocks.
     limits = f" LIMIT ?{pool.first + 1} OFFSET ?{pool.first + 2}" if bounds else ""
     select = Select(scope, query)
     tail = condition + select.groups() + select.sorts() + limits
@@ -480,7 +484,9 @@ def _refuse_dependents(
         ):
             raise Untranslatable
         if isinstance(detail, schema.ForeignKeyDef):
-            checked = detail.columns + (table.primary_key if entry.may_have_orphans else ())  # see `new_children`
+            # Under NOT VALID, a child must also be checked if its primary key changes (`new_children` in
+            # gather/changes.py).
+            checked = detail.columns + (table.primary_key if entry.may_have_orphans else ())
             sides = zip(entry.depends_on, (checked, detail.parent_columns), (as_child, as_parent), strict=True)
             if any(counts and name == table.name and set(columns) & set(changed) for name, columns, counts in sides):
                 raise Untranslatable
@@ -532,6 +538,7 @@ def _insert(scope: Scope, query: Node, table: schema.TableDef, returning: ShardS
     computed = list[str]()
     places: dict[tuple[str, str], int] = {}
 
+    # Equal constants and parameters share one position. Computed values get theirs below.
     def place(item: TypedExpr) -> int:
         """Returns the pool position of a value, or -n for the n-th computed one."""
         if not item.is_source:

@@ -63,8 +63,8 @@ fold_in_postgres: Callable[[Collation, str], str]
 def folding_of(collation: Collation) -> str:
     """Returns the folding for a collation, which is its description in JSON.
 
-    A deterministic collation folds to lower case, for CITEXT. The keys of another one change with its version, so only
-    its folding includes the version.
+    A deterministic collation is folded only for CITEXT, and its folding means lower case. A nondeterministic one may
+    give other keys in another version of its provider, so only its folding includes the version.
     """
     described = msgspec.structs.replace(collation, version="") if collation.is_deterministic else collation
     return msgspec.json.encode(described).decode()

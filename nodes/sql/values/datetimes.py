@@ -35,7 +35,8 @@ _SPECIAL_VALUES = {"now", "today", "tomorrow", "yesterday", "epoch", "allballs"}
 def text_to_timestamptz(text: str | None) -> int | None:
     """Parses ISO 8601 with an offset, and returns microseconds since 1970.
 
-    Raises 22007 for invalid text, 22008 for a field out of range, and 0A000 for other formats.
+    Raises 22007 for invalid text, 22008 for a field out of range, 22009 for an offset out of range, and 0A000 for other
+    formats.
     """
     if text is None:
         return None

@@ -95,10 +95,11 @@ def formatted(number: float | Decimal, fixed_digits: int) -> str:
 
 def shortest_decimal(number: float, bits: int) -> Decimal | None:
     """Returns the shortest decimal that is closer to `number` than to any other float whose mantissa has so many
-    `bits`.
+    `bits`, which is what PostgreSQL prints.
 
-    It returns None where plain rounding finds that decimal. Rounding fails in two cases. It also takes a decimal that
-    lies halfway between two large floats, such as 2e23, and it overlooks that a power of two has more room above than
+    It returns None for the usual numbers, where the caller gets that decimal faster by rounding until the text parses
+    back to the number. That method fails in two cases. It accepts a decimal that lies exactly halfway between two large
+    floats, such as 2e23. And it overlooks that a power of two is further from the next float above it than from the one
     below.
     """
     fraction, exponent = math.frexp(abs(number))
@@ -182,8 +183,9 @@ def double_to_int8(value: Double | None) -> int | None:
 class ExactSum:
     """Holds the state of the aggregates `sum` and `avg`, without any rounding.
 
-    It sums finite values in `units` of 2**-1074, and collects the texts of the other values in `non_finite`. `is_wide`
-    means that the variance, which PostgreSQL computes with every average, might overflow.
+    It sums finite values in `units` of 2**-1074, and collects the texts of the other values in `non_finite`. It
+    `is_wide` once a value exceeds _MAX_AVERAGED. PostgreSQL computes the variance with every average, and might report
+    its overflow then.
     """
 
     __slots__ = ("is_wide", "non_finite", "seen", "units")

@@ -44,7 +44,7 @@ def _length(interval: str) -> str:
 
 
 def _element(type: str, text: str) -> Value:
-    """Returns the key of an array's element or a record's field, from its text."""
+    """Returns the key of an array's element or a record's field, from its text. The float -0 equals 0."""
     return "0" if type in types.FLOATS and text == "-0" else key(type, type, text)
 
 
@@ -63,6 +63,8 @@ def _record(field_types: list[str], text: str) -> str:
     return json.dumps([field and _element(type, field) for type, field in zip(field_types, fields, strict=True)])
 
 
+# These compute the key for each type whose equal values can have different texts. CHAR ignores spaces at its end, and
+# TSQUERY ignores weights.
 _KEYS: dict[str, Callable[[Any], Value]] = {
     CHARACTER: lambda text: text.rstrip(" "),
     NUMERIC: lambda value: numerics.key(str(value)),
@@ -70,7 +72,7 @@ _KEYS: dict[str, Callable[[Any], Value]] = {
     "TSQUERY": lambda text: _LEXEME_OR_WEIGHTS.sub(r"\1", text),
     **dict.fromkeys(("JSONB", "NUMRANGE", "NUMMULTIRANGE"), _without_zeros),
 }
-_ARRAYS = tuple([f"{name}[]" for name in (*_KEYS, *types.FLOATS)])  # an array of a domain over these adds []
+_ARRAYS = tuple([f"{name}[]" for name in (*_KEYS, *types.FLOATS)])  # prefixes of the array types that need a key
 # These pairs of a child's and a parent's family can be compared, besides equal ones.
 _MIXED = (
     (TEXT, CHARACTER), (CHARACTER, TEXT), (BIGINT, NUMERIC), (BIGINT, DOUBLE), (DATE, TIMESTAMP), (TIMESTAMP, DATE),
@@ -84,7 +86,10 @@ def can_compare(child: str, parent: str) -> bool:
 
 
 def expand_type(type: str, field_types: Callable[[str], list[str]]) -> str:
-    """Replaces the name of a composite type by a JSON list of its fields' types, because a shard does not know them."""
+    """Replaces the name of a composite type by a JSON list of its fields' types, because a shard does not know them.
+
+    An array of the type `(a INT, b TEXT)` becomes `["INT", "TEXT"][]`. Other types keep their names.
+    """
     if type.endswith("[]"):
         return f"{expand_type(type[:-2], field_types)}[]"
     fields = [] if types.is_built_in(type) or type == '"CHAR"' else field_types(type)

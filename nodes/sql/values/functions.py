@@ -39,7 +39,7 @@ SCALARS: dict[str, tuple[int, Callable[..., Any]]] = {
     **collations.SCALARS,
 }
 
-# These take the same time for all arguments, and most transfers call them.
+# These take the same time for all arguments, and integer arithmetic calls them all the time. So they skip the check.
 CONSTANT_TIME = frozenset(("pg_int2", "pg_int4", "pg_int8", "pg_divide", "pg_modulo", "pg_absolute"))
 # These replace MAX_ARGUMENT_BYTES for some functions. With -1, a function never runs within a limited budget.
 _MAX_BYTES = {"pg_varchar": 64 << 10}  # it only copies its argument, and every write of a VARCHAR(n) calls it
@@ -50,7 +50,8 @@ _local = threading.local()
 
 
 def register(connection: apsw.Connection, budget: TimeBudget, skips_checks: Callable[..., Any] = lambda: False) -> None:
-    """Registers all functions. Except for the CONSTANT_TIME ones, each checks the time budget `budget` before it runs.
+    """Registers all functions. The scalar ones check the time `budget` before they run, except for those in
+    CONSTANT_TIME. Aggregates and the collation do not.
 
     TRUSTED returns `skips_checks()`, which is true while rows are written that have already been checked. A CHECK
     constraint that may be slow tests TRUSTED first (nodes/storage/sqlite/layout.py).

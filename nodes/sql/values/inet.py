@@ -11,8 +11,8 @@ _MAX_CHARACTERS = 50
 
 
 def normalized(text: str) -> str | None:
-    """Returns PostgreSQL's text for the address, or None if PostgreSQL must read the text, which includes every invalid
-    one.
+    """Returns PostgreSQL's text for the address, or None if only PostgreSQL can read it. An invalid text gives None
+    too.
     """
     if len(text) > _MAX_CHARACTERS or "%" in text:
         return None

@@ -1,6 +1,6 @@
 """Converts an INTERVAL to the text that PostgreSQL prints for it, which is the form that the engine stores.
 
-It reads the forms in which drivers write Python's `timedelta`: days, and a time that is positive and less than a day.
+It reads the forms in which drivers write Python's `timedelta`: days, and a time from 0 to less than a day.
 
 *Left out*: months, all other forms, and other settings of IntervalStyle, in which a sign may mean something else.
 """
@@ -23,8 +23,8 @@ _UNITS = {"hours": 3_600_000_000, "minutes": 60_000_000, "seconds": 1_000_000, "
 
 
 def normalized(text: str) -> str | None:
-    """Returns PostgreSQL's text for the interval, or None if PostgreSQL must read the text, which includes every
-    invalid one.
+    """Returns PostgreSQL's text for the interval, or None if only PostgreSQL can read it. An invalid text gives None
+    too.
     """
     for form in _FORMS:
         if match := form.fullmatch(text):

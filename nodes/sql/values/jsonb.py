@@ -1,6 +1,6 @@
 """Converts a JSONB parameter to the text that PostgreSQL prints for it, which is the form that the engine stores.
 
-*Left out*: repeated keys, NUL, numbers that Python prints differently, and documents that may be deep.
+*Left out*: repeated keys, NUL, numbers that Python prints differently, and documents with many containers.
 """
 
 from __future__ import annotations
@@ -8,12 +8,12 @@ from __future__ import annotations
 import json
 from typing import Any
 
-MAX_CONTAINERS = 200  # a document with more arrays and objects may be deep
+MAX_CONTAINERS = 200  # a document with more arrays and objects may be nested too deeply
 
 
 def normalized(text: str) -> str | None:
-    """Returns PostgreSQL's text for the document, or None if PostgreSQL must read the text, which includes every
-    invalid one.
+    """Returns PostgreSQL's text for the document, or None if only PostgreSQL can read it. An invalid text gives None
+    too.
     """
     if "\\u0000" in text or text.count("[") + text.count("{") > MAX_CONTAINERS:
         return None

@@ -1,11 +1,12 @@
 """Implements PostgreSQL's NUMERIC.
 
-The engine holds a NUMERIC as text, with every digit that PostgreSQL shows, and compares it by its sort `key`. Legacy
-CHECK constraints use the same key through the collation `pg_numeric`. A NULL argument gives NULL. functions.py
-registers SCALARS and AGGREGATES with SQLite.
+The engine holds a NUMERIC as text, with every digit that PostgreSQL shows, and compares it by its sort `key`. CHECK
+constraints that older versions have stored use the same key through the collation `pg_numeric`. A NULL argument gives
+NULL. functions.py registers SCALARS and AGGREGATES with SQLite.
 
-*Invariants*: every operation yields the same number of decimal places as in PostgreSQL (`dscale`). No number exceeds
-MAX_DIGITS, which keeps operations cheap and stays below Python's limit of 4,300 digits.
+*Invariants*: every operation yields the same number of decimal places as in PostgreSQL (`dscale`). `number` and
+`stored` refuse more than MAX_DIGITS digits, which keeps arithmetic cheap, and stays below Python's limit of 4,300
+digits for converting an integer.
 """
 
 from __future__ import annotations
@@ -123,7 +124,9 @@ def _product(left: Number, right: Number) -> Number:
 
 
 def _first_group(value: Number) -> tuple[int, int]:
-    """Returns (weight, first digit) in base 10,000, aligned at the point. Zero gives (0, 0)."""
+    """Returns the first digit in base 10,000 that is not 0, as (its power of 10,000, the digit). 123456.7 gives (1,
+    12), and zero gives (0, 0).
+    """
     digits = str(abs(value.units)).rjust(value.scale + 1, "0")
     whole = digits[: len(digits) - value.scale].lstrip("0")
     rest = digits[len(digits) - value.scale :]
@@ -172,7 +175,9 @@ def absolute(value: Any) -> str | None:
 
 
 def exact_sum(high: int | None, low: int | None) -> str | None:
-    """Combines the sums of the upper and the lower 32 bits of BIGINTs."""
+    """Combines the sums of the upper and the lower 32 bits of BIGINTs into a NUMERIC. SQLite's sum of the whole values
+    could overflow.
+    """
     return None if high is None or low is None else str((high << 32) + low)
 
 
@@ -230,8 +235,12 @@ def double_to_numeric(value: Double | None) -> str | None:
 
 @lru_cache(maxsize=4096)
 def key(value: str | None) -> str | None:
-    """Returns a text that sorts by value and is the same for equal values. It consists of the sign, the biased exponent
-    and the digits. For a negative number, exponent and digits are complemented."""
+    """Returns a text that sorts by value, and is the same for equal values such as 1.5 and 1.50.
+
+    It consists of a character for the sign, the biased exponent, and the digits without zeros at their end. So 12.50
+    becomes "1", "500002" and "125". For a negative number, each digit d of the last two parts becomes 9 - d, which
+    reverses their order.
+    """
     if value is None:
         return None
     if value in SPECIAL:

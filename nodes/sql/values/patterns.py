@@ -1,11 +1,11 @@
-"""Implements PostgreSQL's LIKE in time linear in the length of the text.
+"""Implements PostgreSQL's LIKE, for most patterns in time linear in the length of the text.
 
 A pattern consists of *runs* separated by `%`. The first run must match the start of the text, and the last run its end.
-Each run in between takes its earliest match after the previous run, which is never worse than a later match. For
-example, `a%b_c%d` has the runs `a`, `b_c` and `d`, and the second one has the *pieces* `b` and `c`.
+Each run in between takes its earliest match after the previous run, which leaves the most text for the runs that
+follow. For example, `a%b_c%d` has the runs `a`, `b_c` and `d`, and the second one has the *pieces* `b` and `c`.
 
-*Invariant*: only a run that contains `_` between other characters backtracks. That work and the pattern's length are
-limited (54000), because the process does nothing else meanwhile.
+*Invariant*: only a run that contains `_` between other characters backtracks. Too much of that work, or too long a
+pattern, raises TooLarge, because the process can do nothing else meanwhile.
 """
 
 from __future__ import annotations
@@ -49,6 +49,7 @@ class PatternRun(NamedTuple):
         """Returns the position of the first match in `text[at:end]` or -1, and the updated count of `steps`."""
         if end - at < self.length:
             return -1, steps
+        # The anchor must end by `last`, so that the rest of the run fits before `end`.
         last = end - self.length + self.before + len(self.anchor)
         while True:
             at = text.find(self.anchor, at + self.before, last) - self.before

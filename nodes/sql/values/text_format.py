@@ -1,4 +1,5 @@
-"""Converts between the engine's values and the texts of PostgreSQL's protocol, for statements `as_text`.
+"""Converts between the engine's values and the texts of PostgreSQL's protocol, in which SQL sessions send parameters
+and get results (`Statement.as_text`).
 
 *Left out*: parameters for dates and times in other formats than ISO 8601.
 """
@@ -77,8 +78,8 @@ _READERS: dict[str, Converter] = {
 
 
 def is_small_number(text: str) -> bool:
-    """Returns whether the text has only digits, and at most nine. Most keys do, and then fit an INT without a further
-    check.
+    """Returns whether the text has only digits, and at most nine. Such a number always fits an INT, so callers can skip
+    the general parser for it.
     """
     return len(text) < 10 and text.isascii() and text.isdigit()
 

@@ -6,7 +6,8 @@
 The engine compares and computes with the NATIVE types. It stores every other type as PostgreSQL's text. The functions
 that are returned here do not take NULL, except the encoders.
 
-*Invariant*: a parameter's value is never coerced, except that a decimal string counts as an integer, as JSON needs.
+*Invariant*: an encoder takes only the Python types that are listed for its SQL type. So a float is refused for an
+integer, and a number for a text. Most types also take a string, such as "7" for an integer, which JSON clients need.
 """
 
 from __future__ import annotations
@@ -46,6 +47,7 @@ NATIVE_ARRAYS = {
     2951: UUID,
 }  # fmt: skip
 """Maps the ids of their arrays to the same types."""
+# inet.py, intervals.py and jsonb.py convert the elements of these arrays without PostgreSQL.
 NORMALIZED_ARRAYS = {1041: "INET", 1187: "INTERVAL", 3807: "JSONB"}
 """Does the same for the other types whose stored texts a bound plan can make."""
 BITS = {SMALLINT: 16, INT: 32, BIGINT: 64}
@@ -69,7 +71,9 @@ def is_built_in(type: str) -> bool:
 
 
 def family(type: str) -> str:
-    """Returns the same name for all types whose values compare with each other in the engine's form."""
+    """Returns the same name for all types whose values compare with each other in the engine's form: BIGINT for the
+    integers, TEXT for the texts, and DOUBLE for the floats. Any other type is its own family.
+    """
     if type in INTEGERS:
         return BIGINT
     if type in TEXTS:
@@ -322,5 +326,7 @@ def printer(type: str) -> Converter:
 
 
 def may_be_unreadable(type: str) -> bool:
-    """Returns whether stored texts of this type may be cut off, or name an object that is ambiguous or gone."""
+    """Returns whether PostgreSQL may be unable to load a stored text of this type again, because the text is cut off,
+    or names an object that is ambiguous or gone. `ALTER … TYPE text` repairs such a column (ddl/passes.py).
+    """
     return type.startswith(("BOX", "REG", "PG_"))

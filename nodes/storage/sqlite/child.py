@@ -19,7 +19,9 @@ from nodes.storage.sqlite.engine import SqliteEngine
 
 
 def key_filter(table: TableDef, slots: range) -> Callable[[Sequence[Any]], bool]:
-    """Returns a function that says whether a primary key belongs to one of the hash slots."""
+    """Returns a function that says whether a primary key belongs to one of the hash slots. It hashes only the shard
+    key, which is a part of the primary key.
+    """
     encode = keys.encoder(tuple([table.columns[position].type for position in table.shard_by]))
     places_in_key = [table.primary_key.index(position) for position in table.shard_by]
     return lambda key: keys.slot_of(encode([key[position] for position in places_in_key])) in slots
@@ -39,9 +41,10 @@ class ChildEngine(SqliteEngine):
         super().install(self._own(images), commit_ts)
 
     def spill(self, txn: bytes, number: int, images: Sequence[Image], ts: int) -> None:
-        """Installs this child's part of a spill. It records the spill even if that part is empty, because the spill may
-        be undone.
+        """Installs this child's part of a large transaction's uncommitted writes (spills.py). It records the spill even
+        if that part is empty, because the parent's log may undo it later.
         """
+        # This takes all images, because undoing even an empty part needs the table to exist in SQLite.
         self._step(lambda: self._tables.before_install(images))
         own = self._own(images)
         layout = self._tables.layouts[images[0].table]
@@ -49,8 +52,9 @@ class ChildEngine(SqliteEngine):
         self._step(lambda: spills.hide(self._main, layout, txn, number, own, ts))
 
     def _own(self, images: Sequence[Image]) -> list[Image]:
-        """Returns the images as this child must install them. A row whose new key belongs to the other child is deleted
-        in one, and inserted in the other.
+        """Returns the row images (images.py) as this child must install them. It leaves out those of the other child's
+        rows. If an UPDATE moves a row's key from one child to the other, the first gets a delete, and the second an
+        insert.
         """
         layouts = self._tables.layouts
         own = list[Image]()

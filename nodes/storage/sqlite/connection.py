@@ -1,8 +1,9 @@
 """Opens and configures all connections to a replica's SQLite file (docs/architecture/4-engine.md).
 
-SQLite's checksum VFS ends each page with a checksum, and verifies it on every read from the file. So a damaged page
-causes an error (errors.py), never a wrong row. Cached pages are not verified again, so statements cost the same,
-and a commit takes 5 % more CPU time. SQLite verifies pages in the write-ahead log only when it recovers that log.
+SQLite's checksum VFS ends each page with a checksum, and verifies it on every read from the database file. So a damaged
+page of that file causes an error (errors.py) instead of a wrong row. This does not cover the write-ahead log, whose
+pages SQLite verifies only when it recovers that log. Cached pages are not verified again, so statements cost the same,
+and a commit takes 5 % more CPU time.
 
 *Invariants*: a user's statement runs only in the sandbox, and its result stays within the limits of
 docs/reference/limits.md. A process has many small files, so caches are small and grow only with use.
@@ -10,10 +11,10 @@ docs/reference/limits.md. A process has many small files, so caches are small an
 The *sandbox* limits what a user's statement may access on a SQLite connection, and how long it may run. It is *closed*
 while such a statement runs, and *open* for the engine's own statements.
 
-A closed sandbox allows reading `t{id}_{shape}` tables and their histories, and writing the current tables that the
-fragment names. It denies everything else, such as ATTACH, PRAGMA, DDL and transaction control. SQLite authorizes a
-statement only when it prepares it. That suffices as long as the engine, users' reads and users' writes never share a
-prepared statement. So each prepares with its own flags, which are part of the key in apsw's statement cache.
+A closed sandbox allows reading users' tables and their histories (layout.py), and writing the tables that the caller
+names. It denies everything else, such as ATTACH, PRAGMA, DDL and transaction control. SQLite authorizes a statement
+only when it prepares it. That suffices as long as the engine, users' reads and users' writes never share a prepared
+statement. So each of the three prepares with its own flags, which are part of the key in apsw's statement cache.
 
 *Left out*: allowed functions, which the planner checks, and memory limits.
 """
@@ -46,7 +47,7 @@ STEPS_PER_ROW = 10  # in a typical scan
 NO_TABLES: Sequence[tuple[int, int]] = ()  # the writable tables of a statement that only reads
 
 _CURRENT = re.compile(r"t(\d+)_\d+")
-_READABLE = re.compile(r"json_each|t\d+_\d+(__history|__seen)?")  # the last one exists only in a worker's memory
+_READABLE = re.compile(r"json_each|t\d+_\d+(__history|__seen)?")  # `__seen` is a worker's table (view.py)
 _RESERVED = re.compile(r"(sqlite|engine|pragma)_", re.IGNORECASE)
 _WRITES = frozenset((apsw.SQLITE_INSERT, apsw.SQLITE_UPDATE, apsw.SQLITE_DELETE))
 _ALWAYS_ALLOWED = frozenset((apsw.SQLITE_SELECT, apsw.SQLITE_RECURSIVE, apsw.SQLITE_FUNCTION))
@@ -74,7 +75,8 @@ class Sandbox:
         """Restricts the next statements. They may write only the `writable` tables, given as (id, version)."""
         self._writable = writable
         self.closed = True
-        self.steps = -PROGRESS_STEPS  # SQLite also counts the earlier runs of a statement towards its first report
+        # The first call of `_on_progress` does not count, because it includes steps of the statement's earlier runs.
+        self.steps = -PROGRESS_STEPS
 
     def open(self) -> None:
         """Lifts the restrictions for the engine's own statements."""
@@ -90,6 +92,7 @@ class Sandbox:
             return apsw.SQLITE_OK
         if action == apsw.SQLITE_READ and _readable(first or "", second or ""):
             return apsw.SQLITE_OK
+        # Only the engine may set `_ts`, which is the commit timestamp of a row's version.
         if action in _WRITES and database == "main" and second != "_ts" and self._may_write(first or ""):
             return apsw.SQLITE_OK
         return apsw.SQLITE_DENY
@@ -158,8 +161,9 @@ class SqliteConnection:
         self.limit = db.limit
 
     def _count_bytes(self, *arguments: Any) -> bool:
-        """Implements the SQL function that adds up the sizes of rows (nodes/sql/sizes.py). It takes a size and a limit,
-        and stops a statement with TooLarge before it fills the memory with wide rows.
+        """Implements the SQL function that adds up the sizes of a statement's large rows (`byte_limit_sql` in
+        nodes/sql/sizes.py). It takes one row's size and the limit for the sum, and raises TooLarge beyond that limit,
+        before these rows fill the memory.
         """
         size, max_bytes = arguments
         self.counted_bytes += size
@@ -261,7 +265,8 @@ def require_checksums(db: apsw.Connection, schema: str = "main") -> None:
 
 
 def open_attached(path: Path) -> SqliteConnection:
-    """Opens an in-memory database with a replica's file attached read-only as `store`."""
+    """Opens an in-memory database with a replica's file attached read-only as `store`, for a worker
+    process (view.py)."""
     flags = apsw.SQLITE_OPEN_READWRITE | apsw.SQLITE_OPEN_CREATE | apsw.SQLITE_OPEN_URI
     db = apsw.Connection(":memory:", flags=flags, statementcachesize=_STATEMENT_CACHE_SIZE)
     db.execute("ATTACH ? AS store", (f"{path.absolute().as_uri()}?mode=ro",))
@@ -271,9 +276,7 @@ def open_attached(path: Path) -> SqliteConnection:
 
 
 def too_many_bytes() -> TooLarge:
-    """Returns the error for a statement whose rows do not fit into memory. Its detail makes the gateway run an UPDATE
-    or a DELETE page by page.
-    """
+    """Returns the error for a statement whose rows do not fit into memory."""
     return TooLarge("the statement needs too many bytes of rows on one shard at once: split it", detail={"changes": 0})
 
 

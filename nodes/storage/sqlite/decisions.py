@@ -1,10 +1,10 @@
 """Stores a coordinator group's decisions, unacknowledged commits, idempotency keys and watermarks.
 
 A *decision* says whether a two-phase commit has committed or aborted (docs/architecture/6-two-phase-commit.md).
-nodes/core/txn/coordinator/state.py writes in batches to keep decisions cheap. Newer entries are only in the log and in
-memory.
+nodes/core/txn/coordinator/state.py writes many decisions to this file at once, to keep each of them cheap. Until then
+they are only in the group's log and in memory. `DecisionStore` (nodes/core/engine.py) documents the methods.
 
-*Invariants*: a batch advances the applied slot past all its entries. See also store.py.
+*Invariants*: the local transaction that writes decisions also moves the applied slot past their log entries (store.py).
 """
 
 from __future__ import annotations
@@ -81,9 +81,13 @@ class SqliteDecisions(SqliteStore):
         return None
 
     def put_keys(self, records: Iterable[tuple[bytes, int, bytes]]) -> None:
+        """Stores (idempotency key, timestamp, record) triples, and replaces existing ones."""
         self._apply_many("INSERT OR REPLACE INTO client_key VALUES (?, ?, ?)", records)
 
     def collect_garbage(self, limit: int) -> bool:
+        """Deletes up to `limit` decisions, and as many idempotency keys, from at or below `outcome_horizon`. Returns
+        True if more may remain.
+        """
         outcome_horizon = self.watermarks().outcome_horizon
         bound = (outcome_horizon + 1).to_bytes(8, "big")  # an id begins with its timestamp
         decisions = "SELECT txn FROM decision WHERE txn < ? ORDER BY txn LIMIT ?"

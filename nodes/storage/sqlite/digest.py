@@ -1,7 +1,8 @@
 """Computes a digest of rows as of a timestamp, so that nodes/replicas/consistency_check.py can compare replicas.
 
-Current and historical versions are hashed in key order, each with its `_ts`. A table that is not materialized counts as
-empty, because replicas materialize tables at different times.
+It hashes the versions that a snapshot at that timestamp sees, in key order, each with its commit timestamp `_ts`. These
+may be current or in the table's history (layout.py). A table that is not *materialized*, and so does not exist in
+SQLite yet (tables.py), counts as empty, because replicas materialize tables at different times.
 """
 
 from __future__ import annotations
@@ -25,8 +26,8 @@ _encode = msgspec.msgpack.Encoder().encode
 
 
 def digest_at(connection: SqliteConnection, tables: Sequence[TableRange], ts: int) -> Digest:
-    """Returns the digest of the first rows of these ranges as of `ts`, up to PART_ROWS or PART_BYTES, and where it
-    ends. Raises SnapshotTooOld below the horizon, or apsw.Error.
+    """Returns the digest of the first rows of these ranges as of `ts`, and where it ends. It ends with the row that
+    reaches PART_ROWS or PART_BYTES. Raises SnapshotTooOld if the history at `ts` is no longer kept, or apsw.Error.
     """
     connection.execute("BEGIN")
     try:
@@ -46,6 +47,7 @@ def _digest(connection: SqliteConnection, tables: Sequence[TableRange], ts: int)
         if not list(connection.execute("SELECT 1 FROM engine_tables WHERE id = ? AND laid_out", (table.table,))):
             continue
         key_width = len(table.keys)
+        # This is earlier than `ts` if a large transaction had uncommitted rows in the table then (spills.py).
         read_ts = read_timestamp(connection, table.table, ts)
         for row in connection.execute(_rows_of(table), (read_ts, PART_ROWS - row_count, *table.after)):
             encoded = _encode((table.table, row))

@@ -2,10 +2,12 @@
 
 nodes/core/engine.py documents the methods. The engine *applies* log entries, which changes the file. It *evaluates* a
 user's statement by running it, noting the changed rows as *images* (images.py), and rolling back. And it *reads*
-snapshots. A *local transaction* is one of SQLite, as opposed to one of a user.
+snapshots. A *local transaction* is one of SQLite, as opposed to one of a user. A *fragment* is this shard's part of a
+statement, and a table is *materialized* once it exists in SQLite (tables.py).
 
 One connection applies, evaluates and reads, because SQLite empties the page cache of all others at each commit.
-Statements that exceed their budget run in a worker process, on a view of the same file (view.py).
+The engine runs on the node's event loop, so a statement has a *budget* of time. One that exceeds it runs again in a
+worker process, on a view of the same file (view.py).
 
 All evaluations between two applies share one local transaction that never commits, which keeps their pages cached.
 (Measured: an UPDATE by key takes 3 us this way, and 9 us in its own transaction.) That transaction also ends after DDL,
@@ -62,7 +64,7 @@ from txstore.errors import ExpectationFailed, ReplicaStopped, SnapshotTooOld, St
 
 MAX_IMAGES = 10_000  # the row changes of one evaluation
 SMALL_TABLE_ROWS = 200  # scanning this many rows costs less than asking a worker
-MAX_COMPARED_VERSIONS = 1_000  # of one key prefix, on the event loop
+MAX_COMPARED_VERSIONS = 1_000  # `may_have_changed` looks at no more versions, because it runs on the event loop
 MAX_DIRTY_ROWS = 128  # rows; each may touch a few of the 600 pages that the cache holds
 
 # `engine_home_outcome` has the outcomes of the transactions whose commit group this shard is, and `engine_outcome` all
@@ -161,7 +163,7 @@ class SqliteEngine(SqliteStore):
         if definition is None or not self._tables.is_materialized(table):
             return 0
         maxima = self._main.read(f"SELECT max(_end) FROM {definition.physical}__history")
-        if definition.kind == EntryKind.TABLE:  # the others have no index of `_ts`
+        if definition.kind == EntryKind.TABLE:  # other kinds, such as indexes, have no SQLite index on `_ts`
             maxima += self._main.read(f"SELECT max(_ts) FROM {definition.physical} WHERE {COMMITTED}")
         return max([int(ts or 0) for (ts,) in maxima])
 
@@ -329,11 +331,13 @@ class SqliteEngine(SqliteStore):
 
     # -- evaluate
     def evaluate(self, fragments: Sequence[Fragment], staged: Sequence[Image] = (), budget_ms: float = 0) -> Evaluation:
-        """Runs the fragments on top of the transaction's `staged` images, rolls back, and returns the rows and the net
-        images.
+        """Runs the fragments, rolls back, and returns their rows and one image for each changed row.
+
+        `staged` has the images of the transaction's earlier statements. The fragments see these rows, and the returned
+        images include them.
 
         A statement's own error is returned in the Evaluation. Raises BudgetExceeded after a nonzero `budget_ms`. Raises
-        ReplicaStopped or StoreBlocked if the file or the machine fails, whatever the client sent.
+        ReplicaStopped or StoreBlocked only if the file or the machine fails.
         """
         assert not self._applying, "nothing is evaluated between begin and commit"
         main = self._main
@@ -341,7 +345,7 @@ class SqliteEngine(SqliteStore):
         statement = -1  # the number of the running statement, for its error
         rows = []
         # Ready rows are new rows whose values the gateway has computed, so they are their own images. SQLite still
-        # tries them, because one that it refuses would stop all replicas.
+        # tries them, because a row that it refuses only when the commit is applied would stop all replicas.
         is_ready = not staged and has_only_ready_rows(fragments)
         ready = (
             [Image(fragment.tables[0][0], None, 0, row) for fragment in fragments for row in fragment.batch]
@@ -429,10 +433,12 @@ class SqliteEngine(SqliteStore):
     # -- read
     def read(self, fragment: Fragment, ts: int, budget_ms: float = 0) -> ShardRows:
         assert not self._applying, "nothing is read between begin and commit"
-        if not (fragment.snapshot_sql or fragment.tables or fragment.versions):  # it only has a plan checked
+        # Such a fragment reads nothing. It carries only checks, which the caller has made.
+        if not (fragment.snapshot_sql or fragment.tables or fragment.versions):
             return ShardRows([], 0)
         try:
             if self._has_plain_rows(fragment, ts):
+                # The query takes a timestamp for each table after the statement's own parameters.
                 timestamps = [self.read_timestamp(table, ts) for table, _ in fragment.tables]
                 return _read_rows(self._main, fragment, fragment.params + timestamps, budget_ms)
             self._roll_back()  # ends the evaluations' transaction
@@ -509,7 +515,9 @@ def _read_rows(connection: SqliteConnection, fragment: Fragment, params: list[An
 def _changes_at(
     connection: SqliteConnection, fragment: Fragment, since: FeedScan, ts: int, horizon: int, budget_ms: float
 ) -> ShardRows:
-    """Reads a page of a change feed. Returns one row, which has the result of `ChangeScanner.read`."""
+    """Reads a page of a change feed. Returns one row with the result of `ChangeScanner.read`: the changes, and the
+    commit timestamp of the next one or 0.
+    """
     if since.ts < horizon:
         message = f"the position {since.ts} is too old, because history is kept from {horizon} on"
         raise SnapshotTooOld(f"{message}: read the whole table again, and follow it from that snapshot")

@@ -1,7 +1,8 @@
 """Translates SQLite's errors into PostgreSQL's messages and SQLSTATEs.
 
 A statement's mistake becomes an ErrorInfo. A failure of the file or the machine stops the replica, unless it
-is temporary (`StoreBlocked`). The layouts translate physical constraint names back into the user's names.
+is temporary (`StoreBlocked`). SQLite's messages have the *physical* names of tables and constraints, such as `t7_1`. A
+table's `Layout` (layout.py) translates them back into the user's names.
 """
 
 from __future__ import annotations
@@ -30,7 +31,8 @@ from txstore.protocol.namespaces import local_name
 # SQL that a client sent can raise these: SQLite's errors, our functions' StoreErrors, and values that do not bind.
 STATEMENT_ERRORS = (apsw.Error, StoreError, ValueError, TypeError, OverflowError)
 
-# These are never the client's fault.
+# These come from the file or the machine. They are subclasses of apsw.Error, so catch them before STATEMENT_ERRORS.
+# Only view.py blames a statement for one of them: NoMemError, because a worker process limits SQLite's memory.
 STORAGE_ERRORS = (
     apsw.IOError, apsw.FullError, apsw.CorruptError, apsw.NotADBError, apsw.CantOpenError, apsw.NoMemError,
     apsw.ReadOnlyError, apsw.BusyError, apsw.LockedError, apsw.ProtocolError, apsw.PermissionsError,
@@ -79,7 +81,9 @@ def storage_error(error: Exception, path: Path | None = None) -> StoreBlocked | 
 
 
 def describe(error: Exception, layouts: Mapping[str, Layout], statement: int) -> ErrorInfo:
-    """Returns the client's view of an `error` in this `statement`. `layouts` is keyed by physical name."""
+    """Returns the client's view of an `error` in the statement with the number `statement`. `layouts` is keyed by
+    physical name.
+    """
     info = _translate(error, layouts).info
     info.statement = statement
     return info

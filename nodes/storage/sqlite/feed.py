@@ -4,9 +4,11 @@ A commit has changed a key if a version of it begins or ends at the commit's tim
 transaction has spilled begin and end within its hidden interval instead (spills.py). In both cases, the change
 is what two snapshots see of the key: one just before, and one at the commit.
 
-A scan asks for one *part* (`FeedScan.part`): all changes, only the deletes, or only the inserts and updates. For a
-table that replaces another, FIRST_ROWS shows all rows of the new one as inserts, and LAST_ROWS those of the old one as
-deletes.
+A scan asks for one *part* (`FeedScan.part`): all changes, only the deletes, or only the inserts and updates. A table
+that is emptied or copied gets a new id, and so replaces the old one. Then FIRST_ROWS shows all rows of the new one as
+inserts, and LAST_ROWS those of the old one as deletes.
+
+The *cursor* is the position after which a page begins: `FeedScan.ts`, and `FeedScan.key` within the next commit.
 """
 
 from __future__ import annotations
@@ -54,7 +56,7 @@ class ChangeScanner:
             self._all(ts) if self._scan.part in (FeedPart.FIRST_ROWS, FeedPart.LAST_ROWS) else self._changed(ts)
         )
         for earlier_ts, commit_ts, key in changed_keys:
-            # The first commit may exceed `max_bytes`, so that a page has a whole transaction if possible.
+            # The first commit may exceed `max_bytes`, up to PAGE_BYTES, so that a page has it whole if possible.
             is_first_commit = not changes or commit_ts == changes[0][0]
             if len(changes) == self._scan.limit or total_bytes >= (
                 PAGE_BYTES if is_first_commit else self._scan.max_bytes
@@ -69,7 +71,10 @@ class ChangeScanner:
         return changes, 0
 
     def versions(self, ts: int) -> Iterator[tuple[int, list[Any], list[Any] | None]]:
-        """Yields the commit timestamp, the key and the new row of each change. The caller must stop at the limit."""
+        """Yields the commit timestamp, the key and the new row (None for a delete) of each change, for backups
+        (versions.py). The caller must stop after `FeedScan.limit` of them, because the queries find only that many
+        keys, so that later changes could be skipped.
+        """
         for _, commit_ts, key in self._all(ts) if self._scan.part == FeedPart.FIRST_ROWS else self._changed(ts):
             yield commit_ts, key, self._row_at(commit_ts, key)
 
@@ -93,12 +98,15 @@ class ChangeScanner:
         return (before, None) if part == FeedPart.DELETES else (None, after)
 
     def _all(self, ts: int) -> Iterator[ChangedKey]:
-        """Finds the keys of all rows at `ts`, which is the table's first or last timestamp."""
+        """Finds the keys of all rows at `ts`. That is the table's first or last timestamp, or that of a backup's
+        snapshot.
+        """
         scan = self._scan
         keys = self._keys
         commit_ts = ts if scan.part == FeedPart.FIRST_ROWS else ts + 1
         ts = read_timestamp(self._connection, self._table, ts)  # the transaction that ends a table may have written it
         after_cursor = f" AND ({keys}) > ({self._placeholders()})" if scan.key else ""
+        # The `+` keeps SQLite from using the index on `_end`, so that it reads in key order.
         queries = [
             f"SELECT {keys} FROM {scan.table} WHERE _ts <= ?1{after_cursor}",
             f"SELECT {keys} FROM {self._history} WHERE _ts <= ?1 AND +_end > ?2{after_cursor}",
@@ -149,6 +157,7 @@ class ChangeScanner:
         # The cursor's key counts only if the previous page ended within this commit.
         key = scan.key if end == scan.ts + 1 else []
         after_cursor = f" AND ({keys}) > ({self._placeholders()})" if key else ""
+        # This finds the old versions that began or ended within the interval from ?1 to ?2.
         superseded = "_end >= ?1 AND _ts <= ?2 AND (_ts >= ?1 OR _end <= ?2)"
         queries = [
             f"SELECT {keys} FROM {scan.table} WHERE {COMMITTED} AND _ts BETWEEN ?1 AND ?2{after_cursor}",
@@ -174,7 +183,7 @@ class ChangeScanner:
     def _row_at(self, ts: int, key: list[Any]) -> list[Any] | None:
         """Returns the row with this key as of `ts`, or None if there was none."""
         rows = self._connection.read_within_budget(self._version, [ts, *key])
-        return list(rows[0][1:]) if rows else None
+        return list(rows[0][1:]) if rows else None  # without `_ts`
 
 
 def size_of(values: Sequence[Any]) -> int:

@@ -3,16 +3,17 @@
 An *image* (`Image`) is what the log says about one changed row: the key and `_ts` of the committed version that it
 replaces, and the new row. An insert has no old version, and a delete has no new row.
 
-**Making images.** SQLite's pre-update hook reports each change, in order, as (physical table, old row or None, new row
-or None). Rows begin with `_ts`. All changes to one row become one image, which holds the committed version and the
-final row.
+**Making images.** An *evaluation* runs a user's statements and rolls them back (engine.py). Meanwhile SQLite's
+pre-update hook reports each change, in order, as (physical table, old row or None, new row or None). These rows begin
+with `_ts`, the commit timestamp of their version. All changes to one row become one image. For example, updating a row
+and then deleting it gives the image of a delete.
 
-*Invariants*: exactly one image names each changed version. A row that this evaluation wrote (`_ts` 0) is never named as
-a version. A row that was inserted and deleted again has no image. Images are ordered by their first change.
+*Invariants*: exactly one image names each changed version. A row that the transaction inserted (`_ts` 0) is never
+named as one. A row that was inserted and deleted again has no image. Images are ordered by their first change.
 
-**Installing images** is the only way in which committed rows change. The replica stops unless an image finds exactly
-the version that it names. That version moves to the history as `[_ts, commit_ts)`. All deleted and rekeyed rows are
-removed before any row is inserted, so rows can swap their keys.
+**Installing images** is how a commit changes rows. The replica stops unless an image finds exactly the version that it
+names. That version moves to the table's history (layout.py) as `[_ts, commit_ts)`. The rows that are deleted or get
+another key are all removed before any row is inserted, so rows can swap their keys.
 
 *Invariants*: a row's `_ts` only rises. History intervals touch and never overlap, and a deleted row can return only at
 or after the end of its last version.
@@ -59,6 +60,7 @@ def net_images(
     for earlier in images:
         name = tables[earlier.table].table.physical
         if earlier.row is not None:
+            # The 0 takes the place of `_ts`, which the row of an image lacks.
             live[name, layouts[name].stored_key_of((0, *earlier.row))] = earlier
         elif earlier.old_key is not None:
             deleted[name, tuple(earlier.old_key)] = earlier
@@ -84,8 +86,11 @@ def net_images(
 
 
 def set_old_bytes(images: Sequence[Image], changes: Sequence[PreUpdate], layouts: Mapping[str, Layout]) -> None:
-    """Sets `old_bytes` in the images that replace a wide version. Only workers need it, because the event loop
-    evaluates no such rows.
+    """Sets `old_bytes` in the images that replace a version of more than WIDE_BYTES. Moving such a version to the
+    history takes time, so it counts towards the transaction's size (nodes/core/txn/participant/spilling.py).
+
+    Only workers call this. On the event loop, such a large row exceeds the budget (`_SHORT_VALUE_BYTES` in
+    connection.py).
     """
     wide_sizes: dict[tuple[int, Row], int] = {}
     for name, old, _ in changes:
@@ -163,6 +168,7 @@ def _insert_batches(
 
 
 def _insert_batch(connection: SqliteConnection, layout: Layout, batch: list[Image], at: int) -> None:
+    """Inserts exactly `layout.batch_rows` new rows with one statement."""
     values: list[Any] = [at]
     for image in batch:
         values += image.row or []

@@ -3,7 +3,10 @@
 nodes/recovery/survivor.py calls it when it rebuilds a cluster from the files of one node.
 
 *Invariant*: afterwards a shard's current rows and definitions are those that a snapshot at the timestamp saw before.
-Older history stays, nothing is prepared or spilled, and each later commit is recorded as aborted.
+Older history stays, and each later commit is recorded as aborted. No transaction is prepared, or has uncommitted rows
+in the store (spills.py).
+
+An *entry* is an object of the catalog. It is *materialized* (`laid_out`) if it has tables in SQLite (tables.py).
 """
 
 from __future__ import annotations
@@ -52,9 +55,10 @@ def rewind_decisions(store: SqliteStore, ts: int, reserved: int) -> dict[bytes, 
         aborts = [(encode(DecideTxn(txn, False, 0, [], LOST)), txn) for txn in undone]
         connection.cursor.executemany("UPDATE decision SET record = ? WHERE txn = ?", aborts)
         for key, record in connection.read("SELECT key, record FROM client_key WHERE date > ?", (ts,)):
-            if decode_key_record(record).txn:  # a key without a transaction was fenced, and stays so
+            # A key without a transaction is *fenced*: no request may commit under it, so it must stay.
+            if decode_key_record(record).txn:
                 connection.execute("DELETE FROM client_key WHERE key = ?", (key,))
-        connection.execute("DELETE FROM undone")
+        connection.execute("DELETE FROM undone")  # this table lists the commits that shards have yet to acknowledge
         connection.execute("UPDATE marks SET reserved = ?", (reserved,))
     return undone
 
@@ -67,7 +71,9 @@ def commits_after(store: SqliteStore, ts: int) -> dict[bytes, int]:
 
 
 def current_rows(store: SqliteStore, table: TableDef) -> list[tuple[int, ...]]:
-    """Returns the rows of a sequence, each with its timestamp in front."""
+    """Returns all current rows of a table, each with its commit timestamp in front. The recovery reads the states of
+    sequences with it.
+    """
     exists = store._main.read("SELECT 1 FROM engine_tables WHERE id = ? AND laid_out", (table.id,))
     return store._main.read(f"SELECT * FROM {table.physical}") if exists else []
 
@@ -84,6 +90,7 @@ def _rewriting(store: SqliteStore) -> Iterator[SqliteConnection]:
 
 
 def _commits_after(connection: SqliteConnection, outcomes: str, ts: int) -> dict[bytes, int]:
+    """Returns the timestamps of the commits after `ts` in the table `outcomes`, by transaction id."""
     decoded = ((txn, decode_outcome_head(record)) for txn, record in connection.execute(f"SELECT * FROM {outcomes}"))
     return {txn: outcome.commit_ts for txn, outcome in decoded if outcome.commit_ts > ts}
 

@@ -10,9 +10,9 @@ For example, after spills at 21 and 22 and a commit at 50, the snapshots from 21
 
 A schema change within a transaction is spilled too. It opens intervals for its entries, and tables.py applies it.
 
-*Invariants*: only the interval's transaction writes the table within the interval, because it holds X on the table.
-Undoing the newest spill restores the rows and the history exactly. An interval and its history stay until the horizon
-has passed its end.
+*Invariants*: only the interval's transaction writes the table within the interval, because it has the exclusive lock.
+Undoing the newest spill restores the rows and the history exactly. An interval and its history stay until the
+*horizon*, which is the oldest timestamp at which a snapshot may still read, has passed its end.
 """
 
 from __future__ import annotations
@@ -38,6 +38,8 @@ CREATE TABLE engine_hidden (table_id INTEGER NOT NULL, txn BLOB NOT NULL, begin 
 CREATE TABLE engine_spills (txn BLOB NOT NULL, number INTEGER NOT NULL, table_id INTEGER NOT NULL, ts INTEGER NOT NULL,
     keys BLOB NOT NULL, PRIMARY KEY (txn, number)) STRICT;
 """
+# The next two queries take UNCOMMITTED, which is the `end` of an open interval. The first one returns each transaction
+# and table, with the number of that transaction's newest spill.
 _OPEN_TABLES = """
 SELECT txn, table_id, (SELECT max(number) FROM engine_spills WHERE txn = hidden.txn) FROM engine_hidden AS hidden
 WHERE end = ? ORDER BY txn, table_id"""
@@ -49,10 +51,10 @@ DELETE FROM engine_spills WHERE rowid IN (
 
 
 class SpilledDdl(msgspec.Struct, array_like=True):
-    """Records a spilled schema change, in the place where a spill of rows has its keys.
+    """Records a spilled schema change, in the column `keys` of `engine_spills`.
 
-    `tables` are the ids of the changed entries. The `written` ones among them had later spills of rows, which are
-    undone by now.
+    `tables` are the ids of the changed catalog entries. The `written` ones among them have rows that were stored anew
+    since the change, so undoing it cannot simply remove the added columns (see `_mark_written`).
     """
 
     tables: list[int]
@@ -105,7 +107,7 @@ def _ddl_of(connection: SqliteConnection, txn: bytes) -> dict[int, SpilledDdl]:
 def hide(
     connection: SqliteConnection, layout: Layout, txn: bytes, number: int, images: Sequence[Image], ts: int
 ) -> None:
-    """Records a spill whose images were just installed."""
+    """Records a spill whose images were just installed, which hides it from snapshots and lets `undo` take it back."""
     keys = [layout.key_of(image.row) for image in images if image.row is not None]
     _record(connection, txn, number, layout.table.id, ts, keys, [layout.table.id])
 
@@ -156,14 +158,15 @@ def undo(connection: SqliteConnection, layouts: Mapping[int, Layout], txn: bytes
     if connection.db.total_changes() - changes_before != len(versions):
         raise ReplicaStopped(f"table {layouts[table].table.name} lacks rows of spill {number} of {txn.hex()}")
     _restore(connection, layouts[table], ts)
-    if connection.db.changes():
+    if connection.db.changes():  # the number of restored versions
         _mark_written(connection, txn, table)
     return SpilledDdl([])
 
 
 def _mark_written(connection: SqliteConnection, txn: bytes, table: int) -> None:
-    """Notes in the transaction's schema changes of this table that rows were restored. These rows have all columns that
-    the transaction has added, so undoing such a change must leave gaps (layout.py).
+    """Notes in the transaction's schema changes of this table that rows were restored. SQLite has stored these rows
+    anew, with values for all columns that the transaction has added. So undoing such a change must keep these columns
+    as unused *gaps* (layout.py).
     """
     for number, ddl in _ddl_of(connection, txn).items():
         if table in ddl.tables and table not in ddl.written:

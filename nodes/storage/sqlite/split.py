@@ -31,7 +31,8 @@ _SCHEMA = "SELECT type, name, sql FROM parent.sqlite_schema WHERE sql NOT NULL A
 class CopySlots(msgspec.Struct, array_like=True, tag="copy slots"):
     """A task for a worker, which copies the hash slots from `start` to before `stop` into a new store at `path`.
 
-    For a parent in memory, it writes no file and returns the content instead. Otherwise it returns b"".
+    `run` gets the parent's store as its `evaluator`. For a parent in memory, it writes no file and returns the new
+    store's content instead. Otherwise it returns b"".
     """
 
     result_type: ClassVar[Any] = bytes
@@ -60,7 +61,8 @@ class CopySlots(msgspec.Struct, array_like=True, tag="copy slots"):
         with closing(apsw.Connection(self.path, flags=apsw.SQLITE_OPEN_READWRITE | apsw.SQLITE_OPEN_URI)) as db:
             set_page_format(db, PAGE_BYTES)
             db.pragma("journal_mode", "off")
-            db.pragma("user_version", 1)  # only pages written after the first one get checksums
+            # This writes the file's first page. Checksums are computed only after that page has announced them.
+            db.pragma("user_version", 1)
             db.execute("ATTACH ? AS parent", (f"{parent.absolute().as_uri()}?mode=ro",))
             require_checksums(db, "parent")
             _copy(db, range(self.start, self.stop))
@@ -77,7 +79,7 @@ def _copy(db: apsw.Connection, slots: range) -> None:
     schema = list(db.execute(_SCHEMA))
     stored = list(db.execute("SELECT id, definition FROM parent.engine_tables WHERE laid_out"))
     tables = {id: layout_of(definition).table for id, definition in stored}
-    # Create all tables and indexes, those with users' current rows without their constraints.
+    # Create all tables and indexes. The tables with users' current rows get no constraints yet.
     owners = {name: table for table in tables.values() for name in (table.physical, f"{table.physical}__history")}
     for _, name, sql in schema:
         db.execute(_unconstrained(owners[name]) if name in owners and name == owners[name].physical else sql)

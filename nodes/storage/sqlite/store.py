@@ -49,8 +49,8 @@ CREATE TABLE IF NOT EXISTS group_members (one INTEGER PRIMARY KEY CHECK (one = 1
 class SqliteStore:
     """Implements `Store` (nodes/core/engine.py) with one SQLite file, or in memory if `path` is None.
 
-    `tables` is the additional DDL for a new file, and `clock` returns monotonic seconds. Raises StoreDamaged for a
-    damaged file, and Corrupt for one of another format.
+    `tables` is the additional DDL for a new file. `clock` measures the time budgets of statements, in seconds. Raises
+    StoreDamaged for a damaged file, and Corrupt for one of another format.
     """
 
     def __init__(self, path: Path | None, tables: str, clock: Callable[[], float] = time.thread_time) -> None:
@@ -156,7 +156,7 @@ class SqliteStore:
     # -- apply
     def begin(self) -> None:
         assert not self._applying, "a local transaction is open already"
-        self._roll_back()  # ends the evaluations' transaction
+        self._roll_back()  # ends the transaction that a shard's evaluations leave open (engine.py)
         self._apply("BEGIN IMMEDIATE")
         self._applying = True
 
@@ -206,6 +206,7 @@ class SqliteStore:
         self._pending_config = Configuration(slot, members)
 
     def _apply(self, sql: str, params: Sequence[Any] = ()) -> None:
+        """Runs a statement of the local transaction. After an error, that transaction cannot commit."""
         try:
             self._main.execute(sql, params)
         except apsw.Error as error:
@@ -240,6 +241,7 @@ class SqliteStore:
         The checkpoint is passive, so it blocks no other connection. It has a connection of its own, because it runs in
         another thread.
         """
+        # This is read first, because the event loop goes on committing, and the checkpoint may miss those commits.
         applied = self._applied
         if self.path is None:
             return applied
@@ -270,7 +272,8 @@ class SqliteStore:
         try:
             destination.pragma("synchronous", "OFF")
             set_page_format(destination, source.pragma("page_size"))  # another size would put checksums within rows
-            destination.pragma("user_version", 1)  # only pages written after the first one get checksums
+            # This writes the file's first page. Checksums are computed only after that page has announced them.
+            destination.pragma("user_version", 1)
             with destination.backup("main", source, "main") as backup:
                 backup.step()  # copies all pages in one read transaction
         except BaseException as error:

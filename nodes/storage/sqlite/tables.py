@@ -3,10 +3,11 @@
 Every entry of the catalog counts as a table here, also one without rows, such as a view. The *horizon* is the oldest
 timestamp at which a snapshot may still read.
 
-A table is *materialized*, which means that it gets SQLite tables, only when its first row reaches this shard. The
-reason is that every connection parses the whole schema again after any change. (Measured with 5,000 tables: the first
-read after each CREATE TABLE takes 1.2 s.) A definition alone is one row of `engine_tables`, so its cost does not depend
-on the number of tables. Snapshots of a table that is not materialized read an empty one in memory.
+A table is *materialized*, which means that it gets SQLite tables, only when this shard needs them: for its first row,
+or to evaluate a write or a read by key (`unmaterialized`). The reason is that every connection parses the whole schema
+again after any change. (Measured with 5,000 tables: the first read after each CREATE TABLE takes 1.2 s.) A definition
+alone is one row of `engine_tables`, so its cost does not depend on the number of tables. Snapshots of a table that is
+not materialized read an empty one in memory.
 
 Adding a column overwrites the table's definition, which SQLite documents as safe if the rows do not change. Older rows
 are shorter, and SQLite supplies the column's default. So the cost does not depend on the table's size, whereas ALTER
@@ -16,8 +17,8 @@ snapshots still work. A dropped table keeps its rows and history until the horiz
 A spilled schema change (spills.py) is applied at the timestamp UNCOMMITTED, so no snapshot sees it. `publish` gives it
 its commit timestamp, and `undo` takes it back.
 
-*Invariants*: the cache reflects the last commit or the current local transaction. Each DDL statement has a higher
-version than the previous one. Only startup scans all tables.
+*Invariants*: the cache reflects the last commit or the current local transaction. The versions of an entry only rise.
+Applying DDL looks only at the entries that it changes.
 A replaced definition stays until the horizon has passed its end. A past catalog is returned completely, or refused.
 """
 
@@ -62,7 +63,7 @@ CREATE INDEX engine_dropped ON engine_tables (dropped);
 CREATE TABLE engine_versions (table_id INTEGER NOT NULL, version INTEGER NOT NULL, since INTEGER NOT NULL,
     PRIMARY KEY (table_id, version)) STRICT, WITHOUT ROWID;
 """
-# After deleting this much of one table, `collect_garbage` rests for some calls.
+# After deleting PRUNED_BYTES of one table at once, `collect_garbage` does nothing for the next PAUSED_CALLS calls.
 PRUNED_BYTES = 8 << 20
 PAUSED_CALLS = 10
 PRUNE_BATCH_TABLES = 200  # limits the tables per call, because each needs its own statement on the event loop
@@ -83,7 +84,9 @@ class _Table(NamedTuple):
 
     @property
     def completed(self) -> int:
-        """Returns the timestamp from which the table has all its rows."""
+        """Returns the timestamp from which the table has all its rows. A schema change may have been filling it until
+        then.
+        """
         return next(since for version, since in self.versions if version >= self.layout.table.complete_at)
 
 
@@ -252,8 +255,10 @@ class SqliteTables:
     def unmaterialized(self, fragments: Sequence[Fragment], staged: Sequence[Image]) -> dict[int, None]:
         """Returns the ids of the tables that must be materialized before an evaluation, as an ordered set.
 
-        These are the tables that the fragments use, and those for which a worker process has evaluated `staged` images.
-        A scan needs none, because it can read an empty table in memory. DDL only uses the catalog table.
+        These are the tables that the fragments write, or read by a key or a key prefix. They are also those of the
+        transaction's earlier `staged` images, which a worker process may have evaluated without changing the file. A
+        read of a whole table needs none, because it can use an empty table in memory. DDL needs only the catalog's own
+        table.
         """
         written = dict.fromkeys([image.table for image in staged])
         missing = {
@@ -518,7 +523,8 @@ def catalog_at(connection: SqliteConnection, ts: int, decoded: Mapping[tuple[int
     """
     versions = list(connection.execute(VERSIONS_AT, (ts,)))
     entries = [table for key in versions if (table := decoded.get(key) or read_definition(connection, key))]
-    ((horizon,),) = connection.execute("SELECT horizon FROM engine_marks")  # last, because it moves before a deletion
+    # The horizon is read last. It moves before anything is deleted, so if it is still at most `ts`, nothing was missed.
+    ((horizon,),) = connection.execute("SELECT horizon FROM engine_marks")
     if ts < horizon or len(entries) < len(versions):
         raise SnapshotTooOld(f"the snapshot at {ts} is too old: its schema is no longer kept; read at a later time")
     return entries
@@ -569,7 +575,7 @@ def connection_with_empty(layout: Layout) -> SqliteConnection:
 
 def try_definition(old: TableDef | None, entry: TableDef) -> None:
     """Creates an entry in memory as a test, and raises apsw.Error if SQLite refuses it. `old` is its previous
-    definition.
+    definition. A refusal after the commit would stop all replicas.
 
     Only tables are tried, because no other entry has columns and constraints that its user chooses.
     """

@@ -1,6 +1,7 @@
 """Reads pages of the versions of rows and definitions, for backups (docs/architecture/18-backups.md).
 
-Unlike a change feed, it also reads sequences, dropped tables, and the copies that schema changes are filling.
+It finds the changed rows as a change feed does (feed.py). Unlike that, it also reads sequences, dropped tables, and the
+copies that schema changes are filling. The *horizon* is the oldest timestamp whose history the store still keeps.
 
 *Invariant*: the horizon is checked in the local transaction that reads the versions, so a page is complete or refused.
 """
@@ -26,6 +27,7 @@ PAGE_BYTES = 2 << 20
 FIRST_PAGE_ROWS = 1_000  # the archiver gives a first page little time
 
 # `_SNAPSHOT` and `_CHANGED` take (until, after), and return (id, version, timestamp, is dropped) for each entry.
+# The condition of `_SNAPSHOT` is always true. It only lets both queries take the same parameters.
 _SNAPSHOT = f"SELECT *, ?1, false FROM ({VERSIONS_AT}) WHERE ?2 = 0"
 _LAST_VERSION = """
 SELECT max(version), laid_out FROM engine_tables JOIN engine_versions ON table_id = id WHERE id = ? AND since < ?"""
@@ -84,6 +86,7 @@ def _rows(connection: SqliteConnection, scan: VersionScan, until: int, cursor: _
     for id in sorted(scan.tables):
         if id < cursor.table or (table := _materialized(connection, id)) is None:
             continue
+        # `_feed_scan` continues within the commit at `start.ts`, so a new table starts with the first possible commit.
         start = cursor if id == cursor.table else _Cursor(id, scan.after + 1)
         scanner = ChangeScanner(
             connection, id, _feed_scan(table, start, FeedPart.ALL_CHANGES if scan.after else FeedPart.FIRST_ROWS)
@@ -94,14 +97,16 @@ def _rows(connection: SqliteConnection, scan: VersionScan, until: int, cursor: _
             page.rows.append(converter.version(ts if scan.after else until, key, row))
             size += size_of(key) + size_of(row or ())
             if len(page.rows) == limit or size >= PAGE_BYTES:
+                # A scan of all rows continues by key alone, so its cursor keeps the timestamp with which it began.
                 page.next = msgspec.msgpack.encode(_Cursor(id, ts if scan.after else 1, key))
                 return page
     return page
 
 
 def _materialized(connection: SqliteConnection, id: int) -> TableDef | None:
-    """Returns the last committed definition, which has the columns of all older ones, or None if the table has had no
-    rows."""
+    """Returns the last committed definition, which has the columns of all older ones. Returns None if the table is not
+    materialized (tables.py), and so has never had a row on this shard.
+    """
     ((version, is_materialized),) = connection.execute(_LAST_VERSION, (id, UNCOMMITTED))
     if version is None:
         raise SnapshotTooOld(f"the table with the id {id} is not kept")

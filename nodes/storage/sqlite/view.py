@@ -40,7 +40,8 @@ from nodes.storage.sqlite.tables import catalog_at, try_definition
 from txstore.errors import ErrorInfo, StoreError
 from txstore.protocol.limits import MAX_MESSAGE_BYTES
 
-# A write that finds more bytes of wide rows runs page by page, or all shards of a node would install them at once.
+# A write that searches for its rows may find this many bytes of them, counting only those from `sizes.NARROW_BYTES` on.
+# Beyond that the gateway runs it page by page, or else all shards of a node would install that much at once.
 MAX_SEARCHED_BYTES = 4 << 20
 MAX_KEPT_PAGES = 64  # the in-memory database may keep this many pages between evaluations
 
@@ -147,7 +148,7 @@ class StoreView:
             self._validate_ddl(fragment.ddl)
         if not fragment.sql or (fragment.needs_rows and self._is_empty(fragment.tables[0][0])):
             return ShardRows([], 0)
-        if fragment.batch:  # the event loop leaves only wide rows and slow checks to a worker
+        if fragment.batch:  # rare here: only large rows or slow checks make a batch exceed the event loop's budget
             singles = [msgspec.structs.replace(fragment, params=params, batch=[]) for params in fragment.batch]
             return ShardRows([], sum([self._run(single).row_count for single in singles]))
         rows = self._search(fragment)
@@ -173,8 +174,12 @@ class StoreView:
                 self._fetch(self._layout(table), fragment)
 
     def _search(self, fragment: Fragment) -> list[list[Any]] | None:
-        """Runs a SELECT on a view of its changed table, so that a LIMIT ends it early. Returns None for any other
-        fragment, and after an error, which the stored version of a changed row may have caused."""
+        """Runs a SELECT on a table that this evaluation has changed, without fetching rows, so that a LIMIT ends it
+        early. A temporary view of the table's name joins the overlay and the store's unseen rows.
+
+        Returns None for any other fragment, and the caller then fetches. It also does so after an error, because SQLite
+        may have applied the condition to the stored version of a row that the transaction has changed.
+        """
         if fragment.writes or fragment.point or len(fragment.tables) != 1:
             return None
         layout = self._fetched.get(fragment.tables[0][0])
@@ -274,6 +279,7 @@ class StoreView:
     def _fetch(self, layout: Layout, fragment: Fragment) -> None:
         """Copies the rows that match the fragment's condition from the store, unless they were fetched before."""
         self._create_overlay(layout)
+        # These offsets enclose the statement's WHERE clause.
         begin, end = fragment.condition
         condition = fragment.sql[begin:end]
         if not condition and fragment.writes and fragment.point:
@@ -289,7 +295,8 @@ class StoreView:
 
     def _fetch_where(self, table: TableDef, condition: str, params: Sequence[Any], max_bytes: int) -> None:
         """Copies the store's unseen rows that match `condition` into the overlay, and marks them as seen. `condition`
-        is a whole WHERE clause, or "". Raises TooLarge if the wide ones among them exceed `max_bytes`.
+        is a whole WHERE clause, or "". Raises TooLarge if they exceed `max_bytes`, not counting rows below
+        `sizes.NARROW_BYTES`.
         """
         keys = ", ".join(_keys(table))
         seen = _seen(table)
@@ -331,7 +338,7 @@ class StoreView:
     # -- definitions
 
     def _validate_ddl(self, ddl: Ddl) -> None:
-        """Checks that SQLite accepts the definition, and that the existing rows satisfy it."""
+        """Checks that SQLite accepts each new definition, and that added columns make no existing row too big."""
         for table in as_change(ddl).put:
             old = self._layout(table.id).table if self._is_materialized(table.id) else None
             try_definition(old, table)

@@ -17,7 +17,7 @@ from txstore.client.bulk.records import Record, from_csv, from_json_lines
 from txstore.errors import BadRequest, NotSupported
 from txstore.protocol.requests import Value
 
-MAX_DEPTH = 900  # a reader of JSON stops at Python's recursion limit
+MAX_DEPTH = 900  # the JSON reader of a later load would fail at Python's recursion limit, which is 1,000
 
 # This matches everything in a JSON text but the brackets of its arrays and objects.
 _NOT_BRACKETS = re.compile(r'(?:"(?:[^"\\]++|\\.)*+"|[^"\[\]{}]++)++')
@@ -103,7 +103,9 @@ class _JsonLines:
 
 
 def _cap_depth(json: str) -> str:
-    """Turns a value into a string if it is nested too deeply for the reader."""
+    """Returns a JSON text unchanged, or as a JSON string if it is nested deeper than MAX_DEPTH. A load reads such a
+    string as the value's text (layout.py), so nothing is lost.
+    """
     if json[0] not in "[{" or json.count("[") + json.count("{") <= MAX_DEPTH:
         return json
     depth = max(accumulate(1 if bracket in "[{" else -1 for bracket in _NOT_BRACKETS.sub("", json)))

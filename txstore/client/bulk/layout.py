@@ -25,7 +25,8 @@ PAGE_VALUES = 200_000
 MAX_BOOLEANS = 1 << 20  # a longer array of booleans is unloaded to JSON lines as a text
 
 # This returns a row for each column of the table or view named $1: the table's name in SQL, and then the fields of
-# ColumnLayout. A table without columns gives one row, whose column name is NULL.
+# ColumnLayout. A table without columns gives one row, whose column name is NULL. The first CASE gives the `base`
+# 'bpchar' to a CHAR without any length, even through domains, because `_output_expression` must keep its spaces.
 DESCRIBE = r"""SELECT c.oid::regclass::text, attname::text, quote_ident(attname), format_type(atttypid, atttypmod),
     CASE WHEN pg_basetype(atttypid) = 'bpchar'::regtype AND (
         WITH RECURSIVE bases (id, length) AS (SELECT atttypid, atttypmod
@@ -45,7 +46,7 @@ WHERE relkind IN ('r', 'v', 'm') AND nspname NOT IN ('pg_catalog', 'information_
     AND CASE nspname WHEN 'public' THEN '' ELSE nspname || '.' END || relname = $1::text
 ORDER BY attnum"""
 
-_LOADED = "txstore_loaded"  # no user's sequence can have this name, which would hide it
+_LOADED = "txstore_loaded"  # names a WITH query; the reserved prefix keeps it from hiding a user's sequence
 _JSONS = ("json", "jsonb")
 _PLAIN = ("boolean", "smallint", "integer", "bigint", "real", "double precision", "text", "character varying")
 _TIMES = ("timestamp without time zone", "timestamp with time zone")
@@ -86,13 +87,22 @@ class TableLayout:
         self.page_rows = min(PAGE_ROWS, PAGE_VALUES // len(described))
 
     def loaded(self, names: Collection[str]) -> list[ColumnLayout]:
-        """Returns the columns that a file with these column `names` decides. The others get their defaults."""
+        """Returns the columns that do not get their defaults when a file has the columns `names`.
+
+        Those are the named ones, the ones without a default, which become NULL, and the generated ones, whose values in
+        the file are ignored.
+        """
         return [
             column for column in self.columns if column.name in names or column.is_generated or not column.has_default
         ]
 
     def insert_sql(self, names: Collection[str]) -> list[str]:
-        """Returns the INSERT for a JSON array of records in `$1`, and then one that advances sequences, if needed."""
+        """Returns the statements that load records with the columns `names`. Each takes a JSON array of the records as
+        `$1`.
+
+        The first is the INSERT. If a loaded column has a sequence, a second one moves that past the loaded values, so
+        that later inserts do not repeat them.
+        """
         columns = [column for column in self.loaded(names) if not column.is_generated]
         if not columns:
             return [f"INSERT INTO {self._sql} SELECT FROM json_array_elements($1::text::json)"]

@@ -33,7 +33,8 @@ def from_parquet(file: IO[bytes]) -> Iterator[Record]:
     """Yields the file's records, whose `line` is the number of the row. Raises BadRequest if the file is malformed."""
     line = 1
     try:
-        # A thread of Arrow that still holds a Python buffer at exit aborts the process (Arrow's issue 34314).
+        # Arrow's threads are not used, because one that still holds a Python buffer at exit aborts the process (Arrow's
+        # issue 34314).
         for batch in pq.ParquetFile(file, pre_buffer=False).iter_batches(BATCH_ROWS, use_threads=False):
             names = batch.schema.names
             for row in zip(*map(_values, batch.columns), strict=True):
@@ -69,6 +70,8 @@ class ParquetWriter:
         self._writer: Any = None
 
     def add(self, rows: list[list[Value]]) -> bool:
+        """Implements `Writer.add` (formats.py). It returns False if a column has turned into text since the
+        first page."""
         table = pa.table(
             [self._array(index, [row[index] for row in rows]) for index in range(len(self._names))], self._names
         )

@@ -1,4 +1,5 @@
-"""Reads CSV, JSON lines and dicts as records. A reader never holds more than one line of MAX_LINE_BYTES.
+"""Reads CSV, JSON lines and dicts as records. A reader holds only one row at a time, and refuses a line longer than
+MAX_LINE_BYTES.
 
 Python's `csv` cannot tell an empty field (NULL) from `""` before version 3.12, so a pattern splits the fields.
 """
@@ -61,6 +62,7 @@ def _csv_rows(file: IO[bytes]) -> Iterator[tuple[int, list[str | None]]]:
     for number, line in _lines(file):
         first_line = first_line if is_quoted else number
         row += line
+        # An odd number of quotes opens or closes a field. An escaped quote is doubled, so it changes nothing.
         is_quoted ^= line.count(b'"') % 2 == 1
         if not is_quoted:
             yield first_line, _fields(first_line, row.removesuffix(b"\n").removesuffix(b"\r"))

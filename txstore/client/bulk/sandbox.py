@@ -29,7 +29,7 @@ MAX_BYTES = MAX_MESSAGE_BYTES
 MEMORY_BYTES = 512 << 20
 CPU_S = 5
 TIMEOUT_S = 30
-# Without these settings, libraries reserve that memory at once.
+# Without these settings, Arrow's allocator and thread pools would use up MEMORY_BYTES with their reservations.
 LOW_MEMORY_ENV = {"ARROW_DEFAULT_MEMORY_POOL": "system", "OMP_NUM_THREADS": "1"}
 
 _log = logging.getLogger("txstore.api")
@@ -40,7 +40,7 @@ def read_in_process(format: FileFormat, data: bytes) -> list[Record]:
     """Parses a file's `data` in this process. Raises the errors of the readers, and TooLarge above MAX_ROWS or
     MAX_BYTES.
 
-    A record has `names` only if they differ from those of the previous one.
+    A record has `names` only if they differ from those of the previous one, which keeps the sandbox's output small.
     """
     records: list[Record] = []
     names: Collection[str] = ()
@@ -56,7 +56,11 @@ def read_in_process(format: FileFormat, data: bytes) -> list[Record]:
 
 
 def read_in_sandbox(format: FileFormat, data: bytes) -> list[Record]:
-    """Works like `read_in_process`, in a new process that gets none of this one's environment."""
+    """Works like `read_in_process`, in a new process that gets none of this one's environment variables.
+
+    It also raises TooLarge if that process fails, as at its limits of memory and CPU time, and Unavailable if it cannot
+    start or takes longer than TIMEOUT_S.
+    """
     environment = {"PYTHONPATH": str(Path(__file__).resolve().parents[3]), **LOW_MEMORY_ENV}
     command = [sys.executable, "-P", "-m", __name__, format]
     try:

@@ -1,4 +1,7 @@
-"""Encrypts database passwords and SCRAM verifiers with Fernet, using a key derived from Django's secret key."""
+"""Encrypts the secrets in Django's database with Fernet, using a key derived from Django's secret key.
+
+These are the passwords of registered databases, the SCRAM verifiers and the admin's API token.
+"""
 
 import base64
 

@@ -18,7 +18,9 @@ from nodes.workers.priority import KEEP_PRIORITY
 from txstore.client.cancellation import interruptible
 from txstore.server.accounts import scram
 
-FIRST_NICENESS = 8  # at the usual priority, a few log-ins would halve the share of a node on the same core
+# The niceness of the threads for first attempts. At the usual priority, a few log-ins would take half of the CPU time
+# from a node on the same core.
+FIRST_NICENESS = 8
 REPEATED_NICENESS = 12
 
 

@@ -3,8 +3,9 @@
 An attempt is counted before it is checked, so that many concurrent attempts cannot all pass. A correct attempt is
 subtracted again, so only wrong ones add up.
 
-*Invariants*: a refused attempt does not extend the wait, and costs no password hash. While Redis is down, each process
-counts in its own memory. No wait is longer than one period, even if the clock is set back.
+*Invariants*: a refused attempt costs no password hash. It does not extend the wait either, because a period's end is
+fixed when it begins. No wait is longer than one period, even if the clock is set back. While the shared cache (Redis)
+is down, each process counts in its own memory.
 """
 
 import hashlib
@@ -65,6 +66,7 @@ class LoginAttempt:
             cache = caches[name]
             try:
                 until = _period(cache, f"attempts:{subject}", now, period_s)
+                # Each period has its own counter, so a new one begins at zero.
                 key = f"attempts:{subject}:{until}"
                 cache.add(key, 0, period_s)
                 count = int(cache.incr(key))

@@ -1,10 +1,11 @@
 """Keeps what SCRAM-SHA-256 needs of each password, and checks a client's proof (RFC 5802 and RFC 7677).
 
-PostgreSQL's clients log in to the SQL server with SCRAM. It cannot use Django's hash: a client would need a second of
-CPU time for each connection. So the hasher (hashing.py) computes a *verifier* whenever it sees a password, and saving
+PostgreSQL's clients log in to the SQL server with SCRAM. It cannot use Django's slow hash, which the client would have
+to compute for each connection. So the hasher (hashing.py) computes a *verifier* whenever it sees a password, and saving
 the user stores it. A verifier is much cheaper to attack than that hash, so it is encrypted with Django's secret key.
 
-*Invariant*: a verifier counts only together with the hash that it was computed for.
+*Invariant*: a verifier is stored with Django's hash of the same password, and counts only while the user has that hash.
+So the verifier of an old password lets nobody in.
 """
 
 import base64
@@ -76,7 +77,11 @@ def new_verifier(password: str) -> Verifier:
 
 
 def save_verifier(instance: User) -> None:
-    """Stores the verifier of a user whose password was just set or checked."""
+    """Stores the verifier of a user whose password this thread has just set or checked, and otherwise does nothing.
+
+    The text that is encrypted has the verifier's three fields in hexadecimal and then Django's hash, separated by
+    spaces.
+    """
     if (last := _last.get()) is not None and last[0] == instance.password:
         _last.set(None)
         text = " ".join([*(part.hex() for part in last[1]), instance.password])
@@ -161,6 +166,7 @@ class ScramServer:
         allowed = {SCRAM_SHA_256: b"n", SCRAM_SHA_256_PLUS: b"p"} if self._binding else {SCRAM_SHA_256: b"ny"}
         if match is None or first[0] not in allowed.get(mechanism, b""):
             raise ValueError("malformed SCRAM message, or channel binding that does not fit the mechanism")
+        # The client's final message must repeat this, which ties the exchange to the TLS channel if it binds.
         self._header = match[1] + (self._binding if mechanism == SCRAM_SHA_256_PLUS else b"")
         self._nonce = match[3] + base64.b64encode(secrets.token_bytes(18))
         server_first = b"r=%s,s=%s,i=%d" % (self._nonce, base64.b64encode(self._verifier.salt), ITERATIONS)

@@ -2,12 +2,12 @@
 
 The data directory's token (the file `api-token`) belongs to the user `admin` and does not expire. Each request checks
 the file, so a rotation takes effect at once. Lookups in the database are cached for a few seconds, and refreshed in the
-background while the token is in use. So a request waits for the database only if its token has been idle.
+background while the token is in use. So a request usually waits for the database only if its token has been idle.
 
 *Invariants*: a cached entry is at most CACHE_TTL_S old, and its token has not expired. If this process changes a user,
 group or token, the change takes effect at once. A change by another process takes effect when this one has noticed it
-in the store.
-*Left out*: sessions and passwords. A user gets the first token from the admin.
+in the store, which it polls every second (txstore/server/state/follower.py).
+*Left out*: sessions and passwords. So users cannot get their first token from the API; a superuser creates it.
 """
 
 import hashlib
@@ -114,9 +114,13 @@ class TokenFile:
 
 
 class KnoxTokens(TokenAuthentication):
-    """Looks tokens up as knox does, but does not delete expired ones, because the clock may be ahead."""
+    """Looks tokens up as knox does, but does not delete expired ones.
+
+    If this host's clock were ahead, it would delete valid tokens for all hosts.
+    """
 
     def _cleanup_token(self, auth_token: AuthToken) -> bool:
+        """Returns whether the token has expired, so that knox refuses it."""
         return auth_token.expiry is not None and auth_token.expiry < timezone.now()
 
 
@@ -176,7 +180,10 @@ def _cache_key(digest: bytes) -> bytes:
 
 
 def _count_wrong_token(request: Request, error: AuthenticationFailed) -> None:
-    """Counts a wrong token, and raises Throttled after too many from one address. Valid tokens still pass."""
+    """Counts a wrong token, and raises Throttled after too many from one address.
+
+    It is called only after a token has failed, so valid tokens from that address still pass.
+    """
     if wait_s := LoginAttempt((f"tokens from {client_address(request)}", WRONG_TOKENS)).begin():
         raise Throttled(wait_s) from error
 

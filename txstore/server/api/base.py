@@ -8,7 +8,8 @@
 part of the path. The method returns a msgspec Struct (status 200), a `fields.Created` (201) or None (204). A body or a
 reply that is not JSON is a `fields.File`.
 
-*Invariant*: no part of a request is ignored. A query parameter or a key that the method does not take is refused.
+*Invariant*: a query parameter, a field of the body or an Idempotency-Key that the method does not take is refused, and
+not ignored. A method without `body` does not look at the body.
 """
 
 from __future__ import annotations
@@ -64,7 +65,10 @@ class Endpoint(NamedTuple):
     reply: Any
 
     def arguments(self, request: Request, path: dict[str, Any]) -> dict[str, Any]:
-        """Returns the validated arguments of the method. Raises BadRequest, TooLarge or NotFound."""
+        """Returns the validated arguments of the method. `path` has the values that Django took from the URL.
+
+        Raises BadRequest, TooLarge, NotFound or DRF's UnsupportedMediaType.
+        """
         meta = request.META
         arguments = {}
         if "HTTP_TRANSFER_ENCODING" in meta:
@@ -87,8 +91,12 @@ class Endpoint(NamedTuple):
 def endpoint(
     name: str, summary: str, *, errors: Sequence[int] = (), examples: Mapping[str, Any] | None = None
 ) -> Callable[[Method], Method]:
-    """Turns a view's method into an endpoint. `name` is its OpenAPI operation id, `errors` lists the statuses that do
-    not follow from its arguments, and `examples` maps titles to request bodies."""
+    """Turns a view's method into an endpoint.
+
+    The arguments are for the OpenAPI document. `name` is the operation's id, and `examples` maps titles to request
+    bodies. `errors` lists the statuses beyond those that openapi.py adds itself: COMMON_ERRORS, 404 for a path with
+    parameters, and 413 and 415 for a body.
+    """
 
     def decorate(method: Method) -> Method:
         hints = get_type_hints(method, include_extras=True)

@@ -68,7 +68,10 @@ def forbidden(request: HttpRequest, exception: Exception) -> HttpResponse:
 
 @csrf_exempt
 def no_such_path(request: HttpRequest) -> HttpResponse:
-    """Answers a request for a path that the API does not have."""
+    """Answers a request for a path that the API does not have.
+
+    It is exempt from the CSRF check, so that a POST gets this 404 too, and not a 403.
+    """
     return problem_response(ErrorInfo("not_found", f"There is nothing at {request.path[:200]}."))
 
 

@@ -151,7 +151,7 @@ class Page(Struct, Generic[Entry]):
 
 
 def timestamp(ts: int) -> str | None:
-    """Returns a timestamp as a string, because JSON's numbers are not exact enough. 0 becomes None."""
+    """Returns a timestamp as a string, because many JSON parsers round integers beyond 2**53. 0 becomes None."""
     return str(ts) if ts else None
 
 
@@ -161,8 +161,11 @@ def time_of(ts: int) -> str:
 
 
 def copy_fields(source: object, kind: type[Entry], /, **values: Any) -> Entry:
-    """Builds a reply from the attributes of `source` that have the same names, except for those in `values`. The store
-    writes 0 or "" for a missing value, which becomes null in the fields that allow null."""
+    """Builds a reply of the Struct `kind` from the attributes of `source` that have the names of its fields.
+
+    The fields in `values` are taken as they are. The store writes 0 or "" for a missing value, so in the other fields
+    these become null where the type allows it. If 0 is a real value of such a field, pass it in `values`.
+    """
     struct: type = kind
     for name, is_nullable in _nullable(struct).items():
         if name not in values:

@@ -95,6 +95,7 @@ def _operation(spec: Endpoint) -> Schema:
     elif spec.body:
         examples = {title.replace(" ", "-"): {"summary": title, "value": body} for title, body in spec.examples.items()}
         content = {JSON: {"schema": _schema(spec.body), "examples": examples}}
+        # `_schema` has just added the body's Struct to `_components`. A body without required fields may be left out.
         is_optional = _components[spec.body.__name__].get("required") == []
         operation["requestBody"] = {"content": content, "required": not is_optional}
     replies |= {str(status): {"$ref": f"#/components/responses/Error{status}"} for status in sorted(failures)}
@@ -149,6 +150,7 @@ def _error(status: int) -> Schema:
 
 def _schema(kind: Any) -> Schema:
     """Returns the JSON Schema of a type, and adds the Structs that it refers to to the document's components."""
+    # See `validation.read_body` for `variants`, and `fields.Input` for `rules`.
     if hasattr(kind, "variants"):
         _components[kind.__name__] = {"anyOf": [_schema(variant) for variant in kind.variants]}
         return {"$ref": REF.format(name=kind.__name__)}

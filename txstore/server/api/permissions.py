@@ -1,10 +1,10 @@
 """Checks the Django permissions `read`, `write` and `operate`.
 
 A view's `required_permissions` maps each HTTP method to a permission, or to a tuple of which any one is enough. A
-method that is not listed needs only a token. A transaction belongs to the user who began it, but an operator may end it
-too.
+refusal names the first of them. A method that is not listed needs only a token. A transaction belongs to the user who
+began it, but an operator may end it too.
 
-READ_SOME and WRITE_SOME are weaker than READ and WRITE: a privilege on a single object is enough for them
+READ_SOME and WRITE_SOME are weaker than READ and WRITE: a privilege from SQL's GRANT on one object is enough for them
 (txstore/server/roles/admission.py).
 """
 

@@ -3,9 +3,10 @@
 The cache holds one number per user and scope: the time at which the bucket is full again. So a check costs the same at
 any rate, unlike DRF's own throttle, which stores the time of every request.
 
-*Invariants*: if the cache fails, all requests pass. Setting the clock back never extends a wait. *Left out*: requests
-without a valid token, which `txstore/server/web/admission.py` limits. There is no lock, so two simultaneous requests
-may count as one.
+*Invariants*: if the cache fails, all requests pass. However far the clock is set back, a user waits no longer than the
+bucket needs to regain two requests.
+*Left out*: requests without a valid token, which `txstore/server/web/admission.py` limits. There is no lock, so two
+simultaneous requests may count as one.
 """
 
 import logging
@@ -53,7 +54,9 @@ class CallerThrottle(ScopedRateThrottle):
     def _take(self, key: str, interval_s: float, period: float) -> float:
         """Takes one request from the bucket, and returns 0. If the bucket is empty, returns the seconds to wait.
 
-        The bucket regains one request in `interval_s` seconds, and fills up from empty in `period` seconds.
+        The bucket regains one request in `interval_s` seconds, and fills up from empty in `period` seconds. For
+        example, at 60 requests a minute each request postpones `full_at` by a second. The bucket is empty when that is
+        a minute ahead.
         """
         now = self.timer()
         cached = self.cache.get(key, now)

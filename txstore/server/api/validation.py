@@ -74,10 +74,15 @@ class StrictJSONParser(BaseParser):
 
 
 def _check_structure(body: bytes) -> None:
-    """Raises TooLarge for millions of small values, which would hold up this server and a node. Long ones are cheap."""
+    """Raises TooLarge if the body has over MAX_STRUCTURE_BYTES outside its strings.
+
+    Millions of small values would hold up this server and a node, whereas a few long strings of the same size are
+    cheap.
+    """
     if len(body) > MAX_STRUCTURE_BYTES:
         # Without the escapes, each quote begins or ends a string, so every second part lies outside the strings.
         parts = body.replace(b"\\\\", b"").replace(b'\\"', b"").split(b'"', MAX_STRUCTURE_BYTES // 2)
+        # `len(parts)` counts the quotes, so that millions of empty strings are refused too.
         if len(parts) + sum(map(len, parts[::2])) > MAX_STRUCTURE_BYTES:
             raise TooLarge(f"The body has over {MAX_STRUCTURE_BYTES} bytes outside its strings. Send fewer values.")
 
@@ -120,8 +125,11 @@ class AlwaysJSON(BaseContentNegotiation):
 
 
 def read_body(data: Any, kind: Any) -> Any:
-    """Returns parsed JSON as the Struct `kind`, or raises BadRequest or TooLarge. A class that stands for one of
-    several Structs lists them in `variants` and picks one in `choose(data)`."""
+    """Returns parsed JSON as the Struct `kind`, or raises BadRequest or TooLarge.
+
+    `kind` may also be a class that stands for one of several Structs, like `Transaction` in endpoints/transactions.py.
+    It lists them in `variants`, and picks one in `choose(data)`.
+    """
     if hasattr(kind, "variants"):
         kind = kind.choose(data)
     try:
@@ -249,7 +257,11 @@ def _object(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
 
 
 def _float(text: str) -> float:
-    """Parses a JSON number with a fraction or an exponent, and refuses one that a double would not keep."""
+    """Parses a JSON number with a fraction or an exponent, and refuses one that a double would not keep.
+
+    For example, 0.10000000000000001 passes, because that is how some programs print the double 0.1. But
+    0.12345678901234567890 is refused, because its last digits would be lost silently.
+    """
     number = float(text)
     if math.isinf(number):
         raise BadRequest(f"The number {text[:40]} is out of range.", sqlstate="22003")
@@ -259,7 +271,7 @@ def _float(text: str) -> float:
 
 
 def _decimal_forms(number: float) -> Iterator[Decimal]:
-    """Yields the values that programs print for this double."""
+    """Yields the values that programs print for this double: its shortest form, and those with 16 and 17 digits."""
     return (Decimal(format(number, form)) for form in ("", ".16g", ".17g"))
 
 

@@ -96,8 +96,8 @@ class Head(msgspec.Struct, frozen=True):
     """The content of the file `head`, which says how far the log reaches.
 
     The last segment ends where the span `idle` begins, and nothing changed within that span. The other fields only
-    inform: `host` is the archiver, `ranges` and `full_backups` are what it has last found in the archive, and `error`
-    says why its last full backup failed.
+    inform the health check and the admin: `host` is the archiver, `ranges` and `full_backups` are what it knows the
+    archive to have, and `error` says why its last full backup or deletion of old files failed.
     """
 
     idle: Span
@@ -204,7 +204,8 @@ class Timeline:
 class Inventory(NamedTuple):
     """A listing of a timeline's files, which tells what can be restored.
 
-    `full_backups` has their timestamps, oldest first. `idle` is the idle span of the head, or None without a head.
+    `full_backups` has their timestamps, oldest first, and `log` the spans of the segments. `idle` is the span without
+    changes after the last segment (see `Head`), or None if the head is missing.
     """
 
     timeline: Timeline
@@ -254,6 +255,8 @@ def ranges_of(full_backups: Iterable[int], covered: Iterable[Span]) -> list[Rang
     """
     ranges: list[Range] = []
     reached = 0
+    # This sweeps over the beginnings in order, and `reached` is the furthest end so far. At the same beginning, a span
+    # comes before a full backup.
     events = [*((after, False, until) for after, until in covered), *((ts, True, ts) for ts in full_backups)]
     for start, is_full, end in sorted(events):
         reached = max(reached, end)
@@ -266,4 +269,5 @@ def ranges_of(full_backups: Iterable[int], covered: Iterable[Span]) -> list[Rang
 
 def time_text(ts: int) -> str:
     """Returns the beginning of the timestamp's millisecond, as `--time` takes it."""
+    # `time_at` gives the end of that millisecond.
     return (ids.time_at(ts) - timedelta(milliseconds=1)).isoformat(timespec="milliseconds").replace("+00:00", "Z")

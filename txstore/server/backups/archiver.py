@@ -1,8 +1,8 @@
 """Extends the log every two seconds, makes a full backup each day, and deletes what has expired.
 
 Each host runs an archiver, and those of one archive elect a leader, which does the work. The election only saves work,
-because a former leader can do no harm (archive.py, which also describes the files). Hosts that do not share their
-folder have different archives, so each of them writes a complete one.
+because files state facts about the past, whoever writes them (archive.py, which also describes the files). Hosts that
+do not share their folder have different archives, so each of them writes a complete one.
 
 *Invariant*: a segment never claims a span that was not read. If the history has expired, the log gets a gap.
 """
@@ -52,8 +52,9 @@ logger = logging.getLogger(__name__)
 class LogWriter:
     """Continues a timeline's log from its head. After an error, `extend` can be called again.
 
-    `cluster` returns the current client. All commits up to `idle.until` are archived, and none lies within `idle`.
-    `error` is the failure of the last maintenance, which the next head reports.
+    `cluster` returns the current client. `idle` is the span from the end of the last segment to the newest timestamp
+    that was read, and no commit lies within it. It is recorded only in the head, so an idle cluster adds no segments.
+    `error` is the failure of the last maintenance (`maintain`), which the next head reports.
     """
 
     def __init__(self, cluster: Callable[[], Cluster], timeline: Timeline, host: str) -> None:
@@ -96,10 +97,12 @@ class LogWriter:
         """Reads the changes from the end of the log up to `until`. Returns whether there were any to write."""
         cluster = self._cluster()
         after = self.idle.until
+        # After a start or a gap, the whole catalog is read once. Later it is kept up to date from the segments.
         if self._catalog is None:
             self._catalog = schema.catalog_after({}, dump.read_definitions(cluster, 0, after)[1])
         segment = Segment(dump.read_definitions(cluster, after, until)[1])
-        # The copier keeps the last version of each object. In this order, it counts rows under a table's oldest name.
+        # The copier uses the last version of each object in this list, which is thus the oldest. So the rows of a table
+        # that is renamed within the span are counted under its old name.
         versions = [*segment.definitions[::-1], *self._catalog.values()]
         copier = dump.RowCopier(cluster, self._timeline, Span(after, until), segment, versions)
         copier.run(ParallelJobs())
@@ -132,8 +135,11 @@ class LogWriter:
 
 
 def maintain(cluster: Cluster, timeline: Timeline, kept_days: float, jobs: ParallelJobs) -> None:
-    """Deletes what the last `kept_days` do not need, which makes room. Then it makes a full backup if the newest is
-    old, or if the log has a gap after it."""
+    """Does the periodic *maintenance* of a timeline.
+
+    It first deletes what the last `kept_days` do not need, which makes room. Then it makes a full backup if there is
+    none, if the newest is a day old, or if the log has a gap after it.
+    """
     inventory = timeline.inventory()
     _delete_expired(timeline, inventory.full_backups, inventory.end, kept_days)
     if not inventory.has(inventory.end) or inventory.end - inventory.full_backups[-1] >= FULL_BACKUP_EVERY:

@@ -1,4 +1,4 @@
-"""Splits the definitions of a backup by database. A backup itself copies the whole catalog, so it cannot omit one.
+"""Splits the definitions of a backup by database, for a restore. A backup always has all databases.
 
 All databases share one catalog. There, the name of an object begins with the *namespace* of its database, and the rest
 is its *local name*. A database also has an *entry* of its own in the catalog.
@@ -35,7 +35,8 @@ class Database(NamedTuple):
 
         The first one creates it. The others must wait until it is filled, because they may close it.
         """
-        if self.entry is None:  # as in version 0.3.0, which had only the locale C
+        # A built-in database exists already. A backup of version 0.3.0 has no entry for it, and had only the locale C.
+        if self.entry is None:
             return [[set_locale_sql(False)]] * 2 if self.name == DEFAULT_DATABASE else []
         old = f"DATABASE {self.entry.sql_name}"
         new = f"DATABASE {Identifier(self.name).as_string()}"

@@ -33,7 +33,11 @@ def cluster_id(cluster: Cluster, timeout: float = TIMEOUT_S) -> str:
 
 
 def now(cluster: Cluster, timeout: float = TIMEOUT_S) -> int:
-    """Returns a fresh timestamp, by asking for the versions after the end of time."""
+    """Returns a fresh timestamp of the cluster.
+
+    A scan whose `until` is 0 reports the present timestamp. This one begins after the greatest timestamp, so it has no
+    versions to read.
+    """
     return _page(cluster, VersionScan(CATALOG_SHARD, (1 << 63) - 1, 0), timeout).until
 
 
@@ -98,7 +102,11 @@ def data_shards(cluster: Cluster) -> list[str]:
 
 
 class RowCopier:
-    """Adds the rows that the `objects` have within a span to a segment, and writes its row files."""
+    """Adds the rows that the `objects` have within a span to a segment.
+
+    Up to INLINE_BYTES go into the segment itself, and a page that does not fit becomes a row file of the timeline. The
+    caller writes the segment afterwards. archive.py explains these terms.
+    """
 
     def __init__(
         self, cluster: Cluster, timeline: Timeline, span: Span, segment: Segment, objects: Iterable[DefinitionVersion]

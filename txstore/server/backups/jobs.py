@@ -14,7 +14,7 @@ Item = TypeVar("Item")
 Outcome = TypeVar("Outcome")
 
 DEFAULT_CONCURRENCY = 4
-TIMEOUT_S = 120.0  # for each page or batch
+TIMEOUT_S = 120.0  # for each page that a backup reads, and each batch that a restore writes
 
 
 @dataclass(frozen=True)

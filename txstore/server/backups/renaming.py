@@ -42,6 +42,7 @@ def rename(definitions: list[SchemaObject], name: str, new_name: str) -> tuple[l
         rule = f"has up to {MAX_NAME_BYTES} bytes, no other schema, and does not begin with {schema.RESERVED_PREFIX}"
         raise BackupError(f"the table cannot be called {new_name}: the new name {rule}")
     own = [obj for obj in definitions if obj is table or _is_owned(obj, table)]
+    # This loop raises for the first such part, if there is one.
     for part in [obj for obj in own if new != old and _needs_row_type(obj, table, definitions)]:
         message = f"the {part.kind} {part.name} needs the row type of {name}, so the table cannot get another name"
         raise BackupError(f"{message}: restore it as {name} into another cluster")
@@ -104,7 +105,10 @@ def _strings_in(statements: list[str]) -> set[str]:
 
 
 def copy_name(obj: SchemaObject, table: str) -> str:
-    """Returns the short name for the table's own copy of a type or a function."""
+    """Returns the short name for the table's own copy of a type or a function, such as `orders_status_17`.
+
+    The number is the object's id.
+    """
     name = f"{table}_{short_name(obj)}".encode()[:_MAX_STEM_BYTES].decode(errors="ignore")
     return f"{name}_{obj.id}"
 
@@ -187,13 +191,23 @@ def _replace(sql: str, tokens: list[Token], names: dict[str, str]) -> str:
         if text.startswith("'"):  # a name within a string, as in 'public.orders_id_seq'::regclass
             inner = _rename_last(text[1:-1].replace("''", "'"), names).replace("'", "''")
             sql = f"{sql[:start]}'{inner}'{sql[end:]}"
-        elif text == sql[start:end] and lexer.name(text) in names:  # keywords are printed in upper case
+        # A token's text is folded to lower case, and PostgreSQL prints keywords in upper case. So the first test keeps
+        # a keyword from being taken for a name.
+        elif text == sql[start:end] and lexer.name(text) in names:
             sql = sql[:start] + Identifier(names[lexer.name(text)]).as_string() + sql[end:]
     return sql
 
 
 def _name_tokens(tokens: list[Token]) -> Iterator[Token]:
-    """Yields the tokens of a statement that may name a table, an index or a sequence."""
+    """Yields the tokens of a statement that may name a table, an index or a sequence.
+
+    These are the places, in which `x` may have a schema:
+
+    - `'x'::regclass`, as in the default of a serial column;
+    - `OWNED BY x.column`;
+    - after a keyword of _BEFORE_NAME outside parentheses, as in `CREATE INDEX x ON x`;
+    - `IDENTITY (SEQUENCE NAME x`.
+    """
     texts = [token.text for token in tokens]
     depth = 0
     for index, text in enumerate(texts[:-1]):

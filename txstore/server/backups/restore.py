@@ -4,9 +4,10 @@ It restores the whole store, one database or one table. For each database, the s
 rows, add the foreign keys and triggers, set the sequences, and compare. A whole store also gets the owners and grants,
 and at last the rows of the *system tables*, which hold the servers' own state, such as the users.
 
-Every write can be repeated if a node dies.
+The restore outlasts the death of a node: each write has an idempotency key, or is a transaction that is run again.
 
-*Invariant*: nothing is written if the cluster has one of the names to restore. Only system tables are replaced.
+*Invariant*: a restore replaces no rows but those of the system tables. If the cluster already has a table or a database
+that it would create, it stops before its first write.
 """
 
 import logging
@@ -113,10 +114,15 @@ def _refuse_conflicts(saved: list[Database], present: dict[str, Database], has_u
 def _restore_table(
     cluster: Cluster, snapshot: Snapshot, jobs: ParallelJobs, saved: Database, table: str, new_name: str
 ) -> Restored:
-    """Restores one table as `new_name`. It also creates what the table needs, unless the cluster has that unchanged."""
+    """Restores one table as `new_name`.
+
+    It also creates the objects that the table needs and the cluster lacks. Where a type or a function of the cluster no
+    longer fits the saved rows, the table gets a copy of the old one (renaming.py).
+    """
     present = by_database(cluster.definitions(TIMEOUT_S)).get(saved.name)
     existing = {obj.name: obj for obj in present.objects} if present else {}
     own, shared = renaming.rename(_without_grants(cluster, snapshot, saved.objects), table, new_name)
+    # This loop raises for the first name that is taken, if there is one.
     for obj in [existing[obj.name] for obj in own if obj.name in existing]:
         raise BackupError(f"the cluster already has the {obj.kind} {obj.name}: choose another name")
     changed = renaming.changed_since(own, shared, existing)
@@ -124,6 +130,7 @@ def _restore_table(
     database = cluster.in_database(saved.name)
     with _incomplete(f"drop the table {new_name}, and begin again"):
         if present is None:
+            # The table's database is missing too, and its first request creates it.
             _change_schema(cluster, saved.requests[:1])
         if changed:
             objects = _create_beside(database, objects, changed, existing, new_name.rpartition(".")[2])
@@ -326,6 +333,7 @@ def _set_sequences(cluster: Cluster, snapshot: Snapshot, objects: list[SchemaObj
 def _compare(cluster: Cluster, snapshot: Snapshot, tables: list[SchemaObject], jobs: ParallelJobs) -> None:
     """Reads the restored tables back. Raises BackupError if one differs from the snapshot."""
     namespace = _namespace(cluster)
+    # These are the definitions that the cluster has at present.
     definitions = dump.read_definitions(cluster, 0, 0)[1]
     restored = {
         version.object.local_name: version for version in definitions if namespace_of(version.object.name) == namespace

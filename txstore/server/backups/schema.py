@@ -78,7 +78,8 @@ def user_definitions(definitions: list[SchemaObject]) -> list[SchemaObject]:
 def has_saved_rows(definition: DefinitionVersion) -> bool:
     """Returns whether a backup holds rows of the object.
 
-    It does for tables, sequences, and indexes that call a routine. A restore builds the other indexes again.
+    It does for tables, sequences, and indexes that call a routine; these are the objects that can have `columns`. A
+    restore builds the other indexes again.
     """
     name = definition.object.name
     is_saved_kind = definition.object.kind == TABLE or bool(definition.columns)
@@ -92,7 +93,7 @@ def is_system(obj: SchemaObject) -> bool:
 
 def is_part(obj: SchemaObject, table: str) -> bool:
     """Returns whether the object is an index or an identity sequence of the table."""
-    if obj.kind == SEQUENCE:  # older backups may name its schema first
+    if obj.kind == SEQUENCE:  # in older backups, its `needs` may list its schema before the table
         return table in obj.needs
     return obj.kind in (INDEX, PRIMARY_KEY) and obj.needs[:1] == [table]
 
@@ -130,7 +131,8 @@ def _named_by(caller: SchemaObject, definitions: list[SchemaObject]) -> list[Sch
 def closed_to_public(obj: SchemaObject) -> SchemaObject:
     """Returns the object, with a script that keeps PUBLIC from calling it if it is a SECURITY DEFINER routine.
 
-    Such a routine runs as `postgres` until it has got its owner.
+    A restore creates the routine as `postgres`, and sets its owner later. Until then, it would run with all rights of
+    `postgres`.
     """
     if obj.kind not in (FUNCTION, PROCEDURE) or _DEFINER not in obj.script:
         return obj
@@ -144,6 +146,7 @@ def without_grants(obj: SchemaObject, keeps_owner: bool) -> SchemaObject:
     another role, and the code of a user must never come to belong to `postgres`.
     """
     owner = obj.privileges.owner
+    # ADMIN is the role `postgres`, and the roles of users have greater ids.
     if owner > ADMIN and not keeps_owner:
         owner = ORPHAN
     # By default everybody may call a routine, so one that had its own grants is restricted to its owner.
@@ -165,6 +168,7 @@ def pre_data(definitions: list[SchemaObject]) -> list[Creation]:
 
     A table is created together with its primary key, so that it can have its shard key at once.
     """
+    # The first object that a primary key needs is its table.
     primary_keys = {obj.needs[0]: obj for obj in definitions if obj.kind == PRIMARY_KEY}
     creations = []
     for obj in in_dependency_order(definitions):

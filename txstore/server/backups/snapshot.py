@@ -94,6 +94,7 @@ def _replay(
 def _keys_by_row(db: sqlite3.Connection, index: int) -> Iterator[tuple[int, bytes, bytes]]:
     """Yields a row of `index_keys` for each saved entry of the index with this id."""
     for _, entry in db.execute(_ROWS, (index,)):
+        # A saved entry has the key of the indexed row and then its own keys, in hexadecimal (`DefinitionVersion`).
         row_key, *parts = map(bytes.fromhex, msgspec.msgpack.decode(entry))
         yield index, row_key, msgspec.msgpack.encode(parts)
 
@@ -113,7 +114,7 @@ class Snapshot:
         self._path = path
 
     def records(self, table: int) -> Iterator[Record]:
-        """Yields the rows, always in the same order."""
+        """Yields the table's rows, sorted by their keys. Each is a JSON object of PostgreSQL's texts by column."""
         columns = self._catalog[table].columns
         names = tuple(column.name for column in columns)
         for number, values in enumerate(self._rows(table), 1):
@@ -139,8 +140,11 @@ class Snapshot:
         return int(str(last_value)), is_called == "1"
 
     def matches(self, table: int, cluster: Cluster, restored: DefinitionVersion, progress: Progress) -> bool:
-        """Reads the restored table, and returns whether it has the same rows."""
-        names = self.column_names(table)  # a backup of 0.4.0 does not list the generated ones
+        """Reads the restored table, and returns whether it has the same rows.
+
+        `table` is its id in the backup, and `restored` is its definition in the `cluster`.
+        """
+        names = self.column_names(table)  # only these are compared; a backup of 0.4.0 lacks generated columns
         restored = msgspec.structs.replace(
             restored, columns=[column for column in restored.columns if column.name in names]
         )

@@ -17,7 +17,8 @@ from txstore.server.backups.archive import HEAD, Archive, BackupError, Head, Tim
 WAIT_S = 2.0
 
 _open_archive = cache(Archive)
-_reading = threading.Lock()  # an archive that hangs must not take all threads of the worker, which sends the alerts
+# One thread at a time reads. A hanging archive must not block all threads of the Celery worker, which sends the alerts.
+_reading = threading.Lock()
 
 
 def own_head() -> Head | None:

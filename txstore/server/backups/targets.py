@@ -1,7 +1,7 @@
 """Decides which cluster's backups, and which timestamp, the options of a restore mean. It refuses to guess.
 
-An archive may hold the backups of several clusters. A *point* is the inventory of one of them (archive.py), together
-with the timestamp to restore from it.
+An archive may hold the backups of several clusters. An *inventory* lists the files of one of them (archive.py). A
+*point* is an inventory together with the timestamp to restore from it.
 """
 
 import time
@@ -87,6 +87,8 @@ class TargetFinder:
         points = [
             (inventory, ts) for inventory in inventories if (ts := self._timestamp(inventory)) or not target.before
         ]
+        # Even a single cluster is checked in a plain restore, because it may be the new and empty one that awaits the
+        # restore.
         if len(points) > 1 or (target == Target() and not prefers_running):
             points = self._narrow(points, prefers_running)
         if len(points) != 1:
@@ -103,6 +105,7 @@ class TargetFinder:
         if not ids.belongs_to(ids.from_text(txn_id), bytes.fromhex(inventory.timeline.cluster)):
             return 0
         commit_ts = self._ask_for_commit_ts(txn_id) if self._is_running(inventory) else 0
+        # The state just before a commit is the one at the previous timestamp.
         return max(0, (commit_ts or transactions.archived_commit_ts(inventory, txn_id)) - 1)
 
     def _ask_for_commit_ts(self, id: str) -> int:
@@ -123,6 +126,7 @@ class TargetFinder:
             ]
         if not (has_moment and prefers_running):
             points = [(inventory, ts) for inventory, ts in points if not _is_unused(inventory)]
+        # With `prefers_running`, the running cluster wins if it is among the remaining ones.
         return [
             (inventory, ts) for inventory, ts in points if prefers_running and self._is_running(inventory)
         ] or points
@@ -133,7 +137,7 @@ class TargetFinder:
     def _is_coming(self, inventory: Inventory, ts: int) -> bool:
         """Returns whether the timestamp has passed in the running cluster, but its archiver has yet to reach it."""
         is_archiving = self._is_running(inventory) and inventory.idle is not None
-        return is_archiving and inventory.end < ts <= self._now + SECOND  # the oracle is behind the clocks
+        return is_archiving and inventory.end < ts <= self._now + SECOND  # the oracle may lag behind the user's clock
 
     def _wait_for(self, inventory: Inventory, ts: int, seconds: float = WAIT_S) -> Inventory:
         """Returns a fresh inventory once the archiver has reached a timestamp that is coming, or after `seconds`."""

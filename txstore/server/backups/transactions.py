@@ -1,7 +1,8 @@
 """Connects the ids of transactions with their commit timestamps, and lists the largest commits of a log.
 
 `restore --before` and `restore --list` work with ids, but the versions in an archive have only timestamps. The commit
-groups, which keep the outcomes of transactions, forget an id after an hour. So the archiver records the ids in the log.
+groups, which keep the outcomes of transactions, forget an id after an hour by default. So the archiver records the ids
+in the archive's log (archive.py).
 """
 
 import heapq
@@ -19,7 +20,7 @@ from txstore.protocol.requests import CommitsPage
 from txstore.server.backups import schema
 from txstore.server.backups.archive import Inventory, Segment, Span
 
-SEARCH_S = 1.0  # for each segment, because its rows must not wait for long
+SEARCH_S = 1.0  # the time spent on ids for each segment, which is not written until then
 LISTING_S = 10.0
 MAX_SEARCHES = 100
 
@@ -135,10 +136,11 @@ def _commits(segment: Segment, table: str) -> Iterator[Commit]:
         is_own = name.startswith((schema.RESERVED_PREFIX, schema.STAGED_PREFIX))
         return local_name(name) == table if table else not is_own
 
-    # For each commit timestamp and name, this has the values of `is_dropped` among the definitions.
+    # For each commit timestamp and name, this has the values of `is_dropped` among the definitions: {True} after a
+    # DROP, {False} after a CREATE, and both after a TRUNCATE, which replaces the table.
     defined: dict[int, dict[str, set[bool]]] = {}
     for version in segment.definitions:
-        # A database that was dropped shows as a staged entry without a script.
+        # DROP DATABASE does not show as a dropped definition, but as one that `is_staged` and has no script.
         is_marker = version.object.kind == "database" and version.is_staged and not version.is_dropped
         if is_marker and not table and not version.object.script:
             defined.setdefault(version.ts, {})[f"the database {version.object.namespace}"] = {True}

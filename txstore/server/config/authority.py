@@ -4,7 +4,8 @@ An authority's text has its key and its certificate. The certificates above it m
 authorities that are trusted during a replacement. A *bundle* is the text that a holder gets: its key, its certificate,
 and then certificates of authorities.
 
-*Invariant*: credentials trust no authority above the cluster's own, because that one also signs for others.
+*Invariant*: credentials trust no authority above the cluster's own. Such an authority, like a company's root, also
+signs for strangers, whose certificates the nodes would then accept.
 """
 
 from __future__ import annotations
@@ -97,7 +98,11 @@ class Authority:
         return chain
 
     def trusted(self) -> list[x509.Certificate]:
-        """Returns the authorities that credentials trust: this one, and each that has signed no other in the text."""
+        """Returns the authorities that credentials trust: this one, and each that has signed no other in the text.
+
+        The latter are the old or new authority during a replacement. One that has signed another is above it, and is
+        left out.
+        """
         return [
             candidate
             for candidate in self.certificates
@@ -122,8 +127,11 @@ class Authority:
         return self._bundle(subject, key, certificate)
 
     def refresh(self, subject: Subject, bundle: str) -> str:
-        """Returns the bundle with the current authorities. It gets a new certificate if it has none, or one that
-        expires soon, is for another subject or comes from another authority."""
+        """Returns the bundle with the current certificates of authorities.
+
+        It gets a new key and certificate if it has none, or if its certificate is not valid yet, expires within
+        RENEW_BEFORE, is for another subject or comes from another authority.
+        """
         try:
             key = _key_of(bundle)
             certificate = certificates_of(bundle)[0]
@@ -174,6 +182,7 @@ def _builder(name: x509.Name, key: Any, lifetime: timedelta, is_authority: bool)
         .serial_number(x509.random_serial_number())
         .not_valid_before(now - BACKDATING)
         .not_valid_after(now + lifetime)
+        # With a path length of 0, an authority may sign holders, but no further authorities.
         .add_extension(x509.BasicConstraints(is_authority, 0 if is_authority else None), critical=True)
         .add_extension(x509.KeyUsage(True, key_cert_sign=is_authority, crl_sign=is_authority, **usage), critical=True)
         .add_extension(x509.SubjectKeyIdentifier.from_public_key(key.public_key()), critical=False)

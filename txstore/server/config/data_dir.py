@@ -1,12 +1,15 @@
 """Defines the data directory, in which the command `up` keeps a cluster's files (docs/reference/data-directory.md).
 
-A data directory has either all nodes of a cluster on one machine, or those of one *host* of a cluster on several
-(docs/architecture/19-hosts.md). The *initial* nodes are those that the cluster was created with; others join later.
+If a cluster runs on one machine, its data directory has all its nodes. If it runs on several, each machine is a *host*
+with a data directory for its own nodes (docs/architecture/19-hosts.md). The *initial* nodes are those that the cluster
+was created with; others join later.
+
 This module does not import Django, so the settings, `up`, the worker and tests can all use it. If programs start
 separately (containers, services), the environment says where the secrets and the nodes are.
 
-*Invariants*: `home.toml` is written first, and txstore leaves a directory without it alone. A secret has mode 0600, and
-only a rotation or a renewal replaces it. Every file is written atomically.
+*Invariants*: `home.toml` marks a data directory, or `host.json` while a host is being set up. txstore leaves any other
+directory alone unless it is empty. A secret has mode 0600, and only a rotation or a renewal replaces it. This module
+writes each file atomically.
 *Left out*: the files below `nodes/nK/data/`, which belong to the node.
 """
 
@@ -40,7 +43,7 @@ DOCS, TEMPLATES = ((PROJECT / "txstore" if IS_INSTALLED else PROJECT) / name for
 # Messages tell the user to type these commands.
 UP, MANAGE = ("txstore up", "txstore") if IS_INSTALLED else ("make up", ".venv/bin/python manage.py")
 BROKER_FOLDERS = ("queue", "control")
-NO_ADDRESS = "127.0.0.1:0"  # stands in a host's configuration for n1, if no host has that node
+NO_ADDRESS = "127.0.0.1:0"  # each node's configuration must list n1; this is its address once it is gone
 REMOVED = "removed"  # the mark that a removed node leaves in its data
 
 
@@ -185,7 +188,7 @@ class DataDir:
         return self.node_folder(node) / "data" / "lock"
 
     def log_file(self, program: str) -> Path:
-        """Returns the log of `web`, `sql`, `worker` or `beat`. A node's log is in its own folder."""
+        """Returns the log of a program of `up`, such as `web` or `worker`. A node's log is in its own folder."""
         return self.path / "logs" / program
 
     def exists(self) -> bool:
@@ -237,7 +240,11 @@ class DataDir:
         )
 
     def node_addresses(self) -> list[str]:
-        """Returns the `host:port` of each current node in the order of their numbers, or [] before the first `up`."""
+        """Returns the `host:port` of each node that a client should try, or [] before the first `up`.
+
+        On one machine, these are the current nodes in the order of their numbers. On a host, they are all nodes of the
+        known hosts, including removed ones.
+        """
         if self.nodes_at:
             return self.nodes_at
         if own := self.host():  # the list lacks this host until it has joined
@@ -338,10 +345,10 @@ class DataDir:
         return secrets.token_urlsafe(48)
 
     def hosts_key(self) -> str | None:
-        """Returns the key from which the passwords of the hosts' own programs are derived, or None for Django's secret
-        key.
+        """Returns the key from which the passwords of the hosts' own programs are derived, such as that of the probes.
 
-        It is the key of the authority, so replacing the authority shuts out a lost host everywhere.
+        It is the key of the authority, so replacing the authority shuts out a lost host everywhere. It is None on a
+        single machine or without an authority, and the callers then use Django's secret key.
         """
         return self.authority().key_text if self.host() and self.authority_file.exists() else None
 
@@ -384,10 +391,14 @@ class DataDir:
             write_atomically(self.node_config(node), config)
 
     def _configure_host(self, host: Host, topology: Topology, metrics_port: int) -> None:
-        """Writes the configurations of a host's nodes. They must name n1, even after that was removed."""
+        """Writes the configurations of a host's nodes.
+
+        A cluster of hosts begins with n1 alone, so n1 is its only initial node. Each configuration must list it, even
+        after it was removed.
+        """
         peers = {node: address for peer in self.hosts() for node, address in peer.node_addresses.items()}
         initial = {1: peers.pop(1, NO_ADDRESS)}
-        # Nodes at a loopback address would otherwise count as separate hosts.
+        # A host with several nodes names itself, because at a loopback address each would count as a separate host.
         locality = {"host": host.address if host.nodes > 1 else "", "zone": host.zone}
         for node in self.host_nodes():
             own = {"listen": with_port(host.listen, host.node_ports[node]), "advertise": host.node_addresses[node]}
@@ -479,9 +490,12 @@ class DataDir:
         return sorted(int(name[1:]) for name in folders if name[1:].isdecimal())
 
     def _newest_config(self) -> dict[str, Any]:
-        """Returns the configuration of a current member. That of a removed node is not rewritten, and may be old."""
-        newest = min(self._configured(), key=lambda node: (self.was_removed(node), node))
-        return tomllib.loads(self.node_config(newest).read_text())
+        """Returns the configuration of the first current member, or of a removed node if there is no member.
+
+        That of a removed node is not rewritten, so it may have old ports.
+        """
+        member = min(self._configured(), key=lambda node: (self.was_removed(node), node))
+        return tomllib.loads(self.node_config(member).read_text())
 
     def _initial_addresses(self) -> dict[int, str]:
         """Returns the `host:port` of each initial node, including removed ones."""
@@ -605,7 +619,10 @@ def _text_of(file: Path) -> str:
 
 
 def _is_host_name(name: str) -> bool:
-    """Returns whether the text is a DNS name or a specific IP address, in lower case and without a port."""
+    """Returns whether the text is a DNS name or an IP address, in lower case and without a port.
+
+    An unspecified address such as 0.0.0.0, or one with a scope such as `%eth0`, does not count.
+    """
     try:
         return not ipaddress.ip_address(name).is_unspecified and "%" not in name and name == name.lower()
     except ValueError:

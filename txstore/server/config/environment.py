@@ -1,10 +1,10 @@
-"""Reads the settings of the database, the broker, the servers and the alerts from the environment.
+"""Reads the settings of the broker, the servers, the backups and the alerts from the environment.
 
-*Invariants*: an unset or empty variable selects the embedded default, which needs no server. A wrong one raises
-ImproperlyConfigured before anything is opened. Messages name the variable, but never quote a password.
+*Invariants*: an unset variable selects a default, such as a folder as the broker instead of Redis. A wrong one
+raises ImproperlyConfigured before anything is opened. Messages name the variable, but never quote a password.
 
-A secret can come from a file instead: `NAME_FILE` names the file that holds the value of `NAME`. This keeps passwords
-out of a container's environment, where others could read them.
+Each of the SECRET_VARIABLES can come from a file instead: `NAME_FILE` names the file that holds the value of `NAME`.
+This keeps passwords out of a container's environment, where others could read them.
 """
 
 import dataclasses
@@ -158,7 +158,10 @@ def public_url(environment: Mapping[str, str], host: Host | None = None) -> str:
 
 
 def origins(environment: Mapping[str, str], host: Host | None = None) -> dict[str, list[str]]:
-    """Returns Django's settings for the hosts and origins that it accepts. `up` and its checks ask at 127.0.0.1."""
+    """Returns Django's settings ALLOWED_HOSTS and CSRF_TRUSTED_ORIGINS.
+
+    127.0.0.1 is always allowed, because `up` and the health checks ask the web server there.
+    """
     public = urlsplit(public_url(environment).lower())
     hosts = environment.get("TXSTORE_ALLOWED_HOSTS", "localhost,127.0.0.1,[::1]").split(",")
     if host:

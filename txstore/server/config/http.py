@@ -26,7 +26,8 @@ POLICY: dict[str, Any] = {
 }
 PERMISSIONS_POLICY = "camera=(), display-capture=(), geolocation=(), microphone=(), payment=(), usb=()"
 
-# With this response header, a view lets a stream of changes use the pages that were read for other users.
+# With this response header, the view of a change feed says that its user may read every table. The user's stream may
+# then get the pages that were read for other users (txstore/server/web/sse.py).
 SHARED_FEED = "txstore-shared-feed"
 USER_KEY = "txstore.user"  # in the WSGI environment: the id of the authenticated user
 ARRIVED_KEY = "txstore.arrived"  # in the WSGI environment: the monotonic time at which the request entered its queue

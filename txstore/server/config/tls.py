@@ -75,6 +75,7 @@ def client_context(data_dir: DataDir, environment: Mapping[str, str], is_local: 
     if not own and not data_dir.host():
         return None
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    # This lets a certificate be trusted although it is no root, like the operator's own.
     context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
     context.check_hostname = not is_local
     if data_dir.ca_file.exists():
@@ -85,8 +86,11 @@ def client_context(data_dir: DataDir, environment: Mapping[str, str], is_local: 
 
 
 def libpq_options(data_dir: DataDir, environment: Mapping[str, str]) -> dict[str, str]:
-    """Returns the options with which libpq verifies the cluster's SQL servers. The root of the operator's own
-    certificate is unknown, so SCRAM's channel binding authenticates such a server."""
+    """Returns the options with which libpq verifies the cluster's SQL servers, or {} on a single machine.
+
+    If the operator has set a certificate, its root is unknown here, so libpq cannot verify it. SCRAM's channel binding
+    then proves that the server at the other end of the TLS connection knows the password.
+    """
     if not data_dir.host():
         return {}
     if own_files(Server.SQL, environment):

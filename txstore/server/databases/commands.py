@@ -31,7 +31,7 @@ from txstore.client.cancellation import interruptible
 from txstore.protocol.classifier import is_dml
 from txstore.protocol.json_values import time_to_json, value_to_json
 
-# These limits apply to each result, as for txstore's own tables.
+# These limits apply to each result, because the web server holds it in memory.
 MAX_ROWS = 10_000
 MAX_RESULT_BYTES = 8 << 20
 MAX_PREFIX_LENGTH = 10_000  # a statement's kind must show within this many characters
@@ -91,6 +91,7 @@ class _StreamingCursor:
             self._pgconn.send_query_params(sql, values)
             return
         # Only a parameter's type shows whether a string is base64, so PostgreSQL must describe the statement first.
+        # The name b"" stands for the session's unnamed prepared statement.
         self._pgconn.send_prepare(b"", sql)
         self._last_result()
         self._pgconn.send_describe_prepared(b"")
@@ -184,15 +185,16 @@ ERROR_CLASSES: dict[str, type[errors.StoreError]] = {
     "53": errors.Unavailable,
     "57": errors.Unavailable,
 }
-# Without an SQLSTATE, or with one that begins like this, the session has ended. So a running COMMIT may have succeeded.
+# The session has ended if there is no SQLSTATE (""), or one with these prefixes. A running COMMIT may have succeeded.
 CONNECTION_LOST = ("", "08", "57P")
 
 
 def translate_error(error: Error, database: str, may_have_happened: bool) -> errors.StoreError:
     """Returns the store's error for one of Django's database errors.
 
-    `database` is the name of the database at fault, or "" if it is unknown. `may_have_happened` means that a single
-    database was committing, so the loss of its session leaves the outcome unknown.
+    `database` is the name of the database at fault, or "" if it is unknown. `may_have_happened` means that a
+    database may have been committing alone, without a decision in the store. The loss of its session then leaves the
+    outcome unknown.
     """
     cause = error.__cause__
     code = sqlstate(error)

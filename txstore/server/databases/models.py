@@ -38,5 +38,5 @@ class Database(models.Model):
         return self.name
 
     def set_password(self, password: str) -> None:
-        """Stores the password encrypted. Only `registry.py` decrypts it, to open sessions."""
+        """Stores the password encrypted. `registry.py` decrypts it to open sessions."""
         self.password_encrypted = encrypt(password) if password else ""

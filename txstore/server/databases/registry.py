@@ -1,7 +1,7 @@
 """Loads the registered databases into Django's `connections`, where `billing` has the alias `registered.billing`.
 
 Each request reloads the databases that it names, so changes apply at once. A thread reloads all of them every EVERY_S,
-and lets `txstore.atomic` resolve the prepared transactions of dead processes.
+and starts the recovery of `txstore.atomic` for them, which settles the prepared transactions of dead processes.
 
 *Invariants*: Django's dictionary of settings is replaced and never resized, because other threads iterate over it. Each
 alias keeps one settings object, which is updated in place. Threads hold on to that object, and would otherwise connect

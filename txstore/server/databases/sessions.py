@@ -2,9 +2,10 @@
 
 Each request gets new ones, because a statement may leave settings, temporary tables or locks behind.
 
-*Invariants*: requests in this process have at most MAX_SESSIONS per database, which is more than one user's threads
-(txstore/server/config/environment.py). A statement ends within seconds after its caller disconnects. While a database
-is unreachable, one request per RETRY_S tries to connect, and the others fail at once.
+*Invariants*: requests in this process have at most MAX_SESSIONS per database. By default a user has fewer threads
+(`WebLimits.threads_per_user`), so one user cannot take them all. A statement ends within seconds after its caller
+disconnects, if the database supports CHECK_CLIENT. While a database is unreachable, one request per RETRY_S tries to
+connect, and the others fail at once.
 """
 
 import logging

@@ -8,7 +8,8 @@ A conflict in a database or in the store is retried until the timeout. *Invarian
 run their statements with the expected row counts.
 
 The store's own statements and the decision go into one request that belongs to the user and has the user's permissions.
-Only the decision runs as the program.
+The *decision* has a row for each prepared database, which says that it must commit (txstore/atomic/decisions.py). Its
+INSERT is marked `is_internal`, which lets it write that reserved table.
 
 An `Idempotency-Key` adds two statements. One contains a digest of the databases' statements, so that a different
 request with the same key is refused. The other contains their results, so that the store keeps them for a repeat.
@@ -88,11 +89,17 @@ class RequestBranch:
 
     @property
     def key(self) -> str:
-        """Returns the key by which recovery, which acts as the program, can fence the request."""
+        """Returns the key by which recovery can *fence* the request, which aborts it unless it has committed.
+
+        Each user's keys are stored hashed with the user's id. Recovery acts for no user, so it needs that stored form.
+        """
         return str(UUID(bytes=ids.stored_key(self._key, self._user)))
 
     def commit(self, branches: Sequence[Branch]) -> DecisionRef | None:
-        """Implements `StoreBranch.commit` of txstore/atomic/coordinator.py."""
+        """Sends the local statements and the decision for `branches` to the store, in one request.
+
+        Returns None if an earlier request with the same key has committed, so that the branches must be rolled back.
+        """
         statements = [Statement(*insert(branches), is_internal=True)] if branches else []
         self.reply = self._submit(self._key if branches else self._local.key, statements)
         return None if self.reply.repeated else DecisionRef(self.reply.id)
@@ -110,6 +117,7 @@ class RequestBranch:
             self._client.txn_status(self._local.key)
         except NotFound:
             return False
+        # The store knows the key. Only a request under that key fetches the stored reply, and has its digest compared.
         self.reply = self._submit(self._local.key, [KEY_PROBE])
         return True
 
@@ -137,8 +145,10 @@ class RequestBranch:
         return reply
 
     def _idempotency_statements(self) -> list[Statement]:
-        """Returns the two statements that carry the digest and the databases' results, which are "" if they are too
-        long.
+        """Returns the two statements that carry the digest and the databases' results.
+
+        The results are "" if they are too long. Their statement is `is_internal`, so it may differ in a repeat without
+        making the store refuse the key.
         """
         # Results stay encoded, because a database may return JSON that we cannot decode, such as half a surrogate pair.
         texts = [(index, msgspec.json.encode(result).decode()) for index, result in sorted(self.results.items())]
@@ -152,6 +162,7 @@ class RequestBranch:
         `before` is the number of idempotency statements at the beginning of the request.
         """
         if reply.repeated and not reply.results_lost:
+            # The second idempotency statement has returned the databases' results of the first request.
             ((text,),) = reply.results[1].rows
             reply.results_lost = not text
             stored = msgspec.json.decode(text or "[]", type=list[tuple[int, str]])
@@ -261,6 +272,7 @@ class _DistributedTransaction:
         except Error as error:
             # During the commit of several databases, it is not known which one has failed.
             name = self._last_database if not self._has_run or len(self._names) == 1 else ""
+            # Without work in the store, a single writer commits alone, so its COMMIT may have been under way.
             raise commands.translate_error(error, name, self._has_run and not self._branch.participates) from error
 
     def _run_statement(self, index: int, name: str) -> None:

@@ -21,7 +21,7 @@ OnProgress = Callable[[str, int, int], None]
 
 
 def id_ranges(last: int, size: int) -> Iterator[tuple[int, int]]:
-    """Splits 1..last into half-open ranges of `size` numbers."""
+    """Splits 1..last into half-open ranges of `size` numbers. For example, (5, 2) gives (1, 3), (3, 5) and (5, 6)."""
     return ((first, min(first + size, last + 1)) for first in range(1, last + 1, size))
 
 
@@ -34,7 +34,7 @@ def prepare(cluster: Cluster, accounts: int, report: OnProgress) -> None:
 
 
 def _remove(cluster: Cluster, above: int, report: OnProgress) -> None:
-    """Deletes the extra accounts that a larger run left behind."""
+    """Deletes the accounts with numbers over `above`, which a larger run left behind."""
     last = cluster.query("SELECT MAX(id) FROM demo_accounts")[0][0] or 0
     for first, end in id_ranges(last - above, CLEAR_ROWS):
         cluster.execute("DELETE FROM demo_accounts WHERE id >= $1 AND id < $2", [above + first, above + end])
@@ -65,6 +65,7 @@ def _counts(cluster: Cluster, parts: list[tuple[int, int]]) -> list[tuple[int, i
             Statement(f"{count} AND balance = $3", [first, end, INITIAL_BALANCE]),
         )
     ]
+    # The request is read-only, and has a timeout of a minute.
     results = cluster.submit(Request(statements, 60_000, True)).results
     counts = [result.rows[0][0] for result in results]
     return list(zip(counts[::2], counts[1::2], strict=True))

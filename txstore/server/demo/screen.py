@@ -106,6 +106,7 @@ class Screen:
         shown = rates[-width:]
         peak = max(shown, default=0) or 1
         chart = "".join(BARS[min(7, rate * 8 // (peak + 1))] if rate else " " for rate in shown)
+        # The chart shows only the last seconds. The column is negative if there was no kill, or it has scrolled out.
         kill_column = -1 if self.killed_s is None else int(self.killed_s) - (len(rates) - len(shown))
         arrow = " " * kill_column + "[red]▲ kill -9[/]" if kill_column >= 0 else ""
         events = "\n".join(f"{at_s:5.1f} s  {message}" for at_s, message in self.events[-8:])

@@ -51,6 +51,7 @@ def read(cluster: Cluster, accounts: int, last_number: int) -> BankSnapshot:
             for part in ledger_parts
         ),
     ]
+    # One read-only request, with a timeout of a minute, reads all statements from the same snapshot.
     reply = cluster.submit(Request(statements, 60_000, True))
     account_count, ledger_count, *pages = [result.rows for result in reply.results]
     balances = {id: balance for page in pages[: len(ranges)] for id, balance in page}
@@ -63,7 +64,11 @@ def read(cluster: Cluster, accounts: int, last_number: int) -> BankSnapshot:
 def check_invariants(
     snapshot: BankSnapshot, accounts: int, results: list[TransferResult], resolved: int
 ) -> list[InvariantResult]:
-    """Evaluates all invariants. `resolved` counts the transfers whose outcome had to be looked up afterwards."""
+    """Evaluates all invariants.
+
+    `results` has the outcomes after `resolve_unknown` (traffic.py), and `resolved` counts those that were unknown
+    before it.
+    """
     entries = {entry.number: entry for entry in snapshot.ledger}
     by_outcome = {
         outcome: [result for result in results if result.outcome == outcome]

@@ -41,7 +41,10 @@ class Victim:
 
 
 def find(data_dir: DataDir, status: dict[str, Any]) -> Victim:
-    """Returns the node that leads the most groups. Raises NoVictim if none may be killed."""
+    """Returns the node that leads the most groups, among those that this data directory's `up` runs.
+
+    Raises NoVictim if none may be killed.
+    """
     supervisor = _supervisor(data_dir)
     replicas = min(len(group["members"]) for group in status["groups"])
     if replicas < MIN_REPLICAS:

@@ -3,8 +3,9 @@
 A *host* is a machine with one data directory and one or more nodes, whose numbers are consecutive. `status` is always
 the cluster's status (nodes/reports/status.py).
 
-*Invariant*: a node number is given once, because its row is never deleted. The row of a host's first node has its
-description, as long as one of its nodes is a member.
+*Invariant*: a node number is given only once. `admit` inserts a row for each number, rows are never deleted, and a new
+number exceeds all rows and all nodes in the status. The row of a host's first node has the host's description, as long
+as one of its nodes is a member.
 """
 
 from __future__ import annotations
@@ -30,7 +31,9 @@ _SEED = "INSERT INTO txstore_system_host_settings VALUES (1, $1) ON CONFLICT DO 
 
 
 def register(cluster: Cluster, host: Host, variables: Mapping[str, str]) -> None:
-    """Lists a host whose node is a member. The `variables` of the first one become the shared settings."""
+    """Adds a host whose nodes have become members to the list. The `variables` of the cluster's first host become the
+    shared settings, and those of later hosts are ignored.
+    """
     for sql in _SCHEMA:
         cluster.execute(sql, timeout=TIMEOUT_S)
     steps: list[tuple[str, list[int | str]]] = [
@@ -71,6 +74,7 @@ def admit(cluster: Cluster, host: Host) -> Host:
     """
     status = cluster.status()
     replaces = _replaced_node(status, host)
+    # These are the numbers of removed nodes, of members, and of nodes that ask to join.
     used = [
         *status["gone"],
         *(member["node"] for member in status["nodes"]),
@@ -89,10 +93,11 @@ def admit(cluster: Cluster, host: Host) -> Host:
 
 
 def predecessors(status: dict[str, Any], host: Host, hosts: Sequence[Host] = ()) -> list[int]:
-    """Returns the members that this host must still replace, in order.
+    """Returns the members that this host must still replace, in the order of their numbers. Those that are leaving or
+    gone are left out.
 
-    These are the older members that are down and have one of its addresses, of which a failed join may leave several,
-    and the node `host.replaces`. If that belongs to one of the `hosts`, all nodes of that host are replaced.
+    One is the node `host.replaces`, together with all other nodes of its host if that is among the `hosts`. The others
+    are the older members that are down and have one of this host's addresses. Failed joins may leave several of those.
     """
     earlier = [member for member in status["nodes"] if member["node"] < host.node]
     replaced = {
@@ -104,10 +109,11 @@ def predecessors(status: dict[str, Any], host: Host, hosts: Sequence[Host] = ())
 
 
 def _replaced_node(status: dict[str, Any], host: Host) -> int:
-    """Returns the member that a joining host replaces, or 0. Raises DataDirError if it names no member, or has the
-    address of one that is up.
+    """Returns the member that a joining host replaces, or 0.
 
-    A host that comes with the address of a member replaces that member, which has evidently lost its data.
+    That is `host.replaces` if it is set, and otherwise the member whose address the host has, which has evidently lost
+    its data. Raises DataDirError if `host.replaces` is no member. It also does if the host has a member's address while
+    that member or `host.replaces` is up.
     """
     members = {member["node"]: member for member in status["nodes"]}
     if host.replaces and host.replaces not in members:

@@ -3,7 +3,8 @@
 The *authority* is the cluster's certificate authority, with which each host issues its own certificates.
 
 *Invariants*: a joining host sends the token's secret only to an agent of the authority that the token names.
-`host.json` is written first and `home.toml` last, so an interrupted setup can be repeated, and is never started.
+`host.json` is written first and `home.toml` last. The first lets a repeated setup accept the directory although it is
+not empty, and the second marks it as complete.
 """
 
 from __future__ import annotations

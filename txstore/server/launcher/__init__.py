@@ -1,1 +1,1 @@
-"""`make up` installs, starts and supervises all programs on one machine."""
+"""`make up` installs, starts and supervises all programs on one machine. Start reading at `up.py`."""

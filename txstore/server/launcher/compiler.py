@@ -29,6 +29,7 @@ def programs(log: Path, environment: Mapping[str, str], report: Callable[[str], 
         report(f"The nodes run interpreted, which is slower, because {reason}")
         return []
     report("Compiling the nodes in the background for their next start; this takes a few minutes.")
+    # The supervisor runs this module, whose `run_in_background` runs the compiler.
     return [Program("compiler", [sys.executable, "-m", __name__, *COMPILE], log, restart_s=None, success_message=DONE)]
 
 

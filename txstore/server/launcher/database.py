@@ -20,7 +20,11 @@ logger = logging.getLogger(__name__)
 
 
 def check_version() -> None:
-    """Raises DataDirError if the database is newer than this version, or too old for it to migrate."""
+    """Raises DataDirError if Django's database is newer than this version of txstore, or too old for it to migrate.
+
+    It is newer if it has applied a migration that this version does not have. It is too old if it has applied only some
+    of the migrations that a squashed one replaces.
+    """
     applied = set(MigrationRecorder(connection).applied_migrations())
     loader = MigrationLoader(connection=None)
     replaced_sets = [set(squashed.replaces) for squashed in loader.replacements.values()]

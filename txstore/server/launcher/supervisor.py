@@ -5,8 +5,9 @@ If a program keeps dying soon after its start, the restart delay doubles from `r
 themselves within STARTUP_S. The supervisor then reports what the last one has printed, and its caller decides.
 
 *Invariants*: a child never outlives the supervisor, even after kill -9, because the kernel ends it (PR_SET_PDEATHSIG).
-Grandchildren call `die_with_parent` too. Each child leads a process group, which is killed before the child's pid can
-be reused. A pid file is removed when its process has exited. A program that somebody else started is left alone.
+A child must arrange the same for its own children. Each child leads a process group, which is killed before the child's
+pid can be reused. A pid file is removed when its process has exited. A program whose `lock` shows that somebody else
+has started it is left alone.
 *Left out*: start order and dependencies. Each program must tolerate that the others are not running yet.
 """
 
@@ -222,7 +223,10 @@ class _Child:
         return POLL_INTERVAL_S if self._process or self._due_at is None else self._due_at - time.monotonic()
 
     def is_alive(self) -> bool:
-        """Checks without reaping the process, because a zombie's pid and group cannot be reused."""
+        """Returns whether the process runs. It leaves an exited one as a zombie, whose pid cannot be reused.
+
+        So `reap` can still kill its process group without hitting a stranger.
+        """
         return bool(self._process) and not os.waitid(os.P_PID, self._pid, os.WEXITED | os.WNOHANG | os.WNOWAIT)
 
     def terminate(self) -> None:
@@ -308,9 +312,10 @@ class _Child:
 
     def _judge_start(self, code: int) -> None:
         """Decides after an early exit whether the program cannot start, and if so reports its last output."""
-        if code <= 0 and -code not in CRASH_SIGNALS:  # somebody has stopped it
+        if code <= 0 and -code not in CRASH_SIGNALS:  # it has exited with 0, or somebody has killed it
             self._mark_started()
             return
+        # A program that is not restarted has only one attempt.
         attempts = 1 if self.program.restart_s is None else START_ATTEMPTS
         if self.state.exits == attempts and code != self.program.final_code:
             self.state = replace(self.state, cannot_start=True)

@@ -1,10 +1,13 @@
 """Defines what `make up` starts: the nodes, the web server, the SQL server, a Celery worker and beat.
 
-It reads the options from the environment, and refuses wrong ones before it changes anything. supervisor.py then runs
-the programs. A *host* is a machine that runs its part of a cluster on several (docs/architecture/19-hosts.md).
+If a cluster runs on several machines, each of them is a *host* (docs/architecture/19-hosts.md), and also runs an agent.
+With TXSTORE_BACKUPS, an archiver runs too.
 
-*Invariants*: only one `up` runs on a data directory, because it locks `up.pid`. A data directory keeps the shape that
-it was created with. Every program listens on 127.0.0.1, unless the data directory is that of one host of several.
+This module reads the options from the environment, and refuses wrong ones before anything is changed. supervisor.py
+then runs the programs, and management/commands/up.py puts the two together.
+
+*Invariants*: only one `up` runs on a data directory, because it locks `up.pid`. A data directory keeps the `Topology`
+that it was created with. Every program listens on 127.0.0.1, unless the data directory is that of a host.
 """
 
 import fcntl
@@ -189,6 +192,7 @@ def _sql_port(environment: Mapping[str, str], options: UpOptions) -> int:
 def _metrics_port(environment: Mapping[str, str], options: UpOptions) -> int:
     """Returns the metrics port of n1, or 0 for none. A default that does not fit beside the other ports becomes 0."""
     nodes = options.local_nodes
+    # Each node's metrics port follows from its number, so there must be room up to the highest number.
     highest = MAX_PORT - MAX_NODE
     default = options.node_port + METRICS_PORT_OFFSET
     port = _integer(environment, "TXSTORE_METRICS_PORT", default if default <= highest else 0, 0, highest)
@@ -330,6 +334,7 @@ def programs(data_dir: DataDir, options: UpOptions, with_celery: bool = True) ->
 
 
 def _node(data_dir: DataDir, number: int, restart_s: float | None) -> Program:
+    """Returns the program of one node. Its restart delay does not grow, and it stays down once it is no member."""
     command = [sys.executable, "-m", "nodes", "serve", "--config", str(data_dir.node_config(number))]
     log = data_dir.node_folder(number) / "log"
     pid_file = data_dir.node_pid_file(number)
@@ -351,7 +356,7 @@ def _services(data_dir: DataDir, with_celery: bool) -> list[Program]:
         commands["archiver"] = [sys.executable, "-m", "txstore.server.backups"]
     if with_celery:
         # The pool uses threads, because a pool of processes would outlive a killed worker.
-        # During an outage, the canary, the probes and the notifications each hold some of them for seconds.
+        # It has eight, because during an outage several health checks and notifications each block one for seconds.
         pool = ["--pool=threads", "--concurrency=8", "--without-gossip", "--without-mingle"]
         commands |= {"worker": [*celery, "worker", *pool], "beat": [*celery, "beat", "--pidfile="]}
     return [
@@ -361,7 +366,10 @@ def _services(data_dir: DataDir, with_celery: bool) -> list[Program]:
 
 
 def environment_for(data_dir: DataDir, options: UpOptions, inherited: Mapping[str, str]) -> dict[str, str]:
-    """Returns the programs' environment: the caller's, plus this data directory and its port, with absolute paths."""
+    """Returns the programs' environment: the caller's, plus this data directory and the servers' ports.
+
+    Paths of files are made absolute, because the programs run in the data directory.
+    """
     files = {*(f"{name}_FILE" for name in secret_files.SECRET_VARIABLES), *CERTIFICATE_FILES, "TXSTORE_POSTGRES"}
     files &= inherited.keys()
     scheme = "https" if data_dir.host() or tls.own_files(tls.Server.WEB, inherited) else "http"
@@ -406,6 +414,7 @@ def sql_not_ready_reason(sql_port: int, address: str = "127.0.0.1") -> str:
 def _explain_readyz(answer: HTTPError) -> str:
     """Explains a 503 from `/readyz`, which has a line for each check."""
     with answer, suppress(OSError, HTTPException):
+        # The check `node_answers` passes, so the nodes are reachable, and the likely cause is an election.
         if b"ok\tnode_answers" in answer.read():
             return "not every group has a leader yet"
     return "the nodes are not connected yet"
@@ -441,7 +450,8 @@ def check_started(host: Host | None, states: list[ProgramState], was_ready: bool
     if was_ready:  # the nodes and servers did start, so what has ended them since are crashes
         failed = [name for name in failed if name in BACKGROUND_PROGRAMS]
     nodes = {state.name for state in states if re.fullmatch(r"n\d+", state.name)}
-    tolerated = len(nodes) - 1 if host else (len(nodes) - 1) // 2  # a host's majority is on the other hosts
+    # On one machine, a majority of the nodes must start. A host needs only one, because other hosts have nodes too.
+    tolerated = len(nodes) - 1 if host else (len(nodes) - 1) // 2
     if failed and (not nodes.issuperset(failed) or len(failed) > tolerated):
         raise CannotStart(f"txstore has ended, because {', '.join(failed)} cannot start. The reason is printed above.")
 

@@ -108,7 +108,9 @@ def configure_balancer(changes: dict[str, int], by: str, via: Via, timeout: floa
 
 
 def resolve(id: str, by: str, via: Via, timeout: float | None = None) -> TxnStatus:
-    """Fences the transaction. Its commit group returns the decision, and decides abort if there is none yet."""
+    """Ends the doubt about a transaction by a fence: its commit group returns the decision, and decides abort if there
+    is none yet.
+    """
     return logged(
         f"resolve {id[:80]}",
         by,
@@ -154,15 +156,16 @@ def _as_operator(action: Callable[[Cluster], T]) -> T:
 
 
 def _for_owner(id: str) -> Cluster:
-    """Returns a client that acts on behalf of the transaction's owner."""
+    """Returns a client that acts on behalf of the transaction's owner, whose number is part of the id."""
     return store.cluster().on_behalf_of(owner_of(id))
 
 
 def logged(what: str, by: str, via: Via, action: Callable[[], T], message: Callable[[T], str]) -> T:
-    """Runs an action, logs it under the text `what`, and returns its result. `message` describes that result for the
+    """Logs an action under the text `what`, runs it, and returns its result. `message` describes that result for the
     log.
 
-    A StoreError is logged with its outcome, and raised again.
+    A StoreError is logged with its outcome, and raised again. After a crash or any other error, the outcome stays
+    "asked".
     """
     row = Operation.objects.create(by=by, via=via, what=what)
     try:

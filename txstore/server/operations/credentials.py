@@ -34,6 +34,7 @@ _CREATE = f"""CREATE TABLE IF NOT EXISTS {CREDENTIALS_TABLE} (
     part INT, serial TEXT, role TEXT NOT NULL, name TEXT NOT NULL, rights TEXT NOT NULL, authority TEXT NOT NULL,
     expires TIMESTAMPTZ NOT NULL, is_revoked BOOLEAN NOT NULL, PRIMARY KEY (part, serial)
 ) SHARD BY (part)"""
+# $1 to $7 are the fields of Record, in their order.
 _UPSERT = f"""INSERT INTO {CREDENTIALS_TABLE} AS c VALUES (0, $1, $2, $3, $4, $5, $6, $7)
     ON CONFLICT (part, serial) DO UPDATE SET is_revoked = c.is_revoked OR excluded.is_revoked"""
 
@@ -124,6 +125,7 @@ def _host_facts() -> CertificateFacts:
     data_dir = settings.DATA_DIR
     days = {}
     subject = f"n{host.node}" if (host := data_dir.host()) else CLUSTER
+    # These are the certificates that the operator has set for the web server and the SQL server, without their keys.
     operators_files = [Path(own[0]) for server in tls.VARIABLES if (own := tls.own_files(server, os.environ))]
     files = [
         data_dir.ca_file,

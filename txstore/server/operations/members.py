@@ -49,6 +49,7 @@ class NodeState:
 
 def members(status: ClusterStatus) -> list[NodeState]:
     """Returns all nodes, sorted by number."""
+    # This maps each leaving node to its successor.
     leaving = dict(status["leaving"])
     nodes = [NodeState(node, Membership.GONE) for node in status["gone"]]
     nodes += [NodeState(node, Membership.WAITING, address, up=True) for node, address, _ in status["waiting"]]

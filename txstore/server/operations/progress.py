@@ -52,6 +52,7 @@ def wait_for_group(
     def pending(view: PlacementView) -> str:
         if is_done(next((group for group in view.groups if group.group == name), None)):
             return ""
+        # The view lists running moves first, and then the newest, so this is the group's latest move.
         move = next((move for move in view.moves if move.group == name), None)
         message = f"{placement.title(move)}: {placement.progress(move)}" if move else f"waiting for {name}"
         if move and move.state == MoveState.CANCELLED:

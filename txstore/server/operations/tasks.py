@@ -4,7 +4,9 @@
 A command is a row in Django's database, and the worker receives its id. The worker accepts only the functions in
 COMMANDS, and checks the user's permission itself.
 
-*Invariants*: a command runs at most once, and never after its user was told that it did not run.
+*Invariants*: a command runs at most once, and never after its user was told that it did not run. The worker begins it
+by changing its row from PENDING to BEGUN, and the web server withdraws it by deleting a row that is PENDING. Only one
+of these can succeed, and only once.
 """
 
 import time
@@ -80,6 +82,7 @@ def run_in_worker(
     row.delete()
     if row.state == CommandState.FAILED:
         raise StoreError.of(msgspec.json.decode(row.answer, type=ErrorInfo))
+    # The command's annotation says into which type its result is decoded.
     answer: T = msgspec.json.decode(row.answer, type=get_type_hints(command)["return"])
     return answer
 

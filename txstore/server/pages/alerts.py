@@ -70,7 +70,8 @@ def alerts_live(request: HttpRequest) -> HttpResponse:
 @admin.site.admin_view
 def alert(request: HttpRequest, id: int) -> HttpResponse:
     """GET shows an alert. POST acknowledges or silences it."""
-    # An id says which host has recorded the alert, and a load balancer may have sent the request to another.
+    # An id says which host has recorded the alert, and a load balancer may have sent the request to another. Ids below
+    # IDS_PER_HOST belong to no particular host.
     if settings.HOST_NODE and id // IDS_PER_HOST not in (0, settings.HOST_NODE):
         messages.warning(request, "That alert was recorded by another host. Nothing was changed; look for it here.")
         return redirect("alerts")

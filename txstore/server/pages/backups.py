@@ -21,6 +21,10 @@ LABELS = {
 
 @staff_page
 def backups(request: HttpRequest) -> HttpResponse:
+    """Shows the state of the backups, and the times that the archive can restore.
+
+    The state comes from the health check with its default thresholds, and not with those that are set in the admin.
+    """
     status, head = read_status()
     (sample,) = BackupAge().evaluate(status, {})
     state, label = LABELS[sample.state] if status.is_enabled else ("off", "busy")
@@ -33,6 +37,7 @@ def backups(request: HttpRequest) -> HttpResponse:
         "label": label,
         "manage": MANAGE,
     }
+    # The head is the archiver's summary of what it has written.
     if head is not None:
         content["host"] = head.host
         # Each range has its beginning and its end twice: first as texts, and then as datetimes.

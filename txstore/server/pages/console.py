@@ -1,7 +1,7 @@
 """The SQL console runs a text as one transaction of the user who is logged in, as the REST API would.
 
 *Invariants*: the nodes decide what the user may do, and a user who may not write sends only read-only requests.
-A form that is sent twice, as by a reload, writes once.
+A form that is sent twice, as by a reload, writes once, because both requests get the same idempotency key.
 """
 
 import json
@@ -124,6 +124,7 @@ def run(
 
 
 def _command(sql: str, tokens: list[Token]) -> Command:
+    """Returns the statement that has these tokens. One that cannot be parsed counts as a read."""
     text = sql[tokens[0].start : tokens[-1].end]
     try:
         syntax = syntax_of(text, [token.text for token in tokens])
@@ -139,6 +140,7 @@ def _submit(user: User, dbname: str, commands: list[Command], max_rows: int, tim
     cluster = store.on_behalf_of(user, dbname)
     may_write = bool(key) and is_admitted(user, Action.WRITE_SOME)
     only_reads = all(command.kind == CommandKind.READ for command in commands)
+    # This is the state of an SQL session, as the SQL server would send it. The console has no pid and no settings.
     session = json.dumps({"pid": 0, "settings": {}})
     statements = [Statement(command.sql, as_text=True, session=session) for command in commands]
     request = Request(statements, round(timeout_s * 1_000), read_only=None if may_write else True)
@@ -175,6 +177,7 @@ def _first_rows(cluster: Cluster, request: Request, max_rows: int) -> Reply:
 def _result(command: Command, result: Result, max_rows: int) -> dict[str, Any]:
     """Formats the result of one statement. `changed` counts the rows that it wrote, and is None for a read."""
     return {
+        # PostgreSQL's tag for an INSERT is "INSERT 0", which the number of rows follows.
         "tag": command.tag.removesuffix(" 0"),
         "changed": result.row_count if command.kind == CommandKind.WRITE and command.tag != "SELECT" else None,
         "columns": result.columns,

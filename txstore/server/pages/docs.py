@@ -3,7 +3,7 @@
 Errors and alerts link there, as in `/docs/errors#CODE`, so every installation must have them without building the site.
 Links and anchors work as they do on GitHub.
 
-*Invariant*: only files inside `docs/` are served.
+*Invariant*: only files inside `docs/` are served, because an address is looked up in `files()` and never opened itself.
 """
 
 import posixpath
@@ -63,7 +63,7 @@ def page(request: HttpRequest, name: str = INDEX) -> HttpResponse | FileResponse
 
 @once
 def files() -> dict[str, str]:
-    """Maps each path below `/docs/` to its file in `docs/`."""
+    """Maps each address below `/docs/` to its file in `docs/`, such as "reference/errors" to "reference/errors.md"."""
     paths = [path.relative_to(DOCS).as_posix() for path in DOCS.rglob("*.*")]
     return {file.removesuffix(PAGE_SUFFIX): file for file in paths if file.endswith((PAGE_SUFFIX, *MEDIA_TYPES))}
 

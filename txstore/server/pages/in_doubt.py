@@ -31,7 +31,9 @@ from txstore.server.models import OPERATE, Via
 from txstore.server.operations import audit
 
 RESOLVE_S = 10.0
-OVERDUE = timedelta(seconds=5)  # by then recovery has committed what it can
+OVERDUE = timedelta(seconds=5)  # by then, recovery (txstore/atomic/) has committed in each database that it can reach
+# This finds up to $2 decisions to commit from before the time $1. A row stays until its database has committed, and one
+# with ABORT_MARKER records an abort (txstore/atomic/decisions.py).
 OVERDUE_SQL = f"""SELECT id, part, alias, prepared, decided FROM txstore_decisions
     WHERE decided < $1 AND database <> '{ABORT_MARKER}' ORDER BY decided, id, part LIMIT $2"""
 READ_S = 2.0

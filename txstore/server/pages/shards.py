@@ -77,7 +77,12 @@ def _context(request: HttpRequest) -> dict[str, Any]:
 
 
 def _zones(view: PlacementView) -> dict[str, list[dict[str, Any]]]:
-    """Returns the nodes of each zone, in the order of their hosts."""
+    """Returns the nodes of each zone, in the order of their hosts, each with its `replicas` and the `load` of the
+    groups that it leads.
+
+    A replica's `share` is its size in percent of the largest group. `fullest` is the bytes of the fullest node, to
+    which the template compares each node.
+    """
     replicas = defaultdict[int, list[dict[str, Any]]](list)
     loads = defaultdict[int, int](int)
     live = [group for group in view.groups if not group.is_retired]

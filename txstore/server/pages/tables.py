@@ -138,7 +138,7 @@ def _context(request: HttpRequest) -> dict[str, Any]:
     except StoreError as error:
         return {"tables": {}, "error": str(error)}
     live = {shard.name for shard in shards}
-    sizes = [size for size in answer.sizes if size.shard in live]  # the two answers may lie on both sides of a split
+    sizes = [size for size in answer.sizes if size.shard in live]  # a shard may have split since it was measured
     figures = {table["name"]: table for table in usage.tables(period_context(request)["interval"], sizes)}
     # The list of shards includes the catalog, which has no rows of these tables.
     return {"tables": tables, "answer": answer, "figures": figures, "shard_count": len(shards) - 1}
@@ -171,6 +171,7 @@ def _totals(context: dict[str, Any], name: str) -> dict[str, int | None]:
     Rows and sizes are None until every shard has measured them, because a part of the sum would mislead.
     """
     total = context["figures"][name]["total"] if name in context["figures"] else Counter()
+    # `measured` counts the shards that have reported a size (monitoring/workload/usage.py).
     is_measured = total["measured"] == context["shard_count"]
     sizes = {field: total[field] if is_measured else None for field in ("rows", "bytes", "history_bytes")}
     return sizes | {"reads": total["reads"], "writes": total["writes"]}

@@ -1,8 +1,8 @@
 """Lets Django's admin list this SQL server's connections, and cancel or end one.
 
 As with PgBouncer's console, the web server logs in under a reserved name, and sends commands instead of SQL. The
-password follows from `DataDir.hosts_key`. So this works without a majority of the nodes, and without the database of
-users. admin_client.py is the other side.
+password is derived from the key that all hosts share. So this works without a majority of the nodes, and without the
+database of users. admin_client.py is the other side.
 
 *Invariant*: this log-in gets no session, so it cannot reach the store.
 """

@@ -2,7 +2,7 @@
 
 The web server uses this for the admin. An SQL server uses it to reach a session that another SQL server has.
 
-*Invariant*: a server that hangs holds the log-in and the command for at most TIMEOUT_S each.
+If a server hangs, the caller waits up to TIMEOUT_S for the log-in, and as long again for the answer.
 """
 
 import asyncio
@@ -39,7 +39,7 @@ IDLE = "idle"
 TIMEOUT_S = 3
 ANY_USER = "*"  # in place of the user in the id of a connection, this matches every user
 
-# Any user can keep the first threads busy, so administrators have their own.
+# Any user can keep _USER_THREADS busy with pg_cancel_backend, so administrators have their own.
 _USER_THREADS = ThreadPoolExecutor(4, "signals for users")
 _ADMIN_THREADS = ThreadPoolExecutor(4, "signals for administrators")
 
@@ -75,9 +75,10 @@ def admin_password() -> str:
 
 
 def cancel_key(pid: int) -> bytes:
-    """Returns the BackendKeyData of a session: its pid, and four secret bytes.
+    """Returns the body of a session's BackendKeyData, with which its client can cancel: its pid, and four secret bytes.
 
-    Every server can verify the key, so none passes a guessed one on to the others.
+    These bytes are an HMAC of the pid under the hosts' shared key. So every server can verify a key, and none passes a
+    guessed one on to the others.
     """
     secret = salted_hmac("txstore.cancel", str(pid), settings.DATA_DIR.hosts_key(), algorithm="sha256").digest()
     return pid.to_bytes(4, "big") + secret[:4]

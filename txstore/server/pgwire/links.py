@@ -2,10 +2,13 @@
 
 A *link* is one connection that carries the bytes of all sessions in that node (txstore/protocol/relay.py).
 
-A session goes to a node of this host, if that is *serving*: it answers, and is in touch with a majority. Otherwise the
-nodes take SESSIONS_AT_ONCE in turn, because sessions in one node share their frames, rounds and plans.
+A node is *serving* if it answers, and is in touch with a majority. A new session goes to a serving node, and if
+possible to one of this host (`Links._preference`). Among equally good nodes, each gets SESSIONS_AT_ONCE sessions before
+the next one's turn. Sessions are cheaper in groups, because those in one node share network frames, rounds of its
+scheduler, and cached plans.
 
-Silence is counted in heartbeats (*beats*), so that a pause of this process ends no session.
+A node's silence is counted in this server's heartbeats (*beats*), and not in seconds. So a pause of this process does
+not look like a failure of the nodes.
 """
 
 from __future__ import annotations
@@ -34,7 +37,7 @@ from txstore.server.pgwire.relay import Relay
 
 # Measured with eight clients: the shop's workload has a fifth more throughput than with all sessions in one node.
 SESSIONS_AT_ONCE = 4
-# Up to this many nodes, the leader of the timestamp oracle is preferred, because its sessions save a round trip for
+# Up to this many nodes, the leader of the timestamp oracle wins a tie, because its sessions save a round trip for
 # each timestamp. In a larger cluster, that is the busiest node even without sessions.
 MAX_NODES_WITH_PREFERENCE = 3
 SUSPECT_BEATS = 3  # a node that is silent for this long gets no new sessions
@@ -42,7 +45,7 @@ GIVE_UP_BEATS = 10  # its sessions end if it has not served for this long, while
 MAX_SILENT_BEATS = 120  # after this long a silence, its sessions end in any case
 CONNECT_S = 3.0
 LIST_S = 1.0  # a node has this long to list its sessions
-MAX_CATALOG_READS = 512  # at once; each user has fewer
+MAX_CATALOG_READS = 512  # queries of the system catalogs that this server passes on at once, for all users
 
 _codec: Codec[RelayResponse] = Codec(RelayResponse)
 
@@ -92,7 +95,7 @@ class Link:
         self.node = Introduction(0, 0)
         self.state = NodeState()
         self.failure = ""
-        self.rank = secrets.randbits(32)  # so that the servers begin with different nodes
+        self.rank = secrets.randbits(32)  # breaks ties at random, so that the servers prefer different nodes
         self._links = links
         self._loop = asyncio.get_running_loop()
         self._id = b""  # the node knows the link by this, also on another connection
@@ -182,8 +185,10 @@ class Link:
     # -- the connection
 
     def beat(self, is_another_serving: bool) -> None:
-        """Sends a heartbeat, and gives up a node that has failed for too long. `is_another_serving` says that some node
-        serves.
+        """Sends a heartbeat, and gives up a node that has failed for too long.
+
+        `is_another_serving` says that some node serves. If none does, clients could not go elsewhere, so this node
+        keeps its sessions until MAX_SILENT_BEATS.
         """
         self.dial()
         if self.connection is None:
@@ -254,7 +259,8 @@ class Link:
             self.drop("has gone")
 
     def drop(self, reason: str, has_all_items: bool = False) -> None:
-        """Ends the connection with all its sessions. `reason` continues the words "its node n1" in their error.
+        """Ends the connection with all its sessions. Their clients read `reason` in a sentence such as "its node n1 has
+        gone".
 
         `has_all_items` says that everything which the node has sent has arrived.
         """
@@ -305,6 +311,7 @@ class Links:
     def on_nodes(self, link: Link, nodes: NodeList) -> None:
         """Takes the list of the cluster's nodes that the node of `link` has sent."""
         directory = self._directory
+        # The directory must first know which of its addresses belongs to which node.
         for known_link in self._links.values():
             if known_link.node.node and known_link.address in directory.addresses:
                 directory.index_of[known_link.node.node] = directory.addresses.index(known_link.address)
@@ -312,9 +319,11 @@ class Links:
             directory.update(nodes, directory.addresses.index(link.address), link.node.cluster)
 
     def check_cluster(self, cluster_id: bytes) -> None:
-        """Ends all work if this server meets a cluster both before and after its recovery from a lost majority.
+        """Closes all links if this server meets both a cluster and one that was recovered from it after a lost
+        majority.
 
-        It then raises ConnectionError, in this and all later calls.
+        The two have different data, so clients must not be spread over them. It then raises ConnectionError, in this
+        and all later calls.
         """
         self._has_seen_fork |= ids.have_forked(self._cluster_id, cluster_id)
         self._cluster_id = cluster_id or self._cluster_id

@@ -1,7 +1,8 @@
 """Passes bytes between one client and its session in a node, without reading them.
 
-In each direction, at most WINDOW_BYTES may be under way that the other end has not acknowledged as `taken`
-(txstore/protocol/relay.py). So a slow client or a slow session holds up only itself.
+It stops reading from the client once WINDOW_BYTES are under way that the node has not acknowledged as `taken`
+(txstore/protocol/relay.py). It acknowledges the node's output only while the client keeps up with it. So a slow client
+or a slow session holds up only itself.
 """
 
 from __future__ import annotations
@@ -113,8 +114,9 @@ class Relay(asyncio.Protocol):
     def on_link_lost(self, reason: str, has_all_items: bool) -> None:
         """Tells the client what is known about its transaction, and closes the connection.
 
-        Unless the link `has_all_items` that the node has sent, the node may have begun another attempt unnoticed. The
-        id of the last known attempt then does not tell the outcome.
+        The error names the transaction that the node has last announced, so that the client can look up its outcome.
+        But unless the link `has_all_items` that the node has sent, the announcement of a retry may be lost. The id is
+        then given only if the node has marked it as the last attempt.
         """
         last = self._last
         if last.phase is Phase.IDLE and last.taken == self._input_count:  # all messages had their answers

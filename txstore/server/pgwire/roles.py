@@ -18,10 +18,10 @@ from txstore.server.accounts import scram
 from txstore.server.roles.editor import RoleChange, RoleEditor
 from txstore.server.state import follower, roles
 
-Edit = Callable[[RoleEditor], None]  # a parsed statement, which may run several times
+Edit = Callable[[RoleEditor], None]  # a parsed statement, which runs again after a conflict with another host
 
 _FLAGS = ("login", "nologin", "superuser", "nosuperuser", "createdb", "nocreatedb")
-# These options describe every role, so they are accepted and ignored.
+# These options already hold for every role, so they are accepted and ignored.
 _ALWAYS_TRUE = (
     "inherit", "nocreaterole", "noreplication", "nobypassrls", "connection limit - 1", "valid until 'infinity'",
 )  # fmt: skip

@@ -2,8 +2,8 @@
 
 It also answers what these sessions ask of their SQL server, such as whether a user may still read (`_answer`).
 
-*Invariant*: connections that have not logged in are few and short-lived. The address that has most of them loses one
-when another arrives.
+*Invariant*: at most MAX_UNAUTHENTICATED connections have not logged in, each for up to LOGIN_TIMEOUT_S. If one more
+arrives, the address that has most of them loses its oldest, so that a flood from one address does not keep others out.
 """
 
 import asyncio
@@ -59,7 +59,8 @@ class PgwireServer:
         self._links = Links(self._answer)
 
     async def serve(self, address: str, port: int) -> None:
-        """Runs until SIGTERM or SIGINT, and then rolls back the open transactions."""
+        """Runs until SIGTERM or SIGINT. It then closes its links, upon which the nodes roll back the
+        open transactions."""
         loop = asyncio.get_running_loop()
         stopping = asyncio.Event()
         # Each connection needs a file descriptor, so the soft limit is raised to the hard one.
@@ -141,7 +142,8 @@ class PgwireServer:
         if (session := self._links.find(pid)) is not None:
             session.cancel()
         else:
-            # A key outlives its session, so its holder must not be able to crowd out the others.
+            # A key stays valid after its session has ended, so anybody who had one can make this server ask all the
+            # others. Each address gets one such request at a time, so that it cannot occupy all threads.
             async with self._cancelling.setdefault(address, asyncio.Lock()):
                 with suppress(StoreError):  # the protocol has no answer
                     await admin_client.signal(admin_client.AdminCommand.CANCEL, pid)
@@ -188,8 +190,9 @@ class PgwireServer:
                 return len(sessions)
 
     async def _signal(self, request: relay.SignalBackend) -> bool:
-        """Serves pg_cancel_backend or pg_terminate_backend, here or on another server. Returns whether the session
-        exists.
+        """Serves pg_cancel_backend or pg_terminate_backend, here or on another server.
+
+        Returns whether it has found the session. Only an administrator finds those of other users.
         """
         session = self._links.find(request.pid)
         if session is not None and (request.is_administrator or session.account.id == request.user):

@@ -73,7 +73,8 @@ async def negotiate(
 ) -> dict[str, str] | CancelRequest:
     """Negotiates encryption and the version, and returns the client's parameters, or its request to cancel.
 
-    Unless the server `requires_tls`, a client on this machine may do without TLS. Raises FatalError.
+    If the server `requires_tls`, every client must use it. Otherwise only clients on other machines must, and only if
+    the server has a certificate in `tls`. Raises FatalError.
     """
     offers = {_TLS, _GSS}  # a client may ask for each kind of encryption once
     while (code := int.from_bytes((body := await channel.startup(MAX_STARTUP_BYTES))[:4], "big")) in offers:
@@ -139,7 +140,7 @@ def _login_of(name: str) -> Login | None:
 def _admin_login(password: str) -> Login:
     """Returns the account with which the web server lists the connections (activity.py).
 
-    No client of the store accepts its id.
+    Its id, -1, is not the number of any user, so a node would refuse to open a session for it.
     """
     return Login(Account(-1, ADMIN_USER, "", may_read=True, may_write=False), scram.new_verifier(password))
 

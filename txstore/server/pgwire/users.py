@@ -26,7 +26,7 @@ MAX_CONNECTIONS = 1_000  # of one user to one SQL server
 
 T = TypeVar("T")
 
-# Unauthenticated clients can keep the first thread busy, so the checks of open sessions have their own.
+# Unauthenticated clients can keep _LOGIN_THREAD busy, so the checks of open sessions have their own.
 _LOGIN_THREAD = ThreadPoolExecutor(1, "logs users in")
 _RECHECK_THREAD = ThreadPoolExecutor(1, "checks users")
 _ROLE_THREAD = ThreadPoolExecutor(1, "changes roles")
@@ -42,7 +42,10 @@ class Login(NamedTuple):
 
 
 async def run_login_step(address: str, function: Callable[[], T]) -> T:
-    """Runs a step of a log-in in a thread. The clients' addresses take turns. Raises Unavailable."""
+    """Runs a step of a log-in in a thread. Raises Unavailable.
+
+    Each address has only one step in the thread's queue, so that a flood from one address does not hold up the others.
+    """
     async with _login_locks.setdefault(address, asyncio.Lock()):
         return await _in_thread(_LOGIN_THREAD, function)
 
@@ -63,8 +66,9 @@ def _guarded(function: Callable[[], T]) -> T:
 def look_up(known: Account | None = None, **condition: object) -> Login | None:
     """Returns the active user who meets the `condition` of Django's `filter`, or None. Raises Unavailable.
 
-    What the user's privileges admit it to comes from the store. If that does not answer, it stays as in the `known`
-    account.
+    A user may read or write either by a permission in Django, or by privileges from GRANT
+    (txstore/server/roles/admission.py). Only the store knows the privileges. If it does not answer, they stay as in the
+    `known` account, or count as none without one.
     """
     if "username" in condition:  # a log-in may come right after a change on another host
         follower.catch_up()
@@ -82,7 +86,7 @@ def look_up(known: Account | None = None, **condition: object) -> Login | None:
                     if not user.has_perm(permission) and is_admitted(user, action)
                 ]
             )
-    # Each action is allowed by a permission in Django, or by privileges in the store.
+    # PERMISSIONS lists the actions in this order.
     may_read, may_write, may_hold_locks = [
         action in granted or user.has_perm(permission) for action, permission in PERMISSIONS.items()
     ]

@@ -46,10 +46,11 @@ def _by_privileges(user: User) -> tuple[Action, ...]:
         return ()
     role_ids = memberships(roles.current(), FIRST_USER + user.pk)
     summary = store.cluster().access_summary(sorted(role_ids), remote.read_timeout_s())
-    if not summary.version:  # the nodes cannot tell users apart yet
+    if not summary.version:  # the nodes have no list of roles yet, so they could not check privileges
         return ()
     if summary.may_write or WRITE_ALL in role_ids:
         return Action.READ_SOME, Action.WRITE_SOME, Action.HOLD_LOCKS
+    # This permission lets a user without privileges try statements, each of which the nodes then allow or refuse.
     if user.has_perm(CONNECT):
         return Action.READ_SOME, Action.WRITE_SOME
     return (Action.READ_SOME,) if summary.object or READ_ALL in role_ids else ()

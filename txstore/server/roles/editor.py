@@ -1,7 +1,7 @@
 """Carries out CREATE, ALTER and DROP ROLE, and changes of memberships, on Django's users and groups.
 
-A role with LOGIN is a user, and any other one is a group. Superusers manage them. Everybody else may only change their
-own password and settings.
+A role that is created with LOGIN is a user, and any other one is a group. A later NOLOGIN makes a user inactive.
+Superusers manage the roles. Everybody else may only change their own password and settings.
 
 A role's id is FIRST_USER or FIRST_GROUP plus the primary key of its user or group. Lower ids are built-in roles.
 """
@@ -43,12 +43,14 @@ class RoleEditor:
     def __init__(self, user: int, role: str) -> None:
         self._ids = {known_role.name: known_role.id for known_role in roles.current().values()}
         self._own = FIRST_USER + user
+        # These are the ids of the user's own role and of the one from SET ROLE.
         self._acting = {self._own, self._id(role) if role else self._own}
         self.notices: list[str] = []
 
     def create(self, name: str, change: RoleChange) -> None:
         """Creates a user if the change has LOGIN, and a group otherwise."""
         self._require_superuser("create role")
+        # A new user's password is unusable until `alter` sets one.
         account = User(password=scram.hash_password(None)[0]) if change.flags.get("login") else Group()
         self._save_as(account, name)
         self._ids[name] = (FIRST_USER if isinstance(account, User) else FIRST_GROUP) + account.pk
@@ -132,10 +134,13 @@ class RoleEditor:
             options, _ = RoleOptions.objects.get_or_create(role=self._id(member))
             options.member_of = sorted({*options.member_of, id} if is_member else {*options.member_of} - {id})
             options.save()
+            # The membership is still there, so it follows from Django's permission to read or write (state/roles.py).
             if not is_member and id in roles.current()[options.role].member_of:
                 raise NotSupported(f'revoking "{name}" where it follows from a permission: remove that in the admin')
 
     def _require_superuser(self, action: str) -> None:
+        """Raises BadRequest unless the user, and the role from SET ROLE, are active superusers. A group is
+        never one."""
         pks = [id - FIRST_USER for id in self._acting]
         if User.objects.filter(pk__in=pks, is_superuser=True, is_active=True).count() < len(pks):
             detail = {"more": "Only superusers manage roles."}

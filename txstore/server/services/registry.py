@@ -50,7 +50,10 @@ def register(user: User, service: str, name: str, **fields: Any) -> InstanceHeal
 
 
 def _save(user: User, service: str, name: str, fields: dict[str, Any]) -> ServiceInstance:
-    """Creates or updates the instance's row. A heartbeat or a changed registration resets the result of its check."""
+    """Creates or updates the instance's row, and renews `registered_at`, which is the heartbeat of a TTL check.
+
+    The result of the last probe is kept only if the instance is probed and its registration is unchanged.
+    """
     fields = dict(fields)
     now = timezone.now()
     row, is_new = ServiceInstance.objects.get_or_create(
@@ -99,6 +102,7 @@ def instances(service: str) -> list[InstanceHealth]:
 
 def _health(row: ServiceInstance) -> InstanceHealth:
     heartbeat = row.registered_at if row.kind == CheckKind.TTL else None
+    # A TTL instance has a `passed_at` only if its heartbeat came while the store was down (see `register`).
     passed_at = max(filter(None, [row.passed_at, heartbeat]), default=None)
     if row.failure or passed_at is None:
         return InstanceHealth(row.name, row.address, row.failure or "it has not been probed yet")

@@ -44,7 +44,8 @@ def check_services() -> None:
 def _remove_gone() -> None:
     """Deletes the instances that have neither registered nor passed a check for RETENTION.
 
-    It must run after the probes, because a new host has not seen any instance pass.
+    It must run after the probes. Each host has its own `passed_at`, so a new host would otherwise delete healthy
+    instances for all hosts.
     """
     cutoff = timezone.now() - RETENTION
     gone = ServiceInstance.objects.filter(registered_at__lt=cutoff).exclude(passed_at__gt=cutoff)

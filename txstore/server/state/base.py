@@ -74,6 +74,7 @@ class DatabaseWrapper(base.DatabaseWrapper):
         super().commit()
         if any(name.startswith(replica.ROLE_TABLES) for name in before):
             # This does what `on_commit(_publish_roles, robust=True)` does, which works only within the atomic block.
+            # Django's entry is (ids of savepoints, function, robust).
             self.run_on_commit.append((set(), _publish_roles, True))
 
     def rollback(self) -> None:
@@ -86,6 +87,7 @@ connection = cast("DatabaseWrapper", db.connection)
 
 
 def _publish_roles() -> None:
+    """Sends the changed users and groups to the nodes, which check privileges with them (roles.py)."""
     from txstore.server.state import roles  # it needs the models, which need this backend
 
     with suppress(StoreError):  # the follower tries again

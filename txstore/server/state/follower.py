@@ -3,7 +3,8 @@
 The *replica* is the copy of the shared tables, such as users and tokens, in this host's SQLite file (replica.py). A
 thread updates it every second, `catch_up` does so before a log-in, and `change` before a write.
 
-*Invariant*: while the store does not answer, log-ins use the replica as it is, and do not wait.
+Once an update has found the store silent (`remote.is_silent`), log-ins use the replica as it is, and do not wait. The
+exception is a replica that has never been filled.
 """
 
 import logging
@@ -78,6 +79,7 @@ def _refresh_while_store_answers() -> None:
     restore.
     """
     for _ in range(ATTEMPTS):
+        # A timeout of the store sets `is_silent`, which ends the loop. A wait for a thread that is copying does not.
         with suppress(Unavailable):
             if not remote.is_silent:
                 _refresh(remote.QUICK_TIMEOUT_S)
@@ -107,7 +109,9 @@ def _refresh(timeout_s: float) -> None:
         return
     called_at = time.monotonic()
     if not _lock.acquire(timeout=timeout_s):
-        remote.is_silent = remote.asked_at <= called_at  # otherwise another thread is only busy copying
+        # The store is silent if a read of the head has been unanswered for the whole wait. Otherwise the thread that
+        # has the lock is only busy copying.
+        remote.is_silent = remote.asked_at <= called_at
         raise Unavailable("This needs the store, so nothing was changed; try again when it serves.")
     try:
         if _current_at < called_at:

@@ -5,7 +5,8 @@ Each row has the name of its table in SQLite as `kind`, its primary key as `key`
 One further row, the *head*, has a version of each shared table. Versions are random, so a replica also notices when a
 restore or a recovery has put older rows back.
 
-*Invariant*: a write replaces the head in the same transaction, and happens only if it has seen the newest one.
+*Invariant*: each write also replaces the head, by compare-and-set in the same transaction. So it happens only if its
+writer has seen the newest head, and the writes of all hosts are serialized.
 """
 
 import math
@@ -85,11 +86,15 @@ def _set_up_cluster() -> None:
 
 
 class Snapshot:
-    """Reads the table at one time. `head` is empty if no host has filled it yet. All calls may raise StoreError."""
+    """Reads the head, and later the rows, as of one timestamp. All calls may raise StoreError.
+
+    `head` is empty if no host has filled the table yet. If the table is missing, the constructor creates it.
+    """
 
     def __init__(self, timeout_s: float) -> None:
         global asked_at
         self.head: Head = {}
+        # It keeps the time of the oldest unanswered read, by which follower.py tells a silent store from a slow copy.
         asked_at = min(asked_at, time.monotonic())
         try:
             reply = store.cluster().submit(Request([Statement(_READ_HEAD)], round(timeout_s * 1000)))

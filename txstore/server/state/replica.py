@@ -88,6 +88,7 @@ def pull(timeout_s: float) -> None:
     while True:
         local = head()
         snapshot = Snapshot(timeout_s)
+        # If another host or thread gets in between, the loop begins again with a new snapshot.
         if not snapshot.head:
             with transaction.atomic():
                 if _fill_store():
@@ -189,9 +190,9 @@ def _try_publish(before: dict[str, Rows], changes: dict[str, Changes]) -> bool:
 
 
 def _merge(before: dict[str, Rows], ours: dict[str, Changes], snapshot: Snapshot) -> None:
-    """Adds the changes of other hosts to the open transaction and to `before`.
+    """Adds the changes of other hosts to the open transaction, and makes `before` have the store's rows.
 
-    Raises Conflict if they have changed one of our rows.
+    `ours` has this transaction's changes by table. Raises Conflict if another host has changed one of those rows.
     """
     for name in _outdated(head(), snapshot):
         former = before[name] if name in before else shared_tables()[name].rows()
@@ -215,8 +216,11 @@ def _write(before: Head, changes: dict[str, Changes]) -> bool:
 
 
 def _fill_store() -> bool:
-    """Copies the whole replica into a store that has no shared rows. Returns False if another host was faster."""
-    if os.access(settings.DATA_DIR.api_token_file, os.W_OK):  # a read-only file is rotated without us
+    """Copies the whole replica into a store that has no shared rows. Returns False if another host was faster.
+
+    The admin's API token is added first, so that the hosts share it.
+    """
+    if os.access(settings.DATA_DIR.api_token_file, os.W_OK):  # if it is read-only, the operator manages the token
         execute(f"INSERT OR IGNORE INTO {ADMIN_TOKEN} VALUES (1, %s)", encrypt(settings.DATA_DIR.api_token()))
     return _write({}, {name: dict(table.rows()) for name, table in shared_tables().items()})
 
@@ -231,5 +235,6 @@ def _publish_migrated_rows() -> None:
     stored = {name: snapshot.rows(name) for name, table in shared_tables().items() if not table.secret}
     with transaction.atomic():
         if head() == snapshot.head:
+            # With the store's rows as the former ones, `publish` sends exactly what differs in the replica.
             publish(stored)
             execute(f"UPDATE txstore_replicastate SET migrations = {_MIGRATIONS}")

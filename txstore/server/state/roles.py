@@ -1,9 +1,10 @@
-"""Derives the SQL roles from Django's users and groups, and keeps the nodes' copy of them up to date (decision 020).
+"""Derives the SQL roles from Django's users and groups, and keeps the nodes' copy of them up to date.
 
-The nodes need that copy to check privileges. Whoever changes the users sends it at once. If that fails, the first
-server that follows the store (follower.py) does it.
+The nodes need that copy to check privileges (docs/decisions/020-postgresql-checks-the-privileges.md). Whoever changes
+the users sends it at once. If that fails, the first server that follows the store (follower.py) does it.
 
-*Invariant*: a copy replaces only the version that was read before the users were. So it cannot undo a later change.
+*Invariant*: a slow sender cannot undo a later change. It reads the version of the nodes' copy first and the users
+afterwards, and the nodes accept its list only if they still have that version.
 """
 
 import threading
@@ -35,7 +36,10 @@ def is_reserved(name: str) -> bool:
 
 
 def role_name(name: str, id: int, is_taken: bool = False) -> str:
-    """Returns the SQL name of a user or group. A name that PostgreSQL cannot have gets the role's id in front."""
+    """Returns the SQL name of a user or group.
+
+    A name that is reserved, too long or `is_taken` gets the role's id in front, as in "100000007#public".
+    """
     if is_taken or is_reserved(name) or len(name.encode()) > NAME_BYTES:
         return f"{id}#{name}".encode()[:NAME_BYTES].decode(errors="ignore")
     return name
@@ -75,6 +79,7 @@ def _derive() -> dict[int, Role]:
     member_of = defaultdict(list, RoleOptions.objects.values_list("role", "member_of"))
     for user, group in User.groups.through.objects.values_list("user", "group"):
         member_of[FIRST_USER + user].append(FIRST_GROUP + group)
+    # READ_ALL is the built-in role pg_read_all_data, and ADMIN is the role postgres.
     for permission, built_in in ((READ, READ_ALL), (WRITE, ADMIN)):
         for id in _holders(permission):
             member_of[id].append(built_in)

@@ -1,6 +1,7 @@
 """Keeps the admin's sessions in signed cookies, so that every host knows them, even without the store.
 
-A copy of such a cookie would outlive its log-out, so the hosts share the ids of the sessions that have ended.
+A stolen copy of such a cookie would stay valid after the log-out. So each session has an id, and the hosts share the
+ids of the sessions that have ended.
 """
 
 import logging

@@ -1,7 +1,8 @@
 """Says which models all hosts share, and converts their rows between SQLite and the store.
 
-*Invariant*: a row in the store depends on nothing of one host. It names a permission instead of giving its id, and its
-secrets are not encrypted with Django's secret key, which is lost with the hosts.
+*Invariant*: a row in the store is usable on any host, even after a restore into a new cluster. So it names a permission
+instead of giving its id, which may differ between hosts. And its secrets are not encrypted with Django's secret key,
+which a new cluster would not have.
 """
 
 import json
@@ -42,6 +43,7 @@ SHARED_MODELS: dict[str, dict[str, Any]] = {
     "monitoring.Violation": {},
 }
 PERMISSION = "permission_id"  # In the store, this column has the permission's name.
+# This subquery has each permission's id on this host, and its name, such as "auth.user.add_user".
 _PERMISSIONS = """(SELECT p.id, app_label || '.' || model || '.' || codename AS name
     FROM auth_permission AS p JOIN django_content_type AS c ON c.id = content_type_id)"""
 
@@ -139,7 +141,7 @@ def last_id(table: str) -> int:
 
 
 def skip_ids(table: str, up_to: int) -> None:
-    """Keeps new rows from getting ids that other hosts use, or have used."""
+    """Makes new rows of the table get ids above `up_to`, because other hosts use the lower ones, or have used them."""
     if up_to > last_id(table):
         execute("DELETE FROM sqlite_sequence WHERE name = %s", table)
         execute("INSERT INTO sqlite_sequence VALUES (%s, %s)", table, up_to)

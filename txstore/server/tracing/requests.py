@@ -72,13 +72,14 @@ class RequestSpans:
     def _finish(
         self, span: trace.Span, request: HttpRequest, response: Any, attempts: list[str], is_slow: bool
     ) -> None:
-        """Ends the span, and queues its transactions for the export of their steps.
+        """Ends the span, and queues its transactions for the export of their steps (transactions.py).
 
-        `response` is None if the caller hung up or the request ran out of time.
+        `attempts` has their ids. `response` is None if the caller hung up or the request ran out of time.
         """
         attributes = _attributes(request, response)
         status = getattr(response, "status_code", 0)
         reply = getattr(response, "data", None)
+        # The URL has an id if the request is about an existing transaction, such as a step of an interactive one.
         id = _match_of(request).kwargs.get("id", "")
         may_have_ended = status in (409, 504) or getattr(reply, "state", "") in ("committed", "aborted")
         # The steps of an interactive transaction belong to the request that ends it.
@@ -86,6 +87,7 @@ class RequestSpans:
             attempts = [id]
         # Slow and failed requests have their own allowance, so that a flood of ordinary ones does not hide them.
         quota_key = (request.META[USER_KEY], is_slow or "error.type" in attributes)
+        # This queues the last attempt first, because it matters most, and counts those that a limit has refused.
         attributes["txstore.steps_skipped"] = sum(
             not self._fetcher.add(attempt, span, quota_key, may_be_open=bool(id)) for attempt in reversed(attempts)
         )

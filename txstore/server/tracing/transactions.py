@@ -1,9 +1,11 @@
 """Fetches the steps that the nodes recorded for traced transactions, and exports them as spans in the background.
 
-Each lookup makes every node scan its ring of events, so lookups have quotas. Each step is timed by the clock of its own
-node, and any step may be missing, because a node may have died.
+nodes/core/txn/trace_events.py explains the steps. A step without a `group` is the gateway's. Each node keeps its recent
+steps in a ring buffer, which it must scan for every lookup, so lookups have quotas. Each step is timed by the clock of
+its own node, and any step may be missing, because a node may have died.
 
-*Invariants*: `add` never waits for the nodes, the queue is bounded, and one user cannot take all lookups.
+*Invariants*: `add` never waits for the nodes, and the queue is bounded. One user cannot take all lookups, because a
+user has two quota keys (requests.py), which together allow fewer than PER_SECOND.
 """
 
 import threading
@@ -34,7 +36,9 @@ def is_open(steps: list[TraceStep]) -> bool:
 
 def is_complete(steps: list[TraceStep]) -> bool:
     """Returns whether the gateway has answered, and every shard that voted has reported its outcome."""
+    # A shard's own step has its `group`. The gateway's steps name the shard in their details.
     voted = {step.group or step.detail["group"] for step in _filter(steps, "prepared", "voted", "finished")}
+    # A shard that has taken its vote back ("unprepared") may abort without a log entry ("turned down").
     ends = ("ended", "committed", "turned down") if _filter(steps, "unprepared") else ("ended", "committed")
     ended = {step.group for step in _filter(steps, *ends)}
     return bool(_filter(steps, "answered")) and voted <= ended
@@ -137,8 +141,11 @@ class StepFetcher:
         threading.Thread(target=self._run, name="tracing", daemon=True).start()
 
     def add(self, id: str, parent: Span, quota_key: Hashable, may_be_open: bool = False) -> bool:
-        """Queues a transaction whose spans belong below `parent`. Returns False if a limit is reached. If it
-        `may_be_open` and has not ended, it is left to the later request that ends it."""
+        """Queues a transaction whose spans belong below `parent`. Returns False if a limit is reached.
+
+        If it `may_be_open`, as an interactive transaction may, and the lookup shows that it is, nothing is exported.
+        The later request that ends it queues it again.
+        """
         with self._lock:
             if (second := int(self._now())) != self._second:
                 self._second = second

@@ -77,9 +77,9 @@ class CallerCache:
 
 PHASES = 10  # the sweeps in one second
 ANONYMOUS_SHARE = 8  # anonymous callers get one in this many connections
-BYTES_PER_SECOND = 8 << 20  # from one owner
-# All anonymous callers share this many connections and requests. Each blocks the event loop for half a millisecond
-# (measured).
+BYTES_PER_SECOND = 8 << 20  # from one caller, over all its connections
+# All anonymous callers share this many new connections and requests a second. Each blocks the event loop for half a
+# millisecond (measured).
 ANONYMOUS_PER_SECOND = 200
 MIN_PER_ADDRESS = 4  # an address gets this many of them, however many addresses there are
 
@@ -120,7 +120,7 @@ class ConnectionLimiter:
     An owner that has sent BYTES_PER_SECOND is paused until the next second. Anonymous callers share
     ANONYMOUS_PER_SECOND new connections and requests, and an address that has used its share is paused too.
 
-    *Invariant*: a connection that waits for a response is closed only when memory is short.
+    *Invariant*: the limiter closes a connection that waits for a response only when memory is short.
     """
 
     def __init__(self, max_connections: int, max_bytes: int) -> None:
@@ -274,7 +274,7 @@ class FairQueue(Generic[JobT]):
     caller stops at 16, because then only 16 of the 32 unreserved ones are free.
 
     Other requests wait in their caller's queue. A free thread goes to the caller with the fewest, and ties take turns.
-    A caller that `CpuThrottle` is slowing down is skipped.
+    A caller for which `may_begin` is false, because `CpuThrottle` is slowing it down, is skipped.
 
     *Invariant*: no caller waits while the rules allow it another thread.
     """
@@ -381,11 +381,12 @@ class CpuThrottle:
     Python runs one thread at a time, so one caller's work delays all others and the event loop. Each caller has a small
     allowance of CPU time for cheap requests. All other CPU time puts it in debt, and a caller with too much debt waits
     in its queue. The rate of repayment (nodes/fairness.py) shrinks while the loop lags, and otherwise it grows again,
-    as in TCP's congestion control. The users of the admin have that rate to themselves, so that they can still work
-    during an attack.
+    as in TCP's congestion control. The users of the admin pages repay separately at the same rate, so that they can
+    still work during an attack.
 
     A request is charged only at its end, so all the queued requests of callers who regain credit could start together.
-    Therefore requests are *paced* if their caller's earlier ones were costly, or have not ended yet.
+    Therefore a caller's requests are *paced*, which means that they start one by one with gaps, if its earlier ones
+    were costly or none has ended yet. Nobody waits unless the throttle `is_throttling`.
     """
 
     def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
@@ -430,6 +431,7 @@ class CpuThrottle:
     def on_begin(self, caller: str, queue: object) -> None:
         """Records that a request of the caller starts. A paced one delays the next paced request of its queue."""
         if self.is_paced(caller):
+            # The gap is the time in which the current rate repays an average request of this caller.
             self._next_paced_at[queue] = self._clock() + min(MAX_GAP_S, self._average_s[caller] / self._rate)
         # A new caller counts as costly until one of its requests has ended and shown otherwise.
         self._average_s.setdefault(caller, CHEAP_S)

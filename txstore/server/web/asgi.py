@@ -2,11 +2,11 @@
 
 Each request becomes a job (jobs.py), which waits for a thread in the queue for its kind (admission.py).
 
-An unknown token is checked before the body is read. So anonymous callers use few threads, only briefly, and cannot make
-the server read large bodies.
+A token that the server has not seen yet is checked before the body is read. So a wrong token occupies only one of the
+few threads for anonymous callers. The server keeps no anonymous caller's body over MAX_ANONYMOUS_BODY_BYTES.
 
 `/healthz`, `/readyz` and `/metrics` are the same for all callers, so concurrent requests share one thread's answer.
-While callers are being slowed down, later requests get it too, for up to SHARED_S.
+While the server is overloaded (`CpuThrottle.is_throttling`), later requests get it too, for up to SHARED_S.
 
 *Left out*: a body without a Content-Length, or over the limit, is not read. Django refuses it by its headers.
 """
@@ -50,7 +50,7 @@ HEALTH_THREADS = 8
 PAGE_THREADS = 16
 ANONYMOUS_THREADS = 8
 MAX_ANONYMOUS_BODY_BYTES = 64 << 10
-CANCELLED_S = 0.1  # the CPU time charged for a cancelled request, for which nodes kill and replace worker processes
+CANCELLED_S = 0.1  # extra CPU time charged for a cancelled request, because a node may have to replace a worker process
 PAUSE_S = 0.1  # the reader of a body looks this often whether its connection is still paused
 LAG_SAMPLE_S = 0.02  # the interval between measurements of the event loop's lag
 SHORT_SWITCH_INTERVAL_S = 0.0005
@@ -271,6 +271,7 @@ class AsgiApplication:
         if first is not None and self._may_share(first):
             first.response.add_done_callback(follow)
         else:
+            # This job computes a new answer. Answers that may not be shared any more are dropped at this point.
             latest = list(self._shared_jobs.items())[-MAX_SHARED_JOBS:]
             self._shared_jobs = {key: shared_job for key, shared_job in latest if self._may_share(shared_job)}
             self._shared_jobs[request_key] = job
@@ -296,7 +297,10 @@ class AsgiApplication:
         self._threads.run(partial(self._run, job, is_costly, asyncio.get_running_loop()))
 
     def _run(self, job: HttpJob, is_costly: bool, loop: asyncio.AbstractEventLoop) -> None:
-        """Runs the job in a thread, and passes its answer and its CPU time back to the event loop."""
+        """Runs the job in a thread, and passes its answer and its CPU time back to the event loop.
+
+        A job that `is_costly` reaches the nodes through separate connections (`store.is_costly_request`).
+        """
         store.is_costly_request.set(is_costly)
         environ: dict[str, Any] = {}
         response = None
@@ -328,7 +332,10 @@ class AsgiApplication:
 async def _read(
     headers: dict[bytes, bytes], caller: Caller, receive: Callable[..., Any], connection: HttpConnection
 ) -> bytes | None:
-    """Returns the body, b"" if Django will refuse it, or None if the caller disconnects first."""
+    """Returns the request's body, or None if the caller disconnects first.
+
+    A body that is chunked or over the caller's limit is not read, and b"" stands in for it.
+    """
     limit = settings.MAX_BODY_BYTES if caller.is_authenticated else MAX_ANONYMOUS_BODY_BYTES
     if b"transfer-encoding" in headers or int(headers.get(b"content-length") or 0) > limit:
         return b""

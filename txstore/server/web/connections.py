@@ -1,10 +1,10 @@
 """Adds time and size limits to uvicorn's HTTP connection. They are enforced on the event loop, without a thread.
 
-A request must arrive within `read_s` seconds, and the caller must read its response as quickly. A large one gets more
-time while at least RATE bytes pass per second. `admission.py` limits the number of connections.
+A request must arrive within `WebLimits.read_s` seconds, and the caller must read its response as quickly. A large one
+gets more time while at least RATE bytes pass per second. `admission.py` limits the number of connections.
 
-*Invariant*: an idle connection is closed without an answer. A browser opens connections in advance, and would
-mistake that answer for the response to its next request.
+*Invariant*: an idle connection is closed without an answer. A browser opens connections in advance, and would mistake
+that answer for the response to its next request.
 """
 
 import re
@@ -90,14 +90,15 @@ class HttpConnection(HttpToolsProtocol):
 
     def data_received(self, data: bytes) -> None:
         if self.is_paused and not self.cycle:
-            # The event loop starts to read a new connection even if it is paused, so pause it again.
+            # The event loop starts to read a new connection even if it is paused, so this pauses it again. uvicorn
+            # ignores a second pause unless reading was resumed in between.
             self._early += data
             self.flow.resume_reading()
             self.flow.pause_reading()
             return
         self._received += len(data)
         self._limiter.received(self, len(data))
-        # This quick test matches "Upgrade:" and "upgrade:". Data within a body must stay as it is.
+        # Without its first letter, the quick test matches "Upgrade:" and "upgrade:". Data within a body is not changed.
         if b"pgrade:" in data and not (self._is_arriving and self._has_head):
             data = _without_upgrade(data)
         super().data_received(data)
@@ -190,7 +191,7 @@ class HttpConnection(HttpToolsProtocol):
         return self.body_bytes + unread + len(self._early) + self.transport.get_write_buffer_size()
 
     def check(self, now: float) -> None:
-        """Enforces the time limit for what the connection does: wait for an answer, send, receive or idle."""
+        """Enforces the time limit of the connection's state: waiting for an answer, sending, receiving, or idle."""
         if self.job is not None:
             self.job.check(now)
             if self.flow.read_paused and _has_hung_up(self.transport):

@@ -58,7 +58,11 @@ class HttpJob:
         self._deadline = self._request_deadline
 
     def leave(self, name: str) -> None:
-        """Frees the job's thread. `name` is the name that the caller had when the job began."""
+        """Frees the job's thread.
+
+        `name` is the name that the caller had when the job began. Authentication may since have changed it from an
+        address to a user.
+        """
         self.queue.leave(self, name)
 
     def finish(self, response: RawResponse | None) -> None:
@@ -88,7 +92,10 @@ class HttpJob:
             self.queue.leave(self, self.caller.name)
 
     def _rejection(self, reason: str) -> RawResponse:
-        """Returns 429 if the caller's own requests cause the wait, or 503 if other callers do."""
+        """Returns the error for a job that gets no thread. `reason` completes the sentence "The caller …".
+
+        It is a 429 if the caller's own requests hold threads, and otherwise a 503, because others cause the wait.
+        """
         seconds = self.queue.retry_after(self.caller.name)
         has_threads = self.queue.is_served(self.caller.name)
         code = "too_many_requests" if has_threads else "unavailable"

@@ -1,6 +1,7 @@
 """Counts this web server's HTTP requests, and answers `/metrics`.
 
-*Invariant*: the address needs no token, so each answer is built at most once in FRESH_S, however many callers ask.
+*Invariant*: each answer is built at most once in FRESH_S, however many callers ask. That matters because the path needs
+no token, and building the answer makes the nodes work.
 """
 
 from collections import Counter

@@ -29,8 +29,9 @@ logger = logging.getLogger("txstore.pages")
 
 
 class BrowserOnlyMixin:
-    """Makes a middleware skip API requests. The API never authenticates by cookie, so they cannot be forged across
-    sites.
+    """Makes a middleware skip API requests.
+
+    They need no protection against cross-site request forgery either, because the API never authenticates by cookie.
     """
 
     get_response: Any

@@ -37,8 +37,8 @@ from txstore.server.web.responses import RawResponse, problem
 # A tail keeps at most this much.
 MAX_BUFFERED_EVENTS = 1_000
 MAX_BUFFERED_BYTES = 4 << 20
-SLEEP_FACTOR = 9  # after a page, a tail rests this many times as long as it has worked
-SLEEP_PER_STREAM_S = 0.0003  # and this long for each stream, which is several times what sending an event takes
+SLEEP_FACTOR = 9  # a tail rests this many times as long as a page took, so it uses at most a tenth of a CPU
+SLEEP_PER_STREAM_S = 0.0003  # and at least this long for each stream, several times what sending an event takes
 
 
 class ServerSentEvent(NamedTuple):
@@ -168,7 +168,11 @@ def is_stream_request(scope: Any, headers: dict[bytes, bytes]) -> bool:
 
 
 def resumed(scope: Any, headers: dict[bytes, bytes]) -> Any:
-    """Returns the request for the first page. A client that reconnects names its last event in a header."""
+    """Returns the request for a stream's first page.
+
+    A client that reconnects sends the position of its last event as `Last-Event-ID`, which replaces the parameter
+    `after`.
+    """
     last = headers.get(b"last-event-id", b"").decode("latin1")
     return _with_query(scope, {**_query(scope), "after": last}) if last else scope
 
@@ -254,7 +258,8 @@ class EventStreams:
     def _tail(self, table: FeedName, user: int, last: ServerSentEvent) -> FeedTail | None:
         """Returns the table's tail, or None if there is none or it has just failed.
 
-        Only a stream that has caught up starts one, at its `last` event.
+        A stream that has caught up starts a missing tail, at its `last` event. One that is still behind does not, so
+        that a tail begins near the present.
         """
         if table in self._tails and self._tails[table].is_closed:
             del self._tails[table]
@@ -319,7 +324,7 @@ class _Stream:
         if self._connection.transport.is_closing():
             raise _StreamClosed
         if time.monotonic() > self._checked_at + CHECK_EVERY_S:
-            # This page is empty, and only has Django check the caller again.
+            # This page ends where it begins. It is asked for only so that Django checks the caller's rights again.
             await self._read_page(until=last.resolved)
         elif tail is None:
             await self._read_page()
@@ -372,8 +377,9 @@ class _Stream:
         self._connection.body_bytes = 0
 
     def check(self, now: float) -> None:
-        """Counts the event of a slow reader against the server's memory, and ends a stream that is not read for
-        `idle_s`.
+        """Enforces the limits for a slow reader. The connection calls this once a second.
+
+        After STALL_S, the current event counts against the server's memory limit. After `idle_s`, the stream is ended.
         """
         if self._sending_since and now > self._sending_since + STALL_S:
             self._connection.body_bytes = len(self._last.data)

@@ -83,6 +83,7 @@ def _fill_environ(environ: dict[str, Any], job: HttpJob) -> None:
         name = _variable_of(raw_name)
         value = raw_value.decode("latin1")
         environ[name] = f"{environ[name]},{value}" if name in environ else value
+    # This made-up type hides the codec from Django, and makes the API refuse the body.
     if _NAMES_A_CODEC.search(environ.get("CONTENT_TYPE", "")):
         environ["CONTENT_TYPE"] = "application/x-not-utf-8"
 

@@ -38,6 +38,7 @@ def limit_shutdown(**_: Any) -> None:
 def _abandon_slow_tasks() -> None:
     """Ends the process, because Python cannot stop a thread. To a task, that is a crash, which it must survive."""
     time.sleep(STOP_S)
+    # While no task runs, Celery is left to finish its shutdown, which ends this thread too.
     while not (names := _running_tasks()):
         time.sleep(POLL_S)
     logger.warning("the worker stops without waiting for the end of %s", ", ".join(names))
@@ -55,8 +56,11 @@ class Consumer(consumer.Consumer):
     """Celery's consumer of tasks, with a fix for the loss of the broker's connection."""
 
     def on_connection_error_after_connected(self, exc: Exception) -> None:
-        """Leaves the broken connection attached to its transport. Celery 5.7 still uses its channel to return or
-        acknowledge those tasks, and on a detached one that raises an AttributeError, which ends the worker."""
+        """Handles the loss of the broker, but leaves the broken connection attached to its transport.
+
+        Celery 5.7 still uses its channel to return or acknowledge the tasks that it has received. On a detached
+        channel, that raises an AttributeError, which ends the worker.
+        """
         assert self.connection is not None
         self.connection._do_close_transport = lambda: None  # type: ignore[method-assign]
         super().on_connection_error_after_connected(exc)

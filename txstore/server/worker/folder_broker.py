@@ -3,8 +3,8 @@
 - Files are written atomically. kombu creates them first, so a worker could read an empty one.
 - Messages have a checksum. A damaged one is logged and renamed to `NAME.damaged` instead of crashing the worker.
 - A damaged list of an exchange's queues is set aside and rebuilt.
-- A message stays in the folder until it is deleted. kombu moves it through the system's temporary directory.
-- The folder is bounded. While no worker runs, the oldest messages are dropped.
+- A worker claims a message by renaming it within the folder. kombu moves it to the system's temporary directory.
+- The folder has at most about MAX_MESSAGES files. Beyond that, as while no worker runs, the oldest ones are dropped.
 """
 
 import fcntl
@@ -90,7 +90,10 @@ class Channel(filesystem.Channel):
                 write_atomically(self._exchange_file(exchange), dumps([binding, *table]))
 
     def _evict_oldest(self, folder: Path) -> None:
-        """Deletes the oldest files, including damaged ones and those that a crashed process left behind."""
+        """Makes room for one more file, if the folder has MAX_MESSAGES.
+
+        It deletes the oldest files, including damaged ones and those that a crashed process left behind.
+        """
         names = sorted(os.listdir(folder))
         for name in names[: max(0, len(names) - MAX_MESSAGES + 1)]:
             (folder / name).unlink(missing_ok=True)  # a worker may have taken it just now

@@ -1,4 +1,6 @@
-"""Logs in to each server of TXSTORE_SERVERS and runs a query, for the health check `server_answers`.
+"""Logs in to web servers and SQL servers and runs a query, for the health check `server_answers`.
+
+A host of a cluster on several hosts probes its own two servers. Otherwise TXSTORE_SERVERS lists them.
 
 The probes log in as an ordinary user who may read, so the servers have no special way in. That user's password and
 token follow from `DataDir.hosts_key`, which all hosts share.

@@ -26,7 +26,7 @@ from txstore.errors import StoreError
 from txstore.server.launcher.database import wait_until_migrated
 
 CLOCK_JUMP_S = 1.0  # a larger drift between the wall clock and the monotonic clock counts as a jump
-POLL_S = 1.0  # the least time between two questions whether the schedule has changed
+POLL_S = 1.0  # the least time between two looks for changes of the schedule
 MAX_ALIGNED = timedelta(minutes=1)  # Intervals up to this length count from their multiples on the clock.
 STANDBY_S = 0.1  # A beat that waits for its turn tries the lock this often.
 RETRY_S = 60.0
@@ -36,8 +36,12 @@ logger = logging.getLogger(__name__)
 
 @beat_init.connect
 def _stop_on_signals(sender: Service, **_: Any) -> None:
-    """Replaces Celery's handler, which closes the broker's connection even in the middle of a send. The resulting error
-    hides its SystemExit, and beat goes on. Beat's loop saves the schedule by itself when it ends."""
+    """Makes SIGINT and SIGTERM stop beat reliably.
+
+    Celery's own handler closes the broker's connection, even in the middle of a send. The resulting error replaces the
+    handler's SystemExit, and beat goes on. This one need not save the schedule, because beat's loop does that when it
+    ends.
+    """
 
     def stop(*_: object) -> None:
         sender.stop()
@@ -66,7 +70,7 @@ class Entry(ModelEntry):
             self.last_run_at -= (self.last_run_at - midnight) % interval
         try:
             return super().is_due()
-        except StoreError:  # a task that runs once could not be switched off
+        except StoreError:  # Celery switches off a one-off task that has run, and saving that needs the store
             return schedstate(False, RETRY_S)
 
     def save(self) -> None:
@@ -75,6 +79,9 @@ class Entry(ModelEntry):
         PeriodicTask.objects.filter(pk=self.model.pk).update(**runs)
 
     def _disable(self, model: PeriodicTask) -> None:
+        """Switches off a task that Celery cannot schedule. That changes a shared row, so it is skipped while the store
+        is down.
+        """
         with suppress(StoreError):
             super()._disable(model)
 

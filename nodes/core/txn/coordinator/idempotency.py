@@ -38,7 +38,9 @@ class IdempotencyKeys:
     # -- commits
 
     def on_decide(self, txn: bytes, key: bytes) -> None:
-        """Remembers the key under which `txn` asks to commit, until `on_answered`."""
+        """Remembers the key under which `txn` asks to commit, until `on_answered`. An abort's record lacks the key, but
+        `owner_of_key` needs it.
+        """
         self._pending_keys[txn] = key
 
     def owner_of_key(self, txn: bytes) -> KeyRecord | None:
@@ -82,8 +84,11 @@ class IdempotencyKeys:
         self._host.timestamp(propose)
 
     def on_fenced(self, entry: FenceKey) -> None:
-        """Answers the requests that waited for this fence. Fences again if the watermark has already passed its
-        timestamp."""
+        """Answers the requests that waited for this fence.
+
+        If the watermark has passed the fence's timestamp meanwhile, the fence has expired at once, so it proposes
+        another.
+        """
         for message in self._fences.pop(entry.key, ()):
             if self._state.key(entry.key) is None and self._may_fence(message):
                 self._fence(message)

@@ -1,9 +1,10 @@
 """Holds a coordinator group's replicated state: decisions, idempotency keys and watermarks.
 
-The first decision for an id counts. Every replica turns a commit into an abort if its idempotency key is already taken.
+The first decision for an id counts. Every replica turns a commit into an abort if its idempotency key is already taken:
+*bound* by an earlier commit, or *fenced* by a client that has given up on it (idempotency.py).
 Applied entries stay in memory until `flush` writes many of them in one local transaction. Lookups check memory first.
 
-*Invariants*: only a commit or a fence binds a key, and the binding lasts until the watermark passes its timestamp. Each
+*Invariants*: only a commit or a fence takes a key, and it stays taken until the watermark passes its timestamp. Each
 fence renews that timestamp. Reopening the store and applying the later entries gives the same state as never
 restarting. A decision for an unknown id at or below the watermark has no effect. An unacknowledged commit stays in
 memory, and the watermark never passes it. See docs/architecture/6-two-phase-commit.md.
@@ -55,6 +56,7 @@ class CoordinatorState:
         self.applied = store.applied
         self.seen_ts = 0  # the largest oracle value in an entry that was applied since the start
         self.epoch = store.epoch
+        # This filter saves the lookup in the store for most new ids.
         self._decided = IdFilter(ids.max_id_at(store.newest()))
         self._recent: dict[bytes, DecideTxn] = {}  # decided since the last flush
         self._done: dict[bytes, None] = {}  # decided before the last flush, and acknowledged since
@@ -81,6 +83,7 @@ class CoordinatorState:
         page = self.store.decisions_before(cursor)
         next_cursor = page[-1][0] if page else b""
         decisions = [decode_decision(record) for _, record in page]
+        # The decisions that are not flushed yet join the page into whose range of ids they fall.
         decisions += [decision for txn, decision in self._recent.items() if next_cursor <= txn < cursor]
         return {decision.txn: decision.commit_ts for decision in decisions}, next_cursor
 
@@ -175,6 +178,7 @@ class CoordinatorState:
             self._flushed_at = now
             with suppress(StoreBlocked):  # the changes stay in memory until the store is writable again
                 self.flush()
+        # The store deletes by the watermark that it has stored, so this waits for a flush.
         if self._needs_gc and self.store.applied == self.applied:
             with suppress(StoreBlocked):
                 self._needs_gc = self.store.collect_garbage(GC_BATCH)

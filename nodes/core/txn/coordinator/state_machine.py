@@ -77,7 +77,7 @@ class CoordinatorLeadership:
         self.resend_at: dict[bytes, int] = dict.fromkeys(state.unacknowledged, host.now)
         self.done: list[bytes] = []  # the fully acknowledged commits, for the next DoneTxns
         self.keys = IdempotencyKeys(state, host)
-        # The epoch keeps the rounds of different leaders apart.
+        # With the epoch in the high bits of each round's number, an answer to an earlier leader cannot count.
         self.deadlocks = DeadlockDetector(host, first_round=state.epoch << 24)
         self.unconfirmed: list[TimestampRequest] = []  # these wait for the next quorum round
         self.rounds = 0  # the number of the oracle's quorum rounds that are running
@@ -155,7 +155,7 @@ class Coordinator:
         elif isinstance(message, KeyStatusRequest):
             refuse_key(self.host, message)
         elif isinstance(message, TimestampRequest | InDoubt | Acknowledge):
-            # The sender has no replica of this group, and would keep asking this node without a hint.
+            # A sender without a replica of this group does not see its elections, and would keep asking this node.
             self.host.send(sender, GATEWAY, LeaderRedirect(b"", self.host.group, leader))
 
     def flush(self) -> None:
@@ -201,7 +201,10 @@ class Coordinator:
             self._defer(leadership, assign_locally)
 
     def _assign_locally(self, leadership: CoordinatorLeadership, message: Decide) -> bool:
-        """Proposes the commit with a timestamp of the local oracle. Returns False if the reservation is used up."""
+        """Proposes the commit with a timestamp of the local oracle. Returns False if the reservation is used up.
+
+        This needs no quorum round: if a later leader already issues timestamps, the entry never takes effect.
+        """
         ts = leadership.oracle.allocate(1, self.host.clock_ms)
         if ts:
             self._propose_commit(leadership, message, ts)
@@ -321,6 +324,7 @@ class Coordinator:
                     *leadership.in_doubt,
                     *leadership.status_requests,
                 )
+                # The watermark stays below every id that is still being decided or acknowledged.
                 oldest = min(map(ids.time_of, in_flight), default=ts)
                 until = min(self._retention.id_horizon(self.host.constants.outcomes_kept_ms), oldest - 1)
                 if until > self.state.watermarks.outcome_horizon:
@@ -360,8 +364,10 @@ class Coordinator:
         self.host.send(message.gateway, GATEWAY, response)
 
     def _on_closed_timestamp_request(self, leadership: CoordinatorLeadership, message: ClosedTimestampRequest) -> None:
-        """Answers with a slot up to which the log has all decisions at or below the timestamp. All shards have closed
-        that timestamp, so these decisions were chosen before this read index.
+        """Answers with a slot up to which the log has all commits at or below `message.ts`.
+
+        The gateway asks only after all shards have closed that timestamp, which means that they have applied these
+        commits. So their decisions were chosen before this read index.
         """
 
         def callback(confirmed: bool) -> None:
@@ -393,7 +399,7 @@ class Coordinator:
 
         def callback(confirmed: bool) -> None:
             leadership.rounds -= 1
-            # A leader that was deposed before the request was sent never answers.
+            # An unconfirmed leader must not answer, because its successor may have issued larger timestamps.
             if confirmed and self.leadership is leadership:
                 for request in requests:
                     self._grant(leadership, request)

@@ -11,8 +11,9 @@ commit group.
 
 *Invariants*: the gateway proposes a commit only with all votes, and never after it has reported an abort. A one-shard
 attempt "did not happen" only if its commit group says so or no message was sent. Any other attempt did not happen if
-its commit was never proposed and never will be, which always holds for `read_only`. After DONE, only outcomes are sent.
-The catalog shard is asked last, because all DDL needs one lock there, which must not be held while waiting for rows.
+its commit was never proposed and never will be, which always holds for `read_only`. After DONE, it sends no further
+Execute or Decide. The catalog shard `s0` is asked last: all schema changes need the same lock there, so one that held
+it while waiting on another shard would hold up all others.
 """
 
 from __future__ import annotations
@@ -162,18 +163,20 @@ class _ShardRequest:
 class Attempt:
     """Sends the fragments in `parts` to their shards, and drives the commit until the tick `deadline`.
 
-    It calls `callback` once, with Committed, Aborted, KeyConflict, Unknown or Unreachable.
+    Unless it is withdrawn, it calls `callback` once, with Committed, Aborted, KeyConflict, Unknown or Unreachable.
 
     `validate(rows, callback)` checks all rows before the commit is proposed. It passes to its callback, at once or
-    later, a Refused (`expect_rows` across shards), a KeyBinding (the commit group is then a coordinator group even for
-    one shard), or None.
+    later, one of three results. A Refused aborts, as when the rows of all shards together do not match `expect_rows`.
+    A KeyBinding commits under an idempotency key, which needs a coordinator group even for one shard. None commits.
 
     An interactive transaction passes its final step for each shard in `last`, and `read_only` if it never wrote. With
     `at_anchor`, it commits in one phase on its only shard, which its id names (decision 031). The caller must then
-    confirm Aborted by a fence, because a shard refuses steps without an entry.
+    confirm Aborted by a fence. A leader that lacks the earlier steps refuses without a log entry, and that does not
+    prove that an earlier copy of the message has not committed.
 
     The caller may set two attributes before `start`. With `orders_errors`, a statement that fails on several shards
-    gets the error of the first part. `has_all_votes` means that a step has already prepared every shard (session.py).
+    gets the error of the first in `parts`, not the first to arrive. `has_all_votes` means that a step has already
+    prepared every shard (session.py).
     """
 
     def __init__(
@@ -250,6 +253,7 @@ class Attempt:
         pending = self._pending_shards()
         if not pending:
             self._validate(self._rows(), self._on_validated)
+        # All earlier parts have voted, so this failure is the first one (`orders_errors`).
         elif pending[0] in self._failures:
             self._abort(self._failures[pending[0]])
         elif pending == [CATALOG]:
@@ -292,7 +296,8 @@ class Attempt:
         sent_to = part.sent_to
         part.sent_to = 0
         if message.leader not in (0, sent_to) and message.leader == self._sender.leader_of(message.shard):
-            self._send_execute(message.shard)  # a leader that does not serve yet is asked again at the next tick
+            # Another node leads. In all other cases the next tick resends, so that refusals cause no busy loop.
+            self._send_execute(message.shard)
 
     def on_wound(self, message: Wound) -> None:
         """Aborts for an older transaction that waits for a prepared part, unless this one is already deciding.
@@ -302,6 +307,7 @@ class Attempt:
         """
         if any(part.last.step for part in self._parts.values()):
             return
+        # Shards append the id to each priority, so this does too.
         is_older = message.priority != b"" and self.priority + self.txn < message.priority
         if self.state == AttemptState.EXECUTING and self._finish == Finish.PREPARE and not is_older:
             self._sender.trace_event(TraceEvent.WOUNDED, self.txn, message.shard, message.winner)
@@ -346,8 +352,9 @@ class Attempt:
     def cancel(self, is_awaited: bool) -> None:
         """Aborts the attempt, unless its commit may already be proposed.
 
-        `is_awaited` says whether its client still waits for the answer. A one-shard attempt is then left to the
-        canceller's fence: only the shard knows the outcome, and a client retries after an unknown one.
+        `is_awaited` says whether its client still waits for the answer. A one-shard attempt then goes on, and the
+        canceller has to fence it. Only the shard knows its outcome, so ending it here would report Unknown, and the
+        client would try again.
         """
         if self.state != AttemptState.EXECUTING or (is_awaited and self._finish == Finish.COMMIT):
             return

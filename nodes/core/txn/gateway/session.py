@@ -11,7 +11,7 @@ If a step `prepares` all shards and no other one follows, the Attempt only has t
 A shard's leader keeps the transaction's locks and writes only in memory, and numbers that state with an *incarnation*.
 
 *Invariants*: a shard's first answer fixes its incarnation, and only the leader of that incarnation can run later steps.
-After DONE, the session sends only the abort. A commit is sent by its Attempt.
+After DONE, the session sends no step. It never sends a commit, which is left to its Attempt.
 """
 
 from __future__ import annotations
@@ -88,7 +88,7 @@ class TxnSession:
         self.probes = False  # applies to the next steps; see Execute
         self.statement = 0  # the number of the current statement
         self.statement_shards: dict[str, None] = {}  # the shards that the current statement has asked
-        self.blocked_at = ""  # the shard whose wait has last made a step give way
+        self.blocked_at = ""  # the shard at which a step was waiting when it last gave way in a deadlock
         self._restart = RestartStep.NONE
         self._prepares = False
         self._is_giving_way = False  # the running step must fail wherever it waits, to break a deadlock
@@ -190,8 +190,9 @@ class TxnSession:
         # An answer without an incarnation stands for a shard that has split, and has nothing of this transaction.
         for retired in [response.shard for response in responses if not response.incarnation]:
             del self.shards[retired], self.statement_shards[retired]
+        # A `version` of 0 or more reports a stale plan.
         failed = [response for response in responses if response.error is not None or response.version >= 0]
-        # An outdated row may have caused the errors of other shards, such as a duplicate in an index.
+        # A concurrent update is reported first. It may have caused the other errors, such as a duplicate in an index.
         failed.sort(key=lambda response: not is_concurrent_update(response.error))
         if failed:
             callback({}, failed[0])
@@ -213,6 +214,7 @@ class TxnSession:
         elif progress.incarnation and sender not in (progress.holder, progress.sent_to):
             return  # the refusal comes from an earlier leader
         elif progress.incarnation and (sender == progress.holder or message.leader not in (0, progress.holder)):
+            # The node that held the transaction does not lead any more, or another node is named as the leader.
             reason = f"its state at {message.shard} is gone because the leader changed"
             self._abort(
                 Refused(self.txn, message.shard, RefusalCause.ENDED, error=ErrorInfo("aborted", reason, "40001"))
@@ -223,8 +225,8 @@ class TxnSession:
     def abort_if_split(self, retired: tuple[int, ...]) -> None:
         """Aborts if the transaction has used one of the `retired` shards, which are given as group codes.
 
-        A shard splits only without transactions. So it had lost this one's writes and locks, and its children would
-        answer without them. Does nothing while a step runs.
+        A shard splits only when it has no transactions. So it must have lost this one's writes and locks, as in a
+        change of leader, and its children would answer without them. Does nothing while a step runs.
         """
         if not retired:
             return

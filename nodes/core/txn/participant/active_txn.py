@@ -1,6 +1,8 @@
 """Holds the state of a transaction on a shard's leader (docs/architecture/5-shard-transactions.md).
 
-A prepared transaction moves to the shard's replicated state. *In flight* means TIMESTAMPING, APPENDED or prepared.
+A prepared transaction moves to the shard's replicated state. *In flight* means TIMESTAMPING, APPENDED or prepared: such
+a transaction may get its commit timestamp at any moment, so snapshot reads wait for it. execution.py drives these
+states, and defines the terms *evaluation*, *image* and *wound*.
 """
 
 from __future__ import annotations
@@ -83,18 +85,19 @@ class ActiveTxn:
         self.state = ActiveState.LOCKING
         self.is_interactive = message.is_interactive
         self.is_woundable = not message.is_interactive
-        self.awaited: list[tuple[Resource, Mode]] = []  # the locks that it waited for when it gave way
+        self.awaited: list[tuple[Resource, Mode]] = []  # the locks that it waited for when it gave way in a deadlock
         self.statement = 0  # the current statement, at whose beginning its locks have their checkpoint
         self.step = 0  # the latest step of an interactive transaction
         self.incarnation = incarnation  # see StepResponse; 0 for a one-shot request
         self.last_response: StepResponse | None = None  # the answer to the latest step
         self.writes = WriteSet() if message.step else NO_WRITES
-        self.last_commits: dict[int, int] = {}  # the last change of each table before its first spill there
+        # Maps each table to which it has spilled to the timestamp of the last commit there (snapshot_isolation.py).
+        self.last_commits: dict[int, int] = {}
         self.begin(message, now)
         self.rows: list[ShardRows] = []  # the results of its last evaluation
         self.images: list[Image] = []  # the images of its last evaluation, or of all steps once it prepares
         self.ddl: Ddl | None = None
-        self.min_commit_ts = 0  # the largest oracle value seen when the transaction went in flight
+        self.min_commit_ts = 0  # it commits above this, the largest oracle value seen when it went in flight
         self.seen_ts = 0  # the largest applied commit_ts when its latest step ended
         self.early_outcome: bool | None = None  # False if an abort arrived before it could take effect
         self.refusal: Refused | None = None  # the answer to send once its abort is certain
@@ -105,7 +108,7 @@ class ActiveTxn:
         self.finish = message.finish
         self.prepares = message.prepares
         self.probes = message.probes
-        self.lacks_new_ids = False  # its schema change waits for its other locks first
+        self.lacks_new_ids = False  # it has yet to lock the ids of the objects that it creates (`Participant._lock`)
         self.fragments = message.fragments
         # This is true for SELECT … FOR UPDATE and FOR SHARE (row_locks.py).
         self.locks_rows = any(fragment.rows is not None for fragment in message.fragments)

@@ -9,11 +9,12 @@ The leader holds new transactions back for a short *pause*. If the running ones 
 another pause follows later. A handover (a planned change of leader) loses only the transactions that run in steps, so
 it neither awaits nor holds the others.
 
-After trying for `drain_timeout_ms`, the leader aborts the transactions that a new leader would also abort. It aborts
-nothing while one of them locks a whole table, because a schema change or a large transaction would lose much work.
+After trying for `drain_timeout_ms`, the leader aborts the transactions that have proposed no prepare or commit yet. It
+aborts nothing while one of the awaited transactions has X on a whole table, because a schema change or a large
+transaction would lose much work.
 
 *Invariant*: while the shard is DRAINED or CLOSED, it has no lock, prepared transaction or spill, gives out no value of
-a sequence, and accepts no read.
+a sequence, and accepts only reads at timestamps that are already closed.
 """
 
 from __future__ import annotations
@@ -40,7 +41,7 @@ class DrainState(IntEnum):
     CLOSED = auto()  # The shard stays empty.
 
 
-PAUSE_TICKS = 10  # the longest wait of a new transaction; one that runs for as long counts as long
+PAUSE_TICKS = 10  # the length of a pause; a transaction that has already run for this long counts as long
 RETRY_TICKS = 60  # the time between two pauses
 _READS = (SnapshotRead, ClosedTimestampRequest)
 
@@ -80,7 +81,7 @@ class Drain:
         self._aborts_from = self._host.now + self._host.constants.drain_timeout_ms // TICK_MS
 
     def request_handover(self, transfer: Callable[[], None]) -> None:
-        """Calls `transfer` once, when no transaction is open. New ones wait for the rest of that pause."""
+        """Calls `transfer` once, when no transaction runs in steps here. New ones wait for the rest of that pause."""
         self._is_handover = True
         self.request(transfer)
         self.tick()
@@ -146,8 +147,10 @@ class Drain:
         return [*participant.active, *participant.state.prepared, *participant.state.spilled, *participant.spiller.txns]
 
     def _try_pause(self) -> None:
-        """Begins a pause, unless a transaction has lasted since the last look. A pause would be in vain while there is
-        such a long transaction, unless it may be aborted.
+        """Begins a pause, unless a transaction has lasted since the last look.
+
+        Such a long transaction would probably outlast the pause too, so others would wait in vain, unless it may be
+        aborted.
         """
         earlier = self._earlier
         self._earlier = self._txns()
@@ -173,14 +176,17 @@ class Drain:
         return any(mode == Mode.X and not key for (_, key), mode in self._participant.locks.held_by(txn).items())
 
     def _abort_all(self) -> None:
-        """Aborts all abortable transactions. Also refuses the held ones, because a prepared transaction may need the
-        locks that these have on other shards.
+        """Aborts all abortable transactions, and refuses the held ones, except one-shard commits.
+
+        A held transaction may have locks on other shards. One that is prepared here may be waiting for those, and would
+        then never end within the pause.
         """
         participant = self._participant
         for active in [running for running in participant.active.values() if running.state in ABORTABLE]:
             participant.abort(active, self._refusal(active.txn))
         for message in self.held:
             if message.finish != Finish.COMMIT and not participant.replay_response(message):
+                # The refusal is remembered first, so that every duplicate of the message gets it too.
                 participant.cache_response(self._refusal(message.txn))
                 participant.replay_response(message)
         participant.run()

@@ -9,9 +9,12 @@ participant in a two-phase commit appends PrepareTxn. An answer that needs no en
 handles the steps of interactive transactions, and `EndTxnBatcher` proposes the entries. To *wound* a transaction is to
 abort it because an older one needs its lock (nodes/core/txn/priorities.py).
 
+A transaction is *in flight* from its prepare, or its request for a commit timestamp, until its outcome is applied.
+
 *Invariants*: nothing relies on an entry that is proposed but not applied. A transaction in flight keeps its locks until
-its final entry is applied. Once its entry is proposed, only applying that entry can end a transaction. A committing
-shard (finish COMMIT) reports an abort only after AbortTxn is applied, because the gateway may then retry with a new id.
+its final entry is applied. Once its entry is proposed, only applying that entry can end a transaction. A shard that has
+started a one-shot request with the finish COMMIT reports its abort only after AbortTxn is applied. The gateway may then
+retry with a new id, so no duplicate of the old Execute may commit later.
 Only the leader that ran an interactive transaction's earlier steps accepts the next one. That state is only in memory,
 so the shard may abort the transaction until it is prepared. See docs/architecture/5-shard-transactions.md.
 """
@@ -75,7 +78,7 @@ MAX_ACTIVE = 4_096  # further transactions are refused with BUSY
 MAX_CACHED_RESPONSES = 10_000
 WOUND_AGAIN_TICKS = 4  # a transaction that still waits repeats its wounds this often
 PREEMPT_TICKS = 20  # a REVOKE lets the transactions of the role go on for a second
-PREEMPT_ALL_TICKS = 100  # and all others for five, because the role may be blocking them
+PREEMPT_ALL_TICKS = 100  # it aborts all other holders after five seconds, because the role may be blocking them
 RESERVED_TICKS = 6  # a request that gives way keeps its place in the queue for this long, although it is aborted
 ABORTABLE = (
     ActiveState.LOCKING,
@@ -163,7 +166,10 @@ class Participant:
         self.run()
 
     def _lock(self, active: ActiveTxn) -> None:
-        """Requests the planned locks. Fails the statement if NOWAIT meets a lock, or its schema change is overtaken."""
+        """Requests the planned locks.
+
+        Fails the statement if NOWAIT meets a lock, or if it is a schema change that another one has made stale.
+        """
         new_ids = lock_planning.new_id_locks(active.fragments)
         if (error := self.row_locker.lock_nowait(active)) is not None:
             error = WOULD_WAIT if self._must_not_wait(active) else error
@@ -186,8 +192,11 @@ class Participant:
             self.acquire(active, required)
 
     def _is_taken(self, new_ids: dict[Resource, Mode]) -> bool:
-        """Returns whether an interactive transaction has locked one of the ids that a schema change wants. Such a
-        transaction locks only ids that `s0` has given out, so waiting for it would be in vain.
+        """Returns whether an interactive transaction has locked one of the ids that a schema change wants for its new
+        objects.
+
+        Such a transaction has reserved its ids at `s0`. They will never be free again, so the change must be planned
+        anew.
         """
         holders = self.locks.conflicting(new_ids.items())
         return any(txn in self.active and self.active[txn].is_interactive for txn in holders)
@@ -232,8 +241,10 @@ class Participant:
             self._granted.extend(self.locks.unreserve(active.priority))
 
     def _must_not_wait(self, active: ActiveTxn) -> bool:
-        """Returns whether a step that probes must fail instead of waiting. Below SERIALIZABLE, a search by key does not
-        wait for a row that is not committed.
+        """Returns whether a step that `probes` (see Execute) must fail instead of waiting.
+
+        Below SERIALIZABLE, a search by key must not wait for a row that another transaction has inserted but not
+        committed.
         """
         return active.probes and not lock_planning.names_stored_rows(self.state, active)
 
@@ -284,7 +295,11 @@ class Participant:
         self._granted.extend(self.locks.keep_only(txn, retained) if retained else self.locks.release(txn))
 
     def _wound_for(self, txn: bytes) -> None:
-        """Aborts the younger one-shot requests that block `txn`. For a prepared one, asks its gateway to do so."""
+        """Aborts the younger transactions that block `txn`, except those that a client holds open or that have skipped
+        a queue.
+
+        For a prepared one, asks its gateway to do so.
+        """
         for victim, resource in self.locks.victims_of(txn).items():
             active = self.active.get(victim)
             if active is not None and not active.is_woundable:
@@ -298,8 +313,8 @@ class Participant:
                 self.send(self.state.prepared[victim].gateway, wound)
 
     def wound_again(self, waiters: list[bytes]) -> None:
-        """Repeats the wounds of the `waiters` that still wait, because a wound may have been lost, or its victim was
-        spared.
+        """Repeats the wounds of the `waiters` that still wait. A Wound may have been lost, or its victim was not
+        abortable then.
         """
         for txn in waiters:
             if self.locks.is_waiting(txn):
@@ -319,6 +334,7 @@ class Participant:
         for txn, resource in holders.items():
             holder = self.active.get(txn)
             owner = ids.owner_of(txn)
+            # An id names its user, but not the role of an application, so all applications count as one user.
             is_losing = (ALL_APPLICATIONS if owner in applications.USERS else owner) in revocation.users
             grace_ticks = PREEMPT_TICKS if is_losing else PREEMPT_ALL_TICKS
             if holder is None or holder is waiter or self.host.now - waiter.waits_since < grace_ticks:
@@ -345,8 +361,11 @@ class Participant:
             self.locks.checkpoint(active.txn)
 
     def restartable_statement(self, txn: bytes) -> int:
-        """Returns the statement whose locks `txn` could release, or 0. Spills need their locks, even if they have the
-        rows of earlier statements."""
+        """Returns the number of the statement whose locks `txn` could release to break a deadlock, or 0.
+
+        A transaction with spills has none. The statement may have locked a table in order to spill the rows of earlier
+        statements, and these would lose their lock.
+        """
         active = self.active.get(txn)
         return 0 if active is None or txn in self.state.spilled else active.statement
 
@@ -392,7 +411,8 @@ class Participant:
             self._append(active, encode(lock_planning.prepare_entry(active, self._held_by(active))))
         elif active.finish == Finish.KEEP_OPEN:
             self.interactive.done(active)
-        elif active.images or active.ddl is not None or active.step:  # a fence must find the commit of steps
+        # An interactive transaction logs its commit even without changes. A later fence would otherwise abort it.
+        elif active.images or active.ddl is not None or active.step:
             active.transition(ActiveState.TIMESTAMPING)
             self.host.timestamp(lambda ts: self._on_timestamp(active, ts))
         elif any(fragment.writes for fragment in active.fragments):
@@ -469,8 +489,11 @@ class Participant:
             self.drop(active, refusal)
 
     def drop(self, active: ActiveTxn, refusal: Refused) -> None:
-        """Aborts without an entry. The transaction must have its commit group elsewhere, and have appended nothing
-        here."""
+        """Aborts without an entry. The transaction must have no entry on its way here.
+
+        The refusal is then only in memory, so it must not be that of a one-shot request that this shard commits on its
+        own.
+        """
         self.cache_response(refusal)
         self.complete(active, refusal)
 
@@ -617,13 +640,13 @@ class Participant:
 class StatementRunner:
     """A shard's leader evaluates a transaction's statements once it holds their planned locks.
 
-    Statements that use full keys or one key prefix are tried on the event loop, for a few milliseconds at most. So are
+    Statements that use full keys or one key prefix are tried on the event loop, within `limits.budget_ms`. So are
     an interactive transaction's scans of small tables. A worker process evaluates all others, so heartbeats and other
     transactions continue meanwhile.
 
-    *Invariants*: the planned locks keep a statement's rows unchanged during its evaluation. (SKIP LOCKED is the
-    exception; see row_locks.py.) Ending a transaction stops its worker and discards the answer
-    (`ActiveTxn.transition`).
+    *Invariants*: the planned locks keep a statement's rows unchanged during its evaluation. The exceptions are SKIP
+    LOCKED (row_locks.py), and fragments that read a snapshot (snapshot_isolation.py). Ending a transaction stops its
+    worker and discards the answer (`ActiveTxn.transition`).
 
     Belongs to one participant, and so to one leadership.
     """
@@ -653,7 +676,10 @@ class StatementRunner:
         fragments: Sequence[Fragment],
         callback: Callable[[Evaluation], None],
     ) -> None:
-        """Evaluates the fragments on top of the `staged` images, on the event loop if possible and else in a worker."""
+        """Evaluates the fragments, on the event loop if possible and else in a worker.
+
+        `staged` are the images of the transaction's earlier steps, which the fragments must see.
+        """
         if fragments and fragments[0].read_ts:
             try:
                 fragments = [snapshot_isolation.at_snapshot(self._state, active, fragment) for fragment in fragments]
@@ -732,6 +758,7 @@ class StatementRunner:
         """Returns the missing locks for the evaluated images, and X on the tables that the next step must spill."""
         locks = self._participant.locks
         required: LockList = []
+        # An INSERT of finished rows has their keys among its planned locks already.
         if not has_only_ready_rows(active.fragments):
             held = locks.held_by(active.txn)
             wanted = lock_planning.image_locks(self._state.engine, held, active.images)
@@ -775,8 +802,9 @@ class StepRunner:
 
     *Invariants*: only the first step opens a transaction, and later steps repeat the `incarnation` of its answer. A new
     leader, or a second incarnation by a late duplicate of the first step, has another number, because the locks and
-    images are lost. Errors are reported only after a read index. Until a transaction is prepared, the shard may abort
-    it: when it is wounded, or when its gateway is silent or does not know it.
+    images are lost. A statement's error is reported only after a read index, because a deposed leader may have seen
+    outdated rows. Until a transaction is prepared, the shard may abort it: for example when it is wounded, or when its
+    gateway is silent or does not know it.
 
     *Why a read-only transaction needs no entry.* Let T be the moment when the gateway, which has every shard's answer
     to every statement, sends the first CONFIRM.
@@ -801,7 +829,7 @@ class StepRunner:
     """
 
     def __init__(self, participant: Participant) -> None:
-        # The epoch keeps the incarnations of different leaders apart.
+        # The epoch in the high bits keeps the incarnations of different leaders apart.
         self._last_incarnation = participant.state.epoch << 32
         self._participant = participant
         self._host = participant.host
@@ -956,7 +984,9 @@ class StepRunner:
     # -- ending a read-only transaction
 
     def _confirm(self, active: ActiveTxn) -> None:
-        """Confirms by a read index. `seen_ts` dates from the last step, because later commits were not read."""
+        """Ends a read-only transaction after a read index. Its `seen_ts` is that of its last step, because it has not
+        read later commits.
+        """
         if active.writes.tables or active.txn in self._participant.state.spilled:
             reason = f"it wrote at {self._host.group}, so it cannot end as a read-only transaction"
             self._participant.drop(active, self._ended(active.txn, reason))
@@ -1042,7 +1072,9 @@ class EndTxnBatcher:
         self.unapplied.discard(txn)
 
     def propose(self, *entries: bytes) -> None:
-        """Proposes all delayed entries now, followed by `entries`."""
+        """Proposes all delayed EndTxn entries now, followed by `entries`. `Participant` proposes its other entries
+        through this, so that the delayed ones go with them.
+        """
         waiting = self._waiting
         self._waiting = []
         for data in (*map(encode, waiting), *entries):

@@ -56,8 +56,11 @@ def planned_locks(fragments: Sequence[Fragment], held: Mapping[Resource, Mode]) 
 
 
 def names_stored_rows(state: ShardState, active: ActiveTxn) -> bool:
-    """Returns whether each planned lock, other than an intention lock, is for a single committed row. The answer only
-    decides who waits, so it may be outdated."""
+    """Returns whether each planned lock, other than an intention lock, is for a single committed row.
+
+    A step that `probes` may wait for its locks only then (see Execute). The rows are looked up without locks. An
+    outdated answer is harmless, because it only decides whether the step waits. In case of doubt it is False.
+    """
     if stale_version(state.engine, active) is not None:
         return False  # its keys may not fit the table
     locks = {
@@ -98,7 +101,8 @@ def stale_version(engine: Engine, active: ActiveTxn) -> tuple[int, int] | None:
     """Returns None if the plan is current, or else (id, version here) of the stale table or of the catalog. The version
     of a missing table is 0.
 
-    The caller holds the planned locks, so the versions cannot change afterwards. Also sets `active.ddl`.
+    The answer stays true only if the caller holds the planned locks. Also sets `active.ddl` to the schema change that
+    the transaction's commit must apply.
     """
     active.ddl = None
     for fragment in active.fragments:
@@ -106,7 +110,7 @@ def stale_version(engine: Engine, active: ActiveTxn) -> tuple[int, int] | None:
             current = engine.table(table)
             if current is None or current.version != version:
                 return table, 0 if current is None else current.version
-        if fragment.spills_ddl:  # its versions are reserved
+        if fragment.spills_ddl:  # its versions are reserved at `s0`, and it takes effect by a spill, not at the commit
             continue
         if _is_stale_ddl(engine, fragment):
             return CATALOG_TABLE, engine.catalog_version
@@ -115,7 +119,9 @@ def stale_version(engine: Engine, active: ActiveTxn) -> tuple[int, int] | None:
 
 
 def stale_names(state: ShardState, active: ActiveTxn) -> tuple[int, int] | None:
-    """Works like `stale_version`, for the names that the plan needs to be absent, and for its grants."""
+    """Works like `stale_version`, for the names that the plan needs to be absent, and for the entries that grant it its
+    privileges.
+    """
     for fragment in active.fragments:
         if fragment.grants and not state.are_current(fragment.grants):
             return CATALOG_TABLE, 0
@@ -134,8 +140,9 @@ def is_superseded(engine: Engine, fragments: Sequence[Fragment]) -> bool:
     """Returns whether the fragments have a schema change that another one has overtaken, by changing one of its entries
     or taking one of its new ids.
 
-    Committed versions only grow, so this needs no lock. The check comes before the locks, which would otherwise hit the
-    users of a table that the overtaken change will not alter.
+    Committed versions only grow, so this needs no lock. The check comes before the locks. An overtaken change would
+    otherwise block or wound the users of a table that it will never alter. It is left out on `s0`, where a fragment has
+    a `catalog` version of 0 or more, and `stale_version` compares that exactly.
     """
     if not fragments or fragments[0].ddl is None or fragments[0].catalog >= 0:
         return False
@@ -146,8 +153,10 @@ def is_superseded(engine: Engine, fragments: Sequence[Fragment]) -> bool:
 
 
 def new_id_locks(fragments: Sequence[Fragment]) -> dict[Resource, Mode]:
-    """Returns the locks of the ids that a schema change takes without having reserved them. Every concurrent change
-    wants the same ones."""
+    """Returns X on the ids of the objects that a schema change creates, unless it has reserved them or runs on `s0`.
+
+    Such a change takes the next free ids, so every concurrent change wants the same ones.
+    """
     if not fragments or fragments[0].ddl is None or fragments[0].catalog >= 0 or fragments[0].spills_ddl:
         return {}
     existing = dict(fragments[0].tables)
@@ -212,7 +221,8 @@ def _escalated(
     if count + sum(resource not in held for resource in required) <= MAX_LOCKS:
         return required
     required = {resource: COARSE[mode] for resource, mode in required.items()}
-    # Each lock is merged into the topmost required prefix above it. A prefix sorts directly before its keys.
+    # Each lock is merged into the topmost required prefix above it: X on the rows (7, 1) and (7, 2) becomes X on the
+    # prefix (7). A prefix sorts directly before its keys, so one pass is enough.
     by_prefix = dict[Resource, Mode]()
     topmost = b""
     for resource in sorted(required):

@@ -1,11 +1,12 @@
 """A prepared participant that receives no outcome is in doubt, and asks for it.
 
-It first asks the gateway, which may answer *deciding* until its deadline. If the gateway is silent or does not know the
+It first asks the gateway, which may answer "still active" until its deadline. If that is silent or does not know the
 transaction, it asks the commit group, which decides to abort unless it already has a decision. A new leader asks at
 once, because the outcome may have gone to its predecessor and others wait for the locks (decision 005).
 
-*Invariant*: a prepared participant accepts an outcome only from the commit group, or an abort from the gateway of the
-id. See docs/architecture/6-two-phase-commit.md.
+*Invariant*: a prepared participant never decides on its own. Its outcome is the commit group's decision, which the
+gateway may pass on, or an abort from a gateway that will never ask for the commit.
+See docs/architecture/6-two-phase-commit.md.
 """
 
 from __future__ import annotations

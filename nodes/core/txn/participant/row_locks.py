@@ -1,13 +1,14 @@
 """Takes the row locks of SELECT … FOR UPDATE and FOR SHARE (docs/architecture/5-shard-transactions.md).
 
-NOWAIT and SKIP LOCKED request their locks separately, before any lock that may block, so they never queue or wound.
-SKIP LOCKED locks only the rows that it returns, and holds an intention lock that keeps their table in place.
-Only beyond MAX_ROW_LOCKS does it take the whole table, and beyond twice as many it waits for that.
+NOWAIT and SKIP LOCKED take a row's lock only if it is free, so they neither queue for it nor abort its holder. SKIP
+LOCKED locks only the rows that it returns, and holds an intention lock that keeps their table from being altered. It
+does wait for an uncommitted schema change. Beyond MAX_ROW_LOCKS it takes the whole table if that is free, and beyond
+twice as many it waits for the table.
 
 A prepared transaction may already be reported as committed while it still holds its locks here and its rows are not
 visible. So, like a snapshot read, these statements first wait for the transactions that were prepared on their arrival.
 The wait ends after PREPARED_WAIT_TICKS, because a prepared transaction may be waiting for this one on another shard.
-One whose outcome is known here waits only for the disks, so it is awaited however slow they are.
+That limit does not apply to one whose outcome is already known here, because only its EndTxn has yet to be written.
 
 No lock protects the rows while a worker searches them for SKIP LOCKED. So every row that another transaction had locked
 for writing during the search is skipped, as if it were still locked.
@@ -38,7 +39,9 @@ from txstore.protocol import ids
 NOT_AVAILABLE = "not_available"
 HELP = "try again when the other transaction has ended, or without NOWAIT"
 PREPARED_WAIT_TICKS = 10  # half a second
-MAX_ROW_LOCKS = 50_000  # far above MAX_LOCKS, because the other workers of a queue skip all rows of a locked table
+# This is far above the MAX_LOCKS of lock_planning.py. If one consumer of a job queue locked the whole table, all others
+# would skip every row.
+MAX_ROW_LOCKS = 50_000
 SPARE_ROWS = 64  # extra rows read beyond a LIMIT to replace skipped ones; each retry reads four times as many
 
 
@@ -73,7 +76,8 @@ class RowLocker:
         self._state = state
         self._locks = locks
         self._prepared_waits: dict[bytes, _PreparedWait] = {}
-        self._scans: dict[bytes, set[Resource]] = {}  # the nodes written since each SKIP LOCKED search began
+        # Each running SKIP LOCKED search collects the write locks that others have released since it began.
+        self._scans: dict[bytes, set[Resource]] = {}
 
     # -- waiting for prepared transactions
 
@@ -207,6 +211,7 @@ class RowLocker:
             elif (
                 required and _skips(fragment) and not row_locks.peeks and self._lock_count(active) >= 2 * MAX_ROW_LOCKS
             ):
+                # The first lock of each row is the intention lock on its table (`_locks_for`).
                 blocking.append(
                     (required[0][0], COARSE[MODES[row_locks.mode]])
                 )  # the whole table, which bounds the memory
@@ -271,6 +276,7 @@ class RowLocker:
         """Returns a lock on the whole table instead of very many rows, if that is free."""
         if not required or self._lock_count(active) < MAX_ROW_LOCKS:
             return required
+        # The last lock is that of a row, and so has the statement's mode.
         (table, _), mode = required[-1]
         whole = [((table, b""), COARSE[mode])]
         return whole if self._locks.is_free(active.txn, active.priority, whole) else required
@@ -333,4 +339,5 @@ def _with_spare_rows(fragment: Fragment, may_scan: bool | None, spare: int) -> F
 def _may_find_more(widened: Fragment, scanned: ShardRows, free: Sequence[object]) -> bool:
     """Returns whether too few rows are free although the search reached its LIMIT."""
     limit = widened.rows.limit if widened.rows is not None else -1
+    # `params[-2]` is the LIMIT that `_with_spare_rows` has set.
     return bool(widened.sql) and 0 <= len(free) < limit and len(scanned.rows) == widened.params[-2]

@@ -43,7 +43,7 @@ class SequenceReservation:
         self.state: SequenceState | None = None
         self.left = 0
         self.used_at = now
-        self.is_in_use = False  # whether it has handed out a value
+        self.is_in_use = False  # it has handed out a value
         self.last_draw: tuple[SequenceRequest, SequenceState] | None = None  # with the state before it
         self.is_closing = False  # the true state is being written back, so no value may be handed out
         self.txn = b""  # the running transaction on the row
@@ -94,7 +94,8 @@ class SequenceServer:
     def _open(self, sequence: TableDef, request: SequenceRequest) -> None:
         """Begins a reservation, or leaves the draw to the gateway if a transaction uses the row.
 
-        It waits for the short transactions of other draws, which would otherwise keep each other going under load.
+        If a transaction on the row is about to commit, the request waits instead. That is usually another gateway's
+        draw. Under load, each such draw would otherwise cause the next one, and no reservation would ever begin.
         """
         participant = self._participant
         users = [active for active in participant.active.values() if sequence.id in _locked_tables(active.fragments)]
@@ -119,6 +120,7 @@ class SequenceServer:
         """Answers from the reservation if it has enough values, and otherwise lets the request wait for more."""
         state = reservation.state
         count = request.count
+        # The first draw reserves nothing extra, so a sequence that is used only once needs no write-back.
         spare = RESERVED_VALUES if reservation.is_in_use and count else 0
         reservation.used_at = self._host.now
         if state is None or count > reservation.left or reservation.is_closing:
@@ -160,7 +162,10 @@ class SequenceServer:
             self._write(reservation, sequences.update_to_advance(reservation.sequence, count), count)
 
     def _close(self, reservation: SequenceReservation) -> None:
-        """Ends the reservation, or else leaves a transaction running, whose end calls this again."""
+        """Writes the true state back, and ends the reservation once nothing is left to write.
+
+        While a transaction runs on the row, the reservation stays. `_on_written` then calls this again.
+        """
         sequence = reservation.sequence
         state = reservation.state
         reservation.is_closing = True

@@ -44,8 +44,11 @@ def at_snapshot(state: ShardState, active: ActiveTxn, fragment: Fragment) -> Fra
 
 
 def check_step(state: ShardState, active: ActiveTxn, has_failed: bool) -> ErrorInfo | None:
-    """Returns the error of an evaluated step whose snapshot is outdated. That replaces any other error, which a newer
-    row may have caused. But a duplicate key stays a duplicate, whenever it was committed."""
+    """Returns the serialization error of an evaluated step whose rows have changed since its snapshot, or None.
+
+    The caller reports it instead of any other error, because the newer rows may have caused that one. A failed INSERT
+    is not checked: a duplicate key stays a duplicate, whenever it was committed.
+    """
     for fragment in active.fragments:
         is_checked = fragment.unchanged_since and not (has_failed and fragment.is_insert)
         if is_checked and (error := check_locked(state, active, fragment, _searched(fragment))):
@@ -62,7 +65,7 @@ def check_locked(
             if table in active.last_commits:
                 ts = state.engine.read_timestamp(table, fragment.unchanged_since)
                 has_changed = active.last_commits[table] > ts and not fragment.is_insert
-            else:  # a new entry of an index leads to a row, which the next step compares
+            else:  # new entries of an index need not count, because the next step reads their rows and checks those
                 has_changed = _has_changed(state, fragment, table, prefixes, counts_new_entries=False)
             if has_changed:
                 return concurrent_update().info

@@ -1,9 +1,11 @@
 """A shard's leader serves repeatable reads at a timestamp, without locks (docs/architecture/5-shard-transactions.md).
 
-A read needs a confirmation that no later leader existed when its `ts` had been drawn. That is the gateway's epoch, the
-confirmation of an equal or later timestamp, or a new quorum round. It also waits for the transactions that were in
-flight on its arrival, overlap with it, and may commit at or below its `ts`. These include every commit that is chosen
-but not applied here.
+A read needs a confirmation that no later leader existed when its `ts` had been drawn. Any of three will do: the epoch
+in the request (`Host.is_confirmed_by`), an earlier confirmation of an equal or later timestamp, or a new quorum round.
+
+The read also waits for the transactions that were in flight on its arrival, overlap with it, and may commit at or below
+its `ts`. A transaction is *in flight* if it is prepared, or its prepare or commit is under way (active_txn.py). That
+includes every commit that is chosen but not applied here.
 
 *Invariants*: a transaction with commit_ts <= ts was in flight on all its shards before ts was drawn, so the read finds
 it in flight or finished. A transaction commits above its `min_commit_ts`, so the read can ignore it if min_commit_ts >=
@@ -128,8 +130,9 @@ class LeaderReads:
     def _read_latest(self, message: SnapshotRead, is_contended: bool) -> None:
         """Serves a read without a timestamp, or refuses it with BUSY so that the gateway draws one.
 
-        Rows that no transaction in flight writes are the same at the shard's largest timestamp as at a fresh one. No
-        worker may read them, because the horizon could pass that timestamp at any moment.
+        Rows that no transaction in flight writes are the same at the shard's largest timestamp as at a fresh one, so
+        this saves asking the oracle. The read must finish on the event loop. That timestamp may be old, and its history
+        could expire while a worker reads.
         """
         state = self.participant.state
         ts = max(state.largest_ts, state.watermarks.horizon)
@@ -142,7 +145,9 @@ class LeaderReads:
             self.host.send(message.gateway, GATEWAY, SnapshotRows(message.request_id, self.host.group, rows, ts))
 
     def state_for(self, ts: int) -> LeaderState:
-        """Returns the applied slot and the locks in flight, both as they are now. `ts` comes from the oracle."""
+        """Returns what a gateway needs to read at `ts` from its own replica: the applied slot and the write locks in
+        flight, both as they are now. `ts` comes from the oracle.
+        """
         state = self.participant.state
         ts = min(ts, self._last_ts)
         self.participant.max_seen_ts = max(self.participant.max_seen_ts, ts)
@@ -178,7 +183,11 @@ class LeaderReads:
 
     def close(self, ts: int, callback: Callable[[int, int], None]) -> None:
         """Closes a timestamp up to the oracle value `ts`, and calls `callback(timestamp, slot)` after a new quorum
-        round. Both values are taken now. A decided transaction holds the timestamp back until its EndTxn is applied."""
+        round.
+
+        Both values are taken now. A decided transaction holds the timestamp back until its EndTxn is applied, so the
+        delayed EndTxn entries are proposed first.
+        """
         self.participant.end_batcher.propose()
         self.participant.max_seen_ts = max(self.participant.max_seen_ts, ts)
         closed = min([ts, *self.min_commit_timestamps()])

@@ -1,5 +1,7 @@
 """A shard's leader spills the row images of a large interactive transaction to the store (decision 013).
 
+A *row image* describes one changed row, and a *step* is one Execute of the transaction at this shard (execution.py).
+
 A step that leaves too many images in memory takes X on their tables. Before the next step runs, those images go through
 the log as `Spill` entries. The store installs them at once, and hides them from snapshots until the commit. `UndoSpill`
 undoes the newest spill, after a rollback to a savepoint or an abort. A transaction has one such entry in flight at a
@@ -33,7 +35,7 @@ from txstore.errors import ErrorInfo
 MAX_BUFFERED_ROWS = 4_096  # a transaction keeps this many images in memory before it locks whole tables to spill them
 KEPT_ROWS = 250  # it keeps this many images of the tables that it has locked anyway
 SPILL_ROWS = 1_000  # limits the images in one Spill entry
-ROW_BYTES = 1 << 10  # in these limits, wide rows count as one row for this many bytes
+ROW_BYTES = 1 << 10  # in these limits, a larger row counts as one row for each ROW_BYTES
 
 Batch = list[Image] | Change  # the content of one Spill entry
 
@@ -87,7 +89,9 @@ class Spiller:
         return _weight(active.writes.tables.values()) > min(KEPT_ROWS, SPILL_ROWS)
 
     def check_room(self, active: ActiveTxn) -> ErrorInfo | None:
-        """Returns an error if the transaction may have to spill, and this shard cannot."""
+        """Returns an error if the transaction may have to spill while the node refuses writes, because its disk is
+        nearly full or not writable.
+        """
         if self._host.refusal is None or not self.may_spill_rows(active):
             return None
         return copy(self._host.refusal)
@@ -110,10 +114,13 @@ class Spiller:
         """Brings the store to the state that the step builds on, spills what is due, and calls `callback`."""
         base = active.writes.base
         spills = base.spills
-        if spills < self._state.spills_of(active.txn):  # the images fit only the definitions that the undo brings back
+        # After a rollback to a savepoint, the later spills are undone first. They may include schema changes, and the
+        # images in memory fit only the earlier definitions.
+        if spills < self._state.spills_of(active.txn):
             self._run_job(active, spills, [], partial(self.prepare_step, active, callback))
             return
         ddl = base.ddl
+        # Before a schema change, no image of a locked table may stay in memory.
         batches = self._take_batches(active, min(KEPT_ROWS, SPILL_ROWS) if ddl is None else 0)
         if ddl is not None:
             batches.append(ddl)
@@ -178,7 +185,9 @@ class Spiller:
     # -- entries
 
     def resume(self) -> None:
-        """Continues the jobs whose entries are applied. An ended transaction waits for `tick` to undo rows."""
+        """Continues the jobs whose entries are applied. The rows of an aborted transaction are undone more slowly, by
+        `tick`.
+        """
         if self._state.has_unwritten_ddl:
             return
         for txn, job in list(self._jobs.items()):
@@ -189,8 +198,11 @@ class Spiller:
                 self._advance(txn, job)
 
     def tick(self) -> None:
-        """Undoes one spill of each transaction that has ended. Measured with three nodes on two cores: at full speed, a
-        rollback takes half the time, but the p99 of other users' writes is 800 ms instead of 80."""
+        """Undoes one spill of each aborted transaction, so that a large rollback does not slow other users down.
+
+        Measured with three nodes on two cores: at full speed, a rollback takes half the time, but the p99 of other
+        users' writes is 800 ms instead of 80.
+        """
         self.resume()  # the store may have been blocked
         for txn, job in self._jobs.items():
             if job.callback is None and 0 < self._state.spills_of(txn) == job.target_count:

@@ -1,8 +1,9 @@
 """Applies a shard's log entries, in the same way on every replica (docs/architecture/5-shard-transactions.md).
 
-Applied entries stay in memory until `flush` writes them in one local transaction, once a second. So each page is
+Applied entries stay in memory until `flush` writes them in one local transaction, about once a second. So each page is
 written once for many entries, and most prepared transactions end before they are written. Lookups check memory first. A
-statement that reads the store flushes first, unless it touches no unwritten row.
+statement that reads the store flushes first, unless it touches no unwritten row. An *image* is one changed row, and a
+*spill* is a batch of a large transaction's uncommitted images (spilling.py).
 
 *Invariants*: the first CommitTxn, PrepareTxn or AbortTxn for an id counts, and answers all later ones, unless
 UnprepareTxn takes it back. A prepared id ends once. An unknown id below the watermarks has no effect.
@@ -161,10 +162,11 @@ class ShardState:
             self.flush()
 
     def may_have_any(self, names: tuple[str, ...], ts: int) -> bool:
-        """Returns whether an object in the catalog has one of the names at `ts`.
+        """Returns whether an object in the catalog may have one of the names at `ts`. A plan that needs them absent is
+        then stale.
 
-        A prepared schema change counts, because its client may have heard of its commit. This needs no lock, so a
-        statement and a CREATE never wait for each other.
+        A prepared schema change that locks such a name counts too, because its client may have heard of its commit
+        before this shard has. This check needs no lock, so a statement and a CREATE never wait for each other.
         """
         for name in names:
             is_known = self.engine.knows_name(name)
@@ -177,14 +179,17 @@ class ShardState:
         return False
 
     def are_current(self, grants: list[tuple[str, int, int]]) -> bool:
-        """Returns whether no change of the catalog entries in `grants` can have been acknowledged to a client.
+        """Returns whether the catalog entries from which a plan takes its privileges are unchanged, with no change
+        prepared.
 
-        Each is (name, id, version), where version 0 means that the entry must be absent (see `Fragment`). Like
-        `may_have_any`, this needs no lock, because every schema change prepares on all shards.
+        Each of the `grants` is (name, id, version), where version 0 means that the entry must be absent. This needs no
+        lock: every schema change prepares on all shards, so one that a client has heard of is prepared or committed
+        here.
         """
         changing = [prepared for prepared in self.prepared.values() if self._changes_schema(prepared)]
         for name, id, version in grants:
             if not version:
+                # A snapshot at UNCOMMITTED - 1 sees every commit, and no spilled schema change.
                 if self.may_have_any((name,), UNCOMMITTED - 1):
                     return False
             elif not self._is_last_committed(id, version) or [
@@ -362,6 +367,7 @@ class ShardState:
         if not spilled.count:
             del self.spilled[entry.txn]
         self._write_buffer.spill(entry, spilled)
+        # This comes last, because the buffer looks up whether the undone spill was a schema change.
         spilled.ddl.discard(entry.number)
 
     def _on_advance_watermarks(self, entry: AdvanceWatermarks) -> None:
@@ -389,10 +395,14 @@ class ShardState:
 class WriteBuffer:
     """Buffers the changes that a shard's replica has applied but not yet written to its store (decision 008).
 
-    *Invariant*: a statement that uses only full keys, none of them in `rows`, gets the same result with or without a
-    flush. Its planned locks name every row that it reads and all nodes above them (nodes/sql/binding.py), and a
-    transaction that changed a row held more than IX on one of those nodes. It held at least IX on the nodes above, so
-    the same is true for a read of key ranges that are not among the `ancestors` either.
+    It tells from the locks of the unwritten commits whether a statement needs a flush (`overlaps`). Locks form a tree
+    of table, key prefixes and rows (nodes/core/locks.py). A commit that changed the row (7, 1) has put that row into
+    `rows`, or else the prefix (7) or the table if it had locked all of that. The nodes above that lock are in
+    `ancestors`.
+
+    *Invariant*: a statement by full keys gets the same result without a flush, unless one of its planned locks is in
+    `rows`. That holds because these locks name every row that it reads, and all nodes above them
+    (nodes/sql/binding.py). A read of a key range also needs a flush if the range is among the `ancestors`.
 
     `prepared` and `outcomes` hold encoded records. `ended` lists the ids whose stored prepare must be deleted.
     """
@@ -410,10 +420,11 @@ class WriteBuffer:
         self.rows: set[Resource] = set()  # the rows, ranges and tables that the unwritten changes had locked
         self.ancestors: set[Resource] = set()  # the tables and key prefixes above `rows`
         self._undone: set[SpillInfo] = set()  # an undo may have changed any of their tables
-        self.has_ddl = False  # only the engine knows the tables, so DDL must be written before anything follows
+        # Tables are looked up only in the engine, so a committed schema change must be written at once.
+        self.has_ddl = False
         self.has_spilled_ddl = False  # this may wait for a blocked store, because its tables stay locked
         self.advances_watermarks = False
-        # These are in log order. A tuple is a commit, and an EndTxn publishes spills.
+        # These are in log order. A tuple is a commit as (ddl, images, commit_ts), and an EndTxn commits spills.
         self._changes: list[tuple[Ddl | None, Sequence[Image], int] | Spill | UndoSpill | EndTxn] = []
         self.image_count = 0
 
@@ -429,7 +440,10 @@ class WriteBuffer:
         self.has_ddl |= ddl is not None
 
     def spill(self, entry: Spill | UndoSpill, spilled: SpillInfo) -> None:
-        """Adds an entry of a transaction with these spills. It fills the buffer, because many more will follow."""
+        """Adds an entry of a transaction with these spills.
+
+        The buffer then counts as full, so each such entry is written at once. Many more may follow.
+        """
         self._changes.append(entry)
         self.image_count += MAX_IMAGES
         if isinstance(entry, Spill):
@@ -450,7 +464,9 @@ class WriteBuffer:
         return self.image_count >= MAX_IMAGES
 
     def overlaps(self, fragments: Sequence[Fragment]) -> bool:
-        """Returns whether the fragments might read an unwritten change. Snapshots also read the watermarks."""
+        """Returns whether the fragments might read an unwritten change. New watermarks always count, because the engine
+        checks each snapshot against them.
+        """
         if self.advances_watermarks or (self._undone and self._overlaps_undone(fragments)):
             return True
         rows = self.rows

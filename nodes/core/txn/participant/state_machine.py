@@ -211,7 +211,9 @@ class Shard:
         self.state.tick(self.host.now)
 
     def idle_until(self) -> int:
-        """Returns the next tick with something to do unless a message or an entry comes, or 0 for now."""
+        """Returns the tick until which the shard needs no ticks, unless a message or an entry comes. Returns 0 if it is
+        not idle.
+        """
         is_idle = self.state.is_idle and (self.leadership is None or self.leadership.is_idle)
         return self.gc.due if is_idle else 0
 
@@ -247,8 +249,10 @@ class Shard:
             leadership.participant.on_execute(message)
 
     def _on_sequence_request(self, leadership: ShardLeadership, message: SequenceRequest) -> None:
-        """Draws once this leadership is confirmed. A deposed leader still has reserved values, but they are below those
-        of its successor.
+        """Hands out values of a sequence once this leadership is confirmed.
+
+        A deposed leader may still have reserved values. But its successor has skipped them, so they would be out of
+        order.
         """
 
         def draw(confirmed: bool) -> None:
@@ -305,7 +309,7 @@ class Shard:
         elif isinstance(entry, AbortTxn):
             leadership.participant.on_aborted(entry)
             self._answer_fences(leadership, entry.txn)
-        # A fence at its anchor does not end a prepared transaction.
+        # A transaction can still be prepared after an AbortTxn, which a fence logs at its anchor (decision 031).
         if isinstance(entry, EndTxn | CommitTxn | AbortTxn | UnprepareTxn) and entry.txn not in self.state.prepared:
             leadership.snapshots.on_ended(entry.txn)
 
@@ -315,7 +319,7 @@ class Shard:
         leadership.participant.interactive.on_ended(entry.txn)
         if entry.txn not in leadership.participant.active:
             leadership.participant.release(entry.txn)
-        elif not entry.commit:  # UnprepareTxn came first
+        elif not entry.commit:  # an UnprepareTxn has made it active again before this abort
             leadership.participant.on_gateway_abort(entry.txn)
         if entry.commit:
             leadership.participant.max_seen_ts = max(leadership.participant.max_seen_ts, entry.commit_ts)
@@ -350,7 +354,7 @@ class Shard:
         leadership.participant.end_batcher.add(txn, commit, commit_ts, is_awaited)
 
     def _acknowledge(self, leadership: ShardLeadership, txn: bytes) -> None:
-        """Queues an acknowledgement. Nothing waits for it, so one message per commit group and tick is enough."""
+        """Queues an acknowledgement. No client waits for it, so one message per commit group and tick is enough."""
         leadership.acknowledged.setdefault(ids.commit_group_of(txn), {})[txn] = None
 
     def _flush_acknowledged(self, leadership: ShardLeadership) -> None:

@@ -15,8 +15,8 @@ from nodes.core.txn.participant.execution import Participant
 from nodes.core.txn.participant.snapshot_reads import LeaderReads
 from txstore.protocol import ids
 
-# With up to this many waiters, each new wait is reported at once. Each further FEW_WAITERS add a tick to the pause
-# between two reports, up to MAX_PAUSE_TICKS.
+# With up to this many waiters, a step's new wait is reported at once. A one-shot request's wait is left to the periodic
+# report. That is sent every tick, with one more tick of pause for each FEW_WAITERS, up to MAX_PAUSE_TICKS.
 FEW_WAITERS = 16
 MAX_PAUSE_TICKS = 8
 MAX_EDGES = 2_000  # the waiters share this many, but each has at least one
@@ -49,6 +49,8 @@ class WaitReporter:
         host = self._host
         edges = [edge for txn in self._locks.waiting() for edge in self._edges_of(self._participant.active[txn])]
         for read in self._reads.waiting.values():
+            # This transaction holds locks while its read waits, so the wait can be part of a cycle. The `True` is
+            # `is_interactive`.
             if read.txn:
                 priority = ids.priority_of(read.txn)
                 edges += [

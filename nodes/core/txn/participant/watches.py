@@ -12,10 +12,11 @@ MAX_TABLES = 10_000  # beyond this many changed tables, one timestamp stands for
 
 
 class Watches:
-    """Keeps the gateways' watches on one replica, and finds those whose table has changed.
+    """Keeps the gateways' watches on one replica, and finds those whose table has changed. A *watch* is a WatchTable
+    request that is not answered yet.
 
-    `newest` is the largest commit timestamp that the replica has applied before. The caller answers and removes the
-    (gateway, request_id) pairs in `due`.
+    `newest` is the largest commit timestamp that the replica had applied before this object was made. The caller
+    answers and removes the (gateway, request_id) pairs in `due`.
     """
 
     def __init__(self, newest: int) -> None:

@@ -1,11 +1,13 @@
 """Keeps the uncommitted rows of an interactive transaction on a shard's leader, by key and with an undo log.
 
 A *step* is one Execute of the transaction at this shard, and an *image* describes one changed row (`Image`).
-A step gets only the images that its planned locks name, and going back touches only the rows that have changed since.
-So a step costs what it does, however many came before it (docs/architecture/5-shard-transactions.md).
+The store does not have these rows, so a step's evaluation first installs the earlier images. It needs only those that
+its planned locks name, and going back to a savepoint touches only the rows that have changed since. So the cost of a
+step by key does not grow with the steps before it (docs/architecture/5-shard-transactions.md).
 
 *Invariants*: a key has at most one image, and no image changes its key. So images can be installed in any order.
-A fragment reads and writes no row outside of its planned locks, unless these are all intention locks.
+A fragment uses no row of a table outside of its planned locks, unless it has only intention locks there. It then gets
+all images of that table.
 """
 
 from __future__ import annotations
@@ -224,10 +226,14 @@ class WriteSet:
         self._savepoints = kept
 
     def _release(self, savepoint: Savepoint, earlier: Savepoint) -> None:
-        """Merges the undo log of a `savepoint` that is forgotten into that of the `earlier` one."""
+        """Merges the undo log of a `savepoint` that is forgotten into that of the `earlier` one, whose own entries win.
+
+        A key that had no write at the earlier savepoint, and has none now, needs no entry. That is only certain if no
+        later savepoint has changes, so it is checked only for the last one before the `base`.
+        """
         is_last_change = savepoint is self._savepoints[-2]
         for resource, write in savepoint.undo.items():
             if earlier.undo.setdefault(resource, write) is None and is_last_change:
                 table = self.tables.get(resource[0])
                 if table is None or resource[1] not in table.by_key:
-                    del earlier.undo[resource]  # see `_change`
+                    del earlier.undo[resource]

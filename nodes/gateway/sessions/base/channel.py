@@ -1,10 +1,11 @@
 """Splits the relayed bytes of a client into messages, and buffers the answers.
 
 A channel is to a session what a socket is to a backend of PostgreSQL. Its bytes travel over the link to the SQL server
-(txstore/protocol/relay.py). In each direction, at most a *window* of WINDOW_BYTES may be under way that the other end
-has not acknowledged, so a client that does not read holds up only its own session.
+(txstore/protocol/relay.py). In each direction, the sender stops once a *window* of WINDOW_BYTES is under way that the
+other end has not acknowledged. So a client that does not read holds up only its own session.
 
-*Invariant*: a session buffers at most two windows of input besides the one message that is wanted from it.
+Input is acknowledged only when the session needs more, or has read all of it. So besides the message that the session
+waits for, the channel buffers about one window, plus the read from the client's socket that has filled it.
 """
 
 from __future__ import annotations
@@ -21,9 +22,9 @@ from txstore.protocol.relay import ACKNOWLEDGE_BYTES, WINDOW_BYTES, Output, Phas
 WRITE_AT_BYTES = 64 << 10  # more unsent output than this `needs_flush`
 HEADER_BYTES = 5  # the type of a message, and its length
 MESSAGE_BYTES = 50  # the memory of a message besides its content
-_AFTER_COMMIT = (CLOSE, FLUSH, SYNC)  # drivers believe in a commit only after the answers to these
+_AFTER_COMMIT = (CLOSE, FLUSH, SYNC)  # a driver reports a commit only once these have their answers
 
-OutputPosition = tuple[int, int]  # the number of writes, and that of the messages which were sent since the last one
+OutputPosition = tuple[int, int]  # the number of writes so far, and of messages collected since the last one
 
 
 class Channel:
@@ -40,7 +41,7 @@ class Channel:
         self.on_drained: Callable[[], None] | None = None
         self.is_closed = False
         self.txn = ""  # the id of the transaction that may commit next; see `Output` for this and `_is_last_attempt`
-        self.has_committed = False  # since it was last idle
+        self.has_committed = False  # a transaction has committed since the last `mark_idle`
         self._is_last_attempt = False
         self._is_idle = False
         self._link = link
@@ -189,17 +190,21 @@ class Channel:
         self._write()
 
     def mark_idle(self, txn: str) -> None:
-        """Says that all messages so far have their answers. `txn` is the id of the open transaction, or ""."""
+        """Notes that all messages so far have their answers. `txn` is the id of the open transaction, or "".
+
+        No other transaction can commit before the client sends more, so this id counts as the last attempt.
+        """
         self._is_idle = True
         self.has_committed = False
         self.txn = txn
         self._is_last_attempt = True
 
     def announce(self, txn: str) -> None:
-        """Tells the SQL server of a transaction before that can commit, so that the client learns its id if this node
-        then fails.
+        """Tells the SQL server the id of a transaction that is about to commit.
 
-        If a query goes on after a commit, no single id tells its outcome, so none is announced.
+        If this node then fails, the SQL server gives that id to the client, which can look up the outcome. In a query
+        such as `INSERT …; COMMIT; INSERT …`, no single id tells what has happened. So after the first commit, "" is
+        announced instead.
         """
         txn = "" if self.has_committed else txn
         if txn != self.txn:
@@ -258,7 +263,11 @@ class Channel:
             self._relay(b"")
 
     def request_termination(self, fatal_message: bytes) -> None:
-        """Ends the connection with this message when it next waits, or reads more than the end of a commit."""
+        """Asks to end the connection with this ErrorResponse, which `check_termination` then sends.
+
+        That happens when the session next waits for its client, or reads a message. Only up to three Close, Flush or
+        Sync messages are still read, so that a client whose statement has committed learns of that.
+        """
         self._fatal_message = fatal_message
         self._waiter.resolve()
 

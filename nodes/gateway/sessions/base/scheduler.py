@@ -1,12 +1,13 @@
-"""Runs the tasks of sessions between the turns of the driver, which runs the node's replicated logs. So no client can
-hold up consensus.
+"""Runs the tasks of sessions in short rounds on the node's event loop, so that its replicated logs get their turn
+between them.
 
-Users take turns of SLICE_MS, however many sessions they have. A user who has used up a slice is *backlogged*, until a
-slice is enough again. A *round* serves the others for up to ROUND_MS, and then one backlogged user. After that, the
-event loop does its other work. FQ-CoDel treats new and old flows like this (RFC 8290).
+Users take turns of SLICE_MS, however many sessions they have. A user who uses up a whole slice is *backlogged*, and
+stays so until all that user's ready tasks finish within one slice. A *round* serves the other users for up to ROUND_MS,
+and then one backlogged user. After that, the event loop does its other work. FQ-CoDel treats new and old flows like
+this (RFC 8290).
 
-The tasks are those of nodes/gateway/base/tasks.py, and not asyncio's. So this module also has its own `Event` and
-`Semaphore`.
+Nothing preempts a task, so long work must call `RunQueue.take_turn`, or go to a worker process. The tasks are those of
+nodes/gateway/base/tasks.py, and not asyncio's. So this module also has its own `Event` and `Semaphore`.
 
 *Invariant*: an exception in a session's task ends only that task.
 """
@@ -24,7 +25,7 @@ from nodes.gateway.base.tasks import Future, Task
 
 SLICE_MS = 3
 ROUND_MS = 10
-# A user whose task could not be interrupted for this long rests for as long again, up to the maximum.
+# A user who overruns a slice by more than LONG_STEP_MS is not served for as long as the overrun, up to MAX_REST_MS.
 LONG_STEP_MS = 50
 MAX_REST_MS = 250
 

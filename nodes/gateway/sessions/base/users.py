@@ -3,7 +3,8 @@
 Memory is not measured. Whoever keeps something large for a client counts an estimate of its bytes. `reserve` may refuse
 to count more, and `hold` never does.
 
-*Invariant*: a change of a user's rights reaches an open session before its next statement after RECHECK_INTERVAL_S.
+Before a statement, the session gets the user's account from the SQL server again if its copy is older than
+RECHECK_INTERVAL_S. So a right that was taken away lasts about that much longer in open sessions.
 """
 
 from __future__ import annotations
@@ -20,12 +21,12 @@ from nodes.pgwire.errors import FatalError
 from txstore.errors import TooManyRequests
 from txstore.protocol.relay import RECHECK_INTERVAL_S, Account, CheckAccount
 
-MAX_REQUESTS = 64  # more statements outside transactions wait, so that the gateway refuses none of them
+MAX_REQUESTS = 64  # one-shot requests of a user at once; more wait here, so that the gateway need not refuse them
 MAX_USER_MEMORY_BYTES = 256 << 20  # for prepared statements, long messages, and rows that the client has not got yet
 MAX_NODE_MEMORY_BYTES = 1 << 30  # if all users together have this much, each gets only GUARANTEED_BYTES
 GUARANTEED_BYTES = 16 << 20
 ENTRY_BYTES = 1_000  # an entry of a `MeteredDict` counts this much besides its content
-SMALL_BYTES = 5_000  # a message up to this size is not counted, and such notifications need not take turns
+SMALL_BYTES = 5_000  # smaller messages are not counted, and smaller notifications need no `notify_locks`
 _RECHECK_MS = round(RECHECK_INTERVAL_S * 1000)
 
 T = TypeVar("T")
@@ -45,8 +46,9 @@ class UserState:
         self.spooled_bytes = 0  # of the messages that are recorded for a retry (retries.py)
         self.advisory_locks = 0  # how many its sessions hold or wait for
         self.requests = Semaphore(MAX_REQUESTS)
-        # Large notifications are committed one at a time. An open transaction must not wait for a one-shot request,
-        # which may be waiting for its locks. So the key says whether the session has an open transaction.
+        # A user commits large notifications one at a time (notifications.py). The key says whether the session has an
+        # interactive transaction. With a single semaphore, that could deadlock with a one-shot request that holds the
+        # semaphore and waits for the transaction's locks.
         self.notify_locks = {False: Semaphore(), True: Semaphore()}
         self._node_memory = node_memory
         self._valid_until_ms = 0
@@ -118,7 +120,7 @@ class UserState:
 
     def hold_while_referenced(self, size: int) -> object:
         """Holds memory for as long as the returned object exists."""
-        token: set[None] = set()  # a compiled class has no weak references
+        token: set[None] = set()  # `finalize` needs weak references, which a class compiled by mypyc lacks
         self.hold(size)
         finalize(token, self.release, size)
         return token
@@ -127,7 +129,7 @@ class UserState:
 class _Holding:
     """The context manager that counts memory for a user during a `with` block.
 
-    It is a class because each statement has three such blocks, and `contextmanager` is slower.
+    It is a class because most statements enter such a block, and `contextmanager` is slower.
     """
 
     def __init__(self, user: UserState, size: int) -> None:
@@ -175,6 +177,7 @@ class MeteredDict(Generic[T]):
         return dict(self._objects)
 
     def restore(self, saved: dict[str, tuple[T, int]]) -> None:
+        """Replaces all objects with those that `saved` has returned, even if they exceed the user's limit."""
         self.clear()
         self._objects = dict(saved)
         self._user.hold(sum([size for _, size in saved.values()]))

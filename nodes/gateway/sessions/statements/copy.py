@@ -68,17 +68,17 @@ WHERE attrelid = $1::text::regclass AND attnum > 0 AND NOT attisdropped ORDER BY
 class CopyColumn(NamedTuple):
     """Describes a column that COPY reads or writes. The last three fields concern its whole relation.
 
-    `sql` is its name with any quotes. Its `type`, which has the id `oid`, has no length and is no domain, because a
-    cast would cut a long value.
+    `sql` is its name with any quotes. `type`, which has the id `oid`, is its base type without a length or a domain. A
+    cast to varchar(3) would silently cut a long value, which the INSERT must refuse instead.
     """
 
     name: str
     sql: str
     type: str
     oid: str
-    generated: str  # how it is generated, or ""
+    generated: str  # `pg_attribute.attgenerated`, which is "" unless the column is generated
     relkind: str
-    has_trigger: str  # "t" if one may fire at the beginning or the end of an INSERT
+    has_trigger: str  # "t" if it has an INSERT trigger other than BEFORE … FOR EACH ROW
     has_instead_trigger: str  # "t" if one fires INSTEAD OF an INSERT
 
 
@@ -261,9 +261,9 @@ async def _copy_in(session: SqlSession, table: str, targets: list[CopyColumn], o
 
 
 def _counts_skipped_rows(targets: list[CopyColumn]) -> bool:
-    """Returns whether COPY counts all rows that it got.
+    """Returns whether the count in COPY's tag includes the rows that a trigger has left out.
 
-    Unlike INSERT, it ignores what the trigger of a view returns.
+    That is so for a view with an INSTEAD OF trigger, whose result COPY ignores.
     """
     return bool(targets and targets[0].has_instead_trigger == "t")
 
@@ -340,10 +340,12 @@ async def _insert(
 
 
 def _converted(targets: list[CopyColumn], batch: str = "$1::text", source: str = "") -> str:
-    """Returns a query that casts the texts of a batch to the types of the `targets`.
+    """Returns a query that casts the texts of a batch to the types of the `targets`. For two columns, that is:
 
-    The batch is the query's parameter, or else the column `batch` of a `source`, which is an item of FROM with its
-    comma.
+        SELECT (r ->> 0)::integer, (r ->> 1)::text FROM jsonb_array_elements($1::text::jsonb) AS r
+
+    For staged batches, `source` is an item of FROM with its comma, and `batch` is the column of it that takes the place
+    of the parameter.
     """
     values = ", ".join(f"(r ->> {index})::{target.type}" for index, target in enumerate(targets))
     return f"SELECT {values} FROM {source}jsonb_array_elements({batch}::jsonb) AS r"
@@ -386,6 +388,7 @@ async def _batches(
     is_last = False
     while not is_last:
         # An unfinished row is scanned again each time, so the longer it is, the more is read before the next scan.
+        # `progress.rest` is the length of that row so far.
         wanted_bytes = min(progress.rest + max(BATCH_BYTES, progress.rest // 4), MAX_MESSAGE_BYTES + 1)
         is_last = await _read_data(session, data, pieces, wanted_bytes)
         await session.user.check()
@@ -418,9 +421,10 @@ async def _read_data(session: SqlSession, data: bytearray, pieces: list[memoryvi
 
 
 async def _read_chunks(session: SqlSession) -> list[memoryview]:
-    """Returns the data of the client's next message in pieces, with the first piece last. An empty piece is the end.
+    """Returns the data of the client's next message in pieces, in reverse order so that `pop` takes the first.
 
-    The types of the messages are d for CopyData, c for CopyDone and f for CopyFail. Flush and Sync are ignored.
+    A single empty piece stands for CopyDone. The types of the messages are d for CopyData, c for CopyDone and f for
+    CopyFail. Flush and Sync are ignored, and give no pieces.
     """
     kind, body = await session.transactions.interrupts.wait_for_client(session.message(), session.channel.interrupt)
     if kind == b"f":

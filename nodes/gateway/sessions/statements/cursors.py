@@ -3,8 +3,9 @@
 A cursor's position is 0 before its first row, and one more than the number of its rows after the last. A SCROLL cursor
 keeps its first rows, and remembers where its later pages begin. Any other one can only go forward.
 
-A cursor with FOR UPDATE must skip the rows that its own transaction changes before they are fetched. For that, each row
-gets a *digest* of the table's row as a hidden last column, where that is possible (`check_not_stale`).
+A cursor with FOR UPDATE must skip the rows that its own transaction changes before they are fetched. If its query is
+simple enough, it gets a hidden last column with a *digest*, the MD5 of the table's whole row. After a write, the query
+runs again, and a row whose digest is gone has changed (`check_not_stale`).
 """
 
 from __future__ import annotations
@@ -215,9 +216,10 @@ async def _digests_of(session: SqlSession, rows: ResultSet) -> set[int] | None:
 
 
 async def _contains(session: SqlSession, whole: ResultSet, part: ResultSet) -> bool:
-    """Returns whether all unfetched rows of `part` are among those of `whole`.
+    """Returns whether all unfetched rows of `part` are among those of `whole`, as often as they occur.
 
-    It compares hashes, in as many passes as a bounded memory needs. Each pass takes the hashes with one remainder.
+    It compares hashes of the rows. To keep only about MAX_HASHES in memory, it reads both results several times. Pass k
+    looks at the hashes whose remainder modulo the number of passes is k.
     """
     passes = 1 + sum([len(page) async for page in _unfetched(session, part)]) // MAX_HASHES
 
@@ -289,6 +291,7 @@ def _scroll(rows: ResultSet, direction: FetchDirection) -> range:
 async def _forward(session: SqlSession, rows: ResultSet, direction: FetchDirection) -> ResultSet:
     """Returns the rows that a cursor without SCROLL fetches. The cursor moves as they are read."""
     steps = direction.number - (rows.position if direction.kind == FetchKind.ABSOLUTE else 0)
+    # Fetching the current row again counts as going back, because it is not kept.
     if steps < 0 or (steps == 0 and rows.position):
         if rows.can_scroll is None:
             raise NotSupported("going back in a cursor that was declared without SCROLL: declare it with SCROLL")

@@ -109,7 +109,8 @@ async def _end(session: SqlSession, tokens: TokenStream, _: Portal) -> ResultSet
     is_undone = block.is_failed and not block.savepoints  # the failure has undone the mode that the client chose
     is_committed = await session.end_block(commits)
     if chains:
-        # The new block gets the modes of the old one, or those that the old one had inherited if its own are undone.
+        # The new block gets the old one's isolation level and READ ONLY mode. If a failure has undone these, it gets
+        # those with which an earlier AND CHAIN began the old block, or else the session's defaults.
         chained = session.transactions.current_block()
         if (is_read_only := block.inherited_mode if is_undone else block.is_read_only) is not None:
             session.transactions.set_read_only(is_read_only)
@@ -202,7 +203,7 @@ async def _reset(session: SqlSession, tokens: TokenStream, _: Portal) -> ResultS
     elif name in session.settings or name == "transaction_read_only" or guc.is_custom(name):
         session.set(name, None, is_local=False)
     else:
-        await session.show(name)  # no session can have changed it, so it only has to exist
+        await session.show(name)  # SET refuses this setting, so RESET only checks that it exists
     return ResultSet("RESET")
 
 
@@ -219,7 +220,7 @@ async def _discard(session: SqlSession, tokens: TokenStream, portal: Portal) -> 
     if what == "all":
         if session.transactions.has_begun:
             raise not_in_block("DISCARD ALL")
-        session.settings.restore(({}, {}))
+        session.settings.restore(({}, {}))  # no values from SET, and none from SET LOCAL
         session.statements.clear()
         session.portals.clear()
         await session.transactions.locks.release(is_xact=False)
@@ -251,6 +252,7 @@ async def _vacuum(session: SqlSession, tokens: TokenStream, _: Portal) -> Result
             tokens.skip_parentheses()
         columns = tokens.text_since(start) if tokens.at > start else ""
         try:
+            # Describing this query raises the error for an unknown table or column.
             await session.runner.describe((await session.split(f"SELECT {columns} FROM {table}"))[0])
         except StoreError as error:
             error.info.detail.pop("position", None)  # it is not in the client's text

@@ -1,12 +1,15 @@
 """Implements PostgreSQL's advisory locks with the store's named locks (docs/how-to/locks.md).
 
-A statement stops at the first lock that its session does not have. The session *reserves* that lock, and runs the
-statement again. Only the calls of its last run count, and other reserved locks are released (decision 023).
+A statement runs in the embedded PostgreSQL, which cannot take these locks. So the statement stops at the first lock
+that its session does not have, and is undone. The session *reserves* that lock, which means that it takes it without
+counting a call, and runs the statement again. Only the calls of the last run count, and a reserved lock that this has
+not used is released (docs/decisions/023-the-session-travels-with-the-statement.md).
 
 A named lock is a lease, which the session renews in the background, and can lose. So a write is *fenced*: it commits
 only on the condition that the leases still hold.
 
-*Invariant*: a write is fenced by the advisory locks that its session held then, unless it is DDL in autocommit.
+*Invariant*: a write is fenced by the advisory locks that its session held when it wrote. DDL in autocommit is the one
+exception, and has no fence.
 """
 
 from __future__ import annotations
@@ -72,9 +75,10 @@ class AdvisoryLocks:
         self._on_lost = on_lost
         self._settings = settings
         self._held: dict[str, _HeldLock] = {}  # by key; a reserved one has no uses
-        # For each "key mode", this many calls of pg_try_advisory_lock fail in the running statement's next run.
+        # These are the locks, as "key mode", that the running statement has tried in vain. In its next run, this many
+        # calls of pg_try_advisory_lock return false at once, and only a further one stops the statement again.
         self.busy = Counter[str]()
-        self.lasting_calls = 0  # counts the calls that no rollback undoes
+        self.lasting_calls = 0  # counts the session's own locks and unlocks, which no rollback undoes
 
     @property
     def is_in_use(self) -> bool:
@@ -98,7 +102,8 @@ class AdvisoryLocks:
     def facts(self) -> dict[str, object]:
         """Returns the locks' part of `Statement.session` (nodes/postgres/setup/60-session.sql).
 
-        Each lock is named "key mode". An exclusive lock also grants the shared mode.
+        Each lock is named by its key and its mode, with a space between them. `granted` lists those that the session
+        has, where an exclusive lock also grants the shared mode. `locks` says how often each can be unlocked.
         """
         counts = {
             f"{key} {mode}": held.uses[LockUse(mode == AdvisoryMode.SHARED, is_xact=False)]
@@ -108,9 +113,11 @@ class AdvisoryLocks:
         return {"locks": counts, "granted": list(counts), "busy": self.busy}
 
     async def reserve(self, request: Effect, txn: InteractiveTxn | None) -> None:
-        """Takes the lock at which a statement has stopped. If the statement only tries it, it may note that it is busy.
+        """Takes the lock at which a statement has stopped. If the statement only tries a lock that is not free, this
+        notes it as `busy`.
 
-        `txn` is the session's open transaction, which a deadlock aborts. Raises StoreError.
+        `request` has the key as its name, and the mode as its value. `txn` is the session's open transaction, which a
+        deadlock aborts. Raises StoreError.
         """
         if request.name in self._held:
             raise NotSupported("an exclusive advisory lock while the session holds the shared one: release that first")
@@ -120,8 +127,8 @@ class AdvisoryLocks:
             if seconds:
                 raise sql_error("55P03", "canceling statement due to lock timeout: the advisory lock is not free")
             lock = f"{request.name} {request.value}"
-            # The number doubles, because many rows may try this key. It stays finite, because a loop that tries the
-            # lock must get it in the end.
+            # The count grows as 1, 3, 7, …, so that a statement which tries this key for many rows needs few runs. It
+            # stays finite, so that a loop which retries the lock gets it once it is free.
             self.busy[lock] += self.busy[lock] + 1
 
     def count(self, call: Effect) -> None:
@@ -143,7 +150,9 @@ class AdvisoryLocks:
                 held.uses[LockUse(held.is_shared, is_xact=True)] = 1
 
     async def release(self, is_xact: bool) -> None:
-        """Ends all uses by the transaction, or all by the session."""
+        """Releases the transaction's locks if `is_xact`, and otherwise the session's. A lock that is held in both ways
+        stays.
+        """
         self.lasting_calls += not is_xact
         self._end_uses(is_xact)
         await self.release_unused()
@@ -222,8 +231,10 @@ class _LockWait:
         self._reported_at = requester.tasks.now()
 
     async def on_poll(self) -> bool:
-        """Checks for an interrupt, and reports the wait if that is due. Returns whether the claim must skip the lock's
-        queue.
+        """Runs before each try of the lock: checks for an interrupt, and reports the wait if that is due.
+
+        Returns True if the deadlock detector lets the session pass the other waiters (`OnPoll` in
+        txstore/protocol/leases.py).
         """
         self._interrupts.check_request()
         now = self._requester.tasks.now()
@@ -260,5 +271,6 @@ class _LockWait:
         except StoreError:
             return None
         holders = [claim for claim in claims if claim.is_held]
+        # It could share the lock with all holders, so it only stands behind another waiter.
         is_queued = self._is_shared and all(claim.is_shared for claim in holders)
         return NamedLockWait(self._name, [claim.id for claim in holders], is_queued)

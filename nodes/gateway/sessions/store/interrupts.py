@@ -4,7 +4,8 @@ Each of these is an *interrupt*. A statement notices one while it is in `wait`, 
 which then raise PostgreSQL's error 57014. There are two deadlines: that of the whole statement, and that of each of its
 requests to the store.
 
-*Invariant*: a write that may have committed is never reported as cancelled.
+*Invariant*: a write that may have committed is never reported as cancelled. For that, whoever waits for a commit passes
+a `stop` to `wait`, and the outcome of the commit decides what the client is told.
 """
 
 from __future__ import annotations
@@ -59,13 +60,15 @@ class Interrupts:
         self._is_pending = False
 
     def start_clock(self) -> None:
-        """Starts the time of a statement."""
+        """Sets the deadline of a new statement. It has none unless the client has set `statement_timeout`."""
         timeout_ms = self._settings.statement_timeout_ms
         self._statement_deadline = self._scheduler.now_ms + timeout_ms if timeout_ms else NEVER
         self.has_timed_out = False
 
     def begin_request(self) -> None:
-        """Starts the time of a request, which limits the following waits. Raises the error of an interrupt."""
+        """Sets the deadline of a new request to the store, which limits the following waits. Raises the error of an
+        interrupt.
+        """
         self._deadline = min(self._statement_deadline, self._scheduler.now_ms + self._settings.request_timeout_ms)
         self._check(self._deadline)
 
@@ -93,9 +96,10 @@ class Interrupts:
             raise self._error()
 
     async def wait(self, future: Future[T], stop: Stop | None = None) -> T:
-        """Awaits the future, but an interrupt ends the wait.
+        """Awaits the future. An interrupt ends the wait with error 57014, but does not stop the work.
 
-        With `stop`, an interrupt only calls that, and the work decides whether it came in time.
+        With `stop`, an interrupt calls that instead, and the wait goes on until the work ends the future. So work that
+        was stopped too late still returns its result.
         """
         self._stop = stop or future.resolve
         self._set_timer()
@@ -111,7 +115,10 @@ class Interrupts:
             self._stop = None
 
     async def wait_for_client(self, message: Awaitable[T], stop: Stop) -> T:
-        """Awaits a message of the client. Only a `statement_timeout` of the client's own choice limits this wait."""
+        """Awaits a message of the client during COPY. `stop` must end that wait with the given error.
+
+        Only a `statement_timeout` that the client has set limits it. Without one, no interrupt ends the wait either.
+        """
         if self._statement_deadline == NEVER:
             return await message
         self._deadline = self._statement_deadline

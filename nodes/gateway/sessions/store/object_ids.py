@@ -17,7 +17,7 @@ from txstore.errors import StoreError
 from txstore.protocol.requests import Column, Statement
 
 _CHECKSUM = "SELECT sum(oid::bigint + relfilenode::bigint) FROM pg_class WHERE relname !~ '^(txstore|pg)_'"
-_ID = re.compile(r"\b[0-9]{5,10}\b")  # the ids of users' objects begin at 16384
+_ID = re.compile(r"\b[0-9]{5,10}\b")  # a number that may be an id; those of users' objects begin at 16384
 
 
 def checksum(statement: Statement) -> Statement:

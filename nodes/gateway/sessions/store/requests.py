@@ -71,12 +71,12 @@ class Requester:
         try:
             reply: Reply = await self.wait(finished, partial(self._cancel, one_shot, finished))
         except StoreError as error:
-            # An attempt with an unknown outcome is fenced below, unless an idempotency key lets the client repeat it.
+            # `resolve` fences an attempt with an unknown outcome, unless an idempotency key lets the client repeat it.
             if error.info.outcome != TxnOutcome.UNKNOWN or not one_shot.id or one_shot.request.key:
                 raise
             failure = error
         else:
-            unchecked: Any = reply  # its results may still be encoded, which compiled code would refuse
+            unchecked: Any = reply  # a worker's results are still encoded, which mypyc's type check would refuse
             reply.results = decoded(unchecked.results)
             return reply
         return await self.resolve(one_shot.id, failure)
@@ -101,9 +101,9 @@ class Requester:
         return future if self.interrupts is None else self.interrupts.wait(future, stop)
 
     def status(self, id: str, fence: bool, timeout_ms: int = TIMEOUT_MS) -> Future[TxnStatus]:
-        """Asks for the status of a transaction id or an idempotency key.
+        """Asks for the status of a transaction id or an idempotency key. With `fence`, the transaction is fenced first.
 
-        With `fence`, the transaction is fenced first.
+        The question is sent at once, so a caller who only wants the fence need not await the answer.
         """
         answer: Future[TxnStatus] = Future()
         self.gateway.rpc.txn_status(id, fence, timeout_ms, answer.resolve, 0, self.user)
@@ -136,7 +136,7 @@ class Requester:
         shard that the first statement will probably use, or 0. A transaction that `only_waits` merely reports a wait
         for a lock, and does not count towards the user's limit.
         """
-        # A priority that is older than any transaction may be is not kept.
+        # A priority is a timestamp. One that lies further back than the longest life of a transaction is dropped.
         horizon = self.gateway.attempts.newest_ts - at_ms(self.gateway.host.constants.txn_timeout_ms)
         if priority and ids.time_of(priority) < horizon:
             priority = b""
@@ -181,7 +181,11 @@ class Requester:
 
 
 class _Tries:
-    """Lets a request outlast transient errors, with its priority, for as long as it has time."""
+    """Decides whether a request is tried again after a transient error, and pauses in between.
+
+    All tries share the request's timeout, of which `left_ms` remain. They keep the first one's `priority`, so that they
+    become older than their rivals for a lock.
+    """
 
     def __init__(self, requester: Requester, timeout_ms: int) -> None:
         self.priority = b""
@@ -196,7 +200,8 @@ class _Tries:
         if not isinstance(failure, StoreError) or not failure.info.retryable:
             return False
         self.left_ms = (self._deadline - requester.gateway.host.now) * TICK_MS
-        # Another try needs twice the longest pause. The timeout of a shorter one would hide this error.
+        # With less time left than twice the longest pause, another try would probably time out, and that would hide
+        # this more telling error.
         if self.left_ms < 2_000 * MAX_PAUSE_S:
             return False
         self.priority = self.priority or priority_in(failure)
@@ -208,7 +213,10 @@ class _Tries:
 
 
 def priority_in(error: StoreError) -> bytes:
-    """Returns the priority that a retry may keep, or b""."""
+    """Returns the priority of the transaction that has failed with this error, or b"".
+
+    A priority is the time at which a transaction first began. The older one gets a lock first, so a retry keeps it.
+    """
     return bytes.fromhex(error.info.detail.get("age", ""))
 
 

@@ -59,7 +59,7 @@ class ResultSet:
         self._fetched = 0  # the number of rows that were delivered, or the position that `seek` has set
         self._is_after_last = False
         self.on_page: Callable[[], None] = _do_nothing
-        self.is_cancellable = False  # the rows of a write are not, because it may have committed
+        self.is_cancellable = False  # an interrupt may end the sending; not so for a write, which may have committed
         self.keep_alive: Callable[[], Awaitable[object]] | None = None  # see `_keep_later_pages`
         self._set_rows([] if result is None else result.rows)
         self._cursor = b"" if result is None else result.next
@@ -102,9 +102,10 @@ class ResultSet:
         self.columns = (self.columns or [])[:-1]
 
     def skip_changed(self, unchanged: set[int] | None) -> None:
-        """From now on delivers only the rows whose digests have these hashes, or all rows after None.
+        """Makes it deliver only the rows whose digests have their hashes in `unchanged`, or all rows if that is None.
 
         It keeps the skipped rows, because a rollback may undo their changes before they are fetched.
+        statements/cursors.py explains the digests.
         """
         self.size += CELL_BYTES * (len(unchanged or ()) - len(self._unchanged or ()))
         self._unchanged = unchanged
@@ -121,7 +122,10 @@ class ResultSet:
         self.size += CELL_BYTES * len(self._unchanged or ())
 
     async def next_batch(self, max_rows: int = BATCH_ROWS) -> list[Row]:
-        """Returns up to `max_rows` of the next rows. There may be none, although the result is not exhausted."""
+        """Returns up to `max_rows` of the next rows, and never more than BATCH_ROWS.
+
+        An empty batch does not mean the end, because a page may be empty, or all its rows skipped. Ask `is_exhausted`.
+        """
         if self.keep_alive is not None:
             await self._keep_later_pages()
         if self._at >= self.total and self._cursor:
@@ -211,9 +215,10 @@ class ResultSet:
     # -- pages
 
     async def load(self) -> None:
-        """Reads all pages now.
+        """Reads all pages that are left, and keeps their rows. Raises TooLarge beyond MAX_LOADED_BYTES.
 
-        Raises TooLarge, unless it can scroll: it then only notes where the later pages begin.
+        A SCROLL cursor has no such limit. Beyond SCROLL_BYTES, it drops each page that it has read, and notes it as a
+        `LaterPage`.
         """
         while self._cursor and self._next_page is not None:
             read = partial(self._next_page, self._cursor)
@@ -233,7 +238,7 @@ class ResultSet:
         """Tells the nodes that the later pages are still needed, because they delete a result or a snapshot that nobody
         reads.
 
-        An error shows only when those pages are read.
+        This raises no error. If the pages are gone, reading them does.
         """
         if self.keep_alive is not None and (self._cursor or self._later_pages):
             await self.keep_alive()

@@ -6,9 +6,12 @@
 | in a read-only block             | a one-shot read at the block's snapshot, without locks   |
 | in any other block               | part of an interactive transaction, which begins with it |
 
-Under READ COMMITTED, each plain query reads a snapshot of its own, in both kinds of block.
-Queries of the system catalogs are requests of their own, unless the block has changed the schema. A snapshot includes
-the catalogs.
+There are three exceptions:
+
+- Under READ COMMITTED, each plain query reads a snapshot of its own, in both kinds of block.
+- A query of the system catalogs is a request of its own, at the block's snapshot if that has one. Only if the block has
+  changed the schema does it run in the block's transaction, which alone sees those changes.
+- Outside a block, a SELECT that writes or locks gets an interactive transaction (`_run_select`).
 
 A *block* is the session's transaction (transactions.py), and requests.py explains the two kinds of requests. Whichever
 way is chosen becomes a `Fetch`, which runs the statement once. `_run_with_effects` calls that again while the statement
@@ -60,7 +63,7 @@ MAX_SEQUENCES = 1_000  # a session knows the `currval` of this many
 MAX_WASTED_RUNS = 100  # of a statement that asks for other advisory locks each time
 KEEP_ALIVE_MS = 500  # a client that takes longer for one page makes the nodes keep the others
 KEEP_ALIVE_TIMEOUT_MS = 1_000
-# This cheap query makes a block take its snapshot, and stands for the command when a page is read from the disk.
+# This cheap query makes a block take its snapshot. `_read_spool` also passes it to `submit`, which needs some read.
 _ANY_READ = split("SELECT count(*) FROM public.txstore_tables WHERE name = ''")[0]
 _LASTING = (EffectKind.LOCK, EffectKind.UNLOCK, EffectKind.NEXTVAL, EffectKind.SETVAL)  # an error does not undo these
 Params = Sequence[str | None]
@@ -123,9 +126,10 @@ class SessionRunner:
         return await self._fetch_rows(block, command, statement)
 
     async def _beside_block(self, block: TransactionBlock | None, command: SqlCommand) -> Fetch | None:
-        """Returns how to run a statement that needs no transaction of the store, or None if it needs one.
+        """Returns how to run a statement outside the block's interactive transaction, or None if it must run in the
+        usual way.
 
-        Such a statement only reads the catalogs, or only changes the session.
+        That is possible if it only reads the system catalogs, or only changes the session, as a call of pg_notify does.
         """
         described = await self.describe(command)
         assert described.description is not None, "it was described"
@@ -168,9 +172,9 @@ class SessionRunner:
     async def _fetch_page(
         self, command: SqlCommand, fetch: Fetch, statement: Statement, shard: str, after: bytes
     ) -> Result:
-        """Reads the page that follows the cursor `after`.
+        """Reads the page that follows the cursor `after`, by running the statement again.
 
-        With a `shard`, only the rows of that shard give the result.
+        `shard` is the setting txstore.shard. Unless it is "", the statement sees only that shard's rows of its table.
         """
         paged = replace(statement, page=PageRequest(PAGE_ROWS, after, shard), in_pages=not shard, may_spool=not shard)
         page = await self._fetch(command, fetch, paged)
@@ -179,7 +183,8 @@ class SessionRunner:
     def _run_select(self, scope: ReadScope, command: SqlCommand, statement: Statement) -> Awaitable[list[Result]]:
         """Runs a SELECT outside a block.
 
-        If it writes or locks, it needs an interactive transaction, because sending its rows can still fail.
+        If it writes or locks, it gets an interactive transaction. A one-shot request would commit before the rows are
+        sent, and sending them can still fail.
         """
         if statement.writes or command.locks_rows:
             return self._transactions.run_step(self._transactions.current_block(), command, statement)
@@ -188,9 +193,9 @@ class SessionRunner:
     async def _run_keyed_select(self, scope: ReadScope, command: SqlCommand, statement: Statement) -> list[Result]:
         """Runs a SELECT outside a block, while the session has an idempotency key for its next write.
 
-        A function that has written under the key may not write when it is called again. So even if the SELECT only
-        reads or fails, this asks whether the key has committed, and then gets the earlier request's answer by sending
-        it as a write.
+        The SELECT may repeat one whose function has written under this key. Because of that write, the function may
+        only read this time, or fail. So in both cases this asks whether the key has committed. If it has, the SELECT is
+        sent as a write under the key, which returns the earlier request's answer.
         """
         if statement.writes:
             return await self._write(Request([statement], self._settings.timeout_ms), [command])
@@ -255,7 +260,11 @@ class SessionRunner:
             )
 
     def _scope_of(self, block: TransactionBlock | None) -> ReadScope:
-        """Returns what keeps the snapshot of a statement, which may be one just for that statement."""
+        """Returns the `ReadScope` whose snapshot a one-shot statement reads.
+
+        That is the block, if its statements share a snapshot. Outside a block and under READ COMMITTED, the statement
+        gets a scope of its own.
+        """
         if block is not None and (
             block.snapshot or not self._transactions.is_read_committed or self._settings.reads_past
         ):
@@ -263,7 +272,9 @@ class SessionRunner:
         return ReadScope(block is not None or self._transactions.is_read_only)
 
     async def run_batch(self, commands: Sequence[SqlCommand], params: Params = ()) -> list[ResultSet]:
-        """Runs statements as one one-shot request, which commits. Only a single statement may have parameters."""
+        """Runs the commands as a single one-shot request, which commits. `params` must be empty unless there is only
+        one command.
+        """
         self._transactions.check_writable(commands[0])
         await self._claim_temp_schema(commands)
         with self._settings.without_default_timeout() if commands[0].kind == CommandKind.DDL else nullcontext():
@@ -295,7 +306,8 @@ class SessionRunner:
     async def fire_triggers(self) -> None:
         """Runs the block's deferred triggers before its commit. An error rolls the block back.
 
-        They run as a statement of their own, so that they have the session.
+        They run as a statement of their own, because only a statement carries the session's settings and advisory
+        locks, and reports effects such as pg_notify.
         """
         if (block := self._transactions.block) is not None and block.has_deferred_triggers and not block.is_failed:
             statement = replace(self._statement(COMMIT_COMMAND, ()), sql="SELECT", fires_triggers=True)
@@ -331,8 +343,8 @@ class SessionRunner:
     def _level_of(self, command: SqlCommand) -> Isolation:
         """Returns the isolation level at which a command runs.
 
-        LOCK TABLE runs as SERIALIZABLE, which takes no snapshot, so that a transaction can have its tables before it
-        takes one.
+        Internal commands and LOCK TABLE run as SERIALIZABLE, which takes locks and no snapshot. So a REPEATABLE READ
+        transaction can first lock its tables, and take its snapshot afterwards.
         """
         if command.is_internal or command.tag == "LOCK":
             return Isolation.SERIALIZABLE
@@ -417,6 +429,7 @@ class SessionRunner:
             return True
         if not isinstance(failure, StoreError) or (missing := missing_lock(failure.info)) is None:
             return False
+        # A lock that was reserved for this run, and that the run has not asked for again, was taken in vain.
         if await self._locks.release_unused(spared={effect.name for effect in _effects_before(failure)}):
             self._wasted_runs += 1
         if self._wasted_runs >= MAX_WASTED_RUNS:
@@ -504,7 +517,7 @@ class SessionRunner:
         statement = Statement(command.sql, is_described=True, times=self._settings.times)
         statement.context = self._settings.context
         result = (await self._look_up(command, statement))[0]
-        # The client must not see the parameters that stand for its long strings.
+        # The client must not see the parameters that have replaced its long strings (`SqlCommand.literals`).
         if command.literals and (description := result.description) is not None:
             result.description = replace(description, parameters=description.parameters[: command.count])
         return result
@@ -544,6 +557,7 @@ class SessionRunner:
         block.object_ids = block.object_ids or results[0].rows[0][0]
         if results[-1].rows[0][0] != block.object_ids:
             raise object_ids.changed()
+        # The query's own result comes just before the last checksum.
         return [results[-2]]
 
     def _read_request(self, statements: list[Statement]) -> Request:
@@ -561,7 +575,10 @@ class SessionRunner:
 
 
 class _KeepAlive:
-    """Tells the nodes that the client still needs the rest of a result: its files, or its snapshot."""
+    """Tells the nodes that the client still needs the rest of a result, so that they keep its files or its snapshot.
+
+    It does so with an empty SELECT that names the `cursor` of the files, and reads at the `snapshot`.
+    """
 
     def __init__(self, requester: Requester, snapshot: int, cursor: bytes) -> None:
         self._requester = requester

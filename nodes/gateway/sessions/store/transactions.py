@@ -4,7 +4,7 @@ A *block* is a transaction as the client sees it, with its modes and savepoints.
 one of the store, which holds locks and uncommitted writes. A block begins one only when a statement needs it, and each
 statement in it is a *step*. runner.py decides which statements those are.
 
-*Invariant*: no write is committed before the end of its block.
+*Invariant*: the interactive transaction commits only in `Transactions.commit`, which also ends its block.
 """
 
 from __future__ import annotations
@@ -72,7 +72,7 @@ class Savepoint:
     """Records the state to which ROLLBACK TO returns.
 
     `notify_actions` is how many of these the block had. `number` names the savepoint in the interactive transaction.
-    That is made only when a statement follows, and until then the number is -1.
+    The store learns of a savepoint only when a statement follows it, and until then the number is -1.
     """
 
     name: str
@@ -108,7 +108,7 @@ class TransactionBlock(ReadScope):
         self.isolation = isolation
         self.now_us = now_us
         self.inherited_isolation = ""  # the level with which AND CHAIN has begun it
-        self.inherited_mode: bool | None = None  # likewise its `is_read_only`
+        self.inherited_mode: bool | None = None  # the `is_read_only` with which AND CHAIN has begun it
         self.is_explicit = False
         self.is_failed = False  # after an error, it takes only statements that end it or go back to a savepoint
         self.has_mode = False  # the client has chosen `is_read_only`
@@ -146,17 +146,18 @@ class Transactions:
         self.background = Requester(gateway, user.tasks, user.account.id)
         self.locks = AdvisoryLocks(user, settings, self.background, self.interrupts, on_lock_lost)
         self.begun_count = 0  # of interactive transactions
-        self.write_count = 0  # of the statements that have written in them, or undone writes
+        self.write_count = 0  # grows with each write or ROLLBACK TO, so that a cursor notices changes
         self._channel = channel
         self._priority = b""  # a transaction that has lost a conflict passes its priority on to the next
 
     # -- one-shot requests
 
     async def submit(self, request: Request, commands: Sequence[SqlCommand], reads_catalogs: bool = False) -> Reply:
-        """Runs a one-shot request, once the user has a permit for it. An error's position refers to one of the
-        `commands`.
+        """Runs a one-shot request. It first waits for a permit, because a user may run only so many at once
+        (`UserState.requests`).
 
-        A request that `reads_catalogs` goes through the SQL server, so that all sessions get the object ids of the same
+        `commands` are those of its statements, so that the position of an error can refer to the client's text. A
+        request that `reads_catalogs` goes through the SQL server, so that all sessions get the object ids of the same
         node.
         """
         _check_size(request.statements)
@@ -231,9 +232,10 @@ class Transactions:
 
     @property
     def takes_known_steps(self) -> bool:
-        """Returns whether the short path may run a statement in this READ COMMITTED block (short_path.py).
+        """Returns whether the short path may run a statement as a step of this block (short_path.py).
 
-        That requires that a write needs nothing of the session but its transaction.
+        Such a step carries no savepoints, advisory locks, lock timeout, idempotency key or temporary schema, so the
+        session must have none. The caller checks that the block is READ COMMITTED.
         """
         block = self.block
         settings = self.settings
@@ -262,9 +264,10 @@ class Transactions:
             raise
 
     def _on_step_failed(self, block: TransactionBlock, error: StoreError) -> None:
-        """Keeps the priority for a retry, and rolls back if the step was cancelled, because nothing else stops it.
+        """Keeps the priority for a retry, and rolls the interactive transaction back if the step was cancelled.
 
-        After a timeout, a block with savepoints survives (`_prepare_savepoints`).
+        A cancel only ends the session's wait, and nothing but a rollback stops the step itself. The exception is a
+        timeout in a block with savepoints, where the shards give the step up soon (`_prepare_savepoints`).
         """
         self._priority = priority_in(error) or self._priority
         is_still_running = error.info.sqlstate == QUERY_CANCELED and isinstance(error, BadRequest)
@@ -286,11 +289,12 @@ class Transactions:
         return txn
 
     async def _prepare_savepoints(self, block: TransactionBlock, txn: InteractiveTxn, statement: Statement) -> None:
-        """Makes one savepoint in the transaction for all of the block's that have none yet, and limits the step's lock
-        waits.
+        """Tells the store of the block's new savepoints, and limits the lock waits of the step that follows.
 
-        Only a rollback of the whole transaction can stop a step. So after a timeout, this step goes on until the shards
-        give it up, and ROLLBACK TO waits for that.
+        No statement lies between the new savepoints, so they share one in the store.
+
+        Only a rollback of the whole transaction can stop a step, and that would lose the savepoints. So after a
+        timeout, the step goes on until its lock timeout makes the shards give it up, and ROLLBACK TO waits for that.
         """
         wait_ms = self.settings.request_timeout_ms + LOCK_WAIT_GRACE_MS
         statement.lock_timeout_ms = min(statement.lock_timeout_ms or wait_ms, wait_ms)
@@ -305,7 +309,8 @@ class Transactions:
 
         `name` is that of a savepoint.
         """
-        # The gateway's idle timeout still ends the transaction of a mere reader, whose locks would stop the writers.
+        # `may_idle` lifts the gateway's idle timeout. That stays for a SERIALIZABLE transaction of a user who may not
+        # hold locks, because even its reads take locks, which would stop the writers.
         txn.may_idle = self.user.account.may_hold_locks or self.isolation != Isolation.SERIALIZABLE.value
         message = TxnRequest(0, txn.id, op, 0, statements, name, self.settings.timeout_ms)
         message.held_locks = self.locks.claims
@@ -330,7 +335,11 @@ class Transactions:
 
     @property
     def has_begun(self) -> bool:
-        """Returns whether BEGIN or an earlier statement binds the next one to the block."""
+        """Returns whether the next statement must be a part of the present block, and so cannot commit by itself.
+
+        That is so after BEGIN or the choice of a mode, and once a statement has left something in the block. A mere SET
+        opens a block, but does not begin it.
+        """
         if (block := self.block) is None:
             return False
         has_run = block.txn or block.snapshot or block.abort_reason or block.notify_actions
@@ -513,7 +522,8 @@ class Transactions:
         del block.savepoints[_savepoint_index(block, name) :]
 
     async def roll_back_to(self, name: str) -> int:
-        """Runs ROLLBACK TO SAVEPOINT. Returns when the savepoint was made, in monotonic nanoseconds."""
+        """Runs ROLLBACK TO SAVEPOINT, and returns the time at which the savepoint was made, in
+        monotonic nanoseconds."""
         block = self._explicit("ROLLBACK TO SAVEPOINT")
         del block.savepoints[_savepoint_index(block, name) + 1 :]
         if block.txn is not None and block.txn.is_busy:  # a step that has timed out is still running
@@ -545,7 +555,11 @@ def _savepoint_index(block: TransactionBlock, name: str) -> int:
 
 
 def _check_size(statements: list[Statement]) -> None:
-    """Raises TooLarge for statements that no other client could send, because workers and shards take no more."""
+    """Raises TooLarge for statements of over MAX_CLIENT_BYTES.
+
+    Workers and shards take no more. Other clients meet this limit in their frames, which a session's statements do not
+    pass through.
+    """
     characters = 0
     for statement in statements:
         characters += len(statement.sql) + len(statement.session) + length_of(statement.params)

@@ -2,9 +2,9 @@
 
 The session needs their definitions to cast parameters, and to convert values from and to the binary format.
 
-An id never gets another definition, except for more labels of an enum. So a session asks only once for each. Only the
-row type of a table or a view may change, so each statement asks for it again. Another session may rename a type, so
-queries refer to it by its id. The session forgets all after its own DDL, and after an error.
+The layout of a type stays the same under its id, so a session asks only once for each. The exception is the row type of
+a table or a view, which changes with its columns, and is looked up at each use. The session forgets all definitions
+after its own DDL, and after an error.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from nodes.pgwire.types import UserType
 from txstore.errors import NotSupported
 from txstore.protocol.requests import FIRST_EXTENSION_TYPE_ID, FIRST_TYPE_ID, TYPE_BY_ID
 
-MAX_PARTS = 2_000  # each statement builds their converters on the event loop
+MAX_PARTS = 2_000  # fields of a statement's types in all, because their converters are built on the event loop
 
 # This returns a JSON object that maps each id in $1 to the fields of its `UserType`.
 (_DEFINITIONS,) = split("""SELECT coalesce(json_object_agg(oid, json_build_array(format_type(oid, NULL),
@@ -45,7 +45,8 @@ class UserTypeCache:
     async def casts(self, oids: Sequence[int], is_ddl: bool = False) -> list[str]:
         """Returns the SQL that names each type in a cast, or "" if the type is unknown.
 
-        A user's type is named by its id. Only DDL needs the name that it has now.
+        Another session may have renamed a user's type, so the cast names it by its id (TYPE_BY_ID). The real name is
+        used for the types of extensions, and in DDL, for which it is looked up afresh.
         """
         if is_ddl:
             self.clear()

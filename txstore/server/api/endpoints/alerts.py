@@ -48,6 +48,7 @@ class Alert(Struct):
             "check": row.check_name,
             "words": row.message,
             "advice": row.advice,
+            # Only the alerts that Alertmanager has reported have its fingerprint.
             "source": "alertmanager" if row.fingerprint else "txstore",
         }
         return msgspec.convert(vars(row) | alert_pages.describe(row, muter) | derived, cls)

@@ -1,4 +1,7 @@
-"""Shows the cluster's status and its shards, and moves the leader of a group."""
+"""Shows the cluster's status and its shards, and moves the leader of a group.
+
+The move is an operator's command, so the Celery worker runs it (`run_in_worker`).
+"""
 
 from typing import Annotated, Any, Literal, cast
 

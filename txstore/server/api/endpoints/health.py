@@ -125,8 +125,12 @@ def healthz(request: HttpRequest) -> HttpResponse:
 @csrf_exempt
 @require_safe
 def readyz(request: HttpRequest) -> HttpResponse:
-    """Answers 503 if the store cannot serve. The first line has the overall state, and each further line one check.
-    The page needs no token, so it leaves out names, addresses and errors."""
+    """Tells a load balancer whether to use this host.
+
+    It answers 503 if the store cannot serve, or if this host's replica of the users is still empty or known to be
+    stale. The first line has the overall state, and each further line one check. The page needs no token, so it leaves
+    out the names of nodes, addresses and errors.
+    """
     try:
         poll = collect.status()
         overall = verdict(poll)

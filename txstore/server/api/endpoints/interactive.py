@@ -1,7 +1,10 @@
 """Statements, savepoints, commit and rollback of an interactive transaction.
 
-The transaction lives on a node, so any web server can take any of these requests. They carry no sequence number, so
-the web server does not repeat one whose answer was lost. It reports the loss to the caller.
+The transaction lives on a node, so any web server can take any of these requests. They carry no sequence number by
+which the node could recognize a repeat. So the web server does not send one again after a lost answer, but reports the
+loss to the caller.
+
+The `links` of a reply name the operations that may follow it, for the OpenAPI document (openapi.py).
 """
 
 from typing import Annotated

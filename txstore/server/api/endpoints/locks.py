@@ -20,7 +20,8 @@ from txstore.server.models import WRITE
 
 LockText = Annotated[str, matching(f"[ -~]{{1,{MAX_NAME_BYTES}}}", f"1 to {MAX_NAME_BYTES} printable ASCII characters")]
 TtlMs = Annotated[int, Meta(ge=int(MIN_TTL_S * 1000), le=int(MAX_TTL_S * 1000)), doc("How long the lease lasts.")]
-# One user may have this many waiting requests. Each takes a thread, and the holder needs one to renew or release.
+# One user may have this many requests that wait for a lock. Each blocks one of the user's threads in the web server.
+# Some must stay free, because the same user may hold the lock, and need to renew or release it.
 MAX_WAITING = 4
 
 _waiters = Counter[int]()  # the number of waiting requests, by user
@@ -46,6 +47,7 @@ class LockRequest(Input):
 class Lease(fields.Created):
     """You hold the lock until this lease ends. Use `id` to renew or release it, and as a transaction's `fence`."""
 
+    # These operations take the reply's `id` in their path (openapi.py).
     links = dict.fromkeys(("renew_lease", "release_lease"), "/id")
 
     id: LeaseId
@@ -92,6 +94,7 @@ class LocksView(StoreView):
     @endpoint("take_lease", "Take a named lock", errors=(409,), examples=examples.LOCKS)
     def post(self, request: ApiRequest, body: LockRequest) -> Lease:
         cluster = store.on_behalf_of(request.user)
+        # Even in four bytes each, 70 characters fit into MAX_NAME_BYTES.
         holder = body.holder or request.user.get_username()[:70]
         with _waiting(request.user.pk) if body.wait_ms else nullcontext():
             lease = cluster.take_lease(body.name, body.ttl_ms / 1000, body.shared, holder, body.wait_ms / 1000)

@@ -1,7 +1,8 @@
 """Lists, adds, removes and replaces nodes.
 
 The cluster has recorded a command by the time it answers. The groups then move in the background, and GET shows their
-progress. Repeating a command changes nothing.
+progress. Repeating a command changes nothing. The Celery worker runs each command, as a function of
+txstore/server/operations/audit.py, and the view waits for its result.
 """
 
 from typing import Annotated, Self

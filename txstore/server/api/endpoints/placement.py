@@ -1,6 +1,7 @@
 """Shows where the replicas are, and gives orders to the balancer.
 
-The cluster has recorded an order by the time it answers, and `GET placement` shows the progress.
+The cluster has recorded an order by the time it answers, and `GET placement` shows the progress. The Celery worker runs
+each order, as a function of txstore/server/operations/audit.py, and the view waits for its result.
 """
 
 from typing import Annotated, Literal, Self
@@ -87,6 +88,7 @@ class Placement(Struct):
     @classmethod
     def of(cls, view: placement.PlacementView) -> Self:
         return cls(
+            # `free_bytes` is passed on as it is, because 0 means a full disk and must not become null.
             [copy_fields(node, NodePlacement, free_bytes=node.free_bytes) for node in view.nodes],
             [copy_fields(group, GroupPlacement, slots=group.slots and Slots(*group.slots)) for group in view.groups],
             [copy_fields(move, Move) for move in view.moves],

@@ -38,7 +38,7 @@ TYPES = {
 }
 FORMAT_OF = {kind: format for format, kind in TYPES.items()}
 MAX_INLINE_LINES = 1_000  # the web server itself parses a short text file with up to this many lines
-READERS = 2  # other files are parsed in sandbox processes, of which this many run at once
+READERS = 2  # other files are parsed in separate processes (txstore/client/bulk/sandbox.py), this many at once
 WAIT_S = 10.0  # a request waits this long for its turn
 
 TableName = Annotated[fields.Name, Meta(title="table")]
@@ -132,6 +132,7 @@ class RowsView(StoreView):
         format = FileFormat(query.format)
         sql = layout.select_sql(format)
         page_rows = min(query.page_rows, layout.page_rows)
+        # The last argument is `as_of`: a read's `session_token` is the timestamp of its snapshot.
         page = cluster.page(sql, (), query.cursor, page_rows, seconds, described.session_token)
         with closing(formats.writer(format, layout, file)) as writer:
             writer.add(page[:])
@@ -146,6 +147,7 @@ class RowsView(StoreView):
         records = _records(request.user.pk, FORMAT_OF[body.media_type], body.data)
         cluster = store.on_behalf_of(request.user, query.dbname)
         seconds = query.timeout_ms / 1000
+        # With `batch_rows=0`, all rows commit together.
         return Loaded(cluster.load(name, records, batch_rows=0, timeout=seconds, idempotency_key=key))
 
 

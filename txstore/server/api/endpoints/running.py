@@ -42,6 +42,7 @@ class RunningWork(Struct):
     @classmethod
     def of(cls, work: running.WaitNode) -> Self:
         locks = [fields.copy_fields(shard_locks, ShardLocks) for shard_locks in work.locks]
+        # `age_ms` is passed on as it is, because 0 is a real age and must not become null.
         return fields.copy_fields(work, cls, age_ms=work.age_ms, locks=locks)
 
 
@@ -58,6 +59,7 @@ class RunningView(StoreView):
 
     @endpoint("running", "List the transactions and reads in progress")
     def get(self, request: ApiRequest) -> Running:
+        # Each tree lists one transaction or read, and then those that wait behind it.
         trees, answer = running.wait_trees()
         results = [RunningWork.of(work) for tree in trees for work in tree]
         return Running(results, answer.omitted, [node_name(node) for node in answer.unreachable])

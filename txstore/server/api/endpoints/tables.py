@@ -47,6 +47,7 @@ class Table(Struct):
 class Tables(Page[Table]):
     """One page of the tables, sorted by name."""
 
+    # In the OpenAPI document, this says that the operation "table" may follow with the first table's name (openapi.py).
     links = {"table": "/results/0/name"}
 
 

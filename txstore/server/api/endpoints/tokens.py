@@ -1,7 +1,7 @@
 """Creates, lists and revokes API tokens. Users manage their own tokens, and a superuser manages all of them.
 
-*Invariants*: every token expires, and a user has at most MAX_TOKENS. Expired tokens are deleted only when their room is
-needed, because the clock may be ahead.
+*Invariants*: every token that is created here expires, and a user gets at most MAX_TOKENS. Expired tokens are deleted
+only when a user reaches that limit, because a host whose clock is ahead would delete valid ones.
 *Left out*: the token in the file `api-token`, which `manage.py cluster rotate-token` replaces.
 """
 
@@ -51,6 +51,7 @@ class Token(Struct):
 class NewToken(Token, fields.Created):
     """An API token that has just been created, with its secret."""
 
+    # These operations take the reply's `id` in their path (openapi.py).
     links = dict.fromkeys(("token", "revoke_token"), "/id")
 
     token: Annotated[str, doc("Only this reply shows the token. The server keeps its hash.")]
@@ -68,6 +69,7 @@ class TokensView(StoreView):
 
     @endpoint("tokens", "List your tokens that have not expired; a superuser sees everybody's")
     def get(self, request: ApiRequest, query: PageQuery) -> Tokens:
+        # Tokens are read from this host's replica, which may lack what another host has just changed.
         follower.catch_up()
         rows = _visible(request.user).filter(token_key__gt=query.after).order_by("token_key")[: query.limit + 1]
         return Tokens.of(request.path, query, [Token.of(row) for row in rows], lambda token: token.id)

@@ -180,7 +180,10 @@ class TraceView(StoreView):
 
 
 def _coverage(answer: requests.Trace | requests.TxnSummaryPage) -> dict[str, Any]:
-    """Returns the fields that say how complete the answer is: since when, and without which nodes."""
+    """Returns the fields that say how complete the answer is: since when, and without which nodes.
+
+    Each node remembers back to a time of its own, so the answer is complete only from the latest of these.
+    """
     return {"known_since": _time(max(answer.since_us.values(), default=0)), "silent": _names(answer.unreachable)}
 
 

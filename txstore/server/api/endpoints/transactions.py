@@ -2,6 +2,8 @@
 
 A *one-shot* transaction has all its statements in one request. An *interactive* one stays open for further requests
 (interactive.py). This file checks only the form of a request. The nodes check everything that needs the catalog.
+
+The attributes `rules` and `links` of the classes below only add to the OpenAPI document (fields.py, openapi.py).
 """
 
 from datetime import UTC, datetime, timedelta
@@ -226,14 +228,18 @@ class TransactionsView(StoreView):
 
 
 def _run(request: ApiRequest, body: OneShot, key: str, dbname: str) -> Reply:
-    """Runs a one-shot transaction. It is read-only if the user may not write."""
+    """Runs a one-shot transaction. It is read-only if the user may not write.
+
+    `dbname` is a database of the store. The `databases` of the statements are registered PostgreSQL databases instead
+    (txstore/server/databases/).
+    """
     store_request = body.request(key)
     databases = body.databases()
     may_write = request.user.has_perm(WRITE)
-    if any(databases) and not request.user.has_perm(READ):  # no privilege covers other databases
+    if any(databases) and not request.user.has_perm(READ):  # SQL's GRANT does not cover registered databases
         raise Forbidden(denial_message(request, READ))
-    # Privileges on single tables allow writes too, but finding them costs a request to the nodes. So this first uses
-    # only an earlier answer, and the nodes are asked if the transaction turns out to write.
+    # Privileges on single tables allow writes too, but finding them costs a request to the nodes. So unless that
+    # answer is cached, the request is first tried as read-only. The nodes are asked below if it turns out to write.
     may_write = may_write or (not any(databases) and is_admitted(request.user, Action.WRITE_SOME, asks=False))
     if not may_write:
         store_request.read_only = True
@@ -257,8 +263,8 @@ def _run(request: ApiRequest, body: OneShot, key: str, dbname: str) -> Reply:
 def _read(cluster: Cluster, store_request: requests.Request) -> requests.Reply:
     """Submits the request of a user who may not write, at first without its idempotency key.
 
-    The key would make a read take locks. If the request turns out to write, it is sent again with its key, because it
-    may have committed while the user still had the right.
+    The key would make a read take locks. If the request turns out to write, it is sent again with its key, still as
+    read-only. It may repeat a request that committed while the user still had the right, and then gets that outcome.
     """
     try:
         return cluster.submit(msgspec.structs.replace(store_request, key=""))

@@ -32,6 +32,7 @@ IdOrKey = Annotated[
 ]
 
 
+# The id of a transaction begins with "t", and that of a read with "r".
 RunningId = Annotated[
     str,
     matching(f"[rt]{fields.ID_PATTERN[1:]}"),
@@ -67,6 +68,7 @@ class TxnStatusReply(Struct):
 class TxnStatusView(StoreView):
     """Shows the status of a transaction, or ends one in progress."""
 
+    # Any one of these is enough for DELETE. The method itself demands more for ending a transaction.
     required_permissions = {"GET": Action.READ_SOME, "DELETE": (READ, *ABORT_PERMISSIONS, Action.READ_SOME)}
 
     @endpoint("end", "End a transaction or a read in progress", errors=(504,))

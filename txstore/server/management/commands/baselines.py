@@ -29,7 +29,8 @@ class Command(BaseCommand):
             raise CommandError(f"The history cannot be read: {error}. Has this data directory been started?") from error
         if len(minutes) < 3 * DAY:
             raise CommandError(f"This needs three days of history, and there are {len(minutes) / DAY:.1f}.")
-        # A baseline looks back one, two and seven days. The longest of these is used only if a day remains to evaluate.
+        # A baseline looks back one, two and seven days. So the first week is only for learning, if that leaves a day to
+        # evaluate, and otherwise the first two days are.
         learning_days = 7 if len(minutes) >= 8 * DAY else 2
         evaluated = range(min(minutes) + learning_days * DAY, max(minutes) + 1)
         scores = defaultdict[str, Score](Score)

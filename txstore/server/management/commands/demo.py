@@ -105,7 +105,7 @@ def _connected(data_dir: DataDir, clients: int) -> Iterator[Cluster]:
     try:
         addresses = data_dir.node_addresses()
         secret = data_dir.cluster_secret()
-        data_dir.topology()
+        data_dir.topology()  # This only checks that the directory describes a cluster.
     except (OSError, DataDirError) as error:
         raise CommandError(f"{data_dir.path} is not the data directory of a cluster: {error}", returncode=2) from error
     with Cluster.connect(",".join(addresses), secret=secret, max_connections=clients + 8) as cluster:

@@ -61,4 +61,6 @@ class Command(BaseCommand):
             cluster.load(table, source, options["format"], skip, batch_rows, progress, TIMEOUT_S, key)
 
     def _advice(self, key: UUID) -> str:
+        """Tells the user how to continue. With the same `key`, a batch whose outcome is unknown is not
+        committed twice."""
         return f"To continue, run the command again with --skip {self._committed} --key {key}"

@@ -63,6 +63,7 @@ def _address(data_dir: DataDir, node: int, port: int | None) -> str:
     """
     previous = data_dir.joined_addresses().get(node, "")
     if not port and not previous:
+        # The search begins at the port that `up` would give a node with this number.
         port = _next_free(int(os.environ.get("TXSTORE_NODE_PORT") or FIRST_NODE_PORT) + node - 1)
     address = f"127.0.0.1:{port}" if port else previous
     if not is_free(int(address.rpartition(":")[2])):

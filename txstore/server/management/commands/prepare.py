@@ -28,7 +28,8 @@ class Command(BaseCommand):
         if host := settings.DATA_DIR.host():
             for model in (Alert, HealthEvent):
                 skip_ids(model._meta.db_table, host.node * IDS_PER_HOST)
-        # The database has never had contact with the store, so it may have no user yet.
+        # An empty head means that the database has never been in step with the store (state/replica.py), so it may have
+        # no user yet. `detached` writes to SQLite alone.
         if not replica.head():
             with connection.detached():
                 self._create_admin()

@@ -98,14 +98,17 @@ def _target(new_name: str, options: dict[str, Any]) -> Target:
             "--table and --as need each other, as do --database and --as, and --since needs --list. Nothing was done.",
             returncode=2,
         )
-    if before.isdecimal():  # It is a commit timestamp, and not a transaction's id.
+    if before.isdecimal():  # It is a commit timestamp, and not a transaction's id, so the target is the one before it.
         ts = max(1, int(before) - 1)
         before = ""
     return Target(ts, before, table, options["cluster"], options["database"])
 
 
 def _restore(finder: TargetFinder, jobs: ParallelJobs, table: str, new_name: str, is_drill: bool) -> str:
-    """Restores the target and compares its rows. Returns the summary for the user."""
+    """Restores the target, and compares the restored rows with the source. Returns the summary for the user.
+
+    A *drill* restores into a temporary cluster, to prove that the archive can be restored.
+    """
     start = time.monotonic()
     source, opening = finder.open(jobs, prefers_running=is_drill or bool(new_name))
     with opening as snapshot, _temporary_client(jobs) if is_drill else nullcontext(store.cluster()) as cluster:

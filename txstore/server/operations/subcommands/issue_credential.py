@@ -68,6 +68,7 @@ def _save(record: credentials.Record, file: Path, bundle: str) -> None:
     """
     with store.operator_client() as cluster:
         for existing in credentials.listed(cluster):
+            # An application's user number is a hash of its name, so two names may collide.
             if existing.name != record.name and user_of(existing.name) == user_of(record.name):
                 raise CommandError(
                     f"{record.name} would share its user number with {existing.name}: choose another name."
@@ -107,7 +108,10 @@ def _with_role(rights: list[str], name: str) -> list[str]:
 
 
 def _authority(file: Path | None) -> Authority:
-    """Returns the authority that signs the credential: the cluster's, or the one in `file` if the cluster trusts it."""
+    """Returns the authority that signs the credential: the cluster's, or the one in `file` if the cluster trusts it.
+
+    The result trusts all that the cluster trusts, so the credential works during a replacement of the authority.
+    """
     current: Authority = settings.DATA_DIR.authority()
     chosen: Authority = settings.DATA_DIR.authority(file)
     if chosen.certificate not in current.trusted():

@@ -58,6 +58,7 @@ def _groups(view: PlacementView) -> Table:
 
 def _moves(view: PlacementView) -> Table:
     table = _table("Moves", "move", "reason", "progress")
+    # The running moves come first in the view, and then the ended ones, newest first.
     for move in view.moves[: len(placement.running(view)) + ENDED_MOVES_SHOWN]:
         table.add_row(placement.title(move), escape(move.reason), escape(placement.progress(move)))
     return table

@@ -75,7 +75,10 @@ def _after(step: str, current: Authority, new: Authority) -> Authority:
 
 
 def _check_nodes(authority: Authority, previous_step: str) -> None:
-    """Connects to every node as this host's programs will after the step."""
+    """Connects to every node as this host's programs will after the step.
+
+    Raises CommandError if that fails, which usually means that the node's host has not done `previous_step`.
+    """
     secret = authority.issue(Subject(CredentialRole.CLIENT), timedelta(hours=1))
     for address in settings.DATA_DIR.node_addresses():
         try:

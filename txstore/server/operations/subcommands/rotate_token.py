@@ -19,6 +19,7 @@ def run(console: Console, **_: Any) -> None:
     if not file.exists():
         raise CommandError(f"There is no token yet at {file}: start the cluster with `{UP}`.")
     token = secrets.token_urlsafe(32)
+    # The store comes first, so the file stays unchanged if the other hosts cannot get the token.
     follower.change(AdminToken(pk=1, encrypted=encrypt(token)).save)
     write_atomically(file, token)
     console.print(f"The new token is in {file}", soft_wrap=True)

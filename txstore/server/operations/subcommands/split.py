@@ -26,5 +26,5 @@ def run(console: Console, shard: str, no_wait: bool, timeout: float, **_: Any) -
 
 
 def _has_split(group: GroupPlacement | None) -> bool:
-    """A shard that has split is retired, and is later deleted, which gives None."""
+    """Returns whether the shard has split. It is then retired, and is later deleted, which gives None."""
     return group is None or group.is_retired
