@@ -62,7 +62,7 @@ class Connection(msgspec.Struct, frozen=True):
     state: str
     state_ms: int
     statement: str
-    transaction: AdminCommand
+    transaction: str
     database: str = ""
     node: int = 0  # the number of the node that holds its session
 
