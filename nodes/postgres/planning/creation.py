@@ -89,11 +89,7 @@ def read_creation(stmt: StatementText) -> Creation:
         tokens.pop()
     words = [token.text for token in tokens]
     # The grammar has found that it is SELECT INTO.
-    if stmt.kind == TextKind.DDL and words[0] in (
-        "select",
-        "with",
-        "(",
-    ):
+    if stmt.kind == TextKind.DDL and words[0] in ("select", "with", "("):
         return read_creation(_as_create_table(stmt, tokens[_into_at(words) :]))
     parts = _match(_CREATE, tokens) or _match(_REFRESH, tokens)
     if not parts or (parts.get("temp") and parts["kind"][0].text not in ("table", "view", "recursive", "sequence")):

@@ -230,3 +230,8 @@ def test_jdbc_writes_and_reads_in_the_time_zone_of_its_machine(server: SqlServer
     printed = subprocess.check_output(command, env=server.environment(), text=True, timeout=5 * TIMEOUT_S).splitlines()
     row = "2024-07-01 12:00:00.0 | 2024-07-01 12:00:00+02 | 1.50"
     assert printed == [*[row] * 20, "id int8", "at timestamptz", "n numeric"]
+
+
+def test_the_first_query_of_a_parallel_dump_says_what_to_do(connection) -> None:
+    with pytest.raises(psycopg.NotSupportedError, match="run pg_dump without --jobs"):
+        connection.execute("SELECT pg_catalog.pg_export_snapshot()")

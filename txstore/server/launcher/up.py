@@ -484,9 +484,8 @@ class ReadinessReporter:
             self._steps.print_line(welcome(self._data_dir, self._options))
         if not self.is_announced and time.monotonic() > self._next_hint_at:
             self._next_hint_at += self.HINT_INTERVAL_S
-            self._steps.print_line(
-                f"Not ready yet: {self._options.web_url}/readyz and the logs in {self._data_dir.path}"
-            )
+            places = f"{self._options.web_url}/readyz and the logs in {self._data_dir.path}"
+            self._steps.print_line(f"Still starting. If this lasts, see {places}")
         return self.POLL_S
 
 
