@@ -75,5 +75,5 @@ def test_the_limit_on_row_locks_is_as_documented():
         return sum(len(fragment.locks) for fragment in bound.fragments.values())
 
     schema = Schema(TABLE)
-    limit = documented_number(r"locks those rows \(up to ([\d,]+)")
+    limit = documented_number(r"locks those keys \(up to ([\d,]+)")
     assert locks(limit) > limit > locks(limit + 1)
