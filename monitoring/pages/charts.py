@@ -32,7 +32,7 @@ PHASES = {
     Phase.WAIT: "waits for the decision",
     Phase.DECIDE: "waits for the commit group",
 }
-# The phase that begins with each step of a trace (nodes/core/txn/trace_events.py). Nothing is drawn after other steps.
+# The phase that begins with each step of a trace (nodes/core/trace_events.py). Nothing is drawn after other steps.
 _PHASE_FROM = {
     "begun": Phase.RUN,
     "sent": Phase.RUN,

@@ -1,6 +1,6 @@
 """Formats the nodes' traces for the transaction pages, with pure functions.
 
-A *trace* lists the steps of one transaction, and nodes/core/txn/trace_events.py explains their names and details. A
+A *trace* lists the steps of one transaction, and nodes/core/trace_events.py explains their names and details. A
 step without a `group` is the gateway's. A step without a `node` is a note from a client program about another database
 that takes part, and its `group` names that database.
 

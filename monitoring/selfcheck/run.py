@@ -19,6 +19,7 @@ from random import Random
 from monitoring.checks.states import HealthState, worst
 from monitoring.selfcheck.bank import Bank
 from monitoring.selfcheck.checker.anomalies import Anomaly
+from monitoring.selfcheck.checker.history import Outcome
 from monitoring.selfcheck.scratch import ScratchTables
 from monitoring.selfcheck.session import HistoryRecorder, RecordingSession, WorkloadBug
 from monitoring.selfcheck.workloads import (
@@ -33,7 +34,7 @@ from monitoring.selfcheck.workloads import (
     WriteSkew,
 )
 from txstore.client import Cluster
-from txstore.errors import StoreError, TxnOutcome
+from txstore.errors import StoreError
 
 WORKLOADS: dict[str, type[Workload]] = {
     workload.name: workload
@@ -49,7 +50,7 @@ WORKLOADS: dict[str, type[Workload]] = {
         ForeignKeyWorkload,
     )
 }
-OUTCOMES = (TxnOutcome.HAPPENED, TxnOutcome.DID_NOT_HAPPEN, TxnOutcome.UNKNOWN)
+OUTCOMES = (Outcome.HAPPENED, Outcome.DID_NOT_HAPPEN, Outcome.UNKNOWN)
 FINAL_READ_TIMEOUT_S = 30.0
 PAUSE_S = 0.05
 PROGRESS_EVERY_S = 0.5

@@ -14,10 +14,10 @@ from collections.abc import Callable, Sequence
 from random import Random
 from typing import Any
 
-from monitoring.selfcheck.checker.history import UNKNOWN_VALUE, WRITES, HistoryTxn, MicroOp
+from monitoring.selfcheck.checker.history import UNKNOWN_VALUE, WRITES, HistoryTxn, MicroOp, Outcome
 from monitoring.selfcheck.scratch import ScratchTables, with_result
 from txstore.client import Cluster, Transaction
-from txstore.errors import BadRequest, StoreError, TxnOutcome
+from txstore.errors import BadRequest, StoreError
 from txstore.protocol.requests import Result, Statement, TxnState
 
 TIMEOUT_S = 5.0
@@ -39,7 +39,7 @@ class HistoryRecorder:
         """Records a new transaction, whose outcome is unknown until it ends."""
         with self._lock:
             now = time.monotonic_ns()
-            self.history.append(HistoryTxn(len(self.history), process, operations, TxnOutcome.UNKNOWN, now, now))
+            self.history.append(HistoryTxn(len(self.history), process, operations, Outcome.UNKNOWN, now, now))
             return self.history[-1]
 
     def value(self) -> int:
@@ -87,7 +87,7 @@ class RecordingSession:
         except StoreError as error:
             self._fail(recorded, error)
             return None
-        self._end(recorded, TxnOutcome.HAPPENED)
+        self._end(recorded, Outcome.HAPPENED)
         # It has committed, but its results are gone. The history keeps its writes, and its reads stay unknown.
         if reply.results_lost:
             return None
@@ -103,7 +103,7 @@ class RecordingSession:
 
         def attempt(txn: Transaction) -> None:
             if attempts:  # The client retries only after an attempt that did not happen.
-                self._end(attempts[-1].recorded, TxnOutcome.DID_NOT_HAPPEN)
+                self._end(attempts[-1].recorded, Outcome.DID_NOT_HAPPEN)
             attempts.append(RecordingTxn(self, txn))
             work(attempts[-1])
             attempts[-1].commit_requested = True
@@ -115,36 +115,36 @@ class RecordingSession:
                 self._fail(attempts[-1].recorded, error)
             elif attempts:  # no commit was requested
                 self._raise_if_invalid(error)
-                self._end(attempts[-1].recorded, TxnOutcome.DID_NOT_HAPPEN)
+                self._end(attempts[-1].recorded, Outcome.DID_NOT_HAPPEN)
         else:
-            self._end(attempts[-1].recorded, TxnOutcome.HAPPENED)
+            self._end(attempts[-1].recorded, Outcome.HAPPENED)
 
     def _fail(self, recorded: HistoryTxn, error: StoreError) -> None:
         """Records the outcome that an error reports, after a fence if it is unknown. Raises WorkloadBug for a bad
         request.
         """
         self._raise_if_invalid(error)
-        outcome = error.info.outcome
-        if outcome == TxnOutcome.UNKNOWN and error.info.transaction:
+        outcome = Outcome(error.info.outcome)
+        if outcome == Outcome.UNKNOWN and error.info.transaction:
             outcome = self._fence(error.info.transaction)
-        if outcome != TxnOutcome.UNKNOWN:
+        if outcome != Outcome.UNKNOWN:
             self._end(recorded, outcome)
 
-    def _fence(self, id: str) -> TxnOutcome:
+    def _fence(self, id: str) -> Outcome:
         """Aborts the transaction unless it has committed, and returns its outcome, which is UNKNOWN without
         an answer."""
         try:
             state = self.cluster.fence(id, timeout=TIMEOUT_S).state
         except StoreError:
-            return TxnOutcome.UNKNOWN
-        outcomes = {TxnState.COMMITTED: TxnOutcome.HAPPENED, TxnState.ABORTED: TxnOutcome.DID_NOT_HAPPEN}
-        return outcomes.get(state, TxnOutcome.UNKNOWN)
+            return Outcome.UNKNOWN
+        outcomes = {TxnState.COMMITTED: Outcome.HAPPENED, TxnState.ABORTED: Outcome.DID_NOT_HAPPEN}
+        return outcomes.get(state, Outcome.UNKNOWN)
 
     def _raise_if_invalid(self, error: StoreError) -> None:
         if isinstance(error, BadRequest):
             raise WorkloadBug(f"{self.process} got the error: {error}") from error
 
-    def _end(self, recorded: HistoryTxn, outcome: TxnOutcome) -> None:
+    def _end(self, recorded: HistoryTxn, outcome: Outcome) -> None:
         recorded.ended = time.monotonic_ns()
         recorded.outcome = outcome
 

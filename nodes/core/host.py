@@ -12,7 +12,7 @@ from typing import Any, Protocol
 from nodes.constants import Constants
 from nodes.core.engine import Store
 from nodes.core.entry import Entry
-from nodes.core.txn.trace_events import TraceEvent
+from nodes.core.trace_events import TraceEvent
 from nodes.core.work import Work, WorkCallback
 from txstore.errors import ErrorInfo
 
@@ -87,7 +87,7 @@ class Host(Protocol):
         `callback` on the event loop. Returns a cancel function, which stops the worker and suppresses the call."""
 
     def trace_event(self, step: TraceEvent, txn: bytes, detail: Any = None) -> None:
-        """Adds a step to the trace of `txn` (nodes/core/txn/trace_events.py). This is cheap and affects no decision."""
+        """Adds a step to the trace of `txn` (nodes/core/trace_events.py). This is cheap and affects no decision."""
 
 
 class StateMachine(Protocol):

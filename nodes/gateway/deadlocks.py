@@ -14,10 +14,10 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from nodes.core.host import GATEWAY
+from nodes.core.trace_events import TraceEvent
 from nodes.core.txn.deadlocks import DETECTOR_GROUP
 from nodes.core.txn.gateway.session import SessionState
 from nodes.core.txn.messages import Deadlock, SkipQueue, WaitEdge, WaitGraph, WaitKind
-from nodes.core.txn.trace_events import TraceEvent
 from nodes.gateway.base.errors import describe_lock, describe_named_lock, key_values
 from nodes.gateway.execution.services import Services
 from nodes.gateway.interactive import InteractiveTxns

@@ -9,10 +9,10 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from nodes.core.host import GATEWAY, Host, StateMachine
+from nodes.core.trace_events import TraceEvent
 from nodes.core.txn.participant.active_txn import ActiveState
 from nodes.core.txn.participant.execution import Participant
 from nodes.core.txn.participant.state_machine import Shard
-from nodes.core.txn.trace_events import TraceEvent
 from nodes.messages import LockWaited
 from txstore.protocol import ids
 from txstore.protocol.samples import Histogram

@@ -19,10 +19,10 @@ from collections.abc import Callable, Iterable
 from operator import itemgetter
 from typing import Any
 
+from nodes.core import trace_events
 from nodes.core.paxos.ballots import node_of
-from nodes.core.txn import trace_events
+from nodes.core.trace_events import TraceEvent
 from nodes.core.txn.messages import RefusalCause
-from nodes.core.txn.trace_events import TraceEvent
 from nodes.sql.plan import BoundStatement
 from nodes.sql.schema import Fragment
 from txstore.protocol import ids

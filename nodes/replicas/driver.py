@@ -52,11 +52,11 @@ from nodes.core.replicated_log import (
     timing_for,
 )
 from nodes.core.snapshot_transfer import RateLimit
+from nodes.core.trace_events import TraceEvent
 from nodes.core.txn.coordinator.state_machine import Coordinator
 from nodes.core.txn.entries import is_spill
 from nodes.core.txn.messages import ClosedTimestampResponse, ReadIndexResponse
 from nodes.core.txn.participant.state_machine import Shard
-from nodes.core.txn.trace_events import TraceEvent
 from nodes.core.work import CorruptionDetected, Work, WorkCallback
 from nodes.environment import Environment, JournalWriter, Network
 from nodes.gateway.base.catalog import Catalog

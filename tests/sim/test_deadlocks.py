@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
+from nodes.core.trace_events import TraceEvent
 from nodes.core.txn.participant import spilling
-from nodes.core.txn.trace_events import TraceEvent
 from nodes.gateway import interactive
 from nodes.sql import keys
 from tests.sim.env.timeline import SECOND

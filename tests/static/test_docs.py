@@ -8,8 +8,7 @@ import txstore
 from monitoring.checks.rules import CHECKS, TITLES
 from monitoring.selfcheck.checker.anomalies import MEANINGS
 from monitoring.selfcheck.run import WORKLOADS
-from nodes.core import limits
-from nodes.core.txn import trace_events
+from nodes.core import limits, trace_events
 from nodes.gateway import gateway
 from nodes.recorders.activity import EventKind
 from nodes.storage.sqlite import connection

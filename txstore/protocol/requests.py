@@ -572,7 +572,7 @@ class TxnSummaryPage(msgspec.Struct, array_like=True):
 
 
 class TraceStep(msgspec.Struct, array_like=True):
-    """Records one step of a transaction (nodes/core/txn/trace_events.py), timed by the clock of `node`. `group` is ""
+    """Records one step of a transaction (nodes/core/trace_events.py), timed by the clock of `node`. `group` is ""
     for the gateway. `node` is 0 for a program's annotation, which uses the program's clock."""
 
     at_us: int

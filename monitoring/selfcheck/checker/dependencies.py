@@ -35,8 +35,7 @@ from monitoring.selfcheck.checker.graph import (
     Edge,
     find_cycles,
 )
-from monitoring.selfcheck.checker.history import UNKNOWN_VALUE, HistoryTxn, OpKind, WriteIndex, text
-from txstore.errors import TxnOutcome
+from monitoring.selfcheck.checker.history import UNKNOWN_VALUE, HistoryTxn, OpKind, Outcome, WriteIndex, text
 
 
 class ExternalRead(NamedTuple):
@@ -72,9 +71,7 @@ class Analyzer(ABC):
         self.inferred = Inferences()
         self.history = history
         self.writers = WriteIndex(history, self.write)
-        self.reads = [
-            read for txn in history if txn.outcome == TxnOutcome.HAPPENED for read in self._external_reads(txn)
-        ]
+        self.reads = [read for txn in history if txn.outcome == Outcome.HAPPENED for read in self._external_reads(txn)]
 
     # -- what differs between kinds
 
@@ -142,7 +139,7 @@ class Analyzer(ABC):
             if writer is None:
                 self.inferred.report(AnomalyKind.GARBAGE, f"{txn} read {text(part)} of {key}, which nobody wrote:", txn)
                 is_valid = False
-            elif writer.outcome == TxnOutcome.DID_NOT_HAPPEN:
+            elif writer.outcome == Outcome.DID_NOT_HAPPEN:
                 message = f"{txn} read {text(part)} of {key}, and {writer} did not happen:"
                 self.inferred.report(AnomalyKind.G1A, message, txn, writer)
                 is_valid = False
@@ -437,10 +434,10 @@ def realtime_order(history: Iterable[HistoryTxn]) -> Iterator[tuple[HistoryTxn, 
     So if T1, T2 and T3 ran one after the other, it yields (T1, T2) and (T2, T3), but not (T1, T3). Aborted transactions
     are left out. One with an unknown outcome may commit at any later time, so it precedes nothing.
     """
-    candidates = [txn for txn in history if txn.outcome != TxnOutcome.DID_NOT_HAPPEN]
+    candidates = [txn for txn in history if txn.outcome != Outcome.DID_NOT_HAPPEN]
     # An event is (time, is_end, index). At equal times the beginnings sort first, so such transactions are concurrent.
     events = [(txn.begun, False, index) for index, txn in enumerate(candidates)]
-    events += [(txn.ended, True, index) for index, txn in enumerate(candidates) if txn.outcome == TxnOutcome.HAPPENED]
+    events += [(txn.ended, True, index) for index, txn in enumerate(candidates) if txn.outcome == Outcome.HAPPENED]
     latest: dict[int, None] = {}  # ended transactions that no other ended one has followed
     before: dict[int, list[int]] = {}  # the direct predecessors of each running transaction
     for _, is_end, index in sorted(events):
@@ -460,11 +457,11 @@ def order_edges(history: list[HistoryTxn]) -> Iterator[Edge]:
     last_committed: dict[object, HistoryTxn] = {}
     for txn in sorted(history, key=lambda txn: txn.begun):
         before = last_committed.get(txn.process)
-        if txn.outcome == TxnOutcome.DID_NOT_HAPPEN:
+        if txn.outcome == Outcome.DID_NOT_HAPPEN:
             continue
         if before is not None and before.ended <= txn.begun:
             yield Edge(PROCESS, before, txn, "the same client requested {} and then {}", ())
-        if txn.outcome == TxnOutcome.HAPPENED:
+        if txn.outcome == Outcome.HAPPENED:
             last_committed[txn.process] = txn
 
 

@@ -14,7 +14,16 @@ from dataclasses import dataclass
 from enum import StrEnum
 from typing import Any, NamedTuple
 
-from txstore.errors import TxnOutcome
+
+class Outcome(StrEnum):
+    """What a client has learned about the end of its transaction.
+
+    The values are those of the store's TxnOutcome, which the checker must not import: it trusts nothing of the store.
+    """
+
+    HAPPENED = "happened"  # it committed
+    DID_NOT_HAPPEN = "did_not_happen"
+    UNKNOWN = "unknown"  # the client never found out
 
 
 class OpKind(StrEnum):
@@ -59,7 +68,7 @@ class HistoryTxn:
     number: int
     process: Hashable
     operations: list[MicroOp]
-    outcome: TxnOutcome
+    outcome: Outcome
     begun: int
     ended: int
 
@@ -68,7 +77,7 @@ class HistoryTxn:
 
     def describe(self) -> str:
         """Describes its client, its operations, and its outcome unless it committed."""
-        outcome = "" if self.outcome == TxnOutcome.HAPPENED else f" ({self.outcome.replace('_', ' ')})"
+        outcome = "" if self.outcome == Outcome.HAPPENED else f" ({self.outcome.replace('_', ' ')})"
         return f"{self} of {self.process}{outcome}: {'; '.join(map(str, self.operations))}"
 
 
@@ -103,7 +112,7 @@ class WriteIndex:
     def happened(self) -> Iterator[tuple[Hashable, Any, HistoryTxn]]:
         """Yields (key, value, writer) for every write that certainly committed, including intermediate ones."""
         for (key, value), txn in self._writers.items():
-            if txn.outcome == TxnOutcome.HAPPENED or (txn.outcome == TxnOutcome.UNKNOWN and (key, value) in self.seen):
+            if txn.outcome == Outcome.HAPPENED or (txn.outcome == Outcome.UNKNOWN and (key, value) in self.seen):
                 yield key, value, txn
 
 

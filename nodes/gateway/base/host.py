@@ -10,8 +10,8 @@ import msgspec
 
 from nodes.constants import Constants
 from nodes.core.replicated_log import LogPosition
+from nodes.core.trace_events import TraceEvent
 from nodes.core.txn.messages import ReadIndexResponse
-from nodes.core.txn.trace_events import TraceEvent
 from nodes.core.work import Work, WorkCallback
 from nodes.environment import Environment
 from nodes.recorders.activity import RequestCounters
@@ -89,7 +89,7 @@ class GatewayHost(Protocol):
         """Returns this node's wall-clock time, in milliseconds since 1970."""
 
     def trace_event(self, step: TraceEvent, txn: bytes, group: str, detail: Any = None) -> None:
-        """Adds a step to the trace of the transaction (nodes/core/txn/trace_events.py)."""
+        """Adds a step to the trace of the transaction (nodes/core/trace_events.py)."""
 
     def work(self, work: Work, user: int, deadline: int, callback: WorkCallback) -> Callable[[], None]:
         """Runs `work` in a worker process, on the current store of `s0` (see nodes/core/host.py).

@@ -28,7 +28,7 @@ from pathlib import Path
 from random import Random
 from typing import NamedTuple
 
-from nodes.core.txn.trace_events import TraceEvent
+from nodes.core.trace_events import TraceEvent
 from tests.e2e.faults import elections, failover_clients
 from tests.e2e.faults.failover_clients import (
     KEYED,

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from nodes.core.txn.trace_events import TraceEvent
+from nodes.core.trace_events import TraceEvent
 from tests.support.cluster import LocalCluster
 from tests.support.load import ACCOUNTS, CREDIT, DEBIT, open_bank, transfer
 from tests.support.waiting import eventually, from_all_nodes

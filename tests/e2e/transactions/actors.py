@@ -15,7 +15,7 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
 from typing import Any, NamedTuple, Protocol
 
-from nodes.core.txn.trace_events import TraceEvent
+from nodes.core.trace_events import TraceEvent
 from tests.e2e.transactions.schedules import Run, Schedule, StepResult
 from tests.support.rest import PATH, ApiClient
 from tests.support.waiting import TIMEOUT_S

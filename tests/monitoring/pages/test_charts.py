@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from monitoring.pages import charts
-from nodes.core.txn import trace_events
+from nodes.core import trace_events
 from txstore.protocol.requests import TraceStep
 
 

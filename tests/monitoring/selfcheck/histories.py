@@ -13,8 +13,7 @@ from collections.abc import Sequence
 from itertools import permutations
 from typing import Any, NamedTuple
 
-from monitoring.selfcheck.checker.history import UNKNOWN_VALUE, HistoryTxn, MicroOp, OpKind
-from txstore.errors import TxnOutcome
+from monitoring.selfcheck.checker.history import UNKNOWN_VALUE, HistoryTxn, MicroOp, OpKind, Outcome
 
 KINDS = {
     "a": OpKind.APPEND,
@@ -34,16 +33,16 @@ class Line(NamedTuple):
     process: str
 
 
-def txn(text: str, begun: int = 0, ended: int = 9, outcome: str = TxnOutcome.HAPPENED, process: str = "") -> Line:
+def txn(text: str, begun: int = 0, ended: int = 9, outcome: str = Outcome.HAPPENED, process: str = "") -> Line:
     return Line(text, begun, ended, outcome, process)
 
 
 def failed(text: str) -> Line:
-    return txn(text, outcome=TxnOutcome.DID_NOT_HAPPEN)
+    return txn(text, outcome=Outcome.DID_NOT_HAPPEN)
 
 
 def unknown(text: str, begun: int = 0) -> Line:
-    return txn(text, begun, begun + 1, TxnOutcome.UNKNOWN)
+    return txn(text, begun, begun + 1, Outcome.UNKNOWN)
 
 
 def history(*lines: Line | str) -> list[HistoryTxn]:
@@ -80,8 +79,8 @@ def _value(text: str) -> Any:
 def has_a_serial_order(transactions: Sequence[HistoryTxn]) -> bool:
     """Returns whether some order of the committed transactions, plus any of the unknown ones, explains all reads and
     respects sessions and real time. It is only feasible for a handful of transactions."""
-    committed = [each for each in transactions if each.outcome == TxnOutcome.HAPPENED]
-    uncertain = [each for each in transactions if each.outcome == TxnOutcome.UNKNOWN]
+    committed = [each for each in transactions if each.outcome == Outcome.HAPPENED]
+    uncertain = [each for each in transactions if each.outcome == Outcome.UNKNOWN]
     for chosen in range(1 << len(uncertain)):
         some = committed + [each for index, each in enumerate(uncertain) if chosen >> index & 1]
         if any(_explains(order) for order in permutations(some)):
@@ -101,7 +100,7 @@ def _explains(order: Sequence[HistoryTxn]) -> bool:
 
 def _precedes(one: HistoryTxn, other: HistoryTxn) -> bool:
     """Returns whether `one` precedes `other` in real time or in its client's session."""
-    if one.outcome != TxnOutcome.HAPPENED:
+    if one.outcome != Outcome.HAPPENED:
         return False
     return one.ended < other.begun or (one.process == other.process and one.ended <= other.begun)
 
@@ -117,7 +116,7 @@ def _run(store: dict[tuple[str, Any], Any], each: HistoryTxn) -> bool:
         elif kind == OpKind.INSERT:
             store[OpKind.SCAN, key] = store.get((OpKind.SCAN, key), frozenset()) | {value}
         elif (
-            each.outcome == TxnOutcome.HAPPENED
+            each.outcome == Outcome.HAPPENED
             and value is not UNKNOWN_VALUE
             and store.get((kind, key), initial_values[kind]) != value
         ):

@@ -8,9 +8,8 @@ import pytest
 
 from monitoring.selfcheck.checker.anomalies import MEANINGS, RULES_OUT, AnomalyKind
 from monitoring.selfcheck.checker.dependencies import check
-from monitoring.selfcheck.checker.history import UNKNOWN_VALUE, MicroOp
+from monitoring.selfcheck.checker.history import UNKNOWN_VALUE, MicroOp, Outcome
 from tests.monitoring.selfcheck.histories import failed, has_a_serial_order, history, txn, unknown
-from txstore.errors import TxnOutcome
 
 VALID = {
     "nothing at all": [],
@@ -25,7 +24,7 @@ VALID = {
     ],
     "a write with an unknown outcome never came": [unknown("a x 1, i g 1"), txn("l x [], s g {}", 20, 30)],
     "a client goes on after an unknown outcome, which comes later": [
-        txn("w x 1", 0, 1, TxnOutcome.UNKNOWN, "c"),
+        txn("w x 1", 0, 1, Outcome.UNKNOWN, "c"),
         txn("r x -", 2, 3, process="c"),
         txn("r x 1", 4, 5, process="c"),
     ],

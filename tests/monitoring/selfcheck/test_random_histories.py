@@ -16,9 +16,8 @@ from hypothesis import strategies as st
 
 from monitoring.selfcheck.checker.dependencies import check
 from monitoring.selfcheck.checker.graph import components
-from monitoring.selfcheck.checker.history import WRITES, HistoryTxn, MicroOp, OpKind
+from monitoring.selfcheck.checker.history import WRITES, HistoryTxn, MicroOp, OpKind, Outcome
 from tests.monitoring.selfcheck.histories import has_a_serial_order
-from txstore.errors import TxnOutcome
 
 INITIAL_VALUES: dict[str, Any] = {OpKind.LIST: (), OpKind.VALUE: None, OpKind.SCAN: frozenset()}
 READ_OF_WRITE = {OpKind.APPEND: OpKind.LIST, OpKind.WRITE: OpKind.VALUE, OpKind.INSERT: OpKind.SCAN}
@@ -62,21 +61,21 @@ def serial(draw: Callable[..., Any], kinds: tuple[str, ...], limit: int) -> list
         outcome = draw(
             st.sampled_from(
                 (
-                    TxnOutcome.HAPPENED,
-                    TxnOutcome.HAPPENED,
-                    TxnOutcome.HAPPENED,
-                    TxnOutcome.DID_NOT_HAPPEN,
-                    TxnOutcome.UNKNOWN,
+                    Outcome.HAPPENED,
+                    Outcome.HAPPENED,
+                    Outcome.HAPPENED,
+                    Outcome.DID_NOT_HAPPEN,
+                    Outcome.UNKNOWN,
                 )
             )
         )
-        took_place = draw(st.booleans()) if outcome == TxnOutcome.UNKNOWN else outcome == TxnOutcome.HAPPENED
+        took_place = draw(st.booleans()) if outcome == Outcome.UNKNOWN else outcome == Outcome.HAPPENED
         operations = execute(shape, store if took_place else dict(store), 100 * number)
         point = 10 * number
         begun = point - draw(st.integers(0, 25))
         ended = point + draw(st.integers(0, 25))
         history.append(HistoryTxn(number, number, operations, outcome, begun, ended))
-    history[-1].outcome = TxnOutcome.HAPPENED
+    history[-1].outcome = Outcome.HAPPENED
     return history
 
 
@@ -94,7 +93,7 @@ def arbitrary(draw: Callable[..., Any], kinds: tuple[str, ...]) -> list[HistoryT
                     apply(store, kind, key, value)
         done.append(execute(shape, store, 100 * number))
     times = [sorted(draw(st.tuples(st.integers(0, 9), st.integers(0, 9)))) for _ in done]
-    outcomes = st.sampled_from((TxnOutcome.HAPPENED, TxnOutcome.HAPPENED, TxnOutcome.HAPPENED, TxnOutcome.UNKNOWN))
+    outcomes = st.sampled_from((Outcome.HAPPENED, Outcome.HAPPENED, Outcome.HAPPENED, Outcome.UNKNOWN))
     return [
         HistoryTxn(number, number, operations, draw(outcomes), *times[number]) for number, operations in enumerate(done)
     ]
@@ -120,7 +119,7 @@ def test_no_anomaly_is_missed_in_lists_and_sets_that_are_read_at_the_end(
     history: list[HistoryTxn], kinds: list[str]
 ) -> None:
     for each in history:
-        each.outcome = TxnOutcome.HAPPENED
+        each.outcome = Outcome.HAPPENED
     store: Store = {}
     for each in history:
         for kind, key, value in each.operations:
@@ -128,7 +127,7 @@ def test_no_anomaly_is_missed_in_lists_and_sets_that_are_read_at_the_end(
                 apply(store, kind, key, value)
     reads = [MicroOp(kind, key, value) for (kind, key), value in store.items()]
     assume(reads)
-    history = [*history, HistoryTxn(len(history), "reader", reads, TxnOutcome.HAPPENED, 100, 101)]
+    history = [*history, HistoryTxn(len(history), "reader", reads, Outcome.HAPPENED, 100, 101)]
     assert (check(history).names == []) == has_a_serial_order(history)
 
 
@@ -145,9 +144,7 @@ def test_a_mutated_history_has_an_anomaly(history: list[HistoryTxn], data: st.Da
         (each.kind, each.key, each.value): txn for txn in history for each in txn.operations if each.kind in WRITES
     }
     dropped = value[-1] if kind == OpKind.LIST else data.draw(st.sampled_from(sorted(value)))
-    assume(
-        writers[OpKind.APPEND if kind == OpKind.LIST else OpKind.INSERT, key, dropped].outcome == TxnOutcome.HAPPENED
-    )
+    assume(writers[OpKind.APPEND if kind == OpKind.LIST else OpKind.INSERT, key, dropped].outcome == Outcome.HAPPENED)
     last.operations[index] = MicroOp(kind, key, value[:-1] if kind == OpKind.LIST else value - {dropped})
     assert check(history).names != []
     assert all(txn in history for anomaly in check(history).anomalies for txn in anomaly.transactions)

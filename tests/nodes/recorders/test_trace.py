@@ -7,9 +7,9 @@ from typing import Any
 import msgspec
 import pytest
 
-from nodes.core.txn import trace_events
+from nodes.core import trace_events
+from nodes.core.trace_events import TraceEvent
 from nodes.core.txn.messages import RefusalCause
-from nodes.core.txn.trace_events import TraceEvent
 from nodes.recorders import trace as traces
 from nodes.recorders.trace import AttemptRecord, TraceRecorder
 from nodes.reports.transactions import FIRST_PAGE, rank

@@ -1,6 +1,6 @@
 """Fetches the steps that the nodes recorded for traced transactions, and exports them as spans in the background.
 
-nodes/core/txn/trace_events.py explains the steps. A step without a `group` is the gateway's. Each node keeps its recent
+nodes/core/trace_events.py explains the steps. A step without a `group` is the gateway's. Each node keeps its recent
 steps in a ring buffer, which it must scan for every lookup, so lookups have quotas. Each step is timed by the clock of
 its own node, and any step may be missing, because a node may have died.
 

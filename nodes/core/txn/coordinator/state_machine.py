@@ -20,6 +20,7 @@ from nodes.core.entry import Entry
 from nodes.core.host import GATEWAY, Host
 from nodes.core.oracle import Oracle, TimestampRequest, TimestampResponse
 from nodes.core.replicated_log import TICK_MS
+from nodes.core.trace_events import TraceEvent
 from nodes.core.txn.coordinator.idempotency import IdempotencyKeys, refuse_key
 from nodes.core.txn.coordinator.state import CoordinatorState
 from nodes.core.txn.deadlocks import DeadlockDetector
@@ -49,7 +50,6 @@ from nodes.core.txn.messages import (
     WaitGraph,
 )
 from nodes.core.txn.retention import RetentionClock
-from nodes.core.txn.trace_events import TraceEvent
 from txstore.protocol import ids
 from txstore.protocol.requests import TxnState
 

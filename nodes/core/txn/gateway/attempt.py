@@ -23,6 +23,7 @@ from enum import IntEnum, auto
 from typing import Any, NamedTuple, Protocol
 
 from nodes.core.replicated_log import TICK_MS
+from nodes.core.trace_events import TraceEvent
 from nodes.core.txn.messages import (
     Decide,
     Decided,
@@ -42,7 +43,6 @@ from nodes.core.txn.messages import (
     Voted,
     Wound,
 )
-from nodes.core.txn.trace_events import TraceEvent
 from nodes.sql.schema import Fragment, ShardRows
 from txstore.errors import ErrorInfo
 from txstore.protocol import ids
@@ -78,7 +78,7 @@ class Sender(Protocol):
     def send(self, node: int, target: str, message: Any) -> None: ...
 
     def trace_event(self, step: TraceEvent, txn: bytes, group: str, detail: Any = None) -> None:
-        """Adds a step to the trace of `txn` (nodes/core/txn/trace_events.py)."""
+        """Adds a step to the trace of `txn` (nodes/core/trace_events.py)."""
 
 
 class Committed:

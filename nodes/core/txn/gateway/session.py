@@ -20,6 +20,7 @@ from collections.abc import Callable
 from enum import IntEnum, auto
 
 from nodes.core.replicated_log import TICK_MS
+from nodes.core.trace_events import TraceEvent
 from nodes.core.txn.gateway.attempt import RESEND_TICKS, SHARD_TIME_SHARE, Sender
 from nodes.core.txn.messages import (
     Deadlock,
@@ -36,7 +37,6 @@ from nodes.core.txn.messages import (
     WaitEdge,
     is_concurrent_update,
 )
-from nodes.core.txn.trace_events import TraceEvent
 from nodes.sql.schema import Fragment, ShardRows
 from txstore.errors import ErrorInfo
 from txstore.protocol import ids

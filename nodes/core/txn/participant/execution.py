@@ -31,6 +31,7 @@ from nodes.core.engine import Evaluation, StoreBlocked
 from nodes.core.host import GATEWAY, Host
 from nodes.core.locks import LockTable, Mode, Resource
 from nodes.core.replicated_log import TICK_MS
+from nodes.core.trace_events import TraceEvent
 from nodes.core.txn.entries import AbortTxn, CommitTxn, EndTxn, OutcomeRecord, PrepareTxn, UnprepareTxn, encode
 from nodes.core.txn.messages import (
     RESTART,
@@ -56,7 +57,6 @@ from nodes.core.txn.participant.spilling import Spiller
 from nodes.core.txn.participant.state import ShardState
 from nodes.core.txn.participant.write_set import Write
 from nodes.core.txn.priorities import has_timestamp
-from nodes.core.txn.trace_events import TraceEvent
 from nodes.core.work import Evaluate
 from nodes.sql.schema import ALL_APPLICATIONS, Fragment, Image, has_only_ready_rows
 from nodes.sql.time_budget import BudgetExceeded

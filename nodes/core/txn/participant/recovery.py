@@ -12,9 +12,9 @@ See docs/architecture/6-two-phase-commit.md.
 from __future__ import annotations
 
 from nodes.core.host import GATEWAY, Host
+from nodes.core.trace_events import TraceEvent
 from nodes.core.txn.messages import InDoubt, InDoubtResponse
 from nodes.core.txn.participant.state import ShardState
-from nodes.core.txn.trace_events import TraceEvent
 from txstore.protocol import ids
 
 FIRST_REQUEST_TICKS = 10  # the time from the prepare to the first request

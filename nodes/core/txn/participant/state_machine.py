@@ -13,6 +13,7 @@ from nodes.core.engine import Engine
 from nodes.core.entry import Entry
 from nodes.core.host import GATEWAY, Host
 from nodes.core.replicated_log import TICK_MS
+from nodes.core.trace_events import TraceEvent
 from nodes.core.txn.entries import (
     FENCED,
     AbortTxn,
@@ -58,7 +59,6 @@ from nodes.core.txn.participant.snapshot_reads import LeaderReads, LocalReader
 from nodes.core.txn.participant.state import ShardState
 from nodes.core.txn.participant.waits import WaitReporter
 from nodes.core.txn.retention import RetentionClock
-from nodes.core.txn.trace_events import TraceEvent
 from txstore.protocol import ids
 from txstore.protocol.requests import TxnState
 

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import pytest
 
+from nodes.core.trace_events import TraceEvent
 from nodes.core.txn.coordinator.state import FLUSH_TICKS
 from nodes.core.txn.entries import DecideTxn, DoneTxns, ExpireDecisions, FenceKey, encode
 from nodes.core.txn.messages import (
@@ -21,7 +22,6 @@ from nodes.core.txn.messages import (
     TxnStatusRequest,
     TxnStatusResponse,
 )
-from nodes.core.txn.trace_events import TraceEvent
 from tests.nodes.core.txn.fakes import GATEWAY_NODE, CoordinatorReplica, new_id
 from txstore.protocol import ids
 from txstore.protocol.requests import TxnState

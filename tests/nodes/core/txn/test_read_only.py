@@ -8,11 +8,11 @@ from typing import Any
 import pytest
 
 from nodes.core.replicated_log import TICK_MS
+from nodes.core.trace_events import TraceEvent
 from nodes.core.txn.entries import AdvanceWatermarks, EndTxn, PrepareTxn, encode
 from nodes.core.txn.gateway.attempt import RESEND_TICKS, Aborted, Attempt, Committed, FinalStep, Unreachable
 from nodes.core.txn.gateway.session import TxnSession
 from nodes.core.txn.messages import Decide, Execute, Finish, Finished, Outcome, RefusalCause, Refused, StepResponse
-from nodes.core.txn.trace_events import TraceEvent
 from nodes.sql.schema import Fragment
 from tests.nodes.core.txn.fakes import (
     GATEWAY_NODE,

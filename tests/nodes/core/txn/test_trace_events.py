@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from nodes.core.txn import trace_events
+from nodes.core import trace_events
+from nodes.core.trace_events import TraceEvent
 from nodes.core.txn.messages import Decide, Decided, Finished, InDoubt, Outcome, RefusalCause, Refused
 from nodes.core.txn.participant.recovery import FIRST_REQUEST_TICKS
-from nodes.core.txn.trace_events import TraceEvent
 from tests.nodes.core.txn.fake_gateway import ONE_SHARD_TXN, TXN, FakeGateway
 from tests.nodes.core.txn.fakes import (
     GATEWAY_NODE,

@@ -9,7 +9,7 @@ from opentelemetry.sdk.trace import TracerProvider
 from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 
-from nodes.core.txn.trace_events import TraceEvent
+from nodes.core.trace_events import TraceEvent
 from txstore.errors import Unavailable
 from txstore.protocol.requests import Trace, TraceStep
 from txstore.server.tracing import transactions
