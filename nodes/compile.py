@@ -40,6 +40,8 @@ SQL_MODULES = (
     "sql/prepare.py", "sql/time_budget.py", "sql/values/text_format.py",
 )  # fmt: skip
 WIRE_MODULES = ("pgwire/messages.py", "pgwire/settings.py", "pgwire/tokens.py")  # the SQL server loads these too
+# Without `--config-file=`, mypy would find the checkout's settings, whose plugin only developers have installed.
+MYPY_OPTIONS = ["--config-file=", "--explicit-package-bases", "--follow-imports=silent", "--ignore-missing-imports"]
 # The indentation warning would cost gcc half its time on 60 MB of generated C. Hidden symbols can be called directly or
 # inlined, which gives 5 % more bank transfers per second in the benchmark.
 FLAGS = ["-Wno-misleading-indentation", "-w", "-fvisibility=hidden", "-fno-semantic-interposition", "-fno-plt"]
@@ -111,12 +113,11 @@ def _compile(work_dir: Path) -> None:
     libraries: list[tuple[list[str], str | None]] = [
         ([str(module) for module in group], name) for name, group in groupby(modules, _library_of)
     ]
-    options = ["--explicit-package-bases", "--follow-imports=silent", "--ignore-missing-imports"]
     output = io.StringIO()
     try:
         with redirect_stdout(output):  # the output is long, and matters only after a failure
             extensions = mypycify(
-                [*options, *map(str, modules)], opt_level="1", debug_level="0", separate=libraries, target_dir="c"
+                [*MYPY_OPTIONS, *map(str, modules)], opt_level="1", debug_level="0", separate=libraries, target_dir="c"
             )
     except BaseException:
         print(output.getvalue(), file=sys.stderr)

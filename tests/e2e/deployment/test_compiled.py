@@ -10,9 +10,10 @@ import sys
 from pathlib import Path
 
 import pytest
+from mypy.main import process_options
 
 from nodes import compiled
-from nodes.compile import _modules
+from nodes.compile import MYPY_OPTIONS, _modules
 from nodes.core.raft import replica
 from tests.support.lint import ROOT
 
@@ -71,6 +72,13 @@ def test_compiled_nodes_pass_the_tests_of_transactions_and_of_the_protocol(build
     """`make test` runs these on interpreted nodes, which do not enforce the annotations."""
     result = run("-m", "pytest", "-m", "not long and not system", "tests/e2e/transactions", "tests/nodes/pgwire")
     assert result.returncode == 0, result.stdout
+
+
+def test_compiling_needs_none_of_the_developers_plugins(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The build runs within the checkout, and users have only the packages of requirements.txt."""
+    monkeypatch.chdir(ROOT)
+    assert process_options(["manage.py"])[1].plugins, "mypy finds the checkout's settings by itself"
+    assert process_options([*MYPY_OPTIONS, "manage.py"])[1].plugins == []
 
 
 def test_no_compiled_coroutine_is_suspended_while_it_handles_an_exception() -> None:
