@@ -26,7 +26,7 @@ from txstore.client.feeds import FeedMixin
 from txstore.client.loading import BulkMixin
 from txstore.client.locks import LockMixin
 from txstore.client.pool import ConnectionPool, PoolLimits, UserChannel
-from txstore.client.rpc import RequestFactory, call_any_node, look_up_status
+from txstore.client.rpc import RequestFactory, call_any_node, look_up_status, send_order
 from txstore.client.statements import Params, Rows, StatementTuples, build_statements, statement
 from txstore.client.submission import Submission
 from txstore.client.transaction import AsyncTransaction, run_with_retries
@@ -565,7 +565,7 @@ class BaseCluster(BulkMixin, FeedMixin, LockMixin):
         def make_request(request_id: int, ms: int) -> messages.TransferLeaderRequest:
             return messages.TransferLeaderRequest(request_id, group, node, ms)
 
-        return (await self._call(make_request, messages.TransferLeaderResponse, timeout)).leadership
+        return (await self._send_order(make_request, messages.TransferLeaderResponse, timeout)).leadership
 
     async def add_node(self, node: int, timeout: float | None = None) -> requests.NodeRemovals:
         """Admits the node with the number `node` to the cluster, and returns once that is recorded.
@@ -610,7 +610,7 @@ class BaseCluster(BulkMixin, FeedMixin, LockMixin):
         credential. Raises `NotFound` for an unknown shard, or `BadRequest` with the reason why the shard cannot split
         now.
         """
-        return await self._order(SplitShard(shard), timeout)
+        return await self._order_balancer(SplitShard(shard), timeout)
 
     async def move_replica(self, group: str, source: int, target: int, timeout: float | None = None) -> PlacementView:
         """Orders the replica of `group` on the node `source` to move to the node `target`.
@@ -620,7 +620,7 @@ class BaseCluster(BulkMixin, FeedMixin, LockMixin):
 
         The call needs the operators' credential. Raises `NotFound`, or `BadRequest` with the reason for a refusal.
         """
-        return await self._order(MoveReplica(group, source, target), timeout)
+        return await self._order_balancer(MoveReplica(group, source, target), timeout)
 
     async def configure_balancer(self, /, timeout: float | None = None, **changes: int) -> PlacementView:
         """Changes settings of the balancer, and returns the `PlacementView` once the change is recorded.
@@ -630,10 +630,10 @@ class BaseCluster(BulkMixin, FeedMixin, LockMixin):
         """
         if not all(type(value) in (int, bool) and 0 <= value < 1 << 63 for value in changes.values()):
             raise BadRequest(f"the balancer's settings are whole numbers from 0 on, unlike {changes}; nothing happened")
-        return await self._order(ChangeSettings(changes), timeout)
+        return await self._order_balancer(ChangeSettings(changes), timeout)
 
-    async def _order(self, order: BalancerOrder, timeout: float | None) -> PlacementView:
-        response = await self._call(
+    async def _order_balancer(self, order: BalancerOrder, timeout: float | None) -> PlacementView:
+        response = await self._send_order(
             lambda n, ms: messages.BalancerOrderRequest(n, order, ms), messages.PlacementResponse, timeout
         )
         return response.view
@@ -644,7 +644,7 @@ class BaseCluster(BulkMixin, FeedMixin, LockMixin):
         def make_request(request_id: int, ms: int) -> messages.ChangeNodesRequest:
             return messages.ChangeNodesRequest(request_id, action, node, successor, fewer_replicas, ms)
 
-        return (await self._call(make_request, messages.ChangeNodesResponse, timeout)).nodes
+        return (await self._send_order(make_request, messages.ChangeNodesResponse, timeout)).nodes
 
     async def _tables(self, name: str, after: str, page_size: int, timeout: float | None) -> list[requests.TableInfo]:
         """Fetches one page of the tables after `after`, or only the table `name` unless that is ""."""
@@ -656,6 +656,12 @@ class BaseCluster(BulkMixin, FeedMixin, LockMixin):
 
     async def _workload(self, make_request: RequestFactory, timeout: float | None) -> Workload:
         return (await self._call(make_request, messages.WorkloadResponse, timeout)).workload
+
+    async def _send_order(
+        self, make_request: RequestFactory, response: type[Response], timeout: float | None
+    ) -> Response:
+        """Works like `_call` for an operator's order. Raises OutcomeUnknown if that may have taken effect."""
+        return await send_order(self._channel, make_request, response, self._seconds(timeout))
 
     async def _call(self, make_request: RequestFactory, response: type[Response], timeout: float | None) -> Response:
         """Sends a request that is safe to repeat, and returns the answer of the type `response`.

@@ -1,4 +1,4 @@
-"""Sends requests that are safe to repeat, such as the status of an id, a fence, or the state of the cluster.
+"""Sends requests that are safe to repeat, such as a question about the cluster, a fence, or an operator's order.
 
 A request goes to one node after another until it gets an answer or a permanent error, or until its time is up.
 """
@@ -9,7 +9,7 @@ from collections.abc import Callable
 
 from txstore.client.exchange import NotSent, Response, ResponseLost
 from txstore.client.pool import NodeDown, UserChannel
-from txstore.errors import OutcomeUnknown, StoreError, TooManyRequests, Unavailable
+from txstore.errors import OutcomeUnknown, StoreError, TooManyRequests, TxnOutcome, Unavailable
 from txstore.protocol.messages import ErrorResponse, FromClient, TxnLookupRequest, TxnLookupResponse
 from txstore.protocol.requests import TxnState, TxnStatus
 from txstore.protocol.timing import Backoff, Deadline
@@ -22,22 +22,53 @@ RequestFactory = Callable[[int, int], FromClient]
 
 
 async def call_any_node(
-    channel: UserChannel, make_request: RequestFactory, response_type: type[Response], seconds: float
+    channel: UserChannel,
+    make_request: RequestFactory,
+    response_type: type[Response],
+    seconds: float,
+    on_unconfirmed: Callable[[str], None] = lambda reason: None,
 ) -> Response:
-    """Returns the first answer. Raises the node's error, or Unavailable if no node answered in time."""
+    """Returns the first answer. Raises the node's error, or Unavailable if no node answered in time.
+
+    The error describes only the last try. `on_unconfirmed` gets the reason for each try that may have taken effect.
+    """
     deadline = Deadline(channel.env, seconds)
     backoff = Backoff(channel.env)
     while True:
         try:
-            return await _try_each_node(channel, make_request, response_type, deadline)
+            return await _try_each_node(channel, make_request, response_type, deadline, on_unconfirmed)
         except StoreError as error:
             is_limited = isinstance(error, TooManyRequests)  # other work must end first, perhaps the caller's own
             if is_limited or not error.info.retryable or not await backoff.pause(deadline.left()):
                 raise
 
 
+async def send_order(
+    channel: UserChannel, make_request: RequestFactory, response_type: type[Response], seconds: float
+) -> Response:
+    """Works like `call_any_node` for an operator's order, but raises OutcomeUnknown if any try may have taken effect.
+
+    An order is safe to send again, because the nodes change nothing for one that they have recorded already.
+    """
+    unconfirmed: list[str] = []
+    try:
+        return await call_any_node(channel, make_request, response_type, seconds, unconfirmed.append)
+    except StoreError as error:
+        if not unconfirmed or error.info.outcome == TxnOutcome.UNKNOWN:
+            raise
+        raise OutcomeUnknown(
+            f"the order may have taken effect ({summarize(unconfirmed)}); look at the status, or send it again."
+            f" The last try ended with: {error}",
+            retryable=error.info.retryable,
+        ) from error
+
+
 async def _try_each_node(
-    channel: UserChannel, make_request: RequestFactory, response_type: type[Response], deadline: Deadline
+    channel: UserChannel,
+    make_request: RequestFactory,
+    response_type: type[Response],
+    deadline: Deadline,
+    on_unconfirmed: Callable[[str], None],
 ) -> Response:
     """Tries each node once, and gives each half of the remaining time, so that a silent node leaves time for the next.
 
@@ -59,8 +90,12 @@ async def _try_each_node(
             )
         except (NodeDown, NotSent, ResponseLost) as error:
             reasons.append(str(error))
+            if isinstance(error, ResponseLost):
+                on_unconfirmed(str(error))
             continue
         if isinstance(reply, ErrorResponse):
+            if reply.error.outcome == TxnOutcome.UNKNOWN:
+                on_unconfirmed(reply.error.message)
             raise StoreError.of(reply.error)
         return reply
     raise Unavailable(f"no node answers: {summarize(reasons)}")

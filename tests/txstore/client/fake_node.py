@@ -1,8 +1,9 @@
 """A scripted node on a real socket. It can answer, die before or after `AttemptStarted`, or fall silent.
 
-Each `ExecuteRequest` runs the next step of `script`, and the last step repeats. A step is a function of the connection
-(`FakeConnection`) and the message. `BeginRequest` and `TxnRequest` use the lists `begin` and `txn_script` in the same
-way. `txn_status` answers `TxnLookupRequest`, and `StatusRequest` is always answered. `greet` replaces the handshake.
+Each `ExecuteRequest` or operator's order runs the next step of `script`, and the last step repeats. A step is a
+function of the connection (`FakeConnection`) and the message. `BeginRequest` and `TxnRequest` use the lists `begin` and
+`txn_script` in the same way. `txn_status` answers `TxnLookupRequest`, and `StatusRequest` is always answered. `greet`
+replaces the handshake.
 """
 
 from __future__ import annotations
@@ -27,8 +28,10 @@ from txstore.protocol.messages import (
     AnnotateRequest,
     AnnotateResponse,
     AttemptStarted,
+    BalancerOrderRequest,
     BeginRequest,
     BeginResponse,
+    ChangeNodesRequest,
     ErrorResponse,
     ExecuteRequest,
     ExecuteResponse,
@@ -42,6 +45,7 @@ from txstore.protocol.messages import (
     TraceResponse,
     TransactionsRequest,
     TransactionsResponse,
+    TransferLeaderRequest,
     TxnLookupRequest,
     TxnLookupResponse,
     TxnOp,
@@ -197,7 +201,7 @@ class FakeNode:
 
     def on_message(self, peer: FakeConnection, message: Any) -> None:
         self.received.append(message)
-        if isinstance(message, ExecuteRequest):
+        if isinstance(message, ExecuteRequest | TransferLeaderRequest | ChangeNodesRequest | BalancerOrderRequest):
             _next(self.script)(peer, message)
         elif isinstance(message, BeginRequest):
             _next(self.begin)(peer, message)

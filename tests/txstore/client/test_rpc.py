@@ -1,4 +1,4 @@
-"""Tests the idempotent calls of both clients: txn_status, fence and status."""
+"""Tests the idempotent calls of both clients: txn_status, fence, status and the operator's orders."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 import pytest
 
-from tests.txstore.client.fake_node import FakeNode, aborted_status, txn_id
+from tests.txstore.client.fake_node import FakeNode, aborted_status, closes_before_id, refused, txn_id
 from txstore.client import Cluster
 from txstore.client.rpc import summarize
 from txstore.errors import NotFound, OutcomeUnknown, StoreError, Unavailable
@@ -69,3 +69,37 @@ def test_status_returns_the_report_of_a_node(node: MakeNode, client: MakeClient)
     cluster = client(node(1))
     assert cluster.status() == {"node": 1, "wide": True}
     assert cluster.status(wide=False) == {"node": 1, "wide": False}
+
+
+@pytest.mark.parametrize(
+    "order",
+    [
+        lambda cluster: cluster.transfer_leader("s1", 2, timeout=1.0),
+        lambda cluster: cluster.remove_node(2, timeout=1.0),
+        lambda cluster: cluster.split_shard("s1", timeout=1.0),
+    ],
+    ids=["leader", "nodes", "balancer"],
+)
+def test_an_order_whose_answer_is_lost_has_an_unknown_outcome(
+    node: MakeNode, client: MakeClient, order: Callable[[Cluster], object]
+) -> None:
+    with pytest.raises(OutcomeUnknown, match="may have taken effect") as caught:
+        order(client(node(1, lambda peer, message: peer.node.kill())))
+    assert caught.value.info.retryable
+
+
+def test_a_refusal_of_a_repeated_order_says_nothing_about_the_first_try(node: MakeNode, client: MakeClient) -> None:
+    refusal = refused(NotFound("n1 has no replica of s1"))
+    for first_try in (closes_before_id, refused(OutcomeUnknown("s0 did not confirm it", retryable=True))):
+        cluster = client(node(1, first_try, refusal))
+        with pytest.raises(OutcomeUnknown, match="n1 has no replica of s1"):
+            cluster.move_replica("s1", 1, 4)
+        with pytest.raises(NotFound):
+            cluster.move_replica("s1", 1, 4)
+
+
+def test_an_order_that_reached_no_node_did_not_happen(node: MakeNode, client: MakeClient) -> None:
+    n1 = node(1)
+    n1.kill()
+    with pytest.raises(Unavailable):
+        client(n1).split_shard("s1", timeout=1.0)
