@@ -244,6 +244,7 @@ class SessionSettings:
         self._reported: dict[str, str] = {}  # what the client was last told
         self._temp_schema = ""
         self._defaults = _DEFAULTS  # a custom setting stays once it was set, as in PostgreSQL
+        self._is_default_timeout_lifted = False
         self._on_change()
 
     def _on_change(self) -> None:
@@ -272,9 +273,15 @@ class SessionSettings:
         self.plan_scope = msgspec.msgpack.encode((self._user_id, self.context, self.times))
         self.timeouts_ms = {name: _milliseconds(self[name]) for name in _TIMEOUTS}
         self.has_timeouts = any(self.timeouts_ms.values())
+        self._compute_timeouts()
+
+    def _compute_timeouts(self) -> None:
+        """Computes the three attributes that follow from `statement_timeout`."""
         timeout_ms = _milliseconds(self["statement_timeout"])
         is_explicit = "statement_timeout" in self._values
         self.statement_timeout_ms = timeout_ms if is_explicit else 0
+        if self._is_default_timeout_lifted and not is_explicit:
+            timeout_ms = 0
         self.request_timeout_ms = min(timeout_ms or MAX_TIMEOUT_MS, MAX_TIMEOUT_MS)
         self.timeout_ms = min(self.request_timeout_ms * 3 // 2 + OUTCOME_MARGIN_MS, MAX_TIMEOUT_MS)
 
@@ -282,15 +289,17 @@ class SessionSettings:
     def without_default_timeout(self) -> Iterator[None]:
         """Lifts the timeout of requests for a `with` block, unless the client has set `statement_timeout`.
 
-        A schema change or the end of a large COPY may then take as long as its tables need.
+        A schema change or the end of a large COPY may then take as long as its tables need. The settings may change
+        within the block, for example if a trigger calls `set_config`.
         """
-        saved = self.request_timeout_ms, self.timeout_ms
-        if not self.statement_timeout_ms:
-            self.request_timeout_ms = self.timeout_ms = MAX_TIMEOUT_MS
+        was_lifted = self._is_default_timeout_lifted
+        self._is_default_timeout_lifted = True
+        self._compute_timeouts()
         try:
             yield
         finally:
-            self.request_timeout_ms, self.timeout_ms = saved
+            self._is_default_timeout_lifted = was_lifted
+            self._compute_timeouts()
 
     def __contains__(self, name: str) -> bool:
         return name in self._defaults or name in self.server_values

@@ -220,6 +220,15 @@ def test_only_a_timeout_that_the_client_has_set_limits_a_schema_change():
         assert settings.request_timeout_ms == 2_000
 
 
+def test_settings_may_change_while_the_default_timeout_is_lifted():
+    settings = SessionSettings("admin", 1)
+    with settings.without_default_timeout():
+        settings.set("application_name", "migration")
+        assert settings.request_timeout_ms == MAX_TIMEOUT_MS
+        settings.set("statement_timeout", "10min")
+    assert settings.request_timeout_ms == 600_000
+
+
 def test_lookups_in_a_spilled_table_use_its_key(both):
     ours, _ = both
     with ours.transaction():
