@@ -589,10 +589,15 @@ def _is_relabelled(coercion: Node) -> bool:
 
 def _fails_for_all_rows(scope: expressions.Scope, part: Node) -> bool:
     """Returns whether an error of this condition would not depend on the row, as in `x = 1 / $1`. An invalid pattern of
-    LIKE counts as such an error too.
+    LIKE counts as such an error too, unless the pattern comes from the row.
     """
-    items = [scope.translate(argument) for argument in part["args"]] if part[""] == "OPEXPR" else []
-    return bool(items) and not any(item.may_fail and item.uses_row for item in items)
+    if part[""] != "OPEXPR":
+        return False
+    items = [scope.translate(argument) for argument in part["args"]]
+    is_like = "~~" in scope.names.operator(part["opno"])
+    if is_like and items[-1].uses_row:
+        return False
+    return not any(item.may_fail and item.uses_row for item in items)
 
 
 def _bind_params(

@@ -13,6 +13,10 @@ SELECT * FROM b JOIN (SELECT id, rank() OVER (ORDER BY id) FROM a) AS ranked USI
 SELECT * FROM b JOIN (SELECT DISTINCT ON (n) id, n FROM a ORDER BY n, id DESC) AS lasts USING (id) WHERE b.id = 2
 SELECT n FROM a ORDER BY n FETCH FIRST 1 ROW WITH TIES
 WITH RECURSIVE up AS (SELECT 30 AS id UNION SELECT n FROM a JOIN up USING (id)) SELECT * FROM up
+-- A shard must not report an invalid pattern in a row for which PostgreSQL never evaluates the LIKE.
+INSERT INTO b VALUES (4, '\')
+SELECT id FROM b WHERE v ~ '^x' AND 'x2' LIKE v
+SELECT id FROM b WHERE v ~ '^x' AND 'X2' NOT ILIKE v
 -- A write that needs several pages must draw its random rows only once.
 CREATE TABLE many (id INT PRIMARY KEY, chosen BOOLEAN, drawn FLOAT8)
 INSERT INTO many SELECT generate_series(1, 3600)
