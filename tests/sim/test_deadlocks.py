@@ -11,6 +11,7 @@ import pytest
 from nodes.core.trace_events import TraceEvent
 from nodes.core.txn.participant import spilling
 from nodes.gateway import interactive
+from nodes.gateway.execution.schema_changes import SchemaChanger
 from nodes.sql import keys
 from tests.sim.env.timeline import SECOND
 from tests.sim.scripting import SqlClient, SqlTransaction, wait_for_response
@@ -357,6 +358,29 @@ def test_a_query_whose_client_holds_a_named_lock_passes_a_half_prepared_request(
     waiter.report_wait("claim")
     assert stage.reply_to(stage.send(SUM, held_locks=["claim"])).results[0].rows == [[0]]
     waiter.commit()
+    stage.reply_to(change)
+
+
+def test_the_read_of_an_online_backfill_is_in_the_cycle(stage: Stage, monkeypatch: pytest.MonkeyPatch) -> None:
+    backfill = SchemaChanger._backfill
+    is_paused = True
+
+    async def after_the_pause(changer: SchemaChanger, *arguments: Any) -> None:
+        while is_paused:
+            await changer._statements.refresh_catalog(changer._deadline)  # this lets simulated time pass
+        await backfill(changer, *arguments)
+
+    monkeypatch.setattr(SchemaChanger, "_backfill", after_the_pause)
+    change = stage.send("CREATE INDEX ON t (code)", held_locks=["claim"])
+    stage.simulation.cluster.run(SECOND // 2)
+    (waiter,) = stage.transactions(1)
+    waiter.rows(ADD(stage.one))
+    half_prepared = stage.blocked("UPDATE t SET a = a + 1")
+    is_paused = False
+    waiter.report_wait("claim")
+    stage.simulation.cluster.run(SECOND)
+    assert waiter.report_wait("claim")
+    stage.reply_to(half_prepared)
     stage.reply_to(change)
 
 

@@ -268,8 +268,12 @@ class SchemaChanger:
         """Reads and processes one page. Returns the states of the backfill's sequences after it."""
         self._request.shards = self._gateway.host.shards
         pages.follow_splits(self._request.shards)
-        # An online backfill takes a new snapshot for each page, because it may take longer than history is kept.
-        source = SnapshotAccess(self._gateway.reads, self._user) if backfill.is_online else access
+        source: ShardAccess = access
+        if backfill.is_online:
+            # It takes a new snapshot for each page, because it may take longer than history is kept.
+            snapshot = SnapshotAccess(self._gateway.reads, self._user)
+            snapshot.txn = access.session.txn  # its client may hold a named lock, so its waits can be in a deadlock
+            source = snapshot
         row_filter = RowFilter(limit=pages.rows, after=pages.after)
         read_plan = reads.find(self._context, IndexedTable(backfill.source), row_filter)
         (page,) = await self._reads(source).fetch([read_plan])
