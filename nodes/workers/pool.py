@@ -347,7 +347,7 @@ class WorkerPool:
         )
 
     def count_waiting(self) -> int:
-        return sum(not pending.is_done for queue in self._waiting.values() for pending in queue)
+        return sum(len(tasks) for tasks in self._waiting.values())
 
     def close(self) -> None:
         """Ends the fork server, which kills all workers."""
@@ -390,13 +390,11 @@ class WorkerPool:
     def _next(self) -> tuple[QueueKey, Worker] | None:
         """Returns the queue whose turn it is, and an idle worker for it, or None.
 
-        It also drops the tasks that have ended.
+        It also drops the queues that are empty.
         """
         best: tuple[QueueKey, Worker] | None = None
         best_rank = (MAX_WORKERS, 0.0)  # (busy workers, debt); the lowest wins
         for queue, tasks in list(self._waiting.items()):
-            while tasks and tasks[0].is_done:
-                tasks.popleft()
             if not tasks:
                 del self._waiting[queue]
             elif self._idle and self._count_startable(queue):
@@ -529,7 +527,8 @@ class WorkerPool:
         """Kills the worker, and puts its task into the flow's queue of long tasks, from which it starts again."""
         self._kill(worker, pending)
         pending.is_slow = True
-        self._waiting.setdefault(QueueKey(pending.flow, True), deque()).append(pending)
+        if not pending.is_done:  # an abandoned task still runs for GRACE_S
+            self._waiting.setdefault(QueueKey(pending.flow, True), deque()).append(pending)
 
     def _is_long(self, worker: Worker) -> bool:
         """Returns whether the worker's task has run or slept long enough to count as long."""
@@ -635,8 +634,11 @@ class WorkerPool:
             self._abandon(pending)
 
     def _abandon(self, pending: PendingTask) -> None:
-        """Has the task's worker killed unless the task ends soon. A queued task is skipped when its turn comes."""
-        if pending.worker is not None:
+        """Takes the task out of its queue or, if it runs, has its worker killed unless it ends soon."""
+        tasks = self._waiting.get(QueueKey(pending.flow, pending.is_long))
+        if tasks is not None and pending in tasks:
+            tasks.remove(pending)
+        elif pending.worker is not None:
             self._loop.call_later(GRACE_S, self._kill, pending.worker, pending)
 
     def _kill(self, worker: Worker, pending: PendingTask) -> None:

@@ -96,6 +96,23 @@ def test_a_worker_that_ends_before_it_is_ready_is_replaced() -> None:
     asyncio.run(scenario())
 
 
+def test_cancelled_tasks_leave_their_places_in_the_queue() -> None:
+    async def scenario() -> None:
+        workers = WorkerPool(FakeForkServer(), asyncio.get_running_loop())  # type: ignore[arg-type]
+
+        def submit() -> Callable[[], None]:
+            return workers.submit(TASK, msgspec.Raw, 1, TIMEOUT_S, lambda value, error: None)
+
+        submit()  # no worker gets ready, so this task stays at the head of the queue
+        for _ in range(pool.MAX_WAITING):
+            cancel = submit()
+            cancel()
+        submit()
+        assert workers.count_waiting() == 2
+
+    asyncio.run(scenario())
+
+
 class PoolHarness:
     """Runs a pool whose workers are real processes that sleep or compute, while the test speaks for them."""
 
