@@ -49,7 +49,7 @@ def check_limits(images: Sequence[Image], replies: Sequence[ShardRows]) -> Error
     """Returns an error if a transaction changes too many rows, or its statements together return too many bytes."""
     if len(images) > MAX_IMAGES:
         message = f"the transaction changes {len(images)} rows on one shard; at most {MAX_IMAGES} are allowed: split it"
-        return ErrorInfo("too_large", message, "54000", detail={"changes": len(images)})
+        return ErrorInfo("too_large", message, "54000")
     size = sum(map(bytes_of, replies)) if len(replies) > 1 else 0  # the engine limits a single result
     return check_reply_size(size)
 
@@ -78,7 +78,7 @@ def check_entry_size(entry: bytes) -> ErrorInfo | None:
     if len(entry) <= MAX_BYTES:
         return None
     message = f"the transaction writes and reads {len(entry)} bytes on one shard; at most {MAX_BYTES} are allowed"
-    return ErrorInfo("too_large", f"{message}: split it", "54000", detail={"changes": 0})
+    return ErrorInfo("too_large", f"{message}: split it", "54000")
 
 
 def check_step_size(size: int) -> ErrorInfo | None:
@@ -86,7 +86,7 @@ def check_step_size(size: int) -> ErrorInfo | None:
     if size <= MAX_BYTES:
         return None
     message = f"the statements write {size} bytes on one shard; at most {MAX_BYTES} are allowed at once: split them"
-    return ErrorInfo("too_large", message, "54000", detail={"changes": 0})
+    return ErrorInfo("too_large", message, "54000")
 
 
 def overflow(message: str) -> TooLarge:

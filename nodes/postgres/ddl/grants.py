@@ -39,9 +39,14 @@ _PUBLIC_ID = 2200  # of the schema public
 _BEFORE_ROLES = ("to", "from", "authorization", "role", "user", "by")
 
 
+def _token_texts(sql: str) -> list[str]:
+    """Returns the texts of a statement's tokens, without semicolons."""
+    return [token.text for token in tokenize(sql) if token.text != ";"]
+
+
 def _lexemes(sql: str) -> list[str]:
     """Returns the texts of a statement's tokens if it changes only owners or privileges, and otherwise []."""
-    lexemes = [token.text for token in tokenize(sql) if token.text != ";"]
+    lexemes = _token_texts(sql)
     return lexemes if syntax_of(sql, lexemes).changes_privileges else []
 
 
@@ -78,7 +83,7 @@ def prepare(database: EmbeddedDatabase, sql: str) -> None:
 
     Raises NotSupported for effects that no entry would record, and BadRequest for the store's own tables.
     """
-    lexemes = [token.text for token in tokenize(sql) if token.text != ";"]
+    lexemes = _token_texts(sql)
     syntax = syntax_of(sql, lexemes)
     if syntax.changes_owner:
         for position, pair in enumerate(pairwise(lexemes[:-1])):

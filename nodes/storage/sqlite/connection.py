@@ -277,7 +277,7 @@ def open_attached(path: Path) -> SqliteConnection:
 
 def too_many_bytes() -> TooLarge:
     """Returns the error for a statement whose rows do not fit into memory."""
-    return TooLarge("the statement needs too many bytes of rows on one shard at once: split it", detail={"changes": 0})
+    return TooLarge("the statement needs too many bytes of rows on one shard at once: split it")
 
 
 def collect_rows(source: Iterable[Sequence[Any]]) -> list[list[Any]]:

@@ -531,8 +531,7 @@ def _changes_at(
 def check_counts(fragment: Fragment, count: int, changes: Sequence[PreUpdate]) -> None:
     """Raises TooLarge for too many changes, or ExpectationFailed if `count` differs from `expect_rows`."""
     if len(changes) > MAX_IMAGES:
-        message = f"the statements change over {MAX_IMAGES} rows on one shard: split them"
-        raise TooLarge(message, detail={"changes": len(changes)})
+        raise TooLarge(f"the statements change over {MAX_IMAGES} rows on one shard: split them")
     # An `expect_rows` of -1 accepts any number.
     if 0 <= fragment.expect_rows != count:
         raise ExpectationFailed.of_rows(fragment.expect_rows, count)

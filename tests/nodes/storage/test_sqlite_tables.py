@@ -13,7 +13,7 @@ import pytest
 
 from nodes.core.engine import StoreBlocked, Watermarks
 from nodes.sql.schema import AddColumns, CheckDef, ColumnDef, CreateTable, Ddl, DropTable, Fragment, Image, TableDef
-from nodes.storage.sqlite.connection import SqliteConnection
+from nodes.storage.sqlite.connection import SqliteConnection, too_many_bytes
 from nodes.storage.sqlite.engine import SqliteEngine
 from nodes.storage.sqlite.view import StoreView
 from tests.nodes.storage.bank import (
@@ -277,7 +277,7 @@ def test_a_search_for_wide_rows_asks_for_pages_and_their_deletion_has_their_size
         commits(engine, 20, writes("UPDATE t2_1 SET note = ?", "x" * (5 << 20)))
         delete = msgspec.structs.replace(writes("DELETE FROM t2_1 WHERE id = 1"), condition=(16, 29))
         with closing(StoreView(tmp_path / "wide")) as view:
-            assert "changes" in view.evaluate([delete]).error.detail
+            assert view.evaluate([delete]).error.message == too_many_bytes().info.message
             (image,) = view.evaluate([msgspec.structs.replace(delete, point=True)]).images
     assert image.old_bytes == 5 << 20
 
