@@ -1,6 +1,7 @@
 """Holds what earlier versions have written, which this code must still read (docs/how-to/upgrading.md).
 
-`formats.json` describes the stored types of the newest release. The folder `0.4.0` has what that release has written:
+`formats.json` describes the stored types of the newest release. Where 0.4.0 had plain constants, it has them as the
+members of the enums that have replaced them. The folder `0.4.0` has what that release has written:
 
 - `cluster.tar.xz`: the three nodes of a `make up`, and its backups. It ran `data.sql`, split a shard, and was killed
   under a `TransferLoad`, whose outcomes are in `transfers.json`. Its certificates are left out, because they expire.

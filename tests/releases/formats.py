@@ -27,14 +27,18 @@ from tests.releases import RECORDED_FORMATS, changelog_headings
 from txstore.protocol import ids
 from txstore.protocol.requests import Result
 
+MEMBER = "value"  # the key of an enum's member begins with this word
 KEYS = {"INT": 7, "BIGINT": -(2**40), "TEXT": "é", "BOOLEAN": True, "BYTEA": b"\xff"}
 
 
 def shape(kind: Any) -> dict[str, Any]:
-    """Maps each alternative of a type to its name and its parts. A part is [name, is required, shape]."""
+    """Maps each alternative of a type to its name and its parts. A part is [name, is required, shape].
+
+    Each member of an enum is an alternative.
+    """
     info = kind if isinstance(kind, inspect.Type) else inspect.type_info(kind)
     if isinstance(info, inspect.EnumType):  # a member is stored as its value
-        return {key: part for member in info.cls for key, part in shape(type(member.value)).items()}
+        return {f"{MEMBER} {member.value!r}": [f"{info.cls.__name__}.{member.name}", []] for member in info.cls}
     if isinstance(info, inspect.UnionType):
         return {key: each for member in info.types for key, each in shape(member).items()}
     if isinstance(info, inspect.StructType | inspect.NamedTupleType):
@@ -50,8 +54,10 @@ def incompatibilities(old: dict[str, Any], new: dict[str, Any], at: str = "") ->
     """Yields each change after which the new version would misread what the old one has stored."""
     for key, (name, before) in old.items():
         if key not in new:
-            yield f"{at}{name} is gone, or has another tag or type"
+            yield f"{at}{name} is gone, or has another tag, value or type"
             continue
+        if key.startswith(MEMBER) and name != new[key][0] and name in [new_name for new_name, _ in new.values()]:
+            yield f"{at}{name} has left its value to {new[key][0]}"
         after = new[key][1]
         yield from (f"{at}{name}.{field} is gone" for field, _, _ in before[len(after) :])
         for field, is_required, _ in after[len(before) :]:

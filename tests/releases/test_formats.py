@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import subprocess
 import sys
+from enum import IntEnum
 from typing import Any
 
 import msgspec
@@ -62,6 +63,24 @@ CHANGES = {  # the new type, and whether it breaks stored data
 @pytest.mark.parametrize(("changed", "is_breaking"), CHANGES.values(), ids=CHANGES)
 def test_the_comparison_finds_incompatible_changes(changed: Any, is_breaking: bool) -> None:
     assert any(formats.incompatibilities(formats.shape(message(A, B)), formats.shape(changed))) == is_breaking
+
+
+ENUM_CHANGES = {  # the new members of an enum that had RED = 1 and BLUE = 2, and whether they break stored data
+    "new member": ({"RED": 1, "BLUE": 2, "GREEN": 3}, False),
+    "renamed member": ({"RED": 1, "AZURE": 2}, False),
+    "removed member": ({"RED": 1}, True),
+    "member in the middle": ({"RED": 1, "GREEN": 2, "BLUE": 3}, True),
+}
+
+
+@pytest.mark.parametrize(("members", "is_breaking"), ENUM_CHANGES.values(), ids=ENUM_CHANGES)
+def test_the_comparison_finds_incompatible_members(members: dict[str, int], is_breaking: bool) -> None:
+    old = formats.shape(IntEnum("Color", {"RED": 1, "BLUE": 2}))
+    assert any(formats.incompatibilities(old, formats.shape(IntEnum("Color", members)))) == is_breaking
+
+
+def test_an_enum_may_lack_a_value_that_a_plain_field_has_stored() -> None:
+    assert any(formats.incompatibilities(formats.shape(int), formats.shape(IntEnum("Color", {"RED": 1}))))
 
 
 def test_a_data_dir_of_a_newer_format_is_refused(tmp_path: Any) -> None:
