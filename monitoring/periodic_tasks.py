@@ -11,6 +11,7 @@ from typing import Any
 
 from django.apps.registry import Apps
 from django.db import migrations
+from django.db.migrations.loader import MigrationLoader
 from django.utils import timezone
 
 BEAT = "django_celery_beat"
@@ -59,9 +60,28 @@ def check(title: str, check_name: str, *, every_s: int, **thresholds: float) -> 
     return Task(f"Check: {title}", "monitoring.run_check", Every(every_s), 2 * every_s, [check_name], thresholds)
 
 
-def add_tasks(*tasks: Task) -> migrations.RunPython:
-    """Returns the operation that adds the tasks, and that removes them when it is reversed."""
-    return migrations.RunPython(partial(_add, tasks), partial(_remove, tasks))
+class AddTasks(migrations.RunPython):
+    """The operation that adds tasks, and that removes them when it is reversed."""
+
+    def __init__(self, *tasks: Task) -> None:
+        super().__init__(partial(_add, tasks), partial(_remove, tasks))
+        self.tasks = tasks
+
+
+def add_tasks_after(migration_name: str) -> None:
+    """Adds the tasks of this app's migrations that come after the named one, unless they exist.
+
+    It writes through historical models, as a migration does, so the caller must send the rows to the store.
+    """
+    loader = MigrationLoader(None)
+    apps = loader.project_state(loader.graph.leaf_nodes(BEAT)).apps
+    existing = set(apps.get_model(BEAT, "PeriodicTask").objects.values_list("name", flat=True))
+    for (app, name), migration in sorted(loader.disk_migrations.items()):
+        if app != "monitoring" or name <= migration_name:
+            continue
+        for operation in migration.operations:
+            if isinstance(operation, AddTasks):
+                _add([task for task in operation.tasks if task.name not in existing], apps, None)
 
 
 def _add(tasks: Sequence[Task], apps: Apps, _schema_editor: object) -> None:

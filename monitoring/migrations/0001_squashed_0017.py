@@ -3,7 +3,7 @@
 from django.core.validators import MaxValueValidator, MinValueValidator
 from django.db import migrations, models
 
-from monitoring.periodic_tasks import BEAT_MIGRATION, Daily, Every, Task, add_tasks, check
+from monitoring.periodic_tasks import BEAT_MIGRATION, AddTasks, Daily, Every, Task, check
 
 TASKS = [
     check("node answers", "node_answers", every_s=5, patience=2),
@@ -441,5 +441,5 @@ class Migration(migrations.Migration):
                 ],
             },
         ),
-        add_tasks(*TASKS),
+        AddTasks(*TASKS),
     ]

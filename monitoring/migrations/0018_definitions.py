@@ -2,10 +2,10 @@
 
 from django.db import migrations
 
-from monitoring.periodic_tasks import add_tasks, check
+from monitoring.periodic_tasks import AddTasks, check
 
 
 class Migration(migrations.Migration):
     dependencies = [("monitoring", "0001_squashed_0017")]
 
-    operations = [add_tasks(check("Definitions", "definitions", every_s=10, patience=2))]
+    operations = [AddTasks(check("Definitions", "definitions", every_s=10, patience=2))]

@@ -28,6 +28,7 @@ from tests.support.admin import AdminClient
 from tests.support.cluster import HOST, ROOT, LocalCluster, running_cluster
 from tests.support.external_databases import add, send
 from tests.support.logs import log_errors
+from tests.support.other_host import Shell
 from tests.support.rest import ApiClient
 from tests.support.transfers import whole_transfers
 from tests.support.up import Up, ports, terminate
@@ -154,8 +155,12 @@ def test_a_backup_of_0_4_0_is_restored(tmp_path: Path, name: str) -> None:
     unpack(name, tmp_path)
     with running_cluster(tmp_path / "new", **SINGLE_NODE) as cluster, cluster.client() as client:
         web = WebServer(cluster, TXSTORE_BACKUPS=str(tmp_path / "backups"))
-        web.prepare()
-        web.manage("restore")
+        with Shell(web) as shell:
+            tasks = "sorted(PeriodicTask.objects.values_list('name', flat=True))"
+            tasks_of_this_version = shell(tasks)
+            web.manage("restore")
+            shell("follower.change(lambda: None)")
+            assert shell(tasks) == tasks_of_this_version
         check_goods(client)
         client.execute("CREATE DATABASE later")
         levels = {each.name: each.settings["default_transaction_isolation"] for each in client.databases()}

@@ -141,6 +141,13 @@ def test_the_rows_of_a_new_migration_reach_the_other_hosts(first, second):
     assert second("PeriodicTask.objects.filter(name='new').count()") == 1
 
 
+def test_the_task_of_a_migration_stays_deleted(first, second):
+    first("follower.change(lambda: PeriodicTask.objects.get(name='Check: Definitions').delete())")
+    for shell in (first, second):
+        shell("follower.change(lambda: None)")
+        assert not shell("PeriodicTask.objects.filter(name='Check: Definitions').exists()")
+
+
 def test_replicas_follow_rows_that_go_back(cluster, first, web):
     with cluster.client() as client:
         earlier = client.query("TABLE txstore_system_state")[:]

@@ -3,7 +3,7 @@
 from django.conf import settings
 from django.db import migrations, models
 
-from monitoring.periodic_tasks import BEAT_MIGRATION, Every, Task, add_tasks
+from monitoring.periodic_tasks import BEAT_MIGRATION, AddTasks, Every, Task
 
 PERMISSIONS = {
     "read": "May read the store",
@@ -189,5 +189,5 @@ class Migration(migrations.Migration):
             },
         ),
         migrations.RunPython(add_groups, migrations.RunPython.noop),
-        add_tasks(*TASKS),
+        AddTasks(*TASKS),
     ]

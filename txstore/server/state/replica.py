@@ -22,6 +22,7 @@ from django.apps import apps
 from django.conf import settings
 from django.db import IntegrityError, OperationalError, connection, transaction
 
+from monitoring import periodic_tasks
 from txstore.errors import Conflict, OutcomeUnknown, StoreError, TxnOutcome, Unavailable
 from txstore.server.accounts.encryption import encrypt
 from txstore.server.config.data_dir import write_atomically
@@ -35,6 +36,9 @@ ROLE_TABLES = ("auth_", "txstore_roleoptions")
 ACCESS_TABLES = (*ROLE_TABLES, "knox_", "txstore_sqlpassword", ADMIN_TOKEN)
 CONFLICT = "Another host has changed the same thing at the same time, so nothing was changed: try again."
 _MIGRATIONS = "(SELECT count(*) FROM django_migrations)"
+# Under this key, a head has the newest migration of monitoring whose periodic tasks the store has received.
+_TASKS_MIGRATION = "monitoring migration"
+_TASKS_OF_0_4_0 = Version("0001_squashed_0017", 0)  # a head of 0.4.0 lacks that key
 
 logger = logging.getLogger(__name__)
 
@@ -99,6 +103,8 @@ def pull(timeout_s: float) -> None:
     # Migrations have run since this host last sent their rows to the store.
     if execute(f"SELECT 1 FROM txstore_replicastate WHERE migrations <> {_MIGRATIONS}"):
         _publish_migrated_rows()
+    if _tasks_migration_of(head()) < _newest_tasks_migration():
+        _add_newer_tasks()
 
 
 def _copy(local: Head, snapshot: Snapshot) -> bool:
@@ -205,11 +211,13 @@ def _merge(before: dict[str, Rows], ours: dict[str, Changes], snapshot: Snapshot
     _save_head(snapshot.head)
 
 
-def _write(before: Head, changes: dict[str, Changes]) -> bool:
+def _write(before: Head, changes: dict[str, Changes], *, has_newest_tasks: bool = False) -> bool:
     """Writes the changes to the store, with new versions of their tables. Returns False if its head is not `before` any
-    more.
+    more. With `has_newest_tasks`, the head records that the store has received the periodic tasks of all migrations.
     """
     after = before | {name: Version(secrets.token_hex(8), last_id(name)) for name in changes}
+    if has_newest_tasks:
+        after[_TASKS_MIGRATION] = Version(_newest_tasks_migration(), 0)
     if is_written := remote.write(before, after, changes):
         _save_head(after)
     return is_written
@@ -222,7 +230,7 @@ def _fill_store() -> bool:
     """
     if os.access(settings.DATA_DIR.api_token_file, os.W_OK):  # if it is read-only, the operator manages the token
         execute(f"INSERT OR IGNORE INTO {ADMIN_TOKEN} VALUES (1, %s)", encrypt(settings.DATA_DIR.api_token()))
-    return _write({}, {name: dict(table.rows()) for name, table in shared_tables().items()})
+    return _write({}, {name: dict(table.rows()) for name, table in shared_tables().items()}, has_newest_tasks=True)
 
 
 def _publish_migrated_rows() -> None:
@@ -238,3 +246,27 @@ def _publish_migrated_rows() -> None:
             # With the store's rows as the former ones, `publish` sends exactly what differs in the replica.
             publish(stored)
             execute(f"UPDATE txstore_replicastate SET migrations = {_MIGRATIONS}")
+
+
+def _tasks_migration_of(head: Head) -> str:
+    return head.get(_TASKS_MIGRATION, _TASKS_OF_0_4_0).id
+
+
+def _newest_tasks_migration() -> str:
+    """Returns the name of the newest migration of monitoring that this host has applied."""
+    return str(execute("SELECT max(name) FROM django_migrations WHERE app = 'monitoring'")[0][0])
+
+
+def _add_newer_tasks() -> None:
+    """Adds the periodic tasks that are newer than the store's rows, as after a restore of an older version's backup.
+
+    The head then records the migration, so a task that the admin deletes later stays deleted.
+    """
+    tables = [table for table in shared_tables().values() if table.model._meta.app_label == periodic_tasks.BEAT]
+    with transaction.atomic():
+        local = head()
+        before = {table.name: table.rows() for table in tables}
+        periodic_tasks.add_tasks_after(_tasks_migration_of(local))
+        changes = {table.name: changed for table in tables if (changed := difference(before[table.name], table.rows()))}
+        if not _write(local, changes, has_newest_tasks=True):
+            transaction.set_rollback(True)  # Another host has written first, so the next `pull` looks again.
