@@ -106,7 +106,7 @@ def missing_node_sample(node: dict[str, Any]) -> CheckSample:
 def removed_node_samples(status: Status, previous: SubjectStates) -> list[CheckSample]:
     """Returns an `ok` sample for each removed node that still has another state.
 
-    So its alert ends with an event. Once the node is `ok`, it gets no sample, which drops it from the check.
+    So the end of its alert names the removal. Once the node is `ok`, it gets no sample, which drops it from the check.
     """
     message = "{} was removed from the cluster"
     removed = map(node_name, status["gone"])

@@ -1,8 +1,9 @@
 """Defines the checks on metrics. Each has one condition, which Celery evaluates and Prometheus gets as PromQL.
 
 A state changes only after `patience` samples in a row (base.py). Most conditions look only at the time since the
-previous scrape, so that one outlier usually spoils only one sample. Two windows overlap if the check runs less than
-half an interval after a scrape, because `scrapes.window` then goes back to the scrape before that.
+previous scrape, so that one outlier usually spoils only one sample. Beat starts the scrape and the checks together, so
+the windows of a check with the scrape's interval follow each other. With a shorter interval they overlap, and with a
+longer one they leave gaps, as those of `irate` do in Prometheus.
 """
 
 from dataclasses import dataclass

@@ -11,7 +11,8 @@ sample, such as a restart or a proven anomaly, worsens the state at once and nev
 
 *Invariants*: fewer than `consecutive` samples in a row never change a state, unless one is conclusive. `consecutive`
 equal ordinary samples always determine it. Each change of state gives one event. A subject's first sample gives none,
-unless it is conclusive and bad, which counts as a change from UNKNOWN.
+unless it makes the state bad at once, which counts as a change from UNKNOWN. A bad subject that is dropped changes to
+OK.
 
 rules.py produces the samples, and monitoring/health/record.py stores the states.
 """
@@ -95,9 +96,9 @@ def _first(sample: CheckSample, now: datetime, consecutive: int) -> tuple[Subjec
 
     A bad one gives UNKNOWN until later ones confirm it, unless it is conclusive or `consecutive` is 1.
     """
-    is_event = sample.conclusive and SEVERITY[sample.state] > SEVERITY[HealthState.UNKNOWN]
-    state = sample.state if is_event or sample.state == HealthState.OK or consecutive == 1 else HealthState.UNKNOWN
-    change = Transition(sample.subject, HealthState.UNKNOWN, state, sample.message) if is_event else None
+    needs_confirmation = is_bad(sample.state) and not sample.conclusive and consecutive > 1
+    state = HealthState.UNKNOWN if needs_confirmation else sample.state
+    change = Transition(sample.subject, HealthState.UNKNOWN, state, sample.message) if is_bad(state) else None
     return SubjectState(state, now, sample.message, sample.value, (sample.state,)), change
 
 
@@ -112,18 +113,27 @@ def debounce(state: HealthState, recent: Sequence[HealthState], consecutive: int
 
 
 def apply_samples(
-    subject_states: Mapping[str, SubjectState], samples: Iterable[CheckSample], now: datetime, consecutive: int
+    subject_states: Mapping[str, SubjectState],
+    samples: Iterable[CheckSample],
+    now: datetime,
+    consecutive: int,
+    *,
+    is_partial: bool = False,
 ) -> tuple[dict[str, SubjectState], list[Transition]]:
     """Applies one sample to each subject of a check, and returns the new states with the changes.
 
-    Subjects that have no sample are dropped.
+    Subjects that have no sample are dropped, unless the samples are only a part (`is_partial`).
     """
-    after = {}
+    after = dict(subject_states) if is_partial else {}
     changes = []
     for sample in samples:
         after[sample.subject], change = apply_sample(subject_states.get(sample.subject), sample, now, consecutive)
         if change is not None:
             changes.append(change)
+    # The webhook learns only from an event that an alert has ended.
+    for subject, before in subject_states.items():
+        if subject not in after and is_bad(before.state):
+            changes.append(Transition(subject, before.state, HealthState.OK, f"{subject} is not checked any more"))
     return after, changes
 
 

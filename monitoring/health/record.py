@@ -105,8 +105,7 @@ def record(
         if is_superseded:
             samples = [sample for sample in samples if sample.conclusive and sample.state == HealthState.FAIL]
             is_partial = True
-        after, changes = states.apply_samples(before, samples, run.at, consecutive)
-        after = before | after if is_partial else after
+        after, changes = states.apply_samples(before, samples, run.at, consecutive, is_partial=is_partial)
         _save_states(run.check, before, after)
         lifecycle.update(run.check, after, run.at)
         return [_save_event(run, change) for change in changes]

@@ -7,6 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
+from django_celery_beat.models import PeriodicTask
 
 from monitoring import collect
 from monitoring.checks.base import StatusPoll
@@ -69,6 +70,16 @@ def test_the_page_shows_the_range_or_why_it_cannot(timeline, admin_client, setti
     assert "The archive cannot be read" in admin_client.get("/admin/backups/").text
     settings.BACKUPS = BackupConfig()
     assert "TXSTORE_BACKUPS" in admin_client.get("/admin/backups/").text
+
+
+@pytest.mark.parametrize(
+    ("thresholds", "expected"),
+    [('{"warn_lag_s": 9000, "fail_lag_s": 9000}', "up to date"), ('{"unknown": 1}', "failing")],
+)
+def test_the_page_uses_the_admins_thresholds_if_they_are_valid(timeline, admin_client, thresholds, expected):
+    write_head(timeline, 5, 1)
+    PeriodicTask.objects.filter(name="Check: backup age").update(kwargs=thresholds)
+    assert expected in admin_client.get("/admin/backups/").text
 
 
 def test_an_archive_that_hangs_fails_the_check_and_holds_only_one_thread(timeline, monkeypatch):

@@ -132,6 +132,21 @@ def test_a_subject_that_is_gone_has_no_state():
     assert list(CheckState.objects.values_list("subject", flat=True)) == ["n1"]
 
 
+def test_a_bad_subject_that_is_gone_ends_with_an_event():
+    for number in (0, 1):
+        run(number, HealthState.OK, HealthState.FAIL, HealthState.OK)
+    (event,) = run(2, HealthState.OK)
+    assert (event.subject, event.before, event.after) == ("n2", HealthState.FAIL, HealthState.OK)
+    assert event.cause == "n2 is not checked any more"
+
+
+def test_a_partial_run_does_not_end_the_failure_of_another_subject():
+    for number in (0, 1):
+        run(number, HealthState.OK, HealthState.FAIL)
+    sample = CheckSample("n1", HealthState.OK, "answers")
+    assert record(CheckRun("part", "node_answers", NOW + HOUR, 7), [sample], 2, is_partial=True) == []
+
+
 def test_checks_have_separate_states():
     run(0, HealthState.FAIL, check="node_answers")
     run(1, HealthState.OK, check="disk_space")

@@ -16,6 +16,7 @@ from monitoring.checks.states import (
     Transition,
     apply_sample,
     apply_samples,
+    is_bad,
     worst,
 )
 
@@ -84,6 +85,10 @@ def test_a_bad_first_sample_is_unknown_until_it_is_confirmed():
     assert transitions([HealthState.FAIL, HealthState.OK, HealthState.OK]) == [(HealthState.UNKNOWN, HealthState.OK)]
 
 
+def test_a_bad_first_sample_that_needs_no_confirmation_causes_an_event():
+    assert transitions([HealthState.FAIL], consecutive=1) == [(HealthState.UNKNOWN, HealthState.FAIL)]
+
+
 def test_a_good_first_sample_is_no_event():
     assert run([HealthState.OK]) == (SubjectState(HealthState.OK, START, "0", None, (HealthState.OK,)), [])
 
@@ -150,6 +155,8 @@ def test_enough_equal_samples_always_decide(history, last, consecutive):
 def test_events_join_up_and_end_at_the_state(samples, consecutive):
     subject_state, changes = run(samples, consecutive)
     first = run(samples[:1], consecutive)[0].state
+    if is_bad(first):  # an event has led to it
+        first = HealthState.UNKNOWN
     befores = [c.before for c in changes]
     afters = [c.after for c in changes]
     assert [first, *afters] == [*befores, subject_state.state]
