@@ -38,7 +38,7 @@ _log = logging.getLogger("txstore.statements")
 
 
 class TxnOutcome(StrEnum):
-    """What became of a transaction: it committed, it did not, or that is not known. Each member equals its string."""
+    """The outcome of a transaction: it committed, it did not, or that is not known. Each member equals its string."""
 
     HAPPENED = "happened"
     DID_NOT_HAPPEN = "did_not_happen"

@@ -8,10 +8,8 @@ from typing import NamedTuple
 from monitoring.checks.rules import ALERT_TITLES
 from monitoring.checks.states import HealthState
 
-SEVERITIES = {
-    HealthState.WARN: "warning",
-    HealthState.FAIL: "critical",
-}  # the label `severity` in Prometheus, by health state
+# Each bad health state has this value of the label `severity` in Prometheus.
+SEVERITIES = {HealthState.WARN: "warning", HealthState.FAIL: "critical"}
 # What these checks report is specific to the host that runs them, so no other host can report the same.
 ABOUT_OWN_HOST = ("watch", "server_answers")
 # The page of the admin that shows the details of each check's alerts. The default is the cluster page.

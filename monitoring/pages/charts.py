@@ -16,7 +16,7 @@ TICKS = 4  # the labels on the time axis of a timeline
 
 
 class Phase(StrEnum):
-    """What a lane does between two steps. Each phase has its own colour in the timeline."""
+    """The activity of a lane between two steps. Each phase has its own colour in the timeline."""
 
     RUN = "run"
     LOCK = "lock"

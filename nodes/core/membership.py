@@ -257,7 +257,7 @@ def remove_from_cluster(members: Members, node: int) -> Members:
 
 
 class MembershipAction(StrEnum):
-    """What an operator wants done with a node."""
+    """The change that an operator requests for a node."""
 
     ADD = "add"
     REMOVE = "remove"
@@ -324,9 +324,8 @@ def _apply_remove(
     staying = cluster_nodes - set(membership.leaving) - {node}
     if command.action == MembershipAction.REPLACE and successor not in staying:
         raise NotFound(f"{node_name(successor)} cannot take the place of {node_name(node)}: add it first")
-    loses_replicas = (
-        command.action == MembershipAction.REMOVE or successor in members.voters
-    )  # a voter cannot take a second replica
+    # A voter cannot take a second replica.
+    loses_replicas = command.action == MembershipAction.REMOVE or successor in members.voters
     if loses_replicas and (not staying or (len(staying) < replicas and not command.allow_fewer)):
         message = f"without {node_name(node)} there are {len(staying)} nodes for {replicas} replicas of each group"
         raise BadRequest(f"{message}: add a node, or ask for fewer replicas with `cluster balancer --replicas`")

@@ -22,7 +22,7 @@ SAME_EVENT_MS = 10_000  # equal events that different nodes saw within this time
 
 
 class Tally(IntEnum):
-    """What a request counts as. The values index a list of counts, which the status has in this order."""
+    """The category of a counted request. The values index a list of counts, which the status has in this order."""
 
     COMMITTED = 0
     ABORTED = 1

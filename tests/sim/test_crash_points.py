@@ -152,9 +152,8 @@ def transfer(fail_at: int, fail: Failure) -> int:
         moves = [("add", [source, -1]), ("add", [target, 1])]
         simulation._until_committed(moves, NODES[0])  # so the next one does not spend its time waiting for a plan
         simulation.cluster.run(120 * MS)
-        steps = CrashPoints(
-            simulation.cluster, fail_at, 120 * MS, fail
-        )  # without a crash, all nodes finish in this time
+        # Without a crash, all nodes finish in this time.
+        steps = CrashPoints(simulation.cluster, fail_at, 120 * MS, fail)
         steps.watch_syncs()
         steps.watch_frames()
         request = simulation.submit(moves, NODES[0], timeout_ms=3_000)

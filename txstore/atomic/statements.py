@@ -23,13 +23,8 @@ from psycopg.sql import Composable
 
 from txstore.protocol.classifier import is_transaction_boundary
 
-_ORDINARY = (
-    "SELECT ",
-    "INSERT ",
-    "UPDATE ",
-    "DELETE ",
-    "SET ",
-)  # these cannot end a transaction, so they are not parsed
+# These cannot end a transaction, so they are not parsed.
+_ORDINARY = ("SELECT ", "INSERT ", "UPDATE ", "DELETE ", "SET ")
 DEADLOCK = (
     "deadlock detected between databases: this transaction was the youngest and was aborted; nothing happened."
     " Run it again, as the decorator does by itself"

@@ -27,7 +27,7 @@ from txstore.protocol.tls import CURVE, fork_lock
 
 
 class CredentialRole(StrEnum):
-    """What the holder of a credential is to the cluster. Its certificate has the value as its OU."""
+    """The role of a credential's holder in the cluster. Its certificate has the value as its OU."""
 
     NODE = "node"
     CLIENT = "client"

@@ -19,7 +19,7 @@ from txstore.protocol import lexer
 
 
 class DatabaseAction(StrEnum):
-    """What a DatabaseCommand does to its database."""
+    """The change that a DatabaseCommand makes to its database."""
 
     CREATE = "create"
     DROP = "drop"

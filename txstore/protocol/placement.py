@@ -23,7 +23,7 @@ class NodeState(StrEnum):
 
 
 class MoveKind(StrEnum):
-    """What a move does to its group."""
+    """The kind of change that a move makes to its group."""
 
     MOVE = "move"  # moves a replica to another node
     ADD_REPLICA = "add"

@@ -22,7 +22,7 @@ OTHER_STATEMENTS = "(other statements)"  # the statistics count under this text 
 
 
 class RequestState(StrEnum):
-    """What an ActiveRequest is doing."""
+    """The state of an ActiveRequest."""
 
     PLANNING = "planning"
     READING = "reading"

@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 
 
 class Outcome(StrEnum):
-    """What a client has learned about the end of its transaction.
+    """The outcome of a transaction, as far as its client has learned it.
 
     The values are those of the store's TxnOutcome, which the checker must not import: it trusts nothing of the store.
     """
@@ -27,7 +27,7 @@ class Outcome(StrEnum):
 
 
 class OpKind(StrEnum):
-    """What an operation does with its key."""
+    """The kind of access that an operation makes to its key."""
 
     APPEND = "append"
     LIST = "list"  # reads what was appended

@@ -43,7 +43,7 @@ from txstore.protocol import ids
 
 
 class Finish(IntEnum):
-    """What a shard does after it has evaluated the fragments of an Execute."""
+    """The step that a shard takes after it has evaluated the fragments of an Execute."""
 
     COMMIT = 1  # commits on its own, because it is the transaction's only shard
     PREPARE = 2  # prepares and votes in a two-phase commit

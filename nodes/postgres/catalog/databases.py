@@ -199,9 +199,8 @@ class Catalogs:
         own = list(map(_decode, layer.entries))
         hidden = {*layer.dropped, *[entry.id for entry in own]}
         committed = [entry for entry in self._committed.by_id.values() if entry.id not in hidden]
-        committed.sort(
-            key=lambda entry: entry.kind not in SHARED_KINDS
-        )  # databases come first, because `plan_clean_up` recognizes an unfinished one only as its first staged entry
+        # Databases come first, because `plan_clean_up` recognizes an unfinished one only as its first staged entry.
+        committed.sort(key=lambda entry: entry.kind not in SHARED_KINDS)
         return Catalog(self._version, map(with_loadable_script, committed + own))
 
 

@@ -63,9 +63,8 @@ def test_a_node_answers_from_its_replicas_while_all_others_are_stopped(
     local_cluster: LocalCluster, insert_ts: int, node: int
 ) -> None:
     with local_cluster.client(node) as client, local_cluster.client() as any_node:
-        local = until_served_locally(
-            client, any_node.execute_many([(ALL, ())]).session_token
-        )  # other tests change the rows too
+        # Other tests change the rows too.
+        local = until_served_locally(client, any_node.execute_many([(ALL, ())]).session_token)
         value = local.results[0].rows[0][1] + 1
         written = any_node.execute_many([("UPDATE near SET value = $1", [value])])
         with others_paused(local_cluster, node):

@@ -52,9 +52,8 @@ def test_every_node_returns_the_rows_as_of_a_timestamp(local_cluster: LocalClust
 def test_as_of_accepts_a_time_or_an_age(local_cluster: LocalCluster, times: dict[int, int]) -> None:
     with local_cluster.client() as client:
         later = ids.time_at(times[5]) + timedelta(milliseconds=1)
-        eventually(
-            lambda: ids.time_at(client.execute_many([(ALL, ())]).ts) > later
-        )  # time advances with the heartbeats
+        # Time advances with the heartbeats.
+        eventually(lambda: ids.time_at(client.execute_many([(ALL, ())]).ts) > later)
         now = datetime.now(UTC)
         for as_of in ("-1ms", timedelta(milliseconds=1), now, now.isoformat()):
             assert all_have(client, 5, as_of)

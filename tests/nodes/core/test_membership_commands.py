@@ -35,9 +35,8 @@ def membership(members: Members, command: MembershipCommand) -> ClusterMembershi
 def test_a_node_is_added_as_a_learner_of_s0() -> None:
     assert applied(INITIAL, MembershipCommand(MembershipAction.ADD, 4, descriptor=N4)) == JOINED
     assert applied(JOINED, MembershipCommand(MembershipAction.ADD, 4, descriptor=N4)) is None
-    assert (
-        applied(JOINED, MembershipCommand(MembershipAction.ADD, 4)) is None
-    )  # a node that has joined no longer sends its descriptor
+    # A node that has joined no longer sends its descriptor.
+    assert applied(JOINED, MembershipCommand(MembershipAction.ADD, 4)) is None
 
 
 def test_a_node_that_leaves_and_its_successor_are_recorded() -> None:

@@ -91,9 +91,8 @@ def test_a_reset_or_a_partial_message_is_not_a_clean_end(
             assert client.is_idle()
             await adapter.echo(client, "echo later")
             if is_reset:
-                await adapter.do(
-                    client._socket.send(b"\0", TIMEOUT_S)
-                )  # unread at the close, so that the kernel resets
+                # This byte is unread at the close, so the kernel resets the connection.
+                await adapter.do(client._socket.send(b"\0", TIMEOUT_S))
                 linger = struct.pack("ii", 1, 0)
                 transport_of(n1).get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, linger)
                 transport_of(n1).abort()

@@ -40,9 +40,8 @@ if TYPE_CHECKING:
 LOCKS = "11 locks"
 WAITS = "13 wait graph"
 POLL_INTERVAL = 50 * MS
-MAX_CYCLE_DURATION = (
-    2 * SECOND
-)  # without faults, this is enough for a wound to reach the gateway and the outcome the shards
+# Without faults, this is enough for a wound to reach the gateway and the outcome the shards.
+MAX_CYCLE_DURATION = 2 * SECOND
 MAX_WOUND_TICKS = WOUND_AGAIN_TICKS + 2
 
 

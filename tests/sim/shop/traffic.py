@@ -186,9 +186,8 @@ class Shop:
         rng = self.rng
         node = rng.choice(simulation.cluster.members())
         choice = rng.random()
-        reads_rows = all(
-            step_name in READS and step_name != "perks" for step_name, _ in steps
-        )  # the past is read with today's views
+        # The past is read with today's views.
+        reads_rows = all(step_name in READS and step_name != "perks" for step_name, _ in steps)
         if choice < 0.15 and reads_rows:
             simulation.stale.submit(steps, node, rng.choice((100, 1_000)), simulation.setup_ts)
         elif choice < 0.15:

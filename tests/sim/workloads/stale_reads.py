@@ -33,9 +33,8 @@ class StaleReads:
         self.simulation = simulation
         self.seed = seed
         self.begun = 0
-        self._acknowledged: list[tuple[int, int]] = [
-            (0, 0)
-        ]  # (time, the largest timestamp that any client had received)
+        # Each element is (time, the largest timestamp that any client had received).
+        self._acknowledged: list[tuple[int, int]] = [(0, 0)]
 
     def plan(self, limit: int, within: int) -> None:
         rng = random.Random(f"{self.seed} stale")

@@ -4,12 +4,13 @@ Each is a Literal of values that are defined elsewhere, so validation and the Op
 mypy cannot compute a Literal, so it sees the type of the values instead.
 """
 
+from collections.abc import Iterable
 from enum import StrEnum
 from typing import TYPE_CHECKING, Literal
 
 from monitoring import models
 from monitoring.checks import rules, states
-from txstore.client.bulk.layout import FORMATS
+from txstore.client.bulk import layout
 from txstore.errors import TxnOutcome
 from txstore.problems import PROBLEM_TYPES
 from txstore.protocol import requests
@@ -18,9 +19,11 @@ from txstore.server.operations import members
 ERROR_STATUSES = tuple(sorted({row.status for row in PROBLEM_TYPES.values()}))
 
 
-def _values_of(kind: type[StrEnum]) -> object:
-    """Returns a Literal of an enum's values. The enum itself would become a named schema in the OpenAPI document."""
-    return Literal[tuple(member.value for member in kind)]
+def _values_of(choices: Iterable[str | int]) -> object:
+    """Returns a Literal of the choices. Members of an enum count as their values, because the enum itself would become
+    a named schema in the OpenAPI document.
+    """
+    return Literal[tuple(choice.value if isinstance(choice, StrEnum) else choice for choice in choices)]
 
 
 if TYPE_CHECKING:
@@ -39,17 +42,17 @@ if TYPE_CHECKING:
     CheckName = str
     AlertState = str
 else:
-    ErrorStatus = Literal[ERROR_STATUSES]
-    ErrorCode = Literal[tuple(PROBLEM_TYPES)]
-    Outcome = Literal[tuple(outcome.value for outcome in TxnOutcome)]
-    Active = Literal[requests.TxnState.ACTIVE.value]
-    Committed = Literal[requests.TxnState.COMMITTED.value]
-    Aborted = Literal[requests.TxnState.ABORTED.value]
-    RecentTxnState = Literal[tuple(state.value for state in requests.TxnState if state != requests.TxnState.EXPIRED)]
-    TxnState = Literal[tuple(state.value for state in requests.TxnState)]
-    TxnFilter = Literal[requests.FILTERS]
-    FileFormat = Literal[FORMATS]
+    ErrorStatus = _values_of(ERROR_STATUSES)
+    ErrorCode = _values_of(PROBLEM_TYPES)
+    Outcome = _values_of(TxnOutcome)
+    Active = _values_of([requests.TxnState.ACTIVE])
+    Committed = _values_of([requests.TxnState.COMMITTED])
+    Aborted = _values_of([requests.TxnState.ABORTED])
+    RecentTxnState = _values_of(state for state in requests.TxnState if state != requests.TxnState.EXPIRED)
+    TxnState = _values_of(requests.TxnState)
+    TxnFilter = _values_of(requests.TxnFilter)
+    FileFormat = _values_of(layout.FileFormat)
     NodeState = _values_of(members.Membership)
     HealthState = _values_of(states.HealthState)
-    CheckName = Literal[tuple(rules.TITLES)]
+    CheckName = _values_of(rules.TITLES)
     AlertState = _values_of(models.AlertState)

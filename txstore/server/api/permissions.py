@@ -23,10 +23,8 @@ from txstore.server.roles.admission import PERMISSIONS, Action, is_admitted
 RequiredPermissions = dict[str, str | tuple[str, ...]]
 
 ABORT_PERMISSIONS = (WRITE, OPERATE, Action.WRITE_SOME)  # any of these lets a user roll back or fence
-TABLE_PERMISSIONS: RequiredPermissions = {
-    "GET": Action.READ_SOME,
-    "POST": Action.WRITE_SOME,
-}  # the nodes check each table
+# The nodes check each table.
+TABLE_PERMISSIONS: RequiredPermissions = {"GET": Action.READ_SOME, "POST": Action.WRITE_SOME}
 DEFAULT_PERMISSIONS: RequiredPermissions = {"GET": READ, "POST": WRITE}
 DENIED_ACTIONS = {
     READ: "read the store: that requires the group readers or writers",

@@ -26,7 +26,7 @@ ADMIN_USER = "txstore admin"  # the name of a Django user cannot have a space
 
 
 class AdminCommand(StrEnum):
-    """What ADMIN_USER may ask of a SQL server."""
+    """A command that ADMIN_USER may send to a SQL server."""
 
     LIST = "list"  # lists its connections
     CANCEL = "cancel"  # cancels a connection's statement

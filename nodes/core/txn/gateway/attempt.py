@@ -49,7 +49,7 @@ from txstore.protocol import ids
 
 
 class AttemptState(IntEnum):
-    """What an attempt waits for."""
+    """The state of an attempt, which says what it waits for."""
 
     EXECUTING = auto()  # It waits for the answers of its shards.
     DECIDING = auto()  # It has all votes, and waits for the commit group.

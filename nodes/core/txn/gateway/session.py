@@ -43,7 +43,7 @@ from txstore.protocol import ids
 
 
 class SessionState(IntEnum):
-    """What an interactive transaction is doing at its gateway."""
+    """The state of an interactive transaction at its gateway."""
 
     OPEN = auto()  # It is between two steps.
     RUNNING = auto()  # It waits for the shards to answer a step.

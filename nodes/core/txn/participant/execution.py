@@ -63,11 +63,8 @@ from nodes.sql.time_budget import BudgetExceeded
 from txstore.errors import ErrorInfo, SnapshotTooOld, StoreError
 from txstore.protocol import applications, ids
 
-_ENTRY_EXPECTED = (
-    ActiveState.LOCKING,
-    ActiveState.TIMESTAMPING,
-    ActiveState.APPENDED,
-)  # most transactions in these states soon cause an entry
+# Most transactions in these states soon cause an entry.
+_ENTRY_EXPECTED = (ActiveState.LOCKING, ActiveState.TIMESTAMPING, ActiveState.APPENDED)
 
 
 PING_TICKS = 20  # after this much silence the shard asks the gateway whether it still knows the transaction
@@ -80,13 +77,14 @@ WOUND_AGAIN_TICKS = 4  # a transaction that still waits repeats its wounds this 
 PREEMPT_TICKS = 20  # a REVOKE lets the transactions of the role go on for a second
 PREEMPT_ALL_TICKS = 100  # it aborts all other holders after five seconds, because the role may be blocking them
 RESERVED_TICKS = 6  # a request that gives way keeps its place in the queue for this long, although it is aborted
+# A wound or the deadline can abort these states.
 ABORTABLE = (
     ActiveState.LOCKING,
     ActiveState.EVALUATING,
     ActiveState.TIMESTAMPING,
     ActiveState.IDLE,
     ActiveState.SPILLING,
-)  # a wound or the deadline can abort these states
+)
 
 
 class Participant:

@@ -212,9 +212,8 @@ class RowLocker:
                 required and _skips(fragment) and not row_locks.peeks and self._lock_count(active) >= 2 * MAX_ROW_LOCKS
             ):
                 # The first lock of each row is the intention lock on its table (`_locks_for`).
-                blocking.append(
-                    (required[0][0], COARSE[MODES[row_locks.mode]])
-                )  # the whole table, which bounds the memory
+                # Locking that whole table bounds the memory.
+                blocking.append((required[0][0], COARSE[MODES[row_locks.mode]]))
             elif not row_locks.peeks and not self._try_lock(active, self._escalated(active, required)):
                 return Evaluation([], [], self._not_available(active, fragment, required)), []
             evaluation.rows[index] = ShardRows([row[: -row_locks.keys] for row in returned], len(returned))

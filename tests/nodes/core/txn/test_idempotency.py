@@ -305,9 +305,8 @@ def test_a_fence_with_an_expired_since_binds_nothing() -> None:
     expire(coordinator, 50)
     assert key_status(coordinator, fence=60, since=50) == [KeyStatusResponse(1, None, 50)]
     assert key_status(coordinator, fence=60, since=51) == [KeyStatusResponse(1, FENCED, 50)]
-    assert key_status(coordinator, fence=90, since=50) == [
-        KeyStatusResponse(1, FENCED, 50)
-    ]  # this caller gets "expired", so no renewal
+    # This caller gets "expired", so the fence is not renewed.
+    assert key_status(coordinator, fence=90, since=50) == [KeyStatusResponse(1, FENCED, 50)]
 
 
 def test_a_fence_binds_nothing_where_the_watermark_passes_its_since_before_it_is_applied() -> None:

@@ -150,9 +150,8 @@ class SchemaGenerator:
         child_columns = [each for each in child.columns if not each.is_generated]
         keys = [each.keys for each in parent.indexes if each.is_unique and each.is_immediate and not each.condition]
         taken = {name for each in child.references if each.parent == parent.name for name in each.columns}
-        child_columns = [
-            each for each in child_columns if each.name not in taken
-        ]  # the order of two such keys matters (docs/reference/sql.md)
+        # The order of two such keys matters (docs/reference/sql.md).
+        child_columns = [each for each in child_columns if each.name not in taken]
         for key in rng.sample(keys, len(keys)):
             kinds = [parent.column(name).kind if NAME.fullmatch(name) else None for name in key]
             choices = [[each for each in child_columns if each.kind == kind] for kind in kinds]

@@ -119,9 +119,8 @@ def test_an_initial_node_that_lost_its_folder_is_still_started(data_dir: DataDir
 
 def test_initial_addresses_do_not_come_from_the_config_of_a_removed_node(data_dir: DataDir) -> None:
     (data_dir.node_folder(1) / "data" / "removed").touch()
-    data_dir.create(
-        Topology(), {number: f"127.0.0.1:{8100 + number}" for number in INITIAL_NODES}
-    )  # `up` with other ports
+    # This is what `up` does when it gets other ports.
+    data_dir.create(Topology(), {number: f"127.0.0.1:{8100 + number}" for number in INITIAL_NODES})
     assert data_dir.node_addresses() == ["127.0.0.1:8102", "127.0.0.1:8103"]
 
 
