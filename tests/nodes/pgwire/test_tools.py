@@ -232,6 +232,6 @@ def test_jdbc_writes_and_reads_in_the_time_zone_of_its_machine(server: SqlServer
     assert printed == [*[row] * 20, "id int8", "at timestamptz", "n numeric"]
 
 
-def test_the_first_query_of_a_parallel_dump_names_the_missing_function(connection) -> None:
-    with pytest.raises(psycopg.NotSupportedError, match="the function pg_export_snapshot is not supported"):
+def test_the_first_query_of_a_parallel_dump_says_what_to_do(connection) -> None:
+    with pytest.raises(psycopg.NotSupportedError, match="run pg_dump without --jobs"):
         connection.execute("SELECT pg_catalog.pg_export_snapshot()")
