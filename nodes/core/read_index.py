@@ -9,6 +9,9 @@ if that is later. No replica can have applied more by then. A read also waits un
 the leader's disk may be the slowest. A caller that reads no state, such as the oracle, asks only for the *proof* of
 leadership and skips that wait.
 
+Rounds are *thrifty*, as in Egalitarian Paxos (Moraru et al. 2013): once a majority has answered one, further rounds ask
+only these voters. If a tick finds a round unanswered, the leader repeats it to all, and the quickest are chosen anew.
+
 *Invariants*: only a round that began after a token was requested confirms it, and a read also needs its index
 delivered. Rounds are numbered within an epoch, and answers carry the epoch. Each token is reported once.
 *Left out*: leases. See docs/architecture/3-replicated-logs.md.
@@ -17,6 +20,7 @@ delivered. Rounds are numbered within an epoch, and answers carry the epoch. Eac
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Sequence
 
 
 class ReadIndexQueue:
@@ -26,13 +30,14 @@ class ReadIndexQueue:
     Raft's and Paxos' leaders each have one queue. `round` is the number of the latest round.
     """
 
-    __slots__ = ("round", "_leadership_checks", "_reads", "_running")
+    __slots__ = ("round", "_leadership_checks", "_quickest", "_reads", "_running")
 
     def __init__(self) -> None:
         self.round = 0
         self._reads: list[int] = []  # tokens requested since the last round began
         self._leadership_checks: list[int] = []  # the same, for tokens that need only the proof
         self._running: deque[tuple[int, int, list[int]]] = deque()  # (round, read index, tokens)
+        self._quickest: list[int] = []  # the other voters, in the order in which they have answered
 
     @property
     def has_requests(self) -> bool:
@@ -55,6 +60,22 @@ class ReadIndexQueue:
                 self._running.append((self.round, slot, tokens))
         self._reads = []
         self._leadership_checks = []
+
+    def voters_to_ask(self, others: Sequence[int], needed: int) -> Sequence[int]:
+        """Returns who gets the next round, among the `others` that vote. A majority lacks `needed` of their answers."""
+        quickest = [node for node in self._quickest if node in others]
+        return quickest[:needed] if len(quickest) >= needed else others
+
+    def on_first_answer(self, node: int, answered_round: int) -> None:
+        """Notes that a node has answered a round for the first time. Only the latest round shows that it is quick."""
+        if answered_round == self.round and node not in self._quickest:
+            self._quickest.append(node)
+
+    def ask_all_again(self) -> bool:
+        """Makes the next round go to all voters. Returns whether the last one may have left some out."""
+        was_thrifty = bool(self._quickest)
+        self._quickest = []
+        return was_thrifty
 
     def is_ready(self, acked_round: int, delivered_slot: int) -> bool:
         """Returns whether `confirmed` would return any token."""

@@ -10,7 +10,7 @@ messages.py has a chart of the protocol and explains the cases. nodes/core/read_
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 
 from nodes.core.entry import Entry
 from nodes.core.membership import ChangeRefused, Configuration, Members, check_change
@@ -119,9 +119,9 @@ class Leader:
         self._me = me
         self._configurations = configurations
         self._noop_slot = noop_slot
-        self._update_members(chosen)
         self.reads = ReadIndexQueue()
         self.heartbeat_due = True  # the first heartbeat announces the leadership
+        self._update_members(chosen)
         self._timing = timing
 
     # -- members
@@ -161,6 +161,7 @@ class Leader:
         self._voting = [self.peers[node] for node in voters if node != self._me]
         self._is_voter = self._me in voters
         self._quorum = self.configuration.members.quorum
+        self.heartbeat_due |= self.reads.ask_all_again()
 
     def _majority_of(self, local: int, others: list[int]) -> int:
         """Returns the largest value that a majority of the voters has reached."""
@@ -222,19 +223,28 @@ class Leader:
     def wants_round(self) -> bool:
         return self.heartbeat_due or self.reads.has_requests
 
-    def begin_round(self, chosen: int) -> int:
-        """Returns the round of the next heartbeat. Starts a new round if any token waits for one."""
-        self.heartbeat_due = False
+    def begin_round(self, chosen: int) -> Sequence[int]:
+        """Starts a new round if any token waits for one, and returns the peers that get the heartbeat.
+
+        A regular heartbeat goes to all, and a mere round only to enough voters (read_index.py).
+        """
         if self.reads.has_requests:
             self.reads.begin(max(chosen, self._noop_slot))
-        return self.reads.round
+        if self.heartbeat_due:
+            self.heartbeat_due = False
+            return list(self.peers)
+        other_voters = [node for node in self.configuration.members.voters if node != self._me]
+        return self.reads.voters_to_ask(other_voters, self._quorum - self._is_voter)
 
     def confirmed(self, delivered: int) -> list[int]:
         """Removes and returns the tokens whose round a majority has answered and whose read index is delivered."""
         if not self.reads.is_running:
             return []
-        answered = self._majority_of(self.reads.round, [peer.round for peer in self._voting])
-        return self.reads.confirmed(answered, delivered)
+        return self.reads.confirmed(self._answered_round(), delivered)
+
+    def _answered_round(self) -> int:
+        """Returns the latest round that a majority has answered."""
+        return self._majority_of(self.reads.round, [peer.round for peer in self._voting])
 
     # -- time
     def tick(self, now: int) -> bool:
@@ -242,6 +252,8 @@ class Leader:
         leadership.
         """
         self.heartbeat_due |= self._timing.is_heartbeat_tick(now)
+        if self._answered_round() < self.reads.round:
+            self.heartbeat_due |= self.reads.ask_all_again()
         for peer in self.peers.values():
             peer.idle_ticks += 1
             if peer.has_unacknowledged():

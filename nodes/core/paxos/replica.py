@@ -146,6 +146,8 @@ class PaxosReplica(ReplicatedLog):
             self._lead_if_prepared(self._role)
 
     def on_peer_lost(self, peer: int) -> None:
+        if isinstance(self._role, Leader):
+            self._role.heartbeat_due |= self._role.reads.ask_all_again()
         if peer != self._leader:
             return
         self._leader = None
@@ -202,7 +204,7 @@ class PaxosReplica(ReplicatedLog):
         role = self._role
         if isinstance(role, Leader):
             if role.wants_round():
-                self._broadcast_heartbeat(role)
+                self._send_heartbeat(role)
             self._outbox.sends.extend(role.accepts(self._acceptor))
         effects.entries = self._learner.deliver()
         if isinstance(role, Leader):
@@ -499,9 +501,10 @@ class PaxosReplica(ReplicatedLog):
             self._send(successor, TakeOver(role.ballot))
 
     # -- heartbeats and read rounds
-    def _broadcast_heartbeat(self, role: Leader) -> None:
-        heartbeat = Heartbeat(role.ballot, self._acceptor.chosen, role.begin_round(self._acceptor.chosen))
-        self._outbox.sends.extend((node, heartbeat) for node in role.peers)
+    def _send_heartbeat(self, role: Leader) -> None:
+        receivers = role.begin_round(self._acceptor.chosen)
+        heartbeat = Heartbeat(role.ballot, self._acceptor.chosen, role.reads.round)
+        self._outbox.sends.extend((node, heartbeat) for node in receivers)
 
     def _on_heartbeat(self, sender: int, message: Heartbeat) -> None:
         if not self._accept_leader(sender, message.ballot):
@@ -532,7 +535,9 @@ class PaxosReplica(ReplicatedLog):
         if not isinstance(role, Leader) or role.ballot != message.ballot or peer is None:
             return
         peer.idle_ticks = 0
-        peer.round = max(peer.round, message.round)
+        if message.round > peer.round:
+            peer.round = message.round
+            role.reads.on_first_answer(sender, message.round)
         peer.deliverable_slot = message.deliverable_slot
         peer.on_stored(message.chosen)
         peer.known_slot = max(peer.known_slot, message.chosen)

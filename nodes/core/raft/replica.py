@@ -847,7 +847,7 @@ class Leader(Role):
 
     __slots__ = (
         "_timeout_now_at", "_heartbeat_due", "_transfer_deadline", "_transfer_to", "_voting", "noop_slot", "peers",
-        "reads", "_quickest",
+        "reads",
     )  # fmt: skip
 
     def __init__(self, replica: RaftReplica) -> None:
@@ -866,7 +866,6 @@ class Leader(Role):
         self._heartbeat_due = True
         self._transfer_to: int | None = None  # the successor, during a handover
         self._transfer_deadline = self._timeout_now_at = replica.now
-        self._quickest: list[int] = []  # the voters that have answered a read's round in this tick, in that order
         self.on_members()
 
     def on_members(self) -> None:
@@ -879,7 +878,7 @@ class Leader(Role):
             for peer in members.others(replica.me)
         }
         self._voting = [self.peers[peer] for peer in members.voters if peer != replica.me]
-        self._ask_all_voters()
+        self._heartbeat_due |= self.reads.ask_all_again()
 
     def receive(self, sender: int, message: Any) -> None:
         if sender in self.peers:  # messages from former members are ignored
@@ -958,7 +957,8 @@ class Leader(Role):
             self.replica.become_follower(self.replica.term, None)
             return
         self._heartbeat_due |= timing.is_heartbeat_tick(now)
-        self._ask_all_voters()
+        if self._acked_round() < self.reads.round:
+            self._heartbeat_due |= self.reads.ask_all_again()
         if self._transfer_to is not None:
             if now >= self._transfer_deadline:
                 self.replica.become_candidate(transfer=True)
@@ -987,7 +987,7 @@ class Leader(Role):
         if progress is not None:
             progress.probe(progress.match_slot + 1)
             self._clamp_next_slot(progress)
-            self._ask_all_voters()
+            self._heartbeat_due |= self.reads.ask_all_again()
 
     def on_appended(self, sender: int, message: Appended) -> None:
         progress = self.peers[sender]
@@ -1015,11 +1015,9 @@ class Leader(Role):
     def on_heartbeat_reply(self, sender: int, message: HeartbeatReply) -> None:
         progress = self.peers[sender]
         progress.last_contact = self.replica.now
-        # It is prompt if it is this peer's first answer to the latest round.
-        is_prompt = progress.round < message.round == self.reads.round
-        if is_prompt and sender not in self._quickest and sender in self.replica.members.voters:
-            self._quickest.append(sender)
-        progress.round = max(progress.round, message.round)
+        if message.round > progress.round:
+            progress.round = message.round
+            self.reads.on_first_answer(sender, message.round)
         progress.deliverable_slot = message.deliverable_slot
         self.replica.record_clock(sender, message.clock_ms)
 
@@ -1058,27 +1056,19 @@ class Leader(Role):
         rounds = [progress.round for progress in self._voting]
         return self.replica.majority_of([self.reads.round, *rounds])
 
-    def _ask_all_voters(self) -> None:
-        """Makes the next read round go to all voters again (see `_send_heartbeats`). If the quickest voters have left a
-        round unanswered, a heartbeat repeats it to all.
-        """
-        if self._quickest:
-            self._quickest = []
-            self._heartbeat_due |= self._acked_round() < self.reads.round
-
     def _send_heartbeats(self) -> None:
         """Sends a regular heartbeat to all peers, or else begins the round of a read.
 
-        A read's round goes to the voters, and to the peers that do not know the commit index yet. Once a majority has
-        answered in this tick, further rounds ask only the voters that were quickest. That saves messages, like the
-        *thrifty* mode of Egalitarian Paxos (Moraru et al. 2013).
+        A read's round goes to enough voters (read_index.py), and to the learners that do not know the commit index yet.
         """
         replica = self.replica
-        needed = replica.members.quorum - 1
-        asked = self._quickest[:needed] if len(self._quickest) >= needed else list(replica.members.voters)
+        members = replica.members
+        other_voters = [peer for peer in self.peers if peer in members.voters]
+        asked = self.reads.voters_to_ask(other_voters, members.quorum - 1)
         for peer, progress in self.peers.items():
             commit = min(replica.commit_index, progress.match_slot)
-            if self._heartbeat_due or peer in asked or progress.deliverable_slot < commit:
+            is_lagging_learner = peer not in other_voters and progress.deliverable_slot < commit
+            if self._heartbeat_due or peer in asked or is_lagging_learner:
                 replica.outbox.sends.append((peer, Heartbeat(replica.term, commit, self.reads.round)))
         self._heartbeat_due = False
 

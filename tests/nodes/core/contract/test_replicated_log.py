@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from nodes.core.paxos.replica import PaxosReplica
-from nodes.core.replicated_log import MAX_LAG_ENTRIES, LogEffects, NotLeader, ReplicatedLog, Timing
+from nodes.core.replicated_log import MAX_LAG_ENTRIES, TICK_MS, LogEffects, NotLeader, ReplicatedLog, Timing
 from tests.nodes.core.contract.log_cluster import Envelope, LogCluster
 
 Core = type[ReplicatedLog]
@@ -112,6 +112,31 @@ def test_one_followers_answer_confirms_a_read_in_a_group_of_three(cluster: LogCl
     assert cluster.members[1].reads == []
     cluster.deliver_all()
     assert cluster.members[1].reads == [(7, True)]
+
+
+@pytest.mark.parametrize("is_noticed", [False, True])
+def test_rounds_ask_only_the_quickest_voter_until_it_fails(cluster: LogCluster, is_noticed: bool) -> None:
+    def asked_for(token: int) -> list[int]:
+        cluster.read_index(1, token)
+        return [envelope.to for envelope in cluster.queue]
+
+    cluster.run(2 * cluster.timing.heartbeat)
+    assert asked_for(1) == [2, 3]
+    cluster.queue.reverse()
+    cluster.deliver_all()
+    for token in (2, 3):  # only one of two ticks has a heartbeat anyway
+        cluster.propose(1, b"v")  # neither a tick nor a newly chosen entry makes it ask the other
+        cluster.run(1)
+        assert asked_for(token) == [3]
+        cluster.deliver_all()
+    if cluster.timing.is_heartbeat_tick(cluster.members[1].clock_ms // TICK_MS + 1):
+        cluster.run(1)
+    assert asked_for(4) == [3]
+    cluster.crash(3, noticed=is_noticed)
+    if not is_noticed:
+        cluster.tick(1)
+    cluster.deliver_all()
+    assert cluster.members[1].reads == [(token, True) for token in (1, 2, 3, 4)]
 
 
 def test_a_heartbeat_that_no_read_waits_for_is_answered_when_the_follower_beats(cluster: LogCluster) -> None:

@@ -10,7 +10,7 @@ import pytest
 from nodes.core.entry import Entry
 from nodes.core.membership import initial_configuration
 from nodes.core.raft import messages
-from nodes.core.raft.messages import Append, HardState, Heartbeat, HeartbeatReply, LogSuffix, Message, Record
+from nodes.core.raft.messages import Append, HardState, LogSuffix, Message, Record
 from nodes.core.raft.replica import RaftReplica
 from nodes.core.replicated_log import LogPosition, NotLeader, Timing
 from tests.nodes.core.raft.cluster import Cluster
@@ -215,24 +215,6 @@ def test_a_candidate_does_not_lead_before_its_own_vote_is_durable() -> None:
     assert not replica.is_leader
     cluster.sync(1)
     assert replica.is_leader
-
-
-@pytest.mark.parametrize("is_noticed", [False, True])
-def test_further_rounds_of_a_tick_ask_only_the_quickest_voter_until_it_fails(is_noticed: bool) -> None:
-    def asked() -> list[int]:
-        return [peer for peer, message in leader.drain().sends if isinstance(message, Heartbeat)]
-
-    cluster = led_by_n1()
-    cluster.run(6)
-    leader = cluster.nodes[1].replica
-    for round in (1, 3):  # only one of two ticks has a heartbeat anyway
-        leader.read_index(round)
-        assert asked() == [2, 3]
-        leader.receive(3, HeartbeatReply(term=1, round=round, clock_ms=0, deliverable_slot=leader.chosen_slot))
-        leader.read_index(round + 1)
-        assert asked() == [3]
-        leader.on_peer_lost(3) if is_noticed else leader.tick(0)
-        assert asked() == [2, 3]
 
 
 def test_reads_at_a_follower_fail_at_once() -> None:
