@@ -55,6 +55,8 @@ from txstore.protocol.requests import TxnState
 
 RESERVATION_MS = 3_000  # the oracle reserves timestamps this far ahead of the clock
 RESEND_TICKS = 20  # a commit is sent again after this long to the shards that have not acknowledged it
+# A DoneTxns costs as much as a decision, and only saves the next leader from resending outcomes. So it is not hurried.
+DONE_EVERY_TICKS = 10
 DONE_BATCH = 512  # limits the ids in one DoneTxns entry
 # This many quorum rounds run at once. With only one, a request would wait for two rounds even under a light load.
 MAX_ORACLE_ROUNDS = 2
@@ -168,7 +170,8 @@ class Coordinator:
         if leadership is None:
             return
         self._reserve(leadership)
-        self._flush_done(leadership)
+        if self.host.now % DONE_EVERY_TICKS == 0:
+            self._flush_done(leadership)
         leadership.deadlocks.tick()
         for txn, due in list(leadership.resend_at.items()):
             if due <= self.host.now:

@@ -7,7 +7,7 @@ import pytest
 from nodes.core.host import GATEWAY
 from nodes.core.oracle import TimestampRequest, TimestampResponse, at_ms
 from nodes.core.replicated_log import TICK_MS
-from nodes.core.txn.coordinator.state_machine import RESEND_TICKS
+from nodes.core.txn.coordinator.state_machine import DONE_EVERY_TICKS, RESEND_TICKS
 from nodes.core.txn.entries import DecideTxn, DoneTxns, ExpireDecisions, ReserveTimestamps, encode
 from nodes.core.txn.messages import (
     Acknowledge,
@@ -74,7 +74,7 @@ def test_a_decision_is_kept_until_all_participants_have_it_however_old() -> None
     retention_ms = coordinator.host.constants.outcomes_kept_ms
     assert all(entry.until < ids.time_of(TXN) for entry in expirations(coordinator, 2 * retention_ms))
     coordinator.receive(Acknowledge([TXN], "s1"), Acknowledge([TXN], "s2"))
-    coordinator.advance(1)
+    coordinator.advance(DONE_EVERY_TICKS)
     assert [type(entry) for entry in coordinator.apply()] == [DoneTxns]
     assert max(entry.until for entry in expirations(coordinator, 0)) > ids.time_of(TXN)
 
@@ -142,7 +142,7 @@ def test_c04_an_outcome_is_resent_until_it_is_acknowledged() -> None:
     assert [group for group, _ in coordinator.host.to_leaders] == ["s2", "s2", "s2"]
     assert coordinator.proposals == []
     coordinator.receive(Acknowledge([TXN], "s2"))
-    coordinator.advance(1)
+    coordinator.advance(DONE_EVERY_TICKS)
     assert coordinator.apply() == [DoneTxns([TXN])]
     coordinator.host.take_sent(Outcome)
     coordinator.advance(2 * RESEND_TICKS)
@@ -171,7 +171,7 @@ def test_a_second_decision_just_before_done_does_not_restart_the_resending() -> 
     coordinator = committed()
     coordinator.receive(Acknowledge([TXN], "s1"), Acknowledge([TXN], "s2"))
     coordinator.append(encode(ABORT))
-    coordinator.advance(1)
+    coordinator.advance(DONE_EVERY_TICKS)
     assert coordinator.apply() == [DoneTxns([TXN])]
     coordinator.host.take_sent(Outcome)
     coordinator.advance(2 * RESEND_TICKS)
