@@ -3,8 +3,9 @@
     make durable → send → apply → answer                                    (docs/architecture/7-node.md)
 
 Events only collect effects. A *turn*, which is one callback of the event loop, then carries them out together. It makes
-at most one journal submission for all groups, and sends the messages for each peer as one batch. The driver is
-synchronous and has no sockets. The node (nodes/runtime/node.py) or the simulator supplies network and journal.
+at most one journal submission for all groups, and sends the messages for each peer as one batch. It may leave both to
+the next turn, so that the batches grow. The driver is synchronous and has no sockets. The node (nodes/runtime/node.py)
+or the simulator supplies network and journal.
 
 A *group* is one replicated log with its state machine: a shard (`s1`, or `s0` for the catalog and the membership) under
 Raft, or a coordinator group (`c1`) under Multi-Paxos. `Group` runs this node's replica of one, and `Driver` runs all of
@@ -115,6 +116,7 @@ APPLY_SPLIT_TICKS = 20  # a follower may hear of a split this long before it app
 HANDOVERS_KEPT = 64  # remembered handover requests
 REPEAT_TIMESTAMP_TICKS = 6  # an unanswered request to the oracle is sent again after this long
 MAX_ROUNDS = 64  # of local deliveries and drains in one turn
+MAX_HOLD_MS = 2  # a turn that ends later than this after it became due does not hold its output back
 MAX_EARLY_MESSAGES = 1_000  # these wait for a replica that is about to start
 
 
@@ -746,6 +748,8 @@ class Driver:
         self._callbacks: list[Callable[[], None]] = []
         self._awaiting_sync: deque[_AwaitingSync] = deque()
         self._is_turn_due = False
+        self._turn_due_ms = 0  # the monotonic time at which the turn became due
+        self._is_output_held = False  # the last turn has left its messages and records to the next
         # (sender, group code, message) for replicas that are about to start.
         self._early: deque[tuple[int, int, Any]] = deque(maxlen=MAX_EARLY_MESSAGES)
 
@@ -1004,6 +1008,7 @@ class Driver:
         """Schedules a turn, unless one is already due."""
         if not self._is_turn_due:
             self._is_turn_due = True
+            self._turn_due_ms = self.env.monotonic_ms()
             self.env.call_soon(self.turn)
 
     def turn(self) -> None:
@@ -1016,6 +1021,10 @@ class Driver:
             self._flush_timestamps()
             self._drain_groups()
         self.network.flush()  # a client gets its attempt's id before any of the attempt is written or sent
+        self._is_output_held = self._should_hold_output()
+        if self._is_output_held:
+            self.env.call_soon(self.turn)
+            return
         # Compaction may rewrite the state of the logs only when all of them are drained.
         if rounds < MAX_ROUNDS and (states := self.compaction.records()):
             self._records += states
@@ -1025,6 +1034,17 @@ class Driver:
         self._is_turn_due = False
         if rounds == MAX_ROUNDS:
             self.wake()  # a long chain of local messages must not monopolize the event loop
+
+    def _should_hold_output(self) -> bool:
+        """Returns whether the turn's messages and records should wait for one more pass of the event loop.
+
+        In that pass, the sessions that the turn has woken run, and the frames that have arrived meanwhile are read.
+        Their output then shares the frames and the sync, which cost more than the messages in them. On a loop whose
+        passes are slow, the wait would cost more than it saves.
+        """
+        if self._is_output_held or not (self._outgoing or self._records):
+            return False
+        return self.env.monotonic_ms() - self._turn_due_ms <= MAX_HOLD_MS
 
     def _deliver_local(self) -> bool:
         """Delivers the messages that this node has sent to itself so far. Returns whether there were any."""

@@ -82,11 +82,11 @@ def test_a_tombstone_survives_the_deletion_of_its_segment_and_a_restart(name: st
 
 def test_a_replica_does_not_start_until_the_old_store_is_deleted() -> None:
     removal = Removal("s1")
-    removal.until_deleted()
     env = removal.driver.env
     held = []
     in_thread = env.in_thread
     env.in_thread = lambda *job: held.append(job)
+    removal.until_deleted()
     until(removal.simulation, lambda: removal.node in removal.driver.placement.members("s1").learners)
     removal.simulation._run(SECOND)
     assert removal.code not in removal.driver.groups
