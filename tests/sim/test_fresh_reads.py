@@ -5,12 +5,13 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 
 from nodes.core.membership import Members
 from nodes.core.replicated_log import LogPosition
-from nodes.core.txn.messages import Outcome, ReadIndexResponse, SnapshotRows
+from nodes.core.txn.messages import Outcome, ReadIndexRequest, ReadIndexResponse, SnapshotRead, SnapshotRows
 from nodes.sql.privileges import ROLES_ENTRY
 from tests.sim.env.timeline import MS
 from tests.sim.lockstep import USER, Client, LockstepCluster, lockstep, roles_sql
@@ -98,6 +99,22 @@ def test_a_join_asks_the_leader_if_the_local_replica_lags() -> None:
         client.rounds(DEPOSIT, account)
         for cluster.dropped in ((ReadIndexResponse,), ()):
             assert client.rows(JOIN, other) == [[1]]
+
+
+def test_a_tick_does_not_send_a_join_to_the_leaders_while_its_read_index_is_on_the_way() -> None:
+    with bank() as (cluster, _, other, _):
+        client = Client(cluster, 1)
+        send = client.driver.network.send
+
+        def send_and_tick(peer: int, items: list[tuple[int, Any]]) -> None:
+            send(peer, items)
+            if peer == 2 and any(isinstance(message, ReadIndexRequest) for _, message in items):
+                client.driver.env.call_soon(client.driver.tick)
+
+        cluster.sent.clear()
+        with patch.object(client.driver.network, "send", send_and_tick):
+            assert client.rows(JOIN, other) == [[0]]
+        assert {ReadIndexRequest, SnapshotRead} & {kind for _, kind in cluster.sent} == {ReadIndexRequest}
 
 
 def test_a_join_does_not_see_a_commit_between_its_rounds() -> None:

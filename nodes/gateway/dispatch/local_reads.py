@@ -32,6 +32,7 @@ from nodes.sql.schema import Fragment
 
 MAX_SHARDS = 16  # with more shards, most requests would concern shards that the statement never reads
 MAX_PAIRED_REPLICAS = 3  # among this many, the leader and the gateway are a majority
+PATIENCE_TICKS = 2  # one tick may end at once, so only the second shows that an answer is late
 
 
 class ReadIndex(NamedTuple):
@@ -61,7 +62,8 @@ class _Barrier:
     `missing` maps each shard that is not settled yet to the nodes that it still waits for.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, begun_at: int) -> None:
+        self.begun_at = begun_at  # a tick
         self.missing: dict[str, list[int]] = {}
         self.leaders: dict[str, LeaderState] = {}  # by shard
         self.epochs: dict[int, dict[str, int]] = {}  # the epochs of each node's replicas, by node and shard
@@ -82,7 +84,7 @@ class LocalReads:
         self._host = host
         self._indexes: dict[str, ReadIndex] = {}
         self._queued_ts = 0  # the timestamp for the `_request` that is scheduled, or 0
-        self._barriers: dict[int, _Barrier] = {}  # the open ones of this tick, by timestamp
+        self._barriers: dict[int, _Barrier] = {}  # the open ones, by timestamp
         # These are the reads that wait for a read index, by shard, as (timestamp, resume).
         self._waiting: dict[str, list[tuple[int, Callable[[], None]]]] = {}
 
@@ -99,7 +101,7 @@ class LocalReads:
         host = self._host
         own = host.replica_states(list(host.shards.names), self._queued_ts)
         self._queued_ts = 0
-        barrier = self._barriers[own.ts] = _Barrier()
+        barrier = self._barriers[own.ts] = _Barrier(host.now)
         asked: dict[int, list[str]] = {}
         for shard in own.epochs:
             barrier.missing[shard] = self._witnesses(shard)
@@ -176,8 +178,7 @@ class LocalReads:
     def wait_for_index(self, shard: str, ts: int, resume: Callable[[], None]) -> bool:
         """Returns whether the caller should wait, because a read index for `ts` is missing but on its way.
 
-        If so, `resume` is called when the shard is settled. If that does not happen within this tick, it is never
-        called, and the read's own `tick` asks the leader.
+        If so, `resume` is called when the shard is settled, and after PATIENCE_TICKS at the latest.
         """
         if self._index_for(shard, ts) is not None:
             return False
@@ -199,6 +200,8 @@ class LocalReads:
         return index if index is not None and index.ts >= ts else None
 
     def tick(self) -> None:
-        """Gives up the open requests. Nothing is resent, because the waiting reads ask the leaders in this tick."""
-        self._barriers.clear()
-        self._waiting.clear()
+        """Gives up the requests that are late. Nothing is resent, because their reads then ask the leaders."""
+        for ts, barrier in list(self._barriers.items()):
+            if self._host.now - barrier.begun_at >= PATIENCE_TICKS:
+                del self._barriers[ts]
+                self._resume(list(barrier.missing), ts)

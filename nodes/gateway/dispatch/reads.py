@@ -61,14 +61,15 @@ class _ShardRead:
     """One shard's part of a `LeaderRead`.
 
     `rows` is None until it has answered. It was last sent at the tick `sent_at` to the node `sent_to`, which is 0 if no
-    leader has it.
+    leader has it. While it `awaits_index`, local_reads.py will resume it.
     """
 
-    __slots__ = ("fragments", "rows", "sent_at", "sent_to")
+    __slots__ = ("awaits_index", "fragments", "rows", "sent_at", "sent_to")
 
     def __init__(self, fragments: list[Fragment]) -> None:
         self.fragments = fragments
         self.rows: msgspec.Raw | None = None
+        self.awaits_index = False
         self.sent_to = 0
         self.sent_at = 0
 
@@ -186,7 +187,7 @@ class LeaderRead:
             for shard, part in self._parts.items():
                 leader = self._host.leader_of(shard)
                 is_due = leader != part.sent_to or now - part.sent_at >= RESEND_TICKS
-                if part.rows is None and leader and is_due:
+                if part.rows is None and leader and is_due and not part.awaits_index:
                     self._send(shard)
 
     def _explain_timeout(self) -> str:
@@ -218,8 +219,10 @@ class LeaderRead:
 
     def _read_nearest(self, shard: str) -> None:
         """Reads the local replica if a read index allows that, and asks the leader otherwise."""
-        local = self._local if may_run_inline(self._parts[shard].fragments) else None
-        if local is None or not local.wait_for_index(shard, self._ts, partial(self._read_now, shard)):
+        part = self._parts[shard]
+        if self._local is not None and may_run_inline(part.fragments):
+            part.awaits_index = self._local.wait_for_index(shard, self._ts, partial(self._read_now, shard))
+        if not part.awaits_index:
             self._read_now(shard)
 
     def _read_now(self, shard: str) -> None:
@@ -228,6 +231,7 @@ class LeaderRead:
         host = self._host
         if self.is_done:
             return
+        self._parts[shard].awaits_index = False
         rows = None if local is None else local.read(shard, self._parts[shard].fragments, self._ts)
         if rows is None:
             self._send(shard)
