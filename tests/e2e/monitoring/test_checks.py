@@ -173,7 +173,7 @@ def test_worker_and_beat_use_little_memory(observer):
 def test_health_has_every_node_and_group(observer):
     found = {name: [subject["subject"] for subject in check["subjects"]] for name, check in checks(observer).items()}
     assert found["node_answers"] == found["disk_space"] == found["clock_difference"] == ["n1", "n2", "n3"]
-    assert found["group_leader"] == ["c1", "c2", "c3", "s0", "s1", "s2", "s3"]
+    assert found["group_leader"] == ["c1", "c2", "c3", "s0", "s1", "s2"]
 
 
 def checks(observer: HealthObserver) -> dict[str, Any]:

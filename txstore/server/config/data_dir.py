@@ -56,7 +56,7 @@ class Topology:
     """Holds the settings that are fixed when a data directory is created."""
 
     nodes: int = 3
-    shards: int = 3
+    shards: int = 2  # the fewest that show two-phase commit; each further one widens commits and lookups by index
     replicas: int = 3
     engine: str = "sqlite"
 

@@ -34,9 +34,9 @@ def create(data_dir: DataDir, nodes: int = 3, shards: int = 6, replicas: int = 3
     return data_dir
 
 
-def test_the_defaults_are_three_nodes_six_shards_three_replicas(data_dir):
+def test_the_defaults_are_three_nodes_two_shards_three_replicas(data_dir):
     options = up.options_from({}, data_dir)
-    assert options == up.UpOptions(Topology(3, 3, 3, "sqlite"), 8000, 7101, 1.0, sql_port=options.sql_port)
+    assert options == up.UpOptions(Topology(3, 2, 3, "sqlite"), 8000, 7101, 1.0, sql_port=options.sql_port)
     assert options.addresses() == {1: "127.0.0.1:7101", 2: "127.0.0.1:7102", 3: "127.0.0.1:7103"}
 
 
