@@ -32,8 +32,8 @@ from nodes.gateway.deadlocks import DeadlockHandler
 from nodes.gateway.dispatch.attempts import HANDLERS, AttemptRegistry
 from nodes.gateway.dispatch.reads import ReadRouter
 from nodes.gateway.dispatch.rpc import RESPONSES, RpcClient
+from nodes.gateway.execution.ddl.online import StagedEntrySweeper
 from nodes.gateway.execution.known_statements import KnownStatements
-from nodes.gateway.execution.schema_changes import StagedEntrySweeper
 from nodes.gateway.execution.sequences import SequenceAllocator
 from nodes.gateway.execution.services import Services
 from nodes.gateway.execution.spool import Spool

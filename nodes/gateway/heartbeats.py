@@ -78,7 +78,7 @@ class HeartbeatSender:
 
     def _hold_staged_entries(self, requests: list[OneShotRequest]) -> None:
         """Tells the gateway of the node that leads `s0` which schema changes are still running."""
-        job_ids = [request.changer.job_id for request in requests if request.changer is not None]
+        job_ids = [request.online_change.job_id for request in requests if request.online_change is not None]
         leader = self._host.leader_of(SYSTEM_SHARD)
         if job_ids and leader:
             self._host.send(leader, GATEWAY, SchemaChangeHeartbeat(job_ids))

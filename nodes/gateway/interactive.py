@@ -32,12 +32,12 @@ from nodes.gateway.base.ownership import ownership_error
 from nodes.gateway.base.tasks import Future, Task, deadline_after
 from nodes.gateway.dispatch.forwarding import Forwarder
 from nodes.gateway.execution.access import LockingAccess
+from nodes.gateway.execution.ddl.schema_txn import CATALOG_WAIT_TICKS, wait_for_catalog
 from nodes.gateway.execution.effects import has_last_writes
 from nodes.gateway.execution.executor import Executor
 from nodes.gateway.execution.known_steps import StepRun
 from nodes.gateway.execution.multi_step import CANCELLED, last_steps
 from nodes.gateway.execution.replay import replay
-from nodes.gateway.execution.schema_changes import CATALOG_WAIT_TICKS, wait_for_catalog
 from nodes.gateway.execution.services import Services
 from nodes.gateway.execution.transactional_ddl import TransactionalDdl
 from nodes.messages import CHANGED_NOTHING, GatewayStatusResponse

@@ -6,7 +6,7 @@ statements to the shards in one round if it can, or else runs them in *steps*, a
 
     plan ─┬─ read one snapshot ── merge the rows ───────────────────────────┬─ reply
           ├─ attempt: ask the shards ── merge and check the rows ── decide ─┤
-          └─ attempt in steps, for gathered statements (multi_step.py) ─ decide ─┘
+          └─ attempt in steps, for joins, DDL and such (multi_step.py) ─ decide ─┘
 
 *Invariants*:
 - A retry takes a new id and keeps its priority. It begins only when the last attempt certainly did not happen.
@@ -36,11 +36,12 @@ from nodes.gateway.dispatch.idempotency import IdempotencyKey, idempotency_key_o
 from nodes.gateway.dispatch.reads import ReadMode
 from nodes.gateway.execution import isolation
 from nodes.gateway.execution.access import LockingAccess, SnapshotAccess
+from nodes.gateway.execution.ddl.online import OnlineChange
+from nodes.gateway.execution.ddl.schema_txn import wait_for_catalog
 from nodes.gateway.execution.effects import add_sequence_effects, extended
 from nodes.gateway.execution.executor import Executor, needs_pages
 from nodes.gateway.execution.multi_step import TxnBody, attempt_in_steps
 from nodes.gateway.execution.replay import replay
-from nodes.gateway.execution.schema_changes import SchemaChanger, wait_for_catalog
 from nodes.gateway.execution.services import Services
 from nodes.gateway.execution.single_round import SingleRound, single_round
 from nodes.gateway.execution.statements import Rows, parts_of
@@ -73,7 +74,6 @@ from txstore.protocol.requests import (
     PageRequest,
     Reply,
     Request,
-    Result,
     Results,
     TxnState,
 )
@@ -107,7 +107,7 @@ class OneShotRequest:
         self.task: Task | None = None
         self.on_attempt: Callable[[str], None] | None = None  # gets each id before any of its messages leaves
         self.may_commit = True  # if not, a SELECT that writes or locks raises SelectWrites
-        self.changer: SchemaChanger | None = None  # if it changes the schema
+        self.ddl: TransactionalDdl | None = None  # if its newest attempt changes the schema
         self.locking: LockingAccess | None = None  # if it runs in steps
         self.snapshot: SnapshotAccess | None = None  # if it only reads
         self._idempotency_key = idempotency_key_of(request, user)
@@ -123,7 +123,6 @@ class OneShotRequest:
         self._checking: Task | None = None  # merges and checks the rows once all shards have voted
         self._results: Results | None = None  # merged before the commit was proposed
         self._cancelled: StoreError | None = None  # the error of `cancel`
-        self._ddl: TransactionalDdl | None = None  # of the newest attempt in steps
         self._round: SingleRound | None = None  # what the newest attempt runs, if that is a bound write
 
     @property
@@ -136,10 +135,15 @@ class OneShotRequest:
         return 0 if self.snapshot is None else self.snapshot.ts
 
     @property
+    def online_change(self) -> OnlineChange | None:
+        """Returns the schema change of its newest attempt, if that may stage entries outside of its transaction."""
+        return None if self.ddl is None else self.ddl.online
+
+    @property
     def txns(self) -> list[bytes]:
         """Returns the ids under which it may be waiting for a lock."""
         read = b"" if self.snapshot is None else self.snapshot.txn
-        internal = b"" if self.changer is None else self.changer.internal_txn
+        internal = b"" if self.online_change is None else self.online_change.internal_txn
         return [txn for txn in (self._txn, read, internal) if txn]
 
     async def run(self) -> Reply:
@@ -403,9 +407,7 @@ class OneShotRequest:
 
         Raises StalePlan or Restart if another attempt should follow, and otherwise the error for the client.
         """
-        outcome = await (
-            self._change_schema(now_us) if self.bounds[0].kind == PlanKind.DDL else self._run_statements(now_us)
-        )
+        outcome = await self._run_statements(now_us)
         if isinstance(outcome, Committed):
             return await self._reply(outcome)
         if isinstance(outcome, KeyConflict):
@@ -421,13 +423,16 @@ class OneShotRequest:
         takes a single round, or the statements run in steps.
         """
         self._round = None
-        needs_steps = self._empties_table_on_commit() or self._must_search_snapshot()
+        is_ddl = self.bounds[0].kind == PlanKind.DDL
+        needs_steps = is_ddl or self._empties_table_on_commit() or self._must_search_snapshot()
         if not needs_steps and not self.request.conditions and all(bound.is_direct for bound in self.bounds):
             return await self._attempt(parts_of(self.bounds), None)
         if not needs_steps and (outcome := await self._try_single_round()) is not None:
             return outcome
         outcome = await self._attempt({}, partial(self._run_in_steps, now_us))
-        if isinstance(outcome, Committed) and self._ddl is not None:
+        if self.online_change is not None:
+            self.online_change.on_ended(isinstance(outcome, Committed))
+        if isinstance(outcome, Committed) and self.ddl is not None:
             await wait_for_catalog(self._gateway, self._deadline)
         return outcome
 
@@ -446,11 +451,11 @@ class OneShotRequest:
     async def _run_in_steps(self, now_us: int, access: LockingAccess) -> None:
         """Is the body of an attempt in steps: it runs the statements and the checks, and keeps the results."""
         self.locking = access
-        self._ddl = None
+        self.ddl = None
         statements = self.request.statements
         execution = Executor(self._gateway, access, self.user, self._deadline)
         if self.bounds[0].kind == PlanKind.DDL:
-            results = await self._begin_ddl(access).run(statements, now_us, self._deadline)
+            results = await self._begin_ddl(access).run(statements, now_us, self._deadline, is_whole_txn=True)
         else:
             on_planned = partial(self._on_planned, access.session.txn)
             replay_ddl = partial(replay, partial(self._begin_ddl, access))
@@ -461,7 +466,7 @@ class OneShotRequest:
         self._results = results
 
     def _begin_ddl(self, access: LockingAccess) -> TransactionalDdl:
-        self._ddl = ddl = TransactionalDdl(self._gateway, access, self.user)
+        self.ddl = ddl = TransactionalDdl(self._gateway, access, self.user)
         return ddl
 
     async def _before_commit(self, execution: Executor, now_us: int) -> None:
@@ -475,8 +480,8 @@ class OneShotRequest:
                 error.info.statement = 0
                 missing.drawn = self.bounds[0].drawn
             raise
-        if self._ddl is not None:
-            await self._ddl.before_commit(self._deadline)
+        if self.ddl is not None:
+            await self.ddl.before_commit(self._deadline)
 
     async def _try_single_round(self) -> AttemptOutcome | None:
         """Tries to run and commit a bound INSERT or UPDATE in one round (single_round.py).
@@ -513,27 +518,6 @@ class OneShotRequest:
         refuse_locks_on_system_tables(bounds, self.user)
         if txn in self._gateway.statistics.current:  # the attempt may have ended while it waited for the catalog
             self.bounds = self._gateway.statistics.current[txn] = bounds
-
-    async def _change_schema(self, now_us: int) -> AttemptOutcome:
-        """Plans the request's DDL, and makes one attempt to commit it.
-
-        That takes steps unless only the catalog changes.
-        """
-        changer = SchemaChanger(self._gateway, self.request.statements, self.user, self._deadline, now_us)
-        self.changer = changer
-        change = await changer.plan()
-        if change.needs_transaction:
-            outcome = await self._attempt({}, partial(self._run_in_steps, now_us))
-        elif not change.needs_staging and not change.passes and not change.narrowed_sequences:
-            outcome = await self._attempt(change.commit.parts, None)
-        else:
-            outcome = await self._attempt({}, partial(changer.run, change))
-        if isinstance(outcome, Committed):
-            await wait_for_catalog(self._gateway, self._deadline)
-            changer.on_committed(change)
-        else:
-            changer.clean_up()
-        return outcome
 
     async def _attempt(self, parts: dict[str, list[Fragment]], work: TxnBody | None) -> AttemptOutcome:
         """Runs the commit protocol once, under a new id (nodes/core/txn/gateway/attempt.py).
@@ -601,9 +585,7 @@ class OneShotRequest:
             raise self._cancelled
         self._txn = txn = self._gateway.attempts.new_txn_id(commit_group, self.user)
         self.id = ids.to_text(txn)
-        self._results = [Result() for _ in self.bounds] if self.bounds[0].kind == PlanKind.DDL else None
-        if self._results and self.changer is not None:
-            self._results[-1].notices = self.changer.warnings
+        self._results = None
         self._priority = self._priority or priorities.provisional_priority(txn)
         if self._on_started is not None:
             self._on_started(self.id)

@@ -178,7 +178,7 @@ def _request(driver: Driver, request: OneShotRequest) -> ActiveRequest:
     texts = _texts(request.request.statements)
     listed = ActiveRequest(request.id or request.read_id, driver.node, request.user, state, age_ms, texts)
     listed.plans = [bound.outline for bound in request.bounds[:STATEMENTS_SHOWN]]
-    listed.rows_read = request.changer.rows_read if request.changer else 0
+    listed.rows_read = request.ddl.rows_read if request.ddl else 0
     listed.bytes_read = request.snapshot.bytes_read if request.snapshot else 0
     listed.rows_written = request.locking.rows_written if request.locking else 0
     return listed

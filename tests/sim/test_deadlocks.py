@@ -11,7 +11,7 @@ import pytest
 from nodes.core.trace_events import TraceEvent
 from nodes.core.txn.participant import spilling
 from nodes.gateway import interactive
-from nodes.gateway.execution.schema_changes import SchemaChanger
+from nodes.gateway.execution.ddl.backfills import Backfiller
 from nodes.sql import keys
 from tests.sim.env.timeline import SECOND
 from tests.sim.scripting import SqlClient, SqlTransaction, wait_for_response
@@ -362,15 +362,15 @@ def test_a_query_whose_client_holds_a_named_lock_passes_a_half_prepared_request(
 
 
 def test_the_read_of_an_online_backfill_is_in_the_cycle(stage: Stage, monkeypatch: pytest.MonkeyPatch) -> None:
-    backfill = SchemaChanger._backfill
+    backfill = Backfiller._for_all_pages
     is_paused = True
 
-    async def after_the_pause(changer: SchemaChanger, *arguments: Any) -> None:
+    async def after_the_pause(backfiller: Backfiller, *arguments: Any) -> None:
         while is_paused:
-            await changer._statements.refresh_catalog(changer._deadline)  # this lets simulated time pass
-        await backfill(changer, *arguments)
+            await backfiller._gateway.statements.refresh_catalog(backfiller._deadline)  # simulated time passes
+        await backfill(backfiller, *arguments)
 
-    monkeypatch.setattr(SchemaChanger, "_backfill", after_the_pause)
+    monkeypatch.setattr(Backfiller, "_for_all_pages", after_the_pause)
     change = stage.send("CREATE INDEX ON t (code)", held_locks=["claim"])
     stage.simulation.cluster.run(SECOND // 2)
     (waiter,) = stage.transactions(1)

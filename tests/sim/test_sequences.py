@@ -8,7 +8,7 @@ from contextlib import closing
 import pytest
 
 from nodes.gateway.base.tasks import Future
-from nodes.gateway.execution.schema_changes import SchemaChanger
+from nodes.gateway.execution.ddl.changer import SchemaChanger
 from tests.sim.env.timeline import MS
 from tests.sim.scripting import SqlClient, until, wait_for_response
 from tests.sim.simulation import Simulation

@@ -12,7 +12,7 @@ from nodes.core.txn.messages import ClosedTimestampRequest, Finished, TxnHeartbe
 from nodes.core.txn.participant import spilling
 from nodes.gateway.dispatch.local_reads import LocalReads
 from nodes.gateway.dispatch.reads import LeaderRead
-from nodes.gateway.execution import schema_changes
+from nodes.gateway.execution.ddl import backfills
 from nodes.gateway.execution.shard_reads import TablePages
 from tests.sim.env.timeline import MS, SECOND
 from tests.sim.lockstep import HOP, Client, lockstep
@@ -105,7 +105,7 @@ def test_a_split_waits_until_the_spills_of_an_aborted_transaction_are_undone() -
 @pytest.mark.parametrize("pages", [2, long(0), long(15)])
 @pytest.mark.parametrize("sql", [INDEX, *map(long, CHANGES[1:])])
 def test_a_schema_change_succeeds_whenever_a_shard_splits(sql: str, pages: int) -> None:
-    with lockstep(*TABLE) as cluster, patch.object(schema_changes, "PAGE_ROWS", 1):
+    with lockstep(*TABLE) as cluster, patch.object(backfills, "PAGE_ROWS", 1):
         client = Client(cluster, 1)
         with patch.object(TablePages, "advance", autospec=True, side_effect=TablePages.advance) as advance:
             responses = start(client, sql)

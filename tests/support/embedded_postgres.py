@@ -74,15 +74,15 @@ class Schema:
 
     def plan_change(self, *ddl: str) -> DdlPlan:
         """Plans a schema change without applying it. Raises a StoreError."""
-        return PlanDdl(DdlRequest(list(ddl), self.shards, 0, "0-test")).run(self.engine)
+        return PlanDdl(DdlRequest(list(ddl), self.shards, 0, "0-test", is_alone=True)).run(self.engine)
 
     def change(self, *ddl: str) -> None:
         """Applies a schema change as if all tables were empty."""
-        planned = self.plan_change(*ddl)
-        if (broadcast := planned.commit.broadcast) is not None and broadcast.ddl is not None:
-            self.changes.append(broadcast.ddl)
+        plan = self.plan_change(*ddl)
+        if plan.planned.fragment is not None:
+            self.changes.append(plan.planned.change)
             _define(self.engine, self.changes[-1:], 0)
-        if planned.needs_staging:
+        if plan.needs_staging:
             self.change(*ddl)
 
     def define_in(self, engine: SqliteEngine, ts: int = 1) -> SqliteEngine:

@@ -13,8 +13,7 @@ from __future__ import annotations
 import msgspec
 
 from nodes.gateway.execution.access import LockingAccess, ShardAccess, SnapshotAccess
-from nodes.gateway.execution.multi_step import run_internal_txn
-from nodes.gateway.execution.schema_changes import SchemaChanger
+from nodes.gateway.execution.ddl.changer import commit_internal_change, ddl_request
 from nodes.gateway.execution.services import Services
 from nodes.sql.plan import BoundStatement, GatherStatement
 from nodes.sql.schema import OnCommit
@@ -89,13 +88,10 @@ async def notifying_statements(gateway: Services, access: LockingAccess, deadlin
     """Returns the statements that send the transaction's notifications. It creates their table if that is missing."""
     if not (sent := _notified(access)):
         return []
-
-    async def create_table(creating: LockingAccess) -> None:
-        changer = SchemaChanger(gateway, [Statement(notifications.CREATE_TABLE, is_internal=True)], 0, deadline, 0)
-        await changer.run(await changer.plan(), creating)
-
     if gateway.catalog.table(notifications.TABLE) is None:
-        await run_internal_txn(gateway, 0, deadline, create_table, access.session.priority)
+        create = Statement(notifications.CREATE_TABLE, is_internal=True)
+        request = ddl_request(gateway, [create], 0, deadline, is_alone=True)
+        await commit_internal_change(gateway, request, deadline, access.session.priority)
     pid, database = access.sender
     # The slot is the key of the row that has the notifications. It is negative, because sessions use the others.
     slot = -1 - gateway.host.rng.randrange(notifications.SLOTS)

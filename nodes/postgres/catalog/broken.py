@@ -13,7 +13,7 @@ from contextlib import contextmanager
 from nodes.postgres.catalog.database import EmbeddedDatabase
 from nodes.sql.catalog import Catalog, closure, name_in_catalog
 from nodes.sql.ddl.diff import DryRun
-from nodes.sql.ddl.planner import DdlPlan, DdlRequest, commit_of, surviving_tables
+from nodes.sql.ddl.planner import DdlPlan, DdlRequest, planned_change, surviving_tables
 from nodes.sql.schema import ROUTINES, EntryKind, TableDef
 from txstore.errors import BadRequest
 from txstore.protocol.lexer import name, tokenize
@@ -78,7 +78,7 @@ def plan_drop(database: EmbeddedDatabase, request: DdlRequest) -> DdlPlan | None
         raise BadRequest(f"must be owner of {owned.kind} {owned.short_name}", sqlstate="42501")
     sequences = [entry for entry in entries.dependencies(target) if _is_own_sequence(entries, entry, target)]
     dropped = [target, *sequences, *_dependents(entries, [target], request.statements)]
-    commit = commit_of(request, entries, surviving_tables(entries, dropped), dropped)
+    commit = planned_change(request, entries, surviving_tables(entries, dropped), dropped)
     return DdlPlan(commit, [entry.name for entry in dropped])
 
 

@@ -50,7 +50,7 @@ from nodes.sql.databases import DEFAULT_LOCALE
 from nodes.sql.ddl.databases import DatabasePlanner
 from nodes.sql.ddl.diff import DryRun, NeedsForeignKeys
 from nodes.sql.ddl.passes import TablePass
-from nodes.sql.ddl.planner import CatalogCommit, DdlPlan, DdlRequest, plan_change, plan_clean_up, plan_truncation
+from nodes.sql.ddl.planner import DdlPlan, DdlRequest, PlannedChange, plan_change, plan_clean_up, plan_truncation
 from nodes.sql.ddl.system import is_system_change, plan_system_change
 from nodes.sql.gather import changes, rows
 from nodes.sql.gather.changes import TableDelta
@@ -70,7 +70,6 @@ from nodes.sql.schema import (
     Locale,
     SequenceState,
     TableDef,
-    as_change,
     quote,
 )
 from nodes.sql.sequences import definition_of
@@ -95,7 +94,7 @@ _NEW_NULL = re.compile(r'null value in (column ".*") violates not-null constrain
 
 
 class PlanDdl(msgspec.Struct, array_like=True, tag="change"):
-    """A task that plans the DDL statements of one request together. For a request without any, it plans to drop the
+    """A task that plans the DDL statements of one change. For a request without any, it plans to drop the
     staged entries, which an unfinished change has left behind.
     """
 
@@ -116,17 +115,6 @@ class PlanDdl(msgspec.Struct, array_like=True, tag="change"):
             return grants.plan_for_databases(database, self.request)
         if any(map(database_commands.is_database_command, self.request.statements)):
             return _plan_database(database, self.request)
-        # A one-shot request is outside of any transaction. The gateway must open one for a statement that does
-        # more than DDL, such as CREATE TABLE AS, and for a change of the schema public together with other statements.
-        is_one_shot = not self.request.last_version and not self.request.is_restore
-        if is_one_shot and any(_creation_in(sql).needs_transaction for sql in self.request.statements):
-            return DdlPlan(CatalogCommit([]), [], needs_transaction=True)
-        if (
-            len(self.request.statements) > 1
-            and is_one_shot
-            and any(map(public_schema.action_of, self.request.statements))
-        ):
-            return DdlPlan(CatalogCommit([]), [], needs_transaction=True)
         identifiers = identifiers_of(self.request)
         refuse_other_sessions(database.entries.mentioned(identifiers), self.request.context)
         identifiers |= grants.unnamed_objects(self.request.statements, database.entries)
@@ -187,9 +175,8 @@ class PlanDdl(msgspec.Struct, array_like=True, tag="change"):
                 if entry.kind == EntryKind.SEQUENCE and entry.id not in self.request.last_values
             ]
             if unread_sequences and "alter" in identifiers and identifiers & _CHANGES_LIMITS:
-                return DdlPlan(
-                    CatalogCommit([]), [], unread_sequences=[without_ddl(entry) for entry in unread_sequences]
-                )
+                nothing = PlannedChange(database.entries.version)
+                return DdlPlan(nothing, [], unread_sequences=[without_ddl(entry) for entry in unread_sequences])
             names = {entry.name for entry in affected}
             try:
                 dry_run = self._dry_run(database, names, init_sequences_sql(self.request, affected))
@@ -216,7 +203,7 @@ class PlanDdl(msgspec.Struct, array_like=True, tag="change"):
         """Returns the plan for a dry run, including what PostgreSQL was not told: the rows from a query, and ON COMMIT
         (planning/creation.py). A statement with these comes alone, or with the script of its own object.
         """
-        creations = [creation for creation in map(_creation_in, self.request.statements) if creation.needs_transaction]
+        creations = [creation for creation in map(_creation_in, self.request.statements) if creation.is_more_than_ddl]
         fill = None
         for creation, (id, obj) in product(creations, dry_run.after.items()):
             if obj.kind == EntryKind.TABLE and (
@@ -294,8 +281,7 @@ def _plan_database(database: EmbeddedDatabase, request: DdlRequest) -> DdlPlan:
         finally:
             database.roll_back({})
     plan = DatabasePlanner(request, command, process.catalogs.whole(request.layer)).plan()
-    change = plan.commit.catalog[0].ddl
-    for entry in as_change(change).put if change and command.action == DatabaseAction.CREATE else ():
+    for entry in plan.planned.change.put if command.action == DatabaseAction.CREATE else ():
         if isinstance(entry.detail, DatabaseDef) and entry.detail.locale not in (Locale(), DEFAULT_LOCALE):
             check_locale(entry.detail.locale)
     return plan

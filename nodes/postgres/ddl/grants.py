@@ -20,7 +20,7 @@ from nodes.postgres.session.context import enter, leave
 from nodes.sql.catalog import Catalog
 from nodes.sql.databases import all_databases, require_database
 from nodes.sql.ddl.introspection import PgObject
-from nodes.sql.ddl.planner import DdlPlan, DdlRequest, commit_of
+from nodes.sql.ddl.planner import DdlPlan, DdlRequest, planned_change
 from nodes.sql.prepare import RESERVED_PREFIX
 from nodes.sql.privileges import PUBLIC_DROPPED, with_owner
 from nodes.sql.schema import EntryKind, TableDef, quote
@@ -230,5 +230,5 @@ def plan_for_databases(database: EmbeddedDatabase, request: DdlRequest) -> DdlPl
         finally:
             database.roll_back()
     return DdlPlan(
-        commit_of(request, database.entries, list(put.values()), []), list(put), warnings=connection.warnings
+        planned_change(request, database.entries, list(put.values()), []), list(put), warnings=connection.warnings
     )

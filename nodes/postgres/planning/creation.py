@@ -66,7 +66,7 @@ class Creation(NamedTuple):
     is_concurrent: bool = False
 
     @property
-    def needs_transaction(self) -> bool:
+    def is_more_than_ddl(self) -> bool:
         """Returns whether the gateway has more to do than to change the catalog: fill or empty the table, or act at the
         commit.
         """

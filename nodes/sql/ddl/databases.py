@@ -29,7 +29,7 @@ from nodes.sql.databases import (
     find_database,
     require_database,
 )
-from nodes.sql.ddl.planner import BATCH_ENTRIES, MAX_CHANGE_BYTES, DdlPlan, DdlRequest, commit_of, lock_namespace
+from nodes.sql.ddl.planner import BATCH_ENTRIES, MAX_CHANGE_BYTES, DdlPlan, DdlRequest, lock_namespace, planned_change
 from nodes.sql.prepare import RESERVED_PREFIX
 from nodes.sql.privileges import ROLES_ENTRY, Roles, with_owner
 from nodes.sql.schema import SHARED_KINDS, DatabaseDef, EntryKind, Locale, TableDef
@@ -67,7 +67,7 @@ class DatabasePlanner:
         (`needs_staging`).
         """
         command = self._command
-        if command.action in (DatabaseAction.CREATE, DatabaseAction.DROP) and self._request.last_version:
+        if command.action in (DatabaseAction.CREATE, DatabaseAction.DROP) and not self._request.is_alone:
             message = f"{command.action.upper()} DATABASE cannot run inside a transaction block"
             raise BadRequest(message, sqlstate="25001")
         if command.action == DatabaseAction.CREATE:
@@ -106,7 +106,8 @@ class DatabasePlanner:
         return find_database(self._entries.table, name)
 
     def _change(self, put: list[TableDef], needs_staging: bool = False) -> DdlPlan:
-        return DdlPlan(commit_of(self._request, self._entries, put, []), [entry.name for entry in put], needs_staging)
+        planned = planned_change(self._request, self._entries, put, [])
+        return DdlPlan(planned, [entry.name for entry in put], needs_staging, stages_online=needs_staging)
 
     def _altered(self, old: DatabaseDef) -> DatabaseDef:
         """Returns the definition after COMMENT, SET, RESET, or an ALTER of options."""
@@ -146,7 +147,7 @@ class DatabasePlanner:
         # A new cluster gets the default locale and READ COMMITTED here. A restore sets its own isolation level later.
         detail = replace(detail, locale=locale, reads_committed=locale == DEFAULT_LOCALE)
         plan = self._change([database_entry(old.short_name, detail, old)])
-        lock_namespace(plan.commit, detail.namespace)
+        lock_namespace(plan.planned, detail.namespace)
         return plan
 
     def _drop(self, old: TableDef) -> DdlPlan:
@@ -192,7 +193,8 @@ class DatabasePlanner:
             self._require_member(
                 template.privileges.owner, f'permission denied to copy database "{template.short_name}"'
             )
-        detail = DatabaseDef(new_namespace(name, entries.version + 1), _locale(template, options), reads_committed=True)
+        namespace = new_namespace(name, self._request.last_used(entries) + 1)
+        detail = DatabaseDef(namespace, _locale(template, options), reads_committed=True)
         new = database_entry(name, _with_options(detail, options, {"template", *_ALTERABLE, *_LOCALE, *_FIXED}))
         new = replace(new, privileges=Privileges(self._new_owner(), defaults=template.privileges.defaults))
         self._refuse_existing(name)

@@ -1,17 +1,12 @@
 """Plans a schema change: the new entries of the catalog, and the passes over existing rows (passes.py).
 
-Start reading at `plan_change`. The result is a `DdlPlan`, which nodes/gateway/execution/schema_changes.py carries out.
+Start reading at `plan_change`. The result is a `DdlPlan`, which nodes/gateway/execution/ddl/ carries out.
 
 A pass writes to *staged* entries, which an earlier change has created under hidden names. The final change gives them
 their real names. So a request that needs them is planned at least twice.
 
-Every user shard gets the change under the X locks of its entries. Then `s0` gets it, under the X lock of the catalog
-table (nodes/core/txn/gateway/attempt.py). `s0` compares the catalog version that the change was planned with, so schema
-changes happen one at a time, and the later of two concurrent ones is planned again. A change that does nothing only has
-that version compared.
-
-A change also locks its new names, and takes IS on the entries that it builds on. So it waits for the uncommitted
-changes of a transaction that it would conflict with (nodes/gateway/execution/transactional_ddl.py).
+Every user shard gets the change under the X locks of its entries. A change also locks its new names, and takes IS on
+the entries that it builds on. So it waits for the uncommitted changes that it would conflict with.
 """
 
 from __future__ import annotations
@@ -47,6 +42,7 @@ from nodes.sql.schema import (
     SequenceState,
     TableDef,
     TableOrigin,
+    as_change,
 )
 from nodes.sql.sequences import definition_of
 from nodes.sql.shard_map import ShardMap
@@ -65,35 +61,41 @@ THIS_VERSION = -1  # as `complete_at`, this stands for the version of the change
 _CATALOG_LOCK = [Lock(CATALOG_TABLE, b"", LockMode.X)]
 
 
-class CatalogCommit(msgspec.Struct, array_like=True):
-    """Holds the fragments of the transaction that commits a schema change.
+class PlannedChange(msgspec.Struct, array_like=True):
+    """One change of the catalog, as the `fragment` that each user shard spills. That is None if nothing changes.
 
-    Each of the user `shards` runs the fragment `broadcast`, and `s0` runs those in `catalog`.
+    It was planned with the committed entries of `catalog_version`. Its new ids and its version follow `last_used`.
     """
 
-    catalog: list[Fragment]
-    broadcast: Fragment | None = None
-    shards: list[str] = []
+    catalog_version: int
+    last_used: int = 0
+    fragment: Fragment | None = None
 
     @property
-    def parts(self) -> dict[str, list[Fragment]]:
-        """Returns the fragments by the name of their shard."""
-        users = {shard: [self.broadcast] for shard in self.shards if self.broadcast}
-        return {"s0": self.catalog, **users}
+    def change(self) -> Change:
+        return Change(0) if self.fragment is None or self.fragment.ddl is None else as_change(self.fragment.ddl)
+
+    @property
+    def contended_locks(self) -> list[Lock]:
+        """Returns the locks that other transactions may want too, which are all but those on the new ids."""
+        if self.fragment is None:
+            return []
+        new_ids = set(self.change.ids) - {id for id, _ in self.fragment.tables}
+        return [lock for lock in self.fragment.locks if lock.table not in new_ids]
 
 
-def commit_of(
+def planned_change(
     request: DdlRequest, catalog: Catalog, put: Sequence[TableDef], dropped: Sequence[TableDef]
-) -> CatalogCommit:
-    """Returns the commit that creates or replaces the entries in `put`, and removes those in `dropped`.
+) -> PlannedChange:
+    """Returns the change that creates or replaces the entries in `put`, and removes those in `dropped`.
 
     An entry with the id 0 gets a new one. Raises NotSupported or TooLarge if the definitions are too large.
     """
     if not put and not dropped:
-        return CatalogCommit([Fragment(0, "", [], [], _CATALOG_LOCK, writes=True, catalog=catalog.version)])
+        return PlannedChange(catalog.version)
     # Ids and versions come from one counter. The change takes one number for each new entry, and the last is its
     # version.
-    last_used = request.last_version or catalog.version
+    last_used = request.last_used(catalog)
     version = last_used + max(1, sum(entry.id == 0 for entry in put))
     ids = iter(range(last_used + 1, version + 1))
     stamped = [
@@ -114,10 +116,11 @@ def commit_of(
     existing = [*dropped, *(catalog.by_id[entry.id] for entry in put if entry.id)]
     change = Change(version, tuple(stamped), tuple([entry.id for entry in dropped]))
     locks = _locks(catalog, change)
-    broadcast = Fragment(0, "", [], [(entry.id, entry.version) for entry in existing], locks, writes=True, ddl=change)
-    broadcast.point = _is_quick(change, existing)
-    broadcast.revocation = _revocation(catalog, put)
-    return CatalogCommit(catalog_fragments(catalog.version, change, existing), broadcast, request.shards.names)
+    versions = [(entry.id, entry.version) for entry in existing]
+    fragment = Fragment(0, "", [], versions, locks, writes=True, ddl=change, spills_ddl=True)
+    fragment.point = _is_quick(change, existing)
+    fragment.revocation = _revocation(catalog, put)
+    return PlannedChange(catalog.version, last_used, fragment)
 
 
 def _revocation(catalog: Catalog, put: Sequence[TableDef]) -> Revocation | None:
@@ -184,10 +187,10 @@ def _namespace_lock(namespace: str, mode: LockMode) -> Lock:
     return Lock(CATALOG_TABLE, keys.encode([TEXT], [namespace]), mode)
 
 
-def lock_namespace(commit: CatalogCommit, namespace: str) -> None:
-    """Makes the commit exclude all changes that add a name to this database."""
-    if commit.broadcast is not None:
-        commit.broadcast.locks += [Lock(CATALOG_TABLE, b"", LockMode.IX), _namespace_lock(namespace, LockMode.X)]
+def lock_namespace(planned: PlannedChange, namespace: str) -> None:
+    """Makes a change exclude all others that add a name to this database."""
+    if planned.fragment is not None:
+        planned.fragment.locks += [Lock(CATALOG_TABLE, b"", LockMode.IX), _namespace_lock(namespace, LockMode.X)]
 
 
 def catalog_fragments(version: int, change: Change, existing: Sequence[TableDef]) -> list[Fragment]:
@@ -219,15 +222,15 @@ def _insert_catalog_row(table: TableDef) -> Fragment:
 
 
 class DdlRequest(msgspec.Struct, array_like=True):
-    """Holds the DDL statements of a request, and what earlier rounds of planning it have found out.
+    """Holds the DDL statements of one change, and what earlier rounds of planning it have found out.
 
     - `job_id` marks its staged entries, and begins with the time in microseconds after which they are abandoned.
     - `seq_states` maps the names of new sequences to the states that a pass has left.
     - `last_values` are those of existing sequences, by id.
     - `converted` has the ids of the tables in whose copy a pass has changed values.
 
-    Within a transaction, it is planned in the uncommitted changes of that (`layer`), and gets the ids and the version
-    after `last_version`. The tables with the ids in `empty_tables` need no pass.
+    It is planned in the uncommitted changes of its transaction (`layer`), which has reserved the versions after
+    `last_version`, unless that is 0. The tables with the ids in `empty_tables` need no pass.
     """
 
     statements: list[str]
@@ -240,11 +243,18 @@ class DdlRequest(msgspec.Struct, array_like=True):
     last_values: dict[int, int] = {}
     converted: list[int] = []
     context: StatementContext = DEFAULT_CONTEXT
+    lock_timeout_ms: int = 0
     is_restore: bool = False  # see `Statement`
+    is_internal: bool = False  # likewise
+    is_alone: bool = False  # its transaction does nothing else
     layer: CatalogLayer = NO_LAYER
     last_version: int = 0
     empty_tables: list[int] = []
-    may_delete: bool = False  # a TRUNCATE may be planned as in truncation.py
+    may_delete: bool = True  # a TRUNCATE may be planned as in truncation.py
+
+    def last_used(self, catalog: Catalog) -> int:
+        """Returns the number that its new ids follow. Without a reservation, it expects to get the next numbers."""
+        return self.last_version or catalog.version
 
 
 class Fill(msgspec.Struct, array_like=True):
@@ -263,24 +273,24 @@ class Fill(msgspec.Struct, array_like=True):
 class DdlPlan(msgspec.Struct, array_like=True):
     """Says what the gateway must do next for a `DdlRequest`.
 
-    If it `needs_staging`, `commit` only creates the staged entries, and the request is planned again afterwards.
-    Otherwise the `passes` come first, and `commit` completes the change. `changed` has the names of all entries
+    If it `needs_staging`, `planned` only creates the staged entries, and the request is planned again afterwards.
+    Otherwise the `passes` come first, and `planned` completes the change. `changed` has the names of all entries
     concerned.
 
     If there are `unread_sequences`, the request can only be planned with their last values. Those of the
     `narrowed_sequences`, which get new limits, must stay as they are until the commit.
     """
 
-    commit: CatalogCommit
+    planned: PlannedChange
     changed: list[str]
     needs_staging: bool = False
+    stages_online: bool = False  # the staged entries commit at once, so that others need not wait for the passes
     passes: list[TablePass] = []
     unread_sequences: list[TableDef] = []
     narrowed_sequences: list[TableDef] = []
     copies: list[tuple[int, int]] = []  # the ids of a template's entries, and of those that get their rows first
     needs_clean_up: bool = False  # the request has staged entries even after the commit
     truncated: list[IndexedTable] = []  # the request only deletes their rows
-    needs_transaction: bool = False  # the statements must be planned one by one, in a private catalog
     fill: Fill | None = None
     warnings: list[dict[str, str]] = []  # as in `Result.notices`
 
@@ -318,8 +328,8 @@ def plan_change(
     }
     passes = PassPlanner(diff, entries, targets, request.shards).plan()
     if unstaged := [_staged(request, diff, id) for id in filled if id not in staged]:
-        commit = commit_of(request, entries, [*unstaged, *_tables_of(entries, unstaged + abandoned)], abandoned)
-        return DdlPlan(commit, changed, needs_staging=True)
+        planned = planned_change(request, entries, [*unstaged, *_tables_of(entries, unstaged + abandoned)], abandoned)
+        return DdlPlan(planned, changed, needs_staging=True, stages_online=request.is_alone and not diff.copied)
     # An earlier plan of this request may have staged entries that this one does not need.
     abandoned += [leftover for leftover in _staged_by(request, entries) if leftover not in staged.values()]
     # The final change gives the staged entries their real names. They keep their ids, and so their rows.
@@ -333,19 +343,19 @@ def plan_change(
     if any(diff.after[id].overloads and (id not in diff.old or diff.old[id].script != put[id].script) for id in put):
         name = entries.next_overload_marker
         also_put.append(replace(entries.database, id=0, name=name, short_name=name, script="", privileges=NO_GRANTS))
-    commit = commit_of(request, entries, [*put.values(), *also_put, *built_in], dropped + abandoned)
+    planned = planned_change(request, entries, [*put.values(), *also_put, *built_in], dropped + abandoned)
     if any(built_in_entry.script == PUBLIC_DROPPED for built_in_entry in built_in):
-        lock_namespace(commit, entries.namespace)
+        lock_namespace(planned, entries.namespace)
     narrowed_sequences = [
         without_ddl(old) for id, old in diff.old.items() if id in put and _has_new_limits(old, put[id])
     ]
-    return DdlPlan(commit, changed, passes=passes, narrowed_sequences=narrowed_sequences)
+    return DdlPlan(planned, changed, passes=passes, narrowed_sequences=narrowed_sequences)
 
 
 def plan_truncation(request: DdlRequest, entries: Catalog, tables: list[TableDef]) -> DdlPlan:
     """Plans a TRUNCATE that deletes the rows of these tables, and leaves the catalog as it is (truncation.py)."""
     stored = [IndexedTable(without_ddl(table), list(map(without_ddl, entries.indexes(table)))) for table in tables]
-    return DdlPlan(commit_of(request, entries, (), ()), [table.name for table in tables], truncated=stored)
+    return DdlPlan(planned_change(request, entries, (), ()), [table.name for table in tables], truncated=stored)
 
 
 def plan_clean_up(request: DdlRequest, entries: Catalog) -> DdlPlan:
@@ -353,7 +363,7 @@ def plan_clean_up(request: DdlRequest, entries: Catalog) -> DdlPlan:
     staged = _staged_by(request, entries)
     if staged and staged[0].kind == EntryKind.DATABASE:
         return _plan_purge(request, entries, staged[0])
-    return DdlPlan(commit_of(request, entries, _tables_of(entries, staged), staged), [])
+    return DdlPlan(planned_change(request, entries, _tables_of(entries, staged), staged), [])
 
 
 def _plan_purge(request: DdlRequest, entries: Catalog, marker: TableDef) -> DdlPlan:
@@ -366,14 +376,14 @@ def _plan_purge(request: DdlRequest, entries: Catalog, marker: TableDef) -> DdlP
     # Staged entries go first, because their own clean-up would fail once their table is gone.
     contents.sort(key=lambda entry: not entry.job_id)
     if has_more := len(contents) > BATCH_ENTRIES:
-        commit = commit_of(request, entries, [replace(marker, script="-- purging")], contents[:BATCH_ENTRIES])
+        planned = planned_change(request, entries, [replace(marker, script="-- purging")], contents[:BATCH_ENTRIES])
     else:
         markers = [
             entries.by_name[marker_name(namespace, renames)] for renames in range(database_def(marker).renames + 1)
         ]
-        commit = commit_of(request, entries, [], contents + markers + entries.overload_markers(namespace))
-    lock_namespace(commit, namespace)
-    return DdlPlan(commit, [], needs_clean_up=has_more)
+        planned = planned_change(request, entries, [], contents + markers + entries.overload_markers(namespace))
+    lock_namespace(planned, namespace)
+    return DdlPlan(planned, [], needs_clean_up=has_more)
 
 
 def has_expired(job_id: str, now_us: int) -> bool:

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from nodes.sql.catalog import Catalog
 from nodes.sql.ddl import introspection
-from nodes.sql.ddl.planner import DdlPlan, DdlRequest, commit_of
+from nodes.sql.ddl.planner import DdlPlan, DdlRequest, planned_change
 from nodes.sql.privileges import ROLES_ENTRY
 from nodes.sql.schema import EntryKind, RolesDef, TableDef
 from txstore.errors import BadRequest
@@ -32,8 +32,8 @@ def plan_system_change(request: DdlRequest, entries: Catalog) -> DdlPlan:
     except (msgspec.DecodeError, KeyError) as error:
         raise BadRequest(f"the statement has an invalid argument ({error}); nothing happened") from None
     if put and put[0].detail == RolesDef(()):  # the cluster has no users any more
-        return DdlPlan(commit_of(request, entries, [], put if put[0].id else []), [ROLES_ENTRY])
-    return DdlPlan(commit_of(request, entries, put, []), [ROLES_ENTRY])
+        return DdlPlan(planned_change(request, entries, [], put if put[0].id else []), [ROLES_ENTRY])
+    return DdlPlan(planned_change(request, entries, put, []), [ROLES_ENTRY])
 
 
 def _roles(argument: str, entries: Catalog) -> list[TableDef]:

@@ -186,16 +186,14 @@ def test_a_statement_on_one_shard_checks_its_row_count_there(ledger, store):
             store.client.execute(sql, expect_rows=1)
 
 
-def test_creating_a_table_reaches_the_catalog_and_every_shard(ledger):
-    parts = ledger.plan_change("CREATE TABLE more (a INT PRIMARY KEY)").commit.parts
-    assert sorted(parts) == ["s0", "s1", "s2", "s3"]
-    assert (1, b"", "X") in [(lock.table, lock.key, lock.mode) for part in parts.pop("s0") for lock in part.locks]
-    for (part,) in parts.values():
-        assert {entry.name for entry in part.ddl.put} == {"more", "more_pkey"}
-        entries = [(entry.id, "X") for entry in part.ddl.put]
-        names = [(1, "IX"), (1, "X"), (1, "X")]
-        namespace = [(1, "S")]  # keeps the database from being dropped
-        assert [(lock.table, lock.mode) for lock in part.locks] == entries + names + namespace
+def test_creating_a_table_locks_its_ids_and_its_names(ledger):
+    planned = ledger.plan_change("CREATE TABLE more (a INT PRIMARY KEY)").planned
+    assert {entry.name for entry in planned.change.put} == {"more", "more_pkey"}
+    entries = [(entry.id, "X") for entry in planned.change.put]
+    names = [(1, "IX"), (1, "X"), (1, "X")]
+    namespace = [(1, "S")]  # keeps the database from being dropped
+    assert [(lock.table, lock.mode) for lock in planned.fragment.locks] == entries + names + namespace
+    assert [(lock.table, lock.mode) for lock in planned.contended_locks] == names + namespace
 
 
 def test_a_select_without_table_asks_one_shard_and_locks_nothing(ledger):

@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from nodes.core.engine import Evaluation
+from nodes.sql.ddl.planner import catalog_fragments
 from nodes.sql.schema import SYSTEM_TABLE, CreateTable, Fragment, Image
 from nodes.storage.sqlite.engine import SqliteEngine
 from nodes.storage.sqlite.view import StoreView
@@ -102,7 +103,8 @@ def test_the_view_tries_a_definition_on_a_table_without_rows(tmp_path: Path) -> 
     pair.engine.define(CreateTable(SYSTEM_TABLE), 2)
     pair.engine.advance(2, 1)
     pair.engine.commit()
-    found = pair.evaluate(pair.schema.plan_change("ALTER TABLE drawn ADD COLUMN more INT").commit.catalog, [])
+    planned = pair.schema.plan_change("ALTER TABLE drawn ADD COLUMN more INT").planned
+    found = pair.evaluate(catalog_fragments(planned.catalog_version, planned.change, [pair.schema.table("drawn")]), [])
     assert (found.error, len(found.images)) == (None, 1)
     pair.close()
 

@@ -10,7 +10,8 @@ from typing import TYPE_CHECKING, Any
 from unittest.mock import patch
 from uuid import UUID
 
-from nodes.gateway.execution import gathering, schema_changes
+from nodes.gateway.execution import gathering
+from nodes.gateway.execution.ddl import backfills
 from tests.sim.env.timeline import MS
 from tests.sim.faults import FAULT_PHASE
 from tests.sim.shop import checks
@@ -157,7 +158,7 @@ class Shop:
 
     @contextmanager
     def small_pages(self) -> Iterator[None]:
-        with patch.object(gathering, "PAGE_ROWS", PAGE_ROWS), patch.object(schema_changes, "PAGE_ROWS", PAGE_ROWS):
+        with patch.object(gathering, "PAGE_ROWS", PAGE_ROWS), patch.object(backfills, "PAGE_ROWS", PAGE_ROWS):
             yield
 
     def set_up(self) -> None:

@@ -74,7 +74,7 @@ class ActiveTxn:
         "last_contact", "images", "incarnation", "last_response", "lock_timeout_ms", "locks_rows", "min_commit_ts",
         "step", "pinged_at", "priority", "refusal", "rows", "seen_ts", "state", "stop", "txn", "waited_ticks",
         "waits_since", "writes", "is_interactive", "is_woundable", "statement", "awaited", "prepares", "probes",
-        "lacks_new_ids", "last_commits",
+        "last_commits",
     )  # fmt: skip
 
     def __init__(self, message: Execute, now: int, incarnation: int = 0) -> None:
@@ -108,7 +108,6 @@ class ActiveTxn:
         self.finish = message.finish
         self.prepares = message.prepares
         self.probes = message.probes
-        self.lacks_new_ids = False  # it has yet to lock the ids of the objects that it creates (`Participant._lock`)
         self.fragments = message.fragments
         # This is true for SELECT … FOR UPDATE and FOR SHARE (row_locks.py).
         self.locks_rows = any(fragment.rows is not None for fragment in message.fragments)

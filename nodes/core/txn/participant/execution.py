@@ -164,40 +164,17 @@ class Participant:
         self.run()
 
     def _lock(self, active: ActiveTxn) -> None:
-        """Requests the planned locks.
-
-        Fails the statement if NOWAIT meets a lock, or if it is a schema change that another one has made stale.
-        """
-        new_ids = lock_planning.new_id_locks(active.fragments)
+        """Requests the planned locks. Fails the statement if NOWAIT meets a lock."""
         if (error := self.row_locker.lock_nowait(active)) is not None:
             error = WOULD_WAIT if self._must_not_wait(active) else error
             self.fail_statement(active, Refused(active.txn, self.host.group, RefusalCause.FAILED, error=error))
-        elif lock_planning.is_superseded(self.state.engine, active.fragments) or (new_ids and self._is_taken(new_ids)):
-            version = self.state.engine.catalog_version
-            self.fail_statement(active, Refused(active.txn, self.host.group, RefusalCause.STALE, version=version))
         else:
             held = self.locks.held_by(active.txn)
             planned = lock_planning.planned_locks(active.fragments, held)
             if active.locks_rows and (stale := lock_planning.stale_version(self.state.engine, active)) is not None:
                 planned.setdefault((stale[0], b""), Mode.IS)  # even SKIP LOCKED waits for an uncommitted schema change
             required = lock_planning.locks_to_acquire(held, planned, self.locks.counts_of(active.txn))
-            # A schema change locks its new ids last. Every other change wants the same ids, and must not be held up
-            # while this one waits for the objects that it alters.
-            if new_ids:
-                other_locks = [lock for lock in required if lock[0] not in new_ids]
-                active.lacks_new_ids = not self.locks.is_free(active.txn, active.priority, other_locks)
-                required = other_locks if active.lacks_new_ids else required
             self.acquire(active, required)
-
-    def _is_taken(self, new_ids: dict[Resource, Mode]) -> bool:
-        """Returns whether an interactive transaction has locked one of the ids that a schema change wants for its new
-        objects.
-
-        Such a transaction has reserved its ids at `s0`. They will never be free again, so the change must be planned
-        anew.
-        """
-        holders = self.locks.conflicting(new_ids.items())
-        return any(txn in self.active and self.active[txn].is_interactive for txn in holders)
 
     def replay_response(self, message: Execute) -> bool:
         """Answers from an existing record of this id, and returns whether there was one."""
@@ -272,10 +249,7 @@ class Participant:
             while self._granted or self._lock_ready():
                 active = self.active.get(self._granted.popleft())
                 if active is not None and active.state == ActiveState.LOCKING and not self.locks.is_waiting(active.txn):
-                    if active.lacks_new_ids:
-                        self._lock(active)
-                    else:
-                        self.runner.evaluate(active)
+                    self.runner.evaluate(active)
         finally:
             self._running = False
 

@@ -112,7 +112,7 @@ def stale_version(engine: Engine, active: ActiveTxn) -> tuple[int, int] | None:
                 return table, 0 if current is None else current.version
         if fragment.spills_ddl:  # its versions are reserved at `s0`, and it takes effect by a spill, not at the commit
             continue
-        if _is_stale_ddl(engine, fragment):
+        if fragment.catalog >= 0 and fragment.catalog != engine.catalog_version:
             return CATALOG_TABLE, engine.catalog_version
         active.ddl = fragment.ddl or active.ddl
     return None
@@ -134,42 +134,6 @@ def ddl_to_spill(fragments: Sequence[Fragment]) -> Change | None:
     """Returns the schema change that must be in the store before the transaction's next step, if there is one."""
     ddl = fragments[0].ddl if fragments and fragments[0].spills_ddl else None
     return None if ddl is None else as_change(ddl)
-
-
-def is_superseded(engine: Engine, fragments: Sequence[Fragment]) -> bool:
-    """Returns whether the fragments have a schema change that another one has overtaken, by changing one of its entries
-    or taking one of its new ids.
-
-    Committed versions only grow, so this needs no lock. The check comes before the locks. An overtaken change would
-    otherwise block or wound the users of a table that it will never alter. It is left out on `s0`, where a fragment has
-    a `catalog` version of 0 or more, and `stale_version` compares that exactly.
-    """
-    if not fragments or fragments[0].ddl is None or fragments[0].catalog >= 0:
-        return False
-    planned_versions = dict(fragments[0].tables)
-    ids = as_change(fragments[0].ddl).ids
-    entries = [engine.table(id) for id in ids if id not in planned_versions or engine.defined_at(id) != UNCOMMITTED]
-    return any(entry is not None and entry.version > planned_versions.get(entry.id, 0) for entry in entries)
-
-
-def new_id_locks(fragments: Sequence[Fragment]) -> dict[Resource, Mode]:
-    """Returns X on the ids of the objects that a schema change creates, unless it has reserved them or runs on `s0`.
-
-    Such a change takes the next free ids, so every concurrent change wants the same ones.
-    """
-    if not fragments or fragments[0].ddl is None or fragments[0].catalog >= 0 or fragments[0].spills_ddl:
-        return {}
-    existing = dict(fragments[0].tables)
-    return {(id, b""): Mode.X for id in as_change(fragments[0].ddl).ids if id not in existing}
-
-
-def _is_stale_ddl(engine: Engine, fragment: Fragment) -> bool:
-    """Returns whether the shard's catalog version contradicts the plan. Only `s0` orders all DDL, and needs the exact
-    version. On other shards, a DDL statement may end before an older one on another table.
-    """
-    if fragment.catalog >= 0:
-        return fragment.catalog != engine.catalog_version
-    return fragment.ddl is not None and fragment.ddl.version <= engine.catalog_version
 
 
 def image_locks(engine: Engine, held: Mapping[Resource, Mode], images: Sequence[Image]) -> dict[Resource, Mode]:

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from functools import lru_cache
 
+from msgspec.structs import replace
+
 from nodes.core.txn.messages import Execute, Finish
 from nodes.sql import keys
 from nodes.sql.binding import Binder
@@ -41,7 +43,8 @@ class SqlShard(ShardReplica):
     def fragment(self, sql: str, number: int = 0) -> Fragment:
         plan = plan_of(self.schema, sql)
         if plan.kind == PlanKind.DDL:
-            return self.schema.plan_change(sql).commit.parts["s1"][0]
+            # The change takes effect at the commit, as on `s0`, so that it needs no steps.
+            return replace(self.schema.plan_change(sql).planned.fragment, spills_ddl=False)
         assert plan.pushdown is not None, f"{sql} is gathered"
         return Binder(plan).bind(number, [], ShardMap(1)).fragments[1]
 

@@ -1,6 +1,6 @@
 """Copies the rows and the sequences of a template to a database that is being created (nodes/sql/ddl/databases.py).
 
-This serves CREATE DATABASE … TEMPLATE. schema_changes.py calls it when the new database's entries are staged, and so
+This serves CREATE DATABASE … TEMPLATE. online.py calls it when the new database's entries are staged, and so
 still hidden. Rows and index entries are copied as they are stored, so PostgreSQL sees none of them.
 
 *Invariant*: all rows come from one snapshot. The sequences are read after it, so that no copied row has a value which
