@@ -27,17 +27,25 @@ class ReadIndexQueue:
     """Holds the tokens that wait for a leader's confirmation. A *token* is a number by which the caller knows its
     request.
 
-    Raft's and Paxos' leaders each have one queue. `round` is the number of the latest round.
+    Raft's and Paxos' leaders each have one queue. `round` is the number of the latest round. Rounds travel in
+    heartbeats, so the queue also decides when all peers get one: it sets `is_heartbeat_due`, and the leader clears that
+    when it sends them.
     """
 
-    __slots__ = ("round", "_leadership_checks", "_quickest", "_reads", "_running")
+    __slots__ = (
+        "is_heartbeat_due", "round", "_answers_needed", "_leadership_checks", "_other_voters", "_quickest", "_reads",
+        "_running",
+    )  # fmt: skip
 
     def __init__(self) -> None:
         self.round = 0
+        self.is_heartbeat_due = True  # the first heartbeat announces the leadership
         self._reads: list[int] = []  # tokens requested since the last round began
         self._leadership_checks: list[int] = []  # the same, for tokens that need only the proof
         self._running: deque[tuple[int, int, list[int]]] = deque()  # (round, read index, tokens)
-        self._quickest: list[int] = []  # the other voters, in the order in which they have answered
+        self._other_voters: list[int] = []
+        self._answers_needed = 0
+        self._quickest: list[int] = []  # the peers, learners included, in the order in which they have answered
 
     @property
     def has_requests(self) -> bool:
@@ -61,21 +69,33 @@ class ReadIndexQueue:
         self._reads = []
         self._leadership_checks = []
 
-    def voters_to_ask(self, others: Sequence[int], needed: int) -> Sequence[int]:
-        """Returns who gets the next round, among the `others` that vote. A majority lacks `needed` of their answers."""
-        quickest = [node for node in self._quickest if node in others]
-        return quickest[:needed] if len(quickest) >= needed else others
+    def set_voters(self, other_voters: list[int], answers_needed: int) -> None:
+        """Adopts new members. The leader has a majority once `answers_needed` of the `other_voters` have answered."""
+        self._other_voters = other_voters
+        self._answers_needed = answers_needed
+        self.ask_all_again()
+
+    def voters_to_ask(self) -> Sequence[int]:
+        """Returns who gets the next round if no heartbeat is due."""
+        quickest = [node for node in self._quickest if node in self._other_voters]
+        return quickest[: self._answers_needed] if len(quickest) >= self._answers_needed else self._other_voters
 
     def on_first_answer(self, node: int, answered_round: int) -> None:
         """Notes that a node has answered a round for the first time. Only the latest round shows that it is quick."""
         if answered_round == self.round and node not in self._quickest:
             self._quickest.append(node)
 
-    def ask_all_again(self) -> bool:
-        """Makes the next round go to all voters. Returns whether the last one may have left some out."""
-        was_thrifty = bool(self._quickest)
-        self._quickest = []
-        return was_thrifty
+    def tick(self, is_heartbeat_tick: bool, acked_round: int) -> None:
+        """Makes the regular heartbeat due, and asks all again if no majority has answered the latest round."""
+        self.is_heartbeat_due |= is_heartbeat_tick
+        if acked_round < self.round:
+            self.ask_all_again()
+
+    def ask_all_again(self) -> None:
+        """Makes the next round go to all voters. If the last one may have left some out, a heartbeat repeats it."""
+        if self._quickest:
+            self._quickest = []
+            self.is_heartbeat_due = True
 
     def is_ready(self, acked_round: int, delivered_slot: int) -> bool:
         """Returns whether `confirmed` would return any token."""

@@ -106,8 +106,8 @@ class Leader:
     """Holds all state of one leadership, and is discarded when that ends."""
 
     __slots__ = (
-        "_configurations", "_noop_slot", "_is_voter", "_me", "_quorum", "_timing", "_voting", "ballot",
-        "heartbeat_due", "peers", "reads",
+        "_configurations", "_noop_slot", "_is_voter", "_me", "_quorum", "_timing", "_voting", "ballot", "peers",
+        "reads",
     )  # fmt: skip
 
     def __init__(
@@ -120,7 +120,6 @@ class Leader:
         self._configurations = configurations
         self._noop_slot = noop_slot
         self.reads = ReadIndexQueue()
-        self.heartbeat_due = True  # the first heartbeat announces the leadership
         self._update_members(chosen)
         self._timing = timing
 
@@ -158,10 +157,11 @@ class Leader:
         )
         self.peers = {node: previous.get(node) or PeerProgress(chosen) for node in nodes}
         voters = self.configuration.members.voters
-        self._voting = [self.peers[node] for node in voters if node != self._me]
+        other_voters = [node for node in voters if node != self._me]
+        self._voting = [self.peers[node] for node in other_voters]
         self._is_voter = self._me in voters
         self._quorum = self.configuration.members.quorum
-        self.heartbeat_due |= self.reads.ask_all_again()
+        self.reads.set_voters(other_voters, self._quorum - self._is_voter)
 
     def _majority_of(self, local: int, others: list[int]) -> int:
         """Returns the largest value that a majority of the voters has reached."""
@@ -221,7 +221,7 @@ class Leader:
 
     # -- rounds
     def wants_round(self) -> bool:
-        return self.heartbeat_due or self.reads.has_requests
+        return self.reads.is_heartbeat_due or self.reads.has_requests
 
     def begin_round(self, chosen: int) -> Sequence[int]:
         """Starts a new round if any token waits for one, and returns the peers that get the heartbeat.
@@ -230,11 +230,10 @@ class Leader:
         """
         if self.reads.has_requests:
             self.reads.begin(max(chosen, self._noop_slot))
-        if self.heartbeat_due:
-            self.heartbeat_due = False
+        if self.reads.is_heartbeat_due:
+            self.reads.is_heartbeat_due = False
             return list(self.peers)
-        other_voters = [node for node in self.configuration.members.voters if node != self._me]
-        return self.reads.voters_to_ask(other_voters, self._quorum - self._is_voter)
+        return self.reads.voters_to_ask()
 
     def confirmed(self, delivered: int) -> list[int]:
         """Removes and returns the tokens whose round a majority has answered and whose read index is delivered."""
@@ -251,9 +250,7 @@ class Leader:
         """Advances the timers. Returns False if no majority has answered within the leader timeout, which ends this
         leadership.
         """
-        self.heartbeat_due |= self._timing.is_heartbeat_tick(now)
-        if self._answered_round() < self.reads.round:
-            self.heartbeat_due |= self.reads.ask_all_again()
+        self.reads.tick(self._timing.is_heartbeat_tick(now), self._answered_round())
         for peer in self.peers.values():
             peer.idle_ticks += 1
             if peer.has_unacknowledged():

@@ -147,7 +147,7 @@ class PaxosReplica(ReplicatedLog):
 
     def on_peer_lost(self, peer: int) -> None:
         if isinstance(self._role, Leader):
-            self._role.heartbeat_due |= self._role.reads.ask_all_again()
+            self._role.reads.ask_all_again()
         if peer != self._leader:
             return
         self._leader = None

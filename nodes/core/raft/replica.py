@@ -845,10 +845,7 @@ class Leader(Role):
     and 6.4.
     """
 
-    __slots__ = (
-        "_timeout_now_at", "_heartbeat_due", "_transfer_deadline", "_transfer_to", "_voting", "noop_slot", "peers",
-        "reads",
-    )  # fmt: skip
+    __slots__ = ("_timeout_now_at", "_transfer_deadline", "_transfer_to", "_voting", "noop_slot", "peers", "reads")
 
     def __init__(self, replica: RaftReplica) -> None:
         super().__init__(replica)
@@ -863,7 +860,6 @@ class Leader(Role):
         self._voting: list[Progress] = []  # the peers that are voters
         self.reads = ReadIndexQueue()
         self.noop_slot = log.last_slot + 1  # the slot of this leader's first entry
-        self._heartbeat_due = True
         self._transfer_to: int | None = None  # the successor, during a handover
         self._transfer_deadline = self._timeout_now_at = replica.now
         self.on_members()
@@ -877,8 +873,9 @@ class Leader(Role):
             peer: old.get(peer) or Progress(replica.log.last_slot + 1, replica.now)
             for peer in members.others(replica.me)
         }
-        self._voting = [self.peers[peer] for peer in members.voters if peer != replica.me]
-        self._heartbeat_due |= self.reads.ask_all_again()
+        other_voters = [peer for peer in members.voters if peer != replica.me]
+        self._voting = [self.peers[peer] for peer in other_voters]
+        self.reads.set_voters(other_voters, members.quorum - 1)
 
     def receive(self, sender: int, message: Any) -> None:
         if sender in self.peers:  # messages from former members are ignored
@@ -956,9 +953,7 @@ class Leader(Role):
         if active < self.replica.members.quorum:
             self.replica.become_follower(self.replica.term, None)
             return
-        self._heartbeat_due |= timing.is_heartbeat_tick(now)
-        if self._acked_round() < self.reads.round:
-            self._heartbeat_due |= self.reads.ask_all_again()
+        self.reads.tick(timing.is_heartbeat_tick(now), self._acked_round())
         if self._transfer_to is not None:
             if now >= self._transfer_deadline:
                 self.replica.become_candidate(transfer=True)
@@ -987,7 +982,7 @@ class Leader(Role):
         if progress is not None:
             progress.probe(progress.match_slot + 1)
             self._clamp_next_slot(progress)
-            self._heartbeat_due |= self.reads.ask_all_again()
+            self.reads.ask_all_again()
 
     def on_appended(self, sender: int, message: Appended) -> None:
         progress = self.peers[sender]
@@ -1027,7 +1022,7 @@ class Leader(Role):
 
     # -- draining
     def has_work(self) -> bool:
-        if (self._heartbeat_due and self.peers) or self.reads.has_requests or self._reads_are_ready():
+        if (self.reads.is_heartbeat_due and self.peers) or self.reads.has_requests or self._reads_are_ready():
             return True
         return any(self._send_limit(progress) is not None for progress in self.peers.values())
 
@@ -1035,7 +1030,7 @@ class Leader(Role):
         if self.reads.has_requests:
             self.reads.begin(max(self.replica.commit_index, self.noop_slot))
             self._send_heartbeats()
-        elif self._heartbeat_due:
+        elif self.reads.is_heartbeat_due:
             self._send_heartbeats()
         batches: _Batches = {}
         for peer, progress in self.peers.items():
@@ -1062,15 +1057,13 @@ class Leader(Role):
         A read's round goes to enough voters (read_index.py), and to the learners that do not know the commit index yet.
         """
         replica = self.replica
-        members = replica.members
-        other_voters = [peer for peer in self.peers if peer in members.voters]
-        asked = self.reads.voters_to_ask(other_voters, members.quorum - 1)
+        asked = self.reads.voters_to_ask()
         for peer, progress in self.peers.items():
             commit = min(replica.commit_index, progress.match_slot)
-            is_lagging_learner = peer not in other_voters and progress.deliverable_slot < commit
-            if self._heartbeat_due or peer in asked or is_lagging_learner:
+            is_lagging_learner = peer not in replica.members.voters and progress.deliverable_slot < commit
+            if self.reads.is_heartbeat_due or peer in asked or is_lagging_learner:
                 replica.outbox.sends.append((peer, Heartbeat(replica.term, commit, self.reads.round)))
-        self._heartbeat_due = False
+        self.reads.is_heartbeat_due = False
 
     def _replicate(self, peer: int, progress: Progress, batches: _Batches) -> None:
         """Sends `peer` as many entries as its window allows. Peers at the same slot share one message object."""
