@@ -32,7 +32,7 @@ from nodes.sql.schema import Fragment
 
 MAX_SHARDS = 16  # with more shards, most requests would concern shards that the statement never reads
 MAX_PAIRED_REPLICAS = 3  # among this many, the leader and the gateway are a majority
-PATIENCE_TICKS = 2  # one tick may end at once, so only the second shows that an answer is late
+INDEX_TIMEOUT_TICKS = 2  # one tick may end at once, so only the second shows that an answer is late
 
 
 class ReadIndex(NamedTuple):
@@ -85,8 +85,8 @@ class LocalReads:
         self._indexes: dict[str, ReadIndex] = {}
         self._queued_ts = 0  # the timestamp for the `_request` that is scheduled, or 0
         self._barriers: dict[int, _Barrier] = {}  # the open ones, by timestamp
-        # These are the reads that wait for a read index, by shard, as (timestamp, resume).
-        self._waiting: dict[str, list[tuple[int, Callable[[], None]]]] = {}
+        # These are the reads that wait for a read index, by shard and request id, as (timestamp, resume).
+        self._waiting: dict[str, dict[int, tuple[int, Callable[[], None]]]] = {}
 
     def prefetch(self, ts: int) -> None:
         """Requests read indexes for `ts`. All reads that one answer of the oracle has begun share the messages."""
@@ -169,24 +169,29 @@ class LocalReads:
     def _resume(self, shards: list[str], settled_ts: int) -> None:
         """Continues the reads of these shards that wait for a timestamp up to `settled_ts`."""
         for shard in shards:
-            for ts, resume in self._waiting.pop(shard, []):
+            for request_id, (ts, resume) in self._waiting.pop(shard, {}).items():
                 if ts <= settled_ts:
                     resume()
                 else:
-                    self._waiting.setdefault(shard, []).append((ts, resume))
+                    self._waiting.setdefault(shard, {})[request_id] = (ts, resume)
 
-    def wait_for_index(self, shard: str, ts: int, resume: Callable[[], None]) -> bool:
-        """Returns whether the caller should wait, because a read index for `ts` is missing but on its way.
+    def wait_for_index(self, shard: str, request_id: int, ts: int, resume: Callable[[], None]) -> None:
+        """Calls `resume` at once, unless a read index for `ts` is missing but on its way.
 
-        If so, `resume` is called when the shard is settled, and after PATIENCE_TICKS at the latest.
+        In that case it calls `resume` when the shard is settled, and after INDEX_TIMEOUT_TICKS at the latest.
         """
-        if self._index_for(shard, ts) is not None:
-            return False
+        if self._index_for(shard, ts) is None and self._is_index_expected(shard, ts):
+            self._waiting.setdefault(shard, {})[request_id] = (ts, resume)
+        else:
+            resume()
+
+    def _is_index_expected(self, shard: str, ts: int) -> bool:
         requested = [barrier_ts for barrier_ts, barrier in self._barriers.items() if shard in barrier.missing]
-        is_expected = max([self._queued_ts, *requested]) >= ts
-        if is_expected:
-            self._waiting.setdefault(shard, []).append((ts, resume))
-        return is_expected
+        return max([self._queued_ts, *requested]) >= ts
+
+    def is_waiting(self, shard: str, request_id: int) -> bool:
+        """Returns whether this read waits for the shard's read index, and so will be resumed from here."""
+        return shard in self._waiting and request_id in self._waiting[shard]
 
     def read(self, shard: str, fragments: list[Fragment], ts: int) -> msgspec.Raw | None:
         """Reads the local replica at `ts`. Returns the encoded rows, or None if the leader must be asked."""
@@ -202,6 +207,6 @@ class LocalReads:
     def tick(self) -> None:
         """Gives up the requests that are late. Nothing is resent, because their reads then ask the leaders."""
         for ts, barrier in list(self._barriers.items()):
-            if self._host.now - barrier.begun_at >= PATIENCE_TICKS:
+            if self._host.now - barrier.begun_at >= INDEX_TIMEOUT_TICKS:
                 del self._barriers[ts]
                 self._resume(list(barrier.missing), ts)

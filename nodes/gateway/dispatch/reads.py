@@ -61,15 +61,14 @@ class _ShardRead:
     """One shard's part of a `LeaderRead`.
 
     `rows` is None until it has answered. It was last sent at the tick `sent_at` to the node `sent_to`, which is 0 if no
-    leader has it. While it `awaits_index`, local_reads.py will resume it.
+    leader has it.
     """
 
-    __slots__ = ("awaits_index", "fragments", "rows", "sent_at", "sent_to")
+    __slots__ = ("fragments", "rows", "sent_at", "sent_to")
 
     def __init__(self, fragments: list[Fragment]) -> None:
         self.fragments = fragments
         self.rows: msgspec.Raw | None = None
-        self.awaits_index = False
         self.sent_to = 0
         self.sent_at = 0
 
@@ -187,8 +186,11 @@ class LeaderRead:
             for shard, part in self._parts.items():
                 leader = self._host.leader_of(shard)
                 is_due = leader != part.sent_to or now - part.sent_at >= RESEND_TICKS
-                if part.rows is None and leader and is_due and not part.awaits_index:
+                if part.rows is None and leader and is_due and not self._awaits_index(shard):
                     self._send(shard)
+
+    def _awaits_index(self, shard: str) -> bool:
+        return self._local is not None and self._local.is_waiting(shard, self._request_id)
 
     def _explain_timeout(self) -> str:
         is_sent = self._is_latest or self._ts > 0
@@ -219,10 +221,9 @@ class LeaderRead:
 
     def _read_nearest(self, shard: str) -> None:
         """Reads the local replica if a read index allows that, and asks the leader otherwise."""
-        part = self._parts[shard]
-        if self._local is not None and may_run_inline(part.fragments):
-            part.awaits_index = self._local.wait_for_index(shard, self._ts, partial(self._read_now, shard))
-        if not part.awaits_index:
+        if self._local is not None and may_run_inline(self._parts[shard].fragments):
+            self._local.wait_for_index(shard, self._request_id, self._ts, partial(self._read_now, shard))
+        else:
             self._read_now(shard)
 
     def _read_now(self, shard: str) -> None:
@@ -231,7 +232,6 @@ class LeaderRead:
         host = self._host
         if self.is_done:
             return
-        self._parts[shard].awaits_index = False
         rows = None if local is None else local.read(shard, self._parts[shard].fragments, self._ts)
         if rows is None:
             self._send(shard)
