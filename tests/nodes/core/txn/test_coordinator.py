@@ -79,6 +79,16 @@ def test_a_decision_is_kept_until_all_participants_have_it_however_old() -> None
     assert max(entry.until for entry in expirations(coordinator, 0)) > ids.time_of(TXN)
 
 
+def test_commits_that_are_acknowledged_in_different_ticks_share_one_done_entry() -> None:
+    coordinator = committed()
+    coordinator.append(encode(DecideTxn(OTHER, True, 60, ["s1", "s2"], "")))
+    for txn in (TXN, OTHER):
+        coordinator.receive(Acknowledge([txn], "s1"), Acknowledge([txn], "s2"))
+        coordinator.advance(2)
+    coordinator.advance(DONE_EVERY_TICKS)
+    assert coordinator.apply() == [DoneTxns([TXN, OTHER])]
+
+
 def test_a_clock_that_jumps_ahead_makes_nothing_older() -> None:
     coordinator = committed()
     coordinator.receive(Acknowledge([TXN], "s1"), Acknowledge([TXN], "s2"))
