@@ -88,8 +88,6 @@ class Evaluate(msgspec.Struct, array_like=True, tag="evaluate"):
             for image in evaluation.images if size > SAFE_BYTES else ():
                 check_row(image.row or ())
         except TooLarge as refusal:
-            # The gateway may then run an UPDATE page by page. That can succeed, because it also empties the dropped
-            # columns, whose values still take room in the row.
             return Evaluation([], [], refusal.info)
         error = check_step_size(size - len(_encode(self.staged)))
         return evaluation if error is None else Evaluation([], [], error)

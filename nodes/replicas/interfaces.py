@@ -26,7 +26,7 @@ from txstore.errors import ReplicaStopped
 
 
 class SnapshotTransfers(Protocol):
-    """What the jobs need of a replica's `SnapshotTransfer` (snapshot_transfer.py)."""
+    """The interface through which the jobs use a replica's `SnapshotTransfer` (snapshot_transfer.py)."""
 
     def oldest_slot(self) -> int | None: ...
     def progress(self) -> dict[int, tuple[int, int]]: ...
@@ -34,7 +34,7 @@ class SnapshotTransfers(Protocol):
 
 
 class Splitting(Protocol):
-    """What the jobs need of a replica's `Splitter` (splitter.py)."""
+    """The interface through which the jobs use a replica's `Splitter` (splitter.py)."""
 
     @property
     def phase(self) -> str: ...
@@ -47,7 +47,7 @@ class Journaled(Protocol):
 
 
 class LocalPlacement(Journaled, Protocol):
-    """What the jobs need of the node's `Placement` (placement.py)."""
+    """The interface through which the jobs use the node's `Placement` (placement.py)."""
 
     def is_joining(self, code: int) -> bool: ...
     def split_ts(self, shard: int) -> int: ...

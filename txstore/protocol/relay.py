@@ -164,8 +164,8 @@ class Output(Item, gc=False):
 
 
 class SessionState(msgspec.Struct, array_like=True, frozen=True):
-    """What a session is doing, for the admin. `Connection` in txstore/server/pgwire/admin_client.py explains the
-    fields.
+    """A report of a session's activity, for the admin. `Connection` in txstore/server/pgwire/admin_client.py explains
+    the fields.
     """
 
     state: str

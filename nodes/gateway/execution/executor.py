@@ -473,7 +473,11 @@ def _lacks_gathered_plan(bound: BoundStatement) -> bool:
 
 
 def needs_pages(error: StoreError, statements: list[Statement], bounds: list[BoundStatement]) -> bool:
-    """Returns whether the shards have refused a statement that may succeed if PostgreSQL runs it, page by page."""
+    """Returns whether the shards have refused a statement that may succeed if PostgreSQL runs it, page by page.
+
+    That includes an UPDATE whose row is too large. In pages, it also empties the dropped columns, whose values still
+    take room in the row.
+    """
     has_search = any(
         bound.kind in (PlanKind.SELECT, PlanKind.UPDATE, PlanKind.DELETE) and bound.fragments for bound in bounds
     )

@@ -82,7 +82,7 @@ class NotificationBatch(NamedTuple):
 
 
 class Subscriber(Protocol):
-    """What the hub needs of a listening session. `SessionNotifications` implements it."""
+    """A listening session, as the hub sees it. `SessionNotifications` implements it."""
 
     user: UserState
 

@@ -49,7 +49,7 @@ _PROHIBITED = (
 
 
 class Verifier(NamedTuple):
-    """What the server keeps of a password: enough to check a client's proof, but not to compute one (RFC 5802, section
+    """The stored form of a password. It suffices to check a client's proof, but not to compute one (RFC 5802, section
     3).
     """
 

@@ -27,7 +27,7 @@ VARIABLES = {server: (f"TXSTORE_{server}_CERTIFICATE", f"TXSTORE_{server}_KEY") 
 
 
 class TlsConfig(NamedTuple):
-    """What a server needs to speak TLS with one certificate.
+    """A server's TLS configuration for one certificate.
 
     `binding` is the certificate's hash for SCRAM's channel binding (RFC 5929), or b"" if its signature uses no hash.
     """

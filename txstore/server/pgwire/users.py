@@ -35,7 +35,7 @@ _login_locks = WeakValueDictionary[str, asyncio.Lock]()  # by address
 
 
 class Login(NamedTuple):
-    """What a log-in needs: the user's account, and the SCRAM verifier of the password, or None if there is none."""
+    """A user's account for a log-in, with the SCRAM verifier of the password, or None if there is none."""
 
     account: Account
     verifier: scram.Verifier | None

@@ -85,7 +85,7 @@ MIN_PER_ADDRESS = 4  # an address gets this many of them, however many addresses
 
 
 class LimitedConnection(Protocol):
-    """What `ConnectionLimiter` needs of a connection. Its `owner` is the name of its caller."""
+    """A connection, as `ConnectionLimiter` sees it. Its `owner` is the name of its caller."""
 
     owner: str
     is_authenticated: bool

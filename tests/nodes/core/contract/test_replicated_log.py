@@ -124,7 +124,7 @@ def test_rounds_ask_only_the_quickest_voter_until_it_fails(cluster: LogCluster, 
     assert asked_for(1) == [2, 3]
     cluster.queue.reverse()
     cluster.deliver_all()
-    for token in (2, 3):  # only one of two ticks has a heartbeat anyway
+    for token in (2, 3):  # this covers a tick with a regular heartbeat, and one without
         cluster.propose(1, b"v")  # neither a tick nor a newly chosen entry makes it ask the other
         cluster.run(1)
         assert asked_for(token) == [3]

@@ -23,7 +23,7 @@ AwareDatetime = Annotated[datetime, Meta(tz=True)]
 
 
 class Finding(Struct):
-    """What a health check has found about one subject."""
+    """The result of a health check for one subject."""
 
     subject: Annotated[str, doc("A node, a group, the cluster, or a program that monitors it.")]
     state: choices.HealthState

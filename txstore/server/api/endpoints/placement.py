@@ -24,7 +24,7 @@ Setting = Annotated[int, Meta(ge=0, le=2**53)]
 
 
 class NodePlacement(Struct):
-    """What one node holds, and how much room it has left."""
+    """A summary of the data that one node holds, and of the room that it has left."""
 
     node: NodeNumber
     host: str | None

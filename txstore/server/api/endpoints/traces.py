@@ -88,7 +88,7 @@ class Decision(Struct):
 
 @fields.schema_name("RememberedTransaction")
 class RecentTransaction(Struct):
-    """What the nodes remember about one attempt of a transaction."""
+    """One attempt of a transaction, as the nodes remember it."""
 
     id: TransactionId
     gateway: str

@@ -49,7 +49,7 @@ class Ended(Struct):
 
 @fields.schema_name("Fate")
 class TxnStatusReply(Struct):
-    """What became of a transaction, or of the request with an idempotency key."""
+    """The outcome of a transaction, or of the request with an idempotency key."""
 
     id: IdOrKey
     state: choices.TxnState
