@@ -86,9 +86,8 @@ def test_an_upgrade_accepts_an_identity_sequence_only_if_it_names_its_table_firs
     assert has_obsolete_form(msgspec.structs.replace(sequence, depends_on=sequence.depends_on[::-1]))
 
 
-def test_an_upgrade_accepts_a_table_that_is_being_copied(store: SchemaTestbed) -> None:
-    store.execute("ALTER TABLE t ADD CHECK (a > 0)")
-    answer = store.submit("ALTER TABLE t ALTER b TYPE text")
+def test_an_upgrade_accepts_an_index_that_is_being_built(store: SchemaTestbed) -> None:
+    answer = store.submit("CREATE INDEX ON t (b)")
     until(store.simulation, store.staged)
     entries = store.cluster.drivers()[-1].groups[ids.group_code("s0")].store.tables()
     assert any(entry.job_id for entry in entries)
@@ -211,7 +210,7 @@ def test_a_backfill_checks_the_values_that_the_rows_will_have(store: SchemaTestb
     add = "ALTER TABLE t ADD c INT DEFAULT {} REFERENCES p".format
     drop = "ALTER TABLE t ALTER c DROP DEFAULT"
     assert store.query(add(99), drop) == FOREIGN_KEY
-    assert store.query(add(1), drop, "ALTER TABLE t ADD s SERIAL") == REFUSED
+    assert store.query(f"{add(1)}, ALTER a DROP DEFAULT, ADD s SERIAL") == REFUSED
     assert store.query(add("1 NOT NULL"), drop) == []
     store.execute("CREATE TABLE g (id INT, p INT GENERATED ALWAYS AS (id + 1) STORED UNIQUE REFERENCES p)")
     store.execute("INSERT INTO g VALUES (1)")

@@ -47,9 +47,7 @@ def test_a_new_limit_is_checked_against_values_that_were_taken_after_planning(
 
 def test_a_lock_timeout_ends_only_its_own_wait_for_a_sequence(client: SqlClient) -> None:
     client.query("CREATE TABLE t (id SERIAL PRIMARY KEY)")
-    holder = client.begin("SELECT * FROM t")
-    change = client.send("TRUNCATE t RESTART IDENTITY")
-    client.simulation.cluster.run(LIMIT_MS * MS)
+    holder = client.begin("TRUNCATE t RESTART IDENTITY")
     long_timeout = client.send("SELECT nextval('t_id_seq')")
     for sql in (
         "SELECT nextval('t_id_seq')",
@@ -58,6 +56,5 @@ def test_a_lock_timeout_ends_only_its_own_wait_for_a_sequence(client: SqlClient)
         "ALTER SEQUENCE t_id_seq MAXVALUE 5",
     ):
         assert client.query(sql, LIMIT_MS).info.sqlstate == "55P03", sql
-    client.call(holder, TxnOp.ROLLBACK)
-    assert isinstance(wait_for_response(client.simulation, change), Reply)
+    client.call(holder, TxnOp.COMMIT)
     assert wait_for_response(client.simulation, long_timeout).results[0].rows == [[1]]

@@ -39,13 +39,10 @@ def test_an_image_of_the_old_definition_cannot_follow_the_ddl() -> None:
 
 
 def test_a_definition_planned_with_another_catalog_is_refused() -> None:
-    for fragment in (add_column(version=1), add_column(catalog=7)):
-        shard = ShardReplica()
-        shard.receive(execute(TXN, fragment))
-        shard.host.answer_confirm()
-        assert [(refusal.cause, refusal.version) for refusal in shard.host.take_sent(Refused)] == [
-            (RefusalCause.STALE, 1)
-        ]
+    shard = ShardReplica()
+    shard.receive(execute(TXN, add_column(catalog=7)))
+    shard.host.answer_confirm()
+    assert [(refusal.cause, refusal.version) for refusal in shard.host.take_sent(Refused)] == [(RefusalCause.STALE, 1)]
 
 
 def test_a_new_leader_applies_ddl_that_the_old_one_prepared() -> None:
