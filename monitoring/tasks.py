@@ -69,7 +69,7 @@ def copy_statistics() -> None:
 @shared_task(name="monitoring.send_alerts")
 def send_alerts() -> None:
     """Delivers the notifications that are due, and stores the newest self-check of another host."""
-    dispatch.run(timezone.now())
+    _queue_notifications(dispatch.run(timezone.now()))
     _queue_notifications(results.copy_from_peers())
 
 

@@ -20,7 +20,7 @@ from monitoring.alerts import acknowledgements, alertmanager, lifecycle, mail, w
 from monitoring.alerts.muting import Muter
 from monitoring.checks.rules import WATCHDOG
 from monitoring.checks.schedule import schedules
-from monitoring.models import Receiver
+from monitoring.models import HealthEvent, Receiver
 
 LEASE = timedelta(minutes=1)
 RETRY_S = 5
@@ -54,11 +54,13 @@ def configured() -> dict[str, Channel]:
     return {name: channel for name, channel in CHANNELS.items() if getattr(settings, channel.setting)}
 
 
-def run(now: datetime) -> None:
+def run(now: datetime) -> list[HealthEvent]:
     """Resolves the alerts of disabled checks and those that Alertmanager has stopped repeating, sends what is due, and
     copies the acknowledgements of other hosts.
+
+    Returns the events of the disabled checks, which the caller must report to the webhook.
     """
-    lifecycle.resolve_disabled({*schedules(), WATCHDOG}, now)
+    events = lifecycle.resolve_disabled({*schedules(), WATCHDOG}, now)
     alertmanager.resolve_unconfirmed(now)
     for name, channel in configured().items():
         receiver, _ = Receiver.objects.get_or_create(name=name, defaults={"due_at": now})
@@ -66,6 +68,7 @@ def run(now: datetime) -> None:
         if due and _take_lease(receiver, now):
             _deliver(receiver, channel, due, now)
     acknowledgements.copy_from_peers(now)
+    return events
 
 
 def _take_lease(receiver: Receiver, now: datetime) -> bool:

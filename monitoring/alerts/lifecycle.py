@@ -10,11 +10,14 @@ A pending alert that is not confirmed is deleted.
 from collections.abc import Collection, Mapping
 from datetime import datetime, timedelta
 
+from django.db import transaction
+
 from monitoring.checks.rules import is_anomaly
 from monitoring.checks.states import HealthState, SubjectState, is_bad
-from monitoring.models import Alert, AlertState, Silence
+from monitoring.models import Alert, AlertState, CheckState, HealthEvent, Silence
 
 RETENTION = timedelta(days=365)
+SWITCHED_OFF = "its check is switched off"
 
 
 def update(check: str, subject_states: Mapping[str, SubjectState], at: datetime) -> None:
@@ -65,14 +68,31 @@ def resolve(alert: Alert, resolution: str, at: datetime) -> None:
         row.update(state=AlertState.RESOLVED, resolution=resolution, resolved_at=at, changed_at=at)
 
 
-def resolve_disabled(enabled: Collection[str], now: datetime) -> None:
-    """Resolves the alerts of checks that are switched off.
+def resolve_disabled(enabled: Collection[str], now: datetime) -> list[HealthEvent]:
+    """Resolves the alerts of checks that are switched off, and returns the events that tell the webhook so.
 
     The alert for an anomaly that a self-check has found stays, because only a clean self-check may end it.
     """
-    for alert in Alert.objects.internal().open().exclude(check_name__in=enabled):
-        if not is_anomaly(alert.check_name, alert.severity):
-            resolve(alert, "its check is switched off", now)
+    alerts = Alert.objects.internal().open().exclude(check_name__in=enabled)
+    events = [_drop_subject(alert, now) for alert in alerts if not is_anomaly(alert.check_name, alert.severity)]
+    return [event for event in events if event is not None]
+
+
+@transaction.atomic
+def _drop_subject(alert: Alert, now: datetime) -> HealthEvent | None:
+    """Resolves an alert and deletes the state of its subject. Returns the saved event if that state was bad.
+
+    If the state stayed, the alert would fire again without an event when the check is switched on.
+    """
+    resolve(alert, SWITCHED_OFF, now)
+    subject = {"check_name": alert.check_name, "subject": alert.subject}
+    last = CheckState.objects.filter(**subject).first()
+    if last is None:  # Another process was quicker.
+        return None
+    last.delete()
+    if not is_bad(last.state):
+        return None
+    return HealthEvent.objects.create(**subject, at=now, before=last.state, after=HealthState.OK, cause=SWITCHED_OFF)
 
 
 def prune(now: datetime) -> None:

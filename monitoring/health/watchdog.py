@@ -85,7 +85,8 @@ def notify() -> None:
     """Sends the notifications that the worker may be unable to send, including those that failed before."""
     # An open alert of the watchdog means that the worker may not be sending, so this process does it.
     if Alert.objects.internal().open().filter(check_name=WATCHDOG).exists():
-        dispatch.run(timezone.now())
+        for event in dispatch.run(timezone.now()):
+            webhooks.notify(event.pk)
     undelivered = HealthEvent.objects.filter(
         check_name=WATCHDOG, notified_at=None, at__gt=timezone.now() - RETRY_WINDOW
     ).order_by("id")

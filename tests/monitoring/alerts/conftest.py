@@ -36,7 +36,8 @@ class AlertHarness:
 
     def wait(self, seconds: float) -> None:
         self.now += timedelta(seconds=seconds)
-        dispatch.run(self.now)
+        for event in dispatch.run(self.now):
+            webhooks.notify(event.pk)
 
 
 @pytest.fixture

@@ -8,6 +8,7 @@ import pytest
 from django.core.exceptions import ImproperlyConfigured
 from django_celery_beat.models import PeriodicTask
 
+from monitoring import tasks
 from monitoring.alerts import dispatch, lifecycle, mail
 from monitoring.health import overall, watchdog
 from monitoring.models import Alert, Receiver, Silence
@@ -57,6 +58,21 @@ def test_an_alert_ends_with_its_subject_or_check_but_an_anomaly_stays(harness):
     harness.wait(5)
     lifecycle.prune(harness.now + timedelta(days=366))
     assert [(each.subject, each.state) for each in Alert.objects.all()] == [("bank", "firing")]
+
+
+@pytest.mark.parametrize("send_alerts", [tasks.send_alerts, watchdog.notify], ids=["worker", "web server"])
+def test_the_webhook_hears_of_an_alert_that_is_switched_off_and_on(harness, webhook, monkeypatch, send_alerts):
+    monkeypatch.setattr(tasks.notify, "delay", tasks.notify)
+    harness.record_runs("watch", worker="fail")  # only then does the web server send alerts
+    harness.record_runs("disk_space", n1="ok", n2="fail")
+    PeriodicTask.objects.update(enabled=False)
+    send_alerts()
+    send_alerts()
+    assert posts(webhook)[1:] == ["disk_space n2 fail", "disk_space n2 ok"]
+    assert webhook.received[-1]["cause"] == "its check is switched off"
+    PeriodicTask.objects.update(enabled=True)
+    harness.record_runs("disk_space", n1="ok", n2="fail")
+    assert posts(webhook)[3:] == ["disk_space n2 fail"]
 
 
 def test_a_dead_node_and_forty_groups_send_one_mail_and_one_for_the_end(harness, mails):
