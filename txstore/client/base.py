@@ -30,7 +30,7 @@ from txstore.client.rpc import RequestFactory, call_any_node, look_up_status, se
 from txstore.client.statements import Params, Rows, StatementTuples, build_statements, statement
 from txstore.client.submission import Submission
 from txstore.client.transaction import AsyncTransaction, run_with_retries
-from txstore.errors import BadRequest, NotFound, ResultsLost, Unavailable
+from txstore.errors import BadRequest, NotFound, OutcomeUnknown, ResultsLost, Unavailable
 from txstore.protocol import ids, messages, requests
 from txstore.protocol.credentials import load_credential
 from txstore.protocol.lock_table import Fence, conditions_of
@@ -358,11 +358,14 @@ class BaseCluster(BulkMixin, FeedMixin, LockMixin):
         had already lost a conflict and is being retried, the retry has a new id, and is not cancelled.
 
         Raises `Forbidden` unless the caller is its user or an operator. If the cluster cannot confirm the end in time,
-        the call raises `OutcomeUnknown` for a transaction, and `Unavailable` for a read.
+        the call raises `OutcomeUnknown`, or `Unavailable` if it did not reach the node of a read.
         """
         try:
-            cancelled = await self._workload(lambda n, ms: messages.CancelRequest(n, id), timeout)
-        except Unavailable:
+            response = await self._send_order(
+                lambda n, ms: messages.CancelRequest(n, id), messages.WorkloadResponse, timeout
+            )
+            cancelled = response.workload
+        except (Unavailable, OutcomeUnknown):
             if not is_transaction(id):
                 raise
             cancelled = Workload()  # the fence decides, or says that the outcome is unknown
@@ -453,13 +456,14 @@ class BaseCluster(BulkMixin, FeedMixin, LockMixin):
         "prepared", "billing", "")`. The group names the place of the step. A call takes at most 500 annotations, and
         each text has at most 200 characters.
 
-        Raises `BadRequest` for a malformed annotation. If the nodes refuse one annotation, they keep none.
+        Raises `BadRequest` for a malformed annotation. If the nodes refuse one annotation, they keep none. Raises
+        `OutcomeUnknown` if they may have been kept. The call is safe to repeat, because a trace shows equal steps once.
         """
         try:
             checked = msgspec.convert(list(annotations), list[requests.TraceAnnotation])
         except msgspec.ValidationError as error:
             raise BadRequest(f"a note is (id, at_us, step, group, detail): {error}; none was kept") from error
-        await self._call(lambda n, ms: messages.AnnotateRequest(n, checked), messages.AnnotateResponse, timeout)
+        await self._send_order(lambda n, ms: messages.AnnotateRequest(n, checked), messages.AnnotateResponse, timeout)
 
     async def databases(self, name: str = "", timeout: float | None = None) -> list[requests.DatabaseInfo]:
         """Returns a `DatabaseInfo` for each database, in the order of their names.
@@ -660,7 +664,7 @@ class BaseCluster(BulkMixin, FeedMixin, LockMixin):
     async def _send_order(
         self, make_request: RequestFactory, response: type[Response], timeout: float | None
     ) -> Response:
-        """Works like `_call` for an operator's order. Raises OutcomeUnknown if that may have taken effect."""
+        """Works like `_call` for a request with an effect. Raises OutcomeUnknown if it may have had that effect."""
         return await send_order(self._channel, make_request, response, self._seconds(timeout))
 
     async def _call(self, make_request: RequestFactory, response: type[Response], timeout: float | None) -> Response:

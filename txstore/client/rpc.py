@@ -1,4 +1,4 @@
-"""Sends requests that are safe to repeat, such as a question about the cluster, a fence, or an operator's order.
+"""Sends requests that are safe to repeat, such as a question about the cluster, a fence, or an order.
 
 A request goes to one node after another until it gets an answer or a permanent error, or until its time is up.
 """
@@ -46,9 +46,10 @@ async def call_any_node(
 async def send_order(
     channel: UserChannel, make_request: RequestFactory, response_type: type[Response], seconds: float
 ) -> Response:
-    """Works like `call_any_node` for an operator's order, but raises OutcomeUnknown if any try may have taken effect.
+    """Works like `call_any_node` for an order, but raises OutcomeUnknown if any try may have taken effect.
 
-    An order is safe to send again, because the nodes change nothing for one that they have recorded already.
+    An *order* is a request that changes something outside a transaction: an operator's command, a cancellation or a
+    batch of annotations. It is safe to send again, because a repeat changes nothing that a client can see.
     """
     unconfirmed: list[str] = []
     try:
@@ -57,7 +58,7 @@ async def send_order(
         if not unconfirmed or error.info.outcome == TxnOutcome.UNKNOWN:
             raise
         raise OutcomeUnknown(
-            f"the order may have taken effect ({summarize(unconfirmed)}); look at the status, or send it again."
+            f"the request may have taken effect ({summarize(unconfirmed)}); it is safe to send it again."
             f" The last try ended with: {error}",
             retryable=error.info.retryable,
         ) from error

@@ -1,6 +1,6 @@
 """A scripted node on a real socket. It can answer, die before or after `AttemptStarted`, or fall silent.
 
-Each `ExecuteRequest` or operator's order runs the next step of `script`, and the last step repeats. A step is a
+Each `ExecuteRequest` or `Order` runs the next step of `script`, and the last step repeats. A step is a
 function of the connection (`FakeConnection`) and the message. `BeginRequest` and `TxnRequest` use the lists `begin` and
 `txn_script` in the same way. `txn_status` answers `TxnLookupRequest`, and `StatusRequest` is always answered. `greet`
 replaces the handshake.
@@ -26,11 +26,11 @@ from txstore.protocol.frames import MAX_CLIENT_BYTES, WIRE_VERSION, FrameDecoder
 from txstore.protocol.handshake import Introduction, encode_introduction
 from txstore.protocol.messages import (
     AnnotateRequest,
-    AnnotateResponse,
     AttemptStarted,
     BalancerOrderRequest,
     BeginRequest,
     BeginResponse,
+    CancelRequest,
     ChangeNodesRequest,
     ErrorResponse,
     ExecuteRequest,
@@ -64,6 +64,8 @@ from txstore.protocol.requests import (
     TxnSummaryPage,
 )
 from txstore.protocol.tls import TlsSession
+
+Order = TransferLeaderRequest | ChangeNodesRequest | BalancerOrderRequest | AnnotateRequest | CancelRequest
 
 
 def txn_id(counter: int, node: int = 1) -> str:
@@ -201,7 +203,7 @@ class FakeNode:
 
     def on_message(self, peer: FakeConnection, message: Any) -> None:
         self.received.append(message)
-        if isinstance(message, ExecuteRequest | TransferLeaderRequest | ChangeNodesRequest | BalancerOrderRequest):
+        if isinstance(message, ExecuteRequest | Order):
             _next(self.script)(peer, message)
         elif isinstance(message, BeginRequest):
             _next(self.begin)(peer, message)
@@ -217,8 +219,6 @@ class FakeNode:
             peer.send(TransactionsResponse(message.request_id, page))
         elif isinstance(message, TraceRequest):
             peer.send(TraceResponse(message.request_id, Trace(message.id, None, None, [], {self.number: 5})))
-        elif isinstance(message, AnnotateRequest):
-            peer.send(AnnotateResponse(message.request_id))
         elif isinstance(message, TablesRequest):
             peer.send(TablesResponse(message.request_id, self._page(message)))
 

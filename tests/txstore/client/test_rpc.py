@@ -1,4 +1,4 @@
-"""Tests the idempotent calls of both clients: txn_status, fence, status and the operator's orders."""
+"""Tests the idempotent calls of both clients: txn_status, fence, status and the orders."""
 
 from __future__ import annotations
 
@@ -77,8 +77,10 @@ def test_status_returns_the_report_of_a_node(node: MakeNode, client: MakeClient)
         lambda cluster: cluster.transfer_leader("s1", 2, timeout=1.0),
         lambda cluster: cluster.remove_node(2, timeout=1.0),
         lambda cluster: cluster.split_shard("s1", timeout=1.0),
+        lambda cluster: cluster.annotate([(txn_id(4), 5, "prepared", "billing", "")], timeout=0.5),
+        lambda cluster: cluster.cancel("r1.7", timeout=0.5),
     ],
-    ids=["leader", "nodes", "balancer"],
+    ids=["leader", "nodes", "balancer", "annotations", "cancelled read"],
 )
 def test_an_order_whose_answer_is_lost_has_an_unknown_outcome(
     node: MakeNode, client: MakeClient, order: Callable[[Cluster], object]

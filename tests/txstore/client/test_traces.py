@@ -10,6 +10,7 @@ import pytest
 from tests.txstore.client.fake_node import FakeNode, txn_id
 from txstore.client import Cluster
 from txstore.errors import BadRequest, NotFound, Unavailable
+from txstore.protocol.messages import AnnotateResponse
 from txstore.protocol.requests import TraceAnnotation
 
 MakeNode = Callable[..., FakeNode]
@@ -44,7 +45,7 @@ def test_a_malformed_id_is_not_found_without_asking_a_node(node: MakeNode, clien
 
 
 def test_many_annotations_go_in_one_message(node: MakeNode, client: MakeClient) -> None:
-    n1 = node(1)
+    n1 = node(1, lambda peer, message: peer.send(AnnotateResponse(message.request_id)))
     sent = [(txn_id(4), 5, "prepared", "billing", ""), (txn_id(5), 6, "committed", "billing", "late")]
     client(n1).annotate(sent)
     (message,) = n1.received
