@@ -24,6 +24,7 @@ from monitoring.checks.canary import Canary
 from monitoring.checks.metric_rules import MetricFacts
 from monitoring.checks.rules import BackupStatus, CanaryResult, CertificateFacts, ProbeResult
 from monitoring.checks.states import HealthState
+from monitoring.promql import LATEST, Windows
 from txstore.atomic.checks import DatabaseHealth
 from txstore.client import Cluster
 from txstore.errors import StoreError
@@ -119,14 +120,20 @@ _status = CachedCall(_fetch_status)
 _node_samples = CachedCall(_fetch_samples)
 
 
-def metrics() -> MetricFacts:
-    """Returns the current metrics, which can be compared with the stored scrapes."""
-    return _metrics.get(FRESH_S)
+def metrics(check: str) -> MetricFacts:
+    """Returns the current metrics for one run of a check. The window LATEST begins at the check's previous run, and
+    each other window at a stored scrape.
+    """
+    poll, samples, stored_windows = _metrics.get(FRESH_S)
+    latest = scrapes.window_since_last(check, samples)
+    return MetricFacts(poll, lambda seconds: latest if seconds == LATEST else stored_windows(seconds))
 
 
-def _gather_metrics() -> MetricFacts:
-    # `windows(seconds)` compares these samples with a stored scrape. The cache lets all checks share each window.
-    return MetricFacts(status(), cache(partial(scrapes.window, samples=node_samples())))
+def _gather_metrics() -> tuple[StatusPoll, list[Sample], Windows]:
+    poll = status()
+    samples = node_samples()
+    # The cache lets all checks share each window that begins at a stored scrape.
+    return poll, samples, cache(partial(scrapes.window, samples=samples))
 
 
 _metrics = CachedCall(_gather_metrics)

@@ -134,7 +134,7 @@ def _matches(labels: Labels, where: Mapping[str, str] | None) -> bool:
 
 
 LATEST = 0
-"""As the length of a window, this means the time since the previous scrape."""
+"""As the length of a window, this means the time since the check's previous run, or Prometheus's previous scrape."""
 
 Windows = Callable[[float], Window]
 """Returns the window that ends now and has about that many seconds."""
@@ -216,7 +216,7 @@ def rate(name: str, seconds: int = LATEST, by: str = "", **where: str) -> Expres
 
 
 def quantile(q: float, name: str, by: str = "", **where: str) -> Expression:
-    """Returns a quantile of what a histogram has observed since the previous scrape."""
+    """Returns a quantile of what a histogram has observed in the window LATEST."""
     promql = f"histogram_quantile({q}, sum{_by(by, 'le')}({_rate(f'{name}_bucket', LATEST, where)}))"
     return Expression(promql, lambda windows: _values(windows(LATEST).quantiles(q, name, [by], where)))
 

@@ -4,6 +4,7 @@ A *scrape* has the samples of all metrics of the cluster at one moment. The work
 
     scrapes.window(60)             # the newest scrape, compared with the one a minute before it
     scrapes.window(60, samples)    # samples that were just collected, compared in the same way
+    scrapes.window_since_last("aborts", samples)    # compared with the samples of this check's previous run
 
 The time between two scrapes comes from the uptime of a node that ran during both, so a wall clock that jumps changes no
 rate. The wall clock counts only if there is no such node.
@@ -18,13 +19,15 @@ from django.db import transaction
 from django.utils import timezone
 
 from monitoring.models import Scrape
-from monitoring.promql import Window
+from monitoring.promql import LATEST, Window
 from txstore.protocol.samples import Sample
 
 INTERVAL_S = 5
 RETENTION_S = 16 * 60
 
 _decode = msgspec.msgpack.Decoder(list[Sample]).decode
+# The `steady_s` and the samples of each check's last run in this process. Checks that ran together share one list.
+_last_runs: dict[str, tuple[float, Sequence[Sample]]] = {}
 
 
 def save(samples: Sequence[Sample]) -> Scrape:
@@ -65,6 +68,20 @@ def window(seconds: float, samples: Sequence[Sample] | None = None) -> Window:
     earlier = Scrape.objects.filter(steady_s__lte=now_s - INTERVAL_S / 2)
     before = earlier.filter(steady_s__lte=now_s - seconds + INTERVAL_S / 2).last() or earlier.first()
     return Window(samples, samples_of(before), now_s - before.steady_s) if before else Window(samples, [], 0.0)
+
+
+def window_since_last(check: str, samples: Sequence[Sample]) -> Window:
+    """Compares `samples` with those of the last call for this check, so that its windows follow each other without gaps
+    or overlaps at any interval.
+
+    If this process has no older samples of the check, the window begins at the newest scrape.
+    """
+    now_s = _monotonic_s(samples)
+    before_s, before = _last_runs.get(check, (now_s, []))
+    _last_runs[check] = (now_s, samples)
+    if before and before_s < now_s:
+        return Window(samples, before, now_s - before_s)
+    return window(LATEST, samples)
 
 
 def _monotonic_s(samples: Sequence[Sample]) -> float:

@@ -1,9 +1,7 @@
 """Defines the checks on metrics. Each has one condition, which Celery evaluates and Prometheus gets as PromQL.
 
 A state changes only after `patience` samples in a row (base.py). Most conditions look only at the time since the
-previous scrape, so that one outlier usually spoils only one sample. Beat starts the scrape and the checks together, so
-the windows of a check with the scrape's interval follow each other. With a shorter interval they overlap, and with a
-longer one they leave gaps, as those of `irate` do in Prometheus.
+check's previous run, so that one outlier spoils only one sample.
 """
 
 from dataclasses import dataclass
@@ -24,6 +22,7 @@ from monitoring.promql import LATEST, Expression, Windows, gauge, increase, quan
 
 RECOVERY = 0.8  # A subject that is `warn` stays so until its value is below this share of the threshold.
 SCRAPE_AGE_MAX_S = 60
+NEWEST_SCRAPE_S = 1  # A window this short begins at the newest scrape, however old that is.
 ELECTIONS_S = 300  # the window in which elections are counted
 ABORT_BASELINE_S = 600  # the window that gives the usual share of aborts
 FINISHED = "txstore_transactions_total"
@@ -71,7 +70,7 @@ class MetricCheck(Check):
         measured_nodes = gauge("txstore_node_ready", "node").evaluate(windows)
         if status is None or not measured_nodes:
             return uniform_samples(previous, HealthState.UNKNOWN, facts.poll.error or "no node has sent its metrics")
-        if windows(LATEST).seconds > SCRAPE_AGE_MAX_S:
+        if windows(NEWEST_SCRAPE_S).seconds > SCRAPE_AGE_MAX_S:
             return uniform_samples(
                 previous, HealthState.UNKNOWN, 'the periodic task "Collect metrics" has not run for a minute'
             )

@@ -56,4 +56,7 @@ def _evaluate(name: str, thresholds: Mapping[str, Any], previous: SubjectStates)
             raise
         logger.error("the check %s cannot run: %s", name, error)
         return uniform_samples(previous, HealthState.UNKNOWN, str(error)), CHECKS[name]().patience
-    return check.evaluate(SOURCES[check.source](), previous), check.patience
+    gather = SOURCES[check.source]
+    # Only the metrics differ between checks, because each check judges the time since its own previous run.
+    facts = gather(name) if check.source == Source.METRICS else gather()
+    return check.evaluate(facts, previous), check.patience

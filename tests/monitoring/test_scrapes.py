@@ -7,11 +7,12 @@ from datetime import timedelta
 import pytest
 from django.utils import timezone
 
-from monitoring import scrapes
+from monitoring import collect, scrapes
 from monitoring.export import collectors
-from monitoring.models import Scrape, ShardUsage, StatementUsage
+from monitoring.health.runs import run_check
+from monitoring.models import CheckResult, Scrape, ShardUsage, StatementUsage
 from monitoring.promql import Window
-from txstore.protocol.samples import Histogram, Sample, sample
+from txstore.protocol.samples import Histogram, Sample, sample, with_label
 
 
 def node_samples(node: str, count: float, starts: int = 1, uptime_s: float = 0) -> list[Sample]:
@@ -39,6 +40,24 @@ def test_setting_the_clock_changes_no_rate_and_old_scrapes_go(db, hours):
         Scrape.objects.update(at=timezone.now() + timedelta(hours=hours))
     assert (scrapes.window(60).seconds, scrapes.window(60).rates("count")) == (60, {(): 3})
     assert scrapes.window(9_999).seconds == scrapes.RETENTION_S
+
+
+@pytest.mark.parametrize("every_s", [1, 5, 30, 90])
+def test_an_outlier_counts_in_exactly_one_run_at_any_interval(db, responses, monkeypatch, every_s):
+    syncs = Histogram()
+    for second in range(2 * every_s + 11):
+        syncs.observe(9 if second == every_s + 1 else 0.001)
+        samples = [
+            *node_samples("n1", 0, uptime_s=second),
+            sample("txstore_node_ready", 1, node="n1"),
+            *with_label(syncs.samples("txstore_journal_sync_duration_seconds"), "node", "n1"),
+        ]
+        monkeypatch.setattr(collect, "node_samples", samples.copy)
+        if second % scrapes.INTERVAL_S == 0:
+            scrapes.save(samples)
+        if second % every_s == 0:
+            run_check(f"run {second}", "fsync_latency", {})
+    assert CheckResult.objects.filter(state="warn").count() == 1
 
 
 def test_only_the_busiest_statements_and_tables_become_series(db):

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from monitoring import collect
+from monitoring import collect, scrapes
 from monitoring.health import overall
 from monitoring.health.overall import AgeTracker
 
@@ -19,6 +19,7 @@ def reset_caches(monkeypatch: pytest.MonkeyPatch) -> None:
     """Resets what this process knows about the cluster, and disables caching."""
     monkeypatch.setattr(collect, "FRESH_S", -1.0)
     monkeypatch.setattr(collect, "_last", None)
+    monkeypatch.setattr(scrapes, "_last_runs", {})
     monkeypatch.setattr(overall, "ages", AgeTracker())
 
 
