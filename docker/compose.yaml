@@ -40,7 +40,8 @@ x-node-environment: &node-environment
   TXSTORE_DATA: /var/lib/txstore
   TXSTORE_SECRETS: /run/secrets
   # These are fixed when the nodes first meet, and must not change afterwards.
-  TXSTORE_SHARDS: ${TXSTORE_SHARDS:-6}
+  # Without a number of shards, a new cluster gets the default, and an existing one keeps its own.
+  TXSTORE_SHARDS: ${TXSTORE_SHARDS:-}
   TXSTORE_REPLICAS: ${TXSTORE_REPLICAS:-3}
   TXSTORE_ENGINE: sqlite
 

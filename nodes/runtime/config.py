@@ -4,9 +4,9 @@ node = 1                               its number; one that is not in [nodes] as
 listen = "127.0.0.1:7101"
 data = "…/nodes/n1/data"
 secrets = "…"                          the folder of the credentials (txstore/protocol/credentials.py)
-shards = 6                             the number of user shards at the bootstrap
 replicas = 3                           the number of replicas of a group at the bootstrap
 engine = "sqlite"
+shards = 2                             optional: the number of user shards at the bootstrap
 advertise = "db4.example:7101"         optional: where others dial a joining node; defaults to `listen`
 metrics = "127.0.0.1:9101"             optional: where the node serves /metrics
 host = "db1"                           optional: its machine; defaults to the host at which others dial it
@@ -47,7 +47,6 @@ VARIABLES = {
     "listen": "TXSTORE_LISTEN",
     "data": "TXSTORE_DATA",
     "secrets": "TXSTORE_SECRETS",
-    "shards": "TXSTORE_SHARDS",
     "replicas": "TXSTORE_REPLICAS",
     "engine": "TXSTORE_ENGINE",
     "nodes": "TXSTORE_NODES_AT",
@@ -56,6 +55,7 @@ VARIABLES = {
 REBUILT = "rebuilt"
 INSTALLING = "installing"
 OPTIONAL_VARIABLES = {
+    "shards": "TXSTORE_SHARDS",
     "advertise": "TXSTORE_ADVERTISE",
     "metrics": "TXSTORE_METRICS",
     "host": "TXSTORE_NODE_HOST",
@@ -74,7 +74,8 @@ class ConfigError(ValueError):
 class Config:
     """A node's checked settings, which the module's docstring describes. An address is (host, port).
 
-    `credential` is the node's own, from the folder `secrets`.
+    `credential` is the node's own, from the folder `secrets`. If `shards` is None, a new cluster gets the default, and
+    an existing one may have any number.
     """
 
     node: int
@@ -82,7 +83,7 @@ class Config:
     data: Path
     secrets: Path
     credential: Credential = field(repr=False, compare=False)
-    shards: int
+    shards: int | None
     replicas: int
     engine: str
     nodes: dict[int, tuple[str, int]]
@@ -131,9 +132,9 @@ def from_environment(environment: Mapping[str, str]) -> Config:
     if missing:
         raise ConfigError(f"without --config, these variables must be set: {', '.join(missing)}")
     raw: dict[str, Any] = {name: environment[variable] for name, variable in VARIABLES.items()}
+    raw |= {name: environment.get(variable, "") for name, variable in OPTIONAL_VARIABLES.items()}
     for name in NUMBERS:
         raw[name] = int(raw[name]) if raw[name].isascii() and raw[name].isdecimal() else raw[name]
-    raw |= {name: environment.get(variable, "") for name, variable in OPTIONAL_VARIABLES.items()}
     listed = enumerate(raw["nodes"].split(","), start=1)
     nodes = {str(number): address.strip() for number, address in listed}
     return _validate("environment", raw | {"nodes": nodes})
@@ -154,7 +155,7 @@ def _validate(path: str, raw: dict[str, Any]) -> Config:
         data=Path(_text(path, raw, "data")),
         secrets=Path(_text(path, raw, "secrets")),
         credential=_credential(Path(_text(path, raw, "secrets"))),
-        shards=_number(path, raw, "shards", MAX_INITIAL_SHARDS),
+        shards=None if raw["shards"] == "" else _number(path, raw, "shards", MAX_INITIAL_SHARDS),
         replicas=_number(path, raw, "replicas", MAX_REPLICAS),
         engine=_engine(path, raw["engine"]),
         nodes=nodes,

@@ -72,6 +72,7 @@ from nodes.storage.stores import SqliteStores
 from nodes.workers.fork_server import ForkServer
 from txstore.errors import Corrupt, ReplicaStopped, Unavailable
 from txstore.protocol.messages import NodeList
+from txstore.protocol.placement import DEFAULT_INITIAL_SHARDS
 from txstore.protocol.samples import Sample
 from txstore.version import VERSION
 
@@ -209,12 +210,13 @@ class Node:
     def _check_topology(self, identity: ClusterIdentity) -> None:
         """Raises ConfigError if the configuration contradicts the numbers with which the cluster was bootstrapped."""
         stored = (len(identity.incarnations), identity.shards, identity.replicas)
-        configured = (len(self.config.nodes), self.config.shards, self.config.replicas)
+        configured = (len(self.config.nodes), self.config.shards or identity.shards, self.config.replicas)
         if stored != configured:
             raise ConfigError(f"the data has (nodes, shards, replicas) = {stored}, the configuration {configured}")
 
     def _new_identity(self, incarnations: dict[int, bytes]) -> ClusterIdentity:
-        return ClusterIdentity(secrets.token_bytes(16), incarnations, self.config.shards, self.config.replicas)
+        shards = self.config.shards or DEFAULT_INITIAL_SHARDS
+        return ClusterIdentity(secrets.token_bytes(16), incarnations, shards, self.config.replicas)
 
     def _priority_secret(self) -> bytes:
         identity = self._bootstrapper.cluster_identity

@@ -45,6 +45,8 @@ class MoveState(StrEnum):
 
 
 MAX_REPLICAS = 7  # of one group
+# These are the fewest shards that show two-phase commit. Each further one widens commits and lookups by index.
+DEFAULT_INITIAL_SHARDS = 2
 MAX_INITIAL_SHARDS = 999  # of a new cluster
 
 

@@ -37,6 +37,11 @@ def test_every_variable_is_a_documented_one():
     assert {name for name in own if name not in documented} == set()
 
 
+def test_the_nodes_choose_the_number_of_shards():
+    """A default in this file would make them refuse the data of a version with another default."""
+    assert {SERVICES[node]["environment"]["TXSTORE_SHARDS"] for node in NODES} == {"${TXSTORE_SHARDS:-}"}
+
+
 def test_the_worker_stops_before_the_nodes():
     """Its tasks would else wait for them, and outlast its grace period."""
     assert SERVICES["worker"]["depends_on"].keys() >= NODES

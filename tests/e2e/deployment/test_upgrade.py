@@ -119,6 +119,25 @@ def unpack(name: str, folder: Path) -> None:
         archive.extractall(folder)
 
 
+@pytest.mark.long
+@pytest.mark.parametrize(("first_setting", "expected"), [("", 2), ("shards = 3\n", 3)])
+def test_without_the_setting_a_new_cluster_gets_two_shards_and_an_old_one_keeps_its_own(
+    tmp_path: Path, first_setting: str, expected: int
+) -> None:
+    """compose.yaml relies on this, because the one of 0.4.0 began each cluster with six shards."""
+    for setting in dict.fromkeys([first_setting, ""]):
+        cluster = LocalCluster(tmp_path, **SINGLE_NODE)
+        config = cluster.data_dir(1) / "config.toml"
+        config.write_text(config.read_text().replace("shards = 2\n", setting))
+        cluster.start_all()
+        try:
+            cluster.wait_ready()
+            with cluster.client() as client:
+                assert len([shard for shard in client.shards() if shard.name != "s0"]) == expected
+        finally:
+            cluster.terminate()
+
+
 def previous_release_can_read(data: Path) -> bool:
     with closing(Journal(data, on_durable=print, on_failure=print)) as journal:
         tags = {f"array {msgspec.msgpack.decode(record)[1][0]}" for record in journal.replay()}

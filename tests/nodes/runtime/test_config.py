@@ -114,7 +114,7 @@ def test_an_invalid_variable_is_refused(environment: dict[str, str], variable: s
 @pytest.mark.parametrize(
     ("line", "replacement", "message"),
     [
-        ("shards = 6", "", "missing or unknown: \\['shards'\\]"),
+        ("replicas = 3", "", "missing or unknown: \\['replicas'\\]"),
         ("shards = 6", "shards = 6\ncolour = 1", "missing or unknown: \\['colour'\\]"),
         ("shards = 6", 'shards = "6"', "shards must be a number"),
         ("[nodes]", "[[nodes]]", "must be a table"),

@@ -30,6 +30,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from txstore.protocol.ids import MAX_NODE
+from txstore.protocol.placement import DEFAULT_INITIAL_SHARDS
 
 if TYPE_CHECKING:
     from txstore.server.config.authority import Authority
@@ -56,7 +57,7 @@ class Topology:
     """Holds the settings that are fixed when a data directory is created."""
 
     nodes: int = 3
-    shards: int = 2  # the fewest that show two-phase commit; each further one widens commits and lookups by index
+    shards: int = DEFAULT_INITIAL_SHARDS
     replicas: int = 3
     engine: str = "sqlite"
 
