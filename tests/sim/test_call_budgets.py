@@ -34,7 +34,7 @@ UPDATE = "UPDATE orders SET total = total + 1 WHERE id = {0}"
 SAVE = "UPDATE orders SET code = 'o{0}', total = 5, customer_id = {0} WHERE id = {0}"
 INSERT = "INSERT INTO lines (order_id) VALUES ({0}) RETURNING id"
 
-# Several statements are a transaction block.
+# Several statements are a transaction block. An INSERT takes 120 calls less if its sequence has a lucky shard.
 BUDGETS = {
     "read by key": (310, [BY_KEY]),
     "prepared read by key": (320, [PREPARED]),
@@ -43,9 +43,9 @@ BUDGETS = {
     "first rows of an index": (1_850, [NEWEST]),
     "update by key": (1_250, [UPDATE]),
     "save()": (1_290, [SAVE]),
-    "insert": (3_950, [INSERT]),
+    "insert": (4_050, [INSERT]),
     "transfer on one shard": (2_500, [UPDATE, "UPDATE customers SET name = 'Bob' WHERE id = {0}"]),
-    "transaction of three": (6_000, [BY_KEY, UPDATE, INSERT]),
+    "transaction of three": (6_100, [BY_KEY, UPDATE, INSERT]),
 }
 
 

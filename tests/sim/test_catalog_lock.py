@@ -8,7 +8,7 @@ import pytest
 
 from tests.sim.env.cluster import NODES
 from tests.sim.env.timeline import SECOND
-from tests.sim.scripting import begin_transaction, wait_for_response
+from tests.sim.scripting import SqlClient, begin_transaction, wait_for_response
 from tests.sim.simulation import Simulation
 from tests.sim.workloads.operations import DDL_TABLES
 from txstore.protocol import ids
@@ -65,3 +65,27 @@ def test_an_outdated_create_table_leaves_the_table_alone_that_has_got_its_id(lat
         cluster.network_faults.clear()
         assert isinstance(wait_for_response(simulation, outdated), Reply)
         assert isinstance(send(TxnOp.COMMIT, 2, []), Reply)
+
+
+def test_two_changes_that_were_planned_with_the_same_ids_get_different_ones() -> None:
+    """Each expects the next ids. One that gets them is not planned again, and the other one must be."""
+    client = SqlClient(Simulation(7, "calm"))
+    with closing(client.simulation.cluster):
+        client.query("CREATE TABLE first (id INT)")
+        before = client.driver.gateway.catalog.version
+        creations = [client.send(f"CREATE TABLE {name} (id INT)") for name in ("a", "b")]
+        assert [type(wait_for_response(client.simulation, creation)) for creation in creations] == [Reply, Reply]
+        rows = client.query("SELECT id FROM txstore_tables WHERE name IN ('a', 'b')").results[0].rows
+        assert len({id for (id,) in rows}) == 2
+        # Each takes one number for its table and one for its commit, because object ids have only 32 bits.
+        assert client.driver.gateway.catalog.version == before + 4
+
+
+def test_a_change_that_does_nothing_leaves_the_catalog_as_it_is() -> None:
+    """Services send such statements at each start. A new version would cost all nodes their cached plans."""
+    client = SqlClient(Simulation(7, "calm"))
+    with closing(client.simulation.cluster):
+        client.query("CREATE TABLE t (id INT)")
+        before = client.driver.gateway.catalog.version
+        assert isinstance(client.query("CREATE TABLE IF NOT EXISTS t (id INT)"), Reply)
+        assert client.driver.gateway.catalog.version == before

@@ -9,11 +9,9 @@ import pytest
 
 from nodes.gateway.base.tasks import Future
 from nodes.gateway.execution.ddl.changer import SchemaChanger
-from tests.sim.env.timeline import MS
 from tests.sim.scripting import SqlClient, until, wait_for_response
 from tests.sim.simulation import Simulation
 from txstore.protocol.messages import TxnOp
-from txstore.protocol.requests import Reply
 
 LIMIT_MS = 300
 

@@ -29,7 +29,7 @@ from nodes.pgwire.commands import SqlCommand
 from nodes.pgwire.conversions import CELL_WORK, DecodeParameters, EncodeRows, ValueTypes
 from nodes.pgwire.errors import FatalError, error_fields, not_in_block, sql_error
 from nodes.pgwire.messages import BIND, CLOSE, DESCRIBE, EXECUTE, FLUSH, PARSE, QUERY, SYNC, TERMINATE, MessageReader
-from txstore.errors import NotSupported, ResultsLost, StoreError, TxnOutcome
+from txstore.errors import ResultsLost, StoreError, TxnOutcome
 from txstore.protocol.classifier import CommandKind
 from txstore.protocol.requests import Column
 
@@ -198,12 +198,9 @@ class ProtocolHandler:
             session.mark_active(_shown(command))
             if index:
                 session.begin_statement()
-            if (
-                index == tail_start
-                and self._can_batch(parsed[index:])
-                and (results := await self._try_batch(parsed[index:]))
-            ):
-                for rows in results:
+            if index == tail_start and self._can_batch(parsed[index:]):
+                session.check_not_failed(command)
+                for rows in await session.runner.run_batch(parsed[index:]):
                     self._complete(rows, await self._send_rows(rows))
                 return
             if len(parsed) > 1 and (command.tag == "VACUUM" or command.is_concurrent):
@@ -224,35 +221,22 @@ class ProtocolHandler:
             await (self._end_implicit_block() if is_last else session.retries.yield_control())
             self._complete(rows, row_count)
 
-    async def _try_batch(self, parsed: tuple[SqlCommand, ...]) -> list[ResultSet]:
-        """Runs the commands as one request, and returns their results.
-
-        Returns [] for schema changes that the store cannot plan together. The caller then runs them one by one, which
-        takes much longer.
-        """
-        self._session.check_not_failed(parsed[0])
-        try:
-            return await self._session.runner.run_batch(parsed)
-        except NotSupported:
-            if parsed[0].kind != CommandKind.DDL or self._session.settings[guc.IDEMPOTENCY_KEY]:
-                raise
-        return []
-
     def _can_batch(self, parsed: tuple[SqlCommand, ...]) -> bool:
         """Returns whether these last statements of a query can be one one-shot request.
 
-        They must be the whole transaction, and be all DDL or all writes. A read would take locks in such a request, so
-        it takes part only if the session has an idempotency key, which an interactive transaction cannot use.
+        They must be the whole transaction, and all be writes. A read would take locks in such a request, and DDL gains
+        nothing from it. So these take part only with an idempotency key, which an interactive transaction cannot use.
         """
         kinds = {command.kind for command in parsed}
         if len(parsed) == 1 or self._session.transactions.has_begun or len(parsed) > MAX_BATCH_STATEMENTS:
             return False
         if any(command.tag == "DO" for command in parsed):  # a DO block may change the schema
             return False
+        has_key = self._session.settings[guc.IDEMPOTENCY_KEY] != ""
         if kinds == {CommandKind.DDL}:
-            return not any(command.is_concurrent for command in parsed)
-        has_idempotency_key = CommandKind.WRITE in kinds and self._session.settings[guc.IDEMPOTENCY_KEY] != ""
-        return (kinds == {CommandKind.WRITE} or has_idempotency_key) and not any(map(self._may_fail_encoding, parsed))
+            return has_key and not any(command.is_concurrent for command in parsed)
+        is_suited = kinds == {CommandKind.WRITE} or (has_key and CommandKind.WRITE in kinds)
+        return is_suited and not any(map(self._may_fail_encoding, parsed))
 
     def _may_fail_encoding(self, command: SqlCommand) -> bool:
         """Returns whether the client's encoding can make the command fail after it has run."""

@@ -43,7 +43,7 @@ _PLAIN_CAST = re.compile(r' alter (?:column )?("\w+"|\w+) type (\w+) using \1 ::
 _VALIDATE = re.compile(" validate constraint ")
 _CHANGES_DEFAULT = re.compile(r"(?<!on delete)(?<!on update) (set|drop) default\b")
 # This ends the messages of `PassPlanner._names`.
-_TOGETHER = "together with a new foreign key or sequence, or with VALIDATE CONSTRAINT: use separate requests"
+_TOGETHER = "together with a new foreign key or sequence, or with VALIDATE CONSTRAINT: use separate statements"
 
 
 class TablePass(msgspec.Struct, array_like=True):
@@ -228,7 +228,7 @@ class PassPlanner:
         numbers = diff.after[id].parent_numbers
         positions = {} if old is None else dict(zip(diff.columns(parent)[0], old.visible, strict=True))
         if old is None or not set(numbers) <= positions.keys():
-            raise NotSupported("a foreign key from an existing table to a new column: use separate requests")
+            raise NotSupported("a foreign key from an existing table to a new column: use separate statements")
         detail = msgspec.structs.replace(key.detail, parent_columns=tuple([positions[number] for number in numbers]))
         stored = IndexedTable(without_ddl(old), [without_ddl(index) for index in self._entries.indexes(old)])
         new_key = msgspec.structs.replace(key, detail=detail)

@@ -199,15 +199,6 @@ def test_the_writes_or_the_schema_changes_of_one_query_happen_together(connectio
     assert scalar(connection, "SELECT to_regclass(%s)", f"{table}_new") is None
 
 
-def test_a_query_of_schema_changes_is_one_request_if_they_can_be_planned_together(connection, table: str) -> None:
-    """A transaction would give each statement a version of its own."""
-    versions = f"SELECT count(DISTINCT version) FROM txstore_tables WHERE name ~ '^{table}(_b)?$'"
-    connection.execute(f"ALTER TABLE {table} ADD a int; CREATE TABLE {table}_b ()")
-    assert scalar(connection, versions) == 1
-    connection.execute(f"TRUNCATE {table}; ALTER TABLE {table}_b ADD a int")
-    assert (scalar(connection, versions), scalar(connection, f"SELECT count(*) FROM {table}")) == (2, 0)
-
-
 def test_a_write_whose_columns_have_changed_does_not_happen(server: SqlServer, connection, table: str) -> None:
     """Drivers run the statement again after this error."""
     with server.connect() as other, closing(RawConnection(other)) as raw:

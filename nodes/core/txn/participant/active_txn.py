@@ -11,7 +11,7 @@ from collections.abc import Callable
 from enum import IntEnum, auto
 
 from nodes.core.locks import Mode, Resource
-from nodes.core.replicated_log import TICK_MS
+from nodes.core.replicated_log import TICK_MS, Timing
 from nodes.core.txn.messages import Execute, Refused, StepResponse
 from nodes.core.txn.participant.write_set import WriteSet
 from nodes.sql.schema import Ddl, Image, ShardRows
@@ -60,6 +60,8 @@ TRANSITIONS: dict[ActiveState, tuple[ActiveState, ...]] = {
 }
 
 
+# A wait may have begun this much later than its tick says, because an idle node runs its ticks only at each heartbeat.
+UNCERTAIN_TICKS = Timing().heartbeat
 NO_WRITES = WriteSet()  # all one-shot transactions share it, and it stays empty
 
 
@@ -128,10 +130,10 @@ class ActiveTxn:
         self.waits_since = now
 
     def has_waited_too_long(self, now: int) -> bool:
-        """Returns whether the current lock wait has reached the lock timeout. The tick in which the wait began does not
-        count, so that the timeout never comes early.
-        """
-        return self.waits_since >= 0 and 0 < self.lock_timeout_ms <= (now - self.waits_since - 1) * TICK_MS
+        """Returns whether the current lock wait has reached the lock timeout, which never comes early."""
+        return (
+            self.waits_since >= 0 and 0 < self.lock_timeout_ms <= (now - self.waits_since - UNCERTAIN_TICKS) * TICK_MS
+        )
 
     def stop_waiting(self, now: int) -> None:
         if self.waits_since >= 0:
