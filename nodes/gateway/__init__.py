@@ -5,6 +5,7 @@ Each layer imports only those below it:
     sessions/                               holds SQL sessions, which make requests
     gateway.py                              admits requests and delivers messages
     one_shot.py, interactive.py, feeds.py   run the three kinds of request
+    copy_requests.py                        turns a COPY in a request into an INSERT or a SELECT
     execution/                              plans and runs statements
     dispatch/                               talks to shards, coordinators and other gateways
     base/                                   provides what all of them use

@@ -16,18 +16,32 @@ import msgspec
 from nodes.pgwire import commands, messages
 from nodes.pgwire.binary import BinaryCodecs
 from nodes.pgwire.commands import SqlCommand
-from nodes.pgwire.copy_formats import BinaryFormat, CopyFormat, CopyFormatName, CopyOptions, CsvFormat, TextFormat
-from nodes.pgwire.encodings import Encoding
+from nodes.pgwire.copy_formats import (
+    MALFORMED,
+    BinaryFormat,
+    CopyFormat,
+    CopyFormatName,
+    CopyOptions,
+    CsvFormat,
+    TextFormat,
+)
+from nodes.pgwire.copy_statement import CopyStatement, parse_copy
+from nodes.pgwire.encodings import UTF8, Encoding
+from nodes.pgwire.errors import sql_error
 from nodes.pgwire.messages import Row
+from nodes.pgwire.tokens import TokenStream
 from nodes.pgwire.types import UserType
-from txstore.errors import TooLarge
+from txstore.errors import NotSupported, TooLarge
 from txstore.protocol.limits import MAX_MESSAGE_BYTES
+from txstore.protocol.requests import Result
 
 # COPY FROM inserts its rows in batches of at most this many rows, and of about this many bytes.
 BATCH_ROWS = 5_000
 BATCH_BYTES = 256 << 10
 
 CELL_WORK = 8  # in the `size` of a job, a value counts this many bytes besides its own
+OTHER_FORM = "this form of COPY in a request: use an SQL session"
+_EMPTY_LINE = ([""], [None])  # in the text format, and in CSV
 
 
 class SplitQuery(msgspec.Struct, array_like=True, tag="split query"):
@@ -176,9 +190,10 @@ class ReadCopyData(msgspec.Struct, array_like=True, tag="read copy"):
             raise TooLarge(f"a row of COPY has at most {MAX_MESSAGE_BYTES} bytes")
         progress = CopyProgress(format.expects_header, format.is_finished, rest=len(data))
         width = len(self.layout.types.oids)
-        # The batches end before the first row with the wrong number of values. An empty line is read as [""], which is
-        # a valid row for a table without columns.
-        end = next((index for index, row in enumerate(rows) if len(row) != width and (width or row != [""])), len(rows))
+        # The batches end before the first row with the wrong number of values. An empty line is read as [""] or
+        # [None], which is a valid row for a table without columns.
+        malformed = (index for index, row in enumerate(rows) if len(row) != width and (width or row not in _EMPTY_LINE))
+        end = next(malformed, len(rows))
         if end < len(rows):
             progress.malformed = rows[end]
         start = 0
@@ -189,3 +204,69 @@ class ReadCopyData(msgspec.Struct, array_like=True, tag="read copy"):
             progress.batches.append(CopyBatch(msgspec.json.encode(batch).decode(), len(batch)))
             start += len(batch)
         return progress
+
+
+class ParseCopy(msgspec.Struct, array_like=True, tag="parse copy"):
+    """The job that parses the COPY of a request, which must be of CSV without a header.
+
+    Its result also has the text of the query, or "".
+    """
+
+    result_type: ClassVar[Any] = tuple[CopyStatement, str]
+
+    text: str
+
+    def run(self, evaluator: object = None) -> tuple[CopyStatement, str]:
+        parsed = commands.split(self.text)
+        if len(parsed) != 1:
+            raise NotSupported(OTHER_FORM)
+        tokens = TokenStream(parsed[0])
+        tokens.expect("copy")
+        copy = parse_copy(tokens, UTF8)
+        if copy.options.format != CopyFormatName.CSV or copy.options.has_header:
+            raise NotSupported(OTHER_FORM)
+        if copy.query is None:
+            return copy, ""
+        first, tokens.at = copy.query
+        return copy, tokens.text_since(first)
+
+
+class ReadWholeCopy(msgspec.Struct, array_like=True, tag="read whole copy"):
+    """The job that parses all `data` of a COPY FROM without a header, and returns the JSON of a single batch."""
+
+    result_type: ClassVar[Any] = str
+
+    layout: CopyLayout
+    data: bytes
+
+    def run(self, evaluator: object = None) -> str:
+        progress = CopyProgress(expects_header=False)
+        parts = []
+        characters = 0
+        end = 0
+        # The data is read in pieces, because many short rows need far more memory than their text.
+        while end < len(self.data):
+            start = end - progress.rest
+            end += max(BATCH_BYTES, progress.rest)
+            progress = ReadCopyData(self.layout, progress, self.data[start:end], end >= len(self.data)).run()
+            if progress.malformed is not None:
+                raise sql_error(MALFORMED, "a row has another number of values than the COPY has columns")
+            parts += [batch.json[1:-1] for batch in progress.batches]
+            characters += sum([len(batch.json) for batch in progress.batches])
+            if characters > MAX_MESSAGE_BYTES:
+                raise TooLarge(f"the rows of one request have at most {MAX_MESSAGE_BYTES} characters: send fewer")
+        return f"[{','.join(parts)}]"
+
+
+class WriteWholeCopy(msgspec.Struct, array_like=True, tag="write whole copy"):
+    """The job that replaces the rows in the encoded `results` of a query by one value: the data of COPY TO."""
+
+    result_type: ClassVar[Any] = Result
+
+    layout: CopyLayout
+    results: bytes
+
+    def run(self, evaluator: object = None) -> Result:
+        (result,) = msgspec.msgpack.decode(self.results, type=list[Result])
+        data = b"".join(map(self.layout.format().write, result.rows))
+        return Result(rows=[[data]], row_count=len(result.rows), next=result.next)

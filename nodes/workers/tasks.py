@@ -18,7 +18,16 @@ from nodes.core.consistency_check import DigestRows
 from nodes.core.engine import Evaluator
 from nodes.core.limits import MAX_BYTES
 from nodes.core.work import Evaluate, ReadRows
-from nodes.pgwire.conversions import DecodeParameters, EncodeRows, ReadCopyData, SplitQuery, WriteCopyData
+from nodes.pgwire.conversions import (
+    DecodeParameters,
+    EncodeRows,
+    ParseCopy,
+    ReadCopyData,
+    ReadWholeCopy,
+    SplitQuery,
+    WriteCopyData,
+    WriteWholeCopy,
+)
 from nodes.postgres.client.temp_files import DeleteTempFiles, ReadTempFile, WriteTempFile
 from nodes.postgres.ddl.changes import BackfillPage, PlanDdl
 from nodes.postgres.execution import evaluation
@@ -117,6 +126,7 @@ class WorkerTask(msgspec.Struct, array_like=True, tag="task"):
         | BackfillPage | WarmUp | MergeChanges | EvaluateExternal | WriteTempFile | ReadTempFile | DeleteTempFiles
         | FillCopy | ReadCache | CleanCache | SameRows | NewRows | EvaluateCode | CheckExclusion | InsertRows
         | CopySlots | RestoreRows | SplitQuery | DecodeParameters | EncodeRows | WriteCopyData | ReadCopyData
+        | ParseCopy | WriteWholeCopy | ReadWholeCopy
     )  # fmt: skip
 
 

@@ -2,7 +2,8 @@
 them.
 
 `page` and `stream` read a long result in parts, `unload` writes a table to a file, and `load` inserts the rows of one.
-A load commits each batch of records as one transaction. If the store refuses a batch, the load finds the line at fault.
+A load commits each batch as one request with a COPY (nodes/gateway/copy_requests.py). If the store refuses a batch, the
+load finds the line at fault.
 
 *Invariant*: batches commit in the order of the file, each under an idempotency key that follows from the load's key and
 the number of rows before it. So the committed rows are always the file's first ones, and a load that is resumed with
@@ -12,20 +13,19 @@ the same key commits none of them twice.
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import AsyncIterator, Callable, Collection, Iterable, Iterator, Mapping
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping
 from contextlib import ExitStack, closing, contextmanager, suppress
-from itertools import chain, islice
 from os import PathLike
 from pathlib import Path
 from typing import IO, Any, NamedTuple, cast
 from uuid import UUID, uuid4, uuid5
 
-from msgspec import Raw, json
 from msgspec.structs import replace
 
 from txstore.client import arguments, pages
 from txstore.client.arguments import AsOf
 from txstore.client.bulk import formats
+from txstore.client.bulk.batches import BATCH_ROWS, LoadBatch, batches
 from txstore.client.bulk.layout import DESCRIBE, TableLayout
 from txstore.client.bulk.records import Record, from_dict
 from txstore.client.statements import Params, Rows, statement
@@ -33,79 +33,9 @@ from txstore.client.transaction import AsyncTransaction
 from txstore.errors import BadRequest, StoreError, TxnOutcome
 from txstore.protocol.requests import PAGE_ROWS, Reply, Request, Statement, Value
 
-BATCH_ROWS = 5_000
-BATCH_BYTES = 1 << 20
-
-_decode_rows = json.Decoder(list[dict[str, Raw]]).decode
 File = str | PathLike[str] | IO[bytes]
-Source = File | Iterable[Mapping[str, Any] | Record]
+Source = File | Iterable[Mapping[str, Any]] | LoadBatch
 Progress = Callable[[int], object]
-
-
-class LoadBatch(NamedTuple):
-    """The records that one transaction of a load inserts.
-
-    `texts` has the SQL from `TableLayout.insert_sql`: the INSERT, and perhaps a statement that advances sequences. That
-    one needs only the columns that `serial_columns` names.
-    """
-
-    texts: list[str]
-    records: list[Record]
-    serial_columns: Collection[str] = ()
-
-    def statements(self) -> list[Statement]:
-        """Returns the batch's statements, each with a JSON array of the records as its parameter."""
-        rows = serial_rows = b"[%b]" % b",".join([record.text for record in self.records])
-        # A request has no room for a very long row twice, so the second statement then gets only its own columns.
-        if len(rows) > 2 * BATCH_BYTES and len(self.texts) > 1:
-            serial_rows = json.encode(
-                [{name: row.get(name) for name in self.serial_columns} for row in _decode_rows(rows)]
-            )
-        return [Statement(text, [(serial_rows if index else rows).decode()]) for index, text in enumerate(self.texts)]
-
-
-def batches(layout: TableLayout, records: Iterator[Record], skip: int, max_rows: int) -> Iterator[LoadBatch]:
-    """Groups the records after the first `skip` into batches of up to `max_rows` rows and about BATCH_BYTES.
-
-    If `max_rows` is 0, there is only one batch. The first record decides which columns get their defaults.
-    """
-    first = next(records, None)
-    if first is None:
-        return
-    texts = layout.insert_sql(first.names)
-    batch = list[Record]()
-    size = 0
-    serial_columns = [column.name for column in layout.columns if column.sequence]
-    for record in islice(_check_columns(layout, first, records), skip, None):
-        if max_rows and batch and size + len(record.text) > BATCH_BYTES:
-            yield LoadBatch(texts, batch, serial_columns)
-            batch = []
-            size = 0
-        batch.append(record)
-        size += len(record.text)
-        if len(batch) == max_rows:
-            yield LoadBatch(texts, batch, serial_columns)
-            batch = []
-            size = 0
-    if batch:
-        yield LoadBatch(texts, batch, serial_columns)
-
-
-def _check_columns(layout: TableLayout, first: Record, others: Iterable[Record]) -> Iterator[Record]:
-    """Yields all records. Raises BadRequest for one that names an unknown column, or a column that the first record has
-    left to its default. The INSERT would silently ignore such a value.
-    """
-    loaded = {column.name for column in layout.loaded(first.names)}
-    checked_names: Collection[str] = ()
-    for record in chain([first], others):
-        if record.names != checked_names and not loaded.issuperset(record.names):
-            name = next(name for name in record.names if name not in loaded)
-            message = f"the table {layout.name} has no column {name!r:.80}"
-            if any(column.name == name for column in layout.columns):
-                message = f"the first row leaves the column {name!r} to its default, so all other rows must do that too"
-            raise BadRequest(message, sqlstate="42703", detail={"line": record.line})
-        checked_names = record.names
-        yield record
 
 
 def batch_key(key: UUID, rows_before: int) -> UUID:
@@ -131,10 +61,10 @@ async def locate_bad_row(error: StoreError, batch: LoadBatch, txn: AsyncTransact
         await txn.begin()
         try:
             await txn.execute("SET CONSTRAINTS ALL IMMEDIATE")
-            remaining = batch.records
+            remaining = batch.rows
             while remaining:
                 half = remaining[: (len(remaining) + 1) // 2]
-                failure = await _try_batch(LoadBatch(batch.texts[:1], half), txn)
+                failure = await _try_batch(LoadBatch(batch.copy_sql, [], half), txn)
                 if failure is not None and len(half) == 1:
                     detail = {**failure.info.detail, "line": half[0].line}
                     return StoreError.of(replace(failure.info, transaction=error.info.transaction, detail=detail))
@@ -276,10 +206,11 @@ class BulkMixin(ABC):
             try:
                 layout, _ = await self._layout(table, timeout)
                 load_ts = 0  # the nodes know a load by the commit timestamp of its first batch
-                for batch in batches(layout, records, skip, batch_rows):
+                pending = [records] if isinstance(records, LoadBatch) else batches(layout, records, skip, batch_rows)
+                for batch in pending:
                     reply = await self._commit(batch, batch_key(key, committed), load_ts, timeout)
                     load_ts = load_ts or reply.commit_ts
-                    committed += len(batch.records)
+                    committed += len(batch.rows)
                     if progress is not None:
                         progress(committed)
             except StoreError as error:
@@ -310,16 +241,16 @@ class BulkMixin(ABC):
         """
         format = formats.format_of(format, _name_of(target))
         layout, ts = await self._layout(table, timeout, as_of or arguments.NOW)
-        sql = layout.select_sql(format)
         cursor = ""
         count = 0
         with _create_target(target) as file, closing(formats.writer(format, layout, file)) as writer:
             while True:
-                page = await self.page(sql, (), cursor, layout.page_rows, timeout, ts, shard)
-                is_written = writer.add(page[:])
+                request = self._request([layout.unload_statement(format)], timeout, as_of=ts)
+                reply = await self.submit(pages.page_request(request, layout.page_rows, cursor, shard))
+                is_written = writer.add(reply.results[0].rows)
                 if is_written:
-                    cursor = page.next
-                    count += len(page)
+                    cursor = pages.next_cursor(request, reply, shard)
+                    count += reply.results[0].row_count
                 else:  # the writer has emptied the file, and needs all rows again
                     cursor = ""
                     count = 0
@@ -350,15 +281,20 @@ def _name_of(file: object) -> object:
 
 
 @contextmanager
-def _open_source(source: Source, format: str) -> Iterator[Iterator[Record]]:
-    """Provides the records of a path, a file or an iterable. It closes only a file that it has opened."""
+def _open_source(source: Source, format: str) -> Iterator[Iterator[Record] | LoadBatch]:
+    """Provides the records of a path, a file or an iterable. It closes only a file that it has opened.
+
+    A `LoadBatch` is a file that the web server has read already.
+    """
     with ExitStack() as files:
-        if isinstance(source, str | PathLike) or hasattr(source, "read"):
+        if isinstance(source, LoadBatch):
+            yield source
+        elif isinstance(source, str | PathLike) or hasattr(source, "read"):
             format = formats.format_of(format, _name_of(source))
             file = files.enter_context(open(source, "rb")) if isinstance(source, str | PathLike) else source
             yield formats.reader(format, cast(IO[bytes], file))
         else:
-            yield (row if isinstance(row, Record) else from_dict(line, row) for line, row in enumerate(source, 1))
+            yield (from_dict(line, row) for line, row in enumerate(source, 1))
 
 
 @contextmanager

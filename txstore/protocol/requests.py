@@ -222,6 +222,7 @@ class Statement(msgspec.Struct, array_like=True):
     fires_triggers: bool = False  # in place of its text, the deferred triggers run with its `session`
     random_seed: RandomSeed = NO_SEED  # a statement that runs again draws the same values
     copy_part: CopyPart | None = None
+    is_copy: bool = False  # it is a COPY of `load` or `unload` (nodes/gateway/copy_requests.py)
 
 
 class Request(msgspec.Struct, array_like=True):

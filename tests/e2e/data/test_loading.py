@@ -29,6 +29,7 @@ from txstore.client import Cluster, aio
 from txstore.client.bulk.layout import FORMATS
 from txstore.errors import BadRequest, NotFound, StoreError
 from txstore.protocol.limits import MAX_MESSAGE_BYTES
+from txstore.protocol.requests import Request, Statement
 from txstore.server.api.endpoints.rows import TYPES
 
 VALUES = {
@@ -167,7 +168,7 @@ def people(bad_line: str = "") -> io.BytesIO:
     """Returns 100 rows, of which the first has two lines. `bad_line` replaces line 58."""
     lines = ["id,mail,age,boss", '0,"a', 'b",1,', *(f"{n},m{n},1,0" for n in range(1, 100))]
     lines[57] = bad_line or lines[57]
-    return io.BytesIO("\n".join(lines).encode())
+    return io.BytesIO("\n".join(lines).encode(errors="surrogateescape"))
 
 
 @pytest.fixture(scope="module")
@@ -186,6 +187,8 @@ def staff(client: Cluster) -> str:
         ("55,longer than 9,1,", "22001"),
         ("55,\0,1,", "22P05"),
         ("55,m55,1", "22P04"),
+        ("55,m\r55,1,", "22P04"),
+        ("55,\udcff,1,", "22021"),
     ],
 )
 def test_an_error_names_its_line_and_the_load_can_continue(
@@ -210,6 +213,26 @@ def test_no_value_is_dropped_silently(client: Cluster) -> None:
     assert texts(client, name) == ["(,2,7)", "(1,,7)"]
     with pytest.raises(NotFound):
         client.load("nowhere", [])
+
+
+def test_a_malformed_copy_in_a_request_is_refused(client: Cluster) -> None:
+    name = table(client, "(a INT)")
+    copy_in = f"COPY {name} (a) FROM STDIN (FORMAT csv)"
+    for sql, params, read_only in (
+        ("", [], None),
+        (f"{copy_in}; {copy_in}", [b"1"], None),
+        (copy_in, [], None),
+        (copy_in, {"a": b"1"}, None),
+        (copy_in, [b"1,2"], None),
+        (copy_in, [b"1"], True),
+        (f"COPY {name} FROM PROGRAM 'id'", [b"1"], None),
+        (f"COPY (INSERT INTO {name} VALUES (1) RETURNING a) TO STDOUT (FORMAT csv)", [], True),
+        (f"COPY (DROP TABLE {name}) TO STDOUT (FORMAT csv)", [], True),
+        ("COPY () TO STDOUT (FORMAT csv)", [], True),
+    ):
+        with pytest.raises(BadRequest):
+            client.submit(Request([Statement(sql, params, is_copy=True)], read_only=read_only))
+    assert texts(client, name) == []
 
 
 @pytest.mark.long

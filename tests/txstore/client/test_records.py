@@ -1,10 +1,8 @@
-"""The readers of CSV and JSON lines give each row its line, and tell NULL from the empty text."""
+"""The readers of CSV and JSON lines give each row its line, and COPY gets the values that the file has."""
 
 from __future__ import annotations
 
-import csv
 import io
-import json
 import sys
 import threading
 from typing import Any
@@ -13,7 +11,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from nodes.pgwire.copy_formats import CopyFormatName, CopyOptions, CsvFormat
+from nodes.pgwire.encodings import UTF8
 from txstore.client.bulk import formats, records
+from txstore.client.bulk.batches import batches
 from txstore.client.bulk.layout import TableLayout
 from txstore.errors import NotSupported, StoreError
 
@@ -21,26 +22,50 @@ LAYOUT = TableLayout("t", [["t", name, name, "text", "text", False, False, None,
 TEXTS = st.text('",\r\n\\. x\ufeff\u2028', max_size=5)
 
 
-def read(format: str, data: bytes) -> list[tuple[int, Any]]:
-    return [(record.line, json.loads(record.text)) for record in formats.reader(format, io.BytesIO(data))]
+def copy_format() -> CsvFormat:
+    return CsvFormat(CopyOptions(UTF8, CopyFormatName.CSV))
+
+
+def read(format: str, data: bytes, layout: TableLayout = LAYOUT) -> list[tuple[int, Any]]:
+    """Returns the line of each row, and the values that COPY reads for it."""
+    return [
+        (row.line, *copy_format().read(bytearray(row.text + b"\n"), is_last=True))
+        for batch in batches(layout, formats.reader(format, io.BytesIO(data)), skip=0, max_rows=0)
+        for row in batch.rows
+    ]
+
+
+def one_column(type: str) -> TableLayout:
+    return TableLayout("t", [["t", "a", "a", type, type, False, False, None, None, None]])
 
 
 @given(st.lists(st.lists(TEXTS | st.none(), min_size=2, max_size=2)))
-def test_what_is_written_as_csv_is_read_again_also_by_python(rows: list[list[str | None]]) -> None:
+def test_what_copy_has_written_is_read_again(rows: list[list[str | None]]) -> None:
     file = io.BytesIO()
-    formats.writer("csv", LAYOUT, file).add(rows)
-    assert [list(row.values()) for _, row in read("csv", file.getvalue())] == rows
-    by_python = list(csv.reader(io.StringIO(file.getvalue().decode(), newline="")))
-    assert by_python[1:] == [[text or "" for text in row] for row in rows]
+    formats.writer("csv", LAYOUT, file).add([[b"".join(map(copy_format().write, rows))]])
+    assert [row for _, row in read("csv", file.getvalue())] == rows
 
 
 def test_a_file_from_a_spreadsheet_is_read() -> None:
     data = b'\xef\xbb\xbf"a",b\r\n"1\r\n2",\r\n\r\n"",3'
-    assert read("csv", data) == [(2, {"a": "1\r\n2", "b": None}), (5, {"a": "", "b": "3"})]
+    assert read("csv", data) == [(2, ["1\r\n2", None]), (5, ["", "3"])]
 
 
-def test_an_empty_line_is_null_if_there_is_one_column() -> None:
-    assert read("csv", b"a\n\n1\n") == [(2, {"a": None}), (3, {"a": "1"})]
+def test_in_one_column_an_empty_line_is_null_and_no_value_ends_the_data() -> None:
+    assert read("csv", b"a\n\n\\.\n1\n", one_column("text")) == [(2, [None]), (3, ["\\."]), (4, ["1"])]
+
+
+@pytest.mark.parametrize(
+    ("type", "json", "text"),
+    [
+        ("text[]", r'[["a\n\"\\", null], ["NULL", 1.50]]', '{{"a\n\\"\\\\",null},{"NULL",1.50}}'),
+        ("jsonb[]", '["a", {"b": 1}]', r'{"\"a\"","{\"b\": 1}"}'),
+        ("jsonb", '["a", 1.50]', '["a", 1.50]'),
+        ("integer[]", '"[0:0]={1}"', "[0:0]={1}"),
+    ],
+)
+def test_a_list_is_an_array_only_in_a_column_of_arrays(type: str, json: str, text: str) -> None:
+    assert read("jsonl", f'{{"a": {json}}}'.encode(), one_column(type)) == [(1, [text])]
 
 
 @pytest.mark.parametrize(
@@ -49,8 +74,7 @@ def test_an_empty_line_is_null_if_there_is_one_column() -> None:
         ("csv", b"a,a\n", 1),
         ("csv", b"a,b\n1,2\n1,2,3\n", 3),
         ("csv", b'a,b\n1,"2\n3,4\n', 2),
-        ("csv", b'a,b\n1,2"x"\n', 2),
-        ("csv", b"a,b\n1,\xff\n", 2),
+        ("csv", b"a,\xff\n", 1),
         ("csv", b"a\n" + b"x" * 101, 2),
         ("csv", b'a\n"' + b"x\n" * 101 + b'"', 2),
         ("jsonl", b'{"a": 1}\n\n[1]\n', 3),
@@ -79,7 +103,7 @@ def test_parquet_is_read_only_by_the_calling_thread() -> None:
     writer = formats.parquet().ParquetWriter(LAYOUT, file := WatchedFile())
     writer.add([["one", "two"]])
     writer.close()
-    assert [json.loads(each.text) for each in formats.reader("parquet", file)] == [{"a": "one", "b": "two"}]
+    assert [bytes(record.values["b"]) for record in formats.reader("parquet", file)] == [b'"two"']
     assert threads == {threading.get_ident()}
 
 

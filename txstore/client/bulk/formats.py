@@ -1,10 +1,12 @@
-"""Chooses the reader and the writer of a format, and writes CSV and JSON lines."""
+"""Chooses the reader and the writer of a format, and writes the files of CSV and JSON lines."""
 
 from __future__ import annotations
 
+import csv
 import importlib
+import io
 import re
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from itertools import accumulate
 from pathlib import PurePath
 from types import ModuleType
@@ -21,13 +23,10 @@ MAX_DEPTH = 900  # the JSON reader of a later load would fail at Python's recurs
 
 # This matches everything in a JSON text but the brackets of its arrays and objects.
 _NOT_BRACKETS = re.compile(r'(?:"(?:[^"\\]++|\\.)*+"|[^"\[\]{}]++)++')
-# A CSV field needs quotes if it has a quote, a comma or a line break; if it is empty, which would read as NULL; if it
-# is \. (PostgreSQL's COPY ends at such a line); or if it begins with a byte order mark.
-_NEEDS_QUOTES = re.compile(r'[",\r\n]|^(\\\.)?\Z|^\ufeff').search
 
 
 class Writer(Protocol):
-    """Writes the rows of `TableLayout.select_sql`."""
+    """Writes the rows of `TableLayout.unload_statement`."""
 
     def add(self, rows: list[list[Value]]) -> bool:
         """Writes the rows and returns True.
@@ -70,14 +69,16 @@ def parquet() -> ModuleType:
 
 
 class _Csv:
-    """Writes CSV with a header. Each value is a text, or None for NULL, which becomes an empty field."""
+    """Writes CSV with a header. Each page has a single value, which is the data of COPY."""
 
     def __init__(self, layout: TableLayout, file: IO[bytes]) -> None:
         self._file = file
-        self.add([[column.name for column in layout.columns]])
+        header = io.StringIO()
+        csv.writer(header).writerow([column.name for column in layout.columns])
+        file.write(header.getvalue().removesuffix("\r\n").encode() + b"\n")
 
     def add(self, rows: list[list[Value]]) -> bool:
-        self._file.write(_lines(",".join([_field(text) for text in row]) for row in rows))
+        self._file.write(rows[0][0])
         return True
 
     def close(self) -> None:
@@ -95,7 +96,7 @@ class _JsonLines:
         objects = (
             [key + _cap_depth(text or "null") for key, text in zip(self._keys, row, strict=True)] for row in rows
         )
-        self._file.write(_lines(f"{{{','.join(members)}}}" for members in objects))
+        self._file.write("".join([f"{{{','.join(members)}}}\n" for members in objects]).encode())
         return True
 
     def close(self) -> None:
@@ -104,20 +105,9 @@ class _JsonLines:
 
 def _cap_depth(json: str) -> str:
     """Returns a JSON text unchanged, or as a JSON string if it is nested deeper than MAX_DEPTH. A load reads such a
-    string as the value's text (layout.py), so nothing is lost.
+    string as the value's text (batches.py), so nothing is lost.
     """
     if json[0] not in "[{" or json.count("[") + json.count("{") <= MAX_DEPTH:
         return json
     depth = max(accumulate(1 if bracket in "[{" else -1 for bracket in _NOT_BRACKETS.sub("", json)))
     return json if depth <= MAX_DEPTH else msgspec.json.encode(json).decode()
-
-
-def _field(text: str | None) -> str:
-    """Returns a value as a CSV field."""
-    if text is None:
-        return ""
-    return '"' + text.replace('"', '""') + '"' if _NEEDS_QUOTES(text) else text
-
-
-def _lines(texts: Iterable[str]) -> bytes:
-    return "".join([f"{text}\n" for text in texts]).encode()

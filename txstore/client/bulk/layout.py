@@ -7,7 +7,7 @@ from enum import StrEnum
 from typing import NamedTuple
 
 from txstore.errors import NotFound
-from txstore.protocol.requests import Value
+from txstore.protocol.requests import Statement, Value
 
 
 class FileFormat(StrEnum):
@@ -46,7 +46,6 @@ WHERE relkind IN ('r', 'v', 'm') AND nspname NOT IN ('pg_catalog', 'information_
     AND CASE nspname WHEN 'public' THEN '' ELSE nspname || '.' END || relname = $1::text
 ORDER BY attnum"""
 
-_LOADED = "txstore_loaded"  # names a WITH query; the reserved prefix keeps it from hiding a user's sequence
 _JSONS = ("json", "jsonb")
 _PLAIN = ("boolean", "smallint", "integer", "bigint", "real", "double precision", "text", "character varying")
 _TIMES = ("timestamp without time zone", "timestamp with time zone")
@@ -82,6 +81,7 @@ class TableLayout:
         if not described:
             raise NotFound(f"there is no table {name[:80]!r}")
         self.name = name
+        self.described = described
         self._sql = described[0][0]
         self.columns = [ColumnLayout(*row[1:]) for row in described if row[1] is not None]
         self.page_rows = min(PAGE_ROWS, PAGE_VALUES // len(described))
@@ -96,51 +96,31 @@ class TableLayout:
             column for column in self.columns if column.name in names or column.is_generated or not column.has_default
         ]
 
-    def insert_sql(self, names: Collection[str]) -> list[str]:
-        """Returns the statements that load records with the columns `names`. Each takes a JSON array of the records as
-        `$1`.
+    def copy_from_sql(self, columns: list[ColumnLayout]) -> str:
+        """Returns the COPY that loads lines of CSV into these columns."""
+        names = f"({', '.join(column.sql for column in columns)})" if columns else ""
+        return f"COPY {self._sql} {names} FROM STDIN (FORMAT csv)"
 
-        The first is the INSERT. If a loaded column has a sequence, a second one moves that past the loaded values, so
-        that later inserts do not repeat them.
+    def unload_statement(self, format: FileFormat) -> Statement:
+        """Returns the statement whose pages a writer of that format takes.
+
+        For CSV, it is a COPY. The other formats are none of COPY's, so their writers get the values of its query.
         """
-        columns = [column for column in self.loaded(names) if not column.is_generated]
-        if not columns:
-            return [f"INSERT INTO {self._sql} SELECT FROM json_array_elements($1::text::json)"]
-        values = ", ".join(
-            f"r.{column.sql}::{column.base}" if column.base in _JSONS else f"r.{column.sql}" for column in columns
-        )
-        head = f"INSERT INTO {self._sql} ({', '.join(column.sql for column in columns)}) OVERRIDING SYSTEM VALUE"
-        insert = f"{head} SELECT {values} FROM {_records(columns)}"
-        serial_columns = [column for column in columns if column.sequence]
-        setvals = ", ".join(map(_advance_sequence, serial_columns))
-        advance = f"WITH {_LOADED} AS (SELECT * FROM {_records(serial_columns)}) SELECT {setvals}"
-        return [insert, advance] if serial_columns else [insert]
-
-    def select_sql(self, format: FileFormat) -> str:
-        """Returns the query whose values a writer of that format takes."""
-        values = (_output_expression(column, format) for column in self.columns)
-        return f"SELECT {', '.join(values)} FROM {self._sql}"
+        query = f"SELECT {', '.join(_output_expression(column, format) for column in self.columns)} FROM {self._sql}"
+        if format == FileFormat.CSV:
+            return Statement(f"COPY ({query}) TO STDOUT (FORMAT csv)", is_copy=True)
+        return Statement(query)
 
 
-def _records(columns: list[ColumnLayout]) -> str:
-    """Returns the FROM item `r`, which reads these columns from the JSON array of records in `$1`.
-
-    A JSON column is read as text, so that a string in a record is always the value's text.
-    """
-    column_list = ", ".join(f"{column.sql} {'text' if column.base in _JSONS else column.type}" for column in columns)
-    return f"json_to_recordset($1::text::json) AS r ({column_list})"
-
-
-def _advance_sequence(column: ColumnLayout) -> str:
-    """Returns a subquery that moves the column's sequence to the furthest loaded value.
-
-    It never moves the sequence back, or past its end.
+def advance_sequence_sql(column: ColumnLayout) -> str:
+    """Returns the statement that moves the column's sequence to the furthest of the values in `$1`, which are separated
+    by commas. It never moves the sequence back, or past its end.
     """
     aggregate, comparison, clamp = ("max", ">=", "least") if column.is_ascending else ("min", "<=", "greatest")
     name = (column.sequence or "").replace("'", "''")
-    loaded = f"(SELECT {aggregate}({column.sql}) AS last FROM {_LOADED}) AS own"
+    loaded = f"(SELECT {aggregate}(value::bigint) AS last FROM string_to_table($1::text, ',') AS value) AS own"
     setting = f"setval('{name}', {clamp}(last, '{column.end}'::bigint))"
-    return f"(SELECT {setting} FROM {loaded}, {column.sequence} AS sequence WHERE last {comparison} last_value)"
+    return f"SELECT {setting} FROM {loaded}, {column.sequence} AS sequence WHERE last {comparison} last_value"
 
 
 def _output_expression(column: ColumnLayout, format: FileFormat) -> str:

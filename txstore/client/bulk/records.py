@@ -1,15 +1,16 @@
 """Reads CSV, JSON lines and dicts as records. A reader holds only one row at a time, and refuses a line longer than
 MAX_LINE_BYTES.
 
-Python's `csv` cannot tell an empty field (NULL) from `""` before version 3.12, so a pattern splits the fields.
+Of CSV, it only finds where rows and fields end, and leaves their meaning to COPY.
 """
 
 from __future__ import annotations
 
 import math
 import re
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from functools import partial
+from itertools import islice
 from typing import IO, Any, NamedTuple
 
 import msgspec
@@ -20,18 +21,19 @@ from txstore.protocol.limits import MAX_MESSAGE_BYTES
 MAX_LINE_BYTES = MAX_MESSAGE_BYTES
 MAX_COLUMNS = 1_000
 
-# This matches a CSV field and the comma or the end after it: groups 1 and 2 if it is quoted, and else groups 3 and 4.
-_FIELD = re.compile(r'"([^"]*+(?:""[^"]*+)*+)"(,|\Z)|([^",]*+)(,|\Z)')
+_FIELD = re.compile(rb'((?:[^",]++|"[^"]*+")*+),')  # matches a CSV field and the comma after it
 _encode = msgspec.json.Encoder().encode
 _decode_object = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
 
 
 class Record(NamedTuple):
-    """One row to load. `text` is the row as a JSON object with the keys `names`, and `line` is where it begins."""
+    """One row to load, which begins at `line`.
+
+    `values` maps the names of columns to fields of CSV, with any quotes, or to values in JSON, which are `Raw`.
+    """
 
     line: int
-    names: Collection[str]
-    text: bytes
+    values: Mapping[str, bytes | msgspec.Raw]
 
 
 def parse_error(line: int, message: str) -> BadRequest:
@@ -44,17 +46,20 @@ def from_csv(file: IO[bytes]) -> Iterator[Record]:
     """
     rows = _csv_rows(file)
     _, header = next(rows, (1, []))
-    names = [name or "" for name in header]
+    try:
+        names = [field.decode().removeprefix('"').removesuffix('"').replace('""', '"') for field in header]
+    except UnicodeDecodeError:
+        raise parse_error(1, "the header is not UTF-8") from None
     if len(set(names)) < len(names):
         raise parse_error(1, "the header names a column twice")
     for line, fields in rows:
         if len(fields) == len(names):
-            yield Record(line, names, _encode(dict(zip(names, fields, strict=True))))
-        elif fields != [None]:  # an empty line is skipped
+            yield Record(line, dict(zip(names, fields, strict=True)))
+        elif fields != [b""]:  # an empty line is skipped
             raise parse_error(line, f"the row has {len(fields)} fields, and the header has {len(names)}")
 
 
-def _csv_rows(file: IO[bytes]) -> Iterator[tuple[int, list[str | None]]]:
+def _csv_rows(file: IO[bytes]) -> Iterator[tuple[int, list[bytes]]]:
     """Yields the number of each row's first line, and its fields. A row spans several lines if a quoted field does."""
     row = bytearray()
     first_line = 0
@@ -65,7 +70,7 @@ def _csv_rows(file: IO[bytes]) -> Iterator[tuple[int, list[str | None]]]:
         # An odd number of quotes opens or closes a field. An escaped quote is doubled, so it changes nothing.
         is_quoted ^= line.count(b'"') % 2 == 1
         if not is_quoted:
-            yield first_line, _fields(first_line, row.removesuffix(b"\n").removesuffix(b"\r"))
+            yield first_line, _fields(bytes(row).removesuffix(b"\n").removesuffix(b"\r"))
             row.clear()
         elif len(row) > MAX_LINE_BYTES:
             break
@@ -73,25 +78,11 @@ def _csv_rows(file: IO[bytes]) -> Iterator[tuple[int, list[str | None]]]:
         raise parse_error(first_line, "a quoted field does not end")
 
 
-def _fields(line: int, row: bytearray) -> list[str | None]:
-    """Splits a row into its fields. An empty field without quotes is None, which stands for NULL."""
-    try:
-        text = row.decode()
-    except UnicodeDecodeError:
-        raise parse_error(line, "the text is not UTF-8") from None
-    if '"' not in text:
-        return [field or None for field in text.split(",", MAX_COLUMNS)]
-    fields = list[str | None]()
-    position = 0
-    while len(fields) <= MAX_COLUMNS and (match := _FIELD.match(text, position)):
-        if match[1] is None:
-            fields.append(match[3] or None)
-        else:
-            fields.append(match[1].replace('""', '"'))
-        if not (match[2] or match[4]):  # no comma follows
-            return fields
-        position = match.end()
-    raise parse_error(line, "the row has too many fields, or a field with a quote is not quoted as a whole")
+def _fields(row: bytes) -> list[bytes]:
+    """Splits a row into its fields. It stops once there are more than any table has."""
+    if b'"' not in row:
+        return row.split(b",", MAX_COLUMNS)
+    return [match[1] for match in islice(_FIELD.finditer(row + b","), MAX_COLUMNS + 1)]
 
 
 def from_json_lines(file: IO[bytes]) -> Iterator[Record]:
@@ -102,7 +93,7 @@ def from_json_lines(file: IO[bytes]) -> Iterator[Record]:
         if not line.isspace():
             try:
                 line.decode()  # only checks that the line is UTF-8
-                yield Record(number, tuple(_decode_object(line)), line)
+                yield Record(number, _decode_object(line))
             except (ValueError, RecursionError) as error:
                 raise parse_error(number, f"the line is not a JSON object in UTF-8: {error}") from None
 
@@ -120,7 +111,7 @@ def _lines(file: IO[bytes]) -> Iterator[tuple[int, bytes]]:
 def from_dict(line: int, row: Mapping[str, Any]) -> Record:
     """Returns the record of a dict. Raises BadRequest if a value has no form in JSON."""
     try:
-        return Record(line, tuple(row), _encode(_to_json(row)))
+        return Record(line, _decode_object(_encode(_to_json(row))))
     except (TypeError, ValueError, RecursionError) as error:
         raise parse_error(line, f"no column holds such a value: {error}") from None
 

@@ -11,18 +11,19 @@ import os
 import resource
 import subprocess
 import sys
-from collections.abc import Collection
+from collections.abc import Iterator
 from pathlib import Path
 
 import msgspec
 
 from txstore.client.bulk import formats
-from txstore.client.bulk.layout import FileFormat
+from txstore.client.bulk.batches import LoadBatch, batches
+from txstore.client.bulk.layout import FileFormat, TableLayout
 from txstore.client.bulk.records import Record
 from txstore.errors import ErrorInfo, StoreError, TooLarge, Unavailable
 from txstore.protocol.limits import MAX_MESSAGE_BYTES
 
-# One request may load this many rows, which may have this many bytes as JSON objects.
+# One request may load this many rows, which may have this many bytes as CSV.
 MAX_ROWS = 50_000
 MAX_BYTES = MAX_MESSAGE_BYTES
 # These limit the reading process.
@@ -32,59 +33,62 @@ TIMEOUT_S = 30
 # Without these settings, Arrow's allocator and thread pools would use up MEMORY_BYTES with their reservations.
 LOW_MEMORY_ENV = {"ARROW_DEFAULT_MEMORY_POOL": "system", "OMP_NUM_THREADS": "1"}
 
+_LIMITS = f"one request loads at most {MAX_ROWS} rows, which may have {MAX_BYTES >> 20} MiB as CSV: split the file"
 _log = logging.getLogger("txstore.api")
-_decode = msgspec.msgpack.Decoder(tuple[list[tuple[int, list[str], bytes]], ErrorInfo | None]).decode
+_decode = msgspec.msgpack.Decoder(tuple[LoadBatch | None, ErrorInfo | None]).decode
 
 
-def read_in_process(format: FileFormat, data: bytes) -> list[Record]:
-    """Parses a file's `data` in this process. Raises the errors of the readers, and TooLarge above MAX_ROWS or
-    MAX_BYTES.
+def read_in_process(layout: TableLayout, format: FileFormat, data: bytes) -> LoadBatch | None:
+    """Parses a file's `data` in this process. Returns all rows as one batch, or None if there is no row.
 
-    A record has `names` only if they differ from those of the previous one, which keeps the sandbox's output small.
+    Raises the errors of the readers, and TooLarge above MAX_ROWS or MAX_BYTES.
     """
-    records: list[Record] = []
-    names: Collection[str] = ()
-    size = 0
-    for record in formats.reader(format, io.BytesIO(data)):
-        records.append(Record(record.line, () if record.names == names else record.names, record.text))
-        names = record.names
-        size = size + len(record.text)
-        if len(records) > MAX_ROWS or size > MAX_BYTES:
-            message = f"one request loads at most {MAX_ROWS} rows, which may have {MAX_BYTES >> 20} MiB as JSON lines"
-            raise TooLarge(f"{message}: split the file", detail={"line": record.line})
-    return records
+    batch = next(batches(layout, _limited(formats.reader(format, io.BytesIO(data))), skip=0, max_rows=0), None)
+    if batch is not None and sum(len(row.text) + 1 for row in batch.rows) > MAX_BYTES:
+        raise TooLarge(_LIMITS)
+    return batch
 
 
-def read_in_sandbox(format: FileFormat, data: bytes) -> list[Record]:
+def _limited(records: Iterator[Record]) -> Iterator[Record]:
+    for count, record in enumerate(records, 1):
+        if count > MAX_ROWS:
+            raise TooLarge(_LIMITS, detail={"line": record.line})
+        yield record
+
+
+def read_in_sandbox(layout: TableLayout, format: FileFormat, data: bytes) -> LoadBatch | None:
     """Works like `read_in_process`, in a new process that gets none of this one's environment variables.
 
     It also raises TooLarge if that process fails, as at its limits of memory and CPU time, and Unavailable if it cannot
     start or takes longer than TIMEOUT_S.
     """
     environment = {"PYTHONPATH": str(Path(__file__).resolve().parents[3]), **LOW_MEMORY_ENV}
-    command = [sys.executable, "-P", "-m", __name__, format]
+    command = [sys.executable, "-P", "-m", __name__]
+    task = msgspec.msgpack.encode((layout.name, layout.described, format, data))
     try:
-        process = subprocess.run(command, input=data, capture_output=True, env=environment, timeout=TIMEOUT_S)
+        process = subprocess.run(command, input=task, capture_output=True, env=environment, timeout=TIMEOUT_S)
     except (subprocess.TimeoutExpired, OSError) as error:
         raise Unavailable("this machine is too busy to read the file; nothing happened") from error
     if process.returncode:
         _log.warning("a reader of %s ended with %s: %s", format, process.returncode, process.stderr.splitlines()[-1:])
         raise TooLarge("reading the file takes too much memory or time: split it; nothing happened")
-    records, failure = _decode(process.stdout)
+    batch, failure = _decode(process.stdout)
     if failure is not None:
         raise StoreError.of(failure)
-    return [Record(*fields) for fields in records]
+    return batch
 
 
 def main() -> None:
-    """Runs in the sandbox: parses standard input in the format `argv[1]`, and writes (records, error) as msgpack."""
+    """Runs in the sandbox: reads its task from standard input, and writes (batch, error). Both are msgpack."""
     os.nice(10)
     for limit, value in ((resource.RLIMIT_DATA, MEMORY_BYTES), (resource.RLIMIT_CPU, CPU_S), (resource.RLIMIT_CORE, 0)):
         resource.setrlimit(limit, (value, value))
+    table, described, format, data = msgspec.msgpack.decode(sys.stdin.buffer.read())
     try:
-        answer = msgspec.msgpack.encode((read_in_process(FileFormat(sys.argv[1]), sys.stdin.buffer.read()), None))
+        batch = read_in_process(TableLayout(table, described), FileFormat(format), data)
+        answer = msgspec.msgpack.encode((batch, None))
     except StoreError as error:
-        answer = msgspec.msgpack.encode(([], error.info))
+        answer = msgspec.msgpack.encode((None, error.info))
     sys.stdout.buffer.write(answer)
 
 

@@ -23,8 +23,9 @@ from msgspec.structs import replace
 from psycopg.sql import Identifier
 
 from txstore.client import Cluster, Transaction
+from txstore.client.bulk.batches import BATCH_ROWS, batches
 from txstore.client.bulk.layout import DESCRIBE, TableLayout
-from txstore.client.loading import BATCH_ROWS, Progress, batches
+from txstore.client.loading import Progress
 from txstore.errors import StoreError, TooLarge
 from txstore.protocol.namespaces import BUILT_IN, namespace_of
 from txstore.protocol.requests import DEFAULT_DATABASE, MAX_TIMEOUT_MS, Request, SchemaObject, Statement

@@ -17,8 +17,9 @@ from pathlib import Path
 import msgspec
 
 from txstore.client import Cluster
-from txstore.client.bulk.records import Record
-from txstore.client.loading import BATCH_BYTES, BATCH_ROWS, Progress
+from txstore.client.bulk.batches import BATCH_BYTES, BATCH_ROWS
+from txstore.client.bulk.records import Record, from_dict
+from txstore.client.loading import Progress
 from txstore.protocol.requests import SchemaObject
 from txstore.protocol.versions import DefinitionVersion, RowVersion, SavedRows, StoredColumn, VersionScan
 from txstore.server.backups import dump, schema
@@ -114,11 +115,11 @@ class Snapshot:
         self._path = path
 
     def records(self, table: int) -> Iterator[Record]:
-        """Yields the table's rows, sorted by their keys. Each is a JSON object of PostgreSQL's texts by column."""
+        """Yields the table's rows, sorted by their keys. Their values are PostgreSQL's texts."""
         columns = self._catalog[table].columns
-        names = tuple(column.name for column in columns)
+        names = self.column_names(table)
         for number, values in enumerate(self._rows(table), 1):
-            yield Record(number, names, _as_json(columns, values))
+            yield from_dict(number, dict(zip(names, _values_of(columns, values), strict=True)))
 
     def column_names(self, table: int) -> list[str]:
         return [column.name for column in self._catalog[table].columns]
@@ -148,7 +149,8 @@ class Snapshot:
         restored = msgspec.structs.replace(
             restored, columns=[column for column in restored.columns if column.name in names]
         )
-        return digest(_read_back(cluster, restored, progress)) == digest(record.text for record in self.records(table))
+        saved = (_as_json(self._catalog[table].columns, values) for values in self._rows(table))
+        return digest(_read_back(cluster, restored, progress)) == digest(saved)
 
     def _rows(self, id: int) -> Iterator[list[str | None]]:
         with closing(sqlite3.connect(self._path, check_same_thread=False)) as db:
@@ -157,7 +159,7 @@ class Snapshot:
 
 
 def _read_back(cluster: Cluster, table: DefinitionVersion, progress: Progress) -> Iterator[bytes]:
-    """Yields the rows that the restored table has in the cluster, in the same JSON form as `Snapshot.records`."""
+    """Yields the rows that the restored table has in the cluster, each as a JSON object."""
     count = 0
     for shard in dump.data_shards(cluster):
         for page in dump.pages(cluster, VersionScan(shard, 0, table.ts, [table.object.id])):

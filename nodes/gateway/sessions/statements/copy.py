@@ -1,25 +1,23 @@
 """Runs COPY. Rows from the client become INSERTs of one transaction, and rows for the client come from a SELECT.
 
 COPY FROM STDIN parses the data into batches of rows, each of which is a JSON array of arrays of texts. A batch is the
-parameter of one INSERT … SELECT, which casts the texts to the types of the columns (`_converted`). If the table has a
+parameter of one INSERT … SELECT, which casts the texts to the types of the columns (`converted`). If the table has a
 trigger that must see the whole COPY as one statement, one INSERT takes all batches (`_insert_at_once`).
 
-nodes/pgwire/copy_formats.py reads and writes the formats.
+In nodes/pgwire/, copy_statement.py parses the statement, and copy_formats.py reads and writes the formats.
 """
 
 from __future__ import annotations
 
-import re
 from collections.abc import AsyncIterator
 from contextlib import ExitStack, nullcontext
 from sys import getsizeof
-from typing import NamedTuple
 
 import msgspec
 
 from nodes.gateway.sessions.session import SqlSession
 from nodes.gateway.sessions.store.result_sets import CELL_BYTES, size_of
-from nodes.pgwire import encodings, messages, types
+from nodes.pgwire import messages, types
 from nodes.pgwire.commands import SqlCommand
 from nodes.pgwire.conversions import (
     BATCH_BYTES,
@@ -31,6 +29,7 @@ from nodes.pgwire.conversions import (
     WriteCopyData,
 )
 from nodes.pgwire.copy_formats import MALFORMED, CopyFormatName, CopyOptions
+from nodes.pgwire.copy_statement import COLUMNS, CopyColumn, converted, insert_head, parse_copy, targets_of
 from nodes.pgwire.errors import FatalError, sql_error
 from nodes.pgwire.messages import Row
 from nodes.pgwire.tokens import TokenStream
@@ -40,46 +39,11 @@ from txstore.protocol.limits import MAX_MESSAGE_BYTES
 from txstore.protocol.requests import FIRST_TYPE_ID, CopyPart
 
 MAX_UNSTAGED_BYTES = 16 << 20  # beyond this, the batches for one INSERT are *staged*: they wait in a temporary table
-MAX_NAME_CHARACTERS = 200  # of the table's name, and of the text for NULL
 
 _STAGED = 'pg_temp."rows of COPY"'
 _NO_RETURNING = "COPY of a statement without RETURNING"
 _EXTRA_DATA = "extra data after last expected column"
-# These are the options that each format refuses.
-_INVALID_OPTIONS = {
-    CopyFormatName.TEXT: ("quote", "escape"),
-    CopyFormatName.BINARY: ("quote", "escape", "delimiter", "null", "header"),
-}
-_BOOLEANS = {"on": True, "true": True, "1": True, "off": False, "false": False, "0": False}
 _NOT_TABLES = {"v": "view", "S": "sequence"}  # by `pg_class.relkind`
-# This returns a `CopyColumn` for each column of the relation $1. The bits of `tgtype` are 1 for FOR EACH ROW, 2 for
-# BEFORE, 4 for INSERT and 64 for INSTEAD OF. So the first subquery on pg_trigger finds the enabled INSERT triggers,
-# except those that fire before each row.
-_COLUMNS = """SELECT attname::text, quote_ident(attname), coalesce(format_type(pg_basetype(e.oid), -1) || '[]',
-    format_type(pg_basetype(atttypid), -1)), pg_basetype(atttypid)::bigint, attgenerated::text,
-    (SELECT relkind::text FROM pg_class WHERE oid = attrelid),
-    EXISTS (SELECT FROM pg_trigger WHERE tgrelid = attrelid AND tgtype & 7 IN (4, 5, 6)
-        AND tgenabled IN ('O', 'A') AND NOT tgisinternal),
-    EXISTS (SELECT FROM pg_trigger WHERE tgrelid = attrelid AND tgtype & 68 = 68)
-FROM pg_attribute LEFT JOIN pg_type AS e ON e.typarray = pg_basetype(atttypid)
-WHERE attrelid = $1::text::regclass AND attnum > 0 AND NOT attisdropped ORDER BY attnum"""
-
-
-class CopyColumn(NamedTuple):
-    """Describes a column that COPY reads or writes. The last three fields concern its whole relation.
-
-    `sql` is its name with any quotes. `type`, which has the id `oid`, is its base type without a length or a domain. A
-    cast to varchar(3) would silently cut a long value, which the INSERT must refuse instead.
-    """
-
-    name: str
-    sql: str
-    type: str
-    oid: str
-    generated: str  # `pg_attribute.attgenerated`, which is "" unless the column is generated
-    relkind: str
-    has_trigger: str  # "t" if it has an INSERT trigger other than BEFORE … FOR EACH ROW
-    has_instead_trigger: str  # "t" if one fires INSTEAD OF an INSERT
 
 
 async def copy(session: SqlSession, tokens: TokenStream, is_autocommit: bool) -> int:
@@ -87,39 +51,20 @@ async def copy(session: SqlSession, tokens: TokenStream, is_autocommit: bool) ->
 
     `is_autocommit` is as in `Portal`.
     """
-    start = tokens.at
-    query = None
-    table = ""
-    column_names = list[str]()
-    if tokens.take("("):  # COPY (query)
-        tokens.skip_parentheses()
-        query = await session.query_within(tokens, start + 1, tokens.at - 1)
-    else:  # COPY [schema.]table [(column, ...)]
-        while tokens.name() and tokens.take("."):
-            pass
-        if len(table := tokens.text_since(start)) > MAX_NAME_CHARACTERS:
-            raise sql_error("42622", "the name of the table is too long")
-        while tokens.take(",") if column_names else tokens.take("("):
-            column_names.append(tokens.name())
-        if column_names:
-            tokens.expect(")")
-    direction = tokens.take("to stdout", "from stdin") if query is None else tokens.take("to stdout")
-    if not direction:
-        raise NotSupported("COPY with a file or a program of the server: use STDIN, STDOUT, or psql's \\copy")
-    options = _options(tokens, CopyOptions(session.settings.encoding))
-    if options.freezes and direction == "to stdout":
-        raise sql_error("22023", "COPY FREEZE cannot be used with COPY TO")
-    if query is not None:
+    table, column_names, query_tokens, reads_rows, options = parse_copy(tokens, session.settings.encoding)
+    if query_tokens is not None:
+        query = await session.query_within(tokens, query_tokens[0], query_tokens[1])
         return await _copy_out(session, query, options, is_autocommit)
-    if direction == "to stdout" and is_autocommit and not session.transactions.has_begun:
+    if not reads_rows and is_autocommit and not session.transactions.has_begun:
         session.transactions.set_read_only(True)  # the columns and the rows come from one snapshot
-    targets = await _targets(session, table, column_names)
-    fills_view = direction == "from stdin" and targets and targets[0].has_instead_trigger == "t"
+    described = await session.runner.run((await session.split(COLUMNS))[0], [table], is_autocommit=True)
+    targets = targets_of(await described.all_rows(), table, column_names)
+    fills_view = reads_rows and targets and targets[0].has_instead_trigger == "t"
     if targets and not fills_view and (kind := _NOT_TABLES.get(targets[0].relkind)):
-        if direction == "from stdin":
+        if reads_rows:
             raise sql_error("42809", f'cannot copy to {kind} "{table}"')
         raise sql_error("42809", f'cannot copy from {kind} "{table}"', "Try the COPY (SELECT ...) TO variant.")
-    if direction == "from stdin":
+    if reads_rows:
         return await _copy_in(session, table, targets, options)
     query = await _parse(session, f"SELECT {', '.join(target.sql for target in targets)} FROM {table}")
     return await _copy_out(session, query, options, is_autocommit)
@@ -130,72 +75,11 @@ async def _parse(session: SqlSession, sql: str) -> SqlCommand:
     return (await session.split(sql))[0].replace(may_read_catalogs=False)
 
 
-def _options(tokens: TokenStream, options: CopyOptions) -> CopyOptions:
-    """Reads the options in parentheses, or in the old form without them."""
-    escape = None
-    seen = set[str]()
-    tokens.take("with")
-    has_parens = tokens.take("(")
-    while tokens.peek() not in ("", ")"):
-        if (name := tokens.name()) in seen:
-            raise sql_error("42601", "conflicting or redundant options")
-        if name.startswith("force"):
-            raise NotSupported(f"the option {name.upper()} of COPY")
-        seen.add(name)
-        tokens.take("as")
-        # An option without a value is switched on.
-        is_bare = tokens.peek() in (",", ")") if has_parens else name in ("csv", "binary", "header", "freeze")
-        value = "on" if is_bare else tokens.value() or ""
-        if name in ("csv", "binary") or (name == "format" and value.lower() in list(CopyFormatName)):
-            options.format = CopyFormatName(value.lower() if name == "format" else name)
-        elif (
-            name in ("delimiter", "quote") and len(value.encode()) == 1 and not re.fullmatch(r"[\r\n\\.a-zN0-9]", value)
-        ):
-            setattr(options, name, value)
-        elif name == "null" and len(value) <= MAX_NAME_CHARACTERS:
-            options.null = value
-        elif name == "header" and value.lower() in _BOOLEANS:
-            options.has_header = _BOOLEANS[value.lower()]
-        elif name == "escape":
-            escape = value
-        elif name == "encoding":
-            options.encoding = encodings.ENCODINGS[encodings.canonical(value)]
-        elif name == "freeze":
-            if value.lower() not in _BOOLEANS:
-                raise sql_error("42601", "freeze requires a Boolean value")
-            options.freezes = _BOOLEANS[value.lower()]
-        else:
-            raise NotSupported(f"the option {name.upper()} {value!r:.40} of COPY")
-        tokens.take(",")
-    if has_parens:
-        tokens.expect(")")
-    tokens.end()
-    for name in _INVALID_OPTIONS.get(options.format, ()):
-        if name in seen and (name != "header" or options.has_header):
-            raise NotSupported(f"the option {name.upper()} of COPY in the {options.format} format")
-    if escape not in (None, options.quote) or options.quote == (options.delimiter or ","):
-        raise NotSupported("COPY with an ESCAPE that differs from QUOTE, or with a QUOTE that is the delimiter")
-    return options
-
-
 async def _layout(session: SqlSession, options: CopyOptions, oids: list[int]) -> CopyLayout:
     return CopyLayout(
         options,
         await session.value_types(oids if options.format == CopyFormatName.BINARY else [types.TEXT] * len(oids)),
     )
-
-
-async def _targets(session: SqlSession, table: str, names: list[str]) -> list[CopyColumn]:
-    """Returns the columns with these `names`, or, if there are no names, all columns that are not generated."""
-    rows = await session.runner.run((await session.split(_COLUMNS))[0], [table], is_autocommit=True)
-    columns = {column.name: column for column in map(CopyColumn._make, await rows.all_rows())}
-    if unknown := [name for name in names if name not in columns]:
-        raise sql_error("42703", f'column "{unknown[0]}" of relation "{table}" does not exist')
-    if generated := [name for name in names if columns[name].generated]:
-        raise sql_error("42P10", f'column "{generated[0]}" is a generated column')
-    if len(set(names)) < len(names):
-        raise sql_error("42701", "a column is specified more than once")
-    return [columns[name] for name in names or columns if not columns[name].generated]
 
 
 async def _copy_out(session: SqlSession, query: SqlCommand, options: CopyOptions, is_autocommit: bool) -> int:
@@ -230,9 +114,8 @@ async def _copy_out(session: SqlSession, query: SqlCommand, options: CopyOptions
 async def _copy_in(session: SqlSession, table: str, targets: list[CopyColumn], options: CopyOptions) -> int:
     """Inserts the rows that the client sends, and returns their number."""
     transactions = session.transactions
-    names = f"({', '.join(target.sql for target in targets)})" if targets else ""
-    head = f"INSERT INTO {table} {names} OVERRIDING SYSTEM VALUE"
-    insert = await _parse(session, f"{head} {_converted(targets)}")
+    head = insert_head(table, targets)
+    insert = await _parse(session, f"{head} {converted(targets)}")
     transactions.check_writable(insert)
     if options.freezes and not transactions.current_block().has_changed_schema:
         reason = "the table was not created or truncated in the current subtransaction"
@@ -298,11 +181,11 @@ async def _insert_at_once(
                 raise
             # Class 22 means bad data. The rows before it are still inserted, because they may have an earlier error.
             data_error = error
-        query = _converted(targets)
+        query = converted(targets)
         # The JSON arrays are joined into one, without decoding them.
         params = [f"[{','.join([batch_json[1:-1] for batch_json in waiting])}]"]
         if staged_count:
-            query = _converted(targets, "batch", f"(SELECT batch FROM {_STAGED} ORDER BY number) AS s, ")
+            query = converted(targets, "batch", f"(SELECT batch FROM {_STAGED} ORDER BY number) AS s, ")
             params = []
         with session.settings.without_default_timeout() if total_bytes > BATCH_BYTES else nullcontext():
             count = await _insert(session, await _parse(session, f"{head} {query}"), params, where)
@@ -339,18 +222,6 @@ async def _insert(
         raise _with_context(error, where) from None
 
 
-def _converted(targets: list[CopyColumn], batch: str = "$1::text", source: str = "") -> str:
-    """Returns a query that casts the texts of a batch to the types of the `targets`. For two columns, that is:
-
-        SELECT (r ->> 0)::integer, (r ->> 1)::text FROM jsonb_array_elements($1::text::jsonb) AS r
-
-    For staged batches, `source` is an item of FROM with its comma, and `batch` is the column of it that takes the place
-    of the parameter.
-    """
-    values = ", ".join(f"(r ->> {index})::{target.type}" for index, target in enumerate(targets))
-    return f"SELECT {values} FROM {source}jsonb_array_elements({batch}::jsonb) AS r"
-
-
 async def _width_error(session: SqlSession, row: Row, targets: list[CopyColumn]) -> StoreError:
     """Returns the error for a row with too many or too few values.
 
@@ -360,7 +231,7 @@ async def _width_error(session: SqlSession, row: Row, targets: list[CopyColumn])
         return sql_error(MALFORMED, _EXTRA_DATA)
     try:
         await session.runner.evaluate(
-            await _parse(session, f"SELECT count(c) FROM ({_converted(targets)}) AS c"),
+            await _parse(session, f"SELECT count(c) FROM ({converted(targets)}) AS c"),
             [msgspec.json.encode([row]).decode()],
         )
     except StoreError as error:

@@ -17,8 +17,8 @@ from msgspec import Meta, Struct
 from txstore.client import pages
 from txstore.client.arguments import NOW
 from txstore.client.bulk import formats, sandbox
+from txstore.client.bulk.batches import LoadBatch
 from txstore.client.bulk.layout import DESCRIBE, PAGE_ROWS, FileFormat, TableLayout
-from txstore.client.bulk.records import Record
 from txstore.errors import TooManyRequests
 from txstore.protocol import requests
 from txstore.protocol.json_values import result_to_json
@@ -130,38 +130,37 @@ class RowsView(StoreView):
         described = cluster.query(DESCRIBE, [name], seconds, snapshot)
         layout = TableLayout(name, described)
         format = FileFormat(query.format)
-        sql = layout.select_sql(format)
-        page_rows = min(query.page_rows, layout.page_rows)
-        # The last argument is `as_of`: a read's `session_token` is the timestamp of its snapshot.
-        page = cluster.page(sql, (), query.cursor, page_rows, seconds, described.session_token)
+        # A read's `session_token` is the timestamp of its snapshot.
+        read = requests.Request([layout.unload_statement(format)], query.timeout_ms, as_of=str(described.session_token))
+        reply = cluster.submit(pages.page_request(read, min(query.page_rows, layout.page_rows), query.cursor))
         with closing(formats.writer(format, layout, file)) as writer:
-            writer.add(page[:])
-        headers = {"Snapshot": str(page.session_token)}
-        if page.next:
-            next_query = urlencode({**request.query_params.dict(), "cursor": page.next})
+            writer.add(reply.results[0].rows)
+        headers = {"Snapshot": str(reply.session_token)}
+        if cursor := pages.next_cursor(read, reply):
+            next_query = urlencode({**request.query_params.dict(), "cursor": cursor})
             headers["Link"] = f'<{request.get_full_path().partition("?")[0]}?{next_query}>; rel="next"'
         return Rows(TYPES[format], file.getvalue(), headers)
 
     @endpoint("load", "Insert the rows of a file in one transaction", errors=(409, 422, 504))
     def post(self, request: ApiRequest, name: TableName, query: LoadQuery, body: Rows, key: str) -> Loaded:
-        records = _records(request.user.pk, FORMAT_OF[body.media_type], body.data)
         cluster = store.on_behalf_of(request.user, query.dbname)
         seconds = query.timeout_ms / 1000
-        # With `batch_rows=0`, all rows commit together.
-        return Loaded(cluster.load(name, records, batch_rows=0, timeout=seconds, idempotency_key=key))
+        layout = TableLayout(name, cluster.query(DESCRIBE, [name], seconds))
+        batch = _read(request.user.pk, layout, FORMAT_OF[body.media_type], body.data)
+        return Loaded(0 if batch is None else cluster.load(name, batch, timeout=seconds, idempotency_key=key))
 
 
-def _records(user: int, format: FileFormat, data: bytes) -> list[Record]:
+def _read(user: int, layout: TableLayout, format: FileFormat, data: bytes) -> LoadBatch | None:
     """Parses an uploaded file. Raises TooManyRequests if it needs a sandbox, and none becomes free in time.
 
     A user queues for a sandbox with one request at a time, so that others get their turns.
     """
     if format != FileFormat.PARQUET and len(data) <= LARGE_BODY_BYTES and data.count(b"\n") <= MAX_INLINE_LINES:
-        return sandbox.read_in_process(format, data)
+        return sandbox.read_in_process(layout, format, data)
     with _lock:
         user_slot = _user_slots.setdefault(user, threading.Semaphore())
     with _acquired(user_slot), _acquired(_readers):
-        return sandbox.read_in_sandbox(format, data)
+        return sandbox.read_in_sandbox(layout, format, data)
 
 
 @contextmanager

@@ -10,8 +10,8 @@ from uuid import UUID, uuid4
 
 from django.core.management.base import BaseCommand, CommandError, CommandParser
 
+from txstore.client.bulk.batches import BATCH_ROWS
 from txstore.client.bulk.layout import FORMATS
-from txstore.client.loading import BATCH_ROWS
 from txstore.errors import StoreError
 from txstore.protocol.requests import DEFAULT_DATABASE
 from txstore.server import store
