@@ -64,6 +64,7 @@ def test_the_default_rights_cover_rows_locks_and_own_decisions(shop: Cluster) ->
     with pytest.raises(LockLost):
         shop.execute("DELETE FROM items", fence=lock.lease)
     assert shop.run(lambda txn: txn.execute("DELETE FROM items WHERE id = 1").row_count) == 1
+    assert shop.load("items", [{"id": 2}]) == 1
     shop.execute(*decision(decisions.user(shop)))
     (row,) = decisions.older_than(shop, timedelta(hours=-1), "db")
     decisions.delete(shop, [row])
@@ -88,6 +89,8 @@ REFUSED: dict[str, Callable[[Cluster], object]] = {
     "sequences": lambda app: app.submit(Request([Statement("INSERT INTO items VALUES (9)", drawn={1: (7, True, 5)})])),
     "restore": lambda app: app.submit(Request([Statement("INSERT INTO items VALUES (9)", is_restore=True)])),
     "system table": lambda app: app.query("SELECT * FROM txstore_system_credentials"),
+    "unloading a system table": lambda app: app.unload("txstore_system_credentials", io.BytesIO(), "csv"),
+    "loading a system table": lambda app: app.load("txstore_system_credentials", [{}]),
     "all decisions": lambda app: app.execute("DELETE FROM txstore_decisions"),
     "a decision of the cluster": lambda app: app.execute(*decision(0)),
     "a second decision of another": lambda app: app.execute(
@@ -120,6 +123,9 @@ def test_other_rights_allow_more_or_less(local_cluster: LocalCluster, shop: Clus
             owner.execute("DROP TABLE txstore_decisions")
     with connect(local_cluster, local_cluster.application("reports", "read")) as reader:
         reader.query("SELECT * FROM items")
+        reader.unload("items", io.BytesIO(), "csv")
+        with pytest.raises(Forbidden, match="lacks the right `write`"):
+            reader.load("items", [{"id": 3}])
         for sql in ("DELETE FROM items", "SELECT setval('numbers', 5)", "SELECT * FROM items FOR UPDATE"):
             with pytest.raises(Forbidden, match="lacks the right `write`"):
                 reader.execute(sql)
