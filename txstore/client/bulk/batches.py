@@ -103,7 +103,7 @@ def _fields(record: Record, columns: list[ColumnLayout]) -> list[bytes]:
 
 def _field(value: bytes | Raw, column: ColumnLayout) -> bytes:
     """Returns the field for a record's value. In JSON, a string is the value's text, and a list may be an array."""
-    if isinstance(value, bytes):
+    if not isinstance(value, Raw):
         return value
     value = bytes(value)
     if value == b"null":
