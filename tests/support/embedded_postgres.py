@@ -74,9 +74,8 @@ class Schema:
 
     def plan_change(self, *ddl: str) -> DdlPlan:
         """Plans a schema change without applying it. Raises a StoreError."""
-        return PlanDdl(DdlRequest(list(ddl), self.shards, 0, "0-test", is_alone=True, may_delete=False)).run(
-            self.engine
-        )
+        request = DdlRequest(list(ddl), self.shards, 0, "0-test", is_alone=True, may_delete=False)
+        return PlanDdl(request).run(self.engine)
 
     def change(self, *ddl: str) -> None:
         """Applies a schema change as if all tables were empty."""

@@ -131,9 +131,8 @@ class ActiveTxn:
 
     def has_waited_too_long(self, now: int) -> bool:
         """Returns whether the current lock wait has reached the lock timeout, which never comes early."""
-        return (
-            self.waits_since >= 0 and 0 < self.lock_timeout_ms <= (now - self.waits_since - UNCERTAIN_TICKS) * TICK_MS
-        )
+        waited_ms = (now - self.waits_since - UNCERTAIN_TICKS) * TICK_MS
+        return self.waits_since >= 0 and 0 < self.lock_timeout_ms <= waited_ms
 
     def stop_waiting(self, now: int) -> None:
         if self.waits_since >= 0:
