@@ -11,6 +11,8 @@ from msgspec.structs import replace
 
 from nodes.core.txn.messages import Finish, Outcome
 from nodes.core.txn.participant.state import ShardState
+from nodes.gateway.base.tasks import Task
+from nodes.gateway.execution.ddl import online
 from nodes.postgres import worker
 from nodes.postgres.client import connection
 from nodes.sql import keys
@@ -19,7 +21,7 @@ from nodes.sql.schema import CATALOG_TABLE, TEXT, Change, Fragment, Lock
 from tests.nodes.core.txn.fakes import select
 from tests.nodes.core.txn.spilling_shard import TXN, SpillingShard
 from tests.nodes.storage.bank import ACCOUNTS
-from tests.sim.env.timeline import SECOND
+from tests.sim.env.timeline import MS, SECOND
 from tests.sim.scripting import SqlTransaction, until, wait_for_response
 from tests.sim.simulation import Simulation
 from tests.sim.workloads.operations import Operation, as_received
@@ -130,6 +132,24 @@ def test_a_copy_whose_node_dies_leaves_nothing(simulation: Simulation, monkeypat
     until(simulation, lambda: len(leftovers(simulation)) > 3)
     simulation.cluster.crash(1)
     simulation.cluster.run(20 * SECOND)
+    until(simulation, lambda: not leftovers(simulation))
+
+
+@pytest.mark.long
+def test_a_copy_that_is_taken_for_abandoned_leaves_nothing(
+    simulation: Simulation, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(databases, "BATCH_ENTRIES", 1)
+    for number in range(8):
+        run(simulation, f"CREATE TABLE t{number} ()")
+    creation = send(simulation, "CREATE DATABASE shop TEMPLATE txstore")
+    until(simulation, lambda: len(leftovers(simulation)) > 1)
+    simulation.cluster.run(10 * MS)
+    driver = simulation.cluster.drivers()[1]
+    Task(online._drop_staged(driver.gateway, driver.gateway.catalog.job_ids[0]), lambda _: None)
+    driver.wake()
+    wait_for_response(simulation, creation)
+    assert run(simulation, "DROP DATABASE IF EXISTS shop") == []
     until(simulation, lambda: not leftovers(simulation))
 
 

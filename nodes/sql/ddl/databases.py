@@ -223,7 +223,10 @@ class DatabasePlanner:
             clones = [_clone(source, names) for source in missing]
             sizes = accumulate([len(msgspec.msgpack.encode(clone)) for clone in clones])
             fitting = sum([size <= MAX_CHANGE_BYTES // 2 for size in sizes])
-            return self._change(clones[: fitting or 1], True)
+            batch = self._change(clones[: fitting or 1], needs_staging=True)
+            # A clean-up may drop the marker meanwhile, and nobody would ever drop a batch that came after it.
+            lock_namespace(batch.planned, namespace)
+            return batch
         plan = self._change([database_entry(self._command.name, database_def(marker), marker)])
         stored = [
             source
