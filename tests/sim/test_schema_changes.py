@@ -369,11 +369,13 @@ def test_a_change_that_has_nothing_left_to_do_commits_nothing_of_its_first_plan(
 
 @pytest.mark.long
 def test_an_index_does_not_get_the_entries_of_another_one_whose_name_it_takes(store: SchemaTestbed) -> None:
-    change = store.submit("CREATE UNIQUE INDEX ON t ((a + 1))", "CREATE UNIQUE INDEX ON t ((b + 1))")
+    store.execute("ALTER TABLE t RENAME b TO a_id")
+    change = store.submit("ALTER TABLE t ADD UNIQUE (a, id), ADD UNIQUE (a_id)")
     store.until_backfilling()
-    assert store.query("ALTER INDEX t_pkey RENAME TO t_expr_idx") == []
+    assert store.query("ALTER INDEX t_pkey RENAME TO t_a_id_key") == []
     assert isinstance(change(), Reply)
     store.execute(*(f"INSERT INTO t VALUES ({20 + n}, {-n}, {n})" for n in range(1, 9)))
+    assert store.query("INSERT INTO t VALUES (0, 0, -1)") == UNIQUE
 
 
 def test_a_unique_index_whose_gateway_has_died_stops_refusing_rows(store: SchemaTestbed) -> None:
