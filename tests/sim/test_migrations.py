@@ -107,6 +107,40 @@ def test_what_a_new_entry_depends_on_can_be_written_but_not_dropped(stage: Stage
     assert sqlstate(wait_for_response(stage.simulation, drop)) == "2BP01"
 
 
+FUNCTION = "CREATE OR REPLACE FUNCTION {} RETURNS int IMMUTABLE LANGUAGE sql AS 'SELECT {}'".format
+CALLS = (FUNCTION("f(a int)", "a"), FUNCTION("g(a int)", "public.f(a)"))
+DOMAINS = ("CREATE DOMAIN d AS int", "CREATE DOMAIN e AS d")
+VIEWS = (
+    "CREATE VIEW a AS SELECT 1",
+    "CREATE VIEW b AS TABLE a",
+    "CREATE VIEW c AS SELECT 1",
+    "CREATE VIEW d AS TABLE c",
+)
+
+
+@pytest.mark.parametrize(
+    ("setup", "first", "second", "state"),
+    [
+        (DOMAINS, "ALTER DOMAIN d ADD CHECK (VALUE > 0)", "ALTER TABLE t ADD x e DEFAULT -1", "23514"),
+        long(VIEWS, "CREATE OR REPLACE VIEW a AS TABLE d", "CREATE OR REPLACE VIEW c AS TABLE b", "0A000"),
+        (CALLS, FUNCTION("f(a int)", "1"), "CREATE UNIQUE INDEX ON t (g(id))", "23505"),
+        long(CALLS, "CREATE INDEX ON t (g(id))", FUNCTION("f(a int)", "1"), "0A000"),
+        long(CALLS, "ALTER TABLE t ADD x int GENERATED ALWAYS AS (g(id)) STORED", "DROP FUNCTION f", "0A000"),
+        long(CALLS, "CREATE VIEW v AS SELECT f(1)", FUNCTION("f(a int, b int DEFAULT 0)", "b"), "0A000"),
+    ],
+)
+def test_changes_that_meet_only_indirectly_see_each_other(
+    stage: Stage, setup: tuple[str, ...], first: str, second: str, state: str
+) -> None:
+    for sql in setup:
+        stage.rows(sql)
+    txn = stage.begin(2, first)
+    change = stage.client.send(second)
+    stage.cluster.run(SECOND)
+    txn.commit()
+    assert sqlstate(wait_for_response(stage.simulation, change)) == state
+
+
 @pytest.mark.long
 def test_a_change_is_planned_again_once_it_has_its_locks(stage: Stage) -> None:
     """A view does not change its table's version, so no shard would refuse the first plan."""

@@ -35,7 +35,7 @@ _CHECKS_SEQUENCE = re.compile(r" CHECK \((?:[^';]|'[^']*+')*\b(nextval|setval|pg
 _CALLS_INTERNAL = re.compile(r"\btxstore_\w+\(")
 _READS_SEARCH_PATH = re.compile(r'\bcurrent_schemas?"?\(|\bCURRENT_SCHEMA\b')
 # `_refuse_changed_results` ignores changes of these kinds, which the function of an index cannot rely on.
-_NEVER_COMPUTED_WITH = (
+NEVER_COMPUTED_WITH = (
     EntryKind.TABLE,
     EntryKind.VIEW,
     EntryKind.INDEX,
@@ -147,7 +147,7 @@ class SchemaDiff:
             if entry.kind in (EntryKind.INDEX, EntryKind.TABLE) and routine_names & set(entry.depends_on)
         ]
         pairs = [(self.before.get(id), self.after.get(id)) for id in self.before | self.after]
-        changed = [(old, new) for old, new in pairs if old and old != new and old.kind not in _NEVER_COMPUTED_WITH]
+        changed = [(old, new) for old, new in pairs if old and old != new and old.kind not in NEVER_COMPUTED_WITH]
         added = [new for old, new in pairs if new and new.body and (old is None or old.name != new.name)]
         old_routine_names = {obj.short_name for obj in self.before.values() if obj.body}
         overloads = (

@@ -17,11 +17,11 @@ import msgspec
 import xxhash
 from msgspec.structs import replace
 
-from nodes.sql import keys
+from nodes.sql import keys, routines
 from nodes.sql.binding import placeholders
-from nodes.sql.catalog import Catalog
+from nodes.sql.catalog import Catalog, closure
 from nodes.sql.databases import database_def
-from nodes.sql.ddl.diff import DryRun, SchemaDiff
+from nodes.sql.ddl.diff import NEVER_COMPUTED_WITH, DryRun, SchemaDiff
 from nodes.sql.ddl.introspection import TypeNames
 from nodes.sql.ddl.passes import PassPlanner, TablePass
 from nodes.sql.gather.planner import without_ddl
@@ -30,6 +30,8 @@ from nodes.sql.privileges import PUBLIC_DROPPED, ROLES_ENTRY, Roles, with_defaul
 from nodes.sql.schema import (
     CATALOG_TABLE,
     NO_LAYER,
+    ROUTINES,
+    SHARED_KINDS,
     SYSTEM_TABLE,
     TEXT,
     CatalogLayer,
@@ -156,26 +158,51 @@ def _is_quick(change: Change, existing: Sequence[TableDef]) -> bool:
 def _locks(catalog: Catalog, change: Change) -> list[Lock]:
     """Returns the locks of a change on a user shard: X on its entries and its new names, and IS on what these depend
     on.
+
+    That includes indirect dependencies. A new constraint of a domain, for example, must see every table that uses the
+    domain through another one.
     """
     defined = [entry for entry in change.put if not _changes_only_privileges(catalog, entry)]
-    needed = {dependency.id for entry in defined for dependency in catalog.dependencies(entry)} - {
-        CATALOG_TABLE,
-        *change.ids,
-    }
+    direct = [dependency for entry in defined for dependency in catalog.dependencies(entry)]
+    needed = {dependency.id for dependency in closure(direct, catalog.dependencies)} - {CATALOG_TABLE, *change.ids}
     named = [entry for entry in change.put if not entry.job_id or entry.kind == EntryKind.DATABASE]
     names = [entry.name for entry in named if catalog.table(entry.name) is None]
     # An extension brings functions and types whose names are not locked one by one. So it locks all names instead.
     adds_members = any(
         entry.kind == EntryKind.EXTENSION and namespace_of(entry.name) == catalog.namespace for entry in named
     )
+    word_locks = _word_locks(catalog, defined, change.dropped)
     return [
         *[Lock(id, b"", LockMode.X) for id in sorted(set(change.ids))],
         *[Lock(id, b"", LockMode.IS) for id in sorted(needed)],
         # A name is locked like a row of the catalog table. IX makes that wait for a transaction whose very many names
         # have been escalated to a lock on the whole table.
-        *([Lock(CATALOG_TABLE, b"", LockMode.IX)] if names else []),
+        *([Lock(CATALOG_TABLE, b"", LockMode.IX)] if names or word_locks else []),
         *[Lock(CATALOG_TABLE, keys.encode([TEXT], [name]), LockMode.X) for name in names],
         *([_namespace_lock(catalog.namespace, LockMode.X if adds_members else LockMode.S)] if names else []),
+        *word_locks,
+    ]
+
+
+def _word_locks(catalog: Catalog, defined: Sequence[TableDef], dropped: Sequence[int]) -> list[Lock]:
+    """Returns the locks on words whose meaning must stay, although no dependency says so (routines.py).
+
+    A change has S on the name of each routine that it calls, which an overload could make ambiguous, and on each word
+    in the routines whose results it stores. A change of what such a word may mean has IX. So each of the two sees the
+    other and may refuse it, while changes of the same kind do not wait for each other.
+    """
+    replaced = [catalog.by_id[id] for id in (*dropped, *[entry.id for entry in defined]) if id in catalog.by_id]
+    # A change concerns another database only to copy or purge it, and nobody can name anything there meanwhile.
+    new = [entry for entry in defined if namespace_of(entry.name) == catalog.namespace]
+    old = [entry for entry in replaced if namespace_of(entry.name) == catalog.namespace]
+    used = {needed.short_name for entry in new for needed in catalog.dependencies(entry) if needed.kind in ROUTINES}
+    for routine in routines.with_stored_results(catalog, new):
+        used |= routines.unrecorded_names(routine.script)
+    changed = {entry.short_name for entry in new + old if entry.kind not in (*NEVER_COMPUTED_WITH, *SHARED_KINDS)}
+    return [
+        Lock(CATALOG_TABLE, keys.encode([TEXT], [f"{catalog.namespace}{word} (word)"]), mode)
+        for words, mode in ((used, LockMode.S), (changed, LockMode.IX))
+        for word in sorted(words)
     ]
 
 
