@@ -109,6 +109,7 @@ def test_what_a_new_entry_depends_on_can_be_written_but_not_dropped(stage: Stage
 
 FUNCTION = "CREATE OR REPLACE FUNCTION {} RETURNS int IMMUTABLE LANGUAGE sql AS 'SELECT {}'".format
 CALLS = (FUNCTION("f(a int)", "a"), FUNCTION("g(a int)", "public.f(a)"))
+HASHES = ("CREATE EXTENSION pgcrypto", FUNCTION("h(a int)", "length(public.digest(a::text, ''md5''))"))
 DOMAINS = ("CREATE DOMAIN d AS int", "CREATE DOMAIN e AS d")
 VIEWS = (
     "CREATE VIEW a AS SELECT 1",
@@ -126,6 +127,7 @@ VIEWS = (
         (CALLS, FUNCTION("f(a int)", "1"), "CREATE UNIQUE INDEX ON t (g(id))", "23505"),
         long(CALLS, "CREATE INDEX ON t (g(id))", FUNCTION("f(a int)", "1"), "0A000"),
         long(CALLS, "ALTER TABLE t ADD x int GENERATED ALWAYS AS (g(id)) STORED", "DROP FUNCTION f", "0A000"),
+        long(HASHES, "CREATE INDEX ON t (h(id))", "DROP EXTENSION pgcrypto", "0A000"),
         long(CALLS, "CREATE VIEW v AS SELECT f(1)", FUNCTION("f(a int, b int DEFAULT 0)", "b"), "0A000"),
     ],
 )

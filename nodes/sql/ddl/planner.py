@@ -168,18 +168,24 @@ def _locks(catalog: Catalog, change: Change) -> list[Lock]:
     named = [entry for entry in change.put if not entry.job_id or entry.kind == EntryKind.DATABASE]
     names = [entry.name for entry in named if catalog.table(entry.name) is None]
     # An extension brings functions and types whose names are not locked one by one. So it locks all names instead.
-    adds_members = any(
-        entry.kind == EntryKind.EXTENSION and namespace_of(entry.name) == catalog.namespace for entry in named
+    changes_members = any(
+        entry.kind == EntryKind.EXTENSION and namespace_of(entry.name) == catalog.namespace
+        for entry in [*named, *[catalog.by_id[id] for id in change.dropped]]
     )
     word_locks = _word_locks(catalog, defined, change.dropped)
+    concerns_names = bool(names or word_locks)
     return [
         *[Lock(id, b"", LockMode.X) for id in sorted(set(change.ids))],
         *[Lock(id, b"", LockMode.IS) for id in sorted(needed)],
         # A name is locked like a row of the catalog table. IX makes that wait for a transaction whose very many names
         # have been escalated to a lock on the whole table.
-        *([Lock(CATALOG_TABLE, b"", LockMode.IX)] if names or word_locks else []),
+        *([Lock(CATALOG_TABLE, b"", LockMode.IX)] if concerns_names else []),
         *[Lock(CATALOG_TABLE, keys.encode([TEXT], [name]), LockMode.X) for name in names],
-        *([_namespace_lock(catalog.namespace, LockMode.X if adds_members else LockMode.S)] if names else []),
+        *(
+            [_namespace_lock(catalog.namespace, LockMode.X if changes_members else LockMode.S)]
+            if concerns_names
+            else []
+        ),
         *word_locks,
     ]
 
@@ -209,7 +215,8 @@ def _word_locks(catalog: Catalog, defined: Sequence[TableDef], dropped: Sequence
 def _namespace_lock(namespace: str, mode: LockMode) -> Lock:
     """Returns the lock on the set of all names in a database.
 
-    A change that adds a name has S. One that must have seen all entries of the database has X.
+    A change that adds a name, or relies on the meaning of one, has S. One that must have seen all entries of the
+    database has X.
     """
     return Lock(CATALOG_TABLE, keys.encode([TEXT], [namespace]), mode)
 
