@@ -68,9 +68,4 @@ def joined(left: bytes | None, right: bytes | None) -> bytes | None:
     return None if left is None or right is None else left + right
 
 
-SCALARS: dict[str, tuple[int, Callable[..., Any]]] = {
-    "pg_text_to_bytes": (1, text_to_bytes),
-    "pg_bytes_to_text": (1, bytes_to_text),
-    "pg_bytes_joined": (2, joined),
-    "pg_text_to_uuid": (1, text_to_uuid),
-}
+SCALARS: dict[str, tuple[int, Callable[..., Any]]] = {"pg_bytes_joined": (2, joined)}

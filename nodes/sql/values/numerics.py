@@ -261,11 +261,6 @@ def compare(left: str, right: str) -> int:
     return (left_key > right_key) - (left_key < right_key)
 
 
-def nullif(left: str | None, right: str | None) -> str | None:
-    """Implements NULLIF."""
-    return None if key(left) == key(right) else left
-
-
 def fit(value: str | None, precision: int, scale: int) -> str | None:
     """Rounds to NUMERIC(precision, scale). Raises 22003 if too many digits remain."""
     if value is None or value == NAN:
@@ -314,11 +309,9 @@ SCALARS: dict[str, tuple[int, Callable[..., Any]]] = {
     "pg_numeric_absolute": (1, absolute),
     "pg_numeric_to_int4": (1, numeric_to_int4),
     "pg_numeric_to_int8": (1, numeric_to_int8),
-    "pg_text_to_numeric": (1, text_to_numeric),
     "pg_double_to_numeric": (1, double_to_numeric),
     "pg_numeric_fit": (3, fit),
     "pg_numeric_key": (1, key),
-    "pg_numeric_nullif": (2, nullif),
     "pg_exact_sum": (2, exact_sum),
     "pg_average": (2, average),
 }

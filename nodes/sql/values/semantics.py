@@ -101,14 +101,6 @@ def text_to_integer(text: str | None, low: int, high: int, name: str) -> int | N
     return value
 
 
-def text_to_int4(text: str | None) -> int | None:
-    return text_to_integer(text, INT_MIN, INT_MAX, "integer")
-
-
-def text_to_int8(text: str | None) -> int | None:
-    return text_to_integer(text, BIGINT_MIN, BIGINT_MAX, "bigint")
-
-
 def text_to_boolean(text: str | None) -> int | None:
     """Parses a BOOLEAN as 1 or 0. It accepts 1, 0, and unique prefixes of true, false, yes, no, on and off. Raises
     22P02.
@@ -157,9 +149,6 @@ SCALARS: dict[str, tuple[int, Callable[..., Any]]] = {
     "pg_divide": (2, divide),
     "pg_modulo": (2, modulo),
     "pg_absolute": (1, absolute),
-    "pg_text_to_int4": (1, text_to_int4),
-    "pg_text_to_int8": (1, text_to_int8),
-    "pg_text_to_boolean": (1, text_to_boolean),
     "pg_substring": (3, substring),
     "pg_substring_from": (2, substring_from),
 }
