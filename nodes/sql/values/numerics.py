@@ -22,7 +22,6 @@ from nodes.sql.values.semantics import BIGINT_MAX, BIGINT_MIN, INT_MAX, INT_MIN,
 from txstore.errors import NotSupported
 
 COLLATION = "pg_numeric"
-MAX_LENGTH = 1_000  # characters of a constant
 MAX_DIGITS = 4_000  # counts the digits on both sides of the point
 
 _MIN_SIGNIFICANT_DIGITS = 16
@@ -72,14 +71,10 @@ def stored(value: Number) -> str:
     return str(value)
 
 
-def too_long(text: str) -> NotSupported:
-    return NotSupported(f"a number of more than {MAX_LENGTH} characters: {text:.40}")
-
-
 def constant_text(text: str) -> str:
     """Normalizes a constant as PostgreSQL does: `1.50e1` becomes 15.0."""
-    if len(text) > MAX_LENGTH:
-        raise too_long(text)
+    if len(text) > MAX_DIGITS:
+        raise NotSupported(f"a NUMERIC of more than {MAX_DIGITS} digits: {text:.40}")
     match = _CONSTANT.fullmatch(text)
     whole, rest, exponent = match.groups("") if match is not None else ("", "", "")
     if not whole + rest:

@@ -92,6 +92,9 @@ WITH_PARAMETERS: list[tuple[str, list[object]]] = [
     ("SELECT $1, count(*) FROM t GROUP BY $1", ["x"]),
     ("SELECT $1 FROM t GROUP BY a ORDER BY a", ["x"]),
     ("SELECT sum(d) > $1 FROM t", [1]),
+    ("SELECT id, id + $1::numeric FROM t WHERE id < 3 ORDER BY id", ["9" * 3_999]),
+    ("SELECT max(id * $1::numeric), min(id * $1::numeric) FROM t", ["-1.50"]),
+    ("SELECT max(nullif(id, 3) + $1::numeric) FROM t", ["NaN"]),
 ]
 
 
