@@ -140,7 +140,11 @@ class PlanDdl(msgspec.Struct, array_like=True, tag="change"):
                     raise
         elif self.request.may_delete and (tables := self._truncated(database, identifiers)):
             return plan_truncation(self.request, database.entries, tables)
-        return self._plan_change(database, identifiers, with_keys=True)
+        try:
+            return self._plan_change(database, identifiers, with_keys=True)
+        except NeedsForeignKeys as error:  # only a broken one can still be missing
+            database.refuse_broken(error.omitted)
+            raise
 
     def _truncated(self, database: EmbeddedDatabase, identifiers: set[str]) -> list[TableDef]:
         """Returns the tables that a TRUNCATE empties, or [] if it does more, such as restarting a sequence."""

@@ -60,6 +60,10 @@ class NeedsForeignKeys(Exception):
     The first dry run leaves out those that the text does not name, because they may lead to hundreds of tables.
     """
 
+    def __init__(self, omitted: Sequence[schema.TableDef] = ()) -> None:
+        super().__init__()
+        self.omitted = omitted
+
 
 class DryRun(NamedTuple):
     """Holds what PostgreSQL made of some `statements`. `shard_by` has the clause of each new table that has one."""
@@ -77,7 +81,7 @@ class SchemaDiff:
 
     `before` and `after` map the embedded database's ids to PostgreSQL's descriptions, and `old` and `new` to entries. A
     new entry has the id 0 unless it keeps the rows of an old one. `seq_states` and `empty_tables` are as in
-    `DdlRequest`.
+    `DdlRequest`. `unloaded` has the entries that are dropped too, although the embedded database did not have them.
 
     `copied` lists the tables whose rows have to move. `relabelled` has those that use an enum with a renamed label, and
     `constrained` those that use a domain with a new constraint.
@@ -90,6 +94,7 @@ class SchemaDiff:
         names: TypeNames,
         seq_states: dict[str, SequenceState],
         empty_tables: list[int],
+        unloaded: Sequence[schema.TableDef],
     ) -> None:
         self.statements, self.before, self.after, self._shard_by, self._is_restore = dry_run
         self.names = names
@@ -97,6 +102,7 @@ class SchemaDiff:
         self._empty_tables = empty_tables
         self.old = {id: entry for id, obj in self.before.items() if (entry := entries.table(obj.name))}
         self._described = {obj.name for obj in self.before.values()}
+        self._unloaded = {entry.name for entry in unloaded}
         self._altered = {obj.name for id, obj in self.after.items() if obj != self.before.get(id)}
         self._parts: dict[str, list[str]] = {}  # by their `owner`
         for id in self.after:
@@ -254,16 +260,16 @@ class SchemaDiff:
             omitted := [
                 foreign_key
                 for foreign_key in self._entries.foreign_keys(table)
-                if foreign_key.name not in self._described
+                if foreign_key.name not in self._described and foreign_key.name not in self._unloaded
             ]
         ):
             return
         if new is None or (new.id, new.name) != (table.id, table.name):
-            raise NeedsForeignKeys
+            raise NeedsForeignKeys(omitted)
         if any(
             obj.is_unique and obj.tables == [int(id)] for obj_id, obj in self.before.items() if obj_id not in self.after
         ):
-            raise NeedsForeignKeys
+            raise NeedsForeignKeys(omitted)
         before, after = self.columns(id)
         altered = {
             position
@@ -274,7 +280,7 @@ class SchemaDiff:
             assert isinstance(key.detail, schema.ForeignKeyDef), "the entry is a foreign key"
             sides = zip(key.depends_on, (key.detail.columns, key.detail.parent_columns), strict=False)
             if any(name == table.name and altered.intersection(columns) for name, columns in sides):
-                raise NeedsForeignKeys
+                raise NeedsForeignKeys(omitted)
 
     def _table(self, id: str) -> MappedTable:
         """Returns the new entry of a table, and adds the table to `copied` if its rows have to move."""

@@ -309,7 +309,7 @@ def plan_change(
     The dry run does not show everything. `built_in` has further changed entries, such as that of the schema `public`.
     `unloaded` has further dropped ones, which the embedded database did not have.
     """
-    diff = SchemaDiff(dry_run, entries, names, request.seq_states, request.empty_tables)
+    diff = SchemaDiff(dry_run, entries, names, request.seq_states, request.empty_tables, unloaded)
     put = diff.changed()
     dropped = [*diff.dropped(), *unloaded]
     changed = sorted(

@@ -76,3 +76,25 @@ def test_it_can_be_dropped(server, client):
             db.execute(f"DROP TABLE IF EXISTS {table} CASCADE")
         db.execute("INSERT INTO child VALUES (9); CREATE TABLE paths (); CREATE SEQUENCE checked_id_seq")
     assert not reported(client)
+
+
+@pytest.mark.long
+def test_it_goes_with_the_tables_of_its_foreign_key_and_with_the_schema_public(server, client):
+    client.execute("CREATE DATABASE emptied")
+    with server.connect(dbname="emptied") as db:
+        db.execute(SCHEMA)
+        db.execute("CREATE TABLE parent (id int UNIQUE); ALTER TABLE checked ADD parent int REFERENCES parent (id)")
+        db.execute("CREATE TABLE second_child (id int REFERENCES checked)")
+        context = StatementContext(database="emptied", search_path=("public", "ext"))
+        client.submit(Request([Statement(sql, context=context, is_restore=True) for sql in UNLOADABLE], TIMEOUT_MS))
+        db.execute("DROP TABLE second_child")
+        with pytest.raises(psycopg.errors.InvalidObjectDefinition, match="cannot be loaded"):
+            db.execute("ALTER TABLE parent DROP CONSTRAINT parent_id_key")
+        for sql in ("DROP TABLE parent", "DROP SCHEMA public"):
+            with pytest.raises(psycopg.errors.DependentObjectsStillExist):
+                db.execute(sql)
+        db.execute("DROP TABLE parent CASCADE")
+        db.execute("DROP SCHEMA public CASCADE")
+        db.execute("CREATE SCHEMA public; CREATE TABLE paths (); CREATE TABLE checked (); CREATE TABLE sound ()")
+        assert db.execute("TABLE paths").fetchall() == []
+    client.execute("DROP DATABASE emptied")
