@@ -11,9 +11,11 @@ from unittest.mock import patch
 import pytest
 
 from nodes.core.membership import MembershipAction, MembershipCommand
+from nodes.core.txn.messages import Execute, Finished
 from nodes.gateway.sessions.base import users
 from nodes.gateway.sessions.handler import PARAMETERS_PER_TURN
 from nodes.gateway.sessions.manager import SILENT_MS
+from nodes.gateway.sessions.notifications import NotificationHub
 from nodes.gateway.sessions.store.runner import SessionRunner
 from nodes.sql.privileges import ROLES_ENTRY
 from tests.nodes.pgwire.raw import SYNC, bind, describe, execute, parse
@@ -21,6 +23,7 @@ from tests.sim.env.timeline import MS, SECOND
 from tests.sim.lockstep import HOP, Client, LockstepCluster, lockstep, roles_sql
 from tests.sim.orders import Operator
 from tests.sim.sql_sessions import SimServer, SimSession
+from txstore.errors import Unavailable
 from txstore.protocol import relay
 
 SETUP = (
@@ -141,6 +144,31 @@ def test_a_cancel_is_not_lost_between_two_requests_of_a_statement() -> None:
             assert session.answers() == ["57014"]
 
 
+# -- retries
+
+
+def test_a_pipeline_that_loses_a_deadlock_runs_again_from_its_recorded_messages() -> None:
+    def add(id: int) -> bytes:
+        return parse(f"UPDATE t SET n = n + 1 WHERE id = {id} RETURNING n") + bind() + describe("P") + execute()
+
+    with two_sessions() as (cluster, session, older):
+        older.run(f"BEGIN; {ADD}")
+        session.send(add(2), add(1), SYNC)
+        cluster.run(100 * MS)
+        assert older.run("UPDATE t SET n = 10 WHERE id = 2; COMMIT") == ["UPDATE 1", "COMMIT"]
+        assert session.answers() == [["11"], "UPDATE 1", ["2"], "UPDATE 1"]
+
+
+def test_a_transaction_waits_until_its_node_is_ready() -> None:
+    with two_sessions() as (cluster, session, other):
+        with patch.object(type(session.server.driver), "is_ready", False):
+            session.send(f"BEGIN; {ADD}; COMMIT")
+            cluster.run(200 * MS)
+            assert not session.has_answered
+        assert session.answers() == ["BEGIN", "UPDATE 1", "COMMIT"]
+        assert other.run(BY_KEY) == only(1)
+
+
 # -- the outcome of a query
 
 ONCE = """CREATE FUNCTION once(key int) RETURNS int LANGUAGE plpgsql AS $$ BEGIN
@@ -166,6 +194,34 @@ def test_a_select_that_writes_does_not_hide_its_commit_behind_an_error(messages:
         assert other.run("SELECT count(*) FROM t") == only(8)
         assert session.run(SET_KEY, *messages)[-1] == "08006"
         assert other.run("SELECT count(*) FROM t") == only(9)
+
+
+def test_a_write_without_an_answer_is_fenced_to_learn_its_outcome() -> None:
+    with lockstep(*SETUP, shards=1) as cluster:
+        session = SimServer(cluster).connect()
+        session.run("SET statement_timeout = 1000")
+        for lost, sqlstate, words, value in (
+            (Execute, "40001", b"it was fenced, and did not happen", 0),
+            (Finished, "08006", b"is committed, but its result was lost", 1),
+        ):
+            cluster.dropped = (lost,)
+            assert session.run(ADD) == [sqlstate]
+            assert words in session.received
+            cluster.dropped = ()
+            assert session.run(BY_KEY) == only(value)
+
+
+def test_a_session_answers_the_functions_that_describe_it() -> None:
+    with two_sessions() as (_, session, _):
+        answers = session.run("SELECT current_user, session_user, current_database(), pg_backend_pid()")
+        assert answers == [["app", "app", "txstore", str(session.pid)], "SELECT 1"]
+
+
+def test_a_statement_about_roles_must_be_alone_in_its_transaction() -> None:
+    with two_sessions() as (_, session, _):
+        assert session.run("SELECT 1; CREATE ROLE extra")[-1] == "0A000"
+        assert session.run("BEGIN", "CREATE ROLE extra") == ["BEGIN", "0A000"]
+        assert session.received.count(b"send it alone") == 2
 
 
 def test_parameters_keep_their_places_when_a_bind_takes_several_turns() -> None:
@@ -255,6 +311,30 @@ def test_the_locks_of_a_lost_sql_server_end(is_closed: bool) -> None:
         cluster.run(SECOND + (0 if is_closed else SILENT_MS * MS))
         take = "SELECT n FROM t WHERE id = 1 AND (SELECT pg_try_advisory_lock(1)) FOR UPDATE NOWAIT"
         assert SimServer(cluster, 3).connect().run(take) == only(0)
+
+
+def test_a_session_ends_when_it_loses_an_advisory_lock() -> None:
+    with two_sessions() as (cluster, session, _):
+        session.run("SELECT pg_advisory_lock(1)")
+        Client(cluster, 1).rounds("DELETE FROM txstore_locks")
+        cluster.run(10 * SECOND)
+        assert session.answers() == ["57P01"]
+        assert b"an advisory lock is lost" in session.received
+
+
+def test_a_listener_ends_when_notifications_may_be_lost() -> None:
+    with two_sessions() as (cluster, listener, sender):
+        listener.run("LISTEN news")
+        with patch.object(NotificationHub, "_next_page", side_effect=Unavailable("no shard answers")):
+            sender.run("NOTIFY news")
+            cluster.run(SECOND)
+        assert listener.answers() == ["57P01"]
+        assert listener.outputs[-1].phase is relay.Phase.CLOSED
+        again = listener.server.connect()
+        again.run("LISTEN news")
+        sender.run("NOTIFY news, 'heard'")
+        cluster.run(SECOND)
+        assert b"heard" in again.received
 
 
 def test_a_leaving_node_ends_its_sessions_between_their_transactions() -> None:

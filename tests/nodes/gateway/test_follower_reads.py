@@ -10,6 +10,7 @@ from msgspec import Raw, msgpack
 
 from nodes.core.oracle import at_ms
 from nodes.core.txn.messages import (
+    CancelRead,
     ClosedTimestampRequest,
     ClosedTimestampResponse,
     RefusalCause,
@@ -361,3 +362,11 @@ def test_local_replicas_get_half_of_the_timeout(host: FakeHost) -> None:
     host.now += 1
     run.tick()
     assert results == [None]
+
+
+def test_a_cancel_goes_only_to_the_replicas_that_have_not_answered(host: FakeHost) -> None:
+    run, _ = read(host)
+    run.on_rows(SnapshotRows(9, "s1", Raw(msgpack.encode([]))))
+    host.sent.clear()
+    run.cancel()
+    assert host.sent == [(1, "s2", CancelRead(9, 1))]

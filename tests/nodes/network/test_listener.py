@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import gc
 import resource
+import socket
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import replace
@@ -115,5 +116,16 @@ def test_the_last_descriptors_are_for_nodes_and_not_for_clients(run_async: RunAs
             await must_still_serve(n1)
             peer.close()
             await asyncio.sleep(0)
+
+    run_async(scenario)
+
+
+def test_a_listener_without_descriptors_pauses_and_accepts_again(run_async: RunAsync) -> None:
+    async def scenario() -> None:
+        async with running(1) as (n1,):
+            # The kernel completes this connection before the event loop can accept it.
+            with socket.create_connection(("127.0.0.1", n1.transport.port)), descriptors(0):
+                await n1.until(lambda: any("turned away" in line for line in n1.log_lines))
+            await must_still_serve(n1)
 
     run_async(scenario)

@@ -267,6 +267,15 @@ def test_values_have_postgresqls_text_and_binary_form(both: ConnectionPair, type
                 )
 
 
+def test_a_text_parameter_of_bytea_is_read_as_in_postgresql(both: ConnectionPair) -> None:
+    def outcome(connection: psycopg.Connection[Any], text: str) -> bytes | None:
+        result = connection.pgconn.exec_params(b"SELECT $1::bytea", [text.encode()])
+        return result.error_field(pq.DiagnosticField.SQLSTATE) or result.get_value(0, 0)
+
+    for text in (r"a\\b\001\377é", r"\400", "a\\", r"\x0", r"\xzz", r"\x 0a 0B"):
+        assert outcome(both[0], text) == outcome(both[1], text), text
+
+
 def test_a_write_is_undone_if_the_encoding_cannot_show_its_result(both: ConnectionPair) -> None:
     for connection in both:
         connection.execute("SET client_encoding = latin1")

@@ -1,9 +1,14 @@
 """The rows of COPY do not depend on where the client cuts its data into messages."""
 
+from functools import partial
+
 import pytest
 
-from nodes.pgwire.copy_formats import CopyOptions, CsvFormat, TextFormat
+from nodes.pgwire.binary import BinaryCodecs
+from nodes.pgwire.copy_formats import BinaryFormat, CopyOptions, CsvFormat, TextFormat
 from nodes.pgwire.encodings import UTF8
+from nodes.pgwire.types import TEXT
+from txstore.errors import BadRequest
 
 ROWS = [["1", "\nb"], ["\r\n", 'a"\n"'], ["2", None], ["\\", "\t,\n"]]
 
@@ -17,3 +22,16 @@ def test_data_may_be_cut_anywhere(kind: type[CsvFormat | TextFormat], name: str)
         rows = reader.read(data, is_last=False)
         data += whole[cut:]
         assert rows + reader.read(data, is_last=True) == ROWS, whole[:cut]
+
+
+def test_binary_data_may_be_cut_anywhere_after_its_header() -> None:
+    new_format = partial(BinaryFormat, [TEXT, TEXT], BinaryCodecs(UTF8, {}))
+    whole = BinaryFormat.start + b"".join(map(new_format().write, ROWS)) + BinaryFormat.finish
+    for cut in range(len(BinaryFormat.start), len(whole)):
+        reader = new_format()
+        data = bytearray(whole[:cut])
+        rows = reader.read(data, is_last=False)
+        data += whole[cut:]
+        assert rows + reader.read(data, is_last=True) == ROWS, whole[:cut]
+    with pytest.raises(BadRequest):
+        new_format().read(bytearray(whole[:-3]), is_last=True)

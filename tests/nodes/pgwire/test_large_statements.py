@@ -31,6 +31,7 @@ LIMITS = (
     "nodes.gateway.execution.gathering:MAX_GATHERED_BYTES=9000",
     "nodes.gateway.execution.gathering:MAX_IN_MEMORY_BYTES=4000",
     "nodes.postgres.execution.external:BATCH_ROWS=70",
+    "nodes.gateway.sessions.statements.copy:MAX_UNSTAGED_BYTES=300000",
 )
 CONSTANTS = {"gather_rows": 80, "table_cache_rows": 300, "temp_bytes": 30 << 20}
 SCHEMA = (
@@ -64,6 +65,12 @@ WRITES = (
     """WITH gone AS (DELETE FROM purchase RETURNING *)
         INSERT INTO purchase SELECT 401 - id, customer, total, note FROM gone ORDER BY note""",
     "UPDATE purchase SET total = 0 WHERE id IN (SELECT id FROM purchase WHERE data <> '1' FOR UPDATE SKIP LOCKED)",
+    """DO $$ BEGIN UPDATE customer SET country = (SELECT count(DISTINCT note) FROM purchase WHERE customer > 0);
+        INSERT INTO keyless SELECT sum(country), 'sum' FROM customer; END $$""",
+    long("""DO $$ BEGIN INSERT INTO purchase SELECT n, 1, 0, n::text FROM generate_series(301, 500) AS n
+        ON CONFLICT DO NOTHING; DELETE FROM purchase WHERE id % 2 = 0; END $$"""),
+    """INSERT INTO customer SELECT n % 3, count(*) OVER () FROM keyless
+        ON CONFLICT (id) DO UPDATE SET country = 5 WHERE false""",
     long("UPDATE customer SET id = id + 10"),
     long("SELECT id FROM purchase FOR UPDATE"),
 )
@@ -121,6 +128,34 @@ def test_a_large_write_whose_last_row_breaks_a_constraint_changes_nothing(both, 
         ours.execute(f"INSERT INTO purchase SELECT {values} FROM generate_series(401, 800) AS n")
     assert raised.value.sqlstate == sqlstate
     assert answer(ours, "TABLE purchase") == answer(theirs, "TABLE purchase")
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("last_id", ["0", "1", "x"], ids=["valid", "duplicate", "no number"])
+def test_a_staged_copy_fires_a_statement_trigger_once(both, last_id):
+    def outcome(connection):
+        with connection.transaction(force_rollback=True), connection.cursor() as cursor:
+            cursor.execute("""CREATE TABLE copied (id int PRIMARY KEY); CREATE TABLE fired (ids bigint, total bigint);
+                CREATE FUNCTION summarize() RETURNS trigger LANGUAGE plpgsql
+                    AS 'BEGIN INSERT INTO fired SELECT count(*), sum(id) FROM added; RETURN NULL; END';
+                CREATE TRIGGER summary AFTER INSERT ON copied REFERENCING NEW TABLE AS added
+                    EXECUTE FUNCTION summarize()""")
+            try:
+                with cursor.copy("COPY copied FROM STDIN") as copy:
+                    copy.write("".join(f"{id}\n" for id in [*range(1, 12_000), last_id]))
+            except psycopg.Error as error:
+                return error.sqlstate
+            return cursor.rowcount, answer(connection, "TABLE fired")
+
+    assert outcome(both[0]) == outcome(both[1])
+
+
+def test_a_first_page_whose_row_joins_too_many_others_is_spooled(server, both):
+    sql = "SELECT c.id, p.id FROM customer AS c LEFT JOIN purchase AS p ON customer = c.id ORDER BY c.id DESC"
+    with server.cluster.client(1) as client:
+        rows = [tuple(row) for row in client.stream(sql, page_rows=1)]
+    assert sorted(rows) == sorted(both[1].execute(sql))
+    assert [row[0] for row in rows] == sorted((row[0] for row in rows), reverse=True)
 
 
 def test_a_write_that_overflows_takes_its_sequence_values_once(connection):

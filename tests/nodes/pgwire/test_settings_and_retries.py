@@ -145,8 +145,15 @@ def test_a_session_that_works_is_not_idle(connection: Connection) -> None:
 def test_the_statement_timeout_ends_a_copy_that_waits_for_data(holder, connection: Connection) -> None:
     connection.execute("SET statement_timeout = 500")
     with closing(RawConnection(connection)) as raw:
-        assert raw.send(query("COPY kids FROM STDIN"), DATA[0][:7])[-2:] == ["E 57014", "Z b'I'"]
-        assert raw.send(DATA[0][7:], DATA[1], query("")) == ["I", "Z b'I'"]
+
+        def times_out_while_waiting() -> bool:
+            """On a slow machine, the time may end before the request for the data (G)."""
+            responses = raw.send(query("COPY kids FROM STDIN"), DATA[0][:7])
+            assert responses[-2:] == ["E 57014", "Z b'I'"]
+            assert raw.send(DATA[0][7:], DATA[1], query("")) == ["I", "Z b'I'"]
+            return "G" in responses
+
+        eventually(times_out_while_waiting)
 
 
 # -- cursors

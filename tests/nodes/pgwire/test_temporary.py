@@ -49,6 +49,14 @@ SCRIPTS = {
         TABLE seen -- fails
         SET search_path = pg_temp; CREATE TABLE seen (); TABLE pg_temp.seen
     """,
+    "blocks": """
+        CREATE TEMP TABLE source AS SELECT 3 AS n
+        DO $$ BEGIN CREATE TABLE made (n int); INSERT INTO made TABLE source; END $$
+        B TABLE made
+        CREATE TEMP TABLE made ()
+        DO $$ BEGIN CREATE TABLE other (LIKE made); END $$ -- refused
+        B DROP TABLE made
+    """,
     "on commit": """
         CREATE TABLE wrong () ON COMMIT DROP -- fails
         CREATE TEMP TABLE brief (n int) ON COMMIT DROP
@@ -79,7 +87,7 @@ SCRIPTS = {
 }
 
 
-@pytest.mark.parametrize("name", ["shadowing", long("objects"), long("on commit"), long("roles")])
+@pytest.mark.parametrize("name", ["shadowing", long("objects"), long("blocks"), long("on commit"), long("roles")])
 def test_sessions_get_the_answers_of_postgresql(server: SqlServer, database: str, name: str) -> None:
     assert not (found := differences(server, database, SCRIPTS[name])), found
 

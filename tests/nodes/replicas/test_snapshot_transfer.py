@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import logging
 from collections.abc import Callable
 from types import SimpleNamespace
@@ -12,7 +13,7 @@ import pytest
 from nodes.constants import Constants
 from nodes.core.membership import initial_configuration
 from nodes.core.replicated_log import TICK_MS
-from nodes.core.snapshot_transfer import ChunkAck, RateLimit, SnapshotChunk, SnapshotRequest
+from nodes.core.snapshot_transfer import NOT_STARTED, ChunkAck, RateLimit, SnapshotChunk, SnapshotRequest
 from nodes.replicas.snapshot_transfer import REQUEST_TTL_TICKS, SnapshotTransfer
 
 STORE = b"all of it"
@@ -112,3 +113,21 @@ def test_the_copies_for_learners_share_the_rate_limit_of_their_node(voters: tupl
                 transfer.receive(LAGGING, ChunkAck(chunk.transfer_id, chunk.offset + len(chunk.data)))
     assert sum(len(group.sent) for group in transfers) == chunks
     assert transfer.progress() == ({} if LAGGING in voters else {LAGGING: (2_000, 10_000)})
+
+
+def test_a_copy_that_the_disk_refuses_is_discarded_and_asked_for_again() -> None:
+    group = Group()
+    group.delivered_slot = 0
+    group.log = SimpleNamespace(is_leader=False, first_slot=1)
+    discarded = []
+
+    def write(offset: int, data: bytes) -> None:
+        if offset:
+            raise OSError(errno.ENOSPC, "No space left on device")
+
+    incoming = SimpleNamespace(write=write, discard=lambda: discarded.append(True))
+    transfer = SnapshotTransfer(group, SimpleNamespace(incoming=lambda group: incoming), 0)  # type: ignore[arg-type]
+    for offset in (0, 3, 3, 0):
+        transfer.receive(1, SnapshotChunk(7, 3, 7, len(STORE), offset, STORE[offset : offset + 3]))
+    assert discarded == [True]
+    assert group.sent == [(1, ChunkAck(7, 3)), (1, ChunkAck(7, NOT_STARTED)), (1, ChunkAck(7, 3))]

@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+from base64 import urlsafe_b64encode
 from typing import Any
 
 import pytest
+from msgspec import msgpack
 
+from nodes.sql.feed import read_position
 from tests.nodes.sql.differential import StoreClient
 from tests.nodes.sql.followed_table import ROWS, replayed, write
 from tests.support.tiers import long
+from txstore.errors import BadRequest
 
 UPSERT = "INSERT INTO t SELECT g, 0 FROM generate_series(8, 1, -1) AS g ON CONFLICT (id) DO UPDATE SET n = t.n + 1"
 MERGE = """MERGE INTO t USING generate_series(9, 1, -1) AS g ON id::int = g WHEN MATCHED AND g < 3 THEN DELETE
@@ -66,3 +70,9 @@ def test_rows_may_share_the_values_of_a_primary_key_that_their_transaction_has_d
         txn.execute("UPDATE t SET id = 9")
     changes = store.client.changes("t", start).changes
     assert sorted((change.before["id"], change.after["id"]) for change in changes) == [(1, 9), (2, 9)]
+
+
+@pytest.mark.parametrize("key", [b"\xc1", *map(msgpack.encode, [7, [None], [[1]], [1 << 63]])])
+def test_a_position_with_a_garbled_key_is_refused(key: bytes) -> None:
+    with pytest.raises(BadRequest, match="garbled"):
+        read_position(f"5_2_a_{urlsafe_b64encode(key).decode().rstrip('=')}")

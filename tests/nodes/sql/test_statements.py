@@ -9,7 +9,7 @@ from nodes.postgres.worker import with_database
 from nodes.sql.gather.reads import ReadContext
 from tests.nodes.sql.differential import difference, gathered
 from tests.support.embedded_postgres import Schema
-from txstore.errors import ConstraintViolation, NotSupported, StoreError
+from txstore.errors import ConstraintViolation, NotSupported, StoreError, TooLarge
 from txstore.protocol.requests import Column, StatementContext
 from txstore.protocol.roles import READER
 
@@ -208,3 +208,25 @@ def test_a_long_parameter_is_not_copied_into_many_keys(store, sql):
     store.execute(sql, ["short"])
     store.execute(sql, ["x" * 5_000])
     assert "together: split it" in refusal(store, sql, ["x" * 1_000_000])[1]
+
+
+def test_the_target_of_on_conflict_may_have_parameters(databases):
+    databases.run("CREATE TABLE t (id int PRIMARY KEY, k int, n int)")
+    databases.run("CREATE UNIQUE INDEX ON t ((k + 1)) WHERE id > 5")
+    upsert = "INSERT INTO t VALUES ($1, 0) ON CONFLICT ((k + $2)) WHERE id > $3 DO UPDATE SET n = $1 RETURNING *"
+    for params, error in (([6, 1, 5], ""), ([7, 1, 5], ""), ([8, 2, 5], "42P10"), ([9, 1, 4], "42P10")):
+        theirs, ours = databases.query(upsert, params)
+        assert (ours.error, difference(theirs, ours, is_ordered=False)) == (error, "")
+
+
+def test_a_condition_does_not_fail_on_a_row_that_its_transaction_has_changed(bank):
+    divide = ("SELECT id FROM accounts WHERE 100 / (100 - balance) = 1", [])
+    reply = bank.client.execute_many([("UPDATE accounts SET balance = 7 * id - 7", []), divide])
+    assert sorted(reply.results[1].rows) == [[id] for id in range(1, 9)]
+
+
+@pytest.mark.long
+def test_a_computed_result_that_is_too_large_is_refused_with_advice(store):
+    with pytest.raises(TooLarge, match="read it in pages"):
+        store.execute("SELECT repeat('x', 1000000) FROM generate_series(1, 40)")
+    assert store.execute("SELECT generate_series(1, 1)").rows == [[1]]

@@ -22,3 +22,10 @@ CREATE TABLE many (id INT PRIMARY KEY, chosen BOOLEAN, drawn FLOAT8)
 INSERT INTO many SELECT generate_series(1, 3600)
 UPDATE many SET drawn = (SELECT random())
 SELECT count(DISTINCT drawn) FROM many
+-- The cast of an array keeps its elements.
+SELECT a.id FROM a JOIN b USING (id) WHERE a.v = ANY (ARRAY(SELECT v FROM b)) ORDER BY 1
+-- The lookups of a loop are merged into one scan.
+CREATE TABLE grid (x INT, y INT, n INT, PRIMARY KEY (x, y))
+INSERT INTO grid SELECT x, y, 10 * x + y FROM generate_series(1, 12) AS x, generate_series(1, 3) AS y
+DO $$ BEGIN FOR i IN 1..12 LOOP EXECUTE format('UPDATE grid SET n = -n WHERE x = %s AND y = %s AND n > %s', i, 1 + i % 3, 70 - i); END LOOP; END $$
+SELECT * FROM grid ORDER BY x, y

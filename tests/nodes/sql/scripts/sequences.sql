@@ -48,3 +48,11 @@ SELECT nextval('s')::int FROM generate_series(1, 5)
 SELECT last_value FROM s
 CREATE TABLE u (a int CHECK (a < nextval('s'))) -- refused
 CREATE DOMAIN d AS int CHECK (VALUE < nextval('s')) -- refused
+-- A transaction that has changed one sequence sets both that one and another.
+CREATE SEQUENCE untouched
+BEGIN
+CREATE SEQUENCE fresh
+SELECT setval('fresh', 20), setval('untouched', 30)
+SELECT nextval('fresh'), nextval('untouched')
+COMMIT
+SELECT nextval('fresh'), nextval('untouched')
