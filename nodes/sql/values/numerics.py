@@ -22,7 +22,6 @@ from nodes.sql.values.semantics import BIGINT_MAX, BIGINT_MIN, INT_MAX, INT_MIN,
 from txstore.errors import NotSupported
 
 COLLATION = "pg_numeric"
-MAX_LENGTH = 1_000  # characters of a constant
 MAX_DIGITS = 4_000  # counts the digits on both sides of the point
 
 _MIN_SIGNIFICANT_DIGITS = 16
@@ -72,14 +71,10 @@ def stored(value: Number) -> str:
     return str(value)
 
 
-def too_long(text: str) -> NotSupported:
-    return NotSupported(f"a number of more than {MAX_LENGTH} characters: {text:.40}")
-
-
 def constant_text(text: str) -> str:
     """Normalizes a constant as PostgreSQL does: `1.50e1` becomes 15.0."""
-    if len(text) > MAX_LENGTH:
-        raise too_long(text)
+    if len(text) > MAX_DIGITS:
+        raise NotSupported(f"a NUMERIC of more than {MAX_DIGITS} digits: {text:.40}")
     match = _CONSTANT.fullmatch(text)
     whole, rest, exponent = match.groups("") if match is not None else ("", "", "")
     if not whole + rest:
@@ -261,11 +256,6 @@ def compare(left: str, right: str) -> int:
     return (left_key > right_key) - (left_key < right_key)
 
 
-def nullif(left: str | None, right: str | None) -> str | None:
-    """Implements NULLIF."""
-    return None if key(left) == key(right) else left
-
-
 def fit(value: str | None, precision: int, scale: int) -> str | None:
     """Rounds to NUMERIC(precision, scale). Raises 22003 if too many digits remain."""
     if value is None or value == NAN:
@@ -314,11 +304,9 @@ SCALARS: dict[str, tuple[int, Callable[..., Any]]] = {
     "pg_numeric_absolute": (1, absolute),
     "pg_numeric_to_int4": (1, numeric_to_int4),
     "pg_numeric_to_int8": (1, numeric_to_int8),
-    "pg_text_to_numeric": (1, text_to_numeric),
     "pg_double_to_numeric": (1, double_to_numeric),
     "pg_numeric_fit": (3, fit),
     "pg_numeric_key": (1, key),
-    "pg_numeric_nullif": (2, nullif),
     "pg_exact_sum": (2, exact_sum),
     "pg_average": (2, average),
 }
