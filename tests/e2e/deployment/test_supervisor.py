@@ -122,6 +122,12 @@ def test_without_restarts_a_program_stays_dead_and_loses_its_pid_file(supervise,
     assert is_alive(pid_in(tmp_path / "b"))
 
 
+def test_a_signal_without_a_name_is_reported_by_its_number(supervise, tmp_path):
+    up = supervise(program(tmp_path, "a", WAITS, restart_s=None), program(tmp_path, "b", WAITS))
+    os.kill(pid_in(tmp_path / "a"), signal.SIGRTMIN + 1)
+    assert f"a was ended by signal {signal.SIGRTMIN + 1} and stays down" in up.stdout.readline()
+
+
 def restarts(up: subprocess.Popen[str], count: int) -> list[str]:
     return list(islice((line.split(";")[0] for line in up.stdout if "starts again" in line), count))
 

@@ -291,7 +291,7 @@ class _Child:
             self._enter(RunState.DONE)
             self._report(self.program.success_message)
             return
-        how = f"ended with {code}" if code >= 0 else f"was ended by {signal.Signals(-code).name}"
+        how = f"ended with {code}" if code >= 0 else f"was ended by {_signal_name(-code)}"
         self.state = replace(self.state, exits=self.state.exits + 1, last_exit=how, code=code)
         self._enter(RunState.DOWN)
         if not self._has_started:
@@ -353,6 +353,14 @@ def die_with_parent(parent: int, with_signal: int = signal.SIGKILL) -> None:
         raise OSError(ctypes.get_errno(), "prctl(PR_SET_PDEATHSIG)")
     if os.getppid() != parent:
         os.kill(os.getpid(), with_signal)
+
+
+def _signal_name(number: int) -> str:
+    """Returns a name such as SIGKILL. Most real-time signals have none, and get their number."""
+    try:
+        return signal.Signals(number).name
+    except ValueError:
+        return f"signal {number}"
 
 
 def _rotate(log: Path) -> None:
