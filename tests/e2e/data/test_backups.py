@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any
 from unittest.mock import Mock
 
+import msgspec
 import pytest
 from django.core.management import CommandError, call_command
 
@@ -21,17 +22,17 @@ from tests.support.cluster import LocalCluster, drop_everything, running_cluster
 from tests.support.tiers import long
 from tests.support.waiting import TIMEOUT_MS, TIMEOUT_S, eventually
 from txstore.client import Cluster
-from txstore.errors import BadRequest, ConstraintViolation, Forbidden, NotSupported, SnapshotTooOld
+from txstore.errors import BadRequest, ConstraintViolation, Forbidden, NotSupported, SnapshotTooOld, TooLarge
 from txstore.protocol.database_commands import set_locale_sql
 from txstore.protocol.requests import Request, Statement
-from txstore.protocol.versions import VersionScan
+from txstore.protocol.versions import SavedRows, VersionScan
 from txstore.server import store
 from txstore.server.backups import archiver, dump, schema, targets, transactions
 from txstore.server.backups.archive import HEAD, ID, Archive, BackupError, Head, Timeline
 from txstore.server.backups.archiver import LogWriter
 from txstore.server.backups.databases import by_database
 from txstore.server.backups.jobs import ParallelJobs
-from txstore.server.backups.restore import IncompleteRestore
+from txstore.server.backups.restore import IncompleteRestore, write_rows
 from txstore.server.backups.targets import Target
 
 KEY = "0123456789abcdef" * 2
@@ -373,6 +374,40 @@ def test_any_damage_is_refused_before_anything_changes(
             restore_from(source, Archive(str(tmp_path), wrong))
     assert source.definitions() == before
     assert restore_from(source, archive).rows == 3
+
+
+def test_the_command_saves_what_a_restore_brings_back(
+    source: Cluster, archive: Archive, command, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    run(source, "CREATE TABLE notes (id int PRIMARY KEY)", "INSERT INTO notes VALUES (1), (2)")
+    monkeypatch.setattr(store, "cluster", lambda: source)
+    call_command("backup", archive.location, stdout=(output := io.StringIO()))
+    saved_at = output.getvalue().partition("as of ")[2].split()[0]
+    run(source, "DELETE FROM notes")
+    command(source, "--time", saved_at, "--table", "notes", "--as", "saved")
+    assert source.query("SELECT id FROM saved ORDER BY id")[:] == [[1], [2]]
+    (saved_ts,) = archive.timelines()[0].inventory().full_backups
+    with pytest.raises(CommandError, match="does not reach"):  # unlike a time, a timestamp is exact
+        command(source, "--before", str(saved_ts), "--table", "notes", "--as", "earlier")
+    with pytest.raises(CommandError, match="The backup has failed"):
+        call_command("backup", f"{__file__}/archive")
+
+
+def test_a_batch_that_is_too_large_is_restored_in_parts() -> None:
+    written = []
+
+    def submit(request: Request) -> None:
+        part = msgspec.msgpack.decode(request.statements[0].params[0], type=SavedRows)
+        if len(part.rows) > 2 or ["huge"] in part.rows:
+            raise TooLarge("too large")
+        written.extend(zip(part.rows, part.index_keys["by_text"], strict=True))
+
+    rows = [[text] for text in "abcde"]
+    keys = [[text.encode()] for text in "ABCDE"]
+    write_rows(Mock(submit=submit), "notes", SavedRows(["text"], rows, {"by_text": keys}))
+    assert written == list(zip(rows, keys, strict=True))
+    with pytest.raises(BackupError, match="notes was not loaded"):
+        write_rows(Mock(submit=submit), "notes", SavedRows(["text"], [["a"], ["huge"]], {"by_text": keys[:2]}))
 
 
 def test_an_older_cluster_does_not_stand_in_for_one_without_a_full_backup(source: Cluster, archive: Archive) -> None:

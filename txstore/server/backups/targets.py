@@ -31,6 +31,7 @@ class Target:
 
     The moment is the timestamp `ts`, the one just `before` the transaction with that id, or else the end of the
     archive. `cluster` is the id of one cluster in the archive. `table` and `database` narrow what is restored.
+    With `is_time`, the user gave a time, and `ts` is the first timestamp of its millisecond.
     """
 
     ts: int = 0
@@ -38,6 +39,7 @@ class Target:
     table: str = ""
     cluster: str = ""
     database: str = ""
+    is_time: bool = False
 
 
 class TargetFinder:
@@ -100,6 +102,10 @@ class TargetFinder:
 
     def _timestamp(self, inventory: Inventory) -> int:
         """Returns the timestamp that the target means in one cluster, or 0 if its transaction is not there."""
+        if self._target.is_time and not inventory.has(self._target.ts):
+            # Messages give the time of a full backup only to the millisecond, which begins just before the backup.
+            time_given = ids.time_at(self._target.ts)
+            return next((ts for ts in inventory.full_backups if ids.time_at(ts) == time_given), self._target.ts)
         if not (txn_id := self._target.before):
             return self._target.ts or inventory.end
         if not ids.belongs_to(ids.from_text(txn_id), bytes.fromhex(inventory.timeline.cluster)):

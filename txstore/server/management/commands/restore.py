@@ -37,7 +37,9 @@ class Command(BaseCommand):
         bulk.add_backup_arguments(parser)
         point = parser.add_mutually_exclusive_group()
         mode = parser.add_mutually_exclusive_group()
-        point.add_argument("--time", type=_timestamp, default=0, help="such as 2026-11-27T18:00:00Z (default: the end)")
+        point.add_argument(
+            "--time", type=_moment, default=Target(), help="such as 2026-11-27T18:00:00Z (default: the end)"
+        )
         point.add_argument("--before", type=_transaction, metavar="ID", help="stop just before this transaction")
         parser.add_argument("--table", default="", help="only this table, by the name that it had then")
         parser.add_argument("--database", default="", help="only this database, or the table in it")
@@ -88,7 +90,8 @@ class Command(BaseCommand):
 
 def _target(new_name: str, options: dict[str, Any]) -> Target:
     """Returns what the options ask to restore. Raises CommandError if they do not fit together."""
-    ts = options["time"]
+    moment = options["time"]
+    ts = moment.ts
     before = options["before"] or ""
     table = options["table"]
     if options["list"] and (before or new_name or options["database"]):
@@ -101,7 +104,7 @@ def _target(new_name: str, options: dict[str, Any]) -> Target:
     if before.isdecimal():  # It is a commit timestamp, and not a transaction's id, so the target is the one before it.
         ts = max(1, int(before) - 1)
         before = ""
-    return Target(ts, before, table, options["cluster"], options["database"])
+    return Target(ts, before, table, options["cluster"], options["database"], moment.is_time)
 
 
 def _restore(finder: TargetFinder, jobs: ParallelJobs, table: str, new_name: str, is_drill: bool) -> str:
@@ -126,6 +129,11 @@ def _temporary_client(jobs: ParallelJobs) -> Iterator[Cluster]:
         data_dir = DataDir(path)
         with Cluster.connect(",".join(data_dir.node_addresses()), secret=data_dir.cluster_secret_file) as cluster:
             yield cluster
+
+
+def _moment(text: str) -> Target:
+    """Parses the argument of --time."""
+    return Target(_timestamp(text), is_time=not text.isdecimal())
 
 
 def _timestamp(text: str) -> int:
