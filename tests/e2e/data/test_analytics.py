@@ -9,6 +9,7 @@ import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
+from unittest.mock import Mock
 from uuid import uuid4
 
 import pyarrow.parquet as pq
@@ -19,7 +20,7 @@ from tests.support.docs import DOCS, examples
 from tests.support.waiting import TIMEOUT_S
 from tests.support.web import WebServer
 from txstore.client import Cluster
-from txstore.errors import BadRequest, LockLost
+from txstore.errors import BadRequest, LockLost, OutcomeUnknown, Unavailable
 from txstore.mapreduce import table, tasks
 
 NUMBERS = range(200)
@@ -136,6 +137,20 @@ def test_a_worker_that_has_lost_its_task_stores_nothing_and_attempts_are_limited
     (state,) = table.states(client, job)
     assert not state.is_done
     assert "begun 5 times" in str(state.error)
+
+
+def test_a_fault_of_the_store_leaves_a_task_open_and_one_of_the_job_fails_it(
+    client: Cluster, job: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for error in (Unavailable("no leader"), OutcomeUnknown("no answer"), LockLost("too slow")):
+        monkeypatch.setattr(tasks, "_map_and_reduce", Mock(side_effect=error))
+        tasks.attempt(client, job, "s1", ttl=60)
+        (state,) = table.states(client, job)
+        assert (state.is_done, state.error) == (False, None), error
+    monkeypatch.setattr(tasks, "_map_and_reduce", Mock(side_effect=BadRequest("division by zero")))
+    tasks.attempt(client, job, "s1", ttl=60)
+    (state,) = table.states(client, job)
+    assert state.error == "BadRequest: division by zero"
 
 
 def test_a_user_cannot_choose_the_code_that_workers_run(client: Cluster, job: str) -> None:

@@ -30,7 +30,9 @@ from tests.support.sql_server import SqlServer
 from tests.support.waiting import TIMEOUT_S, eventually
 from txstore.client import Cluster, aio
 from txstore.errors import BadRequest, NotFound, SnapshotTooOld, StoreError
-from txstore.feeds import changed
+from txstore.feeds import changed, subscription
+from txstore.protocol import library_sql
+from txstore.protocol.feed import Changes
 from txstore.server.config.data_dir import DataDir
 
 ITEMS = "(id INT PRIMARY KEY, n BIGINT)"
@@ -296,6 +298,29 @@ def test_a_user_streams_a_limited_number_of_tables(server: SqlServer, cluster: C
     eventually(partial(try_open, tables[0])).connection.close()
     server.web.stop()  # closed streams count for another second, which the next test must not notice
     server.web.start()
+
+
+def test_a_subscription_repeats_its_page_after_losing_its_lock_and_ends_with_its_table(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(subscription, "get_cluster", lambda: cluster)
+    monkeypatch.setattr(subscription, "library_cluster", lambda: cluster)
+    (table, start) = create(cluster)
+    write(cluster, f"INSERT INTO {table} VALUES (1)")
+    delivered = list[int]()
+
+    def deliver(page: Changes) -> None:
+        delivered.extend(change.after["id"] for change in page.changes)
+        if delivered == [1]:
+            cluster.execute("DELETE FROM txstore_locks WHERE name = $1", [f"{library_sql.FEED_LOCKS}robbed"])
+        elif page.changes:
+            cluster.execute(f"DROP TABLE {table}")
+
+    feed = subscription.Subscription("robbed", table)
+    feed.move_to(str(start))
+    with pytest.raises(NotFound):
+        feed.run(deliver)
+    assert delivered == [1, 1]
 
 
 @contextlib.contextmanager

@@ -280,7 +280,6 @@ def test_the_examples_of_the_page_work(
     run_python_examples(DOCS / "how-to/loading.md")["cluster"].close()
 
 
-@pytest.mark.long
 def test_the_command_says_how_to_continue(client: Cluster, web: WebServer, tmp_path: Path) -> None:
     name = table(client, PEOPLE)
     file = tmp_path / "people.csv"
@@ -344,6 +343,20 @@ def test_rest_refuses_files_that_would_hurt_others(
     check_problem(api.request("POST", f"/api/v1/rows/{name}", b"{}"), 415, "unsupported_media_type")
     check_problem(api.request("GET", "/api/v1/rows/nowhere"), 404, "not_found")
     assert (texts(client, name), log_errors(local_cluster.directory)) == ([], [])
+
+
+def test_rest_pages_a_query_on_one_snapshot(client: Cluster, api: ApiClient) -> None:
+    name = table(client, "(id INT PRIMARY KEY)")
+    client.load(name, [{"id": id} for id in range(5)])
+    query = {"sql": f"SELECT id FROM {name} ORDER BY id", "page_rows": 3}
+    pages = []
+    while query.get("cursor", "") is not None:
+        page = api.request("POST", "/api/v1/queries", json.dumps(query).encode()).body
+        pages.append(page["result"]["rows"])
+        query["cursor"] = page["next"]
+        client.execute(f"DELETE FROM {name}")
+    assert len(pages) > 1
+    assert [id for rows in pages for (id,) in rows] == list(range(5))
 
 
 @pytest.mark.long

@@ -174,6 +174,20 @@ def test_asyncio_has_locks_and_a_cancelled_waiter_leaves(server: SqlServer) -> N
     asyncio.run(work())
 
 
+def test_asyncio_watches_each_change_of_a_leader(server: SqlServer) -> None:
+    async def work() -> None:
+        secret = DataDir(server.cluster.directory).cluster_secret()
+        async with aio.AsyncCluster.connect(server.cluster.endpoints(), secret=secret, timeout=TIMEOUT_S) as client:
+            leaders = client.watch_leader("watched")
+            assert await anext(leaders) is None
+            for holder in ("first", "second"):
+                async with client.campaign("watched", ttl=600, holder=holder):
+                    assert (await anext(leaders)).holder == holder
+            assert await anext(leaders) is None
+
+    asyncio.run(work())
+
+
 def test_a_locked_view_fences_its_transaction_and_answers_409(cluster: Cluster) -> None:
     @locked("order-{order}", blocking=False)
     @transactional

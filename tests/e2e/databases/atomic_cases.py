@@ -360,13 +360,37 @@ def a_snapshot_only_reads() -> None:
         assert_raises("Leave out the outer atomic()", distributed_snapshot(using=BOTH)(total))
 
 
+def a_test_case_of_django_keeps_only_the_stores_part() -> None:
+    from django.test import TestCase
+
+    from txstore.atomic import distributed_atomic, distributed_snapshot
+
+    @distributed_atomic(using=BOTH)
+    def work(id: str) -> None:
+        move(id)
+        insert_in_store(id)
+        if id == "failed in a test":
+            raise ValueError(id)
+
+    class Case(TestCase):
+        databases = frozenset(BOTH)
+
+    Case.setUpClass()  # this opens the atomic blocks that Django's tests never commit
+    work("in a test")
+    assert_raises("failed in a test", lambda: work("failed in a test"))
+    with distributed_snapshot(using=BOTH):
+        assert (visible("in a test"), visible("failed in a test")) == ([True] * 3, [False] * 3)
+    Case.tearDownClass()
+    assert visible("in a test") == [False, False, True]
+
+
 CASES = [
     all_take_part, the_trace_shows_what_the_databases_did, one_database_and_the_store, the_store_alone,
     an_exception_undoes_all, an_inner_block_undoes_only_its_own_changes,
     an_inner_block_with_a_caught_error_is_undone_everywhere, one_database_is_not_prepared,
     unsupported_uses_are_refused, a_deadlock_between_databases_ends, a_block_in_a_deadlock_raises,
     a_snapshot_shows_each_move_in_all_databases_or_in_none, a_snapshot_only_reads,
-    a_snapshot_takes_two_aliases_of_one_database,
+    a_snapshot_takes_two_aliases_of_one_database, a_test_case_of_django_keeps_only_the_stores_part,
 ]  # fmt: skip
 
 if __name__ == "__main__":

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import socket
 import ssl
+import time
 from collections.abc import Iterator
 from typing import Any
 
@@ -54,11 +55,22 @@ def test_a_large_request_and_its_answer_pass_through_https(servers: Servers) -> 
     data_dir, web, _ = servers
     verify = ssl.create_default_context(cafile=data_dir.ca_file)
     verify.verify_flags |= ssl.VERIFY_X509_STRICT
-    body = {"statements": [{"sql": "SELECT $1::text", "params": ["x" * 500_000]}], "timeout_ms": LONGEST_TIMEOUT_MS}
+    # The kernel cannot take this answer at once, so the server must pause writing, and resume for the next one.
+    statement = {"sql": "SELECT repeat($1::text, 12)", "params": ["x" * 500_000]}
+    body = {"statements": [statement], "timeout_ms": LONGEST_TIMEOUT_MS}
     with httpx.Client(base_url=f"https://{web.address}", verify=verify, timeout=TIMEOUT_S, trust_env=False) as client:
         response = client.post("/api/v1/transactions", json=body, headers={"Authorization": f"Bearer {web.token}"})
-        assert response.json()["results"][0]["rows"] == [["x" * 500_000]]
+        assert response.json()["results"][0]["rows"] == [["x" * 6_000_000]]
         assert "Secure" in client.get("/admin/login/").headers["set-cookie"]
+
+
+def test_a_client_that_reads_late_gets_all_of_a_large_result(servers: Servers) -> None:
+    data_dir, _, sql = servers
+    with sql.connect(**tls.libpq_options(data_dir, {})) as session:
+        rows = session.cursor().stream("SELECT n, repeat('x', 100000) FROM generate_series(1, 100) AS n")
+        first = next(rows)
+        time.sleep(0.5)  # the rest fills the kernel's buffers, so the server must pause writing
+        assert [first, *rows] == [(n, "x" * 100_000) for n in range(1, 101)]
 
 
 def test_plain_text_is_refused_with_advice(servers: Servers) -> None:

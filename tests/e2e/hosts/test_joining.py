@@ -23,7 +23,9 @@ from tests.e2e.hosts.joining import connect, host_ports, set_up
 from tests.support.cluster import ROOT
 from tests.support.up import Up, terminate
 from tests.support.waiting import TIMEOUT_S, eventually
-from txstore.server import agent
+from tests.txstore.server.api.commands import run
+from txstore.client import Cluster
+from txstore.server import agent, store
 from txstore.server.config import shared_settings
 from txstore.server.config.authority import Authority
 from txstore.server.config.data_dir import DataDir, DataDirError, Host, Topology
@@ -120,10 +122,11 @@ def test_each_node_of_a_host_has_its_own_ports_and_the_same_locality(empty: Data
     assert registry.predecessors(status, Host(4, "db2", replaces=3), [host]) == [2, 3]
 
 
-def test_only_a_valid_token_gets_secrets(first: Up, empty: DataDir) -> None:
-    revoked = tokens.issue(first.data_dir)
-    tokens.revoke_all(first.data_dir)
-    valid = tokens.issue(first.data_dir)
+def test_only_a_valid_token_gets_secrets(first: Up, empty: DataDir, settings) -> None:
+    settings.DATA_DIR = first.data_dir
+    revoked = run("join-token").split()[-1]
+    run("join-token", "--revoke")
+    valid = tokens.JoinToken.parse(run("join-token", "--quiet"))
     for message, *arguments in [
         ("was revoked", revoked),
         ("expired at", tokens.issue(first.data_dir, timedelta(0))),
@@ -160,6 +163,18 @@ def test_a_wrong_setting_reaches_no_host(first: Up) -> None:
     command = [sys.executable, ROOT / "manage.py", "cluster", "configure", "TXSTORE_MAIL_TO=nobody"]
     environment = {**os.environ, "TXSTORE_HOME": str(first.data_dir.path)}
     assert "not a mail address" in subprocess.run(command, env=environment, capture_output=True, text=True).stderr
+
+
+def test_a_shared_setting_is_added_and_removed_and_the_others_stay(first: Up, settings, monkeypatch) -> None:
+    settings.DATA_DIR = first.data_dir
+    nodes = ",".join(first.data_dir.node_addresses())
+    with Cluster.connect(nodes, secret=first.data_dir.cluster_secret_file, timeout=TIMEOUT_S) as cluster:
+        monkeypatch.setattr(store, "cluster", lambda: cluster)
+        monkeypatch.setattr(registry, "TIMEOUT_S", TIMEOUT_S)
+        assert "These are set: TXSTORE_BACKUPS, TXSTORE_MAIL_TO" in run("configure", "TXSTORE_BACKUPS=/backups")
+        assert registry.read(cluster)[1] == MAIL | {"TXSTORE_BACKUPS": "/backups"}
+        run("configure", "TXSTORE_BACKUPS=")
+        assert registry.read(cluster)[1] == MAIL
 
 
 def test_the_admin_lists_the_connections_of_a_host_over_tls(first: Up, settings, monkeypatch) -> None:

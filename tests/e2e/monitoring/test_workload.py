@@ -8,6 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 from playwright.sync_api import Browser, expect
 
+from tests.support.admin import AdminClient
 from tests.support.browser import Window
 from tests.support.cluster import LocalCluster
 from tests.support.rest import ApiClient, http_client
@@ -100,6 +101,29 @@ def test_a_waiting_write_is_ended_at_once_and_not_tried_again(client: Cluster, r
         assert isinstance(write.exception(), TransactionAborted)
     assert not client.cancel(holder.id)
     assert client.query(f"SELECT id, balance FROM ended{len(rows)} WHERE balance > 0")[:] == [[1, 1]]
+
+
+def test_rest_lists_who_blocks_whom_and_the_admin_ends_the_blocker(client: Cluster, web: WebServer) -> None:
+    add = make_table(client, "blocked", rows=1)
+    rest = ApiClient(web.address, web.token)
+    admin = AdminClient(web.address)
+    admin.log_in(web.password)
+    with ThreadPoolExecutor() as threads, client.transaction(TIMEOUT_S) as holder:
+        holder.execute(add, [0])
+        write = threads.submit(client.execute, add, [0], timeout=TIMEOUT_S)
+
+        def blockers() -> list[tuple[str, int]]:
+            listed = rest.request("GET", "/api/v1/running").body["results"]
+            return [(work["id"], work["blocks"]) for work in listed if work["blocks"]]
+
+        assert eventually(blockers) == [(holder.id, 1)]
+        path = f"/admin/running/{holder.id}/end/"
+        assert "UPDATE blocked" in admin.get(path)
+        assert "It was ended" in admin.post(path, {})
+        assert write.result().row_count == 1
+        holder.rollback()
+    assert client.query("SELECT balance FROM blocked")[:] == [[1]]
+    assert f"end {holder.id}" in admin.get("/admin/txstore/operation/")
 
 
 @pytest.mark.long

@@ -14,7 +14,7 @@ from tests.support.cluster import LocalCluster, running_cluster
 from tests.support.tiers import long
 from tests.support.waiting import TIMEOUT_MS, eventually
 from txstore.client import Cluster
-from txstore.errors import NotFound, Unavailable
+from txstore.errors import BadRequest, Forbidden, NotFound, Unavailable
 
 
 @pytest.fixture(scope="module", autouse=True)
@@ -66,6 +66,20 @@ def test_an_unknown_group_or_node_is_refused(client: Cluster) -> None:
         client.transfer_leader("s99", 1)
     with pytest.raises(NotFound, match="n7 has no replica of s1: it is on n2, n3, n1"):
         client.transfer_leader("s1", 7)
+
+
+def test_only_an_operator_pauses_the_balancer_and_only_with_valid_settings(
+    local_cluster: LocalCluster, client: Cluster
+) -> None:
+    before = client.placement().settings
+    for wrong in ({"replicas": -1}, {"replicas": 0}, {"replicas": "3"}, {"colour": 1}):
+        with pytest.raises(BadRequest):
+            client.configure_balancer(is_paused=True, **wrong)
+    with local_cluster.client() as other, pytest.raises(Forbidden):
+        other.configure_balancer(is_paused=True)
+    assert client.placement().settings == before
+    assert client.configure_balancer(is_paused=True).settings.is_paused
+    assert client.configure_balancer(is_paused=before.is_paused).settings == before
 
 
 @pytest.mark.long

@@ -42,6 +42,20 @@ def balances(api: ApiClient) -> dict[int, int]:
     return dict(api.rows("SELECT id, balance FROM accounts"))
 
 
+def test_the_elements_of_an_array_have_the_json_form_of_their_type(bank: ApiClient) -> None:
+    arrays = {
+        "'{{1,NULL},{9007199254740993,2}}'::bigint[]": [[1, None], ["9007199254740993", 2]],
+        "'{NaN,-Infinity,0.5}'::float8[]": ["NaN", "-Infinity", 0.5],
+        "'{1.50,NULL}'::numeric[]": ["1.50", None],
+        "ARRAY['\\x00ff'::bytea]": ["AP8="],
+        "'{2026-01-02 03:04+01,infinity}'::timestamptz[]": ["2026-01-02T02:04:00.000000Z", "infinity"],
+        "'{}'::bytea[]": [],
+        "NULL::bytea[]": None,
+        "'[0:1]={7,8}'::bigint[]": [7, 8],
+    }
+    assert bank.rows(f"SELECT {', '.join(arrays)}") == [list(arrays.values())]
+
+
 # -- what the README shows
 
 

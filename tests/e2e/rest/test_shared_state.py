@@ -165,6 +165,15 @@ def test_a_session_in_a_cookie_ends_with_its_log_out(first):
     assert first("SessionStore(cookie).get('user')") is None
 
 
+def test_a_log_in_gives_a_session_that_the_log_out_of_an_earlier_copy_does_not_end(first):
+    first("session = SessionStore(); session.save(); earlier = session.session_key")
+    first("session['user'] = 7; session.cycle_key(); cookie = session.session_key")
+    first("SessionStore(earlier).flush()")
+    assert first("SessionStore(cookie).get('user')") == 7
+    first("SessionStore(cookie).flush()")
+    assert first("SessionStore(cookie).get('user')") is None
+
+
 @pytest.fixture
 def hosts(first: Shell, second: Shell) -> tuple[Shell, Shell]:
     for node, shell in enumerate((first, second), 1):

@@ -63,6 +63,16 @@ CREATE DATABASE two TEMPLATE missing -- fails
 CREATE DATABASE two colour 'red' -- fails
 CREATE DATABASE two ENCODING 'LATIN1' -- refused
 CREATE DATABASE two; SELECT 1 -- fails
+CREATE DATABASE -- fails
+CREATE DATABASE 'two' -- fails
+CREATE DATABASE two CONNECTION LIMIT - -- fails
+CREATE DATABASE two ENCODING 'UTF8' ENCODING 'UTF8' -- fails
+COMMENT ON DATABASE one 'text' -- fails
+DROP DATABASE one, two -- fails
+ALTER DATABASE one SET lock_timeout = -- fails
+ALTER DATABASE one SET lock_timeout 5 -- fails
+ALTER DATABASE one SET lock_timeout FROM CURRENT -- refused
+ALTER DATABASE one SET my.option = +1; ALTER DATABASE one SET lock_timeout TO DEFAULT
 ALTER DATABASE one SET search_path = 'A', public; COMMENT ON DATABASE one IS 'it''s'
 ALTER DATABASE one SET lock_timeout = 'never' -- fails
 BEGIN; ALTER DATABASE one RESET ALL; ROLLBACK

@@ -20,7 +20,6 @@ from tests.support.sql_server import PASSWORD, SqlServer, serve_sql
 from tests.support.waiting import TIMEOUT_S, eventually
 from txstore.client import Cluster
 from txstore.errors import StoreError
-from txstore.protocol.applications import role_right
 from txstore.protocol.requests import Request, Statement, StatementContext
 from txstore.protocol.roles import FIRST_USER, SET_ROLES, system_statement
 from txstore.server.backups import dump
@@ -81,7 +80,8 @@ def test_a_revocation_holds_at_once_for_the_present_the_past_and_feeds(
             ("GRANT SELECT ON ledger TO auditors", None),
             ("REVOKE auditors FROM cleo", DENIED),
             ("GRANT auditors TO cleo", None),
-            ("REVOKE SELECT ON ledger FROM auditors", DENIED),
+            ("ALTER ROLE auditors RENAME TO reviewers", None),
+            ("REVOKE SELECT ON ledger FROM reviewers", DENIED),
         ):
             connection.execute(sql)
             assert reads() == {expected}, sql
@@ -89,9 +89,9 @@ def test_a_revocation_holds_at_once_for_the_present_the_past_and_feeds(
 
 
 def test_a_user_and_an_application_get_only_what_their_role_has(
-    server: SqlServer, connection: psycopg.Connection[Any]
+    server: SqlServer, connection: psycopg.Connection[Any], tmp_path: Path
 ) -> None:
-    role = add_user(connection, "dora")
+    add_user(connection, "dora")
     connection.execute("ALTER ROLE dora SET timezone TO 'Asia/Tokyo'")
     connection.execute("CREATE TABLE inbox (a int); CREATE TABLE vault (a int); GRANT INSERT ON inbox TO dora")
     with server.connect("dora") as dora:
@@ -109,7 +109,8 @@ def test_a_user_and_an_application_get_only_what_their_role_has(
             "BEGIN READ ONLY; LOCK vault IN ACCESS SHARE MODE",
         )  # fmt: skip
         assert {sql: outcome(dora, sql) for sql in refused} == dict.fromkeys(refused, DENIED)
-    secret = server.cluster.application("mailer", "read", "write", role_right(role))
+    secret = tmp_path / "mailer.pem"
+    server.web.manage("cluster", "issue-credential", "mailer", "--role", "dora", "--output", str(secret))
     with Cluster.connect(server.cluster.endpoints(), secret=secret) as application:
         application.execute("INSERT INTO inbox VALUES (2)")
         assert sqlstate(application.query, "TABLE inbox") == sqlstate(application.changes, "inbox") == DENIED

@@ -64,6 +64,7 @@ class TlsLayer(asyncio.Protocol):
             self._transport.write(self._tls.encrypt(data))
 
     def writelines(self, pieces: list[bytes]) -> None:
+        """uvicorn does not call this yet. If it did, `__getattr__` would send the pieces without encryption."""
         self.write(b"".join(pieces))
 
     def close(self) -> None:

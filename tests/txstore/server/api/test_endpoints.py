@@ -124,6 +124,11 @@ def test_get_returns_the_status_of_a_transaction(api: Any, cluster: FakeCluster)
     assert cluster.calls == [("txn_status", TXN)]
 
 
+def test_an_expired_status_says_since_when_outcomes_are_known(api: Any, cluster: FakeCluster) -> None:
+    cluster.responses["txn_status"] = TxnStatus(TXN, "expired", "unknown", 0, "", known_since=1_999 << 16)
+    assert api.get(f"{PATH}/{TXN}").json()["known_since"] == "1970-01-01T00:00:02.000000Z"
+
+
 def test_a_key_reaches_the_store_and_a_repeat_is_marked(api: Any, cluster: FakeCluster) -> None:
     cluster.responses["submit"] = Reply(TXN, "committed", 5 << 16, 1, ["s1"], [], repeated=True)
     body = {"statements": [{"sql": "SELECT 1"}]}

@@ -90,6 +90,23 @@ def test_the_command_shows_nodes_groups_and_moves(cluster: FakeCluster) -> None:
     assert printed.endswith("1 move is running.\ns2: it cannot move while n3 is down\n")
 
 
+def test_the_summary_names_what_matters_most(cluster: FakeCluster) -> None:
+    view = placement()
+    paused = replace(view.settings, is_paused=True)
+    idle = replace(view, moves=[])
+    all_up = replace(idle, nodes=view.nodes[:2])
+    for shown, summary in (
+        (replace(view, settings=paused), "The balancer is paused, but 1 move is running."),
+        (replace(idle, settings=paused), "The balancer is paused."),
+        (idle, "The balancer waits for n3 to return."),
+        (all_up, "The balancer cannot do all that is needed."),
+        (replace(all_up, obstacles=[]), "The balancer is preparing its next move."),
+        (replace(all_up, obstacles=[], is_settled=True), "The cluster is balanced."),
+    ):
+        cluster.responses["placement"] = shown
+        assert run("balancer").splitlines()[-1] == summary
+
+
 def test_a_command_waits_until_its_order_is_done_or_cancelled(
     cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:

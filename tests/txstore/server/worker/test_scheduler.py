@@ -6,6 +6,7 @@ import signal
 import time
 from contextlib import suppress
 from datetime import timedelta
+from unittest.mock import Mock
 
 import pytest
 from celery.beat import Service
@@ -13,6 +14,7 @@ from django.utils import timezone
 from django_celery_beat.models import PeriodicTask
 
 from txstore.celery import app
+from txstore.errors import Unavailable
 from txstore.server.worker.scheduler import Entry, Scheduler
 
 pytestmark = pytest.mark.django_db
@@ -63,6 +65,14 @@ def test_a_check_that_ran_late_is_next_due_with_the_others(monkeypatch: pytest.M
     monkeypatch.setattr(entry, "_default_now", lambda: noon + timedelta(seconds=2))
     entry.schedule.nowfun = entry._default_now
     assert tuple(entry.is_due()) == (False, 3)
+
+
+def test_an_expired_task_is_not_due_although_the_store_is_down(monkeypatch: pytest.MonkeyPatch) -> None:
+    task = PeriodicTask.objects.filter(enabled=True)[0]
+    task.last_run_at = task.expires = timezone.now() - timedelta(days=2)
+    monkeypatch.setattr(task, "save", Mock(side_effect=Unavailable("no node answers")))
+    assert not Entry(task, app=app).is_due().is_due
+    assert not task.enabled
 
 
 def test_beat_stops_even_if_a_send_swallows_the_exit(monkeypatch: pytest.MonkeyPatch) -> None:
