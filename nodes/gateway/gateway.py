@@ -28,7 +28,7 @@ from nodes.gateway.base.catalog import Catalog
 from nodes.gateway.base.host import GatewayHost
 from nodes.gateway.base.snapshots import SnapshotRegistry
 from nodes.gateway.base.tasks import Canceller, Deadlines, Task
-from nodes.gateway.copy_requests import CopyRequests
+from nodes.gateway.copy_requests import copy_out
 from nodes.gateway.deadlocks import DeadlockHandler
 from nodes.gateway.dispatch.attempts import HANDLERS, AttemptRegistry
 from nodes.gateway.dispatch.reads import ReadRouter
@@ -103,8 +103,6 @@ class Gateway(Services):
         self.interactive = InteractiveTxns(self)
         self.known_statements = KnownStatements(self)
         self.feeds = FeedServer(self)
-        self._copies = CopyRequests(self, self.submit)
-        self.statements.insert_for_copy = self._copies.insert_for
         self._deadlocks = DeadlockHandler(self, self.interactive, self.requests)
         self._sweeper = StagedEntrySweeper(self)
         self._temp_sweeper = TempSchemaSweeper(self)
@@ -144,7 +142,7 @@ class Gateway(Services):
         `on_started` gets the attempt's id before anything is sent to the shards.
         """
         if len(request.statements) == 1 and request.statements[0].is_copy and request.read_only:
-            task = Task(self._copies.copy_out(request, user), on_end)
+            task = Task(copy_out(self, request, user), on_end)
             return partial(task.cancel, TransactionAborted(CLIENT_DISCONNECTED, sqlstate="57014"))
         try:
             one_shot = OneShotRequest(self, request, user, priority, on_started if single_attempt else None)

@@ -30,6 +30,7 @@ from nodes.core.txn.gateway.session import SessionState, TxnSession
 from nodes.gateway.base.errors import GatewayCause, txn_timed_out
 from nodes.gateway.base.ownership import ownership_error
 from nodes.gateway.base.tasks import Future, Task, deadline_after
+from nodes.gateway.copy_requests import with_insert
 from nodes.gateway.dispatch.forwarding import Forwarder
 from nodes.gateway.execution.access import LockingAccess
 from nodes.gateway.execution.ddl.schema_txn import CATALOG_WAIT_TICKS, wait_for_catalog
@@ -301,6 +302,8 @@ class InteractiveTxn:
     async def _run(self, statements: list[Statement], deadline: int) -> Results:
         """Plans and runs the statements of one call. Under REPEATABLE READ, they get the transaction's snapshot."""
         gateway = self._registry.gateway
+        if statements[0].is_copy:
+            statements = await with_insert(gateway, statements, self.user, deadline)
         reads_latest = statements[0].isolation is not Isolation.REPEATABLE_READ
         bounds = await gateway.statements.plan(
             statements, self._now_us, self.user, deadline, 0, self._access.catalog, reads_latest

@@ -30,6 +30,7 @@ from nodes.core.txn.messages import KeyBinding, KeyRecord, KeyStatusResponse, Re
 from nodes.gateway.base.errors import GatewayCause, StalePlan, is_fenced
 from nodes.gateway.base.restarts import Reason, Restart, as_writes, in_pages, with_restarts
 from nodes.gateway.base.tasks import Future, Task, deadline_after
+from nodes.gateway.copy_requests import with_insert
 from nodes.gateway.dispatch.as_of import AsOf, parse_request
 from nodes.gateway.dispatch.follower_reads import StalenessBound
 from nodes.gateway.dispatch.idempotency import IdempotencyKey, idempotency_key_of
@@ -154,6 +155,9 @@ class OneShotRequest:
                 return await self._fetch_spooled(page)
             if self.request.session_token or self._as_of is not None or self.request.load_ts:
                 await self._check_timestamps()
+            if self.request.statements[0].is_copy:
+                statements = await with_insert(self._gateway, self.request.statements, self.user, self._deadline)
+                self.request = replace_fields(self.request, statements=statements)
             # A client's retry keeps its priority. So that shows whether the first try was too large (`_use_pages`).
             if self._priority and self._priority in self._gateway.large_writes:
                 self.request = replace_fields(self.request, statements=in_pages(self.request.statements))

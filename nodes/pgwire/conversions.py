@@ -25,12 +25,12 @@ from nodes.pgwire.copy_formats import (
     CsvFormat,
     TextFormat,
 )
-from nodes.pgwire.copy_statement import CopyStatement, parse_copy
+from nodes.pgwire.copy_statement import CopyStatement, converted, insert_head, parse_copy, targets_of
 from nodes.pgwire.encodings import UTF8, Encoding
 from nodes.pgwire.errors import sql_error
 from nodes.pgwire.messages import Row
 from nodes.pgwire.tokens import TokenStream
-from nodes.pgwire.types import UserType
+from nodes.pgwire.types import TEXT, UserType
 from txstore.errors import NotSupported, TooLarge
 from txstore.protocol.limits import MAX_MESSAGE_BYTES
 from txstore.protocol.requests import Result
@@ -232,14 +232,26 @@ class ParseCopy(msgspec.Struct, array_like=True, tag="parse copy"):
 
 
 class ReadWholeCopy(msgspec.Struct, array_like=True, tag="read whole copy"):
-    """The job that parses all `data` of a COPY FROM without a header, and returns the JSON of a single batch."""
+    """The job that parses all `data` of a COPY FROM without a header. It returns the INSERT, and its parameter.
 
-    result_type: ClassVar[Any] = str
+    `results` are the encoded results of COLUMNS for the table.
+    """
 
-    layout: CopyLayout
+    result_type: ClassVar[Any] = tuple[str, str]
+
+    copy: CopyStatement
+    results: bytes
     data: bytes
 
-    def run(self, evaluator: object = None) -> str:
+    def run(self, evaluator: object = None) -> tuple[str, str]:
+        copy = self.copy
+        (columns,) = msgspec.msgpack.decode(self.results, type=list[Result])
+        targets = targets_of(columns.rows, copy.table, copy.column_names) if copy.column_names else []
+        layout = CopyLayout(copy.options, ValueTypes([TEXT] * len(targets), UTF8, {}))
+        return f"{insert_head(copy.table, targets)} {converted(targets)}", self._batch(layout)
+
+    def _batch(self, layout: CopyLayout) -> str:
+        """Returns all rows as the JSON of a single batch."""
         progress = CopyProgress(expects_header=False)
         parts = []
         characters = 0
@@ -248,7 +260,7 @@ class ReadWholeCopy(msgspec.Struct, array_like=True, tag="read whole copy"):
         while end < len(self.data):
             start = end - progress.rest
             end += max(BATCH_BYTES, progress.rest)
-            progress = ReadCopyData(self.layout, progress, self.data[start:end], end >= len(self.data)).run()
+            progress = ReadCopyData(layout, progress, self.data[start:end], end >= len(self.data)).run()
             if progress.malformed is not None:
                 raise sql_error(MALFORMED, "a row has another number of values than the COPY has columns")
             parts += [batch.json[1:-1] for batch in progress.batches]
@@ -263,10 +275,10 @@ class WriteWholeCopy(msgspec.Struct, array_like=True, tag="write whole copy"):
 
     result_type: ClassVar[Any] = Result
 
-    layout: CopyLayout
+    options: CopyOptions
     results: bytes
 
     def run(self, evaluator: object = None) -> Result:
         (result,) = msgspec.msgpack.decode(self.results, type=list[Result])
-        data = b"".join(map(self.layout.format().write, result.rows))
+        data = b"".join(map(CsvFormat(self.options).write, result.rows))
         return Result(rows=[[data]], row_count=len(result.rows), next=result.next)

@@ -27,8 +27,12 @@ _BOOLEANS = {"on": True, "true": True, "1": True, "off": False, "false": False, 
 # This returns a `CopyColumn` for each column of the relation $1. The bits of `tgtype` are 1 for FOR EACH ROW, 2 for
 # BEFORE, 4 for INSERT and 64 for INSTEAD OF. So the first subquery on pg_trigger finds the enabled INSERT triggers,
 # except those that fire before each row.
-COLUMNS = """SELECT attname::text, quote_ident(attname), coalesce(format_type(pg_basetype(e.oid), -1) || '[]',
-    format_type(pg_basetype(atttypid), -1)), pg_basetype(atttypid)::bigint, attgenerated::text,
+COLUMNS = """SELECT attname::text, pg_catalog.quote_ident(attname),
+    coalesce(format_type(pg_basetype(e.oid), -1) || '[]', format_type(pg_basetype(atttypid), -1)),
+    pg_basetype(atttypid)::bigint,
+    CASE WHEN e.typcategory = 'A' OR pg_basetype(coalesce(e.oid, atttypid)) = 'interval'::regtype
+        AND format_type(atttypid, atttypmod) NOT IN ('interval', 'interval[]')
+        THEN format_type(atttypid, atttypmod) ELSE '' END, attgenerated::text,
     (SELECT relkind::text FROM pg_class WHERE oid = attrelid),
     EXISTS (SELECT FROM pg_trigger WHERE tgrelid = attrelid AND tgtype & 7 IN (4, 5, 6)
         AND tgenabled IN ('O', 'A') AND NOT tgisinternal),
@@ -42,12 +46,17 @@ class CopyColumn(NamedTuple):
 
     `sql` is its name with any quotes. `type`, which has the id `oid`, is its base type without a length or a domain. A
     cast to varchar(3) would silently cut a long value, which the INSERT must refuse instead.
+
+    It has a `declared_type` if that must read the text, because no cast gives the right value. INTERVAL HOUR reads '5'
+    as five hours, while a cast reads five seconds and then drops them. An array of a domain over arrays has no base
+    type.
     """
 
     name: str
     sql: str
     type: str
     oid: str
+    declared_type: str
     generated: str  # `pg_attribute.attgenerated`, which is "" unless the column is generated
     relkind: str
     has_trigger: str  # "t" if it has an INSERT trigger other than BEFORE … FOR EACH ROW
@@ -172,5 +181,12 @@ def converted(targets: list[CopyColumn], batch: str = "$1::text", source: str = 
     For staged batches, `source` is an item of FROM with its comma, and `batch` is the column of it that takes the place
     of the parameter.
     """
-    values = ", ".join(f"(r ->> {index})::{target.type}" for index, target in enumerate(targets))
+    values = ", ".join(_value(index, target) for index, target in enumerate(targets))
     return f"SELECT {values} FROM {source}jsonb_array_elements({batch}::jsonb) AS r"
+
+
+def _value(index: int, target: CopyColumn) -> str:
+    """Returns the expression that converts the text at `index` of the row `r`."""
+    if not target.declared_type:
+        return f"(r ->> {index})::{target.type}"
+    return f"(SELECT v FROM jsonb_to_record(jsonb_build_object('v', r -> {index})) AS (v {target.declared_type}))"

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections import deque
+from collections.abc import Callable
 
 from nodes.gateway.base.catalog import Catalog
 from nodes.gateway.base.host import GatewayHost
 from nodes.gateway.base.snapshots import SnapshotRegistry
 from nodes.gateway.base.statistics import StatementStatistics
+from nodes.gateway.base.tasks import Canceller
 from nodes.gateway.dispatch.attempts import AttemptRegistry
 from nodes.gateway.dispatch.reads import ReadRouter
 from nodes.gateway.dispatch.rpc import RpcClient
@@ -17,7 +19,8 @@ from nodes.gateway.execution.spool import Spool
 from nodes.gateway.execution.statements import StatementProcessor
 from nodes.gateway.execution.table_cache import TableCache
 from nodes.postgres.routines.code import Footprint
-from txstore.protocol.requests import Request
+from txstore.errors import StoreError
+from txstore.protocol.requests import Reply, Request
 
 
 class Services(ABC):
@@ -39,6 +42,18 @@ class Services(ABC):
     snapshots: SnapshotRegistry  # the snapshots that clients use in several requests
     statements: StatementProcessor  # planning, merging, and work in worker processes
     statistics: StatementStatistics
+
+    @abstractmethod
+    def submit(
+        self,
+        request: Request,
+        user: int,
+        single_attempt: bool,
+        priority: bytes,
+        on_started: Callable[[str], None],
+        on_end: Callable[[Reply | StoreError], None],
+    ) -> Canceller:
+        """Runs a one-shot request and calls `on_end` once. Returns the function to call if the client goes away."""
 
     @abstractmethod
     def admit(self, request: Request, user: int | None = None) -> None:

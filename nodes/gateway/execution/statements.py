@@ -9,7 +9,7 @@ and has PostgreSQL analyse every new text. So a known text costs microseconds, a
 from __future__ import annotations
 
 import struct
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Any, TypeVar
 
@@ -67,9 +67,6 @@ class StatementProcessor:
     should get.
     """
 
-    # The gateway sets this to `CopyRequests.insert_for`, which makes a request of its own and so cannot be imported.
-    insert_for_copy: Callable[[Statement, int, int], Awaitable[Statement]]
-
     def __init__(
         self,
         host: GatewayHost,
@@ -110,7 +107,7 @@ class StatementProcessor:
         if level is None:  # a newer catalog may know the role
             await self._refresh_roles(statements, user, deadline)
         is_current = level is None  # whether the catalog has caught up with `s0` during this call
-        statements = await self._completed(statements, user, deadline)
+        statements = await self._completed(statements, deadline)
         while True:
             prepared = None if catalog_ts else self._bind_inline(statements, now_us, private)
             # A role that relies on GRANTs gets a new plan only from a current catalog, so that no REVOKE is missed.
@@ -130,14 +127,12 @@ class StatementProcessor:
                 await self._refresh_roles(statements, user, deadline)
                 is_current = True
 
-    async def _completed(self, statements: list[Statement], user: int, deadline: int) -> list[Statement]:
+    async def _completed(self, statements: list[Statement], deadline: int) -> list[Statement]:
         """Returns the statements, with a fresh timestamp appended to the parameters of those that ask for one.
 
         If a statement asks for the page of a named shard, it also makes sure that this node knows that shard, which may
-        come from a recent split. A COPY, which must be the first statement, is replaced by its INSERT.
+        come from a recent split.
         """
-        if statements and statements[0].is_copy:
-            statements = [await self.insert_for_copy(statements[0], user, deadline), *statements[1:]]
         needs_timestamp = False
         for statement in statements:
             needs_timestamp |= statement.appends_timestamp

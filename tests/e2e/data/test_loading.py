@@ -29,7 +29,7 @@ from txstore.client import Cluster, aio
 from txstore.client.bulk.layout import FORMATS
 from txstore.errors import BadRequest, NotFound, StoreError
 from txstore.protocol.limits import MAX_MESSAGE_BYTES
-from txstore.protocol.requests import Request, Statement
+from txstore.protocol.requests import Request, Statement, StatementContext
 from txstore.server.api.endpoints.rows import TYPES
 
 VALUES = {
@@ -69,6 +69,9 @@ USER_TYPES = (
     "CREATE TYPE mood AS ENUM ('so so')",
     "CREATE TYPE pair AS (a INT, b TEXT)",
     "CREATE DOMAIN document AS JSONB",
+    "CREATE DOMAIN hours AS INTERVAL HOUR",
+    "CREATE DOMAIN numbers AS INT[]",
+    'CREATE TYPE nest AS (pairs pair[], "the doc" document, list numbers)',
 )
 COLUMNS = ", ".join(f"c{at} {type}" for at, type in enumerate(VALUES))
 PEOPLE = "(id INT PRIMARY KEY, mail VARCHAR(9) UNIQUE, age INT CHECK (age > 0), boss INT REFERENCES {} DEFERRABLE {})"
@@ -161,6 +164,29 @@ def test_parquet_of_other_programs_is_loaded(client: Cluster) -> None:
     assert texts(client, name) == ['(1,"1970-01-01 00:00:01+00","{a,NULL}","{""k"": 1}",x,00:01:30)']
 
 
+def test_a_value_is_read_as_its_declared_type_reads_it(client: Cluster) -> None:
+    nest = {"list": [1], "the doc": "1", "pairs": [{"b": 'a,"\\'}, None, {"a": 2, "b": ""}, "(3,c)"]}
+    values = {
+        "INTERVAL MINUTE TO SECOND": "1:30",
+        "hours": 5,
+        "hours[]": [5, None],
+        "INTERVAL DAY[]": "{5}",
+        "INTERVAL DAY": None,
+        "numbers[]": '{"{1,2}"}',
+        "document[]": ["1"],
+        "nest": nest,
+        "nest[]": [[nest], [{}]],
+    }
+    columns = f"({', '.join(f'c{at} {type}' for at, type in enumerate(values))})"
+    name = table(client, columns)
+    row = {f"c{at}": value for at, value in enumerate(values.values())}
+    client.load(name, [row])
+    expected = client.query(f"SELECT t::text FROM json_to_record($1::text::json) AS t {columns}", [json.dumps(row)])
+    assert texts(client, name) == expected[0]
+    with pytest.raises(BadRequest, match=r"^line 1: .*the type nest has no field 'lost'"):
+        client.load(name, [{"c7": {"lost": 1}}])
+
+
 # -- errors and repeats
 
 
@@ -233,6 +259,17 @@ def test_a_malformed_copy_in_a_request_is_refused(client: Cluster) -> None:
         with pytest.raises(BadRequest):
             client.submit(Request([Statement(sql, params, is_copy=True)], read_only=read_only))
     assert texts(client, name) == []
+
+
+def test_a_function_of_the_client_does_not_confuse_a_copy(client: Cluster) -> None:
+    """This request has once ended each node that got it."""
+    name = table(client, "(a INT)")
+    client.execute("CREATE SCHEMA own")
+    client.execute("CREATE FUNCTION own.quote_ident(name) RETURNS INT LANGUAGE sql RETURN 1")
+    context = StatementContext(search_path=("own", "public"))
+    copy = Statement(f"COPY {name} (a) FROM STDIN (FORMAT csv)", [b"1"], context=context, is_copy=True)
+    client.submit(Request([copy]))
+    assert texts(client, name) == ["(1)"]
 
 
 @pytest.mark.long

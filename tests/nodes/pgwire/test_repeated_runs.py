@@ -145,6 +145,13 @@ def test_an_index_whose_keys_could_not_be_found_again_is_refused(server, databas
     assert not differences(server, database, script)
 
 
+def test_copy_reads_an_interval_with_the_fields_of_its_column(connection):
+    connection.execute("CREATE TEMP TABLE shifts (length interval hour)")
+    with connection.cursor().copy("COPY shifts FROM STDIN") as copy:
+        copy.write("5\n")
+    assert connection.execute("SELECT length::text FROM shifts").fetchall() == [("05:00:00",)]
+
+
 def test_copy_fills_a_view_and_reports_its_first_fault(connection):
     connection.execute(f"""CREATE TABLE codes (n int, code varchar(2)); CREATE VIEW shown AS TABLE codes;
         {function("fill() RETURNS trigger", "BEGIN INSERT INTO codes SELECT NEW.*; RETURN NULL; END")};

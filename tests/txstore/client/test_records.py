@@ -18,7 +18,7 @@ from txstore.client.bulk.batches import batches
 from txstore.client.bulk.layout import TableLayout
 from txstore.errors import NotSupported, StoreError
 
-LAYOUT = TableLayout("t", [["t", name, name, "text", "text", False, False, None, None, None] for name in "ab"])
+LAYOUT = TableLayout("t", [["t", name, name, "text", "text", False, False, None, None, None, None] for name in "ab"])
 TEXTS = st.text('",\r\n\\. x\ufeff\u2028', max_size=5)
 
 
@@ -36,7 +36,8 @@ def read(format: str, data: bytes, layout: TableLayout = LAYOUT) -> list[tuple[i
 
 
 def one_column(type: str) -> TableLayout:
-    return TableLayout("t", [["t", "a", "a", type, type, False, False, None, None, None]])
+    parts = f'[["{type}", "", "{type.removesuffix("[]")}"]]' if type.endswith("[]") else None
+    return TableLayout("t", [["t", "a", "a", type, type, False, False, None, None, None, parts]])
 
 
 @given(st.lists(st.lists(TEXTS | st.none(), min_size=2, max_size=2)))
@@ -60,6 +61,8 @@ def test_in_one_column_an_empty_line_is_null_and_no_value_ends_the_data() -> Non
     [
         ("text[]", r'[["a\n\"\\", null], ["NULL", 1.50]]', '{{"a\n\\"\\\\",null},{"NULL",1.50}}'),
         ("jsonb[]", '["a", {"b": 1}]', r'{"\"a\"","{\"b\": 1}"}'),
+        ("jsonb[]", "[1, [2]]", '{1,"[2]"}'),
+        ("box[]", '["(1,1),(0,0)", null]', '{"(1,1),(0,0)";null}'),
         ("jsonb", '["a", 1.50]', '["a", 1.50]'),
         ("integer[]", '"[0:0]={1}"', "[0:0]={1}"),
     ],
@@ -74,6 +77,10 @@ def test_a_list_is_an_array_only_in_a_column_of_arrays(type: str, json: str, tex
         ("csv", b"a,a\n", 1),
         ("csv", b"a,b\n1,2\n1,2,3\n", 3),
         ("csv", b'a,b\n1,"2\n3,4\n', 2),
+        ("csv", b'a,b\n5" nail,x\n6" nail,y\n', 2),
+        ("csv", b"b,a\nx\r,1\n", 2),
+        ("csv", b"a\n\\.\r\r\n", 2),
+        ("csv", b"a,b\r1,2\r", 1),
         ("csv", b"a,\xff\n", 1),
         ("csv", b"a\n" + b"x" * 101, 2),
         ("csv", b'a\n"' + b"x\n" * 101 + b'"', 2),

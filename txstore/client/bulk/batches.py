@@ -6,18 +6,16 @@ from collections.abc import Iterator
 from itertools import chain, islice
 from typing import NamedTuple
 
-from msgspec import Raw, json
+from msgspec import Raw
 
-from txstore.client.bulk.layout import ColumnLayout, TableLayout, advance_sequence_sql
+from txstore.client.bulk.layout import ColumnLayout, TableLayout, TypeParts, advance_sequence_sql
 from txstore.client.bulk.records import Record, parse_error
+from txstore.client.bulk.values import field_of, quoted
 from txstore.errors import BadRequest
 from txstore.protocol.requests import Statement
 
 BATCH_ROWS = 5_000
 BATCH_BYTES = 1 << 20
-
-_decode_string = json.Decoder(str).decode
-_decode_list = json.Decoder(list[Raw]).decode
 
 
 class CopyRow(NamedTuple):
@@ -67,10 +65,10 @@ def batches(layout: TableLayout, records: Iterator[Record], skip: int, max_rows:
     for record in islice(chain([first], records), skip, None):
         if not names.issuperset(record.values):
             raise _unloaded_column(layout, record, next(name for name in record.values if name not in names))
-        fields = _fields(record, columns)
+        fields = _fields(record, columns, layout.parts)
         text = b",".join(fields)
         if text == b"\\.":  # without quotes, this line would end the data of COPY
-            text = _quoted(text)
+            text = quoted(text)
         if max_rows and rows and size + len(text) > BATCH_BYTES:
             yield LoadBatch(copy_sql, advance_sqls, rows)
             rows = []
@@ -93,38 +91,13 @@ def _unloaded_column(layout: TableLayout, record: Record, name: str) -> BadReque
     return BadRequest(message, sqlstate="42703", detail={"line": record.line})
 
 
-def _fields(record: Record, columns: list[ColumnLayout]) -> list[bytes]:
+def _fields(record: Record, columns: list[ColumnLayout], parts: TypeParts) -> list[bytes]:
     """Returns a field of CSV for each of the columns. It is empty for NULL."""
+    fields = []
     try:
-        return [_field(record.values.get(column.name, b""), column) for column in columns]
+        for column in columns:
+            value = record.values.get(column.name, b"")
+            fields.append(field_of(bytes(value), column.base, parts) if isinstance(value, Raw) else value)
     except (ValueError, RecursionError) as error:
         raise parse_error(record.line, f"no column holds such a value: {error}") from None
-
-
-def _field(value: bytes | Raw, column: ColumnLayout) -> bytes:
-    """Returns the field for a record's value. In JSON, a string is the value's text, and a list may be an array."""
-    if not isinstance(value, Raw):
-        return value
-    value = bytes(value)
-    if value == b"null":
-        return b""
-    if value.startswith(b'"'):
-        return _quoted(_decode_string(value).encode())
-    if value.startswith(b"[") and column.base.endswith("[]"):
-        return _quoted(_array_text(value, holds_json=column.base in ("json[]", "jsonb[]")))
-    return _quoted(value) if value.startswith((b"[", b"{")) else value
-
-
-def _array_text(value: bytes, holds_json: bool) -> bytes:
-    """Returns PostgreSQL's text for an array, or for one of its elements, that is given in JSON."""
-    if value.startswith(b"["):
-        return b"{%b}" % b",".join([_array_text(bytes(element), holds_json) for element in _decode_list(value)])
-    if not value.startswith((b'"', b"{")):
-        return value  # an array spells numbers, booleans and null as JSON does
-    if value.startswith(b'"') and not holds_json:
-        value = _decode_string(value).encode()
-    return b'"%b"' % value.replace(b"\\", b"\\\\").replace(b'"', b'\\"')
-
-
-def _quoted(text: bytes) -> bytes:
-    return b'"%b"' % text.replace(b'"', b'""')
+    return fields

@@ -105,7 +105,7 @@ class _JsonLines:
 
 def _cap_depth(json: str) -> str:
     """Returns a JSON text unchanged, or as a JSON string if it is nested deeper than MAX_DEPTH. A load reads such a
-    string as the value's text (batches.py), so nothing is lost.
+    string as the value's text (values.py), so nothing is lost.
     """
     if json[0] not in "[{" or json.count("[") + json.count("{") <= MAX_DEPTH:
         return json

@@ -6,6 +6,8 @@ from collections.abc import Collection, Iterable
 from enum import StrEnum
 from typing import NamedTuple
 
+from msgspec import json
+
 from txstore.errors import NotFound
 from txstore.protocol.requests import Statement, Value
 
@@ -26,7 +28,9 @@ MAX_BOOLEANS = 1 << 20  # a longer array of booleans is unloaded to JSON lines a
 
 # This returns a row for each column of the table or view named $1: the table's name in SQL, and then the fields of
 # ColumnLayout. A table without columns gives one row, whose column name is NULL. The first CASE gives the `base`
-# 'bpchar' to a CHAR without any length, even through domains, because `_output_expression` must keep its spaces.
+# 'bpchar' to a CHAR without any length, even through domains, because `_output_expression` must keep its spaces. The
+# last value of the first row lists the table's `TypeParts` in JSON, each as a type, a part's name, and its type.
+# A dropped column or field has no base type.
 DESCRIBE = r"""SELECT c.oid::regclass::text, attname::text, quote_ident(attname), format_type(atttypid, atttypmod),
     CASE WHEN pg_basetype(atttypid) = 'bpchar'::regtype AND (
         WITH RECURSIVE bases (id, length) AS (SELECT atttypid, atttypmod
@@ -34,7 +38,16 @@ DESCRIBE = r"""SELECT c.oid::regclass::text, attname::text, quote_ident(attname)
         SELECT max(length) < 0 FROM bases) THEN 'bpchar'
         ELSE format_type(pg_basetype(atttypid), NULL) END, attgenerated <> '',
     atthasdef OR attidentity <> '' OR typdefaultbin IS NOT NULL,
-    seqrelid::regclass::text, seqincrement > 0, CASE WHEN seqincrement > 0 THEN seqmax ELSE seqmin END
+    seqrelid::regclass::text, seqincrement > 0, CASE WHEN seqincrement > 0 THEN seqmax ELSE seqmin END,
+    CASE WHEN row_number() OVER (ORDER BY attnum) = 1 THEN (
+        WITH RECURSIVE parts (whole, number, name, id) AS (
+            SELECT NULL::oid, 0, ''::name, pg_basetype(atttypid) FROM pg_attribute WHERE attrelid = c.oid AND attnum > 0
+            UNION SELECT own.oid, field.attnum::int, field.attname, pg_basetype(coalesce(field.atttypid, own.typelem))
+            FROM parts JOIN pg_type AS own ON own.oid = id AND own.typcategory IN ('A', 'C')
+                LEFT JOIN pg_attribute AS field ON field.attrelid = own.typrelid AND field.attnum > 0)
+        SELECT json_agg(ARRAY[format_type(whole, NULL), coalesce(name::text, ''), format_type(id, NULL)]
+            ORDER BY number)::text
+        FROM parts WHERE whole IS NOT NULL AND id IS NOT NULL) END
 FROM pg_class AS c JOIN pg_namespace AS n ON n.oid = relnamespace
     LEFT JOIN pg_attribute ON attrelid = c.oid AND attnum > 0 AND NOT attisdropped
     LEFT JOIN pg_type AS t ON t.oid = atttypid
@@ -46,9 +59,13 @@ WHERE relkind IN ('r', 'v', 'm') AND nspname NOT IN ('pg_catalog', 'information_
     AND CASE nspname WHEN 'public' THEN '' ELSE nspname || '.' END || relname = $1::text
 ORDER BY attnum"""
 
-_JSONS = ("json", "jsonb")
+JSON_TYPES = ("json", "jsonb")
 _PLAIN = ("boolean", "smallint", "integer", "bigint", "real", "double precision", "text", "character varying")
 _TIMES = ("timestamp without time zone", "timestamp with time zone")
+
+TypeParts = dict[str, dict[str, str]]
+"""Maps each composite type to the base types of its fields, by name and in order. An array has the one part ELEMENT."""
+ELEMENT = ""
 
 
 class ColumnLayout(NamedTuple):
@@ -83,8 +100,11 @@ class TableLayout:
         self.name = name
         self.described = described
         self._sql = described[0][0]
-        self.columns = [ColumnLayout(*row[1:]) for row in described if row[1] is not None]
+        self.columns = [ColumnLayout(*row[1:-1]) for row in described if row[1] is not None]
         self.page_rows = min(PAGE_ROWS, PAGE_VALUES // len(described))
+        self.parts: TypeParts = {}
+        for whole, part, type in json.decode(described[0][-1] or "[]"):
+            self.parts.setdefault(whole, {})[part] = type
 
     def loaded(self, names: Collection[str]) -> list[ColumnLayout]:
         """Returns the columns that do not get their defaults when a file has the columns `names`.
@@ -138,7 +158,7 @@ def _output_expression(column: ColumnLayout, format: FileFormat) -> str:
     if column.base in (*_PLAIN, *_TIMES):
         return f"to_json({name})::text"
     # JSON values and plain arrays are written as JSON, unless a load could not restore them from that.
-    if column.base in _JSONS:
+    if column.base in JSON_TYPES:
         # The values that match would read as SQL's NULL, as text, as several lines, or as another text.
         needs_text = rf"""{text} ~ '^(null|"|\s)|\s$|[\n\r]|\\u'"""
     elif column.base.removesuffix("[]") in _PLAIN:  # only the text shows bounds that do not begin at 1

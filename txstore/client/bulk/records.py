@@ -10,7 +10,6 @@ import math
 import re
 from collections.abc import Iterator, Mapping
 from functools import partial
-from itertools import islice
 from typing import IO, Any, NamedTuple
 
 import msgspec
@@ -21,7 +20,7 @@ from txstore.protocol.limits import MAX_MESSAGE_BYTES
 MAX_LINE_BYTES = MAX_MESSAGE_BYTES
 MAX_COLUMNS = 1_000
 
-_FIELD = re.compile(rb'((?:[^",]++|"[^"]*+")*+),')  # matches a CSV field and the comma after it
+_FIELD = re.compile(rb'((?:"[^"]*+")++|[^",\r]*+),')  # matches a CSV field and the comma after it
 _encode = msgspec.json.Encoder().encode
 _decode_object = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
 
@@ -70,7 +69,7 @@ def _csv_rows(file: IO[bytes]) -> Iterator[tuple[int, list[bytes]]]:
         # An odd number of quotes opens or closes a field. An escaped quote is doubled, so it changes nothing.
         is_quoted ^= line.count(b'"') % 2 == 1
         if not is_quoted:
-            yield first_line, _fields(bytes(row).removesuffix(b"\n").removesuffix(b"\r"))
+            yield first_line, _fields(first_line, bytes(row).removesuffix(b"\n").removesuffix(b"\r"))
             row.clear()
         elif len(row) > MAX_LINE_BYTES:
             break
@@ -78,11 +77,23 @@ def _csv_rows(file: IO[bytes]) -> Iterator[tuple[int, list[bytes]]]:
         raise parse_error(first_line, "a quoted field does not end")
 
 
-def _fields(row: bytes) -> list[bytes]:
-    """Splits a row into its fields. It stops once there are more than any table has."""
-    if b'"' not in row:
+def _fields(line: int, row: bytes) -> list[bytes]:
+    """Splits a row into its fields. It stops once there are more than any table has.
+
+    It is stricter than COPY, which drops the quotes within a field. So COPY would make one row of two lines that each
+    have a stray quote, as in `5" nail`. It would also drop a carriage return at the end of the field that it gets last.
+    """
+    if b'"' not in row and b"\r" not in row:
         return row.split(b",", MAX_COLUMNS)
-    return [match[1] for match in islice(_FIELD.finditer(row + b","), MAX_COLUMNS + 1)]
+    row += b","
+    fields = list[bytes]()
+    position = 0
+    while position < len(row) and len(fields) <= MAX_COLUMNS:
+        if (match := _FIELD.match(row, position)) is None:
+            raise parse_error(line, "a field with a quote or a carriage return must be in quotes as a whole")
+        fields.append(match[1])
+        position = match.end()
+    return fields
 
 
 def from_json_lines(file: IO[bytes]) -> Iterator[Record]:
