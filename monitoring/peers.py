@@ -31,7 +31,8 @@ TIMEOUT_S = 1.5
 CREATE_TIMEOUT_S = 10.0
 SENDER_WAIT_S = 3.0
 POLL_S = 0.2
-SAME_EVENT_S = 90.0  # An older note is about another event. This is over a minute, for which a mail may wait.
+# An older note is about another event. This exceeds the minute that a mail may wait (GROUP_INTERVAL in alerts/mail.py).
+SAME_EVENT_S = 90.0
 
 _CREATE = f"CREATE TABLE IF NOT EXISTS {TABLE} (name TEXT PRIMARY KEY, note TEXT NOT NULL)"
 _READ = f"SELECT note FROM {TABLE} WHERE name = $1"
@@ -119,10 +120,11 @@ def tell(name: str, text: str) -> None:
 
 
 def has_turn(job: str, lease_s: float) -> bool:
-    """Returns whether this host should run a job that needs the store. Without the store, no host of several does.
+    """Returns whether this host should run a job that needs the store.
 
     A host takes the job over if nobody has renewed its lease for `lease_s`. It keeps the job for as long as it asks
-    again within two thirds of that time.
+    again within two thirds of that time. While the store is down, no host gets the job, unless the cluster is on one
+    machine.
     """
     if not settings.HOST_NODE:
         return True

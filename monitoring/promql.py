@@ -71,8 +71,10 @@ class Window:
         starts_before = self._before.get(STARTS, {})
         for labels, value in self._now.get(name, {}).items():
             node = _select(labels, ("node",))
-            # Each node that answers reports STARTS. A series that no node has sent always counts.
+            # Each node that answers reports STARTS. If `starts` lacks `node`, the series does not come from a node's
+            # own samples, and always counts.
             if _matches(labels, where) and (node in starts_before or node not in starts):
+                # STARTS itself keeps its value across a restart.
                 has_restarted = name != STARTS and starts.get(node) != starts_before.get(node)
                 last = 0.0 if has_restarted else before.get(labels, 0.0)
                 # A counter that has fallen was reset, so all of its value is growth.

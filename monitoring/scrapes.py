@@ -6,8 +6,8 @@ A *scrape* has the samples of all metrics of the cluster at one moment. The work
     scrapes.window(60, samples)    # samples that were just collected, compared in the same way
     scrapes.window_since_last("aborts", samples)    # compared with the samples of this check's previous run
 
-The time between two scrapes comes from the uptime of a node that ran during both, so a wall clock that jumps changes no
-rate. The wall clock counts only if there is no such node.
+Each scrape has a monotonic time, `steady_s`. The time between two scrapes comes from the uptime of a node that ran
+during both, so a wall clock that jumps changes no rate. The wall clock counts only if there is no such node.
 """
 
 import zlib

@@ -1,6 +1,8 @@
 """Groups all alerts that have changed into one mail.
 
 A firing alert is repeated after REPEAT_INTERVAL unless somebody has acknowledged it.
+
+`Alert.mailed` remembers the alert's `status` in the last mail: its severity, or "resolved". It is "" before the first.
 """
 
 from collections.abc import Sequence
@@ -17,14 +19,17 @@ from monitoring.checks.states import HealthState
 from monitoring.models import Alert, AlertState
 
 GROUP_WAIT = timedelta(seconds=10)  # A mail waits this long, so that the alerts of one fault share it.
-GROUP_INTERVAL = timedelta(minutes=1)  # the least time between two mails
+GROUP_INTERVAL = timedelta(minutes=1)  # the least time between two mails, which dispatch.py enforces
 REPEAT_INTERVAL = timedelta(hours=4)
 MAX_AGE = timedelta(days=1)  # The end of an alert is not mailed later than this.
 MAX_LISTED = 50
 
 
 def due(muter: Muter, now: datetime) -> list[Alert]:
-    """Returns the alerts for the next mail, the worst first, or [] if it is not time for one."""
+    """Returns the alerts for the next mail, the worst first, or [] if it is not time for one.
+
+    It also marks a resolved alert as mailed if its end needs no mail.
+    """
     alerts = Alert.objects.internal()
     to_mail = [
         alert

@@ -41,12 +41,18 @@ STATEMENT_METRICS = {
 
 
 def cluster_samples() -> list[Sample]:
-    """Returns every sample except those of HTTP. A node that does not answer has only `txstore_node_up`."""
+    """Returns every sample except those about a web server's own requests, which txstore/server/web/metrics.py adds.
+
+    A node that does not answer has only `txstore_node_up`.
+    """
     return [*collect.node_samples(), *web_samples()]
 
 
 def web_samples() -> list[Sample]:
-    """Returns the samples that no single node has. Those from Django's database are missing while it is down."""
+    """Returns the samples that no single node has, for `/metrics?only=web` and for `cluster_samples`.
+
+    Those from Django's database are missing while it is down.
+    """
     poll = collect.status()
     samples = list(status_samples(poll))
     with suppress(DatabaseError, InterfaceError):

@@ -125,7 +125,10 @@ def transactions(query: Mapping[str, str], may_read: bool) -> dict[str, Any]:
 
 
 def transaction(id: str) -> dict[str, Any]:
-    """Returns the page of one transaction. `found` is False if the id is malformed or from another cluster."""
+    """Returns the page of one transaction. It redacts nothing, so the caller must check the permission to read.
+
+    `found` is False if the id is malformed or from another cluster. It stays True if the cluster does not answer.
+    """
     try:
         trace = collect.cluster().trace(id)
     except (NotFound, BadRequest) as error:

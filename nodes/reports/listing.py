@@ -66,13 +66,16 @@ def tables(catalog: Catalog, request: TablesRequest) -> list[TableInfo]:
     names = [
         name for name in catalog.user_tables if namespace_of(name) == namespace and not name.startswith(SYSTEM_PREFIX)
     ]
+    # `user_tables` is sorted by name.
     first = bisect.bisect_right(names, namespace + request.after)
     page = names[first : first + max(0, min(request.limit, MAX_TABLES))]
     return [_table(catalog.user_tables[name]) for name in page]
 
 
 def definitions(catalog: Catalog, after: int) -> list[SchemaObject]:
-    """Returns a page of the objects whose ids are above `after`. It is empty only if there are none."""
+    """Returns a page of the schema's objects whose ids are above `after`, each with the SQL that creates it. The page
+    is empty only if there are none.
+    """
     remaining = [entry for entry in catalog.objects if entry.id > after]
     page = list[SchemaObject]()
     characters = 0
@@ -85,8 +88,8 @@ def definitions(catalog: Catalog, after: int) -> list[SchemaObject]:
 
 
 def shards(host: GatewayHost) -> list[ShardInfo]:
-    """Returns every shard that has not split, `s0` first. Each has its hash slots as [(first, last)], and `s0` has
-    none.
+    """Returns every shard that has not split, `s0` first. Each has its hash slots as [(first, last)], except `s0`,
+    which holds the catalog.
     """
     ranges = {number: host.shards.slots_of(number) for number in sorted(host.shards.live)}
     slots = {f"s{number}": [(slot_range[0], slot_range[-1])] for number, slot_range in ranges.items()}

@@ -10,8 +10,8 @@ is replayed as a whole, if it had an effect. For example, if `PERFORM f()` runs 
 are replayed. If `f` only inserts, `SELECT f()` is replayed.
 
 *Invariant*: each effect belongs to exactly one replayed statement, or else the code is refused. Code can record any
-text, but only under its own role. A replay has a single role, so no other role's statement can change what those of a
-*definer*, which is a SECURITY DEFINER function, find.
+text, but only under its own role. All replayed statements have the same role, so another role cannot slip in a
+statement that changes the rows which a *definer* finds. A definer is a SECURITY DEFINER function.
 """
 
 from __future__ import annotations
@@ -48,6 +48,7 @@ _NUMBERS_ROWS = re.compile(
     .*\b((small|big)?serial\d?|as\s+identity|nextval)\b""",
     re.I | re.S | re.X,
 )
+# This finds the value of a constant of the type regclass, such as the sequence in a call of nextval.
 _REGCLASS = re.compile(r":consttype 2205 [^}]*(\[[^\]]*\])")
 # This is a LIMIT, an OFFSET or a window without ORDER BY, in a parsed statement.
 _CHOOSES_ANY_ROWS = re.compile(r" :sortClause <> :limitOffset (\{|<> :limitCount \{)| :orderClause <> ")
@@ -66,13 +67,13 @@ class _Record(msgspec.Struct, eq=False):
     """Describes one execution of a statement. Its plans include those of the unrecorded statements within it."""
 
     sql: str = ""
-    executed: str = ""  # the text that the run has in its place
+    executed: str = ""  # the text that runs in place of `sql`; see `txstore_record`
     role: str = ""
     search_path: str = ""
     styles: str = ""  # the time settings and thresholds; see `txstore_styles`
     depth: int = 0  # the number of routines around it
     parent: _Record | None = None
-    has_begun: bool = False
+    has_begun: bool = False  # it is recorded before it runs; only once it has begun can a report show that it has ended
     is_ddl: bool = False
     contains_ddl: bool = False
     has_variables: bool = False
@@ -114,7 +115,8 @@ class ReplayRecorder(Recorder):
         self._running = self._top = _Record(contains_ddl=True)  # `_top` stands for the client's own statement
         self._records = [self._top]
         self._routines: set[str] = set()  # the names in all stacks
-        self._marks: list[_Record | None] = []  # without those that an exception has undone
+        # By the number of each mark, the statement that was recorded at it, if any. A new mark drops the undone ones.
+        self._marks: list[_Record | None] = []
 
     def begin(self, allows_ddl: bool) -> None:
         """Starts the recording. Call it with the statement's settings in force.
@@ -164,11 +166,13 @@ class ReplayRecorder(Recorder):
         return record
 
     def on_tree(self, title: str, tree: str, stack: str) -> str:
+        """Notes what the tree shows about its statement. Returns the feature that it refuses, if any."""
         if (utility := utility_of(tree)) and " :relpersistence t " in tree:
             return "creating a temporary object in a function or a DO block: create it before"
         record = self._innermost(stack)
         if utility == "CALLSTMT":
             record.functions |= functions_in(tree)
+        # The kind 0 is PARAM_EXTERN, which here is a variable of the code.
         if "{PARAM :paramkind 0 " in tree and stack.startswith(f'SQL statement "{record.executed}"'):
             record.has_variables = True
         if _CHOOSES_ANY_ROWS.search(tree) and relations_in(tree):
@@ -188,6 +192,7 @@ class ReplayRecorder(Recorder):
         if "{MODIFYTABLE " in tree:
             record.written.update(relations_in(tree))
             record.has_nested_writes |= user_frames(stack) > record.depth
+            # A run that is replayed does not report the rows that it writes. From here on, plans need whole tables.
             self._is_exact = self._is_exact and not self._is_replayed
 
     def _on_utility(self, utility: str, stack: str) -> str:
@@ -259,6 +264,7 @@ class ReplayRecorder(Recorder):
         roles = self._database.roles
         if roles.is_member(database.context.role_id, role):
             return
+        # `routines_in` cuts off each name at a double quote, so the names of the entries are cut off likewise.
         owners = [
             roles.effective(entry.privileges).owner
             for entry in database.entries.by_name.values()
@@ -288,6 +294,7 @@ class ReplayRecorder(Recorder):
         if any("setval" in calls[record] for record in not_replayed):
             raise _refusal("setval before an error that a handler catches", "send it separately")
         has_lost_draws = any("nextval" in calls[record] for record in not_replayed)
+        # By relation, the last time at which a statement that is not replayed has read it. Sorting lets the latest win.
         last_read = dict(
             sorted(item for record in self._records if record.whole in not_replayed for item in record.scanned.items())
         )
@@ -297,8 +304,10 @@ class ReplayRecorder(Recorder):
             written |= record.written
             # Objects that the code has created have no entries, so no other session draws from their sequences.
             is_shared = not record.written or any(map(self._database.entry_of, record.written | record.named))
+            # `draws` says whether the replay may get other values from a sequence than the run did.
             draws = "nextval" in calls[record] and (is_shared or has_lost_draws)
             draws |= record.is_ddl and _NUMBERS_ROWS.search(words_of(record.sql)) is not None
+            # DDL counts as read back by a later read of any table, and a write by a later read of one in `written`.
             is_read = any(last_read.get(id, 0) > record.time for id in (last_read if record.is_ddl else written))
             words = identifiers_in(record.sql) if record.is_ddl else set()  # no plan shows how ALTER fills a column
             is_random = any(map(_UNREPEATABLE.search, calls[record] | words if "alter" in words else calls[record]))

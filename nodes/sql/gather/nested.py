@@ -7,7 +7,9 @@ run until they need nothing new (decision 021 in docs/decisions/, and nodes/post
 scans.py has the rules for one statement. But a statement also sees what earlier ones have written, so two more apply:
 
 - A join also needs the partners of the rows that the run has written.
-- The first rows of a table are enough only if the run neither updates nor deletes any of its rows.
+- A LIMIT can restrict a scan to its first rows only if the run neither updates nor deletes rows of that table.
+
+A `Node` is a dict with the fields of PostgreSQL's plan node, and with its kind under the key "" (nodes/sql/tree.py).
 """
 
 from __future__ import annotations
@@ -44,13 +46,16 @@ Executions = Mapping[tuple[str, ...], int] | None
 
 
 class NestedPlanner(GatherPlanner):
-    """Plans the reads that the statements of one run need. Call `add_writes`, then `add_scans` for each, and then
-    `finish`.
+    """Plans the reads that the statements of one run need. Call `add_writes` with all of them, then `add_scans` for
+    each, and then `finish`.
 
     It extends a copy of `plan` by the tables that the statements use; the earlier tables keep their positions. It
     leaves out the scans whose hashes are `known`, because these have already been read. `operations` maps the position
     of each written table to the ways in which it is written, such as INSERT. `sampled` has the sequences whose states
     are read. With `peeks_all`, a LIMIT does not restrict the rows that SKIP LOCKED may choose from.
+
+    The caller sets `known`, `versions` and `peeks_all` first. Afterwards, `has_upserts` says whether a statement has ON
+    CONFLICT, and `joins_written_rows` whether a join takes its values from a table that the run writes.
     """
 
     def __init__(
@@ -59,12 +64,12 @@ class NestedPlanner(GatherPlanner):
         super().__init__(replace(plan, tables=list(plan.tables), scans=[], rounds=[]), entries, entry_of, names)
         self._positions = {stored.table.name: position for position, stored in enumerate(plan.tables)}
         self.known: set[bytes] = set()
-        self.versions: dict[int, list[Row]] | None = None  # all rows that the run has written, if they are known
+        self.versions: dict[int, list[Row]] | None = None  # by table, the rows that the run has written, if known
         self.peeks_all = self.has_upserts = self.joins_written_rows = False
         self.operations: dict[int, set[str]] = {}
         self._assigned: set[tuple[int, int]] = set()  # the positions of the tables and the columns that are updated
         self.sampled: dict[str, TableDef] = {}
-        self._lookups: dict[tuple[object, ...], list[Scan]] = {}
+        self._lookups: dict[tuple[object, ...], list[Scan]] = {}  # by kind, the lookups that wait for `finish`
 
     def add_writes(self, statements: list[Node]) -> None:
         """Records which tables the plans in `statements` write, and how.
@@ -122,6 +127,9 @@ class NestedPlanner(GatherPlanner):
         return not self._assigned.isdisjoint(columns + [(key.parent, column) for column in key.detail.parent_columns])
 
     def _scanned(self, id: str) -> tuple[int, TableDef] | None:
+        """Returns the position and the entry of a scanned table, or None for another relation. It adds a sequence to
+        `sampled`.
+        """
         entry = self._entry_of(id)
         if entry is not None and entry.kind == EntryKind.SEQUENCE:
             self.sampled[entry.name] = without_ddl(entry)
@@ -148,6 +156,7 @@ class NestedPlanner(GatherPlanner):
         """Adds the scans of a plan whose constants are those of one execution.
 
         It `is_plain` if `_normalize` has kept all its orders and conditions. Only then can a LIMIT restrict a scan.
+        See `Executions` for `planning`.
         """
         collector = ScanCollector(statement, self._names, len(self.plan.parameters), self._scanned)
         collector.collect()
@@ -189,7 +198,10 @@ class NestedPlanner(GatherPlanner):
         return len(self.known) > count
 
     def _append(self, scans: list[Scan], covered: set[int]) -> None:
-        """Adds one statement's scans to the plan and its rounds, and renumbers their references to each other."""
+        """Adds one statement's scans to the plan and its rounds, and renumbers their references to each other.
+
+        The `covered` scans join no round, because others find their rows.
+        """
         plan = self.plan
         offset = len(self.plan.scans)
         for number, members in enumerate(rounds_of(replace(plan, scans=scans), covered)):
@@ -268,10 +280,12 @@ class NestedPlanner(GatherPlanner):
         ):
             return
         fixed = {equal.compared for equal in scan.equal}
+        # The choice of an index depends on which expressions are fixed, so None stands in for their values.
         row_filter = reads.RowFilter(
             [([compared], [(None,)]) for compared in fixed], scan.conjuncts, order=top_n.order, limit=1
         )
         index = reads.best_index(self.plan.tables[scan.table], row_filter)
+        # A search of an index counts its entries, so the fixed expressions must be exactly its leading keys.
         is_prefix = index is None or fixed == {key.compared for key in indexes.detail_of(index).keys[: len(fixed)]}
         are_single = all(len(equal.constants) == 1 and equal.computed is None for equal in scan.equal)
         if is_prefix and are_single and len(conjuncts(node["qual"])) == len(fixed):
@@ -293,7 +307,7 @@ class NestedPlanner(GatherPlanner):
                 if stored.table.has_hidden_key:
                     raise NotSupported("equal rows cannot be told apart")
                 collector.cover(number, unique_keys(stored))
-            except NotSupported:
+            except NotSupported:  # the scan waits instead, and what `cover` has marked so far is undone
                 collector.covered = covered
                 scan.wait = WaitPolicy.WAIT
                 for other_scan in [candidate for candidate in collector.scans if candidate.table == scan.table]:

@@ -47,9 +47,10 @@ def group(request: HttpRequest, name: str) -> HttpResponse:
 
 def _transfer(request: HttpRequest, name: str) -> HttpResponse:
     text = request.POST.get("node", "")
-    if not (text.isascii() and text.isdecimal() and len(text) <= 3):
+    if not (text.isascii() and text.isdecimal() and len(text) <= 3):  # a node's number is at most 255
         raise Http404("there is no such node")
     try:
+        # A transfer needs the operators' credential, which the Celery worker has and the web server lacks.
         result = run_in_worker(audit.transfer_leader, [name, int(text)], request.user.get_username(), Via.ADMIN)
     except StoreError as error:
         messages.error(request, str(error))
