@@ -49,13 +49,15 @@ STATUS_S = 30.0  # callers also ask nodes that are down, and then try again
 LONG_ELECTION_TIMEOUT = {"election_timeout_ms": 5_000}
 DEFAULT_ELECTION_TIMEOUT = {"election_timeout_ms": Constants().election_timeout_ms}
 NO_REBALANCING = {"rebalance_after_ms": 3_600_000}
-_DROP_STATEMENTS = """SELECT format('DROP %s IF EXISTS %s CASCADE', coalesce(
-    (SELECT 'materialized view' FROM pg_class WHERE oid = id AND relkind = 'm'), replace(kind, 'aggregate', 'routine')),
+# One statement for each kind. Tables go first, because a function that their indexes rely on cannot be dropped.
+_DROP_STATEMENTS = """SELECT format('DROP %s IF EXISTS %s CASCADE', keyword, string_agg(name, ', ')) FROM (
+    SELECT coalesce((SELECT 'materialized view' FROM pg_class WHERE oid = id AND relkind = 'm'),
+        replace(kind, 'aggregate', 'routine')) AS keyword,
     CASE WHEN kind IN ('schema', 'extension') THEN quote_ident(word) ELSE format('%I.%I', schema, word) END
-    || concat((SELECT '(' || oidvectortypes(proargtypes) || ')' FROM pg_proc WHERE oid = id)))
+    || concat((SELECT '(' || oidvectortypes(proargtypes) || ')' FROM pg_proc WHERE oid = id)) AS name
     FROM pg_catalog.txstore_objects WHERE kind NOT IN ('index', 'foreign key', 'trigger')
-    AND word !~ '^txstore_(tables|system_state)$' AND schema !~ '^pg_temp'
-    ORDER BY kind = 'sequence'"""
+    AND word !~ '^txstore_(tables|system_state)$' AND schema !~ '^pg_temp') AS objects
+    GROUP BY keyword ORDER BY keyword NOT IN ('table', 'materialized view'), keyword = 'sequence', keyword"""
 
 
 class NotReady(AssertionError):

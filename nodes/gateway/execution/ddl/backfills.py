@@ -63,7 +63,7 @@ class Backfiller:
                 self._done.append(backfill)
 
     async def run_locked(self, backfills: list[TablePass]) -> bool:
-        """Runs the backfills that are left, in the transaction. Returns whether the change must be planned again."""
+        """Runs the backfills that are left, in the transaction. Returns whether the plan is still valid."""
         seq_states = dict(self._request.seq_states)
         converted = list(self._request.converted)
         for planned in backfills:
@@ -77,7 +77,7 @@ class Backfiller:
             backfill = replace(planned, is_online=False, is_private=is_private)
             await self._for_all_pages(backfill, lambda: self._txn.access, partial(self._write_page, backfill))
             self._done.append(planned)
-        return seq_states != self._request.seq_states or converted != self._request.converted
+        return seq_states == self._request.seq_states and converted == self._request.converted
 
     def keep_only_indexes(self) -> None:
         """Has all backfills run again, except those of indexes, which the writers have kept up to date."""

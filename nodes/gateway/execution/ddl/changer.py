@@ -2,6 +2,9 @@
 
     plan ── reserve versions ── lock entries and names ── backfills ── spill on the user shards
 
+The versions and ids of new entries are *reserved* on `s0`, so that no other change gets them. To *spill* a change is to
+apply it before the commit, for this transaction alone (schema_txn.py).
+
 A change with a backfill goes through these stages twice. The first time, it only creates the *staged* entries to which
 the backfill writes (backfills.py).
 
@@ -42,6 +45,7 @@ def ddl_request(
     """Returns the request for one change of these statements, which get the settings of the first one."""
     host = gateway.host
     first = statements[0]
+    # The job's id begins with the time after which others may drop its staged entries (`has_expired`).
     until_ms = host.clock_ms() + (deadline - host.now + CLEAN_UP_TICKS) * TICK_MS
     return DdlRequest(
         [statement.sql for statement in statements],
@@ -65,7 +69,7 @@ async def commit_internal_change(
 ) -> DdlPlan:
     """Makes a change of the gateway itself in a transaction of its own. Returns the plan that it has carried out.
 
-    See `run_internal_txn` for `priority` and the errors.
+    It runs as the user 0, which stands for the cluster. See `run_internal_txn` for `priority` and the errors.
     """
     plans = list[DdlPlan]()  # the transaction may run several times, and the last run counts
 
@@ -122,8 +126,10 @@ class SchemaChanger:
         if not await self.secure(plan):
             return False
         await self._access.with_verified_errors(self._run_pending_checks(set(plan.planned.change.ids)), self.deadline)
-        if not plan.needs_staging and await self._access.with_verified_errors(self._read_rows(plan), self.deadline):
-            return False
+        if not plan.needs_staging:
+            is_valid = await self._access.with_verified_errors(self._read_rows(plan), self.deadline)
+            if not is_valid:
+                return False
         await self.txn.spill(plan.planned, self.deadline)
         return not plan.needs_staging
 
@@ -173,7 +179,10 @@ class SchemaChanger:
         return plan
 
     def _refuse_coordination_tables(self, plan: DdlPlan) -> None:
-        """Raises NotSupported if a user's change would lock one of the COORDINATION_TABLES for more than a moment."""
+        """Raises NotSupported if a user's change would lock one of the COORDINATION_TABLES for more than a moment.
+
+        Users cannot alter these tables, so only a change that builds on one locks it, such as CREATE VIEW.
+        """
         if not self.txn.user or (self.request.is_alone and plan.fill is None):
             return
         for lock in plan.planned.contended_locks:
@@ -199,13 +208,13 @@ class SchemaChanger:
     # -- existing rows
 
     async def _read_rows(self, plan: DdlPlan) -> bool:
-        """Runs the backfills, and reads the sequences that get new limits. Returns whether it must be planned again."""
-        if await self.backfiller.run_locked(plan.passes):
-            return True
+        """Runs the backfills, and reads the sequences that get new limits. Returns whether the plan is still valid."""
+        if not await self.backfiller.run_locked(plan.passes):
+            return False
         last_values = dict(self.request.last_values)
         for sequence in plan.narrowed_sequences:  # these are locked by now, so their values are final
             await self._read_last_value(sequence)
-        return last_values != self.request.last_values
+        return last_values == self.request.last_values
 
     async def _read_last_values(self, sequences: list[TableDef]) -> None:
         """Reads the sequences' last values for the next plan. If one has changed, it refreshes the catalog instead."""
@@ -252,7 +261,8 @@ class SchemaChanger:
             deletion for position in dict(sizes) for deletion in truncation.deletions(plan.truncated[position])
         ]:
             await access.run(dict.fromkeys(shards, deletions), self.deadline)
-            self.deleted = {(shard, deletion.tables[0][0]) for shard in shards for deletion in deletions}
+            emptied = [id for deletion in deletions for id, _ in deletion.tables[:1]]
+            self.deleted = {(shard, id) for shard in shards for id in emptied}
         return True
 
     async def _run_pending_checks(self, ids: set[int]) -> None:

@@ -7,7 +7,7 @@ database. The first two stages are *internal* transactions, which commit by them
 because staged entries have hidden names.
 
 If the change fails, the staged entries are dropped. If that fails too, or the gateway dies, the leader of `s0` drops
-them when the request's time is up, or when its heartbeats have stopped for `txn_age_max_ms`.
+them when the request's time is up, or when its gateway has sent no heartbeat for `txn_age_max_ms`.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ class OnlineChange:
         self._user = changer.txn.user
         self._deadline = changer.deadline
         self._has_staged = False
-        self._leaves_staged = False  # its commit does, as that of DROP DATABASE
+        self._leaves_staged = False  # even its commit leaves staged entries behind, as with DROP DATABASE
         self._copied: list[tuple[int, int]] = []  # the `DdlPlan.copies` that are done
 
     async def run(self) -> DdlPlan:
@@ -51,7 +51,8 @@ class OnlineChange:
 
     def on_ended(self, is_committed: bool) -> None:
         """Drops the staged entries that remain, in the background."""
-        if self._leaves_staged if is_committed else self._has_staged:
+        has_leftovers = self._leaves_staged if is_committed else self._has_staged
+        if has_leftovers:
             Task(_drop_staged(self._gateway, self.job_id), lambda _: None)
 
     async def _advance(self, plan: DdlPlan) -> bool:
