@@ -127,8 +127,8 @@ class SchemaChanger:
             return False
         await self._access.with_verified_errors(self._run_pending_checks(set(plan.planned.change.ids)), self.deadline)
         if not plan.needs_staging:
-            is_valid = await self._access.with_verified_errors(self._read_rows(plan), self.deadline)
-            if not is_valid:
+            still_fits = await self._access.with_verified_errors(self._read_rows(plan), self.deadline)
+            if not still_fits:
                 return False
         await self.txn.spill(plan.planned, self.deadline)
         return not plan.needs_staging
