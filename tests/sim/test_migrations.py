@@ -6,11 +6,14 @@ from collections import Counter
 from collections.abc import Iterator
 from contextlib import closing
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 
 from nodes.constants import Constants
 from nodes.core.txn.participant import spilling
+from nodes.gateway.base.tasks import Future
+from nodes.gateway.execution.ddl.schema_txn import SchemaTxn
 from tests.sim.checks.catalogs import check_settled
 from tests.sim.env.timeline import SECOND
 from tests.sim.scripting import SqlClient, SqlTransaction, until, wait_for_response
@@ -105,6 +108,29 @@ def test_what_a_new_entry_depends_on_can_be_written_but_not_dropped(stage: Stage
     assert drop.response is None
     txn.commit()
     assert sqlstate(wait_for_response(stage.simulation, drop)) == "2BP01"
+
+
+def test_a_change_with_nothing_to_do_is_true_at_its_commit(stage: Stage) -> None:
+    """The creation first finds the old table. It must not commit after the drop without having created one."""
+    change_catalog = SchemaTxn._change_catalog
+    pause = Future[None]()
+
+    async def change_and_pause(txn: SchemaTxn, access: Any, change: Any, *more: Any) -> int:
+        version = await change_catalog(txn, access, change, *more)
+        if change.dropped:
+            await pause
+        return version
+
+    with patch.object(SchemaTxn, "_change_catalog", change_and_pause):
+        drop = stage.client.send("DROP TABLE t")
+        until(stage.simulation, lambda: pause.waiter)
+        creation = stage.client.send("CREATE TABLE IF NOT EXISTS t (id INT)")
+        stage.cluster.run(SECOND)
+        assert creation.response is None
+        pause.resolve()
+        stage.client.driver.wake()
+    assert sqlstate(wait_for_response(stage.simulation, drop)) == ""
+    assert wait_for_response(stage.simulation, creation).info.retryable
 
 
 FUNCTION = "CREATE OR REPLACE FUNCTION {} RETURNS int IMMUTABLE LANGUAGE sql AS 'SELECT {}'".format

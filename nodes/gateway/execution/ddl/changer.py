@@ -17,7 +17,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 
 from nodes.core.replicated_log import TICK_MS
-from nodes.gateway.base.errors import StalePlan
+from nodes.gateway.base.errors import StalePlan, table_changed
 from nodes.gateway.execution.access import LockingAccess
 from nodes.gateway.execution.ddl.backfills import Backfiller
 from nodes.gateway.execution.ddl.schema_txn import SchemaTxn
@@ -95,6 +95,7 @@ class SchemaChanger:
         self._access = txn.access
         self._locked: set[Lock] = set()
         self._min_version = 0  # the catalog's version after the last of these locks was granted
+        self._holds_catalog = False
         request.empty_tables = txn.catalog.empty_tables(txn.written)
 
     async def run(self) -> DdlPlan:
@@ -109,6 +110,9 @@ class SchemaChanger:
         self._access.session.lock_timeout_ms = self.request.lock_timeout_ms
         plan = first_plan or await self._verified_plan()
         while True:
+            # With this lock, a reservation would wait for ever. The client's retry begins without it.
+            if self._holds_catalog and plan.planned.fragment is not None:
+                raise table_changed()
             version = -1  # the catalog version of a shard that has refused the plan
             try:
                 if await stage(plan):
@@ -126,6 +130,8 @@ class SchemaChanger:
         if not await self.secure(plan):
             return False
         await self._access.with_verified_errors(self._run_pending_checks(set(plan.planned.change.ids)), self.deadline)
+        if plan.planned.fragment is None and self.request.is_alone:
+            return await self._hold_catalog(plan)
         if not plan.needs_staging:
             still_fits = await self._access.with_verified_errors(self._read_rows(plan), self.deadline)
             if not still_fits:
@@ -145,6 +151,19 @@ class SchemaChanger:
             await self.txn.lock(planned, self.deadline)
             await self._on_locked(locks)
         return self.txn.has_versions_for(planned) and not self._predates_locks(plan)
+
+    async def _hold_catalog(self, plan: DdlPlan) -> bool:
+        """Keeps all other changes from committing before this one, which has nothing to do. Returns whether the plan is
+        still valid.
+
+        CREATE INDEX IF NOT EXISTS, for example, locks no entry, but its index must still exist at its commit. A longer
+        transaction cannot do this, because it would hold up all changes.
+        """
+        if not self._holds_catalog:
+            await self.txn.lock_catalog(self.deadline)
+            self._holds_catalog = True
+            await self._on_locked([])
+        return not self._predates_locks(plan)
 
     async def _verified_plan(self) -> DdlPlan:
         return await self._access.with_verified_errors(self._plan(), self.deadline)

@@ -22,7 +22,7 @@ from nodes.gateway.execution.multi_step import run_internal_txn
 from nodes.gateway.execution.sequences import TxnSequences
 from nodes.gateway.execution.services import Services
 from nodes.sql.ddl.planner import PlannedChange, catalog_fragments
-from nodes.sql.schema import Change, EntryKind, Fragment, Lock, LockMode
+from nodes.sql.schema import CATALOG_TABLE, Change, EntryKind, Fragment, Lock, LockMode
 from nodes.sql.sequences import shard_of
 from txstore.errors import StoreError
 
@@ -101,6 +101,10 @@ class SchemaTxn:
             locking = replace(step, locks=[Lock(id, b"", LockMode.X)])
             await self.access.run({shard_of(sequence, self.gateway.host.shards): [locking]}, deadline)
             self.sequences.adopt(sequence)
+
+    async def lock_catalog(self, deadline: int) -> None:
+        """Locks the catalog on `s0` against the commits and the reservations of all transactions, including its own."""
+        await self.access.run({"s0": [replace(NO_OP, locks=[Lock(CATALOG_TABLE, b"", LockMode.S)])]}, deadline)
 
     async def spill(self, planned: PlannedChange, deadline: int) -> None:
         """Applies a change on the user shards and in the private catalog."""
