@@ -78,8 +78,8 @@ def plan_drop(database: EmbeddedDatabase, request: DdlRequest) -> DdlPlan | None
         raise BadRequest(f"must be owner of {owned.kind} {owned.short_name}", sqlstate="42501")
     sequences = [entry for entry in entries.dependencies(target) if _is_own_sequence(entries, entry, target)]
     dropped = [target, *sequences, *_dependents(entries, [target], request.statements)]
-    commit = planned_change(request, entries, surviving_tables(entries, dropped), dropped)
-    return DdlPlan(commit, [entry.name for entry in dropped])
+    planned = planned_change(request, entries, surviving_tables(entries, dropped), dropped)
+    return DdlPlan(planned, [entry.name for entry in dropped])
 
 
 def dropped_along(database: EmbeddedDatabase, dry_run: DryRun, drops_public: bool) -> list[TableDef]:
