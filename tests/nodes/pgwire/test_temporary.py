@@ -83,6 +83,7 @@ SCRIPTS = {
         CREATE TABLE stolen AS TABLE others -- fails
         SELECT currval('drawn') -- fails
         BEGIN; DISCARD TEMP; COMMIT; TABLE mine -- fails
+        RESET ROLE; REVOKE CREATE ON SCHEMA public FROM view_owner
     """,
 }
 
