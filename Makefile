@@ -20,7 +20,7 @@ SYSTEM_PACKAGES := chromium-headless-shell fonts-dejavu-core libfaketime prometh
 BENCH_PACKAGES := gcc python3-dev postgresql-15
 CONTAINER_PACKAGES := podman runc netavark aardvark-dns iptables debootstrap
 JDBC_PACKAGES := default-jdk-headless libpostgresql-jdbc-java
-HOSTS_PACKAGES := iproute2 nftables tcpdump
+HOSTS_PACKAGES := iproute2 nftables tcpdump e2fsprogs
 
 .PHONY: grow hosts help up compiled demo test test-long fuzz check sim kill atomic-kill django-tests chaos histories \
 	noisy-neighbor failover soak bench capacity analytics coordination leases django-suite sql-random sql-logic sql-django \

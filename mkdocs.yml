@@ -169,3 +169,4 @@ nav:
           - decisions/030-writes-wait-only-for-their-errors.md
           - decisions/031-a-block-on-one-shard-commits-in-one-phase.md
           - decisions/032-load-and-unload-send-copy-in-requests.md
+          - decisions/033-hangs-and-readiness.md

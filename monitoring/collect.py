@@ -178,6 +178,20 @@ def servers() -> list[ProbeResult]:
     return probes
 
 
+def hangs(poll: StatusPoll) -> dict[str, str]:
+    """Describes the processes of this host that have hung lately, by their names.
+
+    The function that HUNG_PROGRAMS names knows the programs, and the status has the helper processes of the nodes.
+    """
+    messages: dict[str, str] = import_string(settings.HUNG_PROGRAMS)()
+    for node in poll.status["nodes"] if poll.status else ():
+        if not settings.HOST or node["node"] in settings.HOST.node_ports:
+            for helper, hang in (node.get("hangs") or {}).items():
+                name = f"{helper} of {node['name']}"
+                messages[name] = f"{name} {hang}, so it was restarted"
+    return messages
+
+
 def certificates() -> list[CertificateFacts]:
     """Reads this host's certificates and lists those of applications, through the function that CERTIFICATE_FACTS
     names.

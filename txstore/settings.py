@@ -127,6 +127,7 @@ OWN_NODE_CLIENT = "txstore.server.store.own_node"
 DATABASE_CONDITIONS = "txstore.server.databases.health.conditions"
 BACKUP_CONDITION = "txstore.server.backups.status.backup_status"
 CERTIFICATE_FACTS = "txstore.server.operations.credentials.certificate_facts"
+HUNG_PROGRAMS = "txstore.server.hosts.reports.hung_programs"
 SERVER_PROBES = "txstore.server.worker.probes.probe_servers"
 SERVERS = [HOST.web_url, HOST.sql_url] if HOST else environment.servers(ENVIRONMENT)
 NOTIFY_URL = environment.notify_url(ENVIRONMENT)

@@ -101,7 +101,7 @@ spec:
               path: /readyz
               httpHeaders: [{name: Host, value: 127.0.0.1}]
             periodSeconds: 2
-            timeoutSeconds: 2
+            timeoutSeconds: 3
             failureThreshold: 2
           resources:
             requests: {cpu: "2", memory: 2Gi}

@@ -455,28 +455,26 @@ groups:
       description: After an anomaly, stop critical writes, keep data and logs, and report the proof.
       runbook_url: '{{ $externalLabels.txstore_url }}/docs/monitoring#self_check'
       evidence_url: '{{ $externalLabels.txstore_url }}/admin/monitoring/selfcheck/'
-  - alert: TxstoreHealthChecksStopped
+  - alert: TxstoreProgramStopped
     expr: max by (subject) (txstore_health_check_state{check="watch"}) == 2
     labels:
       check: watch
       subject: '{{ $labels.subject }}'
       severity: warning
     annotations:
-      summary: 'Health checks stopped: {{ $labels.subject }}'
-      description: See the logs of worker and beat, and whether the broker answers. Until then nobody checks the
-        store.
+      summary: 'Program stopped: {{ $labels.subject }}'
+      description: Read the log of that program. If the worker or beat stays silent, see whether the broker answers.
       runbook_url: '{{ $externalLabels.txstore_url }}/docs/monitoring#watch'
       evidence_url: '{{ $externalLabels.txstore_url }}/admin/monitoring/checkresult/'
-  - alert: TxstoreHealthChecksStopped
+  - alert: TxstoreProgramStopped
     expr: max by (subject) (txstore_health_check_state{check="watch"}) == 3
     labels:
       check: watch
       subject: '{{ $labels.subject }}'
       severity: critical
     annotations:
-      summary: 'Health checks stopped: {{ $labels.subject }}'
-      description: See the logs of worker and beat, and whether the broker answers. Until then nobody checks the
-        store.
+      summary: 'Program stopped: {{ $labels.subject }}'
+      description: Read the log of that program. If the worker or beat stays silent, see whether the broker answers.
       runbook_url: '{{ $externalLabels.txstore_url }}/docs/monitoring#watch'
       evidence_url: '{{ $externalLabels.txstore_url }}/admin/monitoring/checkresult/'
   - alert: TxstoreWebServerDown

@@ -35,6 +35,7 @@ from txstore.atomic.checks import DatabaseHealth, find_problems
 SELF_CHECK = "self_check"
 WATCHDOG = "watch"
 # The watchdog's subjects are OVERDUE, which stands for checks without a recent result, and the PROGRAMS of Celery.
+# Any other process is one for a while after it has hung.
 OVERDUE = "checks"
 PROGRAMS = ("worker", "beat")
 HEARTBEAT_TIMEOUT_S = 20.0  # this is four heartbeats of the worker or of beat
@@ -596,7 +597,7 @@ TITLES = {name: check.title for name, check in CHECKS.items()} | {SELF_CHECK: "S
 """Lists all checks in display order."""
 ADVICE = {name: check.advice for name, check in CHECKS.items()} | {
     SELF_CHECK: "After an anomaly, stop critical writes, keep data and logs, and report the proof.",
-    WATCHDOG: "See the logs of worker and beat, and whether the broker answers. Until then nobody checks the store.",
+    WATCHDOG: "Read the log of that program. If the worker or beat stays silent, see whether the broker answers.",
 }
 """Says what to do when a check is not `ok`."""
 # An alert is named after the problem, where the title of its check describes the healthy state.
@@ -605,7 +606,7 @@ ALERT_TITLES = TITLES | {
     "server_answers": "Server down",
     "group_leader": "Group without leader",
     "in_doubt_age": "Transaction in doubt",
-    "watch": "Health checks stopped",
+    "watch": "Program stopped",
 }
 
 

@@ -34,6 +34,7 @@ from monitoring.health.diagnosis import CheckRecord, Finding, HealthVerdict, Liv
 from monitoring.models import CheckResult, HealthEvent, Heartbeat
 
 ELECTION_GRACE_S = 10.0
+HEARD_MS = 1_500  # a node that is too slow for a status still counts as reached if it was heard within this time
 LIVE_CHECKS = ("node_answers", "group_leader")  # these can be evaluated from a status alone, without thresholds
 
 
@@ -81,16 +82,21 @@ def is_ready(health_verdict: HealthVerdict, poll: StatusPoll) -> bool:
 
     It should while the store serves. It also stays ready for ELECTION_GRACE_S after that, if it reaches enough voters
     to elect the missing leaders. Otherwise the death of one host would take all of them out of service during the
-    election.
+    election. A busy node may be missing from a status, and its groups then seem to have no leader. That time does not
+    count, so a load balancer keeps the hosts of a busy cluster.
     """
     global _served_at
     if health_verdict.is_serving:
         _served_at = time.monotonic()
     elif settings.HOST_NODE and poll.status and time.monotonic() < _served_at + ELECTION_GRACE_S:
         up = {node["node"] for node in poll.status["nodes"] if node["up"]}
+        heard_since_ms = poll.status["clock_ms"] - HEARD_MS
+        slow = {node["node"] for node in poll.status["nodes"] if not node["up"] and node["since_ms"] > heard_since_ms}
+        if slow:
+            _served_at = time.monotonic()
         voters_of_groups = [group["members"] for group in poll.status["groups"] if not group.get("retired")]
         # The host can take part if it reaches a majority of the voters of every group.
-        return all(2 * len(up.intersection(voters)) > len(voters) for voters in voters_of_groups)
+        return all(2 * len((up | slow).intersection(voters)) > len(voters) for voters in voters_of_groups)
     return health_verdict.is_serving
 
 
@@ -122,7 +128,7 @@ def _diagnose(
         if name != rules.WATCHDOG
     ]
     live = {stored.check: list(_live_samples(stored, poll)) for stored in records if stored.check in LIVE_CHECKS}
-    live[rules.WATCHDOG] = list(_heartbeat_samples(subject_states.get(rules.WATCHDOG, {}), now))
+    live[rules.WATCHDOG] = _program_samples(subject_states.get(rules.WATCHDOG, {}), poll, now)
     outage = (
         LiveSample(CheckSample(CLUSTER, HealthState.FAIL, poll.error), poll.silent_s) if poll.status is None else None
     )
@@ -164,6 +170,22 @@ def _live_samples(stored: CheckRecord, poll: StatusPoll) -> Iterator[LiveSample]
     for sample in rules.CHECKS[stored.check]().evaluate(poll, stored.subject_states):
         wall_s = duration_s.get(sample.subject, poll.silent_s)
         yield LiveSample(sample, max(wall_s, ages.age_s((stored.check, sample.subject), sample.state, wall_s)))
+
+
+def _program_samples(states: SubjectStates, poll: StatusPoll, now: datetime) -> list[LiveSample]:
+    """Returns the current samples of the worker, of beat, and of the processes that have hung lately.
+
+    `states` has their recorded states. Any other process is a subject only until its recovery is recorded.
+    """
+    samples = {live.sample.subject: live for live in _heartbeat_samples(states, now)}
+    hangs = collect.hangs(poll)
+    failed = {name for name, recorded in states.items() if recorded.state == HealthState.FAIL}
+    for name in sorted(hangs.keys() | (failed - samples.keys() - {rules.OVERDUE})):
+        state = HealthState.FAIL if name in hangs else HealthState.OK
+        sample = CheckSample(name, state, hangs.get(name, f"{name} does not hang any more"))
+        is_recorded = name in states and states[name].state == state
+        samples[name] = LiveSample(sample, (now - states[name].since).total_seconds() if is_recorded else 0.0)
+    return list(samples.values())
 
 
 def _heartbeat_samples(states: SubjectStates, now: datetime) -> Iterator[LiveSample]:

@@ -1,6 +1,8 @@
 """Lets the web server watch Celery's worker and beat (its scheduler), which cannot report their own failure.
 
-Both record heartbeats. A thread of the web server polls the verdict, and records and reports changes of the check
+Both record heartbeats. It also reports the processes that were restarted because they hung, which may be these two.
+
+A thread of the web server polls the verdict, and records and reports changes of the check
 `watch`. So that process also knows when the cluster stopped answering, even if no page was open.
 """
 
@@ -70,7 +72,8 @@ def _run() -> None:
 def poll() -> None:
     """Records a run of the check `watch` if the state of a subject has changed.
 
-    Its subjects are the worker, beat, and one that stands for all checks without a recent result.
+    Its subjects are the worker, beat, each process that has hung lately, and one that stands for all checks without a
+    recent result.
     """
     findings = overall.verdict().checks[WATCHDOG].findings
     before = {subject: subject_state.state for subject, subject_state in record.load_states(WATCHDOG).items()}

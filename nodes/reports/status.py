@@ -272,9 +272,8 @@ def clock_ahead_ms(sent_ms: int, remote_ms: int, received_ms: int) -> int:
 def _node_details(response: Status | None) -> Status:
     """Returns the fields that only the node itself knows."""
     if response is None:
-        return dict.fromkeys(
-            ("version", "boot", "ready", "free_bytes", "refusal", "clock_ahead_ms", "postgres", "broken_objects")
-        )
+        fields = ("version", "boot", "ready", "free_bytes", "refusal", "clock_ahead_ms", "postgres", "broken_objects")
+        return dict.fromkeys((*fields, "hangs"))
     return {
         "version": response["version"],
         "boot": response["boot"],
@@ -284,6 +283,7 @@ def _node_details(response: Status | None) -> Status:
         "clock_ahead_ms": response.get("clock_ahead_ms", 0),
         "postgres": response.get("postgres"),
         "broken_objects": response.get("broken_objects", []),
+        "hangs": response.get("hangs", {}),
     }
 
 

@@ -37,6 +37,7 @@ from nodes.core.bootstrap import (
 from nodes.core.engine import Store
 from nodes.core.membership import ClusterMembership, Members, descriptor_of
 from nodes.core.replicated_log import TICK_MS
+from nodes.hangs import send_heartbeat
 from nodes.messages import (
     NODE_CODE,
     FormatMarker,
@@ -70,6 +71,7 @@ from nodes.storage.sqlite.decisions import SqliteDecisions
 from nodes.storage.sqlite.engine import SqliteEngine
 from nodes.storage.stores import SqliteStores
 from nodes.workers.fork_server import ForkServer
+from nodes.workers.helpers import HelperWatch
 from txstore.errors import Corrupt, ReplicaStopped, Unavailable
 from txstore.protocol.messages import NodeList
 from txstore.protocol.placement import DEFAULT_INITIAL_SHARDS
@@ -84,6 +86,7 @@ SHUT_OUT = (
     "that were lost then. To use this host again, let it join with an empty data directory"
 )
 TICKS_PER_SECOND = 1000 // TICK_MS
+WATCH_S = 1.0  # how often the helper processes are checked
 DISK_TICKS = 5  # how often the disk is checked
 
 log = logging.getLogger("txstore.node")
@@ -102,6 +105,8 @@ class Node:
         self.driver: Driver | None = None
         self._loop = asyncio.get_running_loop()
         self._env = SystemEnvironment(self._loop, fork_server)
+        self._fork_server = fork_server
+        self._helpers = HelperWatch(fork_server.pid)
         self._ended: asyncio.Future[int] = self._loop.create_future()
         self._records: dict[int, list[Any]] = {}
         self._peers = KnownNodes(config.nodes, self.call_later, lambda: self._bootstrapper.cluster_identity)
@@ -156,6 +161,7 @@ class Node:
         self._gc = GcTrigger()
         self._scheduling = SchedulingPolicy()
         Ticker(self._loop, self._tick, lambda: self._journal.ticket, self._metrics.loop_delays).start()
+        self._loop.call_later(WATCH_S, self._watch_helpers)
         code = await self._ended
         await self._transport.stop()
         return code
@@ -368,6 +374,7 @@ class Node:
     def _tick(self, phase: int) -> None:
         """Runs one tick. `phase` is its position in the heartbeat interval (ticker.py)."""
         self._ticks += 1
+        send_heartbeat()
         self._bootstrapper.tick(self._ticks)
         # A node that was just admitted has no replica until it hears the members of `s0`.
         if self.driver is not None and not self.driver.groups and self._ticks % TICKS_PER_SECOND == 0:
@@ -382,6 +389,15 @@ class Node:
                 self.driver.disk.low_bytes = self._reserve.low_bytes
             self.driver.tick()
             self._revocations.tick(self.driver.gateway)
+
+    def _watch_helpers(self) -> None:
+        """Kills the helper processes that hang. Without its fork server, the node stops, so that it is started anew."""
+        self._helpers.poll()
+        if self._fork_server.has_ended():
+            log.critical("n%d ends: it has lost its fork server", self.config.node)
+            self._stop(70)  # EX_SOFTWARE in sysexits.h
+        else:
+            self._loop.call_later(WATCH_S, self._watch_helpers)
 
     def _save(self, record: Any, callback: Callable[[], None]) -> None:
         """Journals a record of the node itself, and calls `callback` once it is durable."""
@@ -439,6 +455,7 @@ class Node:
             "version": VERSION,
             "postgres": self._env.postgres_build,
             "broken_objects": self._broken_objects(),
+            "hangs": self._helpers.recent_hangs(),
             "boot": self._boot,
             "recovery_point": self.driver.recovery_points.durable_ts if self.driver else 0,
             "ready": self.driver is not None and self.driver.is_ready,
@@ -451,24 +468,24 @@ class Node:
 
     # -- the end
 
-    def _stop(self) -> None:
-        """Handles SIGTERM: hands over all leaderships, and then exits."""
+    def _stop(self, code: int = 0) -> None:
+        """Hands over all leaderships, and then exits with the status `code`. This handles SIGTERM."""
         log.info("n%d stops", self.config.node)
         if self.driver is not None:
             self.driver.sessions.stop()
         if self.driver is not None and len(self.addresses) > 1:
             self.driver.transfer_leadership()
-            self._loop.call_later(HAND_OVER_S, self._end, 0)
-            self._await_handover()
+            self._loop.call_later(HAND_OVER_S, self._end, code)
+            self._await_handover(code)
         else:
-            self._end(0)
+            self._end(code)
 
-    def _await_handover(self) -> None:
+    def _await_handover(self, code: int) -> None:
         """Checks once a tick whether this node still leads a group, and exits when it does not."""
         if self.driver is not None and not any(group.served_epoch for group in self.driver.groups.values()):
-            self._loop.call_later(TICK_MS / 1000, self._end, 0)
+            self._loop.call_later(TICK_MS / 1000, self._end, code)
         else:
-            self._loop.call_later(TICK_MS / 1000, self._await_handover)
+            self._loop.call_later(TICK_MS / 1000, self._await_handover, code)
 
     def _end(self, code: int) -> None:
         if not self._ended.done():
@@ -505,9 +522,9 @@ def open_store(group: str, path: Path) -> Store:
 def serve(config: Config) -> int:
     """Runs a node until SIGTERM or a failure, and returns the exit status.
 
-    That is 0 after a signal, 2 for a wrong configuration, EXIT_NOT_A_MEMBER, or 74 if the node cannot start otherwise.
-    A running node may also end the process without returning: with 74 if its journal fails, and with 70 after an
-    unexpected exception.
+    That is 0 after a signal, 2 for a wrong configuration, EXIT_NOT_A_MEMBER, 70 if it has lost its fork server, or 74
+    if the node cannot start otherwise. A running node may also end the process without returning: with 74 if its
+    journal fails, and with 70 after an unexpected exception.
     """
     if config.removed_file.exists():
         log.critical("n%d %s", config.node, config.removed_file.read_text() or REMOVED)

@@ -28,6 +28,10 @@ from nodes.workers.process import serve
 
 RESTART_DELAY_S = 0.1  # the pause before a new supervisor starts
 CLOSE_TIMEOUT_MS = 60_000  # only against a hang; PostgreSQL alone gives its processes five seconds to end
+# These are the names of the processes.
+FORK_SERVER_NAME = "txstore-forksrv"
+WORKER_NAME = "txstore-worker"
+SUPERVISOR_NAME = "txstore-pgctl"
 
 
 class ForkServer:
@@ -44,7 +48,8 @@ class ForkServer:
         # The fork server and its children inherit `write_fd`, so the pipe ends when the last of them has exited.
         self._exit_pipe, write_fd = os.pipe()
         gc.freeze()  # a garbage collection in a child would write to every shared page
-        if os.fork() == 0:
+        self.pid = os.fork()
+        if self.pid == 0:
             ours.close()
             _run(theirs, server)
         theirs.close()
@@ -59,8 +64,14 @@ class ForkServer:
             socket.send_fds(self._socket, [b"fork"], [theirs.fileno()])
         return ours
 
+    def has_ended(self) -> bool:
+        """Returns whether the process has ended. It stays a zombie, so that its pid is not reused."""
+        return os.waitid(os.P_PID, self.pid, os.WEXITED | os.WNOHANG | os.WNOWAIT) is not None
+
     def close(self) -> None:
         """Ends the workers and PostgreSQL, and waits for that, so that a node that stops leaves nothing behind."""
+        with suppress(ProcessLookupError):  # the fork server cannot do this itself if it hangs or has ended
+            os.killpg(self.pid, signal.SIGKILL)
         self._socket.close()
         ended = select.poll()
         ended.register(self._exit_pipe)
@@ -72,7 +83,7 @@ def _run(channel: socket.socket, server: PostgresServer) -> None:
     os.setpgrp()  # the workers join this group, so that one signal kills them all
     os.nice(NICENESS)
     set_batch_scheduling(True)
-    set_process_name("txstore-forksrv")
+    set_process_name(FORK_SERVER_NAME)
     signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # nobody waits for a worker's exit status
     for signum in (signal.SIGINT, signal.SIGTERM):
         signal.signal(signum, signal.SIG_IGN)  # these are meant for the node, whose exit ends this process
@@ -89,7 +100,7 @@ def _run(channel: socket.socket, server: PostgresServer) -> None:
         if os.fork() == 0:
             channel.close()
             supervisor_socket.close()
-            set_process_name("txstore-worker")
+            set_process_name(WORKER_NAME)
             gc.enable()
             try:
                 serve(socket.socket(fileno=descriptors[0]))
@@ -108,7 +119,7 @@ def _fork_postgres_supervisor(channel: socket.socket, server: PostgresServer) ->
         channel.close()
         supervisor_socket.close()
         os.setpgrp()  # it must survive when the fork server kills its group, so that it can still stop PostgreSQL
-        set_process_name("txstore-pgctl")
+        set_process_name(SUPERVISOR_NAME)
         signal.signal(signal.SIGCHLD, signal.SIG_DFL)
         try:
             server.supervise(watched.fileno())

@@ -24,6 +24,7 @@ from typing import Any
 
 import msgspec
 
+from nodes.hangs import send_heartbeat
 from txstore.client import Cluster
 from txstore.errors import StoreError, Unavailable
 from txstore.http_client import shut_down_after
@@ -55,6 +56,7 @@ class Membership:
         """Joins the cluster, and then keeps the data directory up to date. It never returns."""
         logged = ""
         while True:
+            send_heartbeat()
             try:
                 self.is_registered = self.is_registered or self._join(store.cluster())
                 if self.is_registered:

@@ -25,12 +25,16 @@ from tests.support.waiting import TIMEOUT_S, eventually
 SUPERVISOR = """
 import json, os, sys
 from pathlib import Path
+from nodes import hangs
 from txstore.server.launcher import supervisor
 
+hangs.STOPPED_S = float(sys.argv[3])
+supervisor.POLL_INTERVAL_S = min(supervisor.POLL_INTERVAL_S, hangs.STOPPED_S)
 supervisor.STOP_S = float(sys.argv[2])
 supervisor.MAX_LOG_BYTES = 100_000
 paths = lambda fields: {k: Path(v) if k in ("log", "pid_file", "lock") else v for k, v in fields.items()}
-programs = [supervisor.Program(**paths(fields)) for fields in json.loads(sys.argv[1])]
+patience = lambda fields: {"patience": hangs.Patience(*fields.get("patience", ()))}
+programs = [supervisor.Program(**paths(fields) | patience(fields)) for fields in json.loads(sys.argv[1])]
 supervisor.Supervisor(programs, dict(os.environ), lambda line: print(line, flush=True)).run()
 """
 WAITS = "import signal; signal.pause()"
@@ -88,8 +92,10 @@ def pid_in(file: Path) -> int:
 def supervise() -> Iterator[Callable[..., subprocess.Popen[str]]]:
     started = []
 
-    def start(*programs: dict[str, Any], stop_s: float = TIMEOUT_S) -> subprocess.Popen[str]:
-        command = [sys.executable, "-c", SUPERVISOR, json.dumps(programs), str(stop_s)]
+    def start(
+        *programs: dict[str, Any], stop_s: float = TIMEOUT_S, stopped_s: float = TIMEOUT_S
+    ) -> subprocess.Popen[str]:
+        command = [sys.executable, "-c", SUPERVISOR, json.dumps(programs), str(stop_s), str(stopped_s)]
         environment = {**os.environ, "PYTHONPATH": str(ROOT)}
         started.append(subprocess.Popen(command, env=environment, stdout=subprocess.PIPE, text=True))
         return started[-1]
@@ -197,6 +203,36 @@ def test_a_stopped_program_is_killed_too(supervise, tmp_path):
     up.terminate()
     assert up.wait(TIMEOUT_S) == 0
     assert not is_alive(pid)
+
+
+def test_a_stopped_program_is_restarted_unless_it_would_stay_down(supervise, tmp_path):
+    programs = program(tmp_path, "kept", WAITS, restart_s=None), program(tmp_path, "a", WAITS, restart_s=0.05)
+    up = supervise(*programs, stopped_s=0.1)
+    kept = pid_in(tmp_path / "kept")
+    stopped = pid_in(tmp_path / "a")
+    os.kill(kept, signal.SIGSTOP)
+    os.kill(stopped, signal.SIGSTOP)
+    assert up.stdout.readline() == "a was stopped by a signal, so it is killed\n"
+    eventually(lambda: pid_in(tmp_path / "a") != stopped)
+    assert is_alive(kept)
+
+
+def test_a_program_that_computes_without_heartbeats_is_restarted_until_it_gets_enough_time(supervise, tmp_path):
+    code = f"""
+import os, time
+from nodes.hangs import send_heartbeat
+is_first = not os.fstat(1).st_size
+print("began", flush=True)
+send_heartbeat()
+began = time.process_time()
+while is_first or time.process_time() < began + 0.6:
+    pass
+print("done", flush=True)
+{WAITS}
+"""
+    up = supervise(program(tmp_path, "a", code, restart_s=0.05, restart_s_max=0.05, patience=[0.2]), stopped_s=0.05)
+    assert up.stdout.readline() == "a computed without progress, so it is killed\n"
+    eventually(lambda: "done" in (tmp_path / "a.log").read_text())
 
 
 def test_a_second_signal_does_not_wait(supervise, tmp_path):

@@ -1,7 +1,9 @@
 """`make hosts` follows the guide on three network namespaces, and lets each host fail in turn under load.
+Then it lets each kind of process hang, slows and fills a disk (faults.py), and overloads the machine.
 
-It fails if a commit is lost, the history is not strictly serializable, an alert is missing, or the traffic shows a row
-or a secret. It only prints times, beside their targets.
+It fails if a commit is lost, the history is not strictly serializable, an alert is missing, a process keeps hanging, a
+slow one is restarted, or the traffic shows a row or a secret.
+It only prints times, beside their targets.
 """
 
 from __future__ import annotations
@@ -11,6 +13,7 @@ import os
 import re
 import shutil
 import signal
+import subprocess
 import tempfile
 import time
 from datetime import timedelta
@@ -20,6 +23,7 @@ from monitoring.selfcheck.checker.dependencies import check
 from monitoring.selfcheck.checker.history import HistoryTxn, OpKind
 from tests.e2e.hosts import network
 from tests.e2e.hosts.clients import OWNER, rest_client
+from tests.e2e.hosts.faults import HOST_FAULTS
 from tests.e2e.hosts.network import CUTS, Machine
 from tests.e2e.hosts.testbed import Testbed, token_in
 from tests.support.browser import Window, chromium
@@ -32,10 +36,16 @@ from txstore.server.config.tls import ServerCertificate
 
 KILLED = "killed"
 REPLACED = "replaced"
-FAULTS = (KILLED, *CUTS, REPLACED)
+BUSY = "busy"
+FAULTS_OF_EACH_HOST = (KILLED, *CUTS, REPLACED)
+FAULTS = (*FAULTS_OF_EACH_HOST, *HOST_FAULTS, BUSY)
+BAD = ("warn", "fail")
+KINDS = ("django", "rest", "new")  # of clients
+BUSY_S = 30
+LOOPS_PER_CORE = 8  # this many endless loops make the machine busy
 FAULT_S = 10  # a fault lasts at least this long
 MAX_ARCHIVE_LOSS_S = 10
-ROW = "{:<26} {:>10} {:>10} {:>10} {:>14}"
+ROW = "{:<26} {:>10} {:>10} {:>16} {:>10} {:>14}"
 
 
 def survive(bed: Testbed, machine: Machine, fault: str) -> None:
@@ -47,7 +57,7 @@ def survive(bed: Testbed, machine: Machine, fault: str) -> None:
     alert_s = (time.monotonic_ns() - began) / 1e9
     time.sleep(max(0, FAULT_S - alert_s))
     bed.clients.wait_until_served()
-    waits = [bed.clients.longest_wait_s(kind, began) for kind in ("django", "rest")]
+    waits = [bed.clients.longest_wait_s(kind, began) for kind in KINDS]
     healed = time.monotonic_ns()
     if fault == REPLACED:
         bed.replace(machine, bed.machines[bed.machines.index(machine) - 1])
@@ -59,6 +69,55 @@ def survive(bed: Testbed, machine: Machine, fault: str) -> None:
     bed.clients.wait_until_served()
     times = [*waits, alert_s, bed.clients.longest_wait_s("", healed)]
     print(ROW.format(f"{machine.name} {fault}", *(f"{each:.1f} s" for each in times)))
+
+
+def survive_half_dead(bed: Testbed, machine: Machine, name: str) -> None:
+    fault = HOST_FAULTS[name]
+    subject = fault.subject.format(node=f"n{machine.node}")
+    # An alert that is still open from an earlier fault would not be sent again.
+    eventually(lambda: set(BAD).isdisjoint(bed.states_of(fault.check, subject)[-1:]))
+    seen = len(bed.alerts.received)
+    began = time.monotonic_ns()
+    with fault.cause(machine):
+        bed.wait_for_alert(seen, fault.check, subject, BAD)
+        alert_s = (time.monotonic_ns() - began) / 1e9
+        time.sleep(max(0, FAULT_S - alert_s))
+        bed.clients.wait_until_served()
+        waits = [bed.clients.longest_wait_s(kind, began) for kind in KINDS]
+        healed = time.monotonic_ns()
+    bed.wait_until_whole()
+    bed.clients.wait_until_served()
+    times = [*waits, alert_s, bed.clients.longest_wait_s("", healed)]
+    print(ROW.format(f"{machine.name} {name}", *(f"{seconds:.1f} s" for seconds in times)))
+
+
+def survive_overload(bed: Testbed) -> None:
+    """Takes most of the CPU time from all hosts. The clients must still be served, and nothing may be killed."""
+
+    def kills() -> int:
+        logs = [machine.data_dir.node_folder(machine.node) / "log" for machine in bed.machines]
+        texts = [log.read_text() for log in logs] + [machine.output() for machine in bed.machines]
+        return len(re.findall("so it (?:is|was) killed", "".join(texts)))
+
+    kills_before = kills()
+    balancer_log = bed.folder / "haproxy.log"
+    log_offset = len(balancer_log.read_text())
+    began = time.monotonic_ns()
+    loops = [subprocess.Popen(["sh", "-c", "while :; do :; done"]) for _ in range(LOOPS_PER_CORE * os.cpu_count())]
+    try:
+        time.sleep(BUSY_S)
+        bed.clients.wait_until_served()
+    finally:
+        for loop in loops:
+            loop.kill()
+            loop.wait()
+    waits = [bed.clients.longest_wait_s(kind, began) for kind in KINDS]
+    print(ROW.format(f"all hosts {BUSY}", *(f"{seconds:.1f} s" for seconds in waits), "", ""))
+    logged = balancer_log.read_text()[log_offset:]
+    print(f"Meanwhile the load balancer took a host out {len(re.findall('Server web/.* is DOWN', logged))} times.")
+    assert "has no server available" not in logged, logged
+    assert kills() == kills_before
+    bed.wait_until_whole()
 
 
 def lost_commits(bed: Testbed, final: HistoryTxn) -> list[HistoryTxn]:
@@ -227,10 +286,15 @@ def run(bed: Testbed, faults: list[tuple[Machine, str]], with_disasters: bool) -
         refuse_credentials(bed)
     bed.clients.start()
     bed.clients.wait_until_served()
-    print(ROW.format("the longest wait for", "Django", "REST", "the alert", "while healing"))
-    print(ROW.format("target", "5 s", "5 s", "15 s", ""))
+    print(ROW.format("the longest wait for", "Django", "REST", "new connections", "the alert", "while healing"))
+    print(ROW.format("target", "5 s", "5 s", "10 s", "15 s", ""))
     for machine, fault in faults:
-        survive(bed, machine, fault)
+        if fault == BUSY:
+            survive_overload(bed)
+        elif fault in HOST_FAULTS:
+            survive_half_dead(bed, machine, fault)
+        else:
+            survive(bed, machine, fault)
     bed.clients.stop()
     assert lost_commits(bed, bed.clients.read_all()) == []
     print(f"None of {len(bed.clients.writes())} acknowledged commits is lost; the history is strictly serializable.")
@@ -244,8 +308,8 @@ def run(bed: Testbed, faults: list[tuple[Machine, str]], with_disasters: bool) -
 
 def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m tests.e2e.hosts", description=__doc__)
-    parser.add_argument("--faults", nargs="*", choices=FAULTS, default=FAULTS)
-    parser.add_argument("--once", action="store_true", help="cause each fault on one host instead of on each")
+    parser.add_argument("--faults", nargs="*", choices=FAULTS, default=FAULTS, help="cause only these, in this order")
+    parser.add_argument("--once", action="store_true", help="kill, cut off and replace one host instead of each")
     parser.add_argument("--without-disasters", action="store_true", help="cause only the faults of single hosts")
     options = parser.parse_args()
     network.isolate()
@@ -256,9 +320,12 @@ def main() -> None:
     os.environ["SSL_CERT_FILE"] = str(receiver)
     with webhook_server((network.CLIENT_IP, 8443), ServerCertificate(receiver, receiver).read().context) as alerts:
         bed = Testbed(folder, alerts)
-        turns = enumerate(options.faults) if options.once else ((n, each) for each in options.faults for n in range(3))
+        faults = []
+        for turn, fault in enumerate(options.faults):
+            is_for_each = fault in FAULTS_OF_EACH_HOST and not options.once
+            faults += [(machine, fault) for machine in (bed.machines if is_for_each else [bed.machines[turn % 3]])]
         try:
-            run(bed, [(bed.machines[turn % 3], fault) for turn, fault in turns], not options.without_disasters)
+            run(bed, faults, not options.without_disasters)
         finally:
             bed.close()
     shutil.rmtree(folder)

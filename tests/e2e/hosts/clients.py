@@ -71,7 +71,10 @@ def _read(key: Any, entries: str) -> MicroOp:
 
 
 class Clients:
-    """Runs three clients of each kind between `start` and `stop`. Their times are those of `time.monotonic_ns`."""
+    """Runs three clients of each kind between `start` and `stop`. Their times are those of `time.monotonic_ns`.
+
+    The kinds are "django", "rest", and "new", which is Django with a new connection for each transaction.
+    """
 
     def __init__(self, databases: dict[str, Any]) -> None:
         self.history: list[HistoryTxn] = []
@@ -83,10 +86,11 @@ class Clients:
 
     def start(self) -> None:
         self._stopped.clear()
-        pool = ThreadPoolExecutor(6)
+        pool = ThreadPoolExecutor(9)
         for number in range(3):
             self._running[f"django {number}"] = pool.submit(self._run, f"django {number}", self._django)
             self._running[f"rest {number}"] = pool.submit(self._run, f"rest {number}", _RestTransactions())
+            self._running[f"new {number}"] = pool.submit(self._run, f"new {number}", self._on_new_connection)
 
     def stop(self) -> None:
         self._stopped.set()
@@ -135,6 +139,18 @@ class Clients:
             begun = time.monotonic_ns()
             outcome = transact(operations)
             self.history.append(HistoryTxn(next(self._numbers), name, operations, outcome, begun, time.monotonic_ns()))
+
+    def _on_new_connection(self, operations: list[MicroOp]) -> str:
+        """Connects, runs a query that needs the embedded PostgreSQL, and then the transaction."""
+        try:
+            with db.connection.cursor() as cursor:
+                cursor.execute("SELECT count(*) FROM generate_series(1, 3)")
+        except (db.OperationalError, db.InterfaceError):
+            return TxnOutcome.DID_NOT_HAPPEN
+        else:
+            return self._django(operations)
+        finally:
+            db.connection.close()
 
     def _django(self, operations: list[MicroOp]) -> str:
         outcome = TxnOutcome.DID_NOT_HAPPEN

@@ -22,6 +22,7 @@ from txstore.server.config.data_dir import DataDir
 BRIDGE = "br0"
 CLIENT_IP = "10.43.0.100"
 HOST_IPS = "10.43.0.1-10.43.0.3"
+DISK_SIZE = "4G"  # of each machine; it is a sparse file
 ALERTS = "alerts.example.com"
 _ISOLATED = "TXSTORE_TEST_ISOLATED"
 # Each cut has a hook and a rule of nftables. Only the first one also keeps clients away.
@@ -63,7 +64,7 @@ def set_up(folder: Path) -> None:
 
 
 class Machine:
-    """Has a namespace, a host name and a folder. `process` is the command that runs txstore on it."""
+    """Has a namespace, a host name and a disk. `process` is the command that runs txstore on it."""
 
     def __init__(self, folder: Path, number: int) -> None:
         self.name = name = f"db{number}"
@@ -72,6 +73,8 @@ class Machine:
         self.data_dir = DataDir(self.home / "txstore")
         self.output_file = self.home / "output"
         self.home.mkdir()
+        disk = folder / f"{name}.disk"
+        sh(f"truncate -s {DISK_SIZE} {disk}; mkfs.ext4 -q -m 0 {disk}; mount -o loop,noinit_itable {disk} {self.home}")
         sh(f"""ip netns add {name}; ip link add {name} master {BRIDGE} up type veth peer name eth0 netns {name}
             ip -n {name} address add 10.43.0.{number}/24 dev eth0
             ip -n {name} link set eth0 up; ip -n {name} link set lo up""")
@@ -83,6 +86,7 @@ class Machine:
     def _command(self, script: str, variables: dict[str, str]) -> list[str]:
         variables = {
             "HOME": str(self.home),
+            "PYTHONPATH": str(ROOT / "tests/support/endless_loop"),
             "TMPDIR": str(self.home),
             "TXSTORE_HOME": str(self.data_dir.path),
             **variables,
@@ -124,6 +128,15 @@ class Machine:
         """Empties the machine, and keeps its last data directory as `old`."""
         shutil.rmtree(self.home / "old", ignore_errors=True)
         self.data_dir.path.rename(self.home / "old")
+
+    def unmount(self) -> None:
+        """Takes the disk away from a machine that is off, and keeps a copy of its logs in its folder."""
+        logs = [self.output_file, *self.home.glob("*/logs/*"), *self.home.glob("*/nodes/*/log")]
+        contents = {log: log.read_bytes() for log in logs if log.exists()}
+        sh(f"umount --lazy {self.home}")
+        for log, content in contents.items():
+            log.parent.mkdir(parents=True, exist_ok=True)
+            log.write_bytes(content)
 
     def cut(self, kind: str) -> None:
         self._filter(*CUTS[kind])

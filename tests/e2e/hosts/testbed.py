@@ -6,6 +6,7 @@ import os
 import re
 import shutil
 import subprocess
+from collections.abc import Collection
 from pathlib import Path
 from typing import Any
 
@@ -93,6 +94,7 @@ class Testbed:
     def close(self) -> None:
         for machine in self.machines:
             machine.power_off()
+            machine.unmount()
         (self.folder / "alerts.log").write_text("".join(f"{each}\n" for each in self.alerts.received))
         if hasattr(self, "clients"):
             self.clients.stop()
@@ -140,10 +142,14 @@ class Testbed:
                     return group
         return None
 
-    def wait_for_alert(self, since: int, check: str, subject: str) -> dict[str, Any]:
-        """Returns the first failure of this subject among the notifications from the index `since` on."""
-        wanted = {"check": check, "subject": subject, "after": "fail"}.items()
-        received = self.alerts.received
-        return eventually(
-            lambda: [each for each in received[since:] if wanted <= each.items()], lambda: received[since:]
-        )[0]
+    def states_of(self, check: str, subject: str, since: int = 0) -> list[str]:
+        """Returns the states of this subject in the notifications from the index `since` on."""
+        events = self.alerts.received[since:]
+        return [event["after"] for event in events if (event["check"], event["subject"]) == (check, subject)]
+
+    def wait_for_alert(self, since: int, check: str, subject: str, states: Collection[str] = ("fail",)) -> None:
+        """Waits until a notification from the index `since` on gives this subject one of the `states`."""
+        eventually(
+            lambda: any(state in states for state in self.states_of(check, subject, since)),
+            lambda: self.alerts.received[since:],
+        )

@@ -15,14 +15,16 @@ from datetime import timedelta
 from typing import Any
 
 import psutil
+import psycopg
 import pytest
 
 from monitoring.selfcheck.run import WORKLOADS
 from tests.support.health import PATH, HealthObserver, now, try_pause
+from tests.support.processes import is_alive
 from tests.support.redis import redis_server
 from tests.support.tiers import long
 from tests.support.up import Up, assert_clean_logs, node_pid, ports, terminate
-from tests.support.waiting import eventually
+from tests.support.waiting import TIMEOUT_S, eventually
 from tests.support.webhook import webhook_server
 from txstore.server.config.data_dir import DataDir
 
@@ -48,6 +50,19 @@ def observer(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFa
         assert_clean_logs(data_dir)
 
 
+@contextlib.contextmanager
+def paused(observer: HealthObserver, pid: int) -> Iterator[None]:
+    """Stops a program, and `up` too, which would otherwise restart it."""
+    launcher = psutil.Process(pid).parent()
+    launcher.suspend()
+    try:
+        eventually(lambda: try_pause(pid, observer.data_dir))
+        yield
+    finally:
+        os.kill(pid, signal.SIGCONT)
+        launcher.resume()
+
+
 @pytest.mark.long
 @pytest.mark.parametrize(
     ("module", "scheme"), [("txstore.server.pgwire", "postgresql"), ("txstore.server.web", "http")]
@@ -58,12 +73,10 @@ def test_a_server_that_hangs_is_reported(observer, module, scheme):
     observer.set_interval("server_answers", 3)
     pid = observer.pid_of(module)
     stopped_at = now()
-    eventually(lambda: try_pause(pid, observer.data_dir))
-    try:
+    with paused(observer, pid):
         eventually(lambda: ("ok", "fail") in observer.notified(server, stopped_at, "server_answers"))
         assert scheme == "http" or f"{server} has not answered" in observer.admin.get("/admin/cluster/")
-    finally:
-        os.kill(pid, signal.SIGCONT)
+        assert scheme == "http" or eventually(lambda: observer.api.request("GET", "/readyz").status == 503)
     eventually(lambda: observer.state() == "ok")
 
 
@@ -112,13 +125,10 @@ def test_checks_go_on_after_beat_was_killed(observer):
 @pytest.mark.long
 def test_runs_that_waited_too_long_are_dropped(observer):
     worker = observer.pid_of("worker")
-    eventually(lambda: try_pause(worker, observer.data_dir))
-    try:
+    with paused(observer, worker):
         paused_at = now()
         time.sleep(30)
-    finally:
         resumed_at = now()
-        os.kill(worker, signal.SIGCONT)
     eventually(lambda: observer.results("node_answers", resumed_at + timedelta(seconds=6)))
     # Six runs became due while it was stopped. Only those from the last ten seconds still run.
     late = [at for at in observer.results("node_answers", paused_at) if at < resumed_at + timedelta(seconds=4)]
@@ -178,3 +188,29 @@ def test_health_has_every_node_and_group(observer):
 
 def checks(observer: HealthObserver) -> dict[str, Any]:
     return {check["check"]: check for check in observer.api.request("GET", PATH).body["checks"]}
+
+
+def test_a_frozen_sql_server_and_a_frozen_postgresql_are_restarted_and_reported_and_their_locks_end(observer):
+    def connect() -> psycopg.Connection | None:
+        with contextlib.suppress(psycopg.OperationalError):
+            return psycopg.connect(url, dbname="txstore", user="admin", password=password, autocommit=True)
+        return None
+
+    sql_server = observer.pid_of("txstore.server.pgwire")
+    url = f"postgresql://127.0.0.1:{psutil.Process(sql_server).environ()['TXSTORE_SQL_PORT']}"
+    password = observer.data_dir.admin_password()
+    helpers = psutil.Process(node_pid(observer.data_dir, 1)).children(recursive=True)
+    (supervisor,) = [helper for helper in helpers if helper.name() == "txstore-pgctl"]
+    with contextlib.closing(eventually(connect)) as holder:
+        holder.execute("CREATE TABLE locked (id INT PRIMARY KEY)")
+        holder.execute("BEGIN; INSERT INTO locked VALUES (1)")
+        frozen_at = now()
+        (postmaster,) = supervisor.children()
+        postmaster.suspend()
+        eventually(lambda: try_pause(sql_server, observer.data_dir))
+        eventually(lambda: not is_alive(sql_server) and not is_alive(postmaster.pid))
+        with eventually(connect) as writer:
+            writer.execute(f"SET statement_timeout = '{TIMEOUT_S}s'")
+            assert writer.execute("INSERT INTO locked SELECT generate_series(1, 2)").rowcount == 2
+    for subject in ("sql", "PostgreSQL of n1"):
+        eventually(lambda subject=subject: "fail" in dict(observer.notified(subject, frozen_at, "watch")).values())

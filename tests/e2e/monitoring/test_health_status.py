@@ -19,6 +19,7 @@ from typing import Any, NamedTuple
 
 import pytest
 
+from nodes.hangs import KEEP_HUNG
 from tests.support.health import PATH, HealthObserver, now, time_of, try_pause
 from tests.support.up import Up, node_pid, ports, terminate
 from tests.support.waiting import eventually
@@ -101,7 +102,7 @@ def polling(poller: HealthPoller) -> Iterator[None]:
 def observer(tmp_path: Path) -> Iterator[HealthObserver]:
     data_dir = DataDir(tmp_path / "cluster")
     with webhook_server() as receiver:
-        variables = {**ports(), "TXSTORE_RESTART_S": "20", "TXSTORE_NOTIFY_URL": receiver.url}
+        variables = {**ports(), "TXSTORE_RESTART_S": "20", "TXSTORE_NOTIFY_URL": receiver.url, KEEP_HUNG: "1"}
         up = Up(data_dir, **variables)
         try:
             up.wait_ready()

@@ -12,12 +12,13 @@ import time
 import weakref
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from pathlib import Path
 
 import psutil
 import pytest
 
+from nodes.hangs import KEEP_HUNG
 from nodes.postgres.client.connection import MAX_BACKEND_BYTES, PostgresConnection
 from nodes.postgres.server.process import PostgresServer
 from nodes.workers.priority import KEEP_PRIORITY, MAX_NICENESS
@@ -37,7 +38,12 @@ GATHERED_WRITE = "UPDATE counters SET value = value + 1 WHERE id = (SELECT min(i
 
 @pytest.fixture(scope="module")
 def local_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
-    with running_cluster(tmp_path_factory.mktemp("cluster"), nodes=1, shards=2, replicas=1) as cluster:
+    """The node keeps the processes that these tests stop on purpose."""
+    with pytest.MonkeyPatch.context() as monkeypatch, ExitStack() as stack:
+        monkeypatch.setenv(KEEP_HUNG, "1")
+        cluster = stack.enter_context(
+            running_cluster(tmp_path_factory.mktemp("cluster"), nodes=1, shards=2, replicas=1)
+        )
         with cluster.client() as client:
             client.execute("CREATE TABLE counters (id INT PRIMARY KEY, value INT NOT NULL)")
             client.execute("INSERT INTO counters VALUES (1, 0), (2, 0)")

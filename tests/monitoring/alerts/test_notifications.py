@@ -168,7 +168,7 @@ def test_the_web_server_mails_that_the_worker_has_stopped(harness, mails, monkey
     watchdog.poll()
     harness.now += mail.GROUP_WAIT
     watchdog.notify()
-    assert subjects(mails) == ["FAIL Health checks stopped: worker (and 1 more)"]
+    assert subjects(mails) == ["FAIL Program stopped: worker (and 1 more)"]
 
 
 @pytest.mark.parametrize(

@@ -22,6 +22,7 @@ from typing import NamedTuple, TypeVar
 
 import msgspec
 
+from nodes.hangs import send_heartbeat
 from txstore.protocol import ids
 from txstore.protocol.versions import DefinitionVersion, RowVersion
 from txstore.server.backups import envelope
@@ -136,6 +137,7 @@ class Timeline:
         name = f"{self.cluster}/{file}"
         self.archive.storage.write(name, envelope.seal(name, msgspec.msgpack.encode(content), self.archive.key))
         self.archive.writes += 1
+        send_heartbeat()  # the archiver makes progress for as long as it writes
 
     def find(self, file: str, kind: type[T]) -> T | None:
         """Returns the content of the file as a `kind`, or None if the file is missing."""

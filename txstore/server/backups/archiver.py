@@ -14,6 +14,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from uuid import uuid4
 
+from nodes.hangs import send_heartbeat
 from txstore.client import Cluster, Lock
 from txstore.errors import SnapshotTooOld, StoreError
 from txstore.protocol.versions import DefinitionVersion
@@ -172,6 +173,7 @@ class Archiver:
     def run(self) -> None:
         """Campaigns and archives for ever. An error that repeats is logged once."""
         while True:
+            send_heartbeat()
             try:
                 self._campaign()
             except ERRORS as error:
@@ -204,6 +206,7 @@ class Archiver:
         archive_id = timeline.read(ID, str)
         lock_name = f"txstore.archiver.{archive_id}"
         while self._cluster().leader(lock_name) is not None:
+            send_heartbeat()
             time.sleep(CAMPAIGN_S)
         leadership = self._cluster().campaign(lock_name, TTL_S, holder=self._host)
         if leadership.acquire(blocking=False):

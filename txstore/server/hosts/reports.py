@@ -1,4 +1,4 @@
-"""Reports the programs of each host and their recent logs, for the admin's page Hosts.
+"""Reports the programs of each host and their recent logs, for the admin's page Hosts and the check `watch`.
 
 It does not use the store, so it works without a majority.
 """
@@ -9,13 +9,15 @@ import os
 import shutil
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
 
 import msgspec
 import psutil
+from django.conf import settings
 from django.utils.crypto import salted_hmac
 
+from nodes.hangs import HEARTBEAT_SOCKET, HangDetector
 from txstore.server.config.data_dir import DataDir, Host
 from txstore.server.hosts import rpc
 from txstore.server.launcher.supervisor import ProgramState
@@ -52,8 +54,7 @@ def secret(data_dir: DataDir) -> str:
 
 def local(data_dir: DataDir, program: str = "") -> HostReport:
     """Describes this host, with the log of `program`. There are no programs unless `up` has started them."""
-    file = data_dir.programs_file
-    programs = msgspec.json.decode(file.read_bytes(), type=list[ProgramState]) if file.exists() else []
+    programs = _programs(data_dir)
     return HostReport(
         version=VERSION,
         load=os.getloadavg()[0],
@@ -63,6 +64,31 @@ def local(data_dir: DataDir, program: str = "") -> HostReport:
         programs=programs,
         log="".join(_tail(Path(state.log)) for state in programs if state.name == program),
     )
+
+
+def hung_programs() -> dict[str, str]:
+    """Describes the programs of this host that `up` has lately killed because they hung, by their names.
+
+    It also lists `up` while that is stopped. Nobody restarts it, and no transaction needs it.
+    """
+    where = f" on {settings.HOST.address}" if settings.HOST else ""
+    programs = _programs(settings.DATA_DIR)
+    messages = {
+        state.name: f"{state.name}{where} {state.hang}, so it was restarted" for state in programs if state.hang
+    }
+    if HEARTBEAT_SOCKET in os.environ and (hang := _supervisor().poll()):
+        messages["up"] = f"up{where} {hang}, so it restarts no program: continue it with SIGCONT"
+    return messages
+
+
+@cache
+def _supervisor() -> HangDetector:
+    return HangDetector(psutil.Process(os.getppid()))
+
+
+def _programs(data_dir: DataDir) -> list[ProgramState]:
+    file = data_dir.programs_file
+    return msgspec.json.decode(file.read_bytes(), type=list[ProgramState]) if file.exists() else []
 
 
 def of_host(data_dir: DataDir, host: Host | None, program: str = "") -> HostReport:

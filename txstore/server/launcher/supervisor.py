@@ -4,6 +4,8 @@ If a program keeps dying soon after its start, the restart delay doubles from `r
 `restart_s` None, the program stays down. A program *cannot start* if its first START_ATTEMPTS processes all fail by
 themselves within STARTUP_S. The supervisor then reports what the last one has printed, and its caller decides.
 
+A program that hangs (nodes/hangs.py) is killed, and then starts again like one that has crashed.
+
 *Invariants*: a child never outlives the supervisor, even after kill -9, because the kernel ends it (PR_SET_PDEATHSIG).
 A child must arrange the same for its own children. Each child leads a process group, which is killed before the child's
 pid can be reused. A pid file is removed when its process has exited. A program whose `lock` shows that somebody else
@@ -29,6 +31,7 @@ from pathlib import Path
 
 import psutil
 
+from nodes.hangs import REPORTED_S, UNLIMITED, Hang, HangDetector, HeartbeatReceiver, Patience
 from txstore.errors import TRANSIENT_ERRNOS
 from txstore.server.config.data_dir import write_atomically
 
@@ -38,6 +41,7 @@ STOP_S = 5.0  # a program has this long between SIGTERM and SIGKILL
 MIN_UPTIME_S = 10.0  # an earlier exit doubles the restart delay
 STARTUP_S = 60.0  # on a busy machine, a program needs many seconds just for its imports
 START_ATTEMPTS = 3
+PATIENCE_RESET_S = 600.0  # a process that hangs after this uptime does not count as hanging again
 CRASH_SIGNALS = (signal.SIGABRT, signal.SIGBUS, signal.SIGFPE, signal.SIGILL, signal.SIGSEGV, signal.SIGSYS)
 REASON_LINES = 12  # this much of its output is shown if a program cannot start
 POLL_INTERVAL_S = 1.0
@@ -64,6 +68,7 @@ class Program:
     - `final_code` is an exit status after which it is not restarted.
     - `lock` is a file that the program keeps locked while it runs. It shows whether somebody else has started it.
     - `success_message` marks a task that runs once. If it exits with 0, it is done, and the message is reported.
+    - `patience` limits the time between two of its heartbeats, from the first one on.
     """
 
     name: str
@@ -75,6 +80,7 @@ class Program:
     final_code: int | None = None
     lock: Path | None = None
     success_message: str = ""
+    patience: Patience = UNLIMITED
 
 
 @dataclass(frozen=True)
@@ -82,7 +88,7 @@ class ProgramState:
     """Says since when a program is in its state, and how it has exited.
 
     `exits` counts its exits. `last_exit` describes the last one, and `code` is its status, which is negative for a
-    signal.
+    signal. `hang` says how it hung, for REPORTED_S after it was killed for that.
     """
 
     name: str
@@ -93,6 +99,7 @@ class ProgramState:
     last_exit: str = ""
     code: int | None = None
     cannot_start: bool = False
+    hang: Hang | None = None
 
 
 class Supervisor:
@@ -169,13 +176,24 @@ def _is_running(process: psutil.Process) -> bool:
     return False
 
 
+def _kill_with_stopped_descendants(process: psutil.Process) -> None:
+    """Kills the process. Its descendants then end by themselves, but stopped ones cannot, so they are killed too."""
+    with suppress(psutil.Error):
+        for descendant in process.children(recursive=True):
+            with suppress(psutil.Error):
+                if descendant.status() == psutil.STATUS_STOPPED:
+                    descendant.kill()
+    os.kill(process.pid, signal.SIGKILL)
+
+
 class _Child:
     """One program and its current process, if it has one."""
 
     def __init__(self, program: Program, environment: dict[str, str], report: Callable[[str], None]) -> None:
         self.program = program
         self.state = ProgramState(program.name, str(program.log), RunState.DOWN, datetime.now(UTC))
-        self._environment = environment
+        self._heartbeats = HeartbeatReceiver()
+        self._environment = environment | self._heartbeats.environment
         self._report = report
         self._process: subprocess.Popen[bytes] | None = None
         self._started_at = 0.0
@@ -187,6 +205,10 @@ class _Child:
         # True once a process has got past the start. A task that runs once is not judged, because nothing needs it.
         self._has_started = bool(program.success_message)
         self._log_offset = 0  # where the output of the current process begins
+        self._detector: HangDetector | None = None  # of the current process, until it is killed
+        self._has_heartbeat = False  # the current process has sent one
+        self._patience = program.patience
+        self._hung_at = 0.0
 
     def poll(self) -> None:
         """Does the work that is due. If the disk is full or descriptors run out, it retries in a second."""
@@ -203,9 +225,10 @@ class _Child:
                 self._due_at = time.monotonic() + POLL_INTERVAL_S
 
     def _poll(self, now: float) -> None:
-        """Notices an exit, starts the next process, writes its pid file, and rotates the log."""
+        """Notices a hang or an exit, starts the next process, writes its pid file, and rotates the log."""
         if self._process and not self.is_alive():
             self._on_exit(now)
+        self._watch(now)
         if self._process and not self._has_started and now - self._started_at > STARTUP_S:
             self._mark_started()
         if not self._process and self._due_at is not None and self._due_at <= now:
@@ -217,6 +240,29 @@ class _Child:
             write_atomically(self.program.pid_file, f"{self._pid}\n")
             self._has_pid_file = True
         _rotate(self.program.log)
+
+    def _watch(self, now: float) -> None:
+        """Kills the process if it hangs, unless it would then stay down."""
+        if self.state.hang and now - self._hung_at > REPORTED_S:
+            self.state = replace(self.state, hang=None)
+        has_progressed = self._heartbeats.receive()
+        if self._detector is None or self.program.restart_s is None:
+            return
+        # A start may take any time, for example to replay a journal or to wait for migrations.
+        self._has_heartbeat |= has_progressed
+        if now - self._started_at > PATIENCE_RESET_S:
+            self._patience = self.program.patience
+        hang = self._detector.poll(has_progressed, self._patience if self._has_heartbeat else UNLIMITED)
+        if hang is None:
+            return
+        _kill_with_stopped_descendants(self._detector.process)
+        self._detector = None
+        self._hung_at = now
+        self.state = replace(self.state, hang=hang)
+        self._report(f"{self.program.name} {hang}, so it is killed")
+        if hang is not Hang.STOPPED:
+            # If this was a long step and no endless one, a later process gets enough time for it.
+            self._patience = Patience(2 * self._patience.computing_s, 2 * self._patience.waiting_s)
 
     def wait_s(self) -> float:
         """Returns the seconds until this program needs a turn."""
@@ -237,6 +283,7 @@ class _Child:
         """Kills the process group and reaps the process. Returns its exit code, which is negative for a signal."""
         process = self._process
         self._process = None
+        self._detector = None
         if process is None:
             return 0
         with suppress(ProcessLookupError):
@@ -278,7 +325,9 @@ class _Child:
             )
         self._started_at = now
         self._has_pid_file = False
+        self._has_heartbeat = False
         self._enter(RunState.RUNNING)
+        self._detector = HangDetector(psutil.Process(self._pid))
 
     def _enter(self, state: RunState) -> None:
         self.state = replace(self.state, state=state, since=datetime.now(UTC))

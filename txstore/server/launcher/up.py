@@ -32,6 +32,7 @@ from urllib.request import HTTPSHandler, ProxyHandler, build_opener
 import msgspec
 
 from nodes.constants import read_constants
+from nodes.hangs import Patience
 from txstore.protocol.ids import MAX_NODE
 from txstore.protocol.placement import MAX_INITIAL_SHARDS, MAX_REPLICAS
 from txstore.server.config import environment as secret_files
@@ -57,6 +58,10 @@ METRICS_PORT_OFFSET = 2000  # by default, a node's metrics port is this far abov
 PORT_GRACE_S = 1.0
 MAX_BACKOFF_S = 30.0
 BACKGROUND_PROGRAMS = ("archiver", "worker", "beat")  # no transaction needs them
+# The others work around a silent node within seconds, so it gets much time for a long step, such as a large DROP.
+NODE_PATIENCE = Patience(computing_s=30.0, waiting_s=30.0)
+SERVER_PATIENCE = Patience(computing_s=8.0, waiting_s=8.0)  # an event loop waits for nothing
+SERVICE_PATIENCE = Patience(computing_s=8.0, waiting_s=120.0)  # these wait for the store, the broker or the archive
 EXIT_NOT_A_MEMBER = 3  # the exit status of a node that was removed from its cluster, or is unknown to it
 # These variables point a separately started program to its cluster. `up` starts its own cluster and refuses them.
 STANDALONE_VARIABLES = ("TXSTORE_NODES_AT", "TXSTORE_SECRETS")
@@ -339,7 +344,8 @@ def _node(data_dir: DataDir, number: int, restart_s: float | None) -> Program:
     log = data_dir.node_folder(number) / "log"
     pid_file = data_dir.node_pid_file(number)
     lock_file = data_dir.node_lock_file(number)
-    return Program(f"n{number}", command, log, pid_file, restart_s, restart_s or 0.0, EXIT_NOT_A_MEMBER, lock_file)
+    program = Program(f"n{number}", command, log, pid_file, restart_s, restart_s or 0.0, EXIT_NOT_A_MEMBER, lock_file)
+    return replace(program, patience=NODE_PATIENCE)
 
 
 def _services(data_dir: DataDir, with_celery: bool) -> list[Program]:
@@ -349,6 +355,7 @@ def _services(data_dir: DataDir, with_celery: bool) -> list[Program]:
         "web": [sys.executable, "-m", "txstore.server.web"],
         "sql": [sys.executable, "-m", "txstore.server.pgwire"],
     }
+    servers = set(commands)
     if host := data_dir.host():
         commands = {name: [*command, "--address", host.listen] for name, command in commands.items()}
         commands["agent"] = [sys.executable, "-m", "txstore.server.agent"]
@@ -360,7 +367,14 @@ def _services(data_dir: DataDir, with_celery: bool) -> list[Program]:
         pool = ["--pool=threads", "--concurrency=8", "--without-gossip", "--without-mingle"]
         commands |= {"worker": [*celery, "worker", *pool], "beat": [*celery, "beat", "--pidfile="]}
     return [
-        Program(name, command, data_dir.log_file(name), restart_s=1.0, restart_s_max=MAX_BACKOFF_S)
+        Program(
+            name,
+            command,
+            data_dir.log_file(name),
+            restart_s=1.0,
+            restart_s_max=MAX_BACKOFF_S,
+            patience=SERVER_PATIENCE if name in servers else SERVICE_PATIENCE,
+        )
         for name, command in commands.items()
     ]
 
@@ -414,8 +428,11 @@ def sql_not_ready_reason(sql_port: int, address: str = "127.0.0.1") -> str:
 def _explain_readyz(answer: HTTPError) -> str:
     """Explains a 503 from `/readyz`, which has a line for each check."""
     with answer, suppress(OSError, HTTPException):
+        lines = answer.read()
+        if b"fail\tsql" in lines:
+            return "the SQL server does not answer yet"
         # The check `node_answers` passes, so the nodes are reachable, and the likely cause is an election.
-        if b"ok\tnode_answers" in answer.read():
+        if b"ok\tnode_answers" in lines:
             return "not every group has a leader yet"
     return "the nodes are not connected yet"
 

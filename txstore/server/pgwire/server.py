@@ -19,6 +19,7 @@ from weakref import WeakValueDictionary
 
 from django.conf import settings
 
+from nodes.hangs import send_heartbeat
 from nodes.pgwire import messages
 from nodes.pgwire.errors import ClientDisconnected, FatalError
 from txstore.errors import StoreError
@@ -75,6 +76,7 @@ class PgwireServer:
                 with suppress(DataDirError, OSError):
                     self._links.configure(settings.DATA_DIR.client_options())
             self._links.beat()
+            send_heartbeat()
             with suppress(TimeoutError):
                 await asyncio.wait_for(stopping.wait(), relay.HEARTBEAT_S)
         listener.close()

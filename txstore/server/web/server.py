@@ -8,6 +8,7 @@ from typing import Any, cast
 import uvicorn
 
 from monitoring.health import watchdog
+from nodes.hangs import send_heartbeat
 from txstore.server import tracing
 from txstore.server.config.environment import WebLimits
 from txstore.server.config.tls import ServerCertificate
@@ -81,6 +82,7 @@ class WebServer(uvicorn.Server):
 
     async def on_tick(self, counter: int) -> bool:
         """uvicorn calls this ten times a second."""
+        send_heartbeat()
         self._limiter.sweep(counter % PHASES)
         return await super().on_tick(counter)
 

@@ -9,12 +9,14 @@ from typing import Any
 from celery.signals import worker_init, worker_shutting_down
 from celery.worker import consumer, state
 
+from nodes.hangs import send_heartbeat
 from txstore.server.launcher import supervisor
 from txstore.server.launcher.database import wait_until_migrated
 from txstore.server.state import follower
 
 STOP_S = supervisor.STOP_S - 1  # the worker must end before `up` kills it; Docker waits longer
 POLL_S = 0.1
+HEARTBEAT_S = 2.0
 
 logger = logging.getLogger(__name__)
 
@@ -53,7 +55,17 @@ def _running_tasks() -> list[str]:
 
 
 class Consumer(consumer.Consumer):
-    """Celery's consumer of tasks, with a fix for the loss of the broker's connection."""
+    """Celery's consumer of tasks, with heartbeats for `up`, and a fix for the loss of the broker's connection."""
+
+    def perform_pending_operations(self) -> None:
+        """Celery calls this in each turn of its loop for the folder broker, at least every two seconds."""
+        send_heartbeat()
+        super().perform_pending_operations()
+
+    def register_with_event_loop(self, hub: Any) -> None:
+        """Celery calls this when it starts its loop for Redis."""
+        hub.call_repeatedly(HEARTBEAT_S, send_heartbeat)
+        super().register_with_event_loop(hub)
 
     def on_connection_error_after_connected(self, exc: Exception) -> None:
         """Handles the loss of the broker, but leaves the broken connection attached to its transport.

@@ -1,4 +1,4 @@
-"""Logs in to web servers and SQL servers and runs a query, for the health check `server_answers`.
+"""Logs in to web servers and SQL servers and runs a query, for the health check `server_answers` and `/readyz`.
 
 A host of a cluster on several hosts probes its own two servers. Otherwise TXSTORE_SERVERS lists them.
 
@@ -34,7 +34,9 @@ from txstore.server.config import tls
 from txstore.server.state import follower
 
 USER = "txstore-health-check"
-QUERY = "SELECT id FROM txstore_tables WHERE name = ''"
+# The shard of the catalog answers the first part, and only the embedded PostgreSQL can evaluate the second. A log-in at
+# a SQL server also waits until its node has the current catalog.
+QUERY = "SELECT id FROM txstore_tables WHERE name = '' UNION ALL SELECT generate_series(1, 1)"
 TIMEOUT_S = 5
 
 
@@ -44,6 +46,11 @@ def probe_servers() -> list[ProbeResult]:
         return []
     with ThreadPoolExecutor(len(settings.SERVERS)) as threads:
         return list(threads.map(partial(_probe, secret=_credential()), settings.SERVERS))
+
+
+def probe_server(server: str) -> ProbeResult:
+    """Asks the server with this URL. A failure is a result, too."""
+    return _probe(server, _credential())
 
 
 def _credential() -> str:

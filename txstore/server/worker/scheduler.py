@@ -22,6 +22,7 @@ from django_celery_beat.models import PeriodicTask
 from django_celery_beat.schedulers import DatabaseScheduler, ModelEntry
 
 from monitoring.health import watchdog
+from nodes.hangs import send_heartbeat
 from txstore.errors import StoreError
 from txstore.server.launcher.database import wait_until_migrated
 
@@ -140,6 +141,7 @@ class ElectedScheduler(Scheduler):
     _lock_file: TextIO | None = None
 
     def tick(self, *args: Any, **kwargs: Any) -> Any:
+        send_heartbeat()
         return super().tick(*args, **kwargs) if self._lock_file or self._take_over() else STANDBY_S
 
     def _take_over(self) -> bool:

@@ -10,10 +10,9 @@ from django.views.decorators.csrf import csrf_exempt
 from django.views.decorators.http import require_safe
 from msgspec import Meta, Struct
 
-from monitoring import collect
 from monitoring.checks.states import HealthState
 from monitoring.health.overall import health, is_ready, list_events, verdict
-from txstore.server.api import choices, fields
+from txstore.server.api import choices, fields, readiness
 from txstore.server.api.base import ApiRequest, StoreView, endpoint
 from txstore.server.api.fields import Page, Paging, doc
 from txstore.server.state import follower, replica
@@ -127,18 +126,21 @@ def healthz(request: HttpRequest) -> HttpResponse:
 def readyz(request: HttpRequest) -> HttpResponse:
     """Tells a load balancer whether to use this host.
 
-    It answers 503 if the store cannot serve, or if this host's replica of the users is still empty or known to be
-    stale. The first line has the overall state, and each further line one check. The page needs no token, so it leaves
-    out the names of nodes, addresses and errors.
+    It answers 503 if the store cannot serve, if this host's replica of the users is still empty or known to be stale,
+    or if its SQL server does not serve (readiness.py). The first line has the overall state, and each further line one
+    check. The page needs no token, so it leaves out the names of nodes, addresses and errors.
     """
     try:
-        poll = collect.status()
+        poll = readiness.status()
         overall = verdict(poll)
         is_serving = is_ready(overall, poll) and follower.is_filled() and not replica.has_stale_users
         state = overall.state
         checks = {
             name: check.state for name, check in overall.checks.items() if check.is_enabled or any(check.reasons())
         }
+        if is_serving and not readiness.serves_sql():
+            is_serving = False
+            checks["sql"] = HealthState.FAIL
     except (DatabaseError, InterfaceError):
         is_serving = False
         state = HealthState.FAIL
