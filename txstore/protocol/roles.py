@@ -25,6 +25,7 @@ WRITER = ADMIN + 3
 # The id of a user's or a group's role is one of these plus its id in Django.
 FIRST_USER = 100_000_000
 FIRST_GROUP = 200_000_000
+NAME_BYTES = 63  # PostgreSQL's limit for a name
 STATE_TABLE = "txstore_system_state"  # the servers keep the users there
 
 # Only the cluster's own programs may send these statements. A string with JSON follows.
@@ -106,6 +107,21 @@ class RolesVersion(msgspec.Struct, array_like=True, frozen=True):
 
     version: int
     digest: str
+
+
+def is_reserved(name: str) -> bool:
+    """Returns whether no role may have this name. "#" is reserved for the names that `role_name` makes."""
+    return name in ("public", "none", "txstore") or name.startswith(("pg_", "txstore_")) or "#" in name
+
+
+def role_name(name: str, id: int, is_taken: bool = False) -> str:
+    """Returns the SQL name of a user or group.
+
+    A name that is reserved, too long or `is_taken` gets the role's id in front, as in "100000007#public".
+    """
+    if is_taken or is_reserved(name) or len(name.encode()) > NAME_BYTES:
+        return f"{id}#{name}".encode()[:NAME_BYTES].decode(errors="ignore")
+    return name
 
 
 def memberships(roles: Mapping[int, Role], id: int) -> frozenset[int]:

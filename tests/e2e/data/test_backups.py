@@ -279,9 +279,9 @@ def test_a_wrong_transaction_is_found_and_undone_without_the_old_cluster(
     source: Cluster, target: Cluster, archive: Archive, command: Callable[..., str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(transactions, "SEARCH_S", TIMEOUT_S)
-    system = [f"CREATE TABLE txstore_system_{name} (id int PRIMARY KEY)" for name in ("state", "hosts")]
+    system = [f"CREATE TABLE txstore_system_{name} (id int PRIMARY KEY)" for name in ("rules", "hosts")]
     for number, cluster in enumerate((source, target)):
-        run(cluster, *system, *(f"INSERT INTO txstore_system_{name} VALUES ({number})" for name in ("state", "hosts")))
+        run(cluster, *system, *(f"INSERT INTO txstore_system_{name} VALUES ({number})" for name in ("rules", "hosts")))
     run(source, "CREATE TABLE notes (id serial PRIMARY KEY, body text UNIQUE)")
     _, log = start_log(source, archive)
     run(source, "INSERT INTO notes (body) VALUES ('a'), ('b')", "ALTER TABLE notes ADD n int DEFAULT 7")
@@ -295,7 +295,7 @@ def test_a_wrong_transaction_is_found_and_undone_without_the_old_cluster(
     assert [line.split("  ")[1:] for line in listing] == [[wrong.id, "notes: 2 deleted"], [drop.id, "notes: dropped"]]
     assert "Restored and compared 1 rows" in command(target, "--before", drop.id)
     assert rows_of(target, "notes") == ["(9,c,7)"]
-    assert (rows_of(target, "txstore_system_state"), rows_of(target, "txstore_system_hosts")) == (["(0)"], ["(1)"])
+    assert (rows_of(target, "txstore_system_rules"), rows_of(target, "txstore_system_hosts")) == (["(0)"], ["(1)"])
     command(target, "--before", wrong.id, "--table", "notes", "--as", "old")
     run(target, "DROP TABLE notes", "INSERT INTO old (body) VALUES ('c'), ('a') ON CONFLICT DO NOTHING")
     assert rows_of(target, "old") == ["(1,a,7)", "(2,b,7)", "(3,c,7)"]
@@ -391,6 +391,18 @@ def test_the_command_saves_what_a_restore_brings_back(
         command(source, "--before", str(saved_ts), "--table", "notes", "--as", "earlier")
     with pytest.raises(CommandError, match="The backup has failed"):
         call_command("backup", f"{__file__}/archive")
+
+
+def test_the_list_for_one_table_names_all_that_its_transactions_changed(
+    source: Cluster, archive: Archive, command: Callable[..., str]
+) -> None:
+    run(source, "CREATE TABLE a (id int PRIMARY KEY)", "CREATE TABLE b (a int REFERENCES a ON DELETE CASCADE)")
+    run(source, "INSERT INTO a VALUES (1)")
+    _, log = start_log(source, archive)
+    delete = run(source, "INSERT INTO b VALUES (1), (1)", "DELETE FROM a")
+    log.extend()
+    (line,) = command(source, "--list", "--table", "a", "--time", str(delete.commit_ts)).splitlines()[1:]
+    assert sorted(line.split("  ")[2].split("; ")) == ["a: 1 deleted", "b: 2 deleted"]
 
 
 def test_a_batch_that_is_too_large_is_restored_in_parts() -> None:

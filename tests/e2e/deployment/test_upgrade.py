@@ -177,9 +177,14 @@ def test_a_backup_of_0_4_0_is_restored(tmp_path: Path, name: str) -> None:
         with Shell(web) as shell:
             tasks = "sorted(PeriodicTask.objects.values_list('name', flat=True))"
             tasks_of_this_version = shell(tasks)
-            web.manage("restore")
+            has_users = name == "cluster.tar.xz"
+            assert ("Log in as admin with the password in" in web.manage("restore")) == has_users
             shell("follower.change(lambda: None)")
             assert shell(tasks) == tasks_of_this_version
+        web.manage("restore", "--database", "txstore", "--as", "copy")
+        assert (
+            client.in_database("copy").query("TABLE goods ORDER BY 1")[:] == client.query("TABLE goods ORDER BY 1")[:]
+        )
         check_goods(client)
         client.execute("CREATE DATABASE later")
         levels = {each.name: each.settings["default_transaction_isolation"] for each in client.databases()}

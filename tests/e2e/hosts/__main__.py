@@ -258,6 +258,8 @@ def lose_all(bed: Testbed) -> None:
     machine.start(init, TXSTORE_BACKUPS="/srv/backups", TXSTORE_BACKUP_KEY=bed.backup_key)
     machine.wait_ready()
     machine.run(f"txstore restore --cluster {cluster_id}")
+    # The restore has given `admin` the password of the new cluster.
+    bed.clients.use_password(machine.data_dir.admin_password())
     shutil.copy(machine.data_dir.ca_file, bed.folder)
     bed.balancer.terminate()
     bed.balancer.wait()

@@ -120,6 +120,9 @@ class Clients:
         ends = [[txn.ended for txn in self.writes() if txn.process == name and txn.ended > since_ns] for name in names]
         return max(b - a for times in ends for a, b in itertools.pairwise([since_ns, *times])) / 1e9
 
+    def use_password(self, password: str) -> None:
+        db.connection.settings_dict["PASSWORD"] = password
+
     def read_all(self) -> HistoryTxn:
         begun = time.monotonic_ns()
         reads = [_read(each.id, each.entries) for each in self._ledgers.all()]

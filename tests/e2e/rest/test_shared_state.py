@@ -288,10 +288,10 @@ def test_a_restore_into_a_new_cluster_brings_the_users_back(first, web, tmp_path
         WebServer(new).manage("prepare")  # with secrets of its own
         with SqlServer(new) as sql, serving(sql.web):
             assert status_for(sql.web, token) == 401
-            sql.web.manage("restore", str(tmp_path / "backups"))
+            assert "heidi: password, 1 API token" in sql.web.manage("restore", str(tmp_path / "backups"))
             sql.connect("heidi", password=PASSWORD).close()
             assert status_for(sql.web, token) == 200
-            AdminClient(sql.web.address).log_in(web.password)
+            AdminClient(sql.web.address).log_in(sql.web.password)
 
 
 @pytest.mark.long

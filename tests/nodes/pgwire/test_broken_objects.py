@@ -59,7 +59,7 @@ def test_a_dump_goes_on_and_names_it(server, client):
 
 
 def test_a_restore_goes_on_and_keeps_its_rows(client, tmp_path, caplog):
-    assert restore_from(client, back_up(client, tmp_path), Target(database="old"), "restored") == (3, 2)
+    assert restore_from(client, back_up(client, tmp_path), Target(database="old"), "restored")[:2] == (3, 2)
     assert client.in_database("restored").execute("TABLE checked").rows == [["1", "b"]]
     assert "the view paths is left out" in caplog.text
 

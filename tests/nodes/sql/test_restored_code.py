@@ -46,12 +46,13 @@ def test_a_dropped_schema_comes_back_with_what_its_functions_name(client, tmp_pa
     for sql in ("DROP SCHEMA public CASCADE", "CREATE SCHEMA public"):
         one.execute(sql, timeout=60)
     assert one.execute("TABLE other.kept", timeout=60).rows == [[1]]
-    assert restore_from(client, archive, Target(table="words", database="one"), "words") == (1, 1)
-    assert restore_from(client, archive, Target(database="one"), "two") == (2, 2)
-    for each in (one, client.in_database("two")):
-        assert each.execute("SELECT has_function_privilege('public', 'helper(text)', 'EXECUTE')").rows == [[False]]
-    may_wipe = "SELECT has_function_privilege('public', 'wipe(int)', 'EXECUTE')"
-    assert client.in_database("two").execute(may_wipe).rows == [[False]]
+    assert restore_from(client, archive, Target(table="words", database="one"), "copy")[:2] == (1, 1)
+    assert restore_from(client, archive, Target(database="one"), "two")[:2] == (2, 2)
+    may_call = "SELECT has_function_privilege('public', 'helper(text)', 'EXECUTE')"
+    assert one.execute(may_call).rows == [[False]]
+    # The other database has its grants of that time, but it is closed.
+    assert client.in_database("two").execute(may_call).rows == [[True]]
+    assert client.execute("SELECT has_database_privilege('public', 'two', 'CONNECT')").rows == [[False]]
 
 
 @pytest.mark.long
@@ -83,7 +84,7 @@ def test_a_table_with_an_index_on_its_row_gets_no_other_name(client, tmp_path):
     archive = back_up(client, tmp_path)
     with pytest.raises(BackupError, match="the index whole needs the row type"):
         restore_from(client, archive, Target(table="t", database="one"), "u")
-    assert restore_from(client, archive, Target(database="one"), "two") == (1, 0)
+    assert restore_from(client, archive, Target(database="one"), "two")[:2] == (1, 0)
     client.execute("DROP DATABASE one", timeout=60)
     eventually(lambda: not any(each.name.startswith("@one") for each in client.definitions()))
 

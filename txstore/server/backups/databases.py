@@ -13,6 +13,7 @@ from psycopg.sql import Identifier
 from txstore.protocol.database_commands import set_locale_sql
 from txstore.protocol.namespaces import BUILT_IN, DATABASE_PREFIX, DEFAULT_DATABASE, local_name, namespace_of
 from txstore.protocol.requests import SchemaObject
+from txstore.protocol.roles import STATE_TABLE
 from txstore.server.backups import schema
 from txstore.server.backups.archive import BackupError
 
@@ -42,6 +43,25 @@ class Database(NamedTuple):
         new = f"DATABASE {Identifier(self.name).as_string()}"
         return [[sql.replace(old, new, 1)] for sql in schema.statements(self.entry.script)]
 
+    def renamed(self, name: str) -> "Database":
+        """Returns this database as one that a restore creates under the name."""
+        if self.name != DEFAULT_DATABASE:
+            return self._replace(name=name)
+        # The default database always exists, so its script only alters it. It may not even have an entry.
+        sql_name = Identifier(DEFAULT_DATABASE).as_string()
+        entry = self.entry or SchemaObject(0, DATABASE_PREFIX + DEFAULT_DATABASE, "database", 0, sql_name, "", [], [])
+        saved = schema.statements(entry.script)
+        locale = "" if set_locale_sql(True) in saved else " LOCALE 'C'"
+        script = [
+            f"CREATE DATABASE {entry.sql_name} TEMPLATE template0{locale}",
+            # In a restore, this sets the isolation level of a database that has no entry.
+            f"ALTER DATABASE {entry.sql_name} ALLOW_CONNECTIONS true",
+            *[sql for sql in saved if sql not in (set_locale_sql(True), set_locale_sql(False))],
+        ]
+        # The store's own tables stay behind, because they have the secrets of the users.
+        objects = [obj for obj in self.objects if not obj.name.startswith(schema.RESERVED_PREFIX)]
+        return Database(name, replace(entry, script="; ".join(script)), objects)
+
 
 def by_database(definitions: list[SchemaObject]) -> dict[str, Database]:
     """Returns the databases by name, each with its objects.
@@ -59,20 +79,23 @@ def by_database(definitions: list[SchemaObject]) -> dict[str, Database]:
 
 
 def selected_ids(definitions: list[SchemaObject], database: str, table: str) -> set[int]:
-    """Returns the ids of the objects that a restore needs. Raises BackupError.
+    """Returns the ids of the objects whose rows a restore may need. Raises BackupError.
 
-    With a `table`, these are the table and what it needs. With only a `database`, they are its objects. With neither,
-    they are the objects of all databases.
+    With a `table`, these are the table, what it needs, and what may come back with it. With only a `database`, they are
+    its objects. With neither, they are the objects of all databases. The table with the users is always among them.
     """
     databases = by_database(definitions)
     if database and database not in databases:
         raise BackupError(f"there was no database {database} at that time: give the name that it had then")
-    if database in BUILT_IN and not table:
+    if database in BUILT_IN and database != DEFAULT_DATABASE and not table:
         raise BackupError(f"the built-in database {database} is restored only with the whole store, or table by table")
     if not database and not table:
         for obj in definitions:
             if obj.name.startswith(DATABASE_PREFIX) and obj.kind != "database":
                 logger.warning('the %s "%s" is left out, because its name is reserved by now', obj.kind, obj.name)
     chosen = [databases[database or DEFAULT_DATABASE]] if database or table else list(databases.values())
-    objects = schema.of_table(chosen[0].objects, table) if table else [obj for db in chosen for obj in db.objects]
-    return {obj.id for obj in objects} | {db.entry.id for db in chosen if db.entry}
+    objects = [obj for db in chosen for obj in db.objects]
+    if table:
+        needed = schema.of_table(objects, table)
+        objects = needed + schema.to_create(objects, schema.dependents(objects, needed))
+    return {obj.id for obj in objects} | {obj.id for obj in definitions if obj.name == STATE_TABLE}

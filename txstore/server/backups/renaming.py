@@ -1,8 +1,8 @@
 """Gives a table's definition another name, together with its indexes and the sequences that it owns.
 
 `manage.py restore --table NAME --as NEW_NAME` needs this. The *script* of an object is the SQL that creates it.
-PostgreSQL has printed the scripts, so the names stand only in a few known places. Comments are left out. A *short name*
-is the name of an object without its schema.
+PostgreSQL has printed the scripts, so the names stand only in a few known places. A *short name* is the name of
+an object without its schema.
 
 If a type or a function of the table has changed since the backup, the table gets a copy of the old one under another
 name (`changed_since`, `creation_beside`).
@@ -17,15 +17,15 @@ from psycopg.sql import Identifier
 from txstore.protocol import lexer
 from txstore.protocol.lexer import Token
 from txstore.protocol.requests import SchemaObject
-from txstore.protocol.roles import ADMIN
 from txstore.server.backups import schema
 from txstore.server.backups.archive import BackupError
+from txstore.server.backups.grants import SavedRoles
 
 MAX_NAME_BYTES = 63
 _MAX_STEM_BYTES = 40  # a generated name is cut to this length, to leave room for an object's id
 _COPIED_KINDS = ("type", "domain", schema.FUNCTION)
 # In a script, a name that may have to change follows one of these keywords.
-_BEFORE_NAME = ("table", "view", "index", "sequence", "constraint", "on")
+_BEFORE_NAME = ("table", "view", "index", "sequence", "on")
 
 
 def rename(definitions: list[SchemaObject], name: str, new_name: str) -> tuple[list[SchemaObject], list[SchemaObject]]:
@@ -41,9 +41,11 @@ def rename(definitions: list[SchemaObject], name: str, new_name: str) -> tuple[l
     if "." in new or not 0 < len(new.encode()) <= MAX_NAME_BYTES or new.startswith(schema.RESERVED_PREFIX):
         rule = f"has up to {MAX_NAME_BYTES} bytes, no other schema, and does not begin with {schema.RESERVED_PREFIX}"
         raise BackupError(f"the table cannot be called {new_name}: the new name {rule}")
-    own = [obj for obj in definitions if obj is table or _is_owned(obj, table)]
+    own = [obj for obj in definitions if obj is table or is_owned(obj, table)]
+    if new == old:
+        return own, [obj for obj in definitions if obj not in own]
     # This loop raises for the first such part, if there is one.
-    for part in [obj for obj in own if new != old and _needs_row_type(obj, table, definitions)]:
+    for part in [obj for obj in own if _needs_row_type(obj, table, definitions)]:
         message = f"the {part.kind} {part.name} needs the row type of {name}, so the table cannot get another name"
         raise BackupError(f"{message}: restore it as {name} into another cluster")
     # Both dictionaries map old names to new ones.
@@ -54,7 +56,7 @@ def rename(definitions: list[SchemaObject], name: str, new_name: str) -> tuple[l
             obj,
             name=full_names[obj.name],
             sql_name=_rename_last(obj.sql_name, short_names),
-            script=_rename_script(obj.script, short_names),
+            script=_rename_script(obj, short_names),
             needs=[full_names.get(needed, needed) for needed in obj.needs],
         )
         for obj in own
@@ -63,7 +65,7 @@ def rename(definitions: list[SchemaObject], name: str, new_name: str) -> tuple[l
 
 
 def changed_since(
-    own: list[SchemaObject], shared: list[SchemaObject], existing: dict[str, SchemaObject]
+    own: list[SchemaObject], shared: list[SchemaObject], existing: dict[str, SchemaObject], roles: SavedRoles
 ) -> list[SchemaObject]:
     """Returns the shared types and functions of which the table needs a copy, in the order of their creation.
 
@@ -78,17 +80,16 @@ def changed_since(
             needed.update(obj.needs)
     changed: dict[str, SchemaObject] = {}
     for obj in ordered:
-        is_replaced = obj.name in existing and not _still_fits(obj, existing[obj.name])
+        is_replaced = obj.name in existing and not _still_fits(obj, existing[obj.name], roles)
         if obj.name in needed and obj.kind in _COPIED_KINDS and (is_replaced or changed.keys() & obj.needs):
             changed[obj.name] = obj
     return list(changed.values())
 
 
-def _still_fits(saved: SchemaObject, present: SchemaObject) -> bool:
+def _still_fits(saved: SchemaObject, present: SchemaObject, roles: SavedRoles) -> bool:
     """Returns whether the restored table can use the cluster's `present` object in place of the `saved` one.
 
-    An enum fits if it has only got more labels. Any other object must be unchanged, and belong to its old owner or the
-    admin, because another owner could later put any code into a function or a domain.
+    An enum fits if it has only got more labels. Any other object must be unchanged, and have a trusted owner.
     """
     old, new = (
         [sql for sql in schema.statements(obj.script) if sql.startswith(("CREATE ", "ALTER "))]
@@ -96,7 +97,7 @@ def _still_fits(saved: SchemaObject, present: SchemaObject) -> bool:
     )
     if all(" AS ENUM (" in statements[0] for statements in (old, new)):
         return _strings_in(old) <= _strings_in(new)
-    return old == new and present.privileges.owner in (saved.privileges.owner, ADMIN)
+    return old == new and roles.is_trusted(saved, present)
 
 
 def _strings_in(statements: list[str]) -> set[str]:
@@ -144,7 +145,7 @@ def _needs_row_type(part: SchemaObject, table: SchemaObject, definitions: list[S
     return part is not table and (has_row or any(table.name in function.needs for function in called))
 
 
-def _is_owned(part: SchemaObject, table: SchemaObject) -> bool:
+def is_owned(part: SchemaObject, table: SchemaObject) -> bool:
     """Returns whether the object is an index of the table, or a sequence that belongs to one of its columns."""
     return schema.is_part(part, table.name) or f"; ALTER SEQUENCE {part.sql_name} OWNED BY " in table.script
 
@@ -165,18 +166,20 @@ def _part_name(part: SchemaObject, old: str, new: str) -> str:
     For example, `orders_pkey` becomes `before_pkey`, and `by_date` becomes `before_by_date`.
     """
     name = short_name(part)
-    if new != old:
-        name = new + name.removeprefix(old) if name.startswith(old) else f"{new}_{name}"
+    name = new + name.removeprefix(old) if name.startswith(old) else f"{new}_{name}"
     if len(name.encode()) <= MAX_NAME_BYTES:
         return name
     stem = new.encode()[:_MAX_STEM_BYTES].decode(errors="ignore")
     return f"{stem}_{part.id}"
 
 
-def _rename_script(script: str, names: dict[str, str]) -> str:
-    """Returns the script with the new short names that `names` has for old ones, and without its comments."""
-    statements = [sql for sql in schema.statements(script) if not sql.startswith("COMMENT ")]
-    return "; ".join(_replace(sql, list(_name_tokens(lexer.tokenize(sql))), names) for sql in statements)
+def _rename_script(obj: SchemaObject, names: dict[str, str]) -> str:
+    """Returns the object's script with the new short names that `names` has for old ones."""
+    # The constraint of an index has the name of that index. Those in a table's script keep their names.
+    keywords = _BEFORE_NAME if obj.kind == schema.TABLE else (*_BEFORE_NAME, "constraint")
+    return "; ".join(
+        _replace(sql, list(_name_tokens(lexer.tokenize(sql), keywords)), names) for sql in schema.statements(obj.script)
+    )
 
 
 def _rename_last(sql_name: str, names: dict[str, str]) -> str:
@@ -198,17 +201,21 @@ def _replace(sql: str, tokens: list[Token], names: dict[str, str]) -> str:
     return sql
 
 
-def _name_tokens(tokens: list[Token]) -> Iterator[Token]:
+def _name_tokens(tokens: list[Token], keywords: tuple[str, ...]) -> Iterator[Token]:
     """Yields the tokens of a statement that may name a table, an index or a sequence.
 
     These are the places, in which `x` may have a schema:
 
     - `'x'::regclass`, as in the default of a serial column;
     - `OWNED BY x.column`;
-    - after a keyword of _BEFORE_NAME outside parentheses, as in `CREATE INDEX x ON x`;
+    - `COMMENT ON COLUMN x.column`;
+    - after one of the `keywords` outside parentheses, as in `CREATE INDEX x ON x`;
     - `IDENTITY (SEQUENCE NAME x`.
     """
     texts = [token.text for token in tokens]
+    if texts[:3] == ["comment", "on", "column"]:  # it ends with `table.column IS 'text'`
+        yield tokens[-5]
+        return
     depth = 0
     for index, text in enumerate(texts[:-1]):
         depth += (text == "(") - (text == ")")
@@ -216,7 +223,7 @@ def _name_tokens(tokens: list[Token]) -> Iterator[Token]:
             yield tokens[index]
         elif text == "by" and not depth:  # OWNED BY table.column ends its statement
             yield tokens[-3]
-        elif (text in _BEFORE_NAME and not depth) or texts[index - 3 : index + 1] == [
+        elif (text in keywords and not depth) or texts[index - 3 : index + 1] == [
             "identity",
             "(",
             "sequence",

@@ -1,8 +1,9 @@
 """Restores a snapshot (snapshot.py) into a cluster, and reads the rows back to compare them.
 
 It restores the whole store, one database or one table. For each database, the steps are: create the schema, load the
-rows, add the foreign keys and triggers, set the sequences, and compare. A whole store also gets the owners and grants,
-and at last the rows of the *system tables*, which hold the servers' own state, such as the users.
+rows, add the foreign keys and triggers, set the sequences, compare, and set the owners and grants. A whole store at
+last gets the rows of the *system tables*, which hold the servers' own state, such as the users. One table or database
+must fit among the roles (grants.py) and the objects (dependents.py) that the cluster has today.
 
 The restore outlasts the death of a node: each write has an idempotency key, or is a transaction that is run again.
 
@@ -26,14 +27,16 @@ from txstore.client import Cluster, Transaction
 from txstore.client.bulk.batches import BATCH_ROWS, batches
 from txstore.client.bulk.layout import DESCRIBE, TableLayout
 from txstore.client.loading import Progress
-from txstore.errors import StoreError, TooLarge
-from txstore.protocol.namespaces import BUILT_IN, namespace_of
+from txstore.errors import BadRequest, ConstraintViolation, StoreError, TooLarge
+from txstore.protocol.namespaces import BUILT_IN, DATABASE_PREFIX, namespace_of
 from txstore.protocol.requests import DEFAULT_DATABASE, MAX_TIMEOUT_MS, Request, SchemaObject, Statement
 from txstore.protocol.versions import RESTORE_ROWS, SavedRows
 from txstore.protocol.workload import SYSTEM_PREFIX
 from txstore.server.backups import dump, renaming, schema
 from txstore.server.backups.archive import BackupError
 from txstore.server.backups.databases import Database, by_database
+from txstore.server.backups.dependents import Dependents, describe, left_out_of_copy
+from txstore.server.backups.grants import USERS, Omission, SavedRoles
 from txstore.server.backups.jobs import TIMEOUT_S, ParallelJobs
 from txstore.server.backups.schema import PUBLIC_SCHEMA
 from txstore.server.backups.snapshot import Snapshot
@@ -55,10 +58,15 @@ class IncompleteRestore(BackupError):
 
 
 class Restored(NamedTuple):
-    """Counts the tables and the rows that a restore has written."""
+    """Counts the tables and the rows that a restore has written.
+
+    Its `notes` tell the user what else has come back, and what has not. If it `has_users`, it has replaced all users.
+    """
 
     tables: int
     rows: int
+    notes: tuple[str, ...] = ()
+    has_users: bool = False
 
 
 def restore(cluster: Cluster, snapshot: Snapshot, jobs: ParallelJobs, table: str = "", new_name: str = "") -> Restored:
@@ -68,11 +76,12 @@ def restore(cluster: Cluster, snapshot: Snapshot, jobs: ParallelJobs, table: str
     database that the snapshot was made for. With neither, it restores the whole store.
     """
     present = by_database(cluster.definitions(TIMEOUT_S))
-    saved = [database for database in by_database(snapshot.definitions).values() if database.entry or database.objects]
+    databases = by_database(snapshot.definitions)
     if table:
-        return _restore_table(cluster, snapshot, jobs, saved[0], table, new_name)
+        return _restore_table(cluster, snapshot, jobs, databases[snapshot.database], table, new_name)
     if new_name:
-        return _restore_database(cluster, snapshot, jobs, saved[0]._replace(name=new_name), present)
+        return _restore_database(cluster, snapshot, jobs, databases[snapshot.database].renamed(new_name), present)
+    saved = [database for database in databases.values() if database.entry or database.objects]
     system = list(filter(schema.is_system, snapshot.definitions))
     _refuse_conflicts(saved, present, has_users=bool(system))
     with _incomplete("begin again with an empty cluster"):
@@ -92,7 +101,8 @@ def restore(cluster: Cluster, snapshot: Snapshot, jobs: ParallelJobs, table: str
             _grant(cluster, database)
         # The users come last, because none may log in while `postgres` still owns the code of others.
         _replace_system_rows(cluster, snapshot, system)
-    return Restored(sum(part.tables for part in parts), sum(part.rows for part in parts))
+    has_users = any(row[0] == USERS for row in snapshot.state_rows())
+    return Restored(sum(part.tables for part in parts), sum(part.rows for part in parts), has_users=has_users)
 
 
 def _refuse_conflicts(saved: list[Database], present: dict[str, Database], has_users: bool) -> None:
@@ -115,30 +125,139 @@ def _refuse_conflicts(saved: list[Database], present: dict[str, Database], has_u
 def _restore_table(
     cluster: Cluster, snapshot: Snapshot, jobs: ParallelJobs, saved: Database, table: str, new_name: str
 ) -> Restored:
-    """Restores one table as `new_name`.
+    """Restores one table as `new_name`. Only under its own name does it get its grants and its dependents.
 
     It also creates the objects that the table needs and the cluster lacks. Where a type or a function of the cluster no
     longer fits the saved rows, the table gets a copy of the old one (renaming.py).
     """
-    present = by_database(cluster.definitions(TIMEOUT_S)).get(saved.name)
-    existing = {obj.name: obj for obj in present.objects} if present else {}
-    own, shared = renaming.rename(_without_grants(cluster, snapshot, saved.objects), table, new_name)
+    database = cluster.in_database(saved.name)
+    roles = SavedRoles(cluster, snapshot)
+    existing = _objects_in(database)
+    living = {obj.name for obj in existing.values() if obj.kind == schema.TABLE and obj.name != table}
+    # Another table that this one needs comes with its indexes only if it is missing too.
+    usable = [
+        obj for obj in saved.objects if not any(schema.is_part(obj, name) for name in living.intersection(obj.needs))
+    ]
+    own, shared = renaming.rename(schema.of_table(usable, table), table, new_name)
+    is_copy = all(obj.name != table for obj in own)
     # This loop raises for the first name that is taken, if there is one.
     for obj in [existing[obj.name] for obj in own if obj.name in existing]:
         raise BackupError(f"the cluster already has the {obj.kind} {obj.name}: choose another name")
-    changed = renaming.changed_since(own, shared, existing)
+    changed = renaming.changed_since(own, shared, existing, roles)
     objects = own + [obj for obj in shared if obj.name not in existing or obj in changed]
-    database = cluster.in_database(saved.name)
-    with _incomplete(f"drop the table {new_name}, and begin again"):
-        if present is None:
-            # The table's database is missing too, and its first request creates it.
-            _change_schema(cluster, saved.requests[:1])
+    is_database_missing = not cluster.databases(saved.name, TIMEOUT_S)
+    with _incomplete(f"drop the table {new_name} with CASCADE, and begin again"):
+        if is_database_missing:
+            _change_schema(cluster, saved.requests[:1])  # its first request creates it
         if changed:
             objects = _create_beside(database, objects, changed, existing, new_name.rpartition(".")[2])
         else:
             objects = _create(database, snapshot, objects)
-        _grant(cluster, Database(saved.name, None, objects))
-        return _fill(database, snapshot, objects, jobs)
+        _grant(cluster, Database(saved.name, None, list(map(roles.without_grants, objects))))
+        restored = _fill(database, snapshot, objects, jobs)
+        if is_copy:
+            return restored._replace(notes=_as_notes(left_out_of_copy(saved.objects, table, objects)))
+        dependents = Dependents(saved.objects, objects, _objects_in(database), roles)
+        added, rows, omissions = _add_dependents(cluster, snapshot, jobs, dependents, roles)
+        # The grants come last, so that other roles cannot write before the triggers and the foreign keys exist.
+        objects += added
+        if is_database_missing:  # otherwise the table would be open to those who could not reach it before
+            _finish(cluster, saved)
+            objects += [obj for obj in saved.objects if obj.name == PUBLIC_SCHEMA]
+        granted, lost_grants = _with_grants(objects, roles)
+        entry = None
+        if is_database_missing and saved.entry is not None:
+            entry, lost_connections = roles.with_grants(saved.entry)
+            lost_grants += roles.lost_owner(saved.entry) + lost_connections
+        _grant(cluster, Database(saved.name, entry, granted))
+    notes = [f"Restored with it: {', '.join(map(describe, added))}."] if added else []
+    notes += _grantees_note(granted, roles)
+    tables = restored.tables + sum(obj.kind == schema.TABLE for obj in added)
+    return Restored(tables, restored.rows + rows, (*notes, *_as_notes(omissions + lost_grants)))
+
+
+def _objects_in(database: Cluster) -> dict[str, SchemaObject]:
+    """Returns the objects that the client's database has, by their local names. A missing database has none."""
+    present = by_database(database.definitions(TIMEOUT_S)).get(database.database)
+    return {obj.name: obj for obj in present.objects} if present else {}
+
+
+def _add_dependents(
+    cluster: Cluster, snapshot: Snapshot, jobs: ParallelJobs, dependents: Dependents, roles: SavedRoles
+) -> tuple[list[SchemaObject], int, list[Omission]]:
+    """Creates the missing dependents of a restored table, with their owners but without their grants.
+
+    Returns those that it has created, the number of rows in its materialized views, and what it has left out.
+    """
+    database = cluster.in_database(snapshot.database)
+    created: dict[str, SchemaObject] = {}
+    omissions = list(dependents.changed())
+
+    def create(creations: list[schema.Creation]) -> None:
+        for creation in creations:
+            obj = creation.object
+            if cause := dependents.obstacle(obj, created) or _refusal(database, creation):
+                omissions.append(dependents.omission(obj, cause))
+            else:
+                created[obj.name] = obj
+
+    create(schema.pre_data(dependents.missing))
+    # The function of a trigger must have its owner before the trigger can fire.
+    _grant(cluster, Database(snapshot.database, None, list(map(roles.without_grants, created.values()))))
+    rows = _fill(database, snapshot, list(created.values()), jobs).rows
+    jobs.show("checking foreign keys", rows)
+    create(schema.post_data(dependents.missing))
+    return list(created.values()), rows, omissions
+
+
+def _refusal(database: Cluster, creation: schema.Creation) -> str:
+    """Creates an object, and returns "". If it does not fit today's objects or rows, it returns why instead."""
+    try:
+        _change_schema(database, creation.requests)
+    except BackupError as error:
+        cause = error.__cause__
+        if not isinstance(cause, BadRequest | ConstraintViolation | TooLarge):
+            raise
+        return f"it is refused now ({cause.info.message})"
+    return ""
+
+
+def _with_grants(objects: list[SchemaObject], roles: SavedRoles) -> tuple[list[SchemaObject], list[Omission]]:
+    """Returns the objects with the owners and grants that hold again, and what they lack."""
+    tables = [obj for obj in objects if obj.kind == schema.TABLE]
+    granted = []
+    omissions = []
+    for obj in objects:
+        with_grants, lacking = roles.with_grants(obj)
+        granted.append(with_grants)
+        omissions += lacking
+        # The sequence of a column changes its owner only together with its table.
+        follows_table = obj.kind == schema.SEQUENCE and any(renaming.is_owned(obj, table) for table in tables)
+        if not follows_table:
+            omissions += roles.lost_owner(obj)
+    return granted, omissions
+
+
+def _grantees_note(objects: list[SchemaObject], roles: SavedRoles) -> list[str]:
+    """Names the roles that have grants again, because the operator may have revoked these after the restored time."""
+    grantees = {
+        roles.name(grant.grantee)
+        for obj in objects
+        for grant in obj.privileges.grants
+        if grant.grantee != obj.privileges.owner
+    }
+    return [f"These roles have their grants of that time: {', '.join(sorted(grantees))}."] if grantees else []
+
+
+def _as_notes(omissions: list[Omission]) -> tuple[str, ...]:
+    """Returns one note for each reason, with its statements on the following lines."""
+    by_reason: dict[str, list[str]] = {}
+    for reason, statements in omissions:
+        by_reason.setdefault(reason, []).extend(statements)
+    return tuple(
+        "\n".join([f"{reason}.{' To change that, run:' if statements else ''}", *(f"    {sql};" for sql in statements)])
+        for reason, statements in by_reason.items()
+    )
 
 
 def _create_beside(
@@ -153,33 +272,44 @@ def _create_beside(
     Returns all objects under the names that they have then.
     """
     _change_schema(database, [renaming.creation_beside(objects, changed, existing, table)])
-    created = by_database(database.definitions(TIMEOUT_S))[database.database].objects
-    new_names = {renaming.short_name(obj): obj.name for obj in created if obj.name not in existing}
-    copies = [replace(obj, name=new_names[renaming.copy_name(obj, table)]) for obj in changed]
+    created = {renaming.short_name(obj): obj for obj in _objects_in(database).values() if obj.name not in existing}
+    copies = []
+    for obj in changed:
+        present = created[renaming.copy_name(obj, table)]
+        copies.append(replace(obj, name=present.name, sql_name=present.sql_name))
     for old, copy in zip(changed, copies, strict=True):
         logger.warning("the %s %s has changed since, so the table uses its copy %s", old.kind, old.name, copy.name)
     return [obj for obj in objects if obj not in changed] + copies
 
 
-def _without_grants(cluster: Cluster, snapshot: Snapshot, objects: list[SchemaObject]) -> list[SchemaObject]:
-    """Returns the objects without their grants. They keep their owners only in the cluster that made the backup."""
-    is_same_cluster = dump.cluster_id(cluster) == snapshot.cluster_id
-    return [schema.without_grants(obj, keeps_owner=is_same_cluster) for obj in objects]
-
-
 def _restore_database(
     cluster: Cluster, snapshot: Snapshot, jobs: ParallelJobs, saved: Database, present: dict[str, Database]
 ) -> Restored:
-    """Restores one database under the name of `saved`. It gets no grants, and is closed to PUBLIC."""
+    """Restores one database under the name of `saved`, with its owners and grants.
+
+    It is closed to all but its owner until it is complete. It stays so unless it takes the place of a dropped database,
+    because a role that has lost a grant in the original must not find it again in a copy.
+    """
     if saved.name in present:
         raise BackupError(f"the cluster already has the database {saved.name}: choose another name")
-    saved = saved._replace(objects=_without_grants(cluster, snapshot, saved.objects))
+    assert saved.entry is not None, "a database that a restore can create has an entry"
+    roles = SavedRoles(cluster, snapshot)
+    namespaces = {database.namespace for database in cluster.databases(timeout=TIMEOUT_S)}
+    closed_because = ""
+    if saved.entry.namespace in namespaces or not roles.is_same_cluster:
+        closed_because = (
+            f"{saved.name} is a copy of {snapshot.database}, so only its owner, writers and superusers may connect"
+        )
+    sql_name = Identifier(saved.name).as_string()
+    entry = replace(saved.entry, name=DATABASE_PREFIX + saved.name, sql_name=sql_name)
+    granted_entry, entry_omissions = roles.with_grants(entry, closed_because)
+    granted, omissions = _with_grants(saved.objects, roles)
     with _incomplete(f"drop the database {saved.name}, and begin again"):
-        revoke = f"REVOKE ALL ON DATABASE {Identifier(saved.name).as_string()} FROM PUBLIC"
-        restored = _create_and_fill(cluster, snapshot, jobs, saved, [revoke])
+        restored = _create_and_fill(cluster, snapshot, jobs, saved, [f"REVOKE ALL ON DATABASE {sql_name} FROM PUBLIC"])
         _finish(cluster, saved)
-        _grant(cluster, Database(saved.name, None, [obj for obj in saved.objects if obj.name != PUBLIC_SCHEMA]))
-    return restored
+        _grant(cluster, Database(saved.name, granted_entry, granted))
+    notes = _grantees_note([*granted, granted_entry], roles)
+    return restored._replace(notes=(*notes, *_as_notes(omissions + roles.lost_owner(entry) + entry_omissions)))
 
 
 @contextmanager
@@ -254,11 +384,11 @@ def _finish(cluster: Cluster, saved: Database) -> None:
 
 
 def _grant(cluster: Cluster, saved: Database) -> None:
-    """Gives the database, and those of its objects that were created, their saved owners and grants."""
+    """Gives those of the database's objects that were created their owners and grants, and then the database itself."""
     namespace = _namespace(cluster.in_database(saved.name))
-    created = {obj.name for obj in cluster.definitions(TIMEOUT_S)}
+    created = {obj.name: obj for obj in cluster.definitions(TIMEOUT_S)}
     objects = [replace(obj, name=namespace + obj.name) for obj in saved.objects if namespace + obj.name in created]
-    _change_schema(cluster, schema.privileges([*objects, *filter(None, [saved.entry])]))
+    _change_schema(cluster, schema.privileges([*objects, *filter(None, [saved.entry])], created))
 
 
 def _namespace(cluster: Cluster) -> str:

@@ -5,17 +5,16 @@ in pg_dump, *pre-data* is what must exist before the rows are loaded, and *post-
 """
 
 import re
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from graphlib import TopologicalSorter
 from typing import NamedTuple
 
-from msgspec.structs import replace
 from psycopg.sql import Identifier
 
 from txstore.protocol import temporary
 from txstore.protocol.lexer import split_statements
 from txstore.protocol.requests import SchemaObject
-from txstore.protocol.roles import ADMIN, NO_GRANTS, ORPHAN, SET_PRIVILEGES, Grant, Privileges, system_statement
+from txstore.protocol.roles import NO_GRANTS, SET_PRIVILEGES, system_statement
 from txstore.protocol.versions import DefinitionVersion
 from txstore.protocol.workload import COORDINATION_TABLES, SYSTEM_PREFIX
 from txstore.server.backups.archive import BackupError
@@ -32,6 +31,8 @@ FUNCTION = "function"
 PROCEDURE = "procedure"
 TRIGGER = "trigger"
 INDEX = "index"
+VIEW = "view"
+ROUTINES = (FUNCTION, PROCEDURE, "aggregate")
 
 PUBLIC_SCHEMA = "public."  # the name of that schema in the catalog
 # These tables belong to the running cluster, like its health checks and its decisions for other databases.
@@ -98,19 +99,69 @@ def is_part(obj: SchemaObject, table: str) -> bool:
     return obj.kind in (INDEX, PRIMARY_KEY) and obj.needs[:1] == [table]
 
 
+def is_materialized(obj: SchemaObject) -> bool:
+    """Returns whether the object is a materialized view, whose kind is that of a table."""
+    return obj.script.startswith("CREATE MATERIALIZED VIEW ")
+
+
+def has_own_rows(obj: SchemaObject) -> bool:
+    """Returns whether the object is a sequence or an ordinary table, which CASCADE does not drop with another table."""
+    return obj.kind in (TABLE, SEQUENCE) and not is_materialized(obj)
+
+
+def is_definer(obj: SchemaObject) -> bool:
+    """Returns whether the object is a routine that may run with the rights of its owner."""
+    return obj.kind in (FUNCTION, PROCEDURE) and _DEFINER in obj.script
+
+
 def of_table(definitions: list[SchemaObject], name: str) -> list[SchemaObject]:
     """Returns a table with its parts, and all that these need. Raises BackupError."""
-    if not any(obj.name == name and obj.kind == TABLE and not is_system(obj) for obj in definitions):
+    tables = [obj for obj in definitions if obj.name == name and obj.kind == TABLE and not is_system(obj)]
+    if not tables:
         raise BackupError(f"there was no table {name} at that time: give the name that it had then, as in shop.orders")
+    return _with_needs(definitions, tables)
+
+
+def dependents(definitions: list[SchemaObject], objects: list[SchemaObject]) -> list[SchemaObject]:
+    """Returns the other objects that need a table or a sequence among the `objects`, directly or not.
+
+    DROP … CASCADE removes them. An ordinary table among them only loses a default or the like, and keeps its own
+    dependents.
+    """
+    dropped = {obj.name for obj in objects if obj.kind in (TABLE, SEQUENCE)}
+    affected = set[str]()
+    for obj in in_dependency_order(definitions):
+        if not dropped.isdisjoint(obj.needs):
+            affected.add(obj.name)
+            if not has_own_rows(obj):
+                dropped.add(obj.name)
+    affected -= {obj.name for obj in objects}
+    return [obj for obj in definitions if obj.name in affected]
+
+
+def to_create(
+    definitions: list[SchemaObject], wanted: list[SchemaObject], existing: Collection[str] = ()
+) -> list[SchemaObject]:
+    """Returns the `wanted` objects and all that they need, without the `existing` ones, tables and sequences.
+
+    A materialized view does not count as a table here.
+    """
+    missing = {obj.name: obj for obj in definitions if obj.name not in existing and not has_own_rows(obj)}
+    return _with_needs(list(missing.values()), [obj for obj in wanted if obj.name in missing])
+
+
+def _with_needs(definitions: list[SchemaObject], objects: list[SchemaObject]) -> list[SchemaObject]:
+    """Returns the objects and the definitions that they need, directly or not. A table comes with its parts."""
     by_name = {obj.name: obj for obj in definitions}
     needed = set[str]()
-    pending = [obj for obj in definitions if obj.name == name or is_part(obj, name)]
+    pending = list(objects)
     while pending:
         if (obj := pending.pop()).name not in needed:
             needed.add(obj.name)
-            pending += [by_name[needed_name] for needed_name in obj.needs if needed_name in by_name] + _named_by(
-                obj, definitions
-            )
+            pending += [by_name[name] for name in obj.needs if name in by_name]
+            pending += _named_by(obj, definitions)
+            if obj.kind == TABLE:
+                pending += [part for part in definitions if is_part(part, obj.name)]
     return [obj for obj in definitions if obj.name in needed]
 
 
@@ -126,33 +177,6 @@ def _named_by(caller: SchemaObject, definitions: list[SchemaObject]) -> list[Sch
     return [obj for obj in named if obj.kind.startswith(_COMPUTING)] + [
         obj for obj in definitions if obj.kind == "extension"
     ]
-
-
-def closed_to_public(obj: SchemaObject) -> SchemaObject:
-    """Returns the object, with a script that keeps PUBLIC from calling it if it is a SECURITY DEFINER routine.
-
-    A restore creates the routine as `postgres`, and sets its owner later. Until then, it would run with all rights of
-    `postgres`.
-    """
-    if obj.kind not in (FUNCTION, PROCEDURE) or _DEFINER not in obj.script:
-        return obj
-    return replace(obj, script=f"{obj.script}; REVOKE ALL ON {obj.kind.upper()} {obj.sql_name} FROM PUBLIC")
-
-
-def without_grants(obj: SchemaObject, keeps_owner: bool) -> SchemaObject:
-    """Returns the object without its grants, because they may have been revoked since the backup.
-
-    Unless it `keeps_owner`, an object of a user passes to the role ORPHAN. In another cluster the owner's id means
-    another role, and the code of a user must never come to belong to `postgres`.
-    """
-    owner = obj.privileges.owner
-    # ADMIN is the role `postgres`, and the roles of users have greater ids.
-    if owner > ADMIN and not keeps_owner:
-        owner = ORPHAN
-    # By default everybody may call a routine, so one that had its own grants is restricted to its owner.
-    is_closed = obj.kind in (FUNCTION, PROCEDURE) and (obj.privileges.acl is not None or _DEFINER in obj.script)
-    acl = (Grant(owner, owner, "EXECUTE"),) if is_closed else None
-    return replace(closed_to_public(obj), privileges=Privileges(owner, acl))
 
 
 def catalog_after(
@@ -177,6 +201,10 @@ def pre_data(definitions: list[SchemaObject]) -> list[Creation]:
             if obj.shard_by:
                 first += f" SHARD BY ({', '.join(Identifier(name).as_string() for name in obj.shard_by)})"
             ddl = [first, *(statements(primary_keys[obj.name].script) if obj.name in primary_keys else ()), *others]
+            # A restore creates a routine as `postgres`, and sets its privileges later. Until then, this one would run
+            # with all rights of `postgres`.
+            if is_definer(obj):
+                ddl.append(f"REVOKE ALL ON {obj.kind.upper()} {obj.sql_name} FROM PUBLIC")
             creations.append(Creation(obj, ddl))
     return creations
 
@@ -186,13 +214,16 @@ def post_data(definitions: list[SchemaObject]) -> list[Creation]:
     return [Creation(obj, statements(obj.script)) for obj in definitions if obj.kind in (FOREIGN_KEY, TRIGGER)]
 
 
-def privileges(definitions: list[SchemaObject]) -> Requests:
-    """Returns the requests that set the objects' owners and grants.
+def privileges(definitions: list[SchemaObject], present: dict[str, SchemaObject]) -> Requests:
+    """Returns the requests that give the objects their owners and grants, unless the `present` ones have them.
 
-    They name roles by their ids, so they fit only the users of the same backup.
+    They name roles by their ids, so these must mean the same roles in the cluster (grants.py).
     """
-    granted = [obj for obj in definitions if obj.privileges != NO_GRANTS or obj.local_name == PUBLIC_SCHEMA]
-    return [[system_statement(SET_PRIVILEGES, {obj.name: obj.privileges})] for obj in granted]
+    return [
+        [system_statement(SET_PRIVILEGES, {obj.name: obj.privileges})]
+        for obj in definitions
+        if obj.privileges != (present[obj.name].privileges if obj.name in present else NO_GRANTS)
+    ]
 
 
 def in_dependency_order(definitions: list[SchemaObject]) -> list[SchemaObject]:

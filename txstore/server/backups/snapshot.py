@@ -20,7 +20,8 @@ from txstore.client import Cluster
 from txstore.client.bulk.batches import BATCH_BYTES, BATCH_ROWS
 from txstore.client.bulk.records import Record, from_dict
 from txstore.client.loading import Progress
-from txstore.protocol.requests import SchemaObject
+from txstore.protocol.requests import DEFAULT_DATABASE, SchemaObject
+from txstore.protocol.roles import STATE_TABLE
 from txstore.protocol.versions import DefinitionVersion, RowVersion, SavedRows, StoredColumn, VersionScan
 from txstore.server.backups import dump, schema
 from txstore.server.backups.archive import BackupError, Inventory, Segment
@@ -46,7 +47,7 @@ def replay(
 ) -> Iterator[Snapshot]:
     """Yields the state at the timestamp `ts`, and then deletes its file. Raises BackupError or OSError.
 
-    With a `table` or a `database`, the snapshot has only that, and what it needs.
+    With a `table` or a `database`, the snapshot has all definitions, but only the rows of `selected_ids`.
     """
     with tempfile.TemporaryDirectory(prefix="txstore-restore-") as folder:
         path = Path(folder, "rows.db")
@@ -56,13 +57,13 @@ def replay(
                 catalog = _replay(db, inventory, ts, jobs, table, database)
         except sqlite3.Error as error:
             raise BackupError(f"{folder} cannot hold the rows ({error}): set TMPDIR to a larger disk") from error
-        yield Snapshot(ts, inventory.timeline.cluster, catalog, path)
+        yield Snapshot(ts, inventory.timeline.cluster, database or DEFAULT_DATABASE, catalog, path)
 
 
 def _replay(
     db: sqlite3.Connection, inventory: Inventory, ts: int, jobs: ParallelJobs, table: str, database: str
 ) -> dict[int, DefinitionVersion]:
-    """Fills `db` with the rows at `ts`, and returns the definitions to restore, by their ids."""
+    """Fills `db` with the rows at `ts`, and returns the definitions of that time, by their ids."""
 
     def put(rows: list[RowVersion]) -> None:
         db.executemany(_PUT, ((row.table, row.key, row.ts, _encoded(row)) for row in rows if row.ts <= ts))
@@ -89,7 +90,7 @@ def _replay(
             catalog[id] = msgspec.structs.replace(catalog[id], columns=[])
         else:
             db.executemany("INSERT OR REPLACE INTO index_keys VALUES (?, ?, ?)", _keys_by_row(db, id))
-    return {id: catalog[id] for id in sorted(ids)}
+    return {id: catalog[id] for id in sorted(obj.id for obj in objects)}
 
 
 def _keys_by_row(db: sqlite3.Connection, index: int) -> Iterator[tuple[int, bytes, bytes]]:
@@ -105,11 +106,17 @@ def _encoded(row: RowVersion) -> bytes | None:
 
 
 class Snapshot:
-    """Holds what a restore writes. Its methods take the ids of the `definitions`, and may run in several threads."""
+    """Holds what a restore writes. Its methods take the ids of the `definitions`, and may run in several threads.
 
-    def __init__(self, ts: int, cluster_id: str, catalog: dict[int, DefinitionVersion], path: Path) -> None:
+    If it was made for one table or one database, `database` is the name that this database had.
+    """
+
+    def __init__(
+        self, ts: int, cluster_id: str, database: str, catalog: dict[int, DefinitionVersion], path: Path
+    ) -> None:
         self.ts = ts
         self.cluster_id = cluster_id
+        self.database = database
         self.definitions = [version.object for version in catalog.values()]
         self._catalog = catalog
         self._path = path
@@ -120,6 +127,11 @@ class Snapshot:
         names = self.column_names(table)
         for number, values in enumerate(self._rows(table), 1):
             yield from_dict(number, dict(zip(names, _values_of(columns, values), strict=True)))
+
+    def state_rows(self) -> Iterator[list[str | None]]:
+        """Yields the rows of the table in which the servers keep the users, if there is one."""
+        for table in [obj for obj in self.definitions if obj.name == STATE_TABLE]:
+            yield from (_values_of(self._catalog[table.id].columns, values) for values in self._rows(table.id))
 
     def column_names(self, table: int) -> list[str]:
         return [column.name for column in self._catalog[table].columns]

@@ -105,7 +105,8 @@ class Commit(NamedTuple):
     """Describes a transaction for `restore --list`. Those that have destroyed the most compare as the greatest.
 
     `drops` counts the tables and databases that it dropped, truncated or rewrote. `rows` counts the rows that it wrote
-    or deleted, and is at least 1. `changes` says that in words, and `id` is "" if the log does not have it.
+    or deleted, and is at least 1. In a list for one table, both count only that table. `changes` says in words what it
+    did to all tables, and `id` is "" if the log does not have it.
     """
 
     drops: int
@@ -133,8 +134,10 @@ def _commits(segment: Segment, table: str) -> Iterator[Commit]:
     """Yields the segment's commits to users' tables, or to one `table`, without their ids."""
 
     def is_shown(name: str) -> bool:
-        is_own = name.startswith((schema.RESERVED_PREFIX, schema.STAGED_PREFIX))
-        return local_name(name) == table if table else not is_own
+        return local_name(name) == table or not name.startswith((schema.RESERVED_PREFIX, schema.STAGED_PREFIX))
+
+    def is_wanted(name: str) -> bool:
+        return not table or local_name(name) == table
 
     # For each commit timestamp and name, this has the values of `is_dropped` among the definitions: {True} after a
     # DROP, {False} after a CREATE, and both after a TRUNCATE, which replaces the table.
@@ -142,19 +145,20 @@ def _commits(segment: Segment, table: str) -> Iterator[Commit]:
     for version in segment.definitions:
         # DROP DATABASE does not show as a dropped definition, but as one that `is_staged` and has no script.
         is_marker = version.object.kind == "database" and version.is_staged and not version.is_dropped
-        if is_marker and not table and not version.object.script:
+        if is_marker and not version.object.script:
             defined.setdefault(version.ts, {})[f"the database {version.object.namespace}"] = {True}
         if version.object.kind == schema.TABLE and is_shown(version.object.name):
             defined.setdefault(version.ts, {}).setdefault(version.object.name, set()).add(version.is_dropped)
     for ts in defined.keys() | segment.counts.keys():
         tables = defined.get(ts, {})
         counts = {name: row_counts for name, row_counts in segment.counts.get(ts, {}).items() if is_shown(name)}
+        if not any(map(is_wanted, [*tables, *counts])):
+            continue
         changes = [f"{name}: {_schema_change(dropped)}" for name, dropped in tables.items()]
         changes += [f"{name}: {_row_change(*row_counts)}" for name, row_counts in counts.items()]
-        if changes:
-            drops = sum(map(any, tables.values()))
-            rows = sum(map(sum, counts.values())) or 1
-            yield Commit(drops, rows, ts, "; ".join(changes))
+        drops = sum(any(dropped) for name, dropped in tables.items() if is_wanted(name))
+        rows = sum(sum(row_counts) for name, row_counts in counts.items() if is_wanted(name))
+        yield Commit(drops, rows or 1, ts, "; ".join(changes))
 
 
 def _schema_change(dropped: set[bool]) -> str:

@@ -16,11 +16,11 @@ from msgspec.structs import replace
 
 from txstore.errors import StoreError, Unavailable
 from txstore.protocol.relay import Account
-from txstore.protocol.roles import FIRST_USER
+from txstore.protocol.roles import FIRST_USER, role_name
 from txstore.server.accounts import scram
 from txstore.server.models import RoleOptions
 from txstore.server.roles.admission import PERMISSIONS, is_admitted
-from txstore.server.state import follower, remote, replica, roles
+from txstore.server.state import follower, remote, replica
 
 MAX_CONNECTIONS = 1_000  # of one user to one SQL server
 
@@ -95,7 +95,7 @@ def look_up(known: Account | None = None, **condition: object) -> Login | None:
     account = Account(
         user.pk,
         user.username,
-        roles.role_name(user.username, FIRST_USER + user.pk),
+        role_name(user.username, FIRST_USER + user.pk),
         may_read,
         may_write,
         settings,

@@ -12,7 +12,7 @@ from django.contrib.auth.models import Group, Permission, User
 from django.core.exceptions import ValidationError
 
 from txstore.errors import BadRequest, NotSupported
-from txstore.protocol.roles import FIRST_GROUP, FIRST_USER, memberships
+from txstore.protocol.roles import FIRST_GROUP, FIRST_USER, is_reserved, memberships
 from txstore.server import store
 from txstore.server.accounts import scram
 from txstore.server.models import CONNECT, CREATE_DATABASE, RoleOptions
@@ -160,7 +160,7 @@ class RoleEditor:
 
     def _save_as(self, account: User | Group, name: str) -> None:
         """Validates a new name, and saves the user or group with it."""
-        if roles.is_reserved(name):
+        if is_reserved(name):
             raise BadRequest(f'role name "{name}" is reserved', sqlstate="42939")
         if name in self._ids:
             raise BadRequest(f'role "{name}" already exists', sqlstate="42710")

@@ -17,32 +17,16 @@ from msgspec.structs import replace
 
 from txstore.errors import Conflict, StoreError, Unavailable
 from txstore.protocol import roles
-from txstore.protocol.roles import ADMIN, BUILT_IN, FIRST_GROUP, FIRST_USER, READ_ALL, Role
+from txstore.protocol.roles import ADMIN, BUILT_IN, FIRST_GROUP, FIRST_USER, READ_ALL, Role, role_name
 from txstore.server import store
 from txstore.server.models import CREATE_DATABASE, READ, WRITE, RoleOptions
 from txstore.server.state import remote, replica
 
-NAME_BYTES = 63  # PostgreSQL's limit for a name
 ATTEMPTS = 5
 
 has_failed = False  # True after a failed `publish`, so that log-ins do not wait for another one
 _lock = threading.Lock()
 _published: tuple[str, ...] = ()  # the versions of the tables from which the nodes' copy is known to come
-
-
-def is_reserved(name: str) -> bool:
-    """Returns whether no role may have this name. "#" is reserved for the names that `role_name` makes."""
-    return name in ("public", "none", "txstore") or name.startswith(("pg_", "txstore_")) or "#" in name
-
-
-def role_name(name: str, id: int, is_taken: bool = False) -> str:
-    """Returns the SQL name of a user or group.
-
-    A name that is reserved, too long or `is_taken` gets the role's id in front, as in "100000007#public".
-    """
-    if is_taken or is_reserved(name) or len(name.encode()) > NAME_BYTES:
-        return f"{id}#{name}".encode()[:NAME_BYTES].decode(errors="ignore")
-    return name
 
 
 def current() -> dict[int, Role]:

@@ -9,17 +9,19 @@ from typing import Any
 
 from django.core.exceptions import ImproperlyConfigured
 from django.core.management.base import BaseCommand, CommandError, CommandParser
+from django.db import DatabaseError
 
 from txstore.client import Cluster
 from txstore.errors import StoreError
 from txstore.protocol import ids
 from txstore.server import store
+from txstore.server.backups import logins
 from txstore.server.backups.archive import SECOND, BackupError, Span, time_text
 from txstore.server.backups.jobs import ParallelJobs
 from txstore.server.backups.restore import IncompleteRestore, restore
 from txstore.server.backups.targets import Target, TargetFinder
 from txstore.server.backups.transactions import largest_commits
-from txstore.server.config.data_dir import DataDir
+from txstore.server.config.data_dir import MANAGE, DataDir
 from txstore.server.management import bulk
 from txstore.testing import temporary_cluster
 
@@ -118,7 +120,19 @@ def _restore(finder: TargetFinder, jobs: ParallelJobs, table: str, new_name: str
         restored = restore(cluster, snapshot, jobs, table, new_name)
     what = f"{table} as {new_name}" if table else f"{restored.tables} tables"
     where = f"of {what}, as of {time_text(snapshot.ts)}, from {source}{' in a temporary cluster' if is_drill else ''}"
-    return bulk.summary("Restored and compared", restored.rows, where, start)
+    notes = _login_notes() if restored.has_users and not is_drill else restored.notes
+    return "\n".join([bulk.summary("Restored and compared", restored.rows, where, start), *notes])
+
+
+def _login_notes() -> list[str]:
+    """Says how to log in after a whole restore. That has succeeded, so a failure here is only reported."""
+    try:
+        return logins.settle()
+    except (StoreError, DatabaseError, OSError) as error:
+        return [
+            f"The users of that time are back, but this host could not check their credentials: {error}.",
+            f"If the file admin-password does not work, set its password with `{MANAGE} changepassword admin`.",
+        ]
 
 
 @contextmanager

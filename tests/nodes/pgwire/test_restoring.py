@@ -1,0 +1,247 @@
+"""What a restore brings back is whole, or the restore says what is missing. pg_dump is the judge."""
+
+from __future__ import annotations
+
+import subprocess
+from collections.abc import Iterator
+from typing import Any
+
+import psycopg
+import pytest
+
+from nodes.postgres.server.installation import installation
+from tests.support.backups import back_up, restore_from
+from tests.support.cluster import drop_everything
+from tests.support.sql_server import PASSWORD, SqlServer, serve_sql
+from tests.support.waiting import TIMEOUT_S
+from txstore.client import Cluster
+from txstore.server.backups.targets import Target
+from txstore.server.config.data_dir import DataDir
+
+Connection = psycopg.Connection[Any]
+# `twice` fails while the role `restoring` exists, which shows whether a restore runs it.
+SHOP = """CREATE FUNCTION twice(n int) RETURNS int IMMUTABLE LANGUAGE plpgsql
+        AS $$ BEGIN ASSERT to_regrole('restoring') IS NULL; RETURN 2 * n; END $$;
+    CREATE TABLE customers (id int PRIMARY KEY);
+    CREATE TABLE audit (id int);
+    CREATE TABLE orders (id serial PRIMARY KEY, customer int REFERENCES customers, note text CHECK (note <> ''));
+    CREATE TABLE lines (id int REFERENCES orders ON DELETE CASCADE CHECK (twice(id) > 0),
+        gross int GENERATED ALWAYS AS (twice(id)) STORED);
+    CREATE INDEX ON lines (twice(id));
+    CREATE FUNCTION note() RETURNS trigger SECURITY DEFINER LANGUAGE plpgsql
+        AS 'BEGIN INSERT INTO public.audit VALUES (NEW.id); RETURN NULL; END';
+    CREATE TRIGGER noted AFTER INSERT ON orders FOR EACH ROW EXECUTE FUNCTION note();
+    CREATE VIEW recent AS SELECT id FROM orders;
+    CREATE MATERIALIZED VIEW doubled AS SELECT twice(id) FROM recent;
+    CREATE UNIQUE INDEX ON doubled (twice);
+    COMMENT ON TABLE orders IS 'all; of them'; COMMENT ON COLUMN orders.note IS 'a\\b';
+    COMMENT ON CONSTRAINT orders_pkey ON orders IS 'key'; COMMENT ON CONSTRAINT orders_note_check ON orders IS 'full';
+    COMMENT ON TRIGGER noted ON orders IS 'for the auditors';
+    GRANT SELECT, INSERT (customer) ON orders TO clerk; GRANT USAGE ON orders_id_seq TO clerk;
+    GRANT SELECT ON recent TO sales WITH GRANT OPTION;
+    INSERT INTO customers VALUES (1), (2); INSERT INTO orders (customer) VALUES (1), (2);
+    INSERT INTO lines VALUES (1)"""
+ORDERS = Target(table="orders", database="shop")
+
+
+@pytest.fixture(scope="module")
+def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SqlServer]:
+    """The tests count on the ids of their roles, and replace the users. So they do not share their cluster."""
+    with serve_sql(tmp_path_factory.mktemp("restoring"), nodes=1, shards=2, replicas=1) as started:
+        yield started
+
+
+@pytest.fixture(scope="module")
+def admin(server: SqlServer) -> Iterator[Connection]:
+    with server.connect() as connection:
+        for name in ("keeper", "clerk"):
+            connection.execute(f"CREATE USER {name} PASSWORD '{PASSWORD}'")
+        connection.execute("CREATE ROLE sales")
+        yield connection
+
+
+@pytest.fixture
+def client(server: SqlServer) -> Iterator[Cluster]:
+    with server.cluster.client() as connected:
+        yield connected
+
+
+@pytest.fixture
+def keeper(server: SqlServer, admin: Connection) -> Iterator[Connection]:
+    """Yields the connection of an ordinary user who owns the database `shop`."""
+    admin.execute("CREATE DATABASE shop OWNER keeper")
+    with server.connect("keeper", dbname="shop") as connection:
+        connection.execute(SHOP)
+        connection.execute("REFRESH MATERIALIZED VIEW doubled")
+        yield connection
+    admin.execute("DROP DATABASE IF EXISTS shop WITH (FORCE)")
+
+
+def dumped(server: SqlServer, database: str, *options: str) -> list[str]:
+    command = [installation() / "pg_dump", "--schema-only", *options, database]
+    done = subprocess.run(command, env=server.environment(), capture_output=True, text=True, timeout=TIMEOUT_S)
+    assert (done.returncode, done.stderr) == (0, "")
+    return [line for line in done.stdout.splitlines() if not line.startswith("\\")]  # these have a random key
+
+
+def statements_in(notes: tuple[str, ...]) -> list[str]:
+    """Returns the statements of each note that has some."""
+    return [note.partition("\n")[2] for note in notes if "\n" in note]
+
+
+def test_a_dropped_table_comes_back_whole_and_a_copy_says_what_it_lacks(server, admin, client, keeper, tmp_path):
+    before = dumped(server, "shop")
+    archive = back_up(client, tmp_path)
+    keeper.execute("DROP TABLE orders CASCADE; DROP FUNCTION note")
+    admin.execute("CREATE ROLE restoring")
+    restored = restore_from(client, archive, ORDERS, "orders")
+    admin.execute("DROP ROLE restoring")
+    assert dumped(server, "shop") == before
+    assert statements_in(restored.notes) == []
+    assert keeper.execute("TABLE doubled ORDER BY 1").fetchall() == [(2,), (4,)]
+    with server.connect("clerk", dbname="shop") as clerk:
+        clerk.execute("INSERT INTO orders (customer) VALUES (1)")
+        with pytest.raises(psycopg.errors.ForeignKeyViolation):
+            clerk.execute("INSERT INTO orders (customer) VALUES (9)")
+
+    notes = "\n".join(restore_from(client, archive, ORDERS, "copy").notes)
+    for name in ("foreign key orders_customer_fkey", "trigger noted", "grants on the table", "view recent"):
+        assert name in notes
+    keeper.execute("DELETE FROM orders; DELETE FROM customers; INSERT INTO copy (customer) VALUES (9)")
+    facts = """SELECT (SELECT count(*) FROM audit), (SELECT count(*) FROM lines), col_description('copy'::regclass, 3),
+        has_table_privilege('clerk', 'copy', 'SELECT')"""
+    assert keeper.execute(facts).fetchone() == (3, 0, "a\\b", False)
+
+
+@pytest.mark.long
+def test_what_cannot_come_back_is_named_with_statements_that_add_it(server, admin, client, keeper, tmp_path):
+    admin.execute("CREATE ROLE intern")
+    keeper.execute("""GRANT UPDATE (note), DELETE ON orders TO intern; GRANT CREATE ON SCHEMA public TO clerk;
+        CREATE TABLE offers (id int DEFAULT nextval('orders_id_seq') NOT NULL)""")
+    before = dumped(server, "shop")
+    archive = back_up(client, tmp_path)
+    keeper.execute("DROP TABLE orders CASCADE; DROP FUNCTION note; INSERT INTO lines VALUES (9)")
+    for sql in ("DROP ROLE intern", "CREATE ROLE intern", "ALTER ROLE sales RENAME TO marketing"):
+        admin.execute(sql)
+    with server.connect("clerk", dbname="shop") as clerk:
+        clerk.execute("CREATE FUNCTION note() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN RAISE 'stolen'; END $$")
+    notes = restore_from(client, archive, ORDERS, "orders").notes
+    keeper.execute("INSERT INTO orders (customer) VALUES (1)")
+    rights = (
+        "SELECT has_table_privilege('intern', 'orders', 'DELETE'), has_table_privilege('marketing', 'recent', 'SELECT')"
+    )
+    assert keeper.execute(rights).fetchone() == (False, True)
+    for reason in (
+        "lines_id_fkey of lines, because it is refused",
+        "another owner now",
+        '"intern" of that time is gone',
+    ):
+        assert reason in "\n".join(notes)
+
+    admin.execute("ALTER ROLE marketing RENAME TO sales")
+    keeper.execute("DELETE FROM lines WHERE id = 9; DROP FUNCTION note")
+    keeper.execute(SHOP[SHOP.index("CREATE FUNCTION note") : SHOP.index("CREATE TRIGGER")])
+    with server.connect(dbname="shop") as superuser:
+        for statements in statements_in(notes):
+            superuser.execute(statements)
+    assert dumped(server, "shop") == before
+
+
+@pytest.mark.long
+def test_no_trigger_gets_the_function_that_an_interrupted_restore_has_left(server, client, keeper, tmp_path):
+    archive = back_up(client, tmp_path)
+    keeper.execute("DROP TABLE orders CASCADE")
+    client.in_database("shop").execute("ALTER FUNCTION note OWNER TO postgres")
+    assert "Left out the trigger noted" in restore_from(client, archive, ORDERS, "orders").notes[-1]
+    assert keeper.execute("SELECT FROM pg_trigger WHERE tgname = 'noted'").fetchall() == []
+
+
+@pytest.mark.long
+def test_a_dropped_database_comes_back_whole_under_another_name(server, admin, client, keeper, tmp_path):
+    keeper.execute("ALTER DEFAULT PRIVILEGES GRANT SELECT ON TABLES TO sales; GRANT CREATE ON SCHEMA public TO clerk")
+    for sql in ("REVOKE ALL ON DATABASE shop FROM PUBLIC", "GRANT CONNECT ON DATABASE shop TO clerk"):
+        keeper.execute(sql)
+    before = dumped(server, "shop", "--create")
+    archive = back_up(client, tmp_path)
+    admin.execute("DROP DATABASE shop WITH (FORCE)")
+    assert statements_in(restore_from(client, archive, Target(database="shop"), "back").notes) == []
+    restore_from(client, archive, ORDERS, "orders")  # this creates the database again, which must not be open to all
+    assert admin.execute("SELECT has_database_privilege('public', 'shop', 'CONNECT')").fetchone() == (False,)
+    admin.execute("DROP DATABASE shop")
+    admin.execute("ALTER DATABASE back RENAME TO shop")
+    assert dumped(server, "shop", "--create") == before
+
+
+@pytest.mark.long
+def test_tables_that_were_dropped_together_come_back_in_any_order(server, client, keeper, tmp_path):
+    before = dumped(server, "shop")
+    archive = back_up(client, tmp_path)
+    for tables in (("customers", "orders", "lines"), ("lines", "orders", "customers")):
+        keeper.execute("DROP TABLE customers, orders, lines CASCADE")
+        notes = [restore_from(client, archive, Target(table=name, database="shop"), name).notes for name in tables]
+        assert "the table orders, which is missing" in notes[0][-1]
+        assert dumped(server, "shop") == before
+
+
+@pytest.mark.long
+def test_the_namesakes_in_another_cluster_get_nothing(server, client, keeper, tmp_path):
+    archive = back_up(client, tmp_path / "archive")
+    roles = "SELECT oid, rolname FROM pg_roles WHERE rolname IN ('keeper', 'clerk', 'sales') ORDER BY 1"
+    with serve_sql(tmp_path / "other", nodes=1, shards=1, replicas=1) as other, other.cluster.client() as stranger:
+        with other.connect() as connection:
+            for sql in ("CREATE USER keeper", "CREATE USER clerk", "CREATE ROLE sales"):
+                connection.execute(sql)
+            assert connection.execute(roles).fetchall() == keeper.execute(roles).fetchall()
+        notes = restore_from(stranger, archive, Target(database="shop"), "shop").notes
+        assert not [
+            line for line in dumped(other, "shop") if any(name in line for name in ("keeper", "clerk", "sales"))
+        ]
+        with other.connect(dbname="shop") as connection:
+            may_call = "SELECT has_function_privilege('public', 'note()', 'EXECUTE')"
+            assert connection.execute(may_call).fetchone() == (False,)
+            for statements in statements_in(notes):
+                for sql in statements.splitlines():
+                    connection.execute(sql)
+        assert dumped(other, "shop") == dumped(server, "shop")
+
+
+def test_the_default_database_is_copied_without_the_users_and_stays_closed(server, admin, client, tmp_path):
+    admin.execute("CREATE TABLE notes (id int); INSERT INTO notes VALUES (1); GRANT SELECT ON notes TO clerk")
+    admin.execute("CREATE ROLE guest")
+    admin.execute("GRANT SELECT ON notes TO guest")
+    archive = back_up(client, tmp_path)
+    for sql in ("REVOKE ALL ON notes FROM guest", "DROP ROLE guest", "CREATE ROLE guest"):
+        admin.execute(sql)
+    notes = restore_from(client, archive, Target(database="txstore"), "earlier").notes
+    assert dumped(server, "earlier") == dumped(server, "txstore")
+    assert not [obj.name for obj in client.definitions() if "/txstore_" in obj.name]
+    locales = "SELECT DISTINCT datlocprovider, datctype FROM pg_database WHERE datname IN ('txstore', 'earlier')"
+    assert len(admin.execute(locales).fetchall()) == 1
+    assert client.databases("earlier")[0].settings == client.databases("txstore")[0].settings
+    with pytest.raises(psycopg.OperationalError, match="permission denied"):
+        server.connect("clerk", dbname="earlier")
+    lost_grant, opening = statements_in(notes)
+    assert lost_grant.strip() == 'GRANT SELECT ON TABLE notes TO "guest";'
+    admin.execute(opening)
+    with server.connect("clerk", dbname="earlier") as clerk:
+        assert clerk.execute("TABLE notes").fetchall() == [(1,)]
+
+
+def test_after_a_whole_restore_the_files_work_and_the_credentials_are_listed(server, admin, client, tmp_path):
+    data_dir = DataDir(server.cluster.directory)
+    old_token = data_dir.api_token()
+    code = "from knox.models import AuthToken; print(AuthToken.objects.create(User.objects.get(username='clerk'))[1])"
+    token = server.web.manage("shell", "--verbosity", "0", "-c", code).strip()
+    admin.execute("ALTER USER admin PASSWORD 'lost with the old hosts'")
+    admin.execute("ALTER USER keeper NOLOGIN")
+    admin.execute("CREATE FUNCTION one() RETURNS int SECURITY DEFINER RETURN 1")
+    archive = back_up(client, tmp_path)
+    drop_everything(client)
+    server.web.manage("cluster", "rotate-token")
+    output = server.web.manage("restore", archive.location, "--cluster", archive.timelines()[0].cluster)
+    with server.connect(password=data_dir.admin_password()) as connection:
+        assert connection.execute("SELECT has_function_privilege('public', 'one()', 'EXECUTE')").fetchone() == (True,)
+    assert data_dir.api_token() == old_token
+    assert f"Log in as admin with the password in {data_dir.admin_password_file}" in output
+    assert output.endswith("later:\n  admin: the token in api-token\n  clerk: password, 1 API token\n")
+    assert not [secret for secret in (token[:8], old_token, data_dir.admin_password()) if secret in output]

@@ -1,0 +1,88 @@
+"""Lets the operator log in after a whole restore, and says which credentials are valid again.
+
+A restore replaces the users, so the user `admin` would have the password of the old cluster. That may be lost with the
+old hosts, and the file `admin-password` of every new host would be wrong. So `admin` gets the password of that file.
+Each host copies the restored token into its file `api-token` by itself (txstore/server/state/replica.py).
+
+*Invariant*: the report has no secret, not even the first characters of a token, which are its id.
+"""
+
+from collections import Counter
+
+from django.conf import settings
+from django.contrib.auth.hashers import check_password
+from django.contrib.auth.models import User
+from django.db.models import Q
+from django.utils import timezone
+from knox.models import AuthToken
+
+from txstore.server.config.data_dir import MANAGE
+from txstore.server.models import AdminToken, SqlPassword
+from txstore.server.state import follower
+from txstore.server.state.tables import decrypted
+
+ADMIN = "admin"
+
+
+def settle() -> list[str]:
+    """Brings this host up to date with the restored users, and returns the lines of the report.
+
+    Raises StoreError, OSError or Django's DatabaseError.
+    """
+    admin = follower.change(User.objects.filter(username=ADMIN, is_active=True).first)
+    data_dir = settings.DATA_DIR
+    has_new_password = False
+    if admin is None:
+        superusers = User.objects.filter(is_superuser=True, is_active=True).order_by("username")
+        lines = [
+            f"The backup has no active user {ADMIN}, so {data_dir.admin_password_file} and {data_dir.api_token_file} "
+            f"do not work. Log in as one of its superusers ({', '.join(map(str, superusers)) or 'it has none'}), "
+            f"or run `{MANAGE} createsuperuser`."
+        ]
+    elif not data_dir.admin_password_file.exists():  # a container gets only the secrets that it needs
+        lines = [
+            f"Log in as {ADMIN} with its password of that time, and not with the one in this cluster's file "
+            f"{data_dir.admin_password_file.name}. `{MANAGE} changepassword {ADMIN}` sets another one."
+        ]
+    else:
+        lines = [f"Log in as {ADMIN} with the password in {data_dir.admin_password_file}, on any host."]
+        if has_new_password := not check_password(data_dir.admin_password(), admin.password):
+            follower.change(_give_admin_the_password_of_the_file)
+            lines.append(f"The old password of {ADMIN} does not work any more, not even for applications.")
+    has_old_token = False
+    if admin is not None and data_dir.api_token_file.exists():
+        has_old_token = any(decrypted(row.encrypted) == data_dir.api_token() for row in AdminToken.objects.all())
+        origin = "now has the token of the backup" if has_old_token else "is unchanged"
+        lines.append(f"The API token of {ADMIN} is in {data_dir.api_token_file}, which {origin}.")
+    follower.catch_up()  # this sends the roles to the nodes
+    return lines + _valid_again(has_new_password, has_old_token)
+
+
+def _give_admin_the_password_of_the_file() -> None:
+    admin = User.objects.get(username=ADMIN)
+    admin.set_password(settings.DATA_DIR.admin_password())
+    admin.save()
+
+
+def _valid_again(has_new_password: bool, has_old_token: bool) -> list[str]:
+    """Lists the restored credentials by user. The arguments say which ones `admin` has."""
+    unexpired = AuthToken.objects.filter(Q(expiry=None) | Q(expiry__gt=timezone.now()))
+    tokens = Counter(unexpired.values_list("user", flat=True))
+    # A password that was set as a verifier works only for SQL. A verifier counts only with the user's present hash.
+    verifiers = {row.pk: decrypted(row.encrypted) for row in SqlPassword.objects.all()}
+    lines = []
+    for user in User.objects.filter(is_active=True).order_by("username"):
+        is_admin = user.username == ADMIN
+        has_password = user.has_usable_password() or verifiers.get(user.pk, "").endswith(f" {user.password}")
+        credentials = []
+        if user.password and has_password and not (is_admin and has_new_password):
+            credentials.append("password")
+        if is_admin and has_old_token:
+            credentials.append(f"the token in {settings.DATA_DIR.api_token_file.name}")
+        if count := tokens[user.pk]:
+            credentials.append(f"{count} API token{'s' if count > 1 else ''}")
+        if credentials:
+            lines.append(f"  {user.username}: {', '.join(credentials)}")
+    if not lines:
+        return ["No other credential of that time is valid."]
+    return ["These credentials of that time are valid again, even if they were changed or revoked later:", *lines]
