@@ -136,6 +136,7 @@ nav:
           - architecture/20-shared-state.md
           - architecture/21-splits.md
           - architecture/22-balancer.md
+          - architecture/23-undo.md
       - Design decisions:
           - decisions/001-one-shard-aborts-are-logged.md
           - decisions/002-five-nodes.md

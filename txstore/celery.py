@@ -14,7 +14,7 @@ os.environ.setdefault("DJANGO_SETTINGS_MODULE", "txstore.settings")
 # Django's checks would load every view and form, which wastes memory here. `manage.py` runs them.
 os.environ.setdefault("CELERY_SKIP_CHECKS", "1")
 
-app = Celery("txstore", include=["txstore.server.worker.consumer"])
+app = Celery("txstore", include=["txstore.server.worker.consumer", "txstore.server.undo.jobs"])
 app.set_default()  # shared tasks use it in every thread
 app.config_from_object("django.conf:settings", namespace="CELERY")
 app.autodiscover_tasks(

@@ -144,7 +144,7 @@ def copy_in(
     if enter_sql:
         script = f"{enter_sql}; {script}; SET LOCAL ROLE NONE; SET LOCAL search_path TO DEFAULT"
     elif runs_code or (table.calls_routine and len(names) < len(table.visible)):
-        script += f" WHERE {_act_as_owner_sql(sql_name)}; SET LOCAL ROLE NONE; SET LOCAL txstore.acts_as_owner = off"
+        script += f" WHERE {act_as_owner_sql(sql_name)}; SET LOCAL ROLE NONE; SET LOCAL txstore.acts_as_owner = off"
     script = as_table(table, script, sql_name)
     if generated := [quote_literal(name) for position, name in names.items() if table.columns[position].is_generated]:
         # COPY refuses generated columns, so they count as ordinary ones meanwhile.
@@ -153,7 +153,8 @@ def copy_in(
     return script + analyze, data.encode()
 
 
-def _act_as_owner_sql(sql_name: str) -> str:
+def act_as_owner_sql(sql_name: str) -> str:
+    """Returns the call after which the transaction runs as the table's owner, and code can change no setting."""
     return f"pg_catalog.txstore_act_as_owner({quote_literal(sql_name)})"
 
 
@@ -313,7 +314,7 @@ def _computed_as_owner(table: TableDef, items: list[str]) -> list[str]:
     """Returns a select list whose items are computed as the table's owner. PostgreSQL computes a list in its order, so
     the first item switches the role, and an added one at the end switches it back.
     """
-    first = f"CASE WHEN {_act_as_owner_sql(table.sql_name)} THEN {items[0]} END"
+    first = f"CASE WHEN {act_as_owner_sql(table.sql_name)} THEN {items[0]} END"
     return [first, *items[1:], "pg_catalog.txstore_act_as_owner(NULL)"]
 
 

@@ -508,7 +508,7 @@ class Binder:
         if plan.gathered is not None:
             bound.gathered = GatherStatement(_with_row_count(plan.gathered, values), values, plan.entries)
         bound.reads_only = plan.is_explained or (
-            plan.kind in (PlanKind.SELECT, PlanKind.CONSTRAINTS) and not plan.changed
+            plan.kind in (PlanKind.SELECT, PlanKind.CONSTRAINTS, PlanKind.JUDGE_UNDO) and not plan.changed
         )
         bound.text = plan.text
         bound.is_explained = plan.is_explained

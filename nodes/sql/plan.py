@@ -380,6 +380,8 @@ class PlanKind(StrEnum):
     BLOCK = "do"  # a DO block
     CALL = "call"
     RESTORE = "restore"  # inserts the saved rows of a backup
+    JUDGE_UNDO = "judge undo"  # these two are the statements of txstore/protocol/undo.py
+    UNDO = "undo"
 
 
 class ExplainFormat(StrEnum):

@@ -306,6 +306,8 @@ def _bind(number: int, statement: Statement, binder: Binder, shards: ShardMap, n
         # The notifications of all databases share one table.
         if name.startswith(SYSTEM_PREFIX) or (name == notifications.TABLE and not statement.is_internal):
             bound.reserved_table = name
+        if statement.is_restore:  # JUDGE_UNDO changes no table, but reads without asking for privileges
+            bound.reserved_table = name
     return bound
 
 

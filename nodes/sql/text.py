@@ -45,7 +45,7 @@ class ParameterStyle(IntEnum):
     NUMBERED = 0  # $1
     QUESTION_MARKS = 1  # ?
     NAMED = 2  # :name
-    SAVED_ROWS = 3  # the parameter of a restore holds the rows of a backup
+    SAVED_ROWS = 3  # the parameter of a restore or an undo holds rows as a backup has them
 
 
 class TextKind(Enum):

@@ -73,7 +73,7 @@ class RowConverter:
 
     def version(self, ts: int, key: list[Any], row: list[Any] | None) -> RowVersion:
         """Returns the version that the row with this primary key has got at `ts`. `row` is None for a deletion."""
-        return RowVersion(self._entry.id, _identity(key), ts, None if row is None else self._texts(row))
+        return RowVersion(self._entry.id, identity(key), ts, None if row is None else self._texts(row))
 
     def _texts(self, row: list[Any]) -> list[str | None]:
         if self._entry.kind == EntryKind.SEQUENCE:
@@ -81,11 +81,11 @@ class RowConverter:
         if self._entry.kind == EntryKind.INDEX:
             # An index entry becomes the key of the indexed row, followed by its own encoded keys (gather/indexes.py).
             parts = row[: len(self._entry.primary_key) - 1]
-            return [_identity(list(indexes.row_key(self._entry, row))).hex(), *[part.hex() for part in parts]]
+            return [identity(list(indexes.row_key(self._entry, row))).hex(), *[part.hex() for part in parts]]
         return [None if value is None else write(value) for write, value in zip(self._printers, row, strict=True)]
 
 
-def _identity(key: list[Any]) -> bytes:
+def identity(key: list[Any]) -> bytes:
     """Returns the bytes that identify the row with this key in a backup."""
     return msgspec.msgpack.encode([value if value != 0 else 0 for value in key])  # -0.0 and 0.0 are the same key
 

@@ -35,6 +35,7 @@ from nodes.postgres.execution.exclusion import CheckExclusion
 from nodes.postgres.execution.external import EvaluateExternal
 from nodes.postgres.execution.restoring import RestoreRows
 from nodes.postgres.execution.table_cache import CleanCache, FillCopy, ReadCache
+from nodes.postgres.execution.undoing import FindRivals, JudgeRows, UndoRows
 from nodes.postgres.routines.code import EvaluateCode
 from nodes.postgres.worker import PlanStatements, WarmUp
 from nodes.sql.feed import MergeChanges
@@ -52,6 +53,7 @@ from nodes.sql.gather.steps import (
 )
 from nodes.sql.plan import BoundStatement
 from nodes.sql.schema import EntryKind, ShardRows
+from nodes.sql.undo import Census, CountRows, LocateChanged
 from nodes.storage.merge import results_of
 from nodes.storage.sqlite.split import CopySlots
 from nodes.storage.sqlite.view import StoreView
@@ -126,7 +128,8 @@ class WorkerTask(msgspec.Struct, array_like=True, tag="task"):
         | BackfillPage | WarmUp | MergeChanges | EvaluateExternal | WriteTempFile | ReadTempFile | DeleteTempFiles
         | FillCopy | ReadCache | CleanCache | SameRows | NewRows | EvaluateCode | CheckExclusion | InsertRows
         | CopySlots | RestoreRows | SplitQuery | DecodeParameters | EncodeRows | WriteCopyData | ReadCopyData
-        | ParseCopy | WriteWholeCopy | ReadWholeCopy
+        | ParseCopy | WriteWholeCopy | ReadWholeCopy | LocateChanged | JudgeRows | Census | CountRows | FindRivals
+        | UndoRows
     )  # fmt: skip
 
 

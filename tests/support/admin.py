@@ -6,6 +6,8 @@ import re
 from collections.abc import Mapping
 from typing import Any
 
+import httpx
+
 from tests.support.rest import http_client
 
 
@@ -28,9 +30,13 @@ class AdminClient:
 
     def post(self, path: str, fields: Mapping[str, Any]) -> str:
         """Submits the form at `path` and returns the resulting page."""
+        return self.submit(path, path, fields).text
+
+    def submit(self, path: str, action: str, fields: Mapping[str, Any]) -> httpx.Response:
+        """Sends a form of the page at `path` to `action`, and returns the response after all redirects."""
         token = re.search(r'name="csrfmiddlewaretoken" value="([^"]+)"', self.get(path))
         assert token, f"{path} has no form"
-        return self._http.post(path, data={"csrfmiddlewaretoken": token[1], **fields}).raise_for_status().text
+        return self._http.post(action, data={"csrfmiddlewaretoken": token[1], **fields}).raise_for_status()
 
     def log_in(self, password: str) -> None:
         page = self.post("/admin/login/?next=/admin/", {"username": "admin", "password": password, "next": "/admin/"})

@@ -19,7 +19,8 @@ class VersionScan(msgspec.Struct, array_like=True, frozen=True):
 
     These are the versions that begin above the timestamp `after` and up to `until`, which is 0 for now. If `after` is
     0, they are those that a snapshot at `until` sees. CATALOG_SHARD has the definitions, and each other shard has its
-    rows of the `tables`. `cursor` is the `next` of the previous page.
+    rows of the `tables`. `cursor` is the `next` of the previous page. `with_replaced` asks for
+    `VersionsPage.replaced` too.
     """
 
     shard: str
@@ -27,6 +28,7 @@ class VersionScan(msgspec.Struct, array_like=True, frozen=True):
     until: int
     tables: list[int] = []
     cursor: bytes = b""
+    with_replaced: bool = False
 
     @property
     def is_urgent(self) -> bool:
@@ -48,6 +50,10 @@ class StoredColumn(msgspec.Struct, array_like=True, frozen=True):
     name: str
     position: int
     missing_value: str | None
+
+    def value_in(self, stored: list[str | None]) -> str | None:
+        """Returns the column's value in a stored row."""
+        return stored[self.position] if self.position < len(stored) else self.missing_value
 
 
 class DefinitionVersion(msgspec.Struct, array_like=True, frozen=True):
@@ -83,7 +89,8 @@ class RowVersion(msgspec.Struct, array_like=True, frozen=True, gc=False):
 class VersionsPage(msgspec.Struct, array_like=True):
     """Answers a `VersionScan` with one page of versions. `next` is empty after the last page.
 
-    If the shard has split, the page is empty, and each of the `successors` continues at the same cursor.
+    If the shard has split, the page is empty, and each of the `successors` continues at the same cursor. `replaced` has
+    the values that each of the `rows` had before its commit, or None for a new row, if the scan has asked for them.
     """
 
     until: int
@@ -91,6 +98,7 @@ class VersionsPage(msgspec.Struct, array_like=True):
     rows: list[RowVersion] = []
     next: bytes = b""
     successors: list[str] = []
+    replaced: list[list[str | None] | None] = []
 
 
 class SavedRows(msgspec.Struct, array_like=True):

@@ -99,6 +99,7 @@ urlpatterns = [
     path("admin/connections/", include("txstore.server.pages.connections")),
     path("admin/console/", include([path("", console.console, name="console")])),
     path("admin/tables/", include("txstore.server.pages.tables")),
+    path("admin/undo/", include("txstore.server.pages.undo")),
     path("admin/running/", include([path("<str:id>/end/", running.end, name="running-end")])),
     path("admin/in-doubt/", include(IN_DOUBT_PAGES)),
     # The first match wins, so these replace the admin's own pages for the log-in and for changing a password.

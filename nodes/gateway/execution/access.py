@@ -530,6 +530,11 @@ class LockingAccess:
             return due + self._take_due()
         return due
 
+    def defer_to_commit(self, checks: Iterable[ConstraintCheck]) -> None:
+        """Keeps checks for the commit, even those of constraints that are not deferrable."""
+        for check in checks:
+            self._add_deferred(check)
+
     def _add_deferred(self, check: ConstraintCheck) -> None:
         """Merges a check into those that wait. Raises TooLarge if they have too many keys."""
         deferred = merge_check(self.deferred, check)

@@ -47,6 +47,7 @@ from nodes.gateway.execution.isolation import Search, SnapshotSearch
 from nodes.gateway.execution.services import Services
 from nodes.gateway.execution.shard_reads import OUT_OF_MEMORY, IndexUnusable, ShardReads
 from nodes.gateway.execution.statements import Rows, parts_of
+from nodes.gateway.execution.undoing import UndoExecutor
 from nodes.postgres.routines.replay import Replayed
 from nodes.sql.interruptions import SelectWrites, missing_lock
 from nodes.sql.plan import CLOCKS, BoundStatement, GatherPlan, GatherStatement, MergePlan, PlanKind
@@ -60,6 +61,11 @@ _split = msgspec.msgpack.Decoder(list[msgspec.Raw]).decode  # splits an encoded 
 _TRIGGERS_SAVEPOINT = "triggers".ljust(64)  # no client can use so long a name
 _KEYS_SAVEPOINT = "keys".ljust(64)
 MAX_FIRED_NOTICES = 1_000  # further notices of deferred triggers are dropped
+_OWN_EXECUTORS: dict[PlanKind, type[GatherExecutor]] = {
+    PlanKind.RESTORE: RestoreExecutor,
+    PlanKind.JUDGE_UNDO: UndoExecutor,
+    PlanKind.UNDO: UndoExecutor,
+}
 
 T = TypeVar("T")
 Replay = Callable[[Statement, list[Replayed], int, int], Awaitable[list[Effect]]]  # see replay.py
@@ -179,7 +185,7 @@ class Executor:
     ) -> msgspec.Raw:
         """Runs a gathered statement with the executor for its kind, and returns its encoded Result."""
         executor_class = GatherExecutor if gathered.page is None else PageExecutor
-        executor_class = RestoreExecutor if bound.kind == PlanKind.RESTORE else executor_class
+        executor_class = _OWN_EXECUTORS.get(bound.kind, executor_class)
         executor = executor_class(self._gateway, reads, number, bound, gathered, self._catalog_ts)
         if not gathered.plan.runs_code:
             return await executor.run()

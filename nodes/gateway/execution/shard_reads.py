@@ -30,6 +30,7 @@ from nodes.sql.gather.steps import IndexLookup, PlanRead, TakeTopN
 from nodes.sql.plan import BoundStatement, IndexedTable
 from nodes.sql.schema import CATALOG_TABLE, NO_LAYER, Fragment, Lock, LockMode, ShardRows, TableDef
 from nodes.sql.shard_map import ShardMap
+from nodes.sql.undo import Census
 from txstore.errors import SnapshotTooOld, TooLarge
 
 CHECKED_BYTES = 32 << 10  # one round checks constraints for about this many bytes of keys
@@ -341,7 +342,7 @@ class ShardReads:
                 steps += [step] if (step := await self.compute(pending.pop())) is not None else []
             for (check, _), fetched in zip(steps, await self.fetch([plan for _, plan in steps]), strict=True):
                 pending.append(msgspec.structs.replace(check, read_rows=fetched.packed))
-                if check.is_exclusion:
+                if check.needs_postgres:
                     await self._check_exclusion(pending.pop())
 
     def _routed(self, check: ConstraintCheck) -> ConstraintCheck:
@@ -381,7 +382,7 @@ class ShardReads:
 class TableScan:
     """Reads all rows that `read` describes, in pages of about SCAN_BYTES and at most `max_rows` on each shard."""
 
-    def __init__(self, reads: ShardReads, read: PlanRead, max_rows: int) -> None:
+    def __init__(self, reads: ShardReads, read: PlanRead | Census, max_rows: int) -> None:
         self._reads = reads
         self._read = read
         self._pages = TablePages(read.stored.table, (0, *read.context.shards.live), max_rows)

@@ -1,7 +1,8 @@
 """Has PostgreSQL check a deferrable exclusion constraint, on the rows that the gateway has read for it.
 
 Such a check may come long after the statement that wrote the rows. An exclusion constraint that is not deferrable is
-checked within that statement's evaluation (evaluation.py).
+checked within that statement's evaluation (evaluation.py). An undo has no evaluation, so it uses this check for all
+of them, and for the unique indexes whose keys are hashes (undoing.py).
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ from nodes.core.engine import Evaluator
 from nodes.postgres import loader
 from nodes.postgres.catalog.database import EmbeddedDatabase
 from nodes.postgres.worker import with_database
-from nodes.sql.gather import rows
+from nodes.sql.gather import indexes, rows
 from nodes.sql.gather.constraints import ConstraintCheck
 from nodes.sql.schema import CatalogLayer
 from txstore.errors import ConstraintViolation
@@ -50,7 +51,8 @@ class CheckExclusion(msgspec.Struct, array_like=True, tag="exclusion"):
             fill = f"BEGIN; {loader.suspend_rules_sql([table])}; {copy}"
             database.connection.run(f"{fill}; REINDEX INDEX {index.sql_name}", [data])
         except ConstraintViolation as error:
-            error.info.message = f'conflicting key value violates exclusion constraint "{index.short_name}"'
+            kind = "exclusion" if indexes.detail_of(index).is_exclusion else "unique"
+            error.info.message = f'conflicting key value violates {kind} constraint "{index.short_name}"'
             error.info.detail.pop("more", None)  # the user may lack the right to read these values
             raise
         finally:

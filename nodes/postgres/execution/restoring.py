@@ -53,10 +53,10 @@ class RestoreRows(msgspec.Struct, array_like=True, tag="restore"):
         rows = self._parse(table, list(names), saved)
         # PostgreSQL is needed only if the backup lacks a column, or lacks keys that must be computed.
         unsaved = [index for index in stored.indexes if index.local_name not in saved.index_keys]
-        if len(names) < len(table.visible) or any(map(_is_computed, unsaved)):
+        if len(names) < len(table.visible) or any(map(is_computed, unsaved)):
             completed = _compute(database, current, names, rows, unsaved)
         else:
-            completed = _with_plain_keys(rows, unsaved)
+            completed = with_plain_keys(rows, unsaved)
         deltas = [TableDelta(table, added=[fetched.row for fetched in completed])]
         entries = [fetched.entries(table, unsaved) for fetched in completed]
         for at, index in enumerate(unsaved):
@@ -91,13 +91,13 @@ def _positions(table: TableDef, columns: list[str]) -> dict[int, str]:
     return {by_name[name]: name for name in columns}
 
 
-def _is_computed(index: TableDef) -> bool:
+def is_computed(index: TableDef) -> bool:
     """Returns whether an index has a condition or an expression, which only PostgreSQL can compute."""
     detail = indexes.detail_of(index)
     return bool(detail.condition) or any(key.column < 0 for key in detail.keys)  # an expression has no column
 
 
-def _with_plain_keys(rows: list[Row], index_defs: list[TableDef]) -> list[loader.FetchedRow]:
+def with_plain_keys(rows: list[Row], index_defs: list[TableDef]) -> list[loader.FetchedRow]:
     """Returns the rows with their keys in indexes that are over plain columns."""
     key_columns = [[key.column for key in indexes.detail_of(index).keys] for index in index_defs]
     return [loader.FetchedRow(row, [[row[at] for at in columns] for columns in key_columns], b"") for row in rows]

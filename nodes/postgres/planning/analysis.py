@@ -45,7 +45,7 @@ from nodes.sql.gather.planner import GatherPlanner, certain_draws, uses_index, w
 from nodes.sql.gather.scans import scan_by_keys
 from nodes.sql.normalize import normalized
 from nodes.sql.outline import outline
-from nodes.sql.plan import GatherPlan, IndexedTable, InsertPlan, Plan, PlanKind, SearchPlan
+from nodes.sql.plan import ForeignKeyRef, GatherPlan, IndexedTable, InsertPlan, Plan, PlanKind, SearchPlan
 from nodes.sql.prepare import PlanKey
 from nodes.sql.pushdown.expressions import Scope, Untranslatable
 from nodes.sql.pushdown.planner import KINDS, is_checked_by_postgres, may_exceed_page, plan_pushdown
@@ -56,6 +56,7 @@ from nodes.sql.values.types import is_built_in
 from txstore.errors import BadRequest, NotSupported, StoreError, TooLarge
 from txstore.protocol.lexer import tokenize
 from txstore.protocol.requests import DEFAULT_TIMES, FIRST_TYPE_ID, Column
+from txstore.protocol.undo import JUDGE_UNDO, UNDO_ROWS
 from txstore.protocol.versions import RESTORE_ROWS
 
 # A typed tree may have this size, and this much more for each character of the statement.
@@ -70,6 +71,7 @@ _PLAIN_PLAN = "".join(f"SET LOCAL enable_{name} = off; " for name in _SWITCHES)
 _PRINTING = "BEGIN; {}; SET LOCAL client_min_messages = log; {}SET LOCAL debug_print_{} = on"
 # These fields may have the id of a collation, or of a part of an extension.
 _AUXILIARY_FIELDS = ("funcid", "opno", "consttype", "paramtype", "resulttype", "collOid")
+_SAVED_ROWS_KINDS = {RESTORE_ROWS: PlanKind.RESTORE, JUDGE_UNDO: PlanKind.JUDGE_UNDO, UNDO_ROWS: PlanKind.UNDO}
 _ANALYZED_WRITE = "EXPLAIN ANALYZE of a write, because EXPLAIN changes nothing: leave out ANALYZE"
 _CALLS = ("FUNCEXPR", "AGGREF", "WINDOWFUNC", "COERCEVIAIO", "RELABELTYPE")  # a cast may be written as a call
 _CODE_KINDS = {"DOSTMT": PlanKind.BLOCK, "CALLSTMT": PlanKind.CALL}
@@ -178,18 +180,27 @@ def _describe_intact(database: EmbeddedDatabase, sql: str, identifiers: set[str]
 
 
 def _plan_restore(database: EmbeddedDatabase, sql: str) -> Plan:
-    """Returns the plan that writes a backup's rows into a table (execution/restoring.py). PostgreSQL must not plan
-    that, because it could call the function of a default.
+    """Returns the plan that writes a backup's rows into a table (execution/restoring.py), or one of an undo
+    (execution/undoing.py). PostgreSQL must not plan these, because it could call the function of a default.
     """
     entries = database.entries
-    name = sql.removeprefix(RESTORE_ROWS)
+    prefix = next((prefix for prefix in _SAVED_ROWS_KINDS if sql.startswith(prefix)), RESTORE_ROWS)
+    kind = _SAVED_ROWS_KINDS[prefix]
+    name = sql.removeprefix(prefix)
     table = entries.table(entries.namespace + name)
     if table is None or table.kind != EntryKind.TABLE:
         raise BadRequest(f'relation "{name:.200}" does not exist', sqlstate="42P01")
-    plan = Plan(PlanKind.RESTORE, sql, [BYTEA], entries=[(table.name, table.id, table.version)], changed=[table.name])
-    stored = IndexedTable(without_ddl(table), list(map(without_ddl, entries.indexes(table))))
-    plan.gathered = GatherPlan(sql, plan.parameters, [stored], written=[0], context=database.context)
-    _add_name_dependencies(entries, plan, set(), {"": PlanKind.RESTORE})
+    foreign_keys = [] if kind == PlanKind.RESTORE else entries.foreign_keys(table)  # a restore adds them afterwards
+    names = list(dict.fromkeys([table.name, *[related for key in foreign_keys for related in key.depends_on[:2]]]))
+    plan = Plan(kind, sql, [BYTEA], changed=[] if kind == PlanKind.JUDGE_UNDO else [table.name])
+    plan.gathered = gathered = GatherPlan(sql, plan.parameters, [], written=[0], context=database.context)
+    for used in [entries.by_name[used_name] for used_name in names]:
+        plan.entries.append((used.name, used.id, used.version))
+        gathered.tables.append(IndexedTable(without_ddl(used), list(map(without_ddl, entries.indexes(used)))))
+    for key in foreign_keys:
+        child, parent = map(names.index, key.depends_on[:2])
+        gathered.references.append(ForeignKeyRef(without_ddl(key), child, parent, key.may_have_orphans))
+    _add_name_dependencies(entries, plan, set(), {"": kind})
     return plan
 
 

@@ -63,12 +63,13 @@ class ConstraintCheck(msgspec.Struct, array_like=True, tag="check"):
     shows_key: bool = True  # see `ForeignKeyRef`
 
     @property
-    def is_exclusion(self) -> bool:
-        """Returns whether it checks an exclusion constraint.
+    def needs_postgres(self) -> bool:
+        """Returns whether it checks an exclusion constraint, or a unique index in which different values share keys.
 
         Only PostgreSQL can compare the rows that such a check has found (nodes/postgres/execution/exclusion.py).
         """
-        return isinstance(self.constraint.detail, IndexDef) and self.constraint.detail.is_exclusion
+        detail = self.constraint.detail
+        return isinstance(detail, IndexDef) and detail.is_unique and not detail.is_lossless
 
     @property
     def size(self) -> int:
@@ -139,10 +140,10 @@ class ConstraintCheck(msgspec.Struct, array_like=True, tag="check"):
     def _check_unique(self, keys: Tuples) -> tuple[ConstraintCheck, ReadPlan] | None:
         """Does `run` for a deferrable index: it asks for the entries with the keys, and then looks for duplicates.
 
-        For an exclusion constraint it only asks for the rows, which the caller has PostgreSQL compare.
+        If it `needs_postgres`, it only asks for the rows, which the caller has PostgreSQL compare.
         """
         index = self.constraint
-        if self.is_exclusion:
+        if self.needs_postgres:
             parts = reads.by_keys(self.context, index, keys)
             access_path = f"by index {index.name}"
             return self._next(keys, ReadPlan(self.context, self.child.table, parts, access_path, index))

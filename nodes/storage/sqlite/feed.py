@@ -70,13 +70,14 @@ class ChangeScanner:
                 raise BudgetExceeded
         return changes, 0
 
-    def versions(self, ts: int) -> Iterator[tuple[int, list[Any], list[Any] | None]]:
-        """Yields the commit timestamp, the key and the new row (None for a delete) of each change, for backups
-        (versions.py). The caller must stop after `FeedScan.limit` of them, because the queries find only that many
-        keys, so that later changes could be skipped.
+    def versions(self, ts: int, with_old: bool) -> Iterator[tuple[int, list[Any], list[Any] | None, list[Any] | None]]:
+        """Yields the commit timestamp, the key, the old row (None unless `with_old`) and the new row (None for a
+        delete) of each change, for backups (versions.py). The caller must stop after `FeedScan.limit` of them, because
+        the queries find only that many keys, so that later changes could be skipped.
         """
-        for _, commit_ts, key in self._all(ts) if self._scan.part == FeedPart.FIRST_ROWS else self._changed(ts):
-            yield commit_ts, key, self._row_at(commit_ts, key)
+        changed_keys = self._all(ts) if self._scan.part == FeedPart.FIRST_ROWS else self._changed(ts)
+        for earlier_ts, commit_ts, key in changed_keys:
+            yield commit_ts, key, self._row_at(earlier_ts, key) if with_old else None, self._row_at(commit_ts, key)
 
     def _change(self, earlier_ts: int, commit_ts: int, key: list[Any]) -> tuple[list[Any] | None, list[Any] | None]:
         """Returns the row before and after a change, as far as they belong to the scan's part.

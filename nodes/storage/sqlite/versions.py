@@ -93,9 +93,11 @@ def _rows(connection: SqliteConnection, scan: VersionScan, until: int, cursor: _
         )
         converter = RowConverter(table)
         read_ts = until if scan.after else read_timestamp(connection, id, until)
-        for ts, key, row in scanner.versions(read_ts):
+        for ts, key, old_row, row in scanner.versions(read_ts, scan.with_replaced):
             page.rows.append(converter.version(ts if scan.after else until, key, row))
-            size += size_of(key) + size_of(row or ())
+            if scan.with_replaced:
+                page.replaced.append(converter.version(ts, key, old_row).values)
+            size += size_of(key) + size_of(old_row or ()) + size_of(row or ())
             if len(page.rows) == limit or size >= PAGE_BYTES:
                 # A scan of all rows continues by key alone, so its cursor keeps the timestamp with which it began.
                 page.next = msgspec.msgpack.encode(_Cursor(id, ts if scan.after else 1, key))

@@ -173,4 +173,5 @@ def test_the_commands_of_the_guide_run_and_the_admin_shows_the_range(tmp_path: P
     finally:
         terminate(up)
     assert result.returncode == 0, result.stderr
+    assert "Done: undid 2 rows" in result.stdout
     assert "Restored and compared 2 rows of 1 tables" in result.stdout

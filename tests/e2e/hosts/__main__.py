@@ -184,8 +184,7 @@ def undo_mistake(bed: Testbed) -> None:
     before = bed.on_client(rows)
     assert "DELETE 1000" in bed.on_client(bed.guide(section))
     (txn,) = eventually(lambda: re.findall(r"(\S+) +orders: 1,?000 deleted", machine.run(bed.guide(section, 1))))
-    machine.run(bed.guide(section, 2), TRANSACTION=txn)
-    bed.on_client(bed.guide(section, 3))
+    machine.run(bed.guide(section, 2), input="y\n", TRANSACTION=txn)
     assert bed.on_client(rows) == before
     machine.run(bed.guide("Changing a setting"))
     eventually(lambda: all(each.data_dir.shared_settings().get("TXSTORE_BACKUP_DAYS") for each in bed.machines))

@@ -11,6 +11,7 @@ import pytest
 
 from tests.support.backups import back_up, restore_from
 from tests.support.sql_server import PASSWORD, SqlServer
+from tests.support.undo import undo
 from tests.support.waiting import eventually
 from txstore.errors import BadRequest
 from txstore.protocol.requests import PageRequest, Request, Statement
@@ -388,3 +389,23 @@ def test_the_login_reads_no_constant_that_has_a_domain(mallory):
         with pytest.raises(psycopg.NotSupportedError, match="a constant array or record"):
             mallory.execute(sql)
     mallory.execute("CREATE INDEX ON listed ((n + cardinality(ARRAY[1::unprivileged]))); INSERT INTO listed VALUES (1)")
+
+
+def test_an_undo_runs_the_code_of_a_table_only_as_its_owner(server, admin):
+    admin.execute("CREATE DATABASE undone OWNER mallory")
+    with server.connect(user="mallory", password=PASSWORD, dbname="undone") as mallory, server.cluster.client() as root:
+        mallory.execute(
+            """CREATE FUNCTION as_owner(n int) RETURNS int IMMUTABLE LANGUAGE plpgsql
+                AS $$ BEGIN ASSERT current_user = 'mallory', current_user; RETURN n; END $$;
+            CREATE DOMAIN watched AS int CHECK (public.as_owner(VALUE) > 0);
+            CREATE TABLE bait (id int PRIMARY KEY CHECK (as_owner(id) >= as_owner(1)), v watched,
+                copy int GENERATED ALWAYS AS (as_owner(id)) STORED, EXCLUDE (as_owner(v) WITH =));
+            CREATE UNIQUE INDEX ON bait (as_owner(id))"""
+        )
+        mallory.execute("INSERT INTO bait VALUES (1, 1), (2, 2)")
+        position = root.in_database("undone").changes("bait").position
+        mallory.execute("UPDATE bait SET id = id + 2")
+        mallory.execute("REVOKE ALL ON bait FROM mallory")
+        undo(root, str(root.in_database("undone").changes("bait", position).changes[0].commit_ts))
+        assert root.in_database("undone").query("SELECT id, copy FROM bait ORDER BY id")[:] == [[1, 1], [2, 2]]
+    admin.execute("DROP DATABASE undone WITH (FORCE)")

@@ -202,8 +202,7 @@ def _index_keys(db: sqlite3.Connection, index: int, row_key: bytes) -> list[byte
 
 def _values_of(columns: list[StoredColumn], values: list[str | None]) -> list[str | None]:
     """Picks the columns' values from a stored row. A row that is older than a column gets its missing value."""
-    width = len(values)
-    return [values[column.position] if column.position < width else column.missing_value for column in columns]
+    return [column.value_in(values) for column in columns]
 
 
 def _as_json(columns: list[StoredColumn], values: list[str | None]) -> bytes:

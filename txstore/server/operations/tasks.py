@@ -45,6 +45,12 @@ _ALLOWED: list[Callable[..., Any]] = [
 COMMANDS = {command.__name__: command for command in _ALLOWED}
 
 
+def worker_command(command: Callable[..., T]) -> Callable[..., T]:
+    """Adds a function of a higher layer to COMMANDS. The worker must import its module (txstore/celery.py)."""
+    COMMANDS[command.__name__] = command
+    return command
+
+
 class _Payload(msgspec.Struct):
     """A command as it is stored in `QueuedCommand.what`: the name of a function in COMMANDS, and its arguments."""
 
@@ -58,7 +64,7 @@ class _Payload(msgspec.Struct):
 def run_in_worker(
     command: Callable[..., T], arguments: list[Any], by: str, via: Via, timeout: float | None = None
 ) -> T:
-    """Makes the worker call a function of `audit` with `arguments`, and returns its result or raises its error.
+    """Makes the worker call one of COMMANDS with `arguments`, and returns its result or raises its error.
 
     `by` is the user's name, and `via` says whether the command came over REST or from the admin. Raises Unavailable if
     the worker did not take the command, in which case nothing was done, and OutcomeUnknown if it reported no outcome.

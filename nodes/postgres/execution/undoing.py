@@ -1,0 +1,386 @@
+"""Judges whether changes of rows can be undone, and turns them into writes (docs/architecture/23-undo.md).
+
+PostgreSQL runs no statement on these rows, so no trigger and no action of a foreign key can fire. It only holds them,
+with their table's rules suspended (loader.py), to compute index keys and to answer questions about constraints.
+
+*Invariant*: whatever may run the code of a user runs as the table's owner.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from typing import Any, ClassVar
+
+import msgspec
+
+from nodes.core.engine import Evaluator
+from nodes.postgres import loader
+from nodes.postgres.catalog.database import EmbeddedDatabase
+from nodes.postgres.client.connection import quote_literal
+from nodes.postgres.execution.evaluation import GatherResult, as_changes, encoded_steps
+from nodes.postgres.execution.restoring import is_computed, with_plain_keys
+from nodes.postgres.loader import FetchedRow
+from nodes.postgres.worker import with_database
+from nodes.sql import versions
+from nodes.sql.gather import changes, indexes, rows
+from nodes.sql.gather.changes import TableDelta
+from nodes.sql.gather.constraints import ConstraintCheck, ForeignKeySide, sides_of
+from nodes.sql.gather.reads import ReadContext, ReadPlan
+from nodes.sql.gather.rows import PackedRows, Row, key_of
+from nodes.sql.plan import GatherStatement, IndexedTable
+from nodes.sql.schema import BYTEA, NO_LAYER, ConstraintTiming, TableDef
+from nodes.sql.undo import Census, Change, changes_of, content_of
+from txstore.protocol.undo import Findings, Move, Role, Tally
+
+Key = tuple[Any, ...]
+
+# Finds the rules of a table that one row can break by itself, apart from a valid NOT NULL. Each has its description,
+# and the condition that a row breaks it. A value is tested within an array, so that its domains also see a NULL.
+_RULES = """
+SELECT format('the constraint %I', conname), CASE contype
+    WHEN 'c' THEN format('(%s) IS FALSE', pg_get_expr(conbin, conrelid))
+    ELSE format('pg_catalog.num_nulls(%I) = 1', attname) END
+FROM pg_constraint LEFT JOIN pg_attribute ON (attrelid, attnum) = (conrelid, conkey[1])
+WHERE conrelid = {oid} AND conenforced AND (contype = 'c' OR contype = 'n' AND NOT convalidated)
+UNION ALL SELECT format('the type of the column %I', attname), format(
+    'NOT pg_catalog.pg_input_is_valid(ARRAY[%I]::text, %L)', attname,
+    format_type(coalesce(nullif(typarray, 0), atttypid), NULL))
+FROM pg_attribute JOIN pg_type ON pg_type.oid = atttypid
+WHERE attrelid = {oid} AND attnum > 0 AND atttypid >= 16384 AND typtype <> 'e'"""
+# Finds each key of an index, and the operator by which two rows conflict in it. A B-tree's strategy 3 is equality.
+_COMPARISONS = """
+SELECT pg_get_indexdef(indexrelid, place + 1, false), format('OPERATOR(%s.%s)', oprnamespace::regnamespace, oprname)
+FROM pg_index CROSS JOIN generate_series(0, indnkeyatts - 1) AS place JOIN pg_operator ON pg_operator.oid = coalesce(
+    (SELECT conexclop[place + 1] FROM pg_constraint WHERE conindid = indexrelid AND contype = 'x'),
+    (SELECT amopopr FROM pg_opclass JOIN pg_amop ON amopfamily = opcfamily WHERE pg_opclass.oid = indclass[place]
+        AND (amoplefttype, amoprighttype, amopstrategy) = (opcintype, opcintype, 3)))
+WHERE indexrelid = {oid}"""
+
+
+class _Scratch:
+    """The statement's table in the embedded database. Rows can be added to it while it is `opened`."""
+
+    def __init__(self, database: EmbeddedDatabase, gathered: GatherStatement) -> None:
+        self._database = database
+        self._gathered = gathered
+        self._stored = gathered.plan.tables[0]
+        self._table = database.entries.by_id[self._stored.table.id]
+        self._ctids: set[bytes | None] = set()
+        needed = [entry for index in self._stored.indexes for entry in database.entries.dependencies(index)]
+        database.load([self._table, *needed])  # an index that is still being built is no part of its table yet
+        database.refuse_broken([self._table, *database.entries.parts(self._table)])
+
+    @contextmanager
+    def opened(self, coming: Sequence[Row]) -> Iterator[None]:
+        """Lets the table take the `coming` rows during the block, and empties it afterwards."""
+        database = self._database
+        database.load(loader.named_in(database.entries, self._table, coming))
+        clock = loader.set_clock_sql(self._gathered.values[-1], "")
+        self._ctids = set()
+        try:
+            database.connection.run(f"BEGIN; {clock}; {loader.suspend_rules_sql([self._table])}")
+            yield
+        finally:
+            database.count_dead_entries(len(self._table.columns))
+            database.roll_back({self._table.sql_name: len(coming)})
+
+    def add(self, new_rows: Sequence[Row], index_defs: Sequence[TableDef] = ()) -> dict[Key, FetchedRow]:
+        """Adds rows with different keys. Returns them by their keys, with their ctids and their keys in the indexes."""
+        table = self._table
+        copy, data = loader.copy_in(table, new_rows)
+        (result,) = self._database.connection.run(f"{copy}; {loader.select_all_sql(table, index_defs)}", [data])
+        loaded = loader.parse_rows(result, table, index_defs, self._ctids)
+        self._ctids = loader.ctids_in(result)
+        if table.has_hidden_key:
+            loader.restore_hidden_keys(table, loaded, new_rows)
+        by_key = {key_of(table, fetched.row): fetched for fetched in loaded}
+        return {key_of(table, row): by_key[key_of(table, row)]._replace(row=row) for row in new_rows}
+
+    def _ask_as_owner(self, query: str) -> list[list[bytes]]:
+        """Runs the last query of the `opened` block, and returns its rows, which must have no NULL.
+
+        The role changes in a statement of its own, because planning the query may already call a user's function.
+        """
+        name = self._table.sql_name
+        script = [
+            "CALL txstore_resume_constraints()",
+            f"GRANT SELECT ON {name} TO PUBLIC",  # the owner may have revoked that from itself
+            f"SELECT {loader.act_as_owner_sql(name)}",
+            query,
+        ]
+        _, result = self._database.connection.run("; ".join(script))
+        return [[result.get_value(row, at) or b"" for at in range(result.nfields)] for row in range(result.ntuples)]
+
+    def _ask_catalog(self, query: str, relation: TableDef) -> list[list[str]]:
+        """Runs a query about the `oid` of a table or an index, outside the `opened` block.
+
+        Its search path keeps a user's function from standing in for a built-in one.
+        """
+        connection = self._database.connection
+        ((oid,),) = connection.rows(f"SELECT {quote_literal(relation.sql_name)}::regclass::oid")
+        return connection.rows(f"SET LOCAL search_path = pg_catalog, pg_temp; {query.format(oid=oid)}")
+
+    def with_keys(self, some_rows: list[Row]) -> list[FetchedRow]:
+        """Returns the rows in their order, with their keys in all indexes."""
+        index_defs = self._stored.indexes
+        if not some_rows or not any(map(is_computed, index_defs)):
+            return with_plain_keys(some_rows, index_defs)
+        with self.opened(some_rows):
+            return list(self.add(some_rows, index_defs).values())
+
+    def broken_rules(self, some_rows: list[Row]) -> dict[Key, str]:
+        """Returns a rule that each row breaks, such as a CHECK, by the keys of the rows that break any."""
+        table = self._table
+        required = [(at, table.columns[at].name) for at in table.visible if table.columns[at].not_null]
+        broken = {
+            key_of(table, row): f"NOT NULL of the column {name}"
+            for row in some_rows
+            for at, name in required
+            if row[at] is None
+        }
+        loadable = [row for row in some_rows if key_of(table, row) not in broken]
+        rules = self._ask_catalog(_RULES, table) if loadable else []
+        if not rules:
+            return broken
+        cases = " ".join([f"WHEN {condition} THEN {number}" for number, (_, condition) in enumerate(rules)])
+        with self.opened(loadable):
+            keys = {fetched.position: key for key, fetched in self.add(loadable).items()}
+            verdicts = self._ask_as_owner(f"SELECT ctid, CASE {cases} ELSE -1 END FROM {table.sql_name}")
+        return broken | {keys[ctid]: rules[int(number)][0] for ctid, number in verdicts if int(number) >= 0}
+
+    def rivals(self, index: TableDef, old_rows: list[Row], present_rows: list[Row]) -> list[tuple[Key, Key]]:
+        """Returns the keys of each old row and each present row that the index does not allow side by side."""
+        detail = indexes.detail_of(index)
+        comparisons = self._ask_catalog(_COMPARISONS, index)
+        items = ", ".join([f"{expression} AS k{at}" for at, (expression, _) in enumerate(comparisons)])
+        conflict = " AND ".join(
+            f"(a.k{at} {operator} b.k{at} OR {detail.nulls_are_equal} AND pg_catalog.num_nulls(a.k{at}, b.k{at}) = 2)"
+            for at, (_, operator) in enumerate(comparisons)
+        )
+        indexed = f"SELECT ctid AS place, {items} FROM {self._table.sql_name} WHERE {detail.condition or 'true'}"
+        with self.opened(old_rows + present_rows):
+            old = {fetched.position: key for key, fetched in self.add(old_rows).items()}
+            present = {fetched.position: key for key, fetched in self.add(present_rows).items()}
+            old_places = ", ".join([f'"{ctid.decode()}"' for ctid in old])
+            pairs = self._ask_as_owner(
+                f"WITH indexed AS MATERIALIZED ({indexed}) SELECT a.place, b.place FROM indexed AS a, indexed AS b"
+                f" WHERE a.place = ANY('{{{old_places}}}') AND b.place <> ALL('{{{old_places}}}') AND {conflict}"
+            )
+        return [(old[first], present[second]) for first, second in pairs if old[first] != present[second]]
+
+
+def _is_stale(database: EmbeddedDatabase, gathered: GatherStatement) -> bool:
+    table = gathered.plan.tables[0].table
+    current = database.entries.table(table.name)
+    return current is None or (current.id, current.version) != (table.id, table.version)
+
+
+class RivalSearch(msgspec.Struct, array_like=True):
+    """Says that the old versions of these `rows` must be compared with those that `read` finds in its index."""
+
+    rows: list[int]
+    read: ReadPlan
+
+
+class Judgement(msgspec.Struct, array_like=True):
+    """Holds encoded Findings, and the reads from which the remaining ones follow."""
+
+    findings: bytes
+    censuses: list[Census]
+    searches: list[RivalSearch]
+
+
+class JudgeRows(msgspec.Struct, array_like=True, tag="judge"):
+    """A task that compares the changes of a JUDGE_UNDO with the `present` rows, and finds their moves.
+
+    Like the other tasks here, it returns None if the table has changed since the statement was planned.
+    """
+
+    result_type: ClassVar[Any] = Judgement | None
+
+    context: ReadContext
+    gathered: GatherStatement
+    present: PackedRows
+
+    def run(self, evaluator: Evaluator) -> Judgement | None:
+        return with_database(evaluator, 0, self._judge, NO_LAYER, self.gathered.plan.context)
+
+    def _judge(self, database: EmbeddedDatabase) -> Judgement | None:
+        if _is_stale(database, self.gathered):
+            return None
+        scratch = _Scratch(database, self.gathered)
+        all_changes = changes_of(self.gathered)
+        obstacles = self._obstacles(scratch, all_changes)
+        possible = {number: change for number, change in enumerate(all_changes) if number not in obstacles}
+        moves = _MoveFinder(self.context, self.gathered, possible)
+        moves.add_foreign_keys()
+        moves.add_unique_indexes(scratch)
+        return Judgement(msgspec.msgpack.encode(Findings(obstacles, moves.moves)), moves.censuses, moves.searches)
+
+    def _obstacles(self, scratch: _Scratch, all_changes: list[Change]) -> dict[int, str]:
+        table = self.gathered.plan.tables[0].table
+        present = {key_of(table, row): row for row in rows.unpack(table, self.present)}
+        broken = scratch.broken_rules([change.before for change in all_changes if change.before is not None])
+        obstacles = {}
+        for number, (key, _, after) in enumerate(all_changes):
+            row = present.get(key)
+            if row is None and after is not None:
+                obstacles[number] = "it was deleted later"
+            elif row is not None and after is None:
+                obstacles[number] = "a later row has its key"
+            elif content_of(table, row) != content_of(table, after):
+                obstacles[number] = "it was changed later"
+            elif key in broken:
+                obstacles[number] = f"its old values violate {broken[key]}"
+        return obstacles
+
+
+class _MoveFinder:
+    """Collects the moves of some changes, which it gets by their numbers, and the reads that these moves need."""
+
+    def __init__(self, context: ReadContext, gathered: GatherStatement, numbered: dict[int, Change]) -> None:
+        self.moves: list[Move] = []
+        self.censuses: list[Census] = []
+        self.searches: list[RivalSearch] = []
+        self._context = context
+        self._plan = gathered.plan
+        self._stored = gathered.plan.tables[0]
+        self._changes = numbered
+        self._old = {number: change.before for number, change in numbered.items() if change.before is not None}
+        self._new = {number: change.after for number, change in numbered.items() if change.after is not None}
+
+    def add_foreign_keys(self) -> None:
+        """A child that comes back needs a parent, and a parent that goes must leave no children."""
+        tables = self._plan.tables
+        for reference in self._plan.references:
+            id = reference.key.id
+            child, parent = sides_of(reference.detail, tables[reference.child], tables[reference.parent])
+            if reference.child == 0:
+                gained, _ = self._add(id, Role.CHILD, _references(child, self._old), _references(child, self._new))
+                self._count(id, Role.PARENT, parent, gained)
+            if reference.parent == 0:
+                _, lost = self._add(id, Role.PARENT, _references(parent, self._old), _references(parent, self._new))
+                self._count(id, Role.CHILD, child, lost)
+
+    def add_unique_indexes(self, scratch: _Scratch) -> None:
+        """A value that comes back must be free."""
+        table = self._stored.table
+        index_defs = self._stored.indexes
+        if not any(indexes.detail_of(index).is_unique for index in index_defs):
+            return
+        old_rows = dict(zip(self._old, scratch.with_keys(list(self._old.values())), strict=True))
+        new_rows = dict(zip(self._new, scratch.with_keys(list(self._new.values())), strict=True))
+        old_entries = {number: fetched.entries(table, index_defs) for number, fetched in old_rows.items()}
+        new_entries = {number: fetched.entries(table, index_defs) for number, fetched in new_rows.items()}
+        for at, index in enumerate(index_defs):
+            detail = indexes.detail_of(index)
+            old = _unique_values(index, {number: entries[at] for number, entries in old_entries.items()})
+            if detail.is_lossless:
+                new = _unique_values(index, {number: entries[at] for number, entries in new_entries.items()})
+                gained, _ = self._add(index.id, Role.UNIQUE, old, new)
+                entries = ForeignKeySide(IndexedTable(index), [(key, BYTEA) for key in range(len(detail.keys))])
+                self._count(index.id, Role.UNIQUE, entries, gained)
+            elif detail.is_unique and not index.job_id:
+                self._add_rivals(index, old)
+
+    def _add_rivals(self, index: TableDef, old_values: dict[int, Key]) -> None:
+        """Handles an index whose keys do not tell whether two rows conflict. `FindRivals` adds the gains later."""
+        columns = indexes.detail_of(index).columns
+        moved = [
+            number
+            for number, (_, before, after) in self._changes.items()
+            if before is None or after is None or any(before[at] != after[at] for at in columns)
+        ]
+        self._add(index.id, Role.RIVAL, {}, {number: self._changes[number].key for number in moved})
+        if returning := [number for number in moved if number in old_values]:
+            entries = TableDelta(index, added=[list(old_values[number]) for number in returning])
+            read = changes.with_same_keys(self._context, self._stored.table, entries)
+            self.searches.append(RivalSearch(returning, read))
+
+    def _add(self, id: int, role: Role, old: dict[int, Key], new: dict[int, Key]) -> tuple[list[Key], list[Key]]:
+        """Adds the moves from the rows' `new` values back to their `old` ones. Returns the gained and lost values."""
+        gained = {number: value for number, value in old.items() if new.get(number) != value}
+        lost = {number: value for number, value in new.items() if old.get(number) != value}
+        for values, is_gain in ((gained, True), (lost, False)):
+            self.moves += [
+                Move(number, id, role, versions.identity(list(value)), is_gain) for number, value in values.items()
+            ]
+        return list(gained.values()), list(lost.values())
+
+    def _count(self, id: int, role: Role, side: ForeignKeySide, values: list[Key]) -> None:
+        if values:
+            encoded = msgspec.msgpack.encode(list(dict.fromkeys(values)))
+            self.censuses.append(Census(self._context, side.stored, side.columns, id, role, encoded))
+
+
+def _references(side: ForeignKeySide, numbered: dict[int, Row]) -> dict[int, Key]:
+    """Returns the rows' values on one side of a foreign key, except for those with a NULL, which refer to nothing."""
+    values = {number: side.key_in(row) for number, row in numbered.items()}
+    return {number: value for number, value in values.items() if None not in value}
+
+
+def _unique_values(index: TableDef, entries: dict[int, Row | None]) -> dict[int, Key]:
+    """Returns the keys of those entries that no second row may have."""
+    detail = indexes.detail_of(index)
+    values = {number: tuple(entry[: len(detail.keys)]) for number, entry in entries.items() if entry is not None}
+    return {number: value for number, value in values.items() if indexes.is_unique(detail, value)}
+
+
+class FindRivals(msgspec.Struct, array_like=True, tag="rivals"):
+    """A task that returns the encoded Findings of a search, from the `present` rows that its read has found."""
+
+    result_type: ClassVar[Any] = bytes | None
+
+    gathered: GatherStatement
+    index: TableDef
+    rows: list[int]
+    present: PackedRows
+
+    def run(self, evaluator: Evaluator) -> bytes | None:
+        return with_database(evaluator, 0, self._find, NO_LAYER, self.gathered.plan.context)
+
+    def _find(self, database: EmbeddedDatabase) -> bytes | None:
+        if _is_stale(database, self.gathered):
+            return None
+        all_changes = changes_of(self.gathered)
+        numbers = {all_changes[number].key: number for number in self.rows}
+        old_rows = [all_changes[number].before or [] for number in self.rows]
+        present_rows = rows.unpack(self.gathered.plan.tables[0].table, self.present)
+        pairs = _Scratch(database, self.gathered).rivals(self.index, old_rows, present_rows)
+        id = self.index.id
+        moves = [Move(numbers[old], id, Role.RIVAL, versions.identity(list(rival)), True) for old, rival in pairs]
+        tallies = [Tally(id, Role.RIVAL, value, 1) for value in dict.fromkeys([move.value for move in moves])]
+        return msgspec.msgpack.encode(Findings(moves=moves, tallies=tallies))
+
+
+class UndoRows(msgspec.Struct, array_like=True, tag="undo"):
+    """A task that returns the steps of an UNDO_ROWS, and the checks that must precede the commit."""
+
+    result_type: ClassVar[Any] = GatherResult | None
+
+    context: ReadContext
+    gathered: GatherStatement
+
+    def run(self, evaluator: Evaluator) -> GatherResult | None:
+        return with_database(evaluator, 0, self._undo, NO_LAYER, self.gathered.plan.context)
+
+    def _undo(self, database: EmbeddedDatabase) -> GatherResult | None:
+        if _is_stale(database, self.gathered):
+            return None
+        plan = self.gathered.plan
+        stored = plan.tables[0]
+        scratch = _Scratch(database, self.gathered)
+        all_changes = changes_of(self.gathered)
+        removed = scratch.with_keys([change.after for change in all_changes if change.after is not None])
+        added = scratch.with_keys([change.before for change in all_changes if change.before is not None])
+        deltas = as_changes(stored, removed, added)
+        checks = changes.checks(self.context, plan, deltas)
+        # An ordinary statement has PostgreSQL compare these rows while it runs, so `changes.checks` leaves them out.
+        for index in stored.indexes:
+            check = ConstraintCheck(self.context, index, stored, stored, b"", database=plan.context.database)
+            if check.needs_postgres and check.timing == ConstraintTiming.IMMEDIATE and not index.job_id:
+                values = _unique_values(index, dict(enumerate(deltas[index.id].added)))
+                checks += check.with_keys(list(dict.fromkeys(values.values())))
+        steps = encoded_steps(self.context, list(deltas.values()))
+        return GatherResult(row_count=len(all_changes), steps=steps, checks=checks)

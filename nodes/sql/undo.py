@@ -1,0 +1,129 @@
+"""Reads the rows on which an undo depends, and counts them (docs/architecture/23-undo.md).
+
+These tasks need no PostgreSQL. nodes/postgres/execution/undoing.py has those that do.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from typing import Any, ClassVar, NamedTuple
+
+import msgspec
+
+from nodes.sql import versions
+from nodes.sql.gather import reads, rows
+from nodes.sql.gather.constraints import ForeignKeySide
+from nodes.sql.gather.reads import ReadContext, ReadPlan, RowFilter, Tuples
+from nodes.sql.gather.rows import PackedRows, Row
+from nodes.sql.plan import GatherStatement, IndexedTable
+from nodes.sql.schema import TableDef
+from txstore.errors import BadRequest
+from txstore.protocol.undo import ChangedRows, Findings, Role, Tally
+
+
+class Change(NamedTuple):
+    """A `RowChange` in the engine's form, with all columns of the table. `key` is the row's primary key."""
+
+    key: tuple[Any, ...]
+    before: Row | None
+    after: Row | None
+
+
+def changes_of(gathered: GatherStatement) -> list[Change]:
+    """Decodes the parameter of JUDGE_UNDO or UNDO_ROWS. Raises BadRequest if it is for another table of that name."""
+    table = gathered.plan.tables[0].table
+    changed = msgspec.msgpack.decode(gathered.values[0], type=ChangedRows)
+    if changed.table != table.id:
+        raise BadRequest(f"the table {table.local_name} was replaced or rewritten meanwhile", sqlstate="55000")
+    parsers = [(at, versions.parser(table.columns[at].type)) for at in changed.positions]
+    # A column may have been added or dropped since the client has read the definition.
+    blank = [None if column.is_hidden else column.missing_value for column in table.columns]
+    visible = set(table.visible)
+
+    def parse(key: bytes, texts: list[str | None] | None) -> Row | None:
+        if texts is None:
+            return None
+        row = list(blank)
+        for (at, parser), text in zip(parsers, texts, strict=True):
+            if at in visible:
+                row[at] = None if text is None else parser(text)
+        if table.has_hidden_key:
+            (row[table.primary_key[0]],) = msgspec.msgpack.decode(key)
+        return row
+
+    changes = []
+    for change in changed.rows:
+        before = parse(change.key, change.before)
+        after = parse(change.key, change.after)
+        changes.append(Change(rows.key_of(table, before or after or blank), before, after))
+    return changes
+
+
+def content_of(table: TableDef, row: Row | None) -> bytes:
+    """Returns bytes that are equal for two rows only if users see no difference, not even that of 0 and -0."""
+    if row is None:
+        return b""
+    values = [row[at] for at in table.visible]
+    return msgspec.msgpack.encode([int(value) if isinstance(value, bool) else value for value in values])
+
+
+class LocateChanged(msgspec.Struct, array_like=True, tag="locate changed"):
+    """A task that returns the read of the rows that have the changed keys at present."""
+
+    result_type: ClassVar[Any] = ReadPlan
+
+    context: ReadContext
+    gathered: GatherStatement
+
+    def run(self, _: object = None) -> ReadPlan:
+        table = self.gathered.plan.tables[0].table
+        keys = [change.key for change in changes_of(self.gathered)]
+        return ReadPlan(self.context, table, reads.by_keys(self.context, table, keys), "by key")
+
+
+class Census(msgspec.Struct, array_like=True, tag="census"):
+    """A task that returns the read of one page of the rows which have some `values` in a constraint.
+
+    `columns` are as in `ForeignKeySide`, and `limit` and `after` as in `RowFilter`. For a unique index, the rows are
+    its entries. `values` is encoded, because the event loop only passes it on.
+    """
+
+    result_type: ClassVar[Any] = ReadPlan
+
+    context: ReadContext
+    stored: IndexedTable
+    columns: list[tuple[int, str]]
+    constraint: int
+    role: Role
+    values: bytes
+    limit: int = 0
+    after: dict[str, list[Any]] | None = None
+
+    def wanted(self) -> Tuples:
+        return msgspec.msgpack.decode(self.values, type=list[tuple[Any, ...]])
+
+    def run(self, _: object = None) -> ReadPlan:
+        equal = [(ForeignKeySide(self.stored, self.columns).compared, self.wanted())]
+        projection = tuple([position for position, _ in self.columns])
+        row_filter = RowFilter(equal, limit=self.limit, after=self.after, projection=projection)
+        return reads.find(self.context, self.stored, row_filter)
+
+
+class CountRows(msgspec.Struct, array_like=True, tag="count rows"):
+    """A task that returns the encoded Findings with the tallies of one page of a census."""
+
+    result_type: ClassVar[Any] = bytes
+
+    census: Census
+    packed: PackedRows
+
+    def run(self, _: object = None) -> bytes:
+        census = self.census
+        side = ForeignKeySide(census.stored, census.columns)
+        counts = Counter([side.key_in(row) for row in rows.unpack(census.stored.table, self.packed)])
+        tallies = [
+            Tally(census.constraint, census.role, versions.identity(list(value)), counts[value])
+            for value in census.wanted()
+            if value in counts
+        ]
+        return msgspec.msgpack.encode(Findings(tallies=tallies))

@@ -1,0 +1,514 @@
+"""Undoes transactions of a ledger with cascades and an audit trigger, on real nodes."""
+
+from __future__ import annotations
+
+import os
+import random
+import re
+import subprocess
+import sys
+import time
+from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import nullcontext, suppress
+from pathlib import Path
+from typing import Any
+
+import httpx
+import pytest
+
+from tests.support.admin import AdminClient
+from tests.support.backups import start_log
+from tests.support.cluster import ROOT, LocalCluster, drop_everything, running_cluster
+from tests.support.undo import commit, preview, undo, without_history
+from tests.support.waiting import TIMEOUT_MS, TIMEOUT_S, eventually
+from tests.support.web import WebServer
+from txstore.client import Cluster
+from txstore.errors import BadRequest, ConstraintViolation, SnapshotTooOld, StoreError
+from txstore.protocol.requests import Request, Statement
+from txstore.protocol.undo import JUDGE_UNDO, UNDO_ROWS
+from txstore.server.backups.archive import Archive
+from txstore.server.undo import worksheet
+from txstore.server.undo.reversal import open_undo
+
+LEDGER = [
+    """CREATE TABLE accounts (id int PRIMARY KEY, name text UNIQUE, balance int NOT NULL CHECK (balance >= 0),
+        parent int REFERENCES accounts ON DELETE SET NULL ON UPDATE CASCADE)""",
+    """CREATE TABLE entries (account int REFERENCES accounts ON DELETE CASCADE ON UPDATE CASCADE,
+        id int GENERATED ALWAYS AS IDENTITY, amount numeric, twice numeric GENERATED ALWAYS AS (2 * amount) STORED,
+        PRIMARY KEY (account, id)) SHARD BY (account)""",
+    "CREATE TABLE audit (number serial, line text)",
+    """CREATE FUNCTION note() RETURNS trigger LANGUAGE plpgsql AS
+        $$ BEGIN INSERT INTO audit (line) VALUES (TG_OP); RETURN NULL; END $$""",
+    "CREATE TRIGGER note AFTER INSERT OR UPDATE OR DELETE ON accounts FOR EACH ROW EXECUTE FUNCTION note()",
+    "INSERT INTO accounts SELECT n, 'n' || n, 100, nullif(n / 2, 0) FROM generate_series(1, 6) AS n",
+    "INSERT INTO entries (account, amount) SELECT 1 + n % 6, n + 0.50 FROM generate_series(1, 12) AS n",
+]
+KEYS = {"accounts": slice(1), "entries": slice(2), "audit": slice(1)}  # the columns that identify a row
+
+State = dict[tuple[Any, ...], tuple[Any, ...]]  # the rows, by their table and their key
+
+
+@pytest.fixture
+def empty(client: Cluster) -> Cluster:
+    drop_everything(client)
+    return client
+
+
+@pytest.fixture
+def ledger(empty: Cluster) -> Cluster:
+    commit(empty, *LEDGER)
+    return empty
+
+
+def state_of(client: Cluster) -> State:
+    results = client.execute_many([(f"SELECT * FROM {table}", []) for table in KEYS], timeout=TIMEOUT_S).results
+    tables = zip(KEYS, results, strict=True)
+    return {(table, *row[KEYS[table]]): tuple(row) for table, result in tables for row in result.rows}
+
+
+def rows_of(client: Cluster, table: str) -> list[str]:
+    return sorted(row for (row,) in client.query(f"SELECT t::text FROM {table} AS t", timeout=TIMEOUT_S))
+
+
+def conflicts_of(client: Cluster, transaction: str) -> list[str]:
+    return [conflict for table in preview(client, transaction).tables for conflict in table.conflicts]
+
+
+def test_the_command_shows_asks_undoes_once_and_logs(
+    local_cluster: LocalCluster, ledger: Cluster, web: WebServer
+) -> None:
+    def command(*options: str, answer: str = "") -> subprocess.CompletedProcess[str]:
+        environment = {**os.environ, "TXSTORE_HOME": str(local_cluster.directory)}
+        arguments = [sys.executable, str(ROOT / "manage.py"), "undo", wrong, *options]
+        return subprocess.run(arguments, env=environment, input=answer, capture_output=True, text=True)
+
+    before = state_of(ledger)
+    wrong = commit(ledger, "DELETE FROM accounts WHERE id IN (2, 6)")
+    after = state_of(ledger)
+    commit(ledger, "UPDATE accounts SET balance = 7 WHERE id = 1")
+    later = state_of(ledger)
+
+    declined = command(answer="n\n")
+    assert "accounts: 2 updated, 2 deleted\n" in declined.stdout, declined.stderr
+    assert "entries: 4 deleted\n" in declined.stdout
+    assert "audit: 4 inserted\n" in declined.stdout
+    assert "updated (id=4, name=n4, balance=100, parent=2 -> NULL)" in declined.stdout
+    assert (declined.returncode, state_of(ledger)) == (1, later)
+
+    assert "Done: undid 12 rows" in command(answer="y\n").stdout
+    expected = before | {key: row for key, row in later.items() if after.get(key) != row}
+    assert state_of(ledger) == expected
+    assert ledger.execute("SELECT id FROM accounts WHERE name = 'n2'").rows == [[2]]
+    assert "has already undone it" in command("--yes").stderr
+
+    admin = AdminClient(web.address)
+    admin.log_in(web.password)
+    log = admin.get("/admin/txstore/operation/")
+    assert (log.count(f"undo {wrong}") >= 2, "undid 12 rows" in log, "already undone" in log) == (True, True, True)
+
+
+def test_the_button_previews_and_skips_a_conflict(ledger: Cluster, web: WebServer) -> None:
+    def press(page: str, action: str) -> tuple[str, str]:
+        """Returns the address of the job's page, and its content when the job has ended."""
+
+        def start_job() -> str:
+            address = admin.submit(page, f"/admin/undo/{wrong}/", {"action": action}).url.path
+            return address if address.startswith("/admin/undo/jobs/") else ""
+
+        job = eventually(start_job, "the worker has started")
+        return job, eventually(lambda: "The worker is busy" not in (content := admin.get(job)) and content)
+
+    web.start_worker()
+    wrong = commit(ledger, "UPDATE entries SET amount = 0")
+    commit(ledger, "UPDATE entries SET amount = 99 WHERE id = 1")
+    admin = AdminClient(web.address)
+    admin.log_in(web.password)
+    job, content = press(f"/admin/transactions/{wrong}/", "preview")
+    assert "entries: 12 updated" in content
+    assert "it was changed later" in content
+    assert "Skip the conflicts, and undo 11 rows" in content
+    assert "Nothing was changed." in press(job, "undo")[1]
+    assert "Done: undid 11 rows and skipped 1" in press(job, "undo-skipping")[1]
+    assert ledger.execute("SELECT sum(amount)::text FROM entries").rows == [["181.50"]]
+
+    script = """from django.contrib.auth.models import *
+user = User.objects.create_user("clerk", password="long and secret", is_staff=True)
+user.groups.add(Group.objects.get(name="writers"))"""
+    web.manage("shell", "--command", script)
+    clerk = AdminClient(web.address)
+    clerk.post("/admin/login/", {"username": "clerk", "password": "long and secret", "next": "/admin/"})
+    assert "Undo…" not in clerk.get(f"/admin/transactions/{wrong}/")
+    with pytest.raises(httpx.HTTPStatusError, match="403"):
+        clerk.get(job)
+    with pytest.raises(httpx.HTTPStatusError, match="403"):
+        clerk.submit("/admin/console/", f"/admin/undo/{wrong}/", {"action": "preview"})
+
+
+def test_conflicts_are_judged_again_under_locks_and_two_operators_undo_once(ledger: Cluster) -> None:
+    wrong = commit(ledger, "INSERT INTO accounts VALUES (7, 'n7', 0)", "UPDATE entries SET amount = 0 WHERE id = 1")
+    with open_undo(ledger, None, wrong) as pending, ThreadPoolExecutor() as threads:
+        assert not pending.preview().conflicts
+        commit(ledger, "INSERT INTO entries (account) VALUES (7)")
+        later = state_of(ledger)
+        with pytest.raises(BadRequest, match="1 rows conflict"):
+            pending.apply(False, "first")
+        assert state_of(ledger) == later
+        (conflict,) = pending.report.tables[0].conflicts
+        assert re.fullmatch(r"inserted \(id=7, .*\): rows of entries would still refer to it \(.*fkey.*\)", conflict)
+        commit(ledger, "DELETE FROM entries WHERE account = 7")
+
+        # The other operator begins once this one is about to commit, and so has not seen its record.
+        others = []
+
+        def start_other(step: str, rows: int) -> None:
+            if step == "committing" and not others:
+                others.append(threads.submit(undo, ledger, wrong))
+                eventually(lambda: any(locks.blocker for locks in ledger.running().locks))
+
+        pending.show = start_other
+        assert pending.apply(False, "first").rows == 3
+        with pytest.raises(BadRequest, match="first has already undone it"):
+            others[0].result()
+
+
+def test_it_works_across_a_split_and_changed_columns_and_from_the_archive(tmp_path: Path) -> None:
+    with running_cluster(tmp_path / "node", nodes=1, shards=2, replicas=1) as node, node.client() as client:
+        commit(client, *LEDGER)
+        archive = Archive(str(tmp_path / "archive"))
+        _, log = start_log(client, archive)  # so most old versions are only in the full backup
+        commit(client, "UPDATE accounts SET balance = 5 WHERE id = 3")
+        before = rows_of(client, "(SELECT id, balance, parent, 'new' FROM accounts)"), rows_of(client, "entries")
+        first = commit(client, "DELETE FROM accounts WHERE id < 4")
+        second = commit(client, "UPDATE accounts SET id = id + 10")
+        node.split("s1")
+        commit(client, "ALTER TABLE accounts ADD note text NOT NULL DEFAULT 'new', DROP name")
+        commit(client, "ALTER TABLE accounts RENAME TO books")
+        log.extend()
+        from_history = preview(client, first).tables
+        with without_history():
+            assert [table.counts for table in preview(client, first, archive).tables] == [
+                table.counts for table in from_history
+            ]
+        undo(client, second)
+        with without_history():
+            with pytest.raises(SnapshotTooOld, match="TXSTORE_BACKUPS"):
+                undo(client, first)
+            undo(client, first, archive=archive)
+        assert (rows_of(client, "books"), rows_of(client, "entries")) == before
+
+
+def test_what_cannot_be_undone_is_refused(empty: Cluster) -> None:
+    commit(empty, "CREATE TABLE t (id int PRIMARY KEY)")
+    written = commit(empty, "INSERT INTO t VALUES (1)")
+    rewritten = commit(empty, "ALTER TABLE t ALTER id TYPE text")
+    advice = r"restore --before \d+ --table t --as t_before"
+    with pytest.raises(BadRequest, match=f"t has been dropped, truncated or rewritten since.*{advice}"):
+        undo(empty, written)
+    with pytest.raises(BadRequest, match=f"has changed the schema.*{advice}"):
+        undo(empty, rewritten)
+    commit(empty, "CREATE TABLE txstore_system_notes (id int PRIMARY KEY)")
+    with pytest.raises(BadRequest, match="has changed no row in the tables of users"):
+        undo(empty, commit(empty, "INSERT INTO txstore_system_notes VALUES (1)"))
+    for command in (JUDGE_UNDO, UNDO_ROWS):
+        with pytest.raises(BadRequest, match="permission denied"):
+            empty.on_behalf_of(1).submit(Request([Statement(f"{command}t", [b""], is_restore=True)], TIMEOUT_MS))
+
+
+# Each case has the tables, the wrong transaction, later work, and the reason of each conflict. Only `t` is compared:
+# after skipping the conflicts, it must have the rows that the last item lists.
+CONFLICTS = {
+    "exclusion": (
+        [
+            "CREATE TABLE t (id int PRIMARY KEY, during int4range, EXCLUDE USING gist (during WITH &&))",
+            "INSERT INTO t VALUES (1, '[1,3)'), (2, '[3,5)'), (3, '[10,12)')",
+        ],
+        ["DELETE FROM t WHERE id > 1", "UPDATE t SET during = '[1,5)'"],
+        ["INSERT INTO t VALUES (4, '[11,20)')"],
+        ["conflict with another row"],
+        ['(1,"[1,3)")', '(2,"[3,5)")', '(4,"[11,20)")'],
+    ),
+    "rules that were added later": (
+        [
+            "CREATE DOMAIN small AS int",
+            "CREATE TABLE t (a int, b int, c small)",
+            "INSERT INTO t VALUES (-1, 1, 1), (1, NULL, 1), (1, 1, 100), (2, 2, 2), (2, 2, 2)",
+        ],
+        ["DELETE FROM t"],
+        ["ALTER TABLE t ADD CHECK (a > 0), ALTER b SET NOT NULL", "ALTER DOMAIN small ADD CHECK (VALUE < 10)"],
+        ["the constraint t_a_check", "NOT NULL of the column b", "the type of the column c"],
+        ["(2,2,2)", "(2,2,2)"],
+    ),
+    "hashed and computed keys": (
+        [
+            "CREATE TABLE t (id jsonb PRIMARY KEY, mail text)",
+            "CREATE UNIQUE INDEX ON t (lower(mail)) WHERE mail <> ''",
+            "INSERT INTO t VALUES ('1.0', 'a'), ('2', 'B'), ('3', ''), ('4', 'c')",
+        ],
+        ["DELETE FROM t"],
+        ["INSERT INTO t VALUES ('1', 'x'), ('9', 'b'), ('8', '')"],
+        ["conflict with another row", "another row has its old value"],
+        ["(1,x)", '(3,"")', "(4,c)", '(8,"")', "(9,b)"],
+    ),
+    "a cycle of foreign keys": (
+        [
+            "CREATE TABLE t (id int PRIMARY KEY, other text)",
+            "CREATE TABLE u (id int PRIMARY KEY, name text UNIQUE, t int REFERENCES t)",
+            "ALTER TABLE t ADD FOREIGN KEY (other) REFERENCES u (name)",
+            "WITH u AS (INSERT INTO u VALUES (1, 'a', 1), (2, 'b', 2)) INSERT INTO t VALUES (1, 'a'), (2, 'b')",
+        ],
+        ["WITH u AS (DELETE FROM u) DELETE FROM t"],
+        ["INSERT INTO u VALUES (2, 'z')"],
+        ["a later row has its key", "the row of u that it referred to would be missing"],
+        ["(1,a)"],
+    ),
+    "values of all kinds": (
+        [
+            """CREATE TABLE t (id float8, flag bool, at timestamptz, r real UNIQUE, bytes bytea, n numeric, tags text[],
+                half float8 GENERATED ALWAYS AS (id / 2) VIRTUAL, PRIMARY KEY (id, flag), CHECK (n::text <> 'x'))""",
+            r"""INSERT INTO t VALUES (0, true, 'infinity', 'NaN', '\x00', 1.50, '{NULL}'),
+                ('NaN', false, NULL, 0.1, '', 'NaN', '{}'), (1, false, NULL, 0, NULL, 1.0, NULL)""",
+        ],
+        ["UPDATE t SET r = r + 1, n = n + 1, bytes = bytes || 'a'"],
+        ["UPDATE t SET n = 2.00 WHERE id = 1"],
+        ["it was changed later"],
+        [r'(0,t,infinity,NaN,"\\x00",1.50,{NULL},0)', "(1,f,,1,,2.00,,0.5)", r'(NaN,f,,0.1,"\\x",NaN,{},NaN)'],
+    ),
+}
+
+
+@pytest.mark.parametrize(
+    "case",
+    [name if number == 0 else pytest.param(name, marks=pytest.mark.long) for number, name in enumerate(CONFLICTS)],
+)
+def test_constraints_hold(empty: Cluster, case: str) -> None:
+    tables, mistake, later_work, reasons, expected = CONFLICTS[case]
+    commit(empty, *tables)
+    wrong = commit(empty, *mistake)
+    commit(empty, *later_work)
+    conflicts = conflicts_of(empty, wrong)
+    assert [sum(reason in conflict for conflict in conflicts) for reason in reasons] == [1] * len(reasons), conflicts
+    assert undo(empty, wrong, skips=True).skipped == len(reasons)
+    assert rows_of(empty, "t") == expected
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("constraint", ["UNIQUE (v)", "UNIQUE (v) DEFERRABLE", "UNIQUE (j)", "EXCLUDE (v WITH =)"])
+def test_duplicates_from_before_a_constraint_do_not_come_back(empty: Cluster, constraint: str) -> None:
+    commit(
+        empty, "CREATE TABLE t (id int PRIMARY KEY, v int, j jsonb)", "INSERT INTO t VALUES (1, 1, '1'), (2, 1, '1')"
+    )
+    wrong = commit(empty, "DELETE FROM t")
+    commit(empty, f"ALTER TABLE t ADD {constraint}")
+    with pytest.raises((BadRequest, ConstraintViolation), match=r"conflict|rewritten"):
+        undo(empty, wrong)
+    assert rows_of(empty, "t") == []
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("column", ["int DEFAULT 2 CHECK (new > 0)", "int NOT NULL DEFAULT 2 REFERENCES u"])
+def test_a_column_that_was_added_to_the_emptied_table_gets_its_value(empty: Cluster, column: str) -> None:
+    commit(empty, "CREATE TABLE u (id int PRIMARY KEY)", "INSERT INTO u VALUES (2)")
+    commit(empty, "CREATE TABLE t (id int PRIMARY KEY)", "INSERT INTO t VALUES (1)")
+    wrong = commit(empty, "DELETE FROM t")
+    commit(empty, f"ALTER TABLE t ADD new {column}")
+    undo(empty, wrong)
+    assert rows_of(empty, "t") == ["(1,2)"]
+
+
+@pytest.mark.long
+def test_another_database_a_feed_and_the_undo_of_an_undo(empty: Cluster) -> None:
+    empty.execute("CREATE DATABASE shop", timeout=TIMEOUT_S)
+    shop = empty.in_database("shop")
+    commit(shop, "CREATE SCHEMA s", 'CREATE TABLE s."T t" (id int PRIMARY KEY, v int UNIQUE)')
+    commit(shop, 'INSERT INTO s."T t" VALUES (1, 1), (2, 2)')
+    swap = ['UPDATE s."T t" SET v = -v', 'UPDATE s."T t" SET v = 3 + v']
+    wrong = commit(shop, *swap)
+    position = shop.changes("s.T t").position
+    undone = undo(empty, wrong)
+    assert rows_of(shop, 's."T t"') == ["(1,1)", "(2,2)"]
+    changes = shop.changes("s.T t", position).changes
+    assert sorted((change.before["v"], change.after["v"]) for change in changes) == [(1, 2), (2, 1)]
+    undo(empty, undone.id)
+    assert rows_of(shop, 's."T t"') == ["(1,2)", "(2,1)"]
+
+
+# -- random histories
+
+RANDOM_STATEMENTS = (
+    "INSERT INTO accounts VALUES ({a}, 'n{b}', 1, (SELECT max(id) FROM accounts WHERE id < {c}))",
+    "INSERT INTO accounts VALUES ({a}, NULL, 1, {a})",
+    "INSERT INTO entries (account, amount) SELECT id, {b} FROM accounts WHERE id IN ({a}, {c})",
+    "UPDATE accounts SET balance = {b} WHERE id % 3 = {a} % 3",
+    "UPDATE accounts SET id = {b} WHERE id = {a}",
+    "UPDATE accounts SET name = 'n{b}' WHERE id = {a}",
+    "UPDATE accounts SET parent = {b} WHERE id = {a}",
+    # These three swap two unique values.
+    "UPDATE accounts SET name = 'x' WHERE name = 'n{a}'; UPDATE accounts SET name = 'n{a}' WHERE name = 'n{b}';"
+    " UPDATE accounts SET name = 'n{b}' WHERE name = 'x'",
+    "UPDATE entries SET account = {b} WHERE account = {a}",
+    "DELETE FROM accounts WHERE id IN ({a}, {b})",
+    "DELETE FROM entries WHERE id % 5 = {a} % 5",
+)
+
+
+def model_undo(before: State, after: State, present: State) -> tuple[State, int, int]:
+    """Returns the state after an undo that skips its conflicts, and the numbers of undone and of skipped rows.
+
+    It tries the whole undo, leaves out the rows that have broken a constraint, and tries again.
+    """
+
+    def parent_of(key: tuple[Any, ...], row: tuple[Any, ...] | None) -> tuple[Any, ...] | None:
+        account = None if row is None else {"accounts": row[-1], "entries": row[0], "audit": None}[key[0]]
+        return None if account is None else ("accounts", account)
+
+    def name_of(key: tuple[Any, ...], row: tuple[Any, ...] | None) -> str | None:
+        return row[1] if row and key[0] == "accounts" else None
+
+    changed = {key for key in before.keys() | after.keys() if before.get(key) != after.get(key)}
+    undone = {key for key in changed if present.get(key) == after.get(key)}
+    while True:
+        final = {key: row for key, row in present.items() if key not in undone}
+        final |= {key: before[key] for key in undone if key in before}
+        names = Counter(name_of(key, row) for key, row in final.items())
+        blamed = set()
+        for key, row in final.items():
+            name = name_of(key, row)
+            parent = parent_of(key, row)
+            if name is not None and names[name] > 1 and name != name_of(key, present.get(key)):
+                blamed.add(key)
+            if parent is not None and parent not in final:
+                blamed.add(parent if parent == parent_of(key, present.get(key)) else key)
+        if not blamed:
+            return final, len(undone), len(changed - undone)
+        assert blamed <= undone
+        undone -= blamed
+
+
+@pytest.mark.fuzz
+@pytest.mark.parametrize("rounds", [5, pytest.param(60, marks=pytest.mark.long)])
+def test_random_histories_agree_with_a_model(
+    ledger: Cluster, seed: int, rounds: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    rng = random.Random(seed)
+    monkeypatch.setattr(worksheet, "BATCH_ROWS", 3)  # so the rows of a constraint are in different statements
+    archive = Archive(str(tmp_path / "archive"))
+    _, log = start_log(ledger, archive)
+    history: list[tuple[str, State, State]] = []
+    present = state_of(ledger)
+    for _ in range(rounds):
+        while len(history) < 4:
+            numbers = dict(zip("abc", rng.sample(range(1, 9), 3), strict=True))
+            script = ";".join(rng.sample(RANDOM_STATEMENTS, rng.randint(1, 3))).format(**numbers)
+            with suppress(ConstraintViolation):
+                transaction = commit(ledger, *script.split(";"))
+                if (state := state_of(ledger)) != present:
+                    history.append((transaction, present, state))
+                    present = state
+        transaction, before, after = history.pop(rng.randrange(len(history)))
+        expected, undone_rows, skipped_rows = model_undo(before, after, present)
+        is_archived = rng.random() < 0.3
+        if is_archived:
+            log.extend()
+        with without_history() if is_archived else nullcontext(), open_undo(ledger, archive, transaction) as pending:
+            if skipped_rows:
+                with pytest.raises(BadRequest, match="conflict with later changes"):
+                    pending.apply(not undone_rows, "tester")
+                assert state_of(ledger) == present
+            if undone_rows:
+                assert pending.apply(bool(skipped_rows), "tester")[1:] == (undone_rows, skipped_rows)
+        present = state_of(ledger)
+        assert present == expected
+        by_index = ledger.query("SELECT id FROM accounts WHERE name IN ('n1', 'n2', 'n3', 'n4') ORDER BY id")
+        named = [key[1] for key, row in present.items() if key[0] == "accounts" and row[1] in ("n1", "n2", "n3", "n4")]
+        assert [id for (id,) in by_index] == sorted(named)
+
+
+# -- time and size
+
+
+@pytest.mark.long
+def test_the_archive_serves_when_the_store_has_forgotten_rows_and_id(tmp_path: Path) -> None:
+    constants = {"history_kept_ms": 10_000, "txn_age_max_ms": 10_000, "outcomes_kept_ms": 10_000}
+    shape = {"nodes": 1, "shards": 2, "replicas": 1, "constants": constants}
+    with running_cluster(tmp_path / "node", **shape) as node, node.client() as client:
+        commit(client, *LEDGER)
+        archive = Archive(str(tmp_path / "archive"))
+        _, log = start_log(client, archive)
+        before = state_of(client)
+        wrong = commit(client, "DELETE FROM accounts")
+        ts = str(client.txn_status(wrong).commit_ts)
+
+        def is_forgotten() -> bool:
+            log.extend()
+            client.execute("UPDATE audit SET line = line")  # an idle shard forgets nothing
+            with suppress(SnapshotTooOld):
+                return not preview(client, ts)
+            return client.txn_status(wrong).state == "expired"
+
+        eventually(is_forgotten)
+        undo(client, wrong, archive=archive)
+        assert state_of(client) == before
+        with pytest.raises(BadRequest, match="has already undone it"):
+            undo(client, ts, archive=archive)
+
+
+@pytest.mark.long
+def test_the_undo_outlasts_the_death_of_its_node(local_cluster: LocalCluster, ledger: Cluster) -> None:
+    before = state_of(ledger)
+    wrong = commit(ledger, "DELETE FROM accounts")
+    steps = ["undoing", "committing"]
+
+    def kill_once(step: str, rows: int) -> None:
+        if step in steps:
+            steps.remove(step)
+            local_cluster.wait_ready()
+            local_cluster.kill(local_cluster.leader_of("s1"))
+
+    with open_undo(ledger, None, wrong, kill_once) as pending:
+        for _ in range(len(steps) + 1):  # as the command tells the operator, it is repeated after a failure
+            with suppress(StoreError):
+                pending.apply(False, "tester")
+    assert (steps, state_of(ledger)) == ([], before)
+
+
+@pytest.mark.long
+def test_one_later_child_is_found_among_many_pages_of_children(tmp_path: Path) -> None:
+    with running_cluster(tmp_path / "node", nodes=1, shards=2, replicas=1) as node, node.client() as client:
+        commit(client, "CREATE TABLE u (id int PRIMARY KEY)", "CREATE TABLE t (id int PRIMARY KEY, u int REFERENCES u)")
+        children = "INSERT INTO t SELECT n, 1 FROM generate_series(1, 11000) AS n"
+        wrong = commit(client, "INSERT INTO u VALUES (1)", children)
+        for sql in ("SELECT 1", "CREATE INDEX ON t (u)"):
+            commit(client, sql)
+            assert not conflicts_of(client, wrong)
+            later = commit(client, "INSERT INTO t VALUES (20000, 1)")
+            assert len(conflicts_of(client, wrong)) == 1
+            undo(client, later)
+        assert undo(client, wrong).rows == 11_001
+        assert rows_of(client, "t") == rows_of(client, "u") == []
+
+
+@pytest.mark.alone
+def test_a_million_rows(tmp_path: Path) -> None:
+    count = int(os.environ.get("UNDO_ROWS", 1_000_000))
+    checksum = "SELECT count(*), sum(id), sum(account), sum(length(note)) FROM entries"
+    with running_cluster(tmp_path / "node", nodes=1, shards=2, replicas=1) as node, node.client() as client:
+        commit(
+            client,
+            "CREATE TABLE accounts (id int PRIMARY KEY)",
+            "CREATE TABLE entries (id int PRIMARY KEY, account int REFERENCES accounts, note text)",
+            "INSERT INTO accounts SELECT generate_series(0, 999)",
+        )
+        hour = 3_600
+        commit(client, f"INSERT INTO entries SELECT n, n % 1000, n FROM generate_series(1, {count}) AS n", timeout=hour)
+        before = client.query(checksum, timeout=hour)[:]
+        wrong = commit(client, "DELETE FROM entries", "DELETE FROM accounts", timeout=hour)
+        WebServer(node).prepare()
+        environment = {**os.environ, "TXSTORE_HOME": str(node.directory)}
+        start = time.monotonic()
+        command = subprocess.Popen([sys.executable, str(ROOT / "manage.py"), "undo", wrong, "--yes"], env=environment)
+        _, status, usage = os.wait4(command.pid, 0)
+        command.returncode = os.waitstatus_to_exitcode(status)
+        print(f"Undid {count:,} rows in {time.monotonic() - start:.0f} s, with {usage.ru_maxrss >> 10} MiB.")
+        assert (command.returncode, client.query(checksum, timeout=hour)[:]) == (0, before)
+        assert usage.ru_maxrss < 250 << 10

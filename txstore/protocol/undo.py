@@ -1,0 +1,78 @@
+"""Defines the two statements with which `txstore undo` reverses changes of rows (docs/architecture/23-undo.md).
+
+Both need `Statement.is_restore`, and so the cluster secret. The name of a table follows their text, and their only
+parameter has encoded `ChangedRows`.
+
+- JUDGE_UNDO changes nothing. Each row of its result has encoded `Findings`. In a transaction, it locks all that they
+  depend on.
+- UNDO_ROWS replaces each `after` with its `before`. It relies on an earlier JUDGE_UNDO of the same transaction. It
+  fires no trigger and no action of a foreign key, and leaves the checks of foreign keys to the commit.
+"""
+
+from __future__ import annotations
+
+from enum import IntEnum
+
+import msgspec
+
+JUDGE_UNDO = "JUDGE UNDO OF "
+UNDO_ROWS = "UNDO ROWS OF "
+
+
+class RowChange(msgspec.Struct, array_like=True, gc=False):
+    """One row before and after a transaction, where None means that there was no row.
+
+    The `key` and the values are as in a backup (versions.py).
+    """
+
+    key: bytes
+    before: list[str | None] | None
+    after: list[str | None] | None
+
+
+class ChangedRows(msgspec.Struct, array_like=True):
+    """Some changes of the table with the id `table`. Their values are those of the columns at these `positions`."""
+
+    table: int
+    positions: list[int]
+    rows: list[RowChange]
+
+
+class Role(IntEnum):
+    """The part that a row plays in a constraint, by having some value."""
+
+    UNIQUE = 0  # no other row may have the value
+    RIVAL = 1  # the value is the key of a row that it may not exist beside, as under an exclusion constraint
+    PARENT = 2  # children may refer to the value
+    CHILD = 3  # a parent must have the value
+
+
+class Move(msgspec.Struct, array_like=True, gc=False):
+    """Says that undoing a row makes it gain or lose a `value`. `row` is its place in `ChangedRows.rows`."""
+
+    row: int
+    constraint: int
+    role: Role
+    value: bytes
+    is_gain: bool
+
+
+class Tally(msgspec.Struct, array_like=True, gc=False):
+    """Counts the rows that have a `value` at present. The tallies of one statement's result add up."""
+
+    constraint: int
+    role: Role
+    value: bytes
+    count: int
+
+
+class Findings(msgspec.Struct, array_like=True):
+    """A part of the answer to JUDGE_UNDO.
+
+    `obstacles` says in words why some rows cannot be undone, whatever becomes of the others. For the remaining rows,
+    that follows from the `moves` and `tallies` of all statements together.
+    """
+
+    obstacles: dict[int, str] = {}
+    moves: list[Move] = []
+    tallies: list[Tally] = []

@@ -1,0 +1,185 @@
+"""Finds out what a transaction has changed, from the store's history or else from the archive.
+
+Its changes are the versions that begin at its commit timestamp (docs/architecture/18-backups.md). Those of cascades and
+triggers are among them. txstore's own tables, temporary tables and sequences are left out.
+"""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
+from typing import NamedTuple
+
+from txstore.client import Cluster
+from txstore.errors import BadRequest, NotFound, SnapshotTooOld, Unavailable
+from txstore.protocol import temporary
+from txstore.protocol.namespaces import namespace_of
+from txstore.protocol.requests import DEFAULT_DATABASE, SchemaObject, TxnState
+from txstore.protocol.undo import RowChange
+from txstore.protocol.versions import DefinitionVersion, RowVersion, VersionScan
+from txstore.server.backups import dump, schema
+from txstore.server.backups.archive import Archive, BackupError, Inventory, Segment, Timeline, time_text
+from txstore.server.backups.jobs import TIMEOUT_S
+from txstore.server.backups.transactions import archived_commit_ts
+from txstore.server.config.data_dir import MANAGE
+from txstore.server.undo.worksheet import Values, Worksheet
+
+CANNOT_UNDO = "55000"  # the SQLSTATE object_not_in_prerequisite_state
+READING = "reading the transaction"
+
+Show = Callable[[str, int], object]  # gets the name of a step, and the number of rows that it has handled
+
+
+class Table(NamedTuple):
+    """A table that the transaction has changed, with its present `definition` and the name of its `database`."""
+
+    definition: DefinitionVersion
+    database: str
+
+
+def refusal(reason: str) -> BadRequest:
+    return BadRequest(reason, sqlstate=CANNOT_UNDO)
+
+
+def commit_timestamp(cluster: Cluster, archive: Archive | None, transaction: str) -> int:
+    """Returns the commit timestamp of a transaction, which is given by its id or by that timestamp itself.
+
+    Raises a StoreError if it has not committed, or if nobody remembers it.
+    """
+    if transaction.isdecimal():
+        return int(transaction)
+    status = cluster.txn_status(transaction, TIMEOUT_S)
+    if status.state == TxnState.COMMITTED and status.commit_ts:
+        return status.commit_ts
+    # A transaction that has only read leaves no record, so it counts as aborted.
+    if status.state != TxnState.EXPIRED:
+        raise refusal(f"the transaction {transaction} has committed no change (its state is {status.state})")
+    try:
+        if archive and (ts := archived_commit_ts(_inventory(cluster, archive), transaction)):
+            return ts
+    except (BackupError, OSError) as error:
+        raise _unreadable(error) from error
+    raise NotFound(f"neither the store nor an archive remembers {transaction}: give its commit timestamp instead")
+
+
+def _inventory(cluster: Cluster, archive: Archive) -> Inventory:
+    return Timeline(archive, dump.cluster_id(cluster)).inventory()
+
+
+def _unreadable(error: Exception) -> Unavailable:
+    return Unavailable(f"the store has forgotten the transaction, and the archive cannot tell it: {error}")
+
+
+class ChangeReader:
+    """Fills a worksheet with the changes of the commit at `ts`. Their values are those of the present columns."""
+
+    def __init__(self, cluster: Cluster, ts: int, worksheet: Worksheet, show: Show) -> None:
+        self._cluster = cluster
+        self._ts = ts
+        self._worksheet = worksheet
+        self._show = show
+        self.present = schema.catalog_after({}, dump.read_definitions(cluster, 0, 0)[1])
+        self._databases = {database.namespace: database.name for database in cluster.databases("", TIMEOUT_S)}
+        self._tables: dict[int, DefinitionVersion] = {}  # as they were just before the commit
+
+    def read(self, archive: Archive | None) -> list[Table]:
+        """Returns the changed tables. Raises a StoreError if the transaction cannot be undone."""
+        if not self._read_history():
+            if archive is None:
+                advice = "set TXSTORE_BACKUPS to undo older ones in future"
+                raise SnapshotTooOld(f"the store has forgotten the rows of {time_text(self._ts)}: {advice}")
+            self._worksheet.clear()
+            try:
+                self._read_archive(_inventory(self._cluster, archive))
+            except (BackupError, OSError) as error:
+                raise _unreadable(error) from error
+        self._worksheet.drop_unchanged()
+        if not (ids := self._worksheet.tables()):
+            raise refusal("the transaction has changed no row in the tables of users")
+        return [Table(self.present[id], self._databases[namespace_of(self.present[id].object.name)]) for id in ids]
+
+    def _read_history(self) -> bool:
+        """Returns False if the history has expired."""
+        cluster = self._cluster
+        ts = self._ts
+        count = 0
+        with suppress(SnapshotTooOld):
+            at_commit = dump.read_definitions(cluster, ts - 1, ts)[1]
+            self._take_definitions(dump.read_definitions(cluster, 0, ts - 1)[1], at_commit)
+            for shard in dump.data_shards(cluster):
+                for page in dump.pages(cluster, VersionScan(shard, ts - 1, ts, list(self._tables), with_replaced=True)):
+                    self._worksheet.add(map(self._change, page.rows, page.replaced))
+                    self._show(READING, count := count + len(page.rows))
+            return True
+        return False
+
+    def _read_archive(self, inventory: Inventory) -> None:
+        """Reads the commit's own segments, and then searches all that a restore would read for the old versions."""
+        ts = self._ts
+        timeline = inventory.timeline
+        earlier_files = inventory.files_for(ts - 1)
+        if not (own_files := inventory.log_between(ts - 1, ts)):
+            inventory.files_for(ts)  # raises BackupError at a gap; otherwise the store was idle then
+        files = dict.fromkeys([*earlier_files, *own_files])
+        definitions = [version for segment in timeline.read_all(files, Segment) for version in segment.definitions]
+        self._take_definitions(
+            [version for version in definitions if version.ts < ts],
+            [version for version in definitions if version.ts == ts],
+        )
+        for rows in self._archived_rows(timeline, own_files, set(self._tables)):
+            self._worksheet.add(self._change(row, None) for row in rows if row.ts == ts)
+        for rows in self._archived_rows(timeline, earlier_files, set(self._worksheet.tables())):
+            self._worksheet.offer_old_versions(
+                (row.table, row.key, row.ts, self._values(row.table, row.values)) for row in rows if row.ts < ts
+            )
+
+    def _archived_rows(self, timeline: Timeline, files: list[str], tables: set[int]) -> Iterator[list[RowVersion]]:
+        """Yields the versions that these files have of the tables' rows, page by page."""
+        count = 0
+        for segment in timeline.read_all(files, Segment):
+            yield [row for row in segment.rows if row.table in tables]
+            row_files = [file for file, ids in segment.row_files.items() if tables.intersection(ids)]
+            for rows in timeline.read_all(row_files, list[RowVersion]):
+                yield [row for row in rows if row.table in tables]
+                self._show("reading the archive", count := count + len(rows))
+
+    def _take_definitions(self, earlier: Iterable[DefinitionVersion], at_commit: list[DefinitionVersion]) -> None:
+        """Notes the tables from before the commit. Raises BadRequest if the commit has changed the schema."""
+        catalog = schema.catalog_after({}, earlier)
+        self._tables = {
+            id: version
+            for id, version in catalog.items()
+            if version.object.kind == schema.TABLE and _is_of_user(version.object) and not version.is_staged
+        }
+        if changed := [version.object for version in at_commit if _is_of_user(version.object)]:
+            tables = [self._tables[obj.id].object for obj in changed if obj.id in self._tables]
+            reason = "the transaction has changed the schema or truncated a table, and undo reverses only rows"
+            raise refusal(f"{reason}. {self._restore_advice(tables[0] if tables else None)}")
+
+    def _change(self, version: RowVersion, old_values: Values) -> tuple[int, RowChange]:
+        """Returns a change with the id of its table. Raises BadRequest if that table is gone."""
+        table = version.table
+        present = self.present.get(table)
+        if present is None or namespace_of(present.object.name) not in self._databases:
+            gone = self._tables[table].object
+            reason = f"the table {gone.local_name} has been dropped, truncated or rewritten since"
+            raise refusal(f"{reason}. {self._restore_advice(gone)}")
+        return table, RowChange(version.key, self._values(table, old_values), self._values(table, version.values))
+
+    def _values(self, table: int, stored: Values) -> Values:
+        return None if stored is None else [column.value_in(stored) for column in self.present[table].columns]
+
+    def _restore_advice(self, table: SchemaObject | None) -> str:
+        """Returns the sentence that names the command which brings back a table, or else a database."""
+        command = f"{MANAGE} restore --before {self._ts}"
+        database = self._databases.get(namespace_of(table.name)) if table else None
+        if table is None or database is None:
+            return f"Restore its database under another name, with `{command} --database NAME --as NEW_NAME`"
+        options = [] if database == DEFAULT_DATABASE else ["--database", database]
+        options += ["--table", table.local_name, "--as", f"{table.local_name.rpartition('.')[2]}_before"]
+        return f"Get the table back as it was before, with `{command} {shlex.join(options)}`"
+
+
+def _is_of_user(obj: SchemaObject) -> bool:
+    return not obj.name.startswith(schema.RESERVED_PREFIX) and not temporary.schema_of(obj.name)

@@ -1,0 +1,200 @@
+"""Previews and carries out the undo of one transaction.
+
+    read its changes ── preview ── BEGIN ── record ── judge all rows ── write ── COMMIT
+
+A preview judges the rows without locks. The undo judges them again under locks, before its first write.
+
+*Invariant*: a transaction is undone at most once, because the undo inserts its commit timestamp into a system table in
+the same transaction. That table is in the backups, so the record lasts as long as the undo's rows do.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from typing import NamedTuple
+
+import msgspec
+from django.conf import settings
+
+from txstore.client import Cluster, Transaction
+from txstore.errors import UNDEFINED_TABLE, StoreError
+from txstore.protocol import ids
+from txstore.protocol.requests import MAX_TIMEOUT_MS, Request, Result, Statement, StatementContext
+from txstore.protocol.undo import JUDGE_UNDO, UNDO_ROWS, ChangedRows, Findings
+from txstore.protocol.versions import DefinitionVersion
+from txstore.server.backups.archive import Archive, time_text
+from txstore.server.backups.jobs import TIMEOUT_S
+from txstore.server.models import Via
+from txstore.server.operations import audit
+from txstore.server.undo import worksheet as worksheets
+from txstore.server.undo.history import ChangeReader, Show, Table, commit_timestamp, refusal
+from txstore.server.undo.report import Report, describe_table
+
+DEFAULT_LIMIT = 10
+KEEP_ALIVE_S = 5.0  # a node ends a transaction that is idle for `interactive_idle_ms`
+MAX_TIMESTAMP_DIGITS = 18
+
+_CREATE = """CREATE TABLE IF NOT EXISTS txstore_system_undone
+    (commit_ts BIGINT PRIMARY KEY, undone_in TEXT NOT NULL, undone_by TEXT NOT NULL)"""
+_FIND = "SELECT undone_in, undone_by FROM txstore_system_undone WHERE commit_ts = $1"
+_RECORD = "INSERT INTO txstore_system_undone VALUES ($1, $2, $3)"
+
+
+class Undone(NamedTuple):
+    """The outcome of an undo: the id of its own transaction, and how many rows it has reversed and skipped."""
+
+    id: str
+    rows: int
+    skipped: int
+
+    def __str__(self) -> str:
+        skipped = f" and skipped {self.skipped:,}" if self.skipped else ""
+        return f"undid {self.rows:,} rows{skipped}, in the transaction {self.id}"
+
+
+def parse_transaction(text: str) -> str:
+    """Returns the usual spelling of a transaction's id or a commit timestamp. Raises ValueError for other texts."""
+    if text.isascii() and text.isdecimal() and len(text) <= MAX_TIMESTAMP_DIGITS and int(text) > 1:
+        return str(int(text))
+    return ids.to_text(ids.from_text(text))
+
+
+def configured_archive() -> Archive | None:
+    return Archive(settings.BACKUPS.location, settings.BACKUPS.key) if settings.BACKUPS.location else None
+
+
+@contextmanager
+def open_undo(
+    cluster: Cluster,
+    archive: Archive | None,
+    transaction: str,
+    show: Show = lambda step, rows: None,
+    limit: int = DEFAULT_LIMIT,
+) -> Iterator[Undo]:
+    """Yields the undo of a transaction, which `parse_transaction` has accepted. It then deletes its temporary file."""
+    with worksheets.temporary_worksheet() as worksheet:
+        yield Undo(cluster, archive, transaction, worksheet, show, limit)
+
+
+class Undo:
+    """The undo of one transaction. Its methods raise a StoreError, whose outcome says whether anything has changed.
+
+    `report` describes the last judgement of the rows, with up to `limit` rows and conflicts of each table. `show` gets
+    the progress.
+    """
+
+    def __init__(
+        self,
+        cluster: Cluster,
+        archive: Archive | None,
+        transaction: str,
+        worksheet: worksheets.Worksheet,
+        show: Show,
+        limit: int,
+    ) -> None:
+        self.report: Report | None = None
+        self.show = show
+        self._cluster = cluster
+        self._archive = archive
+        self._transaction = transaction
+        self._worksheet = worksheet
+        self._limit = limit
+        self._ts = 0
+        self._catalog: dict[int, DefinitionVersion] = {}
+        self._tables: list[Table] = []
+
+    def preview(self) -> Report:
+        """Returns what an undo would do at present. It takes no locks, and changes nothing."""
+        self._read()
+        timeout_ms = round(TIMEOUT_S * 1000)
+        return self._judge(lambda statements: self._cluster.submit(Request(statements, timeout_ms)).results)
+
+    def apply(self, skips_conflicts: bool, by: str) -> Undone:
+        """Undoes the transaction for the operator `by`. A conflict stops that, unless it `skips_conflicts`."""
+        self._read()
+        self._cluster.execute(_CREATE, timeout=TIMEOUT_S)
+        # Only the nodes' `txn_timeout_ms` limits its time.
+        return self._cluster.run(self._reverse, skips_conflicts, by, timeout=MAX_TIMEOUT_MS / 1000)
+
+    def apply_and_log(self, skips_conflicts: bool, by: str, via: Via) -> Undone:
+        """Works like `apply`, and writes the attempt and its outcome to the log of operations."""
+        what = f"undo {self._transaction}{' --skip-conflicts' if skips_conflicts else ''}"
+        return audit.logged(what, by, via, lambda: self.apply(skips_conflicts, by), str)
+
+    def _read(self) -> None:
+        """Fills the worksheet, unless that is done."""
+        if self._tables:
+            return
+        self._ts = commit_timestamp(self._cluster, self._archive, self._transaction)
+        try:
+            _refuse_repeat(self._cluster.execute(_FIND, [self._ts], timeout=TIMEOUT_S))
+        except StoreError as error:
+            if error.info.sqlstate != UNDEFINED_TABLE:  # nothing was ever undone
+                raise
+        reader = ChangeReader(self._cluster, self._ts, self._worksheet, self.show)
+        self._tables = reader.read(self._archive)
+        self._catalog = reader.present
+
+    def _reverse(self, txn: Transaction, skips_conflicts: bool, by: str) -> Undone:
+        """Does all the work of the undoing transaction. It runs again if that loses a conflict or its node."""
+        self.report = None
+        _refuse_repeat(txn.execute(f"{_FIND} FOR UPDATE", [self._ts]))  # a second operator waits here
+        txn.execute(_RECORD, [self._ts, txn.id, by])
+        with self._worksheet.calling(_KeepAlive(txn)):
+            report = self._judge(txn.submit)
+            if not report.undoable:
+                raise refusal("all rows of the transaction conflict with later changes")
+            if report.conflicts and not skips_conflicts:
+                raise refusal(f"{report.conflicts:,} rows conflict with later changes: resolve them, or skip them")
+            for query in (worksheets.FIRST_WRITES, worksheets.LAST_WRITES):
+                for _, statement in self._statements("undoing", UNDO_ROWS, query):
+                    txn.submit([statement])
+        self.show("committing", report.undoable)
+        return Undone(txn.id, report.undoable, report.conflicts)
+
+    def _judge(self, submit: Callable[[list[Statement]], list[Result]]) -> Report:
+        """Has the nodes judge all rows, and finds the conflicts."""
+        worksheet = self._worksheet
+        worksheet.forget_findings()
+        for row_ids, statement in self._statements("looking for conflicts", JUDGE_UNDO, worksheets.ALL):
+            (result,) = submit([statement])
+            answer = [msgspec.msgpack.decode(encoded, type=Findings) for (encoded,) in result.rows]
+            worksheet.add_findings(row_ids, answer)
+        worksheet.find_conflicts()
+        tables = [describe_table(worksheet, table, self._catalog, self._limit) for table in self._tables]
+        self.report = Report(time_text(self._ts), tables)
+        return self.report
+
+    def _statements(self, step: str, command: str, query: str) -> Iterator[tuple[list[int], Statement]]:
+        """Yields a statement for each batch of the changes that the worksheet's `query` finds, with their ids."""
+        count = 0
+        for definition, database in self._tables:
+            table = definition.object
+            positions = [column.position for column in definition.columns]
+            context = StatementContext(database=database)
+            for batch in self._worksheet.batches(query, table.id):
+                self.show(step, count)
+                changed = msgspec.msgpack.encode(ChangedRows(table.id, positions, list(batch.values())))
+                yield list(batch), Statement(command + table.local_name, [changed], context=context, is_restore=True)
+                count += len(batch)
+
+
+def _refuse_repeat(records: Result) -> None:
+    for undone_in, undone_by in records.rows:
+        raise refusal(f"{undone_by} has already undone it, in the transaction {undone_in}")
+
+
+class _KeepAlive:
+    """A function that keeps a transaction from being idle, if it is called often."""
+
+    def __init__(self, txn: Transaction) -> None:
+        self._txn = txn
+        self._due_at = time.monotonic() + KEEP_ALIVE_S
+
+    def __call__(self) -> None:
+        if time.monotonic() >= self._due_at:
+            with suppress(StoreError):  # the transaction's next call raises it again
+                self._txn.execute(_FIND, [0])
+            self._due_at = time.monotonic() + KEEP_ALIVE_S

@@ -1,0 +1,213 @@
+"""Keeps the rows of an undo in a temporary SQLite file, and works out which of them conflict.
+
+The nodes report *moves* and *tallies* (txstore/protocol/undo.py). A move is *live* while its row has no conflict. So
+after the undo, a value has as many rows as its tally says, plus the live gains, minus the live losses. Where that
+breaks a constraint, the rows that would cause it get a conflict. They then stay as they are, which may break the
+constraints of other values, so this repeats until nothing changes.
+
+*Invariant*: only a batch of rows is in memory.
+"""
+
+from __future__ import annotations
+
+import sqlite3
+import tempfile
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import closing, contextmanager
+from pathlib import Path
+from typing import NamedTuple
+
+import msgspec
+
+from txstore.errors import TooLarge
+from txstore.protocol.undo import Findings, Role, RowChange
+
+BATCH_ROWS = 2_000
+BATCH_BYTES = 1 << 20
+BUSY_STEPS = 100_000  # instructions of SQLite between two calls of `on_busy`
+
+Values = list[str | None] | None
+
+# In `changes`, an image is NULL if there was no row. `before_ts` is the timestamp of the version in `before`. The row
+# of a conflict has either an `obstacle`, or the move that was refused in this `round`.
+_CREATE = """
+PRAGMA journal_mode = OFF; PRAGMA synchronous = OFF; PRAGMA cache_size = -32768;
+CREATE TABLE changes (id INTEGER PRIMARY KEY, tbl, key, before, after, before_ts DEFAULT 0, UNIQUE (tbl, key));
+CREATE INDEX changes_by_table ON changes (tbl);
+CREATE TABLE moves (rule, value, role, row INTEGER, is_gain, PRIMARY KEY (row, rule, role, is_gain, value))
+    WITHOUT ROWID;
+CREATE INDEX moves_by_value ON moves (rule, value);
+CREATE TABLE tallies (rule, value, is_of_children, count, PRIMARY KEY (rule, value, is_of_children)) WITHOUT ROWID;
+CREATE TABLE conflicts (row INTEGER PRIMARY KEY, round, obstacle, rule, role);
+CREATE INDEX conflicts_by_round ON conflicts (round)"""
+_ALL_VALUES = "SELECT DISTINCT rule, value FROM moves"
+_VALUES_OF_LAST_ROUND = """
+SELECT DISTINCT moves.rule, value FROM conflicts CROSS JOIN moves USING (row) WHERE round = :round - 1"""
+_TALLY = """coalesce((SELECT count FROM tallies
+    WHERE (rule, value, is_of_children) = (suspects.rule, suspects.value, {is_of_children})), 0)"""
+# `holders` and `children` count the rows that keep the value, and `gains` those that become its holders.
+_REFUSE = f"""
+WITH suspects AS ({{suspects}}), outcomes AS MATERIALIZED (
+    SELECT rule, value,
+        {_TALLY.format(is_of_children=0)} - sum(role != {Role.CHILD} AND NOT is_gain) AS holders,
+        {_TALLY.format(is_of_children=1)} - sum(role = {Role.CHILD} AND NOT is_gain) AS children,
+        sum(role != {Role.CHILD} AND is_gain) AS gains
+    FROM suspects CROSS JOIN moves USING (rule, value) WHERE row NOT IN (SELECT row FROM conflicts)
+    GROUP BY rule, value)
+INSERT OR IGNORE INTO conflicts
+SELECT row, :round, NULL, rule, role FROM outcomes CROSS JOIN moves USING (rule, value) WHERE CASE role
+    WHEN {Role.UNIQUE} THEN is_gain AND holders + gains > 1
+    WHEN {Role.RIVAL} THEN is_gain AND holders > 0
+    WHEN {Role.CHILD} THEN is_gain AND holders + gains < 1
+    WHEN {Role.PARENT} THEN NOT is_gain AND gains = 0 AND children > 0 END"""
+
+_HAS_NO_CONFLICT = "id NOT IN (SELECT row FROM conflicts)"
+_GAINS_UNIQUE = f"EXISTS (SELECT 1 FROM moves WHERE row = id AND role = {Role.UNIQUE} AND is_gain)"
+# Each of these three finds the id, the key and the two images of some changes of a table.
+ALL = "SELECT id, key, before, after FROM changes WHERE tbl = ? ORDER BY id"
+# A row that takes a unique value may have to wait until another has given it up. So it is only removed at first.
+FIRST_WRITES = f"""
+SELECT * FROM (SELECT id, key, CASE WHEN NOT {_GAINS_UNIQUE} THEN before END AS before, after
+    FROM changes WHERE tbl = ? AND {_HAS_NO_CONFLICT} ORDER BY id) WHERE before IS NOT NULL OR after IS NOT NULL"""
+LAST_WRITES = f"""
+SELECT id, key, before, NULL FROM changes WHERE tbl = ? AND {_HAS_NO_CONFLICT} AND {_GAINS_UNIQUE} ORDER BY id"""
+
+
+class Counts(NamedTuple):
+    """Says how many rows of one table the transaction has changed in each way, and how many of all these conflict."""
+
+    inserted: int
+    updated: int
+    deleted: int
+    conflicts: int
+
+
+class Conflict(NamedTuple):
+    """A change that cannot be undone. It has an `obstacle`, or else its `role` in a `constraint` is the reason."""
+
+    change: RowChange
+    obstacle: str | None
+    constraint: int
+    role: Role
+
+
+@contextmanager
+def temporary_worksheet() -> Iterator[Worksheet]:
+    """Yields an empty worksheet, and then deletes its file. Raises TooLarge if the disk cannot hold it."""
+    with tempfile.TemporaryDirectory(prefix="txstore-undo-") as folder:
+        try:
+            with closing(sqlite3.connect(Path(folder, "rows.db"))) as db:
+                db.executescript(_CREATE)
+                yield Worksheet(db)
+        except sqlite3.OperationalError as error:
+            if error.sqlite_errorcode == sqlite3.SQLITE_INTERRUPT:  # SQLite has swallowed a Ctrl-C within `on_busy`
+                raise KeyboardInterrupt from None
+            raise TooLarge(f"{folder} cannot hold the rows ({error}): set TMPDIR to a larger disk") from error
+
+
+class Worksheet:
+    """Holds the changes of one transaction, and the findings about them. Its methods name a table by its id."""
+
+    def __init__(self, db: sqlite3.Connection) -> None:
+        self._db = db
+
+    def clear(self) -> None:
+        self._db.execute("DELETE FROM changes")
+
+    def add(self, changes: Iterable[tuple[int, RowChange]]) -> None:
+        """Adds changes with their tables. It ignores one whose row it already has."""
+        rows = ((table, change.key, _encoded(change.before), _encoded(change.after)) for table, change in changes)
+        self._db.executemany("INSERT OR IGNORE INTO changes (tbl, key, before, after) VALUES (?, ?, ?, ?)", rows)
+
+    def offer_old_versions(self, versions: Iterable[tuple[int, bytes, int, Values]]) -> None:
+        """Takes (table, key, timestamp, values) in any order. The newest of a changed row becomes its old version."""
+        update = "UPDATE changes SET before = ?4, before_ts = ?3 WHERE tbl = ?1 AND key = ?2 AND before_ts < ?3"
+        self._db.executemany(update, ((table, key, ts, _encoded(values)) for table, key, ts, values in versions))
+
+    def drop_unchanged(self) -> None:
+        """Forgets the rows that were written, but ended as they had been."""
+        self._db.execute("DELETE FROM changes WHERE before IS after")
+
+    def tables(self) -> list[int]:
+        return [table for (table,) in self._db.execute("SELECT DISTINCT tbl FROM changes ORDER BY tbl")]
+
+    def batches(self, query: str, table: int) -> Iterator[dict[int, RowChange]]:
+        """Yields the changes that the query finds (ALL, FIRST_WRITES or LAST_WRITES), by their ids."""
+        batch: dict[int, RowChange] = {}
+        size = 0
+        for id, key, before, after in self._db.execute(query, (table,)):
+            row_size = len(before or b"") + len(after or b"")
+            if batch and (len(batch) == BATCH_ROWS or size + row_size > BATCH_BYTES):
+                yield batch
+                batch = {}
+                size = 0
+            batch[id] = RowChange(key, _decoded(before), _decoded(after))
+            size += row_size
+        if batch:
+            yield batch
+
+    def forget_findings(self) -> None:
+        self._db.executescript("DELETE FROM moves; DELETE FROM tallies; DELETE FROM conflicts")
+
+    def add_findings(self, ids: list[int], answer: list[Findings]) -> None:
+        """Takes the answer of one JUDGE_UNDO, which was about the changes with these ids."""
+        counts = Counter[tuple[int, bytes, bool]]()
+        for findings in answer:
+            obstacles = ((ids[number], obstacle) for number, obstacle in findings.obstacles.items())
+            self._db.executemany("INSERT INTO conflicts (row, round, obstacle) VALUES (?, 0, ?)", obstacles)
+            moves = ((move.constraint, move.value, move.role, ids[move.row], move.is_gain) for move in findings.moves)
+            self._db.executemany("INSERT INTO moves VALUES (?, ?, ?, ?, ?)", moves)
+            for tally in findings.tallies:
+                counts[tally.constraint, tally.value, tally.role == Role.CHILD] += tally.count
+        tallies = ((*value, count) for value, count in counts.items())
+        self._db.executemany("INSERT OR REPLACE INTO tallies VALUES (?, ?, ?, ?)", tallies)
+
+    def find_conflicts(self) -> None:
+        """Adds the conflicts that follow from all findings together."""
+        suspects = _ALL_VALUES
+        round = 1
+        while True:
+            changes_before = self._db.total_changes
+            self._db.execute(_REFUSE.format(suspects=suspects), {"round": round})
+            if self._db.total_changes == changes_before:
+                return
+            suspects = _VALUES_OF_LAST_ROUND
+            round += 1
+
+    @contextmanager
+    def calling(self, on_busy: Callable[[], None]) -> Iterator[None]:
+        """Calls `on_busy` every few milliseconds while the worksheet computes within the block. It must not raise."""
+        self._db.set_progress_handler(on_busy, BUSY_STEPS)
+        try:
+            yield
+        finally:
+            self._db.set_progress_handler(None, 0)
+
+    def counts(self, table: int) -> Counts:
+        query = """
+            SELECT sum(before IS NULL), sum(before IS NOT NULL AND after IS NOT NULL), sum(after IS NULL), count(row)
+            FROM changes LEFT JOIN conflicts ON row = id WHERE tbl = ?"""
+        return Counts(*self._db.execute(query, (table,)).fetchone())
+
+    def samples(self, table: int, limit: int) -> Iterator[RowChange]:
+        """Yields the first changes of the table that have no conflict."""
+        query = f"SELECT key, before, after FROM changes WHERE tbl = ? AND {_HAS_NO_CONFLICT} ORDER BY id LIMIT ?"
+        for key, before, after in self._db.execute(query, (table, limit)):
+            yield RowChange(key, _decoded(before), _decoded(after))
+
+    def conflicts(self, table: int, limit: int) -> Iterator[Conflict]:
+        """Yields the first conflicts of the table. Those that have caused others come first."""
+        query = """
+            SELECT key, before, after, obstacle, coalesce(rule, 0), coalesce(role, 0)
+            FROM conflicts CROSS JOIN changes ON id = row WHERE tbl = ? ORDER BY round, row LIMIT ?"""
+        for key, before, after, obstacle, constraint, role in self._db.execute(query, (table, limit)):
+            yield Conflict(RowChange(key, _decoded(before), _decoded(after)), obstacle, constraint, Role(role))
+
+
+def _encoded(values: Values) -> bytes | None:
+    return None if values is None else msgspec.msgpack.encode(values)
+
+
+def _decoded(image: bytes | None) -> Values:
+    return None if image is None else msgspec.msgpack.decode(image, type=list[str | None])
