@@ -53,6 +53,11 @@ class Constants(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         """
         return min(self.watermark_every_ms, self.history_kept_ms // 4, self.txn_age_max_ms // 4)
 
+    @property
+    def shortest_history_ms(self) -> int:
+        """Returns how long history is kept while the disks are full. The heartbeats of long reads still hold it."""
+        return 4 * self.hold_every_ms
+
     def __post_init__(self) -> None:
         for name in self.__struct_fields__:
             if getattr(self, name) < 1:

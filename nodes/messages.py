@@ -261,6 +261,16 @@ class NodeHeartbeat(msgspec.Struct, array_like=True, tag=271):
     claims: bytes
 
 
+class DiskNotice(msgspec.Struct, array_like=True, frozen=True, tag=272):
+    """Tells a peer why the sender's disk has no room for new rows, or that it has room again if `problem` is "".
+
+    A disk that `is_blocked` cannot be written at all (nodes/replicas/disk_monitor.py).
+    """
+
+    problem: str
+    is_blocked: bool
+
+
 class AdminRequest(msgspec.Struct, array_like=True, tag=77):
     """Carries an operator's `command` from a gateway to the leader of `s0`, and is repeated until it is answered.
     Without a command, it only asks for the placement view.
@@ -374,6 +384,7 @@ NodeMessage = (
     | NodeReport
     | AnnouncementsRequest
     | NodeHeartbeat
+    | DiskNotice
     | NodeRpc
 )
 Record = (

@@ -22,9 +22,10 @@ _EXPORTS = {
     "conf": ["get_cluster"],
     "drf": ["exception_handler"],
     "errors": [
-        "AuthenticationFailed", "BadRequest", "Conflict", "ConstraintViolation", "ExpectationFailed", "Forbidden",
-        "KeyReused", "LockLost", "LockNotAvailable", "NotFound", "NotSupported", "OutcomeUnknown", "ResultsLost",
-        "SnapshotTooOld", "StoreError", "TooLarge", "TooManyRequests", "TransactionAborted", "Unavailable",
+        "AuthenticationFailed", "BadRequest", "Conflict", "ConstraintViolation", "DiskFull", "ExpectationFailed",
+        "Forbidden", "KeyReused", "LockLost", "LockNotAvailable", "NotFound", "NotSupported", "OutcomeUnknown",
+        "ResultsLost", "SnapshotTooOld", "StoreError", "TooLarge", "TooManyRequests", "TransactionAborted",
+        "Unavailable",
     ],
     "locks": ["locked"],
     "mapreduce.jobs": ["JobFailed", "map_reduce"],
@@ -50,6 +51,7 @@ if TYPE_CHECKING:
     from txstore.errors import BadRequest as BadRequest
     from txstore.errors import Conflict as Conflict
     from txstore.errors import ConstraintViolation as ConstraintViolation
+    from txstore.errors import DiskFull as DiskFull
     from txstore.errors import ExpectationFailed as ExpectationFailed
     from txstore.errors import Forbidden as Forbidden
     from txstore.errors import KeyReused as KeyReused

@@ -16,6 +16,7 @@ These are the main kinds, with their HTTP statuses. docs/reference/errors.md lis
     ├── KeyReused         422  the idempotency key belongs to another request
     ├── TooManyRequests   429  the user has reached a limit on concurrent work; nothing happened
     ├── Unavailable       503  no quorum, overloaded; certainly did not happen; retryable
+    │   └── DiskFull      503  the disks have no room for it
     ├── OutcomeUnknown    504  it may have happened: ask by `transaction`
     └── ResultsLost            it happened, its rows were lost (Python client only)
 
@@ -336,6 +337,17 @@ class Unavailable(StoreError):
     retryable = True
 
 
+class DiskFull(Unavailable):
+    """The request needs disk space that the nodes lack, and certainly did not happen.
+
+    The message names the nodes. Free some space there, or use DROP, TRUNCATE or DELETE, which work until the last few
+    megabytes are gone.
+    """
+
+    code = "disk_full"
+    sqlstate = "53100"
+
+
 class OutcomeUnknown(StoreError):
     """The answer was lost, and the transaction may have committed. Do not repeat it blindly.
 
@@ -408,6 +420,6 @@ class StoreDamaged(ReplicaStopped):
 _CLASSES: list[type[StoreError]] = [
     BadRequest, NotSupported, Conflict, ConstraintViolation, ExpectationFailed, TransactionAborted, Forbidden, NotFound,
     TooLarge, LockNotAvailable, SnapshotTooOld, KeyReused, TooManyRequests, Unavailable, OutcomeUnknown, ResultsLost,
-    AuthenticationFailed, LockLost,
+    AuthenticationFailed, LockLost, DiskFull,
 ]  # fmt: skip
 _CLASS_OF_CODE = {cls.code: cls for cls in _CLASSES}

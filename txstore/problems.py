@@ -53,6 +53,7 @@ PROBLEM_TYPES = {
     "internal": ProblemType(500, "The server failed"),
     "results_lost": ProblemType(500, "Committed, but the answer was lost"),
     "unavailable": ProblemType(503, "Not available now; nothing happened"),
+    "disk_full": ProblemType(503, "The disks have no room; nothing happened"),
     "outcome_unknown": ProblemType(504, "It is not known whether it happened"),
 }
 

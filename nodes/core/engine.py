@@ -146,6 +146,12 @@ class Store(Protocol):
     def used_bytes(self) -> int:
         """Returns the size of the pages in use. This may raise ReplicaStopped or StoreBlocked."""
 
+    def unused_bytes(self) -> int:
+        """Returns how much of its files the store can fill without growing. It raises like `used_bytes`."""
+
+    def shrink(self) -> None:
+        """Gives some of the unused bytes back to the file system. Raises ReplicaStopped, StoreBlocked or SyncFailed."""
+
     def check_applied(self) -> None:
         """Raises ReplicaStopped unless the file is at the applied slot. A commit checks that too. This may also
         raise StoreBlocked."""

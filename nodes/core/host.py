@@ -45,7 +45,11 @@ class Host(Protocol):
 
     @property
     def refusal(self) -> ErrorInfo | None:
-        """Returns the error for new writes while the node's disk is nearly full or not writable."""
+        """Returns the error for new transactions while this node, or a majority of the group, cannot write."""
+
+    @property
+    def shortage(self) -> ErrorInfo | None:
+        """Returns the error for new rows while no majority of the group has room for them."""
 
     @property
     def leader(self) -> int: ...

@@ -40,7 +40,8 @@ class Move(msgspec.Struct, array_like=True, frozen=True):
     """Describes a decision of the balancer: `group` must get these `voters`, or split.
 
     If the move `hands_over`, the first voter also becomes the leader. `is_retired` says whether the group had split
-    when this was planned. The other fields are as in MoveInfo (txstore/protocol/placement.py).
+    when this was planned. `cancel_slot` is 0 unless an operator has cancelled the move: all memberships from that slot
+    of `s0` on say so. The other fields are as in MoveInfo (txstore/protocol/placement.py).
     """
 
     kind: MoveKind
@@ -55,6 +56,19 @@ class Move(msgspec.Struct, array_like=True, frozen=True):
     begun_ms: int = 0
     ended_ms: int = 0
     cancel_reason: str = ""
+    cancel_slot: int = 0
+
+    def is_irrevocable(self, members: Members) -> bool:
+        """Returns whether a group with these members has taken the step after which the move cannot be cancelled."""
+        if self.kind == MoveKind.SPLIT:
+            return members.split is not None
+        if self.kind in (MoveKind.MOVE, MoveKind.ADD_REPLICA):
+            return self.target in members.voters
+        return members.voters == self.voters
+
+    def is_being_cancelled(self, members: Members) -> bool:
+        """Returns whether an operator has cancelled the move in time, as far as these members of its group show."""
+        return self.cancel_slot > 0 and not self.is_irrevocable(members)
 
 
 class ClusterMembership(msgspec.Struct, array_like=True, frozen=True):
@@ -262,13 +276,14 @@ class MembershipAction(StrEnum):
     ADD = "add"
     REMOVE = "remove"
     REPLACE = "replace"
+    KEEP = "keep"  # cancels a removal or a replacement
 
 
 class MembershipCommand(msgspec.Struct, array_like=True, frozen=True, tag="nodes"):
-    """Holds an operator's command to add, remove or replace a `node`.
+    """Holds an operator's command to add, remove, replace or keep a `node`.
 
     ADD uses `descriptor`, and REPLACE uses `successor`. `allow_fewer` allows leaving fewer nodes than a group has
-    replicas.
+    replicas, or fewer that are up and have room.
     """
 
     action: str  # a MembershipAction, unless the operator has sent something else
@@ -285,6 +300,8 @@ def apply_command(members: Members, command: MembershipCommand, nodes: Iterable[
     cluster_nodes = set(nodes)
     if command.action == MembershipAction.ADD:
         return _apply_add(members, command, cluster_nodes)
+    if command.action == MembershipAction.KEEP:
+        return _apply_keep(members, command.node, cluster_nodes)
     if command.action not in list(MembershipAction):
         raise BadRequest(f"{command.action!r} is not a valid action: use one of {', '.join(MembershipAction)}")
     return _apply_remove(members, command, cluster_nodes, replicas)
@@ -308,6 +325,20 @@ def _apply_add(members: Members, command: MembershipCommand, cluster_nodes: set[
         raise NotFound(f"{message}, and wait until it reaches a node of this cluster")
     updated = replace(membership, joined=(*membership.joined, descriptor))
     return replace(with_learner(members, command.node), membership=updated)
+
+
+def _apply_keep(members: Members, node: int, cluster_nodes: set[int]) -> Members | None:
+    """Cancels the removal of a node. The balancer then gives it a share of the replicas again."""
+    membership = members.membership
+    if node in membership.removed:
+        message = f"it is too late, because {node_name(node)} is gone: add it again under a new number"
+        raise BadRequest(f"{message}; nothing happened")
+    if node not in cluster_nodes:
+        raise NotFound(f"there is no node {node_name(node)}")
+    if node not in membership.leaving:
+        return None
+    leaving = {leaver: successor for leaver, successor in membership.leaving.items() if leaver != node}
+    return replace(members, membership=replace(membership, leaving=leaving))
 
 
 def _apply_remove(

@@ -264,7 +264,7 @@ class InteractiveTxn:
         if self.is_done or self.is_busy or self._is_failed or self._access.catalog is not None:
             return False
         if not bound.reads_only:
-            return True
+            return self._registry.gateway.host.disk_outage is None
         fragments = list(bound.fragments.values())
         return bound.is_direct and len(fragments) == 1 and self._access.own_rows.cover(fragments[0])
 
@@ -326,6 +326,9 @@ class InteractiveTxn:
     async def _run_planned(self, statements: list[Statement], bounds: list[BoundStatement], deadline: int) -> Results:
         """Runs the planned statements. It first writes the buffered index entries, unless this call
         allows buffering."""
+        outage = self._registry.gateway.host.disk_outage
+        if outage is not None and not all(bound.reads_only for bound in bounds):
+            raise StoreError.of(outage)
         self._access.allows_buffering = _allows_buffering(statements, bounds[0])
         if self._access.buffered and not self._access.allows_buffering:
             self.session.lock_timeout_ms = statements[0].lock_timeout_ms

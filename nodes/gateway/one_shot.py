@@ -411,6 +411,8 @@ class OneShotRequest:
 
         Raises StalePlan or Restart if another attempt should follow, and otherwise the error for the client.
         """
+        if self._host.disk_outage is not None:
+            raise StoreError.of(self._host.disk_outage)
         outcome = await self._run_statements(now_us)
         if isinstance(outcome, Committed):
             return await self._reply(outcome)

@@ -86,7 +86,8 @@ def notice_fields(severity: str, sqlstate: str, message: str, details: dict[str,
 def _may_retry(error: errors.StoreError) -> bool:
     """Returns whether the transaction certainly did not happen, and may succeed if it runs again.
 
-    A user who has reached a limit must first end other work, so that error keeps its own sqlstate.
+    A user who has reached a limit must first end other work, and a full disk needs room. So these errors keep their own
+    sqlstates.
     """
     # 25P01 means that the transaction was lost together with its node.
     is_lost = isinstance(error, errors.TransactionAborted) and error.info.sqlstate == "25P01"
@@ -94,5 +95,5 @@ def _may_retry(error: errors.StoreError) -> bool:
     return (
         is_transient
         and error.info.outcome == TxnOutcome.DID_NOT_HAPPEN
-        and not isinstance(error, errors.TooManyRequests)
+        and not isinstance(error, errors.TooManyRequests | errors.DiskFull)
     )

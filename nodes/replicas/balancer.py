@@ -10,9 +10,11 @@ members that reflect it.
 
 from __future__ import annotations
 
+from msgspec.structs import replace
+
 from nodes.constants import SYSTEM_SHARD
 from nodes.core.balancer.messages import LeaderReport, NodeReport
-from nodes.core.balancer.orders import apply_order
+from nodes.core.balancer.orders import apply_order, move_to_cancel
 from nodes.core.balancer.planner import advance
 from nodes.core.balancer.state import ClusterState, GroupState, NodeState
 from nodes.core.balancer.view import placement_view
@@ -25,6 +27,7 @@ from nodes.replicas.placement import Placement
 from nodes.replicas.reporter import REPORT_TICKS
 from txstore.errors import StoreError
 from txstore.protocol import ids
+from txstore.protocol.placement import CancelMove
 
 DOWN_TICKS = 3 * REPORT_TICKS  # a node is down if it is disconnected, or has not reported for this long
 BUSY_ROUND_TICKS = 8  # the time between two rounds of decisions while moves run or nodes leave; else REPORT_TICKS
@@ -60,7 +63,7 @@ class Balancer:
     def on_admin_request(self, group: Replica, message: AdminRequest) -> None:
         """Queues an operator's request for the next tick, or refers its gateway to the leader of `s0`."""
         if group.served_epoch:
-            self._requests[message.gateway, message.request_id] = message
+            self._requests.setdefault((message.gateway, message.request_id), message)
         else:
             self._driver.send(message.gateway, GATEWAY, AdminResponse(message.request_id, group.leader))
 
@@ -97,15 +100,22 @@ class Balancer:
         """Answers a request and returns True. If its order changes the members, it proposes them instead and returns
         False.
 
-        The request then stays in the queue, and is answered once those members are chosen.
+        The request then stays in the queue, and is answered once those members are chosen. A cancel stays until its
+        move has ended.
         """
         state = self.state(group)
         command = message.command
         response = AdminResponse(message.request_id, group.leader, True, state.membership)
         try:
+            if isinstance(command, CancelMove):
+                # While the request waits, the group may get a new move, which it does not mean.
+                command = CancelMove(command.group, move_to_cancel(state, command).id)
+                self._requests[message.gateway, message.request_id] = replace(message, command=command)
             if command is not None and (members := apply_order(state, command)) != group.configuration.members:
                 self._placement.reconfigure(group, members)
                 return False
+            if isinstance(command, CancelMove) and command.id in [move.id for move in state.membership.moves]:
+                return False  # only the group's leader can tell whether the cancel has come in time
             if not isinstance(command, MembershipCommand):
                 response.view = placement_view(state, self._reports)
         except StoreError as error:
@@ -170,6 +180,7 @@ class Balancer:
             is_steady=(driver.now - self._steady_since) * TICK_MS >= driver.constants.rebalance_after_ms,
             clock_ms=system.clock_ms,
             initial_localities=placement.initial_localities,
+            membership_slot=system.configuration.slot,
         )
 
     def _node_state(self, node: int) -> NodeState:
@@ -180,7 +191,8 @@ class Balancer:
         down_ms = 0 if node in self._up else max(1, silent_ticks * TICK_MS)
         if report is None:
             return NodeState(self._placement.locality_of(node), 0, down_ms)
-        return NodeState(report.locality, report.spare_bytes, down_ms, report.has_clients and not down_ms)
+        has_clients = report.has_clients and not down_ms
+        return NodeState(report.locality, report.spare_bytes, down_ms, has_clients, report.cushion_bytes)
 
     def _group_state(self, name: str, config: Configuration, lead: tuple[int, LeaderReport] | None) -> GroupState:
         """Returns a group's state. `lead` is its leader with that node's report, or None.

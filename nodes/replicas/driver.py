@@ -33,6 +33,7 @@ from nodes.constants import ORACLE_GROUP, SYSTEM_SHARD, Constants
 from nodes.core.balancer.load import REQUESTS, LoadMeter
 from nodes.core.balancer.messages import NodeReport
 from nodes.core.bootstrap import ClusterIdentity
+from nodes.core.disk_space import DiskSpace
 from nodes.core.engine import CHILD_BASE_SLOT, DecisionStore, Engine, NewStore, Store, StoreBlocked, StoreManager
 from nodes.core.entry import Entry
 from nodes.core.host import GATEWAY, StateMachine
@@ -71,6 +72,7 @@ from nodes.messages import (
     TAKE_OVERS,
     AdminRequest,
     AnnouncementsRequest,
+    DiskNotice,
     MembersAnnouncement,
     MoveLeaderRequest,
     MoveLeaderResponse,
@@ -103,7 +105,7 @@ from nodes.replicas.snapshot_transfer import SnapshotTransfer
 from nodes.replicas.splitter import Splitter
 from nodes.sql.schema import Fragment
 from nodes.sql.shard_map import ShardMap
-from txstore.errors import ErrorInfo, ReplicaStopped, StoreDamaged, StoreError, Unavailable
+from txstore.errors import DiskFull, ErrorInfo, ReplicaStopped, StoreDamaged, StoreError, Unavailable
 from txstore.protocol import ids
 from txstore.protocol.ids import node_name
 
@@ -192,7 +194,12 @@ class Group:
 
     @property
     def refusal(self) -> ErrorInfo | None:
-        return self.driver.disk.refusal
+        disk = self.driver.disk
+        return disk.refusal or (disk.outage and disk.blockage(self.configuration.members.voters))
+
+    @property
+    def shortage(self) -> ErrorInfo | None:
+        return self.driver.disk.shortage(self.configuration.members.voters)
 
     @property
     def preferred(self) -> int:
@@ -278,7 +285,7 @@ class Group:
     def receive_log(self, sender: int, message: Any) -> None:
         """Passes a Raft or Paxos message to the log."""
         self.wake()
-        if type(message) in TAKE_OVERS and self.refusal:
+        if type(message) in TAKE_OVERS and self.driver.disk.write_error:
             self.log.decline_transfer(sender)  # a node that refuses writes must not take over
             self._mark_dirty()
             return
@@ -626,7 +633,14 @@ class Group:
         """Applies chosen entries to the state machine, adopts the members that they set, and starts serving if that is
         due.
         """
-        self.machine.apply(entries)
+        try:
+            self.machine.apply(entries)
+        except StoreBlocked:
+            # The entries are applied in memory, but the store lacks a schema change, so no plan could be checked.
+            # Such a replica must not lead, and `_serve` keeps it from doing so again until the store is written.
+            if self.log.is_leader:
+                cast(RaftReplica, self.log).become_follower(self.log.epoch, None)
+                self.check_leadership()
         for entry in entries:
             if entry.data.startswith(CONFIG_CHANGE_PREFIX):
                 self._adopt_members(Configuration(entry.slot, decode_members(entry.data)))
@@ -730,7 +744,7 @@ class Driver:
         self.counts: RequestCounters = RequestCounters()
         self.events = EventLog(node, boot, env.monotonic_ms)
         self.clock = SlewingClock(env, self._on_clock_jump)
-        self.disk = DiskMonitor(self)
+        self.disk = DiskMonitor(self, self.placement)
         self.groups: dict[int, Group] = {}  # the local replicas, by group code
         self._create_queues()
         self._load(records)
@@ -985,6 +999,20 @@ class Driver:
         self.loader.tick()
         self.wake()
 
+    def check_disk(self, space: DiskSpace, journal_error: str) -> None:
+        """Acts on the state of the node's disk. The node calls it several times a second."""
+        self.disk.update(space, journal_error)
+        self.disk.maintain()
+        if self.is_ready:
+            self.catalog.refresh()  # the store of `s0` may have written a schema change that had to wait for room
+        if self.disk.refusal is not None:
+            message = f"n{self.node} cannot follow a schema change: {self.disk.write_error}; nothing happened"
+            self.catalog.fail_waiters(DiskFull(message, detail={"hint": "Connect again, to another node."}).info)
+
+    @property
+    def disk_outage(self) -> ErrorInfo | None:
+        return self.disk.outage
+
     def _on_clock_jump(self, jump_ms: int) -> None:
         self.log.warning("the clock of n%d was set by %+.1f s", self.node, jump_ms / 1_000)
         self.events.record(EventKind.CLOCK_SET, self.node, message=f"by {jump_ms / 1_000:+,.1f} s")
@@ -1070,6 +1098,9 @@ class Driver:
             return
         if type(message) is NodeHeartbeat:
             self.quiescence.on_heartbeat(sender, message)
+            return
+        if type(message) is DiskNotice:
+            self.disk.on_notice(sender, message)
             return
         if type(message) is AnnouncementsRequest:
             self.gossip.on_request(sender, message)

@@ -56,6 +56,9 @@ class Mover:
             return  # an earlier leader knew a newer membership
         if move is not None and move.is_retired != (members.split is not None):
             return  # it was planned before the split, and the children may still need these replicas
+        if move is not None and move.is_being_cancelled(members):
+            self._confirm_cancel(group, move)
+            return
         if move is not None and move.kind != MoveKind.SPLIT:
             group.wake()
             group.rebalancer.on_move()
@@ -75,6 +78,16 @@ class Mover:
         elif move is not None and move.hands_over and members.voters == goal and goal[0] in ready[1:]:
             # The voters are right, and only the leadership has yet to move to the first of them.
             self._hand_over(group, move, [goal[0]])
+
+    def _confirm_cancel(self, group: Replica, move: Move) -> None:
+        """Logs the same members again, with the slot of a membership that has the cancel.
+
+        The group's log thus decides whether the cancel or the move's irrevocable step comes first. After this entry, a
+        leader with an older membership takes no step, and an earlier request for a split is void (splitter.py).
+        """
+        members = group.configuration.members
+        if members.membership_slot < move.cancel_slot and self._placement.is_stable(group):
+            self._placement.reconfigure(group, replace(members, membership_slot=self._placement.membership_slot))
 
     def _must_hand_over_first(self, members: Members, step: Members, goal: tuple[int, ...]) -> bool:
         """Returns whether this leader should hand over before the `step`, because the step promotes its replacement on

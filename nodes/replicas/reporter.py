@@ -65,10 +65,18 @@ class Reporter:
             except ReplicaStopped as error:
                 group.fail(error)
         free_bytes = driver.journal.free_bytes()
-        spare_bytes = 0 if self._disk.write_error else max(0, free_bytes - self._disk.low_bytes)
+        spare_bytes = 0 if self._disk.write_error else max(0, free_bytes - self._disk.space.low_bytes)
         slot = self._placement.membership_slot
         return NodeReport(
-            (self._boot, driver.now), driver.locality, free_bytes, spare_bytes, slot, stores, leads, self._has_clients()
+            (self._boot, driver.now),
+            driver.locality,
+            free_bytes,
+            spare_bytes,
+            slot,
+            stores,
+            leads,
+            self._has_clients(),
+            self._disk.space.cushion_bytes,
         )
 
     def _has_clients(self) -> bool:

@@ -93,6 +93,7 @@ class Splitter:
     def __init__(self, group: Replica) -> None:
         self._group = group
         self._requested_until = self._retry_at = 0
+        self._requested_slot = 0  # the `membership_slot` of the shard's members at the last request
         self._failure = ""
         self._build: _Build | None = None
         self._drain: Drain | None = None
@@ -121,6 +122,7 @@ class Splitter:
         if group.served_epoch and group.group in group.driver.shards.names:
             can_split = len(group.driver.shards.slots_of(group.code)) > 1
             self._requested_until = group.now + REQUEST_TICKS if can_split else 0
+            self._requested_slot = group.configuration.members.membership_slot
             group.wake()
 
     def tick(self) -> None:
@@ -162,8 +164,13 @@ class Splitter:
         """
         group = self._group
         if group.configuration.members.split is None:
-            return group.now < self._requested_until and group.served_epoch > 0
+            return group.now < self._requested_until and group.served_epoch > 0 and not self._is_request_void
         return any(group.driver.placement.is_joining(child) or self._lacks_store(child) for child in self._children())
+
+    @property
+    def _is_request_void(self) -> bool:
+        """Returns whether the shard has followed a newer membership since the request, which may have cancelled it."""
+        return self._group.configuration.members.membership_slot != self._requested_slot
 
     def _children(self) -> list[int]:
         return list(self._group.driver.shards.children_of(self._group.code))
@@ -286,6 +293,8 @@ class Splitter:
         group = self._group
         members = self._group.configuration.members
         if drain.state != DrainState.DRAINED or pause != self._pauses or group.log.configuration != group.configuration:
+            return
+        if self._is_request_void:
             return
         voters = (group.node, *[node for node in members.voters if node != group.node])
         try:

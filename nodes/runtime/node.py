@@ -385,8 +385,8 @@ class Node:
         # The driver's first tick waits for phase 1, so that its heartbeats coincide with those of the other nodes.
         if self.driver is not None and (self.driver.now or phase == 1):
             if self._ticks % DISK_TICKS == 0:
-                self.driver.disk.update(self._reserve.check() or self._journal.write_error)
-                self.driver.disk.low_bytes = self._reserve.low_bytes
+                unused_bytes = self.driver.disk.shrink_stores()
+                self.driver.check_disk(self._reserve.check(unused_bytes), self._journal.write_error)
             self.driver.tick()
             self._revocations.tick(self.driver.gateway)
 

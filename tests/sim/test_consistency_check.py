@@ -7,6 +7,7 @@ from unittest.mock import patch
 
 import pytest
 
+from nodes.core.disk_space import DiskSpace
 from nodes.core.engine import Engine, StoreBlocked
 from nodes.replicas.consistency_check import INTERVAL_TICKS
 from nodes.replicas.driver import Driver
@@ -95,7 +96,7 @@ def test_no_store_is_given_up_while_the_others_have_no_room_to_copy_theirs() -> 
         change_a_row(simulation, diverged)
         with ExitStack() as full:
             for driver in others:
-                driver.disk.update("the disk is full")
+                driver.disk.update(DiskSpace("the disk is full", is_blocked=True))
                 full.enter_context(patch.object(driver.disk, "update"))
             simulation.cluster.run(2 * PERIOD + 10 * SECOND)
             assert not replica.stopped

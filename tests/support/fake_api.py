@@ -60,9 +60,12 @@ class FakeCluster:
             "table": TABLE,
             "transfer_leader": Leadership("s1", 2, 7),
             "add_node": NodeRemovals({}, []),
+            "cancel_removal": NodeRemovals({}, []),
             "remove_node": NodeRemovals({2: 0}, []),
             "replace_node": NodeRemovals({2: 4}, []),
-            **dict.fromkeys(("placement", "split_shard", "move_replica", "configure_balancer"), placement()),
+            **dict.fromkeys(
+                ("placement", "split_shard", "move_replica", "cancel_move", "configure_balancer"), placement()
+            ),
             "shards": [ShardInfo("s0", [], [1, 2], 1), ShardInfo("s1", [(0, 1023)], [2, 1], 0)],
         }
 
@@ -147,6 +150,12 @@ class FakeCluster:
 
     def move_replica(self, group: str, source: int, target: int, timeout: float | None = None) -> Any:
         return self._respond("move_replica", (group, source, target))
+
+    def cancel_removal(self, node: int, timeout: float | None = None) -> Any:
+        return self._respond("cancel_removal", node)
+
+    def cancel_move(self, group: str, timeout: float | None = None) -> Any:
+        return self._respond("cancel_move", group)
 
     def configure_balancer(self, timeout: float | None = None, **changes: int) -> Any:
         return self._respond("configure_balancer", changes)

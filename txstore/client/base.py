@@ -34,7 +34,7 @@ from txstore.errors import BadRequest, NotFound, OutcomeUnknown, ResultsLost, Un
 from txstore.protocol import ids, messages, requests
 from txstore.protocol.credentials import load_credential
 from txstore.protocol.lock_table import Fence, conditions_of
-from txstore.protocol.placement import BalancerOrder, ChangeSettings, MoveReplica, PlacementView, SplitShard
+from txstore.protocol.placement import BalancerOrder, CancelMove, ChangeSettings, MoveReplica, PlacementView, SplitShard
 from txstore.protocol.requests import TxnFilter, TxnState
 from txstore.protocol.roles import AccessSummary, RolesVersion
 from txstore.protocol.samples import Sample
@@ -586,7 +586,8 @@ class BaseCluster(BulkMixin, FeedMixin, LockMixin):
         background.
 
         The result lists the nodes that are `leaving` and those that were `removed`. The call needs the operators'
-        credential. Raises `BadRequest` if too few nodes would remain for all replicas, unless `fewer_replicas` is set.
+        credential. Raises `BadRequest` if too few nodes would remain for all replicas, or those that would get them are
+        down or full, unless `fewer_replicas` is set.
         """
         return await self._change_nodes("remove", node, successor=0, fewer_replicas=fewer_replicas, timeout=timeout)
 
@@ -598,6 +599,14 @@ class BaseCluster(BulkMixin, FeedMixin, LockMixin):
         operators' credential.
         """
         return await self._change_nodes("replace", node, successor, fewer_replicas=False, timeout=timeout)
+
+    async def cancel_removal(self, node: int, timeout: float | None = None) -> requests.NodeRemovals:
+        """Cancels the removal or replacement of the node with the number `node`, which stays a member.
+
+        The balancer gives it a share of the replicas again. The call needs the operators' credential. Raises
+        `BadRequest` if the node is gone already.
+        """
+        return await self._change_nodes("keep", node, successor=0, fewer_replicas=False, timeout=timeout)
 
     async def placement(self, timeout: float | None = None) -> PlacementView:
         """Returns a `PlacementView`, which shows where the replicas are and what the balancer does.
@@ -625,6 +634,14 @@ class BaseCluster(BulkMixin, FeedMixin, LockMixin):
         The call needs the operators' credential. Raises `NotFound`, or `BadRequest` with the reason for a refusal.
         """
         return await self._order_balancer(MoveReplica(group, source, target), timeout)
+
+    async def cancel_move(self, group: str, timeout: float | None = None) -> PlacementView:
+        """Cancels the running move or split of `group`, and returns the `PlacementView` once it has ended.
+
+        The balancer then leaves the group alone for five minutes, except for repairs. The call needs the operators'
+        credential. Raises `BadRequest` if it is too late, and `NotFound` if the group has had no move lately.
+        """
+        return await self._order_balancer(CancelMove(group), timeout)
 
     async def configure_balancer(self, /, timeout: float | None = None, **changes: int) -> PlacementView:
         """Changes settings of the balancer, and returns the `PlacementView` once the change is recorded.

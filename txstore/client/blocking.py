@@ -400,6 +400,8 @@ class Cluster:
     remove_node = _blocking(BaseCluster.remove_node)
     replace_node = _blocking(BaseCluster.replace_node)
     placement = _blocking(BaseCluster.placement)
+    cancel_removal = _blocking(BaseCluster.cancel_removal)
+    cancel_move = _blocking(BaseCluster.cancel_move)
     split_shard = _blocking(BaseCluster.split_shard)
     move_replica = _blocking(BaseCluster.move_replica)
     configure_balancer = _blocking(BaseCluster.configure_balancer)

@@ -154,6 +154,13 @@ class MoveReplica(msgspec.Struct, array_like=True, frozen=True, tag="move"):
     target: int
 
 
+class CancelMove(msgspec.Struct, array_like=True, frozen=True, tag="cancel"):
+    """An operator's order to cancel the running move or split of `group`, or only the one with this `id`."""
+
+    group: str
+    id: int = 0
+
+
 class ChangeSettings(msgspec.Struct, array_like=True, frozen=True, tag="settings"):
     """An operator's order to change settings.
 
@@ -163,4 +170,4 @@ class ChangeSettings(msgspec.Struct, array_like=True, frozen=True, tag="settings
     changes: dict[str, int | bool]
 
 
-BalancerOrder = SplitShard | MoveReplica | ChangeSettings
+BalancerOrder = SplitShard | MoveReplica | CancelMove | ChangeSettings

@@ -35,6 +35,7 @@ NODE_PAGES = [
     path("live/", nodes.nodes_live, name="nodes-live"),
     path("<int:node>/add/", nodes.add, name="node-add"),
     path("<int:node>/leave/", nodes.leave, name="node-leave"),
+    path("<int:node>/keep/", nodes.keep, name="node-keep"),
 ]
 IN_DOUBT_PAGES = [
     path("", in_doubt.index, name="doubts"),
@@ -72,6 +73,7 @@ urlpatterns = [
     path("api/v1/balancer", placement.BalancerView.as_view()),
     path("api/v1/nodes", members.NodesView.as_view()),
     path("api/v1/nodes/<int:node>", members.NodeView.as_view()),
+    path("api/v1/nodes/<int:node>/removal", members.RemovalView.as_view()),
     path("api/v1/nodes/<int:node>/successor", members.SuccessorView.as_view()),
     path("api/v1/tables", tables.TablesView.as_view()),
     path("api/v1/tables/<path:name>", tables.TableView.as_view()),

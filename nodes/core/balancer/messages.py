@@ -33,7 +33,8 @@ class NodeReport(msgspec.Struct, array_like=True, frozen=True, tag=248):
 
     `stores` has the used bytes of each running replica that has a store, and `leads` describes the groups that the node
     leads. The node can use `spare_bytes` more before it refuses writes. It knows the membership up to `membership_slot`
-    of `s0`. While it `has_clients`, its removal would abort their work.
+    of `s0`. While it `has_clients`, its removal would abort their work. Its disk is filling if it can spare
+    less than `cushion_bytes`.
     """
 
     sent_at: tuple[int, int]  # (count of the node's starts, tick)
@@ -44,3 +45,4 @@ class NodeReport(msgspec.Struct, array_like=True, frozen=True, tag=248):
     stores: dict[str, int]
     leads: dict[str, LeaderReport]
     has_clients: bool = False
+    cushion_bytes: int = 0

@@ -5,19 +5,22 @@
 
 from __future__ import annotations
 
+from collections import Counter
+
 import msgspec
 from msgspec.structs import asdict, replace
 
 from nodes.constants import SYSTEM_SHARD
 from nodes.core.balancer.planner import begin, replica_move, split_move
 from nodes.core.balancer.state import ClusterState, Constraints, GroupState, has_majority, names, size_text
-from nodes.core.membership import Members, MembershipAction, MembershipCommand, Move, apply_command
+from nodes.core.membership import ClusterMembership, Members, MembershipAction, MembershipCommand, Move, apply_command
 from txstore.errors import BadRequest, NotFound
 from txstore.protocol.ids import node_name
 from txstore.protocol.placement import (
     MAX_REPLICAS,
     BalancerOrder,
     BalancerSettings,
+    CancelMove,
     ChangeSettings,
     MoveKind,
     MoveReplica,
@@ -38,9 +41,16 @@ def apply_order(state: ClusterState, order: BalancerOrder | MembershipCommand) -
     constraints = Constraints(state)
     if isinstance(order, MembershipCommand):
         changed = apply_command(members, order, state.nodes, constraints.replicas)
+        if changed is not None and order.action == MembershipAction.KEEP:
+            needless = [move for move in state.membership.moves if _is_for_leaving(move, order.node)]
+            return replace(changed, membership=_cancel_moves(state, changed.membership, needless))
         if changed is not None and order.action != MembershipAction.ADD:
-            _check_removal(constraints, Constraints(replace(state, membership=changed.membership)), order)
+            after = Constraints(replace(state, membership=changed.membership))
+            _check_removal(constraints, after, order)
+            _check_targets(after, order)
         return changed or members
+    if isinstance(order, CancelMove):
+        return replace(members, membership=_cancel_moves(state, state.membership, [move_to_cancel(state, order)]))
     if isinstance(order, ChangeSettings):
         settings = _settings(state.membership.settings, order)
         return replace(members, membership=replace(state.membership, settings=settings))
@@ -71,6 +81,67 @@ def _check_removal(before: Constraints, after: Constraints, command: MembershipC
             if not has_majority((*staying, *successors), group.stores.union(successors)):
                 remedy = f"bring back or replace {names(group.unavailable)}" if group.unavailable else "add a node"
                 raise _refusal(f"without {name}, {group.name} would have no majority: {remedy} first")
+
+
+def _check_targets(after: Constraints, command: MembershipCommand) -> None:
+    """Raises BadRequest if a replica of a leaving node has a place to go to, but every such node is down or full.
+
+    `after` describes the cluster with the command. A node that has never reported gets the benefit of the doubt,
+    because it has only just been added.
+    """
+    nodes = after.state.nodes
+    source = command.node
+    groups = [group for group in after.state.groups.values() if source in after.goal(group)]
+    planned: Counter[str] = Counter()  # the bytes that each machine gets
+    for group in [] if command.allow_fewer else sorted(groups, key=lambda held: -held.used_bytes):
+        places = after.places(group, source, after.staying)
+        places = [command.successor] if command.successor in places else places
+        is_replaced = places and len(after.goal(group)) <= after.wanted_voters(group)
+        if not is_replaced or not all(nodes[node].locality.host for node in places):
+            continue
+        up = [node for node in places if after.is_up(node)]
+        left = {node: nodes[node].spare_bytes - planned[nodes[node].locality.host] for node in up}
+        target = max(up, key=left.__getitem__, default=0)
+        host = nodes[target].locality.host if target else ""
+        if not target or not after.has_room(target, group.used_bytes + planned[host]):
+            problem = f"there is no room for it on {names(up)}" if up else f"{names(places)} would get it, but is down"
+            remedy = "make room" if up else "bring that back"
+            raise _refusal(f"{group.name} cannot leave {node_name(source)}: {problem}. First {remedy}, or add a node")
+        if host != nodes[source].locality.host:  # within a machine, each move frees what it has taken
+            planned[host] += group.used_bytes
+
+
+def _is_for_leaving(move: Move, node: int) -> bool:
+    """Returns whether the move takes a replica off a node that was leaving."""
+    return move.source == node and node not in move.voters and move.reason != ORDERED
+
+
+def _cancel_moves(state: ClusterState, membership: ClusterMembership, cancelled: list[Move]) -> ClusterMembership:
+    """Marks those of the moves that are running. Each ends once its group has confirmed that (mover.py)."""
+    moves = [
+        replace(move, cancel_slot=move.cancel_slot or state.membership_slot + 1) if move in cancelled else move
+        for move in membership.moves
+    ]
+    return replace(membership, moves=tuple(moves))
+
+
+def move_to_cancel(state: ClusterState, order: CancelMove) -> Move:
+    """Returns the move that the order means, which can be cancelled or is so already. Raises BadRequest or NotFound."""
+    name = order.group
+    membership = state.membership
+    moves = [move for move in (*membership.ended_moves, *membership.moves) if move.group == name]
+    move = next((move for move in reversed(moves) if order.id in (0, move.id)), None)
+    is_retired = name in [f"s{shard}" for shard in state.shards.retired] or _group(state, name).is_retired
+    if is_retired and (move is None or not move.is_retired):
+        raise _refusal(f"it is too late, because {name} has split, and shards never merge")
+    if move is None:
+        raise NotFound(f"{name} is not being moved or split; nothing happened")
+    is_too_late = (
+        move.is_irrevocable(_group(state, name).members) if move in membership.moves else not move.cancel_reason
+    )
+    if is_too_late:
+        raise _refusal(f"it is too late, because {name} has its new voters: move the replica back if you want to")
+    return move
 
 
 def _settings(settings: BalancerSettings, order: ChangeSettings) -> BalancerSettings:
@@ -104,7 +175,8 @@ def _split(constraints: Constraints, order: SplitShard) -> Move | None:
     """Returns the split that the order asks for, or None if it is running or done. Raises BadRequest or NotFound."""
     running = constraints.moves.get(order.group)
     retired = constraints.state.shards.retired
-    if order.group in [f"s{shard}" for shard in retired] or (running is not None and running.kind == MoveKind.SPLIT):
+    is_running = running is not None and running.kind == MoveKind.SPLIT and not running.cancel_slot
+    if order.group in [f"s{shard}" for shard in retired] or is_running:
         return None
     group = _group(constraints.state, order.group)
     if not group.shard:
@@ -127,7 +199,8 @@ def _move(constraints: Constraints, order: MoveReplica) -> Move | None:
         logged for logged in (*state.membership.ended_moves, *state.membership.moves) if logged.group == group.name
     ]
     for last in earlier[-1:]:
-        if (last.kind, last.source, last.target, last.cancel_reason) == (MoveKind.MOVE, source, target, ""):
+        is_cancelled = last.cancel_reason or last.is_being_cancelled(group.members)
+        if (last.kind, last.source, last.target) == (MoveKind.MOVE, source, target) and not is_cancelled:
             return None
     if target not in state.nodes:
         raise NotFound(f"there is no node {node_name(target)}: add it first; nothing happened")

@@ -1,14 +1,15 @@
 """Maps the state of a cluster to the balancer's next move (docs/architecture/22-balancer.md).
 
-The rules have a fixed order: repair, spread over hosts and zones, split by size, even out replicas, even out leaders,
-and split by load. This resembles the allocator of CockroachDB and the schedulers of TiKV's placement driver.
+The rules have a fixed order: repair, spread over hosts and zones, relieve disks, split by size, even out replicas, even
+out leaders, and split by load. This resembles the allocator of CockroachDB and the schedulers of TiKV's placement
+driver.
 
 `advance` runs one round. The *system groups* are `s0` and the coordinator groups, and a *retired* shard has split.
 A *handover* moves a group's leadership to another voter.
 
 *Invariants*: a group has at most one move or split at a time. Each move lowers the measure of its own rule, and raises
 none of an earlier rule. So the moves end if the cluster stays the same, and no placement comes back.
-*Left out*: nodes of different capacities, swaps of two replicas, and merging shards.
+*Left out*: shares in proportion to the nodes' capacities, swaps of two replicas, and merging shards.
 """
 
 from __future__ import annotations
@@ -32,6 +33,8 @@ LOAD_GAP = 1.5  # the same for load, which is noisier
 MAX_SKEW = 20  # hashing makes a shard this many times larger than its sibling only if it has very few shard keys
 GIVE_UP_MS = 30_000  # a move waits this long for a node that is down
 HAND_BACK_AFTER_MS = 300_000  # otherwise, each burst of load could move a leader away and back
+CANCELLED = "an operator has cancelled it"
+LEFT_ALONE_MS = 300_000  # after such a cancel
 ENDED_KEPT = 20  # the membership keeps this many ended moves
 
 
@@ -169,6 +172,8 @@ def _cancel_reason(constraints: Constraints, move: Move, group: GroupState) -> s
     """
     if group.is_retired != move.is_retired:
         return "the shard has split"
+    if move.is_being_cancelled(group.members) and group.members.membership_slot >= move.cancel_slot:
+        return CANCELLED  # the group has logged that it knows of the cancel, so no leader will go on (mover.py)
     nodes = constraints.state.nodes
     dead = constraints.state.membership.dead
     lost = [node for node in move.voters if node not in nodes or node in dead or nodes[node].down_ms > GIVE_UP_MS]
@@ -226,7 +231,11 @@ class Planner:
             group for group in state.groups.values() if group.is_current and group.name not in constraints.moves
         ]
         self._live = [group for group in state.groups.values() if not group.is_retired]
-        healthy = [group for group in self._idle if not group.is_retired and group.stores.issuperset(group.voters)]
+        # A group whose move an operator has cancelled is only repaired for a while, or that move would begin again.
+        recent = [move for move in state.membership.ended_moves if move.ended_ms > state.clock_ms - LEFT_ALONE_MS]
+        left_alone = {move.group for move in recent if move.cancel_reason == CANCELLED}
+        self._free = [group for group in self._idle if not group.is_retired and group.name not in left_alone]
+        healthy = [group for group in self._free if group.stores.issuperset(group.voters)]
         # These groups can be balanced, because all their replicas are available.
         self._shards = [group for group in healthy if group.shard]
         self._system = [group for group in healthy if not group.shard]
@@ -259,6 +268,7 @@ class Planner:
         if self._settings.is_paused or not self._state.is_steady:
             return
         yield from self._spread()
+        yield from self._relieve_disks()
         yield from self._split_by_size()
         if not all(constraints.is_up(node) for node in constraints.alive):
             return  # that node will soon be back or dead, and either changes the shares
@@ -320,12 +330,14 @@ class Planner:
 
     def _best_target(self, group: GroupState, source: int) -> int:
         """Returns the node that should get the replica of `source`, or 0 if none can. Prefers the successor that an
-        operator has named, then another zone, and then the emptiest node.
+        operator has named, then another zone, then a disk with ample room, and then the emptiest node.
         """
         successor = self._state.membership.leaving.get(source, 0)
 
-        def rank(node: int) -> tuple[bool, tuple[int, int], int, int]:
-            return node != successor, self._constraints.crowding(group, source, node), self._totals(group)[node], node
+        def rank(node: int) -> tuple[bool, tuple[int, int], bool, int, int]:
+            crowding = self._constraints.crowding(group, source, node)
+            is_tight = not self._constraints.has_ample_room(node, group.used_bytes)
+            return node != successor, crowding, is_tight, self._totals(group)[node], node
 
         return min(self._constraints.targets(group, source), key=rank, default=0)
 
@@ -343,6 +355,40 @@ class Planner:
                 yield replica_move(group, source, target, reason)
             elif before[0]:
                 yield Obstacle(group.name, f"{reason}, but no other host can take it: add a node")
+
+    def _relieve_disks(self) -> Iterator[Move | Obstacle]:
+        """Yields the moves that take shards off the disks that are filling, the largest shard first.
+
+        A target keeps ample room, so that it need not pass the shard on.
+        """
+        constraints = self._constraints
+        nodes = self._state.nodes
+        for source in sorted(
+            filter(constraints.is_filling, constraints.alive), key=lambda node: nodes[node].spare_bytes
+        ):
+            reason = f"the disk of {node_name(source)} is filling"
+            held = [group for group in self._shards if source in group.voters]
+            moves = [
+                replica_move(group, source, target, reason)
+                for group in sorted(held, key=lambda shard: -shard.used_bytes)
+                for target in sorted(constraints.targets(group, source), key=lambda node: self._bytes[node])
+                if constraints.has_ample_room(target, group.used_bytes)
+                and constraints.crowding(group, source, target) <= constraints.crowding(group, source, source)
+            ]
+            yield from moves[:1]
+            if held and not moves and source not in constraints.usable:
+                yield Obstacle(held[0].name, f"{reason}, but no other node has room for its shards: add a node")
+
+    def _may_fill(self, source: int, target: int, size: int) -> bool:
+        """Returns whether evening out may move `size` bytes to `target`, without giving `_relieve_disks` new work.
+
+        Nodes of one machine that are both short of room probably share a disk, which such a move leaves as it is.
+        """
+        constraints = self._constraints
+        nodes = self._state.nodes
+        if nodes[source].locality.host == nodes[target].locality.host and not constraints.has_ample_room(source, 0):
+            return constraints.has_room(target, size)
+        return constraints.has_ample_room(target, size)
 
     def _even_out(self, groups: list[GroupState], totals: Counter[int]) -> Iterator[Move]:
         """Yields at most one move, from a full node to an empty one. It lowers the sum of the squared `totals`."""
@@ -370,7 +416,7 @@ class Planner:
             if MIN_GAP * _weight(group) <= gap
             and target not in group.voters
             and constraints.crowding(group, source, target) <= constraints.crowding(group, source, source)
-            and constraints.has_room(target, group.used_bytes)
+            and self._may_fill(source, target, group.used_bytes)
         ]
         fitting.sort(key=lambda group: (abs(gap - 2 * _weight(group)), group.voters[0] == source))
         return fitting[0] if fitting else None
@@ -465,7 +511,7 @@ class Planner:
 
     def _split_by_size(self) -> Iterator[Move | Obstacle]:
         limit = self._settings.split_bytes
-        large = [shard for shard in self._idle if shard.shard and not shard.is_retired and 0 < limit < shard.used_bytes]
+        large = [shard for shard in self._free if shard.shard and 0 < limit < shard.used_bytes]
         for group in sorted(large, key=lambda shard: -shard.used_bytes):
             reason = f"it has {size_text(group.used_bytes)}, more than {size_text(limit)}"
             yield self._split(group, reason, "its rows have too few shard keys" if self._is_skewed(group) else "")

@@ -18,6 +18,7 @@ from txstore.protocol.ids import node_name
 from txstore.protocol.placement import MoveKind
 
 DISK_MARGIN = 1.25  # a copy needs this multiple of the store's size, because a store grows while it is copied
+AMPLE_CUSHIONS = 2  # a disk has ample room with this many cushions to spare, and is filling with less than one
 
 
 class NodeState(msgspec.Struct, frozen=True):
@@ -30,6 +31,7 @@ class NodeState(msgspec.Struct, frozen=True):
     spare_bytes: int = 0
     down_ms: int = 0
     has_clients: bool = False
+    cushion_bytes: int = 0
 
 
 class GroupState(msgspec.Struct, frozen=True):
@@ -87,6 +89,7 @@ class ClusterState(msgspec.Struct, frozen=True):
     is_steady: bool = True
     clock_ms: int = 0
     initial_localities: dict[int, Locality] = {}
+    membership_slot: int = 0  # the slot of `s0` that has set the membership
 
 
 def has_majority(voters: tuple[int, ...], available: Iterable[int]) -> bool:
@@ -123,7 +126,10 @@ class Constraints:
         }
         # The running moves will take these bytes. They count by machine, because its nodes may share a disk.
         self._reserved: Counter[str] = Counter()
+        self._released: Counter[int] = Counter()  # they will free these bytes, by node
         for move in membership.moves:
+            if move.source not in move.voters and move.group in state.groups:
+                self._released[move.source] += state.groups[move.group].used_bytes
             if move.kind == MoveKind.SPLIT:
                 growing = move.voters
             elif move.kind in (MoveKind.MOVE, MoveKind.ADD_REPLICA):
@@ -170,6 +176,15 @@ class Constraints:
         """Returns whether the node can take a store of `size` bytes, besides the running moves to its machine."""
         node_state = self.state.nodes[node]
         return node_state.spare_bytes > DISK_MARGIN * (size + self._reserved[node_state.locality.host])
+
+    def is_filling(self, node: int) -> bool:
+        """Returns whether the node is close to refusing writes, even once the running moves have ended."""
+        node_state = self.state.nodes[node]
+        return self.is_up(node) and node_state.spare_bytes + self._released[node] < node_state.cushion_bytes
+
+    def has_ample_room(self, node: int, size: int) -> bool:
+        """Returns whether the node would be far from filling with a further store of `size` bytes."""
+        return self.has_room(node, size + AMPLE_CUSHIONS * self.state.nodes[node].cushion_bytes)
 
     def is_needed_by_children(self, group: GroupState) -> bool:
         """Returns whether a retired shard must stay where it is, because a child builds its stores from it."""

@@ -102,6 +102,8 @@ def _running(move: Move, group: GroupState, reports: dict[int, NodeReport]) -> M
     report = reports[group.leader].leads.get(group.name) if group.leader in reports else None
     if report is None:
         return replace(info, phase="waiting for a leader")
+    if move.is_being_cancelled(group.members):
+        return replace(info, phase="being cancelled")
     if move.kind == MoveKind.SPLIT:
         return replace(info, phase=report.phase or "starting")
     if move.target and move.target not in group.voters:

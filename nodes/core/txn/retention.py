@@ -70,15 +70,17 @@ class RetentionClock:
         # Of the samples that are older than every retention period, only the newest is still needed.
         del self._samples[: max(0, self._samples_before(kept_ms) - 1)]
 
-    def history_horizon(self) -> int:
+    def history_horizon(self, is_shortened: bool = False) -> int:
         """Returns the oldest snapshot that must stay readable: that of `history_kept_ms` ago, or an older one that is
         held.
 
-        A hold does not protect a snapshot that is older than `snapshot_age_max_ms`.
+        A hold does not protect a snapshot that is older than `snapshot_age_max_ms`. If the history `is_shortened`,
+        `shortest_history_ms` takes the place of `history_kept_ms`.
         """
         constants = self._host.constants
-        expired = self.issued_before(constants.history_kept_ms)
-        held = self.snapshots.oldest(constants.history_kept_ms, self._host.now)
+        kept_ms = constants.shortest_history_ms if is_shortened else constants.history_kept_ms
+        expired = self.issued_before(kept_ms)
+        held = self.snapshots.oldest(kept_ms, self._host.now)
         return min(expired, max(held, self.issued_before(constants.snapshot_age_max_ms))) if held else expired
 
     def id_horizon(self, age_ms: int) -> int:

@@ -13,8 +13,11 @@ from nodes.core.engine import Engine
 from nodes.sql.databases import database_def, find_database
 from nodes.sql.feed import Lineage
 from nodes.sql.schema import CATALOG_TABLE, EntryKind, TableDef
+from txstore.errors import ErrorInfo, StoreError
 from txstore.protocol import temporary
 from txstore.protocol.namespaces import namespace_of
+
+VersionCallback = Callable[[None, StoreError | None], None]  # it has the arguments of `Future.resolve`
 
 
 class Catalog:
@@ -30,7 +33,7 @@ class Catalog:
         self._user_tables: tuple[int, dict[str, TableDef]] = (-1, {})
         self._job_ids: tuple[int, list[str]] = (-1, [])
         self._lineage: tuple[int, Lineage] = (-1, Lineage([]))
-        self._waiting: list[tuple[int, Callable[[], None]]] = []  # the arguments of `on_version`
+        self._waiting: list[tuple[int, VersionCallback]] = []  # the arguments of `on_version`
         self.version = 0
 
     def read_from(self, engine: Engine) -> None:
@@ -44,12 +47,19 @@ class Catalog:
         ready = [callback for version, callback in self._waiting if version <= self.version]
         self._waiting = [(version, callback) for version, callback in self._waiting if version > self.version]
         for callback in ready:
-            callback()
+            callback(None, None)
 
-    def on_version(self, version: int, callback: Callable[[], None]) -> None:
+    def fail_waiters(self, error: ErrorInfo) -> None:
+        """Ends the waits for a version with this error, because the node cannot apply any."""
+        waiting = self._waiting
+        self._waiting = []
+        for _, callback in waiting:
+            callback(None, StoreError.of(error))
+
+    def on_version(self, version: int, callback: VersionCallback) -> None:
         """Calls `callback` as soon as this node has that version, which may be at once."""
         if version <= self.version:
-            callback()
+            callback(None, None)
         else:
             self._waiting.append((version, callback))
 

@@ -9,6 +9,8 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from enum import StrEnum
 
+from msgspec.structs import replace
+
 from nodes.core.host import GATEWAY
 from nodes.core.txn.entries import FENCED
 from nodes.core.txn.messages import RefusalCause, Refused
@@ -93,7 +95,7 @@ def error_of(refusal: Refused, table_of: TableOf, may_read: Callable[[TableDef],
     if cause == RefusalCause.BUSY:
         info = refusal.error or Unavailable("too many transactions are under way").info
         message = f"{refusal.shard} takes nothing new: {info.message}; it did not happen"
-        return Unavailable(message, detail=dict(info.detail))
+        return StoreError.of(replace(info, message=message, detail=dict(info.detail)))
     if cause == RefusalCause.TXN_TOO_OLD:
         return Unavailable(f"the attempt came so late to {refusal.shard} that it was refused; it did not happen")
     table = table_of(refusal.table)

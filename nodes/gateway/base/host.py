@@ -18,6 +18,7 @@ from nodes.recorders.activity import RequestCounters
 from nodes.recorders.trace import TraceRecorder
 from nodes.sql.schema import Fragment
 from nodes.sql.shard_map import ShardMap
+from txstore.errors import ErrorInfo
 
 
 class GatewayHost(Protocol):
@@ -39,6 +40,10 @@ class GatewayHost(Protocol):
     @property
     def is_ready(self) -> bool:
         """Returns whether the node has the catalog."""
+
+    @property
+    def disk_outage(self) -> ErrorInfo | None:
+        """Returns the error for writes while blocked disks leave a group without a majority, so that none would end."""
 
     def send(self, node: int, target: str, message: Any) -> None:
         """Sends to `target` on that node, which is a group's name or GATEWAY. The message may be lost."""

@@ -18,7 +18,7 @@ from msgspec.structs import replace
 from nodes.core.txn.messages import is_concurrent_update
 from nodes.gateway.base.errors import StalePlan
 from nodes.sql.interruptions import SelectLocks, SelectWrites, missing_lock
-from txstore.errors import SnapshotTooOld, StoreError, TooLarge, TooManyRequests, TxnOutcome
+from txstore.errors import DiskFull, SnapshotTooOld, StoreError, TooLarge, TooManyRequests, TxnOutcome
 from txstore.protocol.requests import Statement
 
 T = TypeVar("T")
@@ -99,6 +99,7 @@ _REASONS: dict[type, Reason | None] = {
     SelectWrites: Reason.WRITES,
     SnapshotTooOld: Reason.SNAPSHOT_TOO_OLD,
     TooManyRequests: None,  # other work of the user must end first
+    DiskFull: None,  # somebody must make room first
 }
 
 

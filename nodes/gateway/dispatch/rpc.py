@@ -35,7 +35,7 @@ from nodes.core.txn.messages import (
     TxnStatusResponse,
     WatchTable,
 )
-from nodes.gateway.base.catalog import Catalog
+from nodes.gateway.base.catalog import Catalog, VersionCallback
 from nodes.gateway.base.host import GatewayHost
 from nodes.gateway.base.ownership import SYSTEM_USER, key_of, ownership_error
 from nodes.gateway.base.tasks import Future, Task, deadline_after
@@ -150,7 +150,7 @@ class CatalogRpc(Rpc):
         self,
         host: GatewayHost,
         request_id: int,
-        on_version: Callable[[int, Callable[[], None]], None],
+        on_version: Callable[[int, VersionCallback], None],
         deadline: int,
         callback: RpcCallback,
     ) -> None:
@@ -161,7 +161,7 @@ class CatalogRpc(Rpc):
     def on_response(self, message: CatalogVersionResponse) -> None:
         if not self._is_answered:
             self._is_answered = True
-            self._on_version(message.version, lambda: self.end(message.version, None))
+            self._on_version(message.version, lambda _, error: self.end(message.version, error))
 
 
 class WatchRpc(Rpc):

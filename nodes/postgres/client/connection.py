@@ -42,6 +42,7 @@ from nodes.sql.schema import Locale, literal
 from txstore.errors import (
     BadRequest,
     ConstraintViolation,
+    DiskFull,
     LockNotAvailable,
     NotSupported,
     StoreError,
@@ -51,6 +52,7 @@ from txstore.errors import (
 )
 
 CONNECT_S = 60.0  # how long a new connection waits for the server
+FULL_DISK_CONNECT_S = 3.0  # the same on a disk that is almost full, where the server may never come
 RETRY_S = 0.01  # the pause between its attempts
 SUPERUSER = "txstore_superuser"
 MAX_CLAIMS = 200  # attempts to take over a database; each waits for 50 ms
@@ -134,14 +136,17 @@ class PostgresConnection:
         self.missing_extensions: list[str] = []  # see builds.py
         self.routines: Container[str] = ()  # the names of the users' own routines
         self.warnings: list[dict[str, str]] = []  # each tells that a GRANT or a REVOKE has not done all that it says
-        deadline = time.monotonic() + CONNECT_S
+        begun = time.monotonic()
         while True:
             try:
                 self._slot, self._connection = _open(socket_dir, database, suffix, locale)
                 break
             except OSError as error:
                 refuse_missing_locale(str(error))
-                if time.monotonic() > deadline:
+                waited_s = time.monotonic() - begun
+                if waited_s > FULL_DISK_CONNECT_S and space.is_disk_low():
+                    raise _disk_full(str(error).strip()) from error
+                if waited_s > CONNECT_S:
                     message = f"this node's private PostgreSQL does not start, see its log ({error}); nothing happened"
                     raise PostgresLost(message) from error
                 select.select([], [], [], RETRY_S)  # time.sleep fails under libfaketime
@@ -414,6 +419,11 @@ def quote_literal(text: str) -> str:
     return "'" + text.replace("'", "''") + "'"
 
 
+def _disk_full(reason: str) -> DiskFull:
+    message = f"the disk for this node's temporary files is full ({reason}); nothing happened"
+    return DiskFull(message, detail={"hint": "Free some space, or connect again, to another node."})
+
+
 def _lost() -> PostgresLost:
     return PostgresLost("this node's private PostgreSQL has ended during the statement; nothing happened")
 
@@ -464,7 +474,7 @@ def _error_of(result: Result, routines: Container[str] = ()) -> StoreError:
     if message == "must be superuser to create a base type":
         return NotSupported("a base type of your own: use a domain, an enum or a composite type")
     if sqlstate == "53100":
-        return Unavailable(f"the disk for this node's temporary files is full ({message}); nothing happened")
+        return _disk_full(message)
     # These are a shutdown, a system error, and an error of libpq itself.
     if sqlstate[:2] in ("57", "58", ""):
         return PostgresLost(f"this node's private PostgreSQL failed ({message}); nothing happened")

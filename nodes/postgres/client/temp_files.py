@@ -6,6 +6,7 @@ it deleted (nodes/gateway/execution/spool.py). Writing a file again replaces it,
 
 from __future__ import annotations
 
+import errno
 import os
 import shutil
 from collections.abc import Iterable
@@ -17,7 +18,7 @@ from typing import Any, ClassVar
 import msgspec
 
 from nodes.constants import Constants
-from txstore.errors import TooLarge, Unavailable
+from txstore.errors import DiskFull, TooLarge, Unavailable
 
 # This database has the copies of execution/table_cache.py, and a quota of its own.
 CACHE_DATABASE = "cache"
@@ -27,6 +28,8 @@ _CACHES = "10????????"  # this pattern matches these ids
 MIN_COUNTED_BYTES = 2 << 20  # smaller files of a database are mostly its catalogs
 # This much of the disk must stay free, or a tenth of it if that is less, because the node's data may share the disk.
 RESERVED_BYTES = 2 << 30
+# Statements may still use this much of that, and at most a quarter of what is free, so that a DELETE can make room.
+MODEST_BYTES = 64 << 20
 
 
 class TempSpace:
@@ -80,7 +83,10 @@ class TempSpace:
         return _bytes_in(self._glob(f"data*/base/{_CACHES}"), MIN_COUNTED_BYTES)
 
     def is_disk_low(self) -> bool:
-        disk = shutil.disk_usage(self.root)
+        try:
+            disk = shutil.disk_usage(self.root)
+        except FileNotFoundError:  # someone has deleted the directory, and the server is about to create it again
+            return False
         return disk.free < min(RESERVED_BYTES, disk.total // 10)
 
     def _check(self, added: int) -> None:
@@ -89,7 +95,7 @@ class TempSpace:
         used = _bytes_in(self._glob("temp/*")) + _bytes_in(databases, MIN_COUNTED_BYTES)
         if used + added > self.constants.temp_bytes:
             raise self._exceeded("this node's temporary files exceed")
-        if self.is_disk_low():
+        if self.is_disk_low() and used + added > min(MODEST_BYTES, shutil.disk_usage(self.root).free // 4):
             message = "the disk for this node's temporary files is almost full; the statement had no effect"
             raise TooLarge(f"{message}. Free some space, or set TMPDIR to another disk", sqlstate="53100")
 
@@ -124,7 +130,8 @@ def _bytes_in(directories: Iterable[Path], min_bytes: int = 0) -> int:
 
 
 def _unusable(error: OSError) -> Unavailable:
-    return Unavailable(f"this node cannot use a temporary file ({error.strerror}); nothing happened")
+    kind = DiskFull if error.errno in (errno.ENOSPC, errno.EDQUOT) else Unavailable
+    return kind(f"this node cannot use a temporary file ({error.strerror}); nothing happened")
 
 
 class WriteTempFile(msgspec.Struct, array_like=True, tag="write temp"):

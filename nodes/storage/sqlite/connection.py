@@ -119,7 +119,7 @@ _STATEMENT_CACHE_SIZE = 512
 _CACHE_KIB = 5_120
 _CHECKPOINT_BYTES = 16 << 20  # the WAL grows to this size before a checkpoint, which syncs and should be rare
 _WAL_KEPT_BYTES = 32 << 20
-_BUSY_MS = 5_000
+BUSY_MS = 5_000
 _VALUE_BYTES = MAX_MESSAGE_BYTES  # a user's statement must not build values that no result could carry
 _SHORT_VALUE_BYTES = 64 << 10  # applies under a time budget, because copying or comparing a value cannot be interrupted
 _INTERNAL_VALUE_BYTES = 256 << 20  # the engine itself must handle log entries of any length
@@ -139,7 +139,7 @@ class SqliteConnection:
     __slots__ = ("counted_bytes", "cursor", "db", "execute", "skips_checks", "limit", "budget", "sandbox")
 
     def __init__(self, db: apsw.Connection, clock: Callable[[], float]) -> None:
-        db.set_busy_timeout(_BUSY_MS)
+        db.set_busy_timeout(BUSY_MS)
         db.pragma("temp_store", "MEMORY")
         # An unknown "name" is an error, as in PostgreSQL, and never a string.
         db.config(apsw.SQLITE_DBCONFIG_DQS_DML, 0)
@@ -241,6 +241,8 @@ def open_file(path: Path | None, clock: Callable[[], float]) -> SqliteConnection
     try:
         if path is not None:
             set_page_format(db, PAGE_BYTES)
+            if not db.pragma("page_count"):  # only a new file can get this, so those of 0.4.0 never shrink
+                db.pragma("auto_vacuum", "INCREMENTAL")
         db.pragma("journal_mode", "wal")
         db.pragma("synchronous", "NORMAL")
         db.pragma("journal_size_limit", _WAL_KEPT_BYTES)

@@ -19,6 +19,7 @@ from nodes.storage.sqlite.layout import CheckKind, Layout
 from txstore.errors import (
     BadRequest,
     ConstraintViolation,
+    DiskFull,
     ErrorInfo,
     ReplicaStopped,
     StoreDamaged,
@@ -71,9 +72,9 @@ def storage_error(error: Exception, path: Path | None = None) -> StoreBlocked | 
     if isinstance(error, ReplicaStopped):
         return error
     if is_blocked(error):
-        return StoreBlocked(
-            f"the file {path or 'of a store'} cannot be written or opened now ({error}); nothing happened"
-        )
+        message = f"the file {path or 'of a store'} cannot be written or opened now ({error}); nothing happened"
+        kind = DiskFull if isinstance(error, apsw.FullError) else StoreBlocked
+        return StoreBlocked(message, code=kind.code, sqlstate=kind.sqlstate)
     damage = _DAMAGE.get(getattr(error, "extendedresult", 0))
     if damage or isinstance(error, apsw.CorruptError | apsw.NotADBError):
         return StoreDamaged(f"its store is damaged: {damage or error}")

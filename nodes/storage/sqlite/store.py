@@ -17,7 +17,7 @@ import os
 import threading
 import time
 from collections.abc import Callable, Iterable, Sequence
-from contextlib import closing
+from contextlib import closing, suppress
 from pathlib import Path
 from typing import Any
 
@@ -25,7 +25,7 @@ import apsw
 
 from nodes.core.engine import StoreBlocked
 from nodes.core.membership import Configuration, Members, decode_members, encode_members
-from nodes.storage.sqlite.connection import open_file, require_checksums, set_page_format
+from nodes.storage.sqlite.connection import BUSY_MS, open_file, require_checksums, set_page_format
 from nodes.storage.sqlite.errors import STORAGE_ERRORS, storage_error
 from txstore.errors import Corrupt, ReplicaStopped, SyncFailed
 
@@ -34,6 +34,7 @@ FORMAT = 7  # a file with another format number is refused
 # These limit a page of `_records_before`.
 PAGE_RECORDS = 500
 PAGE_BYTES = 256 << 10
+SHRINK_PAGES = 1_000  # `shrink` gives back at most this many, because it runs on the event loop
 
 _STATE_TABLE = """
 CREATE TABLE engine_state (one INTEGER PRIMARY KEY CHECK (one = 1), format INTEGER NOT NULL, applied INTEGER NOT NULL,
@@ -126,6 +127,30 @@ class SqliteStore:
         except STORAGE_ERRORS as error:
             raise storage_error(error, self.path) from error
         return self._measured[1]
+
+    def unused_bytes(self) -> int:
+        if self.path is None:
+            return 0
+        size = 0
+        with suppress(FileNotFoundError):
+            size += self.path.stat().st_size
+            size += os.stat(f"{self.path}-wal").st_size
+        return max(0, size - self.used_bytes())
+
+    def shrink(self) -> None:
+        assert not self._applying, "a store does not shrink between begin and commit"
+        db = self._main.db
+        db.set_busy_timeout(0)  # the checkpoint must not wait for a worker that reads
+        try:
+            self._roll_back()
+            # Without any room, the pages cannot be moved. The checkpoint then makes some for the next call.
+            with suppress(apsw.FullError):
+                list(self._main.execute(f"PRAGMA main.incremental_vacuum({SHRINK_PAGES})"))
+            db.wal_checkpoint("main", apsw.SQLITE_CHECKPOINT_TRUNCATE)
+        except STORAGE_ERRORS as error:
+            raise self._checkpoint_error(error) from error
+        finally:
+            db.set_busy_timeout(BUSY_MS)
 
     def check_applied(self) -> None:
         try:
@@ -252,12 +277,15 @@ class SqliteStore:
         except apsw.BusyError:  # the main connection is running its own checkpoint
             return 0
         except STORAGE_ERRORS as error:
-            if getattr(error, "extendedresult", 0) in (apsw.SQLITE_IOERR_FSYNC, apsw.SQLITE_IOERR_DIR_FSYNC):
-                raise SyncFailed(f"{self.path}: {error}") from error
-            raise storage_error(error, self.path) from error
+            raise self._checkpoint_error(error) from error
         finally:
             checkpointer.close()
         return applied if 0 <= frames == checkpointed else 0  # a reader of an older state may hold back some frames
+
+    def _checkpoint_error(self, error: Exception) -> Exception:
+        if getattr(error, "extendedresult", 0) in (apsw.SQLITE_IOERR_FSYNC, apsw.SQLITE_IOERR_DIR_FSYNC):
+            return SyncFailed(f"{self.path}: {error}")
+        return storage_error(error, self.path)
 
     def copy(self) -> StoreCopy:
         """Returns a consistent copy of the store, made by SQLite's backup API. Any thread may call it."""

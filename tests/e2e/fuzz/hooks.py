@@ -104,7 +104,10 @@ def filter_failure(context: Any, failure: Any, case: Any, response: Any) -> bool
     problem = response.json()
     if "/api/v1/nodes/" in case.operation.label and any(message in problem["detail"] for message in MEMBERSHIP_ERRORS):
         return False
-    if case.operation.label.endswith(("/split", "/moves", "/balancer")) and "nothing happened" in problem["detail"]:
+    if (
+        case.operation.label.endswith(("/split", "/moves", "/balancer", "/removal"))
+        and "nothing happened" in problem["detail"]
+    ):
         return False
     if "takes no Idempotency-Key" in problem["detail"]:
         return False

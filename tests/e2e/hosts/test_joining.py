@@ -152,6 +152,16 @@ def test_idle_connections_from_one_address_do_not_block_the_agent(first: Up) -> 
         assert rpc.call(host.at(host.agent_port), rpc.trusting(ca), "/authority", "", None, str, TIMEOUT_S) == ca
 
 
+@pytest.mark.parametrize("location", ["/dev/null/backups", pytest.param("s3://bucket", marks=pytest.mark.long)])
+def test_init_creates_nothing_if_it_cannot_write_its_backups(empty: DataDir, location: str) -> None:
+    command = [sys.executable, ROOT / "manage.py", "init", "--address=127.0.0.1", "--no-start"]
+    no_server = {"AWS_ENDPOINT_URL": "http://127.0.0.1:1", "AWS_ACCESS_KEY_ID": "a", "AWS_SECRET_ACCESS_KEY": "b"}
+    environment = {**os.environ, **no_server, "TXSTORE_HOME": str(empty.path), "TXSTORE_BACKUPS": location}
+    result = subprocess.run(command, env=environment, capture_output=True, text=True)
+    assert f"The backups cannot be kept in {location}" in result.stderr
+    assert (result.returncode, empty.path.exists()) == (2, False)
+
+
 def test_only_a_new_archive_gets_a_new_key() -> None:
     current = {"TXSTORE_BACKUPS": "/old", "TXSTORE_BACKUP_KEY": "old"}
     configure._check_backup_key(current, {"TXSTORE_BACKUPS": "/new", "TXSTORE_BACKUP_KEY": "new"})
@@ -165,14 +175,20 @@ def test_a_wrong_setting_reaches_no_host(first: Up) -> None:
     assert "not a mail address" in subprocess.run(command, env=environment, capture_output=True, text=True).stderr
 
 
-def test_a_shared_setting_is_added_and_removed_and_the_others_stay(first: Up, settings, monkeypatch) -> None:
+def test_a_shared_setting_is_added_and_removed_and_the_others_stay(first: Up, settings, monkeypatch, tmp_path) -> None:
     settings.DATA_DIR = first.data_dir
     nodes = ",".join(first.data_dir.node_addresses())
     with Cluster.connect(nodes, secret=first.data_dir.cluster_secret_file, timeout=TIMEOUT_S) as cluster:
         monkeypatch.setattr(store, "cluster", lambda: cluster)
         monkeypatch.setattr(registry, "TIMEOUT_S", TIMEOUT_S)
-        assert "These are set: TXSTORE_BACKUPS, TXSTORE_MAIL_TO" in run("configure", "TXSTORE_BACKUPS=/backups")
-        assert registry.read(cluster)[1] == MAIL | {"TXSTORE_BACKUPS": "/backups"}
+        with pytest.raises(
+            CommandError, match=r"^The backups cannot be kept in /dev/null/backups: .*Nothing was changed"
+        ):
+            run("configure", "TXSTORE_BACKUPS=/dev/null/backups")
+        assert registry.read(cluster)[1] == MAIL
+        assert "These are set: TXSTORE_BACKUPS, TXSTORE_MAIL_TO" in run("configure", f"TXSTORE_BACKUPS={tmp_path}")
+        assert registry.read(cluster)[1] == MAIL | {"TXSTORE_BACKUPS": str(tmp_path)}
+        assert not list(tmp_path.iterdir())
         run("configure", "TXSTORE_BACKUPS=")
         assert registry.read(cluster)[1] == MAIL
 

@@ -10,35 +10,64 @@ import os
 import resource
 import shutil
 import socket
+import tempfile
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from itertools import groupby
 from pathlib import Path
 
 import httpx
 import psutil
+import psycopg
 import pytest
 
 from nodes.replicas.consistency_check import DAMAGE
 from nodes.storage.reserve import DiskReserve
-from tests.support.cluster import LocalCluster, running_cluster, serving
+from tests.support.cluster import LONG_ELECTION_TIMEOUT, LocalCluster, running_cluster, serving
 from tests.support.rest import ApiClient
 from tests.support.small_disk import filled, mounted
+from tests.support.sql_server import SqlServer
 from tests.support.waiting import TIMEOUT_S, eventually
 from tests.support.web import WebServer
 from txstore.client import Cluster
-from txstore.errors import StoreError, TxnOutcome, Unavailable
+from txstore.errors import DiskFull, StoreError, TxnOutcome
 
 SMALL = {"segment_bytes": 200_000, "compact_bytes": 200_000}
 THREE_CHECKS_S = 35
 INSERT = "INSERT INTO notes (id, body) VALUES ($1, $2)"
+INSERT_ENTRIES = "INSERT INTO entries (account, body) SELECT 1, repeat('x', 20000) FROM generate_series(1, 100)"
 
 
 @pytest.fixture
 def disk(tmp_path: Path) -> Iterator[Path]:
     with mounted(tmp_path / "disk") as mount_point:
         yield mount_point
+
+
+class ClusterOnSmallDisks(LocalCluster):
+    """Each node has its data and its embedded PostgreSQL on one of the `disks`."""
+
+    disks: dict[int, Path]
+
+    def wrapper_of(self, node: int) -> Sequence[str]:
+        return ["env", f"TMPDIR={self.disks[node]}"]
+
+
+@contextmanager
+def on_small_disks(directory: Path, nodes: int = 3) -> Iterator[ClusterOnSmallDisks]:
+    constants = {**LONG_ELECTION_TIMEOUT, "watermark_every_ms": 500, "rebalance_after_ms": 500}
+    cluster = ClusterOnSmallDisks(directory, nodes, shards=2, constants=constants)
+    cluster.disks = {}
+    with ExitStack() as stack:
+        mounts = Path(stack.enter_context(tempfile.TemporaryDirectory()))
+        mounts.chmod(0o755)  # the embedded PostgreSQL runs as nobody
+        for node in cluster.node_ids:
+            disk = cluster.disks[node] = stack.enter_context(mounted(mounts / f"n{node}"))
+            folder = cluster.data_dir(node) / "data"
+            folder.mkdir(exist_ok=True)
+            folder.symlink_to(shutil.move(folder, disk))
+        yield stack.enter_context(serving(cluster))
 
 
 class Writer:
@@ -84,7 +113,7 @@ def test_the_reserve_gives_a_stable_answer_while_disk_use_is_constant(disk: Path
         with (disk / "filler").open("ab") as file, suppress(OSError):
             file.truncate(used << 20)
             os.posix_fallocate(file.fileno(), 0, max(1, used << 20))
-        first, *later = [bool(reserve.check()) for _ in range(4)]
+        first, *later = [bool(reserve.check().problem) for _ in range(4)]
         assert later == [first] * 3, f"{used} MiB"
         responses.append(first)
     assert [response for response, _ in groupby(responses)] == [False, True, False]
@@ -106,11 +135,93 @@ def test_on_a_full_disk_reads_go_on_and_writes_are_refused_until_there_is_room(d
 
             eventually(is_refused_by_a_node, lambda: writer.refused[-1])
             refusal = writer.refused[-1]
-            assert isinstance(refusal, Unavailable)
+            assert isinstance(refusal, DiskFull)
             assert refusal.info.outcome == TxnOutcome.DID_NOT_HAPPEN
             assert str(disk) in str(refusal)
             assert writer.missing() == set()
         writer.write_acked()
+        assert writer.missing() == set()
+
+
+@pytest.mark.parametrize(
+    "remedy",
+    [
+        pytest.param("DELETE FROM accounts", marks=pytest.mark.system),
+        pytest.param("TRUNCATE entries", marks=pytest.mark.long),
+        pytest.param("DROP TABLE entries", marks=pytest.mark.long),
+    ],
+)
+def test_a_user_who_has_filled_the_disks_of_a_majority_gets_53100_and_can_free_them(
+    tmp_path: Path, remedy: str
+) -> None:
+    with on_small_disks(tmp_path / "cluster") as cluster, SqlServer(cluster) as server:
+        server.add_users()
+        with server.connect("writer") as connection:
+            connection.execute("CREATE TABLE accounts (id SERIAL PRIMARY KEY)")
+            connection.execute(
+                "CREATE TABLE entries"
+                " (id SERIAL PRIMARY KEY, account INT REFERENCES accounts ON DELETE CASCADE, body TEXT)"
+            )
+            connection.execute("INSERT INTO accounts DEFAULT VALUES")
+            for node in (2, 3):  # this leaves them about 70 MB for rows
+                free = shutil.disk_usage(cluster.disks[node]).free
+                (cluster.disks[node] / "other").write_bytes(bytes(free - (145 << 20)))
+
+            def takes(sql: str) -> bool:
+                with suppress(psycopg.errors.DiskFull):  # any other error fails the test
+                    connection.execute(sql)
+                    return True
+                return False
+
+            def stored_bytes() -> int:
+                return sum(file.stat().st_size for file in (cluster.data_dir(2) / "data" / "engines").glob("*.db"))
+
+            eventually(lambda: not takes(INSERT_ENTRIES))
+            for node in (2, 3):  # otherwise the release of a journal segment could already make enough room
+                (cluster.disks[node] / "more").write_bytes(bytes(20 << 20))
+            eventually(lambda: not takes(INSERT_ENTRIES))
+            assert stored_bytes() > 15 << 20
+            connection.execute(remedy)
+            eventually(lambda: stored_bytes() < 6 << 20, stored_bytes)
+            eventually(lambda: takes("INSERT INTO accounts DEFAULT VALUES"))
+
+
+@pytest.mark.long
+def test_schema_changes_neither_end_nor_stall_a_node_without_a_free_byte(tmp_path: Path) -> None:
+    with on_small_disks(tmp_path / "cluster") as cluster, cluster.client(1) as client, cluster.client(3) as at_full:
+        writer = Writer(client)
+        writer.write_acked(5)
+        at_full.query("SELECT count(*) FROM notes")
+        with filled(cluster.disks[3], is_greedy=True):
+            eventually(lambda: "0 MiB free" in cluster.node_status(3)["refusal"])
+            for number in range(20):
+                client.execute(f"ALTER TABLE notes ADD c{number} INT")
+                client.execute(f"CREATE TABLE t{number} (id INT PRIMARY KEY)")
+                writer.write_acked(5)
+            for sql in (
+                "SELECT c19 FROM notes",
+                "CREATE TABLE more (id INT)",
+                "SELECT * FROM notes JOIN t19 USING (id)",
+            ):
+                with pytest.raises(DiskFull):
+                    at_full.execute(sql, timeout=10)
+        eventually(lambda: not cluster.node_status(3)["refusal"])
+        assert at_full.query("SELECT count(*), count(c19) FROM notes")[:] == [[len(writer.acknowledged), 0]]
+
+
+@pytest.mark.long
+def test_the_balancer_moves_the_shards_off_a_full_disk(tmp_path: Path) -> None:
+    with on_small_disks(tmp_path / "cluster", nodes=4) as cluster, cluster.operator() as operator:
+        writer = Writer(operator)
+        writer.write_acked(50)
+
+        def holders() -> list[int]:
+            return [node for group in operator.placement().groups if group.slots for node in group.voters]
+
+        full = holders()[0]
+        with filled(cluster.disks[full]):
+            eventually(lambda: full not in holders(), operator.placement)
+            writer.write_acked(5)
         assert writer.missing() == set()
 
 

@@ -10,7 +10,7 @@ import pytest
 from msgspec.structs import replace
 
 from nodes.core.balancer.orders import apply_order
-from nodes.core.balancer.planner import GIVE_UP_MS, HAND_BACK_AFTER_MS, advance
+from nodes.core.balancer.planner import CANCELLED, GIVE_UP_MS, HAND_BACK_AFTER_MS, LEFT_ALONE_MS, advance
 from nodes.core.balancer.state import ClusterState, GroupState, NodeState
 from nodes.core.balancer.view import placement_view
 from nodes.core.locality import Locality, initial_placement
@@ -18,7 +18,7 @@ from nodes.core.membership import ClusterMembership, Members, MembershipAction, 
 from nodes.sql.shard_map import ShardMap
 from tests.support.tiers import sampled
 from txstore.errors import BadRequest, NotFound
-from txstore.protocol.placement import ChangeSettings, MoveKind, MoveReplica, SplitShard
+from txstore.protocol.placement import CancelMove, ChangeSettings, MoveKind, MoveReplica, SplitShard
 
 MIB = 1 << 20
 DEAD_MS = 601_000
@@ -350,3 +350,89 @@ def test_bursts_of_load_do_not_move_a_leader_away_and_back() -> None:
     model.clock_ms += HAND_BACK_AFTER_MS
     moves_under(0)
     assert set(Counter(group.voters[0] for group in model.live()).values()) == {2}
+
+
+class DiskModel(Model):
+    """A node can spare what its shards leave of its `room`."""
+
+    CUSHION = 200 * MIB
+
+    def __init__(self, room: dict[int, int], shards: int) -> None:
+        super().__init__(nodes=len(room), shards=shards, size=100 * MIB)
+        self.room = room
+
+    def spare(self, node: int) -> int:
+        return max(0, self.room[node] - sum(shard.used_bytes for shard in self.live() if node in shard.voters))
+
+    @property
+    def state(self) -> ClusterState:
+        for node, described in self.nodes.items():
+            self.nodes[node] = replace(described, spare_bytes=self.spare(node), cushion_bytes=self.CUSHION)
+        return super().state
+
+
+def test_shards_leave_a_disk_that_is_filling_and_do_not_come_back() -> None:
+    model = DiskModel(dict.fromkeys(range(1, 5), 10_000 * MIB), shards=12)
+    model.settle()
+    model.room[2] = 950 * MIB
+    moves = [move for move in model.settle() if move.kind == MoveKind.MOVE]
+    assert [(move.source, move.reason) for move in moves] == [(2, "the disk of n2 is filling")] * 2
+    model.room[2] += 150 * MIB
+    assert not model.plan()
+    model.room[2] = 10_000 * MIB
+    assert [move.target for move in model.settle() if move.kind == MoveKind.MOVE] == [2, 2]
+
+
+def test_a_full_disk_that_cannot_be_relieved_is_an_obstacle() -> None:
+    model = DiskModel({1: 10_000 * MIB, 2: 0, 3: 10_000 * MIB}, shards=1)
+    assert not model.plan()
+    assert model.obstacles()["s1"].endswith("no other node has room for its shards: add a node")
+
+
+@pytest.mark.fuzz
+@pytest.mark.parametrize("offset", sampled(range(100), 20))
+def test_disks_of_any_sizes_come_to_rest_and_noise_moves_no_shard_back(seed: int, offset: int) -> None:
+    rng = random.Random(seed + offset)
+    room = {node: rng.choice((300, 900, 1_500, 9_000)) * MIB for node in range(1, rng.randint(5, 8))}
+    model = DiskModel(dict(room), shards=rng.randint(3, 12))
+    for name in model.shards.names:
+        model.change(name, used_bytes=rng.choice((1, 50, 300)) * MIB)
+    model.settle(offset)
+    moves = list[Move]()
+    for _ in range(10):
+        model.room = {node: size + rng.randint(-50, 50) * MIB for node, size in room.items()}
+        moves += model.settle(offset)
+    relieved = {(move.group, move.source): move.id for move in moves if "filling" in move.reason}
+    copies = [move for move in moves if move.kind == MoveKind.MOVE]
+    assert not [move for move in copies if move.id > relieved.get((move.group, move.target), move.id)]
+
+
+@pytest.mark.parametrize(
+    ("spare_node", "order", "reason"),
+    [
+        ({"down_ms": 1}, MembershipCommand(MembershipAction.REMOVE, 3), "n4 would get it, but is down"),
+        ({"down_ms": 1}, MembershipCommand(MembershipAction.REPLACE, 3, 4), "n4 would get it, but is down"),
+        ({"spare": 0}, MembershipCommand(MembershipAction.REMOVE, 3), "no room for it on n4"),
+        ({"spare": 500 * MIB}, MembershipCommand(MembershipAction.REPLACE, 3, 4), "no room for it on n4"),
+        ({}, CancelMove("s1"), "s1 is not being moved or split"),
+        ({}, MembershipCommand(MembershipAction.KEEP, 9), "there is no node n9"),
+    ],
+)
+def test_an_order_that_cannot_proceed_is_refused(spare_node: dict[str, Any], order: Any, reason: str) -> None:
+    model = Model(size=100 * MIB)
+    model.add(4, **spare_node)
+    with pytest.raises((BadRequest, NotFound), match=reason):
+        model.order(order)
+
+
+def test_the_balancer_does_not_repeat_a_cancelled_split_at_once() -> None:
+    model = Model(shards=1, size=2_000 * MIB)
+    model.plan()
+    model.order(CancelMove("s1"))
+    assert model.plan(), "the shard has not confirmed the cancel yet"
+    model.change("s1", members=replace(model.groups["s1"].members, membership_slot=1))
+    assert not model.plan()
+    assert [move.cancel_reason for move in model.membership.ended_moves] == [CANCELLED]
+    model.order(CancelMove("s1"))  # a repeat is no error
+    model.clock_ms += LEFT_ALONE_MS
+    assert [move.kind for move in model.plan()] == [MoveKind.SPLIT]

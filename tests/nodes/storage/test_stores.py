@@ -5,12 +5,15 @@ from __future__ import annotations
 import os
 import resource
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from pathlib import Path
 
+import apsw
 import pytest
 
 from nodes.core.engine import StoreBlocked
+from nodes.storage.sqlite.connection import PAGE_BYTES, set_page_format
+from nodes.storage.sqlite.engine import SqliteEngine
 from nodes.storage.sqlite.store import SqliteStore
 from nodes.storage.stores import SqliteStores
 
@@ -204,3 +207,27 @@ def test_a_later_replica_gets_an_empty_store_at_a_path_that_no_worker_has_open(t
     new = stores.open("s1")
     assert (new.applied, names(tmp_path)) == (0, ["s1.2.db"])
     stores.close()
+
+
+@pytest.mark.parametrize("is_old_file", [False, True])
+def test_the_room_of_deleted_records_is_counted_and_a_new_file_gives_it_back(tmp_path: Path, is_old_file: bool) -> None:
+    path = tmp_path / "s1.db"
+    if is_old_file:
+        with closing(apsw.Connection(str(path))) as db:
+            set_page_format(db, PAGE_BYTES)
+            db.pragma("journal_mode", "wal")
+    engine = SqliteEngine(path)
+    txns = [bytes([number]) for number in range(100)]
+    engine.begin()
+    engine.put_prepared([(txn, bytes(50_000)) for txn in txns])
+    engine.commit()
+    engine.begin()
+    engine.drop_prepared(txns[1:])
+    engine.commit()
+    assert engine.unused_bytes() > 4 << 20
+    engine.shrink()
+    assert (engine.unused_bytes() > 4 << 20, path.stat().st_size > 1 << 20) == (is_old_file, is_old_file)
+    engine.close()
+    engine = SqliteEngine(path)
+    assert list(engine.prepared()) == [(txns[0], bytes(50_000))]
+    engine.close()

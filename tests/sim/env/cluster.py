@@ -19,6 +19,7 @@ import msgspec
 
 from nodes.constants import Constants
 from nodes.core.bootstrap import BootCount, ClusterIdentity, placed
+from nodes.core.disk_space import DiskSpace
 from nodes.core.engine import StoreBlocked
 from nodes.core.locality import Locality, initial_placement
 from nodes.core.membership import ClusterMembership
@@ -111,8 +112,8 @@ class SimProcess:
             callback()
         except Violation:
             raise
-        except Exception as error:  # a node exits on an unexpected error, or without disk space for a new table
-            if not self.node.stores.lost and not isinstance(error, StoreBlocked):
+        except Exception as error:  # a node exits on an unexpected error
+            if not self.node.stores.lost:
                 raise
             count("process ended by a lost engine")
             self.node.cluster.end(self, f"{error!r}")
@@ -141,9 +142,11 @@ class SimProcess:
         assert self.driver is not None, "a running node has a driver"
         if self.driver.now % DISK_TICKS == 0:
             assert self.node.journal is not None, "a running node has a journal"
-            self.driver.disk.update(
-                "little is free" if self.node.disk.free < LOW_BYTES else self.node.journal.write_error
-            )
+            space = DiskSpace("little is free", is_blocked=True) if self.node.disk.free < LOW_BYTES else DiskSpace()
+            if self.node.scripted_space is None:  # the faults of the seeds concern one node, which tells no other
+                self.driver.disk.update(space, self.node.journal.write_error)
+            else:
+                self.driver.check_disk(self.node.scripted_space, self.node.journal.write_error)
         self.driver.tick()
 
     def resume(self) -> None:
@@ -164,6 +167,7 @@ class SimNode:
         self.clock = Clock(cluster.timeline, self.rng)
         self.disk = SimDisk(self.rng)
         self.write_history = WriteHistory()
+        self.scripted_space: DiskSpace | None = None  # a script says what the node finds when it checks its disk
         self.stores = SimStores(self.rng, lambda: self.disk.space_left > 0)
         self.boot = 0
         self.tick_factor = 1  # slows the timer by this factor, to expose code that relies on time alone

@@ -46,7 +46,10 @@ class NodeReplacement:
 
     def replace(self, leaving: int, newcomer: int) -> None:
         self.leaving.append(leaving)
-        self._commands += [self._start(newcomer), MembershipCommand(MembershipAction.REPLACE, leaving, newcomer)]
+        self._commands += [
+            self._start(newcomer),
+            MembershipCommand(MembershipAction.REPLACE, leaving, newcomer, allow_fewer=True),
+        ]
         self._send_command()
 
     def _start(self, newcomer: int) -> MembershipCommand:
@@ -64,10 +67,11 @@ class NodeReplacement:
         if rng.random() < 0.5:
             cluster.decommission(leaving)
         join = self._start(newcomer)
+        # With `allow_fewer`, a command is also accepted while the faults keep the newcomer down.
         self._commands += rng.choices(
             (
-                [join, MembershipCommand(MembershipAction.REPLACE, leaving, newcomer)],
-                [join, MembershipCommand(MembershipAction.REMOVE, leaving)],
+                [join, MembershipCommand(MembershipAction.REPLACE, leaving, newcomer, allow_fewer=True)],
+                [join, MembershipCommand(MembershipAction.REMOVE, leaving, allow_fewer=True)],
                 [MembershipCommand(MembershipAction.REMOVE, leaving, allow_fewer=True), join],
             ),
             (5, 2, 3),

@@ -4,6 +4,7 @@
 """
 
 import os
+import secrets
 import tempfile
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
@@ -16,6 +17,7 @@ S3_SCHEME = "s3://"
 S3_DELETE_BATCH = 1_000
 CONNECT_TIMEOUT_S = 3
 READ_TIMEOUT_S = 10
+TEST_BYTES = 64 << 10  # more than a file system keeps without a block of its own
 
 
 class Storage(Protocol):
@@ -37,6 +39,23 @@ class Storage(Protocol):
 def open_storage(location: str) -> Storage:
     """Returns the storage at `s3://BUCKET/PREFIX`, or at the path of a folder."""
     return S3Storage(location) if location.startswith(S3_SCHEME) else FolderStorage(Path(location))
+
+
+def check_storage(location: str) -> None:
+    """Writes, reads, lists and deletes a file, as the archiver will. Raises OSError with a sentence if that fails."""
+    name = f"test-{secrets.token_hex(8)}.tmp"
+    content = secrets.token_bytes(TEST_BYTES)
+    try:
+        storage = open_storage(location)
+        storage.write(name, content)
+        try:
+            is_intact = storage.read(name) == content and name in storage.names("")
+        finally:
+            storage.delete([name])
+    except OSError as error:
+        raise OSError(f"The backups cannot be kept in {location}: {error}.") from error
+    if not is_intact:
+        raise OSError(f"The backups cannot be kept in {location}: it does not return what was written to it.")
 
 
 class FolderStorage:

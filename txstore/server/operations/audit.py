@@ -96,6 +96,28 @@ def move_replica(
     )
 
 
+def cancel_removal(node: int, by: str, via: Via, timeout: float | None = None) -> NodeRemovals:
+    """Cancels the removal or replacement of a node."""
+    return logged(
+        f"cancel {node_name(node)}",
+        by,
+        via,
+        lambda: _as_operator(lambda cluster: cluster.cancel_removal(node, timeout=timeout)),
+        lambda _: "stays a member",
+    )
+
+
+def cancel_move(group: str, by: str, via: Via, timeout: float | None = None) -> PlacementView:
+    """Cancels the running move or split of a group, and returns once it has ended."""
+    return logged(
+        f"cancel {group[:80]}",
+        by,
+        via,
+        lambda: _as_operator(lambda cluster: cluster.cancel_move(group, timeout=timeout)),
+        lambda _: "is cancelled",
+    )
+
+
 def configure_balancer(changes: dict[str, int], by: str, via: Via, timeout: float | None = None) -> PlacementView:
     """Changes settings of the balancer. The keys of `changes` are fields of BalancerSettings."""
     return logged(

@@ -40,6 +40,8 @@ _ALLOWED: list[Callable[..., Any]] = [
     audit.replace_node,
     audit.split_shard,
     audit.move_replica,
+    audit.cancel_removal,
+    audit.cancel_move,
     audit.configure_balancer,
 ]
 COMMANDS = {command.__name__: command for command in _ALLOWED}

@@ -83,6 +83,16 @@ def add(request: HttpRequest, node: int) -> HttpResponse:
     return _run_command(request, lambda: run_in_worker(audit.add_node, [node], by, Via.ADMIN), lambda _: message)
 
 
+@require_POST
+@admin.site.admin_view
+def keep(request: HttpRequest, node: int) -> HttpResponse:
+    """Cancels the removal of a node."""
+    _require_operator(request)
+    by = request.user.get_username()
+    message = f"{node_name(node)} stays a member."
+    return _run_command(request, lambda: run_in_worker(audit.cancel_removal, [node], by, Via.ADMIN), lambda _: message)
+
+
 @require_http_methods(["GET", "HEAD", "POST"])
 @admin.site.admin_view
 def leave(request: HttpRequest, node: int) -> HttpResponse:

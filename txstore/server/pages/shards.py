@@ -139,6 +139,12 @@ def move(request: HttpRequest, name: str) -> HttpResponse:
 
 @require_POST
 @admin.site.admin_view
+def cancel(request: HttpRequest, name: str) -> HttpResponse:
+    return _order(request, audit.cancel_move, lambda: [name], f"The move or split of {name} is cancelled.")
+
+
+@require_POST
+@admin.site.admin_view
 def configure(request: HttpRequest) -> HttpResponse:
     """Changes the balancer's settings that the form has, or pauses or resumes it.
 
@@ -183,4 +189,5 @@ urlpatterns = [
     path("balancer/", configure, name="balancer"),
     path("<str:name>/split/", split, name="shard-split"),
     path("<str:name>/move/", move, name="replica-move"),
+    path("<str:name>/cancel/", cancel, name="move-cancel"),
 ]

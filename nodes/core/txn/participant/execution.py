@@ -58,10 +58,11 @@ from nodes.core.txn.participant.state import ShardState
 from nodes.core.txn.participant.write_set import Write
 from nodes.core.txn.priorities import has_timestamp
 from nodes.core.work import Evaluate
-from nodes.sql.schema import ALL_APPLICATIONS, Fragment, Image, has_only_ready_rows
+from nodes.sql.schema import ALL_APPLICATIONS, CATALOG_TABLE, EntryKind, Fragment, Image, has_only_ready_rows
 from nodes.sql.time_budget import BudgetExceeded
 from txstore.errors import ErrorInfo, SnapshotTooOld, StoreError
 from txstore.protocol import applications, ids
+from txstore.protocol.workload import COORDINATION_TABLES, SYSTEM_PREFIX
 
 # Most transactions in these states soon cause an entry.
 _ENTRY_EXPECTED = (ActiveState.LOCKING, ActiveState.TIMESTAMPING, ActiveState.APPENDED)
@@ -741,12 +742,27 @@ class StatementRunner:
         """Returns an error if the evaluation exceeds a limit, or its snapshot has expired. An interactive transaction
         has limits for each step, and none for their sum.
         """
+        if evaluation.images and (shortage := self._host.shortage) and self._adds_rows(evaluation.images):
+            return shortage
         if active.finish != Finish.KEEP_OPEN:
             return limits.check_limits(evaluation.images, evaluation.rows)
         if active.fragments and 0 < active.fragments[0].read_ts < self._state.watermarks.horizon:
             return SnapshotTooOld("the statement's snapshot has expired while it ran; run it again").info
         error = limits.check_limits((), evaluation.rows) or limits.check_step_size(added_bytes)
         return error or self._participant.spiller.check_room(active)
+
+    def _adds_rows(self, images: Sequence[Image]) -> bool:
+        """Returns whether the images insert or update rows of users.
+
+        The catalog, sequences, locks and the cluster's own tables do not count. They take little room, and an operator
+        needs them to log in and to drop a table.
+        """
+        for table_id in {image.table for image in images if image.row is not None} - {CATALOG_TABLE}:
+            table = self._state.engine.table(table_id)
+            is_own = table is not None and (table.name.startswith(SYSTEM_PREFIX) or table.name in COORDINATION_TABLES)
+            if table is None or not (is_own or table.kind == EntryKind.SEQUENCE):
+                return True
+        return False
 
 
 class StepRunner:

@@ -89,9 +89,7 @@ class Spiller:
         return _weight(active.writes.tables.values()) > min(KEPT_ROWS, SPILL_ROWS)
 
     def check_room(self, active: ActiveTxn) -> ErrorInfo | None:
-        """Returns an error if the transaction may have to spill while the node refuses writes, because its disk is
-        nearly full or not writable.
-        """
+        """Returns an error if the transaction may have to spill while the disks cannot be written."""
         if self._host.refusal is None or not self.may_spill_rows(active):
             return None
         return copy(self._host.refusal)

@@ -92,7 +92,10 @@ class ShardState:
         return self.watermarks.largest_ts
 
     def apply(self, entries: list[Entry]) -> list[tuple[Entry, ShardEntry]]:
-        """Applies the entries, and returns each with its decoded form. Leaves out no-ops and membership changes."""
+        """Applies the entries, and returns each with its decoded form. Leaves out no-ops and membership changes.
+
+        Raises StoreBlocked if a committed schema change cannot be written. The entries are applied all the same.
+        """
         decoded: list[tuple[Entry, ShardEntry]] = []
         for entry in entries:
             if entry.slot != self.applied + 1:
@@ -464,10 +467,10 @@ class WriteBuffer:
         return self.image_count >= MAX_IMAGES
 
     def overlaps(self, fragments: Sequence[Fragment]) -> bool:
-        """Returns whether the fragments might read an unwritten change. New watermarks always count, because the engine
-        checks each snapshot against them.
+        """Returns whether the fragments might read an unwritten change. New watermarks and committed schema changes
+        always count, because the engine checks each snapshot and each plan against them.
         """
-        if self.advances_watermarks or (self._undone and self._overlaps_undone(fragments)):
+        if self.has_ddl or self.advances_watermarks or (self._undone and self._overlaps_undone(fragments)):
             return True
         rows = self.rows
         for fragment in fragments if rows else ():

@@ -421,6 +421,7 @@ class GarbageCollector:
         self._host = host
         self.retention = RetentionClock(host)
         self.due = host.now + self._every_ticks()
+        self._had_room_at = host.now  # the last tick at which the group was seen to take new rows
 
     def _every_ticks(self) -> int:
         return max(1, self._host.constants.watermark_every_ms // TICK_MS)
@@ -434,6 +435,8 @@ class GarbageCollector:
             self.retention.record(self._state.split.ts)
             return
         self.retention.record(self._state.largest_ts)
+        if self._host.shortage is None:
+            self._had_room_at = self._host.now
         participant = self.participant
         if participant is not None and self._has_unexpired_data():
             self._host.timestamp(lambda ts: self._propose(participant, ts))
@@ -459,7 +462,10 @@ class GarbageCollector:
         before_in_flight = min(map(ids.time_of, (*self._state.prepared, *participant.active)), default=ts) - 1
         txn_horizon = max(watermarks.txn_horizon, min(id_horizon(constants.txn_age_max_ms), before_in_flight))
         outcome_horizon = max(watermarks.outcome_horizon, min(id_horizon(constants.outcomes_kept_ms), txn_horizon))
-        horizon = max(watermarks.horizon, self.retention.history_horizon())
+        # Deleted rows take room until they leave the history. A brief shortage is no reason to give that up.
+        full_ms = (self._host.now - self._had_room_at) * TICK_MS
+        is_shortened = self._host.shortage is not None and full_ms >= constants.shortest_history_ms
+        horizon = max(watermarks.horizon, self.retention.history_horizon(is_shortened))
         newest = self._state.engine.newest_outcome()
         newest_id_time = ids.time_of(newest) if newest else 0
         if (  # a watermark that has passed all its data is not worth an entry

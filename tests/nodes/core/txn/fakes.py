@@ -36,6 +36,7 @@ class FakeHost:
         self.clock_ms = 100_000
         self.leader = 0
         self.refusal: ErrorInfo | None = None
+        self.shortage: ErrorInfo | None = None
         self.constants = Constants()
         self.proposed: list[bytes] = []
         self.confirms: list[Callable[[bool], None]] = []

@@ -11,7 +11,7 @@ from django.core.management.base import CommandError
 from knox.models import AuthToken
 from msgspec.structs import replace
 
-from tests.support.fake_api import FakeCluster
+from tests.support.fake_api import FakeCluster, replacing_status
 from tests.support.placements import placement
 from tests.txstore.server.api.commands import row, run
 from tests.txstore.server.api.problems import check_problem
@@ -27,6 +27,7 @@ ORDERS = [  # the command, the request, the form, their fields, and the entry in
     ("split s1 --no-wait", "put shards/s1/split", "s1/split/", {}, "split s1"),
     ("move-replica s1 n1 n4 --no-wait", "post groups/s1/moves", "s1/move/", {"source": 1, "target": 4},
      "move-replica s1 n1 n4"),
+    ("cancel s1", "delete groups/s1/moves", "s1/cancel/", {}, "cancel s1"),
     ("balancer --resume", "post balancer", "balancer/", {"is_paused": False}, "balancer is_paused=False"),
     ("balancer --dead-after-s 0", "post balancer", "balancer/", {"dead_after_s": 0}, "balancer dead_after_s=0"),
 ]  # fmt: skip
@@ -52,7 +53,7 @@ def test_each_interface_gives_the_same_orders_and_logs_them(client: Any, cluster
         assert client.post(PAGE + form, {name: int(value) for name, value in fields.items()}).url == PAGE
         rows = Operation.objects.filter(what=logged, outcome="happened")
         assert sorted(each.via for each in rows) == ["REST", "admin", "command"]
-    calls = [("split_shard", "s1"), ("move_replica", ("s1", 1, 4))]
+    calls = [("split_shard", "s1"), ("move_replica", ("s1", 1, 4)), ("cancel_move", "s1")]
     settings = [("configure_balancer", {"is_paused": False}), ("configure_balancer", {"dead_after_s": 0})]
     assert cluster.calls == [call for call in [*calls, *settings] for _ in range(3)]
 
@@ -63,7 +64,7 @@ def test_only_operators_give_orders(client: Any, cluster: FakeCluster) -> None:
         check_problem(send(client, request, fields), 403, "forbidden")
         assert client.post(PAGE + form, fields).status_code == 403
     assert cluster.calls == []
-    assert not re.search("Split s1|Pause the|Set replicas", client.get(f"{PAGE}?group=s1").text)
+    assert not re.search("Split s1|Pause the|>Cancel<|Set replicas", client.get(f"{PAGE}?group=s1").text)
 
 
 def test_a_refusal_gives_its_reason(client: Any, cluster: FakeCluster) -> None:
@@ -135,3 +136,23 @@ def test_the_map_shows_the_replicas_of_live_shards_and_the_moves(client: Any, cl
     assert "?group=s4" not in page
     cluster.responses["placement"] = Unavailable("s0 has no leader")
     assert "s0 has no leader" in client.get(f"{PAGE}live/").text
+
+
+def test_a_running_move_has_a_button_that_cancels_it(client: Any, cluster: FakeCluster) -> None:
+    log_in(client, "operators")
+    assert client.get(f"{PAGE}live/").text.count(f'action="{PAGE}s1/cancel/"') == 1
+
+
+def test_each_interface_cancels_a_removal_and_logs_it(client: Any, cluster: FakeCluster) -> None:
+    log_in(client, "operators")
+    cluster.responses["status"] = replacing_status()
+    form = "/admin/cluster/nodes/2/keep/"
+    assert f'action="{form}"' in client.get("/admin/cluster/nodes/live/").text
+    assert run("cancel", "n2") == "n2 stays a member.\n"
+    assert send(client, "delete nodes/2/removal", {}).json()["state"] == "member"
+    assert "n2 stays a member." in client.post(form, follow=True).text
+    rows = Operation.objects.filter(what="cancel n2", outcome="happened")
+    assert sorted(logged.via for logged in rows) == ["REST", "admin", "command"]
+    User.objects.get(username="olga").groups.set(Group.objects.filter(name="writers"))
+    check_problem(send(client, "delete nodes/2/removal", {}), 403, "forbidden")
+    assert client.post(form).status_code == 403

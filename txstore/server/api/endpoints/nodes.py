@@ -100,3 +100,14 @@ class SuccessorView(StoreView):
         user = request.user.get_username()
         nodes = run_in_worker(audit.replace_node, [node, body.node], user, Via.REST, body.timeout_ms / 1000)
         return MembershipReply.of(nodes, node)
+
+
+class RemovalView(StoreView):
+    """Cancels the removal or replacement of a node."""
+
+    required_permissions = {"DELETE": OPERATE}
+
+    @endpoint("cancel_removal", "Cancel the removal or replacement of a node", errors=(504,))
+    def delete(self, request: ApiRequest, node: NodeNumber) -> MembershipReply:
+        nodes = run_in_worker(audit.cancel_removal, [node], request.user.get_username(), Via.REST)
+        return MembershipReply.of(nodes, node)

@@ -150,15 +150,19 @@ class SplitView(StoreView):
 
 
 class MovesView(StoreView):
-    """Orders the move of a replica."""
+    """Orders the move of a replica, or cancels a move or a split."""
 
-    required_permissions = {"POST": OPERATE}
+    required_permissions = {"POST": OPERATE, "DELETE": OPERATE}
 
     @endpoint("move_replica", "Move a replica to another node", errors=(504,))
     def post(self, request: ApiRequest, group: GroupName, body: MoveOrder) -> Placement:
         user = request.user.get_username()
         arguments = [group, body.source, body.target]
         return Placement.of(run_in_worker(audit.move_replica, arguments, user, Via.REST, body.timeout_ms / 1000))
+
+    @endpoint("cancel_move", "Cancel the running move or split of a group", errors=(504,))
+    def delete(self, request: ApiRequest, group: GroupName) -> Placement:
+        return Placement.of(run_in_worker(audit.cancel_move, [group], request.user.get_username(), Via.REST))
 
 
 class BalancerView(StoreView):

@@ -15,6 +15,13 @@ from txstore.server.config.data_dir import python_path_variables
 from txstore.server.config.shared_settings import SHARED
 from txstore.server.hosts import registry
 
+CHECK_BACKUPS = """
+from txstore.settings import BACKUPS
+from txstore.server.backups.storage import check_storage
+if BACKUPS.location:
+    check_storage(BACKUPS.location)
+"""
+
 
 def add_arguments(parser: ArgumentParser) -> None:
     explanation = "NAME=VALUE sets one, NAME= removes it, and NAME takes a secret from the environment"
@@ -56,11 +63,16 @@ def _check_backup_key(current: dict[str, str], changes: dict[str, str]) -> None:
 
 
 def _validate(changes: dict[str, str]) -> None:
-    """Loads Django's settings with the new values, because a wrong one would keep every host from starting."""
+    """Loads Django's settings with the new values, because a wrong one would keep every host from starting.
+
+    If they concern the backups, it also tests their folder or bucket from this host.
+    """
     # A variable NAME_FILE is another way to set NAME, so it is left out too.
     environment = {name: value for name, value in os.environ.items() if name.removesuffix("_FILE") not in changes}
     environment |= python_path_variables(os.environ) | changes
-    command = [sys.executable, "-c", "import txstore.settings"]
+    environment = {name: value for name, value in environment.items() if value or name not in changes}
+    concerns_backups = any(name == "TXSTORE_BACKUPS" or name.startswith("AWS_") for name in changes)
+    command = [sys.executable, "-c", CHECK_BACKUPS if concerns_backups else "import txstore.settings"]
     if (result := subprocess.run(command, env=environment, capture_output=True, text=True)).returncode:
         # The last line of the traceback is "ExceptionName: message".
         message = result.stderr.splitlines()[-1].partition(": ")[2]

@@ -2,12 +2,16 @@
 
 import getpass
 from argparse import ArgumentParser
+from functools import partial
 from typing import Any
 
+from django.core.management.base import CommandError
 from rich.console import Console
 
 from txstore.protocol.ids import node_name
+from txstore.protocol.placement import NodeState
 from txstore.protocol.requests import NodeRemovals
+from txstore.server import store
 from txstore.server.models import Via
 from txstore.server.operations import audit, members, progress
 from txstore.server.operations.subcommands import node_number
@@ -31,6 +35,17 @@ def report_leaving(console: Console, nodes: NodeRemovals, node: int, no_wait: bo
     """Reports the progress of a leaving node, also for `replace-node`."""
     console.print(f"{node_name(node)} {audit.describe_removal(nodes, node)}.", soft_wrap=True)
     if not no_wait and node not in nodes.removed:
-        progress.wait(console, lambda status: members.leaving_progress(status, node), timeout)
+        progress.wait(console, partial(_pending, node), timeout)
         message = "is gone. Its process, if it runs, ends by itself; its data can be deleted."
         console.print(f"{node_name(node)} {message}", soft_wrap=True)
+
+
+def _pending(node: int, status: members.ClusterStatus) -> str:
+    """Returns what the leaving node still holds, or "" if it is gone. Raises CommandError if it has been kept."""
+    leaver = members.member(status, node)
+    # The status may come from nodes that have not heard of the removal yet, so the balancer is asked too.
+    if leaver is not None and leaver.state == members.Membership.MEMBER:
+        states = {placed.node: placed.state for placed in store.cluster().placement(progress.STATUS_TIMEOUT_S).nodes}
+        if states.get(node, NodeState.LEAVING) != NodeState.LEAVING:
+            raise CommandError(f"The removal of {node_name(node)} was cancelled.")
+    return members.leaving_progress(status, node)

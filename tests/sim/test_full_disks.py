@@ -1,0 +1,92 @@
+"""Nodes whose disks are low or blocked refuse what needs room, and nothing else (docs/architecture/7-node.md)."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from nodes.core.disk_space import DiskSpace
+from tests.sim.env.timeline import SECOND
+from tests.sim.lockstep import Client, LockstepCluster, lockstep
+from tests.sim.splitting import ROWS, SUM, TABLE, TOTAL, begin, call, ids_on, rows
+from txstore.errors import DiskFull
+from txstore.protocol.messages import TxnOp
+
+LOW = DiskSpace("little is free")
+BLOCKED = DiskSpace("nothing is free", is_blocked=True)
+INSERT = "INSERT INTO t VALUES (100, 0)"
+
+
+def set_disks(cluster: LockstepCluster, spaces: dict[int, DiskSpace]) -> None:
+    """The nodes that `spaces` leaves out have room."""
+    for number, node in cluster.nodes.items():
+        node.scripted_space = spaces.get(number, DiskSpace())
+    cluster.run(3 * SECOND)
+
+
+def test_low_followers_stop_new_rows_only_as_a_majority_and_never_stop_deletes() -> None:
+    with lockstep(*TABLE, "CREATE TABLE u (id SERIAL PRIMARY KEY)", "CREATE INDEX ON t (n)") as cluster:
+        client = Client(cluster, 1)
+        set_disks(cluster, {3: LOW})
+        client.rounds("UPDATE t SET n = n")
+        set_disks(cluster, {2: LOW, 3: LOW})
+        for sql in (INSERT, "UPDATE t SET n = 1", "INSERT INTO u DEFAULT VALUES", "CREATE INDEX ON t (n, id)"):
+            assert rows(client, sql) == "disk_full", sql
+            assert "there is no room on n2, n3" in str(client.response)
+        assert isinstance(call(client, begin(client, "SELECT * FROM t FOR UPDATE"), TxnOp.COMMIT).results, list)
+        assert rows(client, TOTAL) == [[ROWS, SUM]]
+        for sql in ("DELETE FROM t WHERE id < 9", "TRUNCATE t", "DROP TABLE u"):
+            client.rounds(sql)
+        set_disks(cluster, {})
+        client.rounds(INSERT)
+
+
+def test_a_blocked_majority_refuses_all_writes_without_a_log_entry() -> None:
+    with lockstep(*TABLE) as cluster:
+        client = Client(cluster, 1)
+        set_disks(cluster, {2: BLOCKED, 3: BLOCKED})
+        last_slot = cluster.leader_of("s1").log.last_slot
+        delete = f"DELETE FROM t WHERE id = {ids_on(1)[0]}"
+        assert rows(client, delete) == "disk_full"
+        assert isinstance(call(client, begin(client), TxnOp.RUN, delete), DiskFull)
+        assert cluster.leader_of("s1").log.last_slot == last_slot
+        assert rows(client, TOTAL) == [[ROWS, SUM]]
+
+
+def test_a_lasting_shortage_shortens_the_history() -> None:
+    with lockstep(*TABLE, watermark_every_ms=1_000) as cluster:
+        client = Client(cluster, 1)
+        client.rounds("DELETE FROM t")
+        cluster.run(6 * SECOND)
+        set_disks(cluster, dict.fromkeys((1, 2, 3), LOW))
+        assert cluster.leader_of("s1").machine.state.watermarks.horizon == 0
+        cluster.run(4 * SECOND)
+        assert cluster.leader_of("s1").machine.state.watermarks.horizon > client.response.commit_ts
+
+
+def test_a_store_that_cannot_write_a_schema_change_neither_ends_nor_stalls_its_node() -> None:
+    full = 2  # it leads s1
+    with lockstep(*TABLE) as cluster:
+        driver: Any = cluster.drivers()[full - 1]
+        for node in cluster.nodes.values():
+            node.scripted_space = DiskSpace()
+        stores = cluster.nodes[full].stores
+        for group in driver.groups.values():  # the disk fills up just before the commit is applied
+            if group.group[0] == "s":
+
+                def publish(*arguments: Any, real: Any = group.store.publish_spills) -> None:
+                    stores.has_space = lambda: False
+                    real(*arguments)
+
+                group.store.publish_spills = publish
+        Client(cluster, 3).rounds("ALTER TABLE t ADD m INT DEFAULT 1")
+        cluster.run(4 * SECOND)
+        assert driver in cluster.drivers()
+        assert not any(group.served_epoch for group in driver.groups.values() if group.group[0] == "s")
+        Client(cluster, 3).rounds("UPDATE t SET m = 2")
+        stale = Client(cluster, full)
+        assert rows(stale, "SELECT sum(m) FROM t") == "disk_full"
+        for group in driver.groups.values():
+            vars(group.store).pop("publish_spills", None)
+        stores.has_space = lambda: True
+        cluster.run(3 * SECOND)
+        assert rows(stale, "SELECT sum(m) FROM t") == [[2 * ROWS]]
