@@ -1,8 +1,10 @@
 """`python -m nodes serve` runs one node until SIGTERM. `python -m nodes check` tests whether that node is serving.
-`python -m nodes recover` rebuilds the cluster from a stopped node (docs/how-to/lost-majority.md).
+`python -m nodes recover` rebuilds the cluster from stopped nodes, and `python -m nodes offer` lets the recovery on
+another host use those of this one (docs/how-to/lost-majority.md).
 
-All read `--config FILE`, or else the environment. `check` contacts the node at its address in [nodes] and prints one
-line. It exits with 0 if the node is part of a bootstrapped cluster, with 2 for a wrong configuration, and else with 1.
+All read `--config FILE`, or else the environment. The last two take that option once for each node.
+`check` contacts the node at its address in [nodes] and prints one line. It exits with 0 if the node is part of a
+bootstrapped cluster, with 2 for a wrong configuration, and else with 1.
 
 `python -m nodes install-postgres` installs the PostgreSQL that a node needs (docs/how-to/install.md).
 """
@@ -12,9 +14,11 @@ from __future__ import annotations
 import argparse
 import logging
 import os
+import shlex
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext, suppress
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -35,14 +39,23 @@ def main() -> int:
     for name, summary in (
         ("serve", "run one node in the foreground"),
         ("check", "ask a running node whether it serves"),
-        ("recover", "rebuild the cluster from this stopped node, after a majority is lost for good"),
+        ("recover", "rebuild the cluster on this stopped node, after a majority is lost for good"),
+        ("offer", "let the recovery on another host use this stopped node"),
     ):
         command = commands.add_parser(name, help=summary)
-        command.add_argument("--config", type=Path, help="the node's config.toml (default: the environment)")
+        command.add_argument(
+            "--config", type=Path, action="append", help="the node's config.toml (default: the environment)"
+        )
     commands.choices["serve"].add_argument("--pid-file", type=Path, help="write the process id to this file")
+    commands.choices["serve"].add_argument("--data", type=Path, help="use this folder instead of the configured one")
     recovery = commands.choices["recover"]
     recovery.add_argument("--yes", action="store_true", help="do not ask")
     recovery.add_argument("--skip-values", type=int, default=10_000, help="how many values each sequence skips")
+    recovery.add_argument("--from", dest="source", choices=("survivors", "archive"), help="take the data from there")
+    recovery.add_argument(
+        "--archived", action="append", default=[], metavar="CLUSTER=TS", help="the end of a cluster's archive"
+    )
+    recovery.add_argument("--restore-command", default="", help="restores the archive; `txstore recover` sets both")
     installer = commands.add_parser("install-postgres", help="install a node's PostgreSQL, and check that it starts")
     installer.add_argument("--download", type=Path, metavar="FOLDER", help="only save its packages, for use offline")
     arguments = parser.parse_args()
@@ -51,14 +64,15 @@ def main() -> int:
     if arguments.command == "recover" and arguments.skip_values < 0:
         parser.error("--skip-values must not be negative")
     try:
-        config = load(arguments.config) if arguments.config else from_environment(os.environ)
+        configs = list(map(load, arguments.config)) if arguments.config else [from_environment(os.environ)]
     except ConfigError as error:
         print(error, file=sys.stderr)
         return 2
     if arguments.command == "check":
-        return check(config)
-    if arguments.command == "recover":
-        return recover(config, not arguments.yes, arguments.skip_values)
+        return check(configs[0])
+    if arguments.command in ("recover", "offer"):
+        return recover(configs, arguments)
+    config = replace(configs[0], data=arguments.data or configs[0].data)
     with pid_file_written(arguments.pid_file) if arguments.pid_file else nullcontext():
         return serve(config)
 
@@ -124,13 +138,22 @@ def status_at(config: Config, address: tuple[str, int]) -> dict[str, Any]:
         return cluster.status(wide=False, timeout=CHECK_S)
 
 
-def recover(config: Config, asks: bool, skipped_values: int) -> int:
-    """Rebuilds the cluster from this stopped node, and returns the exit status. If it `asks`, the operator must
-    confirm. Each sequence skips `skipped_values`.
-    """
-    from nodes.recovery.command import Recovery
+def recover(configs: list[Config], arguments: argparse.Namespace) -> int:
+    """Runs the command `recover` or `offer` for these stopped nodes, and returns the exit status."""
+    from nodes.recovery.command import Options, Recovery, Source, offer
 
-    return Recovery(config, partial(status_at, config), asks, skipped_values).run()
+    if arguments.command == "offer":
+        return offer(configs)
+    config_option = [f"--config={arguments.config[0]}"] if arguments.config else []
+    options = Options(
+        asks=not arguments.yes,
+        skipped_values=arguments.skip_values,
+        source=Source(arguments.source or Source.BEST),
+        archived={cluster: int(ts) for cluster, ts in (pair.split("=") for pair in arguments.archived)},
+        restore_command=shlex.split(arguments.restore_command),
+        serve_command=[sys.executable, "-m", "nodes", "serve", *config_option],
+    )
+    return Recovery(configs, partial(status_at, configs[0]), options).run()
 
 
 def check(config: Config) -> int:

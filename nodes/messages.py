@@ -24,6 +24,7 @@ from nodes.core.txn import messages as txn
 from txstore.errors import ErrorInfo
 from txstore.protocol.codec import Codec
 from txstore.protocol.frames import MAX_NODE_BYTES
+from txstore.protocol.ids import group_code
 from txstore.protocol.messages import FromClient, ToClient, TxnRequest, WorkloadRequest, WorkloadResponse
 from txstore.protocol.placement import BalancerOrder, PlacementView
 from txstore.protocol.requests import (
@@ -75,16 +76,25 @@ class SegmentBoundaries(msgspec.Struct, array_like=True, frozen=True, tag=194):
 
 
 class RecoveryPoint(msgspec.Struct, array_like=True, frozen=True, tag=198):
-    """This journal record names a consistent state from which the cluster can be rebuilt if only this node survives
+    """This journal record says how complete the node's replicas are, so that the cluster can be rebuilt from them
     (docs/how-to/lost-majority.md). It replaces earlier ones.
 
-    The node's logs are chosen up to `slots` (by group), and these entries contain every commit at or below `ts`.
-    `splits` has the timestamps at which shards have split; `slots` may lack these shards.
+    The node's logs are chosen up to `slots` (by group), and these entries contain every commit of the group at or below
+    its timestamp in `closed`. `ts` is the lowest of these among the live groups. `splits` has the timestamps at which
+    shards have split.
     """
 
     ts: int = 0
     slots: dict[str, int] = {}
     splits: dict[int, int] = {}
+    closed: dict[str, int] = {}  # 0.4.0 did not record these, and `ts` was valid for all groups
+
+    def closed_ts(self, group: str) -> int:
+        """Returns the timestamp up to which the node has every commit of the group, or 0."""
+        if group not in self.slots:
+            return 0
+        ts = self.closed.get(group, self.ts)
+        return min(ts, self.splits.get(group_code(group), ts))
 
 
 class LogReset(msgspec.Struct, array_like=True, frozen=True, tag=195):
@@ -271,6 +281,14 @@ class DiskNotice(msgspec.Struct, array_like=True, frozen=True, tag=272):
     is_blocked: bool
 
 
+class NewestCommit(msgspec.Struct, array_like=True, tag=278):
+    """A shard's leader tells a node without a replica of it that there is a commit at `ts`, so that the node advances
+    its recovery point (nodes/replicas/recovery_points.py).
+    """
+
+    ts: int
+
+
 class AdminRequest(msgspec.Struct, array_like=True, tag=77):
     """Carries an operator's `command` from a gateway to the leader of `s0`, and is repeated until it is answered.
     Without a command, it only asks for the placement view.
@@ -385,6 +403,7 @@ NodeMessage = (
     | AnnouncementsRequest
     | NodeHeartbeat
     | DiskNotice
+    | NewestCommit
     | NodeRpc
 )
 Record = (

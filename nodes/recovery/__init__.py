@@ -1,1 +1,1 @@
-"""Rebuilds a cluster from one node after its majority is lost for good (docs/how-to/lost-majority.md)."""
+"""Rebuilds a cluster from the nodes that are left after its majority is lost (docs/how-to/lost-majority.md)."""

@@ -1,24 +1,48 @@
-"""Implements `python -m nodes recover`: rebuilds a copy of the node's data, reports the loss, asks, and installs it."""
+"""Implements `python -m nodes recover` and `python -m nodes offer` (docs/how-to/lost-majority.md).
+
+A recovery runs on one survivor, which will lead the rebuilt cluster. It takes these steps:
+
+1. It finds the other survivors: stopped nodes on this host, and those that other hosts offer (offer.py).
+2. It copies the best replica of each group (rebuild.py), reports what will be lost, and asks.
+3. It rewinds the copies. Or it empties them, runs the node on them, and has the archive restored.
+4. It installs the result (files.py), and makes the other survivors empty members.
+
+*Invariant*: no node's data changes before step 4. A run that is interrupted within that step is finished by the next.
+"""
 
 from __future__ import annotations
 
+import ctypes
 import os
 import secrets
+import shutil
+import signal
+import subprocess
 import sys
+import threading
 import time
-from collections.abc import Callable, Mapping
-from contextlib import closing
-from datetime import UTC, datetime
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, closing, contextmanager, suppress
+from dataclasses import dataclass, field
+from enum import StrEnum
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import apsw
 from msgspec.structs import replace
 
-from nodes.core.bootstrap import BootCount, Bootstrapped, ClusterIdentity, Incarnation
+from nodes.constants import SYSTEM_SHARD
+from nodes.core.bootstrap import BootCount, Bootstrapped, ClusterIdentity, Incarnation, initial_configurations
+from nodes.core.membership import Configuration, ReplicaAdded, ReplicaRemoved
+from nodes.core.oracle import at_ms
 from nodes.messages import NODE_CODE, FormatMarker, RecoveryPoint, encode_record
 from nodes.recovery import files
-from nodes.recovery.survivor import Survivor, Unrecoverable
+from nodes.recovery.files import LocalFiles, NewStart, NodeFiles
+from nodes.recovery.offer import OfferServer, RemoteFiles
+from nodes.recovery.rebuild import Rebuild
+from nodes.recovery.report import LossReport, names_of
+from nodes.recovery.survivor import Survivor, UnusableReplica
 from nodes.runtime.config import Config
 from nodes.runtime.node import open_store
 from nodes.runtime.upgrade import DataTooOld, check_upgradable
@@ -28,101 +52,229 @@ from txstore.errors import AuthenticationFailed, Corrupt, ReplicaStopped, StoreE
 from txstore.protocol import ids
 
 Address = tuple[str, int]
-SHOWN_TXNS = 10
-REPORT = "lost-transactions.txt"
-USE_BACKUP = "Try another survivor, or restore a backup into a new cluster (docs/how-to/backups.md)."
+# The archive has no idempotency keys, and takes long to restore. So it is preferred only if it is this much newer.
+ARCHIVE_LEAD_MS = 60_000
+POLL_S = 0.2
+START_S = 120.0  # the node into which the archive is restored has this long to start
+PR_SET_PDEATHSIG = 1
+OFFER = "`txstore recover --offer`"
+OTHER_WAYS = (
+    "Run the command on another survivor, or create a new cluster and run `txstore restore` (docs/how-to/backups.md)."
+)
 
 
 class Refused(Exception):
-    """The recovery must not happen now."""
+    """The recovery must not happen now. The message says what to do."""
+
+
+class Source(StrEnum):
+    """Where the rebuilt cluster gets its data."""
+
+    BEST = "best"
+    SURVIVORS = "survivors"
+    ARCHIVE = "archive"
+
+
+@dataclass(frozen=True)
+class Options:
+    """The choices for a recovery.
+
+    If it `asks`, the operator must confirm the loss. Each sequence skips `skipped_values`, which the lost nodes may
+    have handed out. `archived` has the last timestamp that the archive can restore, by cluster id in hexadecimal.
+    `restore_command` restores the archive into the running node, and gets the options `--cluster` and `--time`.
+    `serve_command` runs the node, and gets the option `--data`.
+    """
+
+    asks: bool
+    skipped_values: int
+    source: Source = Source.BEST
+    archived: Mapping[str, int] = field(default_factory=dict)
+    restore_command: Sequence[str] = ()
+    serve_command: Sequence[str] = ()
+
+
+def offer(configs: Sequence[Config]) -> int:
+    """Offers the files of these stopped nodes until a recovery has made them members. Returns the exit status."""
+    try:
+        with _locked(configs), ExitStack() as cleanup:
+            waiting = [config for config in configs if not files.install(config.data)]
+            servers = [cleanup.enter_context(OfferServer(config)) for config in waiting]
+            for server in servers:
+                threading.Thread(target=server.serve_forever, daemon=True).start()
+                cleanup.callback(server.shutdown)
+            if servers:
+                names = names_of(config.node for config in waiting)
+                print(f"Offering the data of {names}. Leave this running, and run `txstore recover` on one other host.")
+            sys.stdout.flush()
+            for server in servers:
+                server.has_rejoined.wait()
+    except (Refused, OSError) as error:
+        return _fail(f"The data cannot be offered: {error}")
+    except KeyboardInterrupt:
+        return _fail("Stopped. Offer the data again before a recovery begins.")
+    print(f"The cluster was rebuilt with {names_of(config.node for config in configs)}. The old data is kept.")
+    return 0
 
 
 class Recovery:
-    """One run of the command `recover` on a stopped node.
+    """One run of the command `recover`.
 
-    `status_at(address)` asks a node for its status, and raises StoreError if that fails. If it `asks`, the operator
-    must confirm the loss. Each sequence skips `skipped_values`, which the lost nodes may have handed out.
+    `configs` are those of the stopped survivors on this host, and the first will lead the rebuilt cluster.
+    `status_at(address)` asks a node for its status, and raises StoreError if that fails.
     """
 
     def __init__(
-        self, config: Config, status_at: Callable[[Address], Mapping[str, Any]], asks: bool, skipped_values: int
+        self, configs: Sequence[Config], status_at: Callable[[Address], Mapping[str, Any]], options: Options
     ) -> None:
-        self._config = config
+        self._configs = configs
+        self._config = configs[0]
+        self._data = configs[0].data
         self._status_at = status_at
-        self._asks = asks
-        self._skipped_values = skipped_values
-        self._name = ids.node_name(config.node)
+        self._options = options
+        self._name = ids.node_name(self._config.node)
+        self._addresses = self._config.nodes | self._config.joined
+        self._files: dict[int, NodeFiles] = {}  # of each survivor
 
     def run(self) -> int:
-        """Recovers the node, and prints the result. Returns the exit status: 0 if it is now its cluster's only node,
-        else 1.
-        """
+        """Recovers the cluster, and prints the result. Returns the exit status: 0 if the survivors can start."""
         try:
-            lock = FileSystem().lock(self._config.data)
-        except BlockingIOError:
-            return _fail(f"{self._name} is running, or is being recovered: stop it first. Nothing was changed.")
-        try:
-            self._recover()
+            with _locked(self._configs):
+                try:
+                    self._recover()
+                finally:
+                    files.discard(self._data)
         except Refused as error:
             return _fail(f"{error} Nothing was changed.")
         except DataTooOld:
-            return _fail(f"The data of {self._name} is too old, and is unchanged: use the version that wrote it.")
-        except (Unrecoverable, Corrupt, ReplicaStopped) as error:
-            return _fail(f"The cluster cannot be rebuilt from {self._name}: {error}. Nothing was changed. {USE_BACKUP}")
+            return _fail("The data is too old, and is unchanged: use the version that wrote it.")
+        except (Corrupt, ReplicaStopped) as error:
+            return _fail(f"The cluster cannot be rebuilt on {self._name}: {error}. Nothing was changed. {OTHER_WAYS}")
         except (OSError, StoreError, apsw.Error) as error:
-            advice = "The old data is kept. Run the command again; it needs room for a copy of that data."
-            return _fail(f"The recovery has failed: {error}. {advice}")
-        finally:
-            files.discard(self._config.data)
-            os.close(lock)
+            return _fail(f"The recovery has failed: {error}. The old data is kept. Run the command again.")
+        except KeyboardInterrupt:
+            return _fail("Stopped. The old data is kept. Run the command again.")
         return 0
 
     def _recover(self) -> None:
-        data = self._config.data
-        if files.install(data):
-            print(f"Finished the interrupted recovery. The old data is in {data / files.ARCHIVE_PREFIX}*.")
-            return
-        if self._config.removed_file.exists():
-            raise Refused(f"{self._name} was removed from its cluster, which has continued without it.")
-        records = files.copy(data)
-        own_records = {type(record): record for record in records.pop(NODE_CODE, [])}
-        if Bootstrapped not in own_records:
-            raise Unrecoverable("it has no data of a cluster")
-        identity: ClusterIdentity = own_records[ClusterIdentity]
-        with closing(SqliteStores(data / files.REBUILDING / "engines", open_store)) as stores:
-            check_upgradable(own_records, data / files.REBUILDING / "engines")  # SqliteStores has deleted stale files
-            survivor = Survivor(
-                self._config.node, identity, own_records.get(RecoveryPoint, RecoveryPoint()), records, stores
-            )
-            if not survivor.others:
-                print(f"{self._name} is already the only node of its cluster, so there is nothing to rebuild.")
+        interrupted = [config.node for config in self._configs if files.install(config.data)]
+        if interrupted:
+            print(f"Finished the interrupted recovery. The old data is in {self._data / files.ARCHIVE_PREFIX}*.")
+        with closing(SqliteStores(files.begin(self._data), open_store)) as stores:
+            survivors, system = self._find_survivors(stores)
+            identity = survivors[0].identity
+            # Members with an older cluster id have missed the end of an earlier recovery.
+            outdated = [survivor for survivor in survivors if survivor.identity.cluster_id != identity.cluster_id]
+            if interrupted or any(survivor.node in system.members.all for survivor in outdated):
+                self._admit(outdated, identity, system)
                 return
-            self._check_silent(survivor, identity)
-            rebuilt = survivor.rebuild(time.time_ns() // 1_000_000, self._skipped_values)
+            survivors = [survivor for survivor in survivors if survivor.identity.cluster_id == identity.cluster_id]
+            self._check_room(survivors)
+            rebuild = Rebuild(survivors, stores)
+            if not _lost_nodes(rebuild) and self._options.source != Source.ARCHIVE:
+                print(f"All members are here ({names_of(rebuild.members)}), so there is nothing to rebuild.")
+                print("If some cannot start, name only the others. If none can, add `--from archive`.")
+                return
+            uses_archive, report = self._confirm_loss(rebuild, identity)
+            clock_ms = time.time_ns() // 1_000_000
+            if uses_archive:
+                records = rebuild.start_empty(clock_ms, report.ts)
+            else:
+                records = rebuild.rewind(clock_ms, self._options.skipped_values)
+            system = rebuild.system_configuration()
         # The new id extends the old one, so whoever meets both can tell which cluster was rebuilt from which.
         successor = replace(identity, cluster_id=identity.cluster_id + secrets.token_bytes(4))
-        new_records = (own_records[Incarnation], own_records[BootCount], successor, Bootstrapped(), FormatMarker())
-        files.write_journal(data, [*(encode_record((NODE_CODE, record)) for record in new_records), *rebuilt.records])
-        archive = self._report(survivor, rebuilt.lost, f"{files.ARCHIVE_PREFIX}{successor.cluster_id[-4:].hex()}")
-        if self._asks:
-            _confirm()
-            self._check_silent(survivor, identity)  # a node may have returned while the operator was deciding
-        files.commit(data)
-        files.install(data)
-        print(f"Rebuilt the cluster as {successor.cluster_id.hex()}. The old data and {REPORT} are in {archive}.")
+        start = _new_start(survivors[0], successor, system, records)
+        files.write_journal(self._data, start.records)
+        if uses_archive:
+            self._restore(identity, successor, report.ts)
+        files.commit(self._data, start, report.full_text())
+        files.install(self._data)
+        archive = self._data / f"{files.ARCHIVE_PREFIX}{start.label}"
+        print(f"Rebuilt the cluster as {successor.cluster_id.hex()}. The old data and {files.REPORT} are in {archive}.")
+        self._admit(survivors[1:], successor, system)
 
-    def _check_silent(self, survivor: Survivor, identity: ClusterIdentity) -> None:
-        """Raises Refused if any other node of the cluster still answers, or if the cluster was already rebuilt.
+    # -- the survivors
 
-        One answering node is enough, even if the two are no majority. It may form a majority with nodes that joined
-        without this one's knowledge, and the old cluster would then run beside the rebuilt one.
+    def _find_survivors(self, stores: SqliteStores) -> tuple[list[Survivor], Configuration]:
+        """Returns the survivors, this node first, and the members of `s0` as this node knows them.
+
+        Each survivor's `s0` may name further nodes, which have joined later.
         """
-        joined = {descriptor.node: (descriptor.host, descriptor.port) for descriptor in survivor.membership.joined}
-        addresses = self._config.nodes | joined | self._config.joined
-        for node in survivor.others:
-            where = "{}:{}".format(*addresses[node])
+        unread: dict[int, NodeFiles] = {config.node: LocalFiles(config.data) for config in self._configs}
+        tried = set(unread)
+        survivors: list[Survivor] = []
+        systems: list[Configuration] = []
+        while unread:
+            node = next(iter(unread))
+            self._files[node] = unread.pop(node)
+            if (survivor := self._read(node, stores, survivors[0].identity if survivors else None)) is not None:
+                survivors.append(survivor)
+                systems.append(_system_configuration(survivor, stores))
+                membership = systems[-1].members.membership
+                tried.update(membership.removed)
+                joined = {descriptor.node: (descriptor.host, descriptor.port) for descriptor in membership.joined}
+                self._addresses = joined | self._addresses
+            for other in sorted(self._addresses.keys() - tried):
+                tried.add(other)
+                with suppress(OSError):  # `_check_silent` finds out whether something else answers there
+                    unread[other] = RemoteFiles(self._config, other, self._addresses[other])
+        return survivors, systems[0]
+
+    def _read(self, node: int, stores: SqliteStores, leading: ClusterIdentity | None) -> Survivor | None:
+        """Reads a node's journal. `leading` is the identity that the first survivor has, or None for that one.
+
+        Any other node is left out with a warning if its journal is unusable.
+        """
+        try:
+            records = files.read_journal(self._files[node], self._data)
+            own_records = {type(record): record for record in records.get(NODE_CODE, [])}
+            if Bootstrapped not in own_records:
+                raise Corrupt("it has no data of a cluster")
+            identity: ClusterIdentity = own_records[ClusterIdentity]
+            if leading and ids.is_rebuilt_from(identity.cluster_id, leading.cluster_id):
+                raise Refused(f"The cluster was already rebuilt on n{node}: run {OFFER} here, and `recover` there.")
+            if leading and not leading.cluster_id.startswith(identity.cluster_id):
+                raise Corrupt("it belongs to another cluster")
+        except Corrupt as error:
+            if leading is None:
+                raise
+            print(f"Warning: n{node} counts as lost: {error}.")
+            return None
+        point = own_records.get(RecoveryPoint, RecoveryPoint())
+        return Survivor(node, identity, point, records, partial(self._copy_store, node, set(own_records), stores))
+
+    def _copy_store(self, node: int, record_types: set[type], stores: SqliteStores, group: str) -> None:
+        """Copies a node's store to `stores`. `record_types` are those of the node's own journal records."""
+        path = stores.path_for(group)
+        for name in files.store_files(self._files[node].sizes(), group):
+            self._files[node].copy(name, Path(f"{path}-wal") if name.endswith("-wal") else path)
+        check_upgradable(record_types, [path] if group[0] == "s" and path.exists() else [])
+
+    def _check_room(self, survivors: list[Survivor]) -> None:
+        """Raises Refused unless this node's disk has room for a store of every group."""
+        sizes: dict[str, int] = {}
+        for survivor in survivors:
+            listing = self._files[survivor.node].sizes()
+            for group in survivor.replicas():
+                sizes[group] = max(sizes.get(group, 0), sum(files.store_files(listing, group).values()))
+        needed_bytes = sum(sizes.values())
+        free_bytes = shutil.disk_usage(self._data).free
+        if needed_bytes > free_bytes:
+            raise Refused(
+                f"One copy of all groups needs {needed_bytes / 1e6:,.0f} MB, but {self._data} has only"
+                f" {free_bytes / 1e6:,.0f} MB free. Move that folder to a larger disk, and link to it. {OTHER_WAYS}"
+            )
+
+    def _check_silent(self, rebuild: Rebuild, identity: ClusterIdentity) -> None:
+        """Raises Refused if a node that counts as lost still answers, or if the cluster was already rebuilt.
+
+        One answering node is enough, even if it has no majority with the survivors. It may have one with nodes that
+        joined without their knowledge, and the old cluster would then run beside the rebuilt one.
+        """
+        for node in _lost_nodes(rebuild):
+            where = "{}:{}".format(*self._addresses[node])
             try:
-                status = self._status_at(addresses[node])
+                status = self._status_at(self._addresses[node])
             except AuthenticationFailed as error:
                 raise Refused(f"A node may still run at {where} ({error}): repair or stop it.") from error
             except StoreError:
@@ -132,48 +284,154 @@ class Recovery:
                 raise Refused(f"The cluster was already rebuilt, and runs at {where}: join it as a new host.")
             if cluster_id == identity.cluster_id:
                 raise Refused(
-                    f"n{status['node']} still answers at {where}. If the remaining nodes are a majority, start them all"
-                    " and replace the lost ones, which loses nothing. Otherwise stop them all, and try again."
+                    f"n{status['node']} still answers at {where}. If every group still has a majority, start all nodes"
+                    f" and replace the lost ones, which loses nothing. Otherwise stop them all, run {OFFER} on the"
+                    " other hosts, and try again."
                 )
 
-    def _report(self, survivor: Survivor, lost: dict[bytes, int], archive: str) -> Path:
-        """Prints what will be lost, and saves it in the folder `archive`, which will also get the old data. Returns
-        that folder's final path.
+    def _admit(self, survivors: list[Survivor], identity: ClusterIdentity, system: Configuration) -> None:
+        """Makes those survivors empty members of the rebuilt cluster that `s0` has as members."""
+        for survivor in [survivor for survivor in survivors if survivor.node in system.members.all]:
+            name = ids.node_name(survivor.node)
+            # It has no replica but an empty one of `s0`, from which it learns of the others.
+            changes = {group: ReplicaRemoved(0) for group in initial_configurations(identity)}
+            records = [
+                encode_record((ids.group_code(group), change))
+                for group, change in (changes | {SYSTEM_SHARD: ReplicaAdded(*system)}).items()
+            ]
+            try:
+                self._files[survivor.node].rejoin(_new_start(survivor, identity, system, records))
+            except OSError as error:
+                print(
+                    f"Warning: {name} has not rejoined ({error}). Before you start any node, run {OFFER} there again,"
+                    " and then this command here. Or give it up, and replace it like a lost node."
+                )
+            else:
+                print(f"{name} stays a member, and gets its replicas again once it runs.")
 
-        `lost` maps transaction ids to their commit timestamps, or to 0 if the outcome is unknown.
-        """
-        # The commits come first, by timestamp, and then the transactions whose outcome is unknown (0).
-        ordered = sorted(lost, key=lambda txn: (not lost[txn], lost[txn], txn))
-        lines = [f"{ids.to_text(txn)}  {_time(lost[txn]) if lost[txn] else 'outcome unknown'}" for txn in ordered]
-        summary = [
-            f"{self._name} has every transaction up to {_time(survivor.ts)} (timestamp {survivor.ts}).",
-            "All later transactions will be lost, even if they were acknowledged.",
-            f"{self._name} knows of {len(lost)} such transactions. The other nodes may have committed more.",
-        ]
-        report = self._config.data / files.REBUILDING / archive / REPORT
-        report.parent.mkdir()
-        report.write_text("".join(f"{line}\n" for line in summary + lines))
-        print(*summary, *(f"  {line}" for line in lines[:SHOWN_TXNS]), sep="\n")
-        if len(lines) > SHOWN_TXNS:
-            print(f"  and {len(lines) - SHOWN_TXNS} more, which {REPORT} will list")
-        others = ", ".join(map(ids.node_name, survivor.others))
-        print(f"These nodes do not answer, and will be shut out for good: {others}.")
-        print("Make sure that they are down, and not only cut off from this host.")
-        return self._config.data / archive
+    # -- the decision
+
+    def _confirm_loss(self, rebuild: Rebuild, identity: ClusterIdentity) -> tuple[bool, LossReport]:
+        """Chooses the source, reports the loss, and asks. Returns whether to use the archive, or raises Refused."""
+        self._check_silent(rebuild, identity)
+        archived_ts = self._options.archived.get(identity.cluster_id.hex(), 0)
+        uses_archive = self._options.source == Source.ARCHIVE
+        if self._options.source == Source.BEST and archived_ts:
+            uses_archive = bool(rebuild.obstacle) or archived_ts > rebuild.ts + at_ms(ARCHIVE_LEAD_MS)
+        lost_names = names_of(_lost_nodes(rebuild))
+        if uses_archive and not archived_ts:
+            raise Refused(f"The archive has no backup of the cluster {identity.cluster_id.hex()}: check --archive.")
+        if rebuild.obstacle and not uses_archive:
+            reasons = "; ".join([rebuild.obstacle, *rebuild.warnings])
+            raise Refused(
+                f"The cluster cannot be rebuilt from {names_of(rebuild.members)} alone: {reasons}. If one of"
+                f" {lost_names} still has its disk, run {OFFER} there, and try again. If there are backups, run"
+                " `txstore recover --archive LOCATION`. With neither, that data is lost: create a new cluster with"
+                " `txstore init` or `up` in an empty data directory."
+            )
+        report = LossReport(rebuild, uses_archive, archived_ts)
+        print(report.short_text())
+        if rebuild.has_majorities():
+            print("The survivors are a majority of every group. If you can start them instead, nothing is lost.")
+        if lost_names:
+            print(f"These nodes neither answer nor offer their data, and will be shut out for good: {lost_names}.")
+            print(f"Make sure that they are down, and not only cut off. If one has its disk, run {OFFER} there first.")
+        if self._options.asks:
+            _ask()
+            self._check_silent(rebuild, identity)  # a node may have returned while the operator was deciding
+        return uses_archive, report
+
+    # -- the archive
+
+    def _restore(self, old: ClusterIdentity, new: ClusterIdentity, ts: int) -> None:
+        """Runs the node on the empty stores in `rebuilding`, and has the archive restored into it as of `ts`."""
+        work = self._data / files.REBUILDING
+        if self._config.revoked_file.exists():
+            shutil.copy(self._config.revoked_file, work)
+        address = self._config.nodes.get(self._config.node, self._config.advertise)
+        where = f"[{address[0]}]:{address[1]}" if ":" in address[0] else "{}:{}".format(*address)
+        print("Restoring the archive.", flush=True)
+        with (work / "log").open("wb") as log:
+            command = [*self._options.serve_command, f"--data={work}"]
+            node = subprocess.Popen(command, stdout=log, stderr=log, preexec_fn=_die_with_parent)
+        try:
+            deadline = time.monotonic() + START_S
+            while not self._serves(address, new):
+                if node.poll() is not None or time.monotonic() > deadline:
+                    raise Refused(f"{self._name} does not start:\n{(work / 'log').read_text()[-2_000:]}")
+                time.sleep(POLL_S)
+            command = [*self._options.restore_command, f"--cluster={old.cluster_id.hex()}", f"--time={ts}"]
+            if subprocess.call(command, env=os.environ | {"TXSTORE_NODES_AT": where}, preexec_fn=_die_with_parent):
+                raise Refused(f"The archive could not be restored. Remove the cause, and try again. {OTHER_WAYS}")
+        finally:
+            node.terminate()
+            node.wait()
+
+    def _serves(self, address: Address, identity: ClusterIdentity) -> bool:
+        """Returns whether the node at the address belongs to this cluster, and leads all its groups."""
+        try:
+            status = self._status_at(address)
+        except StoreError:
+            return False
+        return status["cluster_id"] == identity.cluster_id.hex() and all(group["leader"] for group in status["groups"])
 
 
-def _confirm() -> None:
+@contextmanager
+def _locked(configs: Sequence[Config]) -> Iterator[None]:
+    """Locks the nodes' folders. Raises Refused if a node is running, or was removed."""
+    with ExitStack() as cleanup:
+        for config in configs:
+            name = ids.node_name(config.node)
+            try:
+                cleanup.callback(os.close, FileSystem().lock(config.data))
+            except BlockingIOError:
+                raise Refused(f"{name} is running, or is being recovered: stop it first.") from None
+            if config.removed_file.exists():
+                raise Refused(f"{name} was removed from its cluster, which has continued without it.")
+        yield
+
+
+def _system_configuration(survivor: Survivor, stores: SqliteStores) -> Configuration:
+    """Returns the newest members of `s0` that a survivor knows. It leaves nothing in `stores`."""
+    first = survivor.replicas().get(SYSTEM_SHARD)
+    if first is None:
+        return initial_configurations(survivor.identity)[SYSTEM_SHARD]
+    try:
+        replica = survivor.open(SYSTEM_SHARD, stores)
+    except UnusableReplica:
+        return first
+    stores.drop(SYSTEM_SHARD, replica.store)
+    return replica.configuration
+
+
+def _lost_nodes(rebuild: Rebuild) -> list[int]:
+    """Returns the members that the recovery removes."""
+    return [node for node in rebuild.removed if node not in rebuild.membership.removed]
+
+
+def _new_start(survivor: Survivor, identity: ClusterIdentity, system: Configuration, records: list[bytes]) -> NewStart:
+    """Returns a survivor's start in the rebuilt cluster, with these `records` of its groups."""
+    own_records = {type(record): record for record in survivor.records[NODE_CODE]}
+    kept = (own_records[Incarnation], own_records[BootCount], identity, Bootstrapped(), FormatMarker())
+    return NewStart(
+        records=[*(encode_record((NODE_CODE, record)) for record in kept), *records],
+        label=identity.cluster_id[-4:].hex(),
+        removed=list(system.members.membership.removed),
+    )
+
+
+def _die_with_parent() -> None:
+    """Makes the kernel kill this child when the recovery ends, even by kill -9."""
+    ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)
+
+
+def _ask() -> None:
     try:
         answer = input("Rebuild the cluster? Type yes: ")
     except (EOFError, KeyboardInterrupt):
         answer = ""
     if answer.strip() != "yes":
         raise Refused("The answer was not yes.")
-
-
-def _time(ts: int) -> str:
-    """Formats an oracle timestamp, whose bits above the lowest 16 are milliseconds since 1970."""
-    return datetime.fromtimestamp((ts >> 16) / 1000, UTC).isoformat(" ", "milliseconds")
 
 
 def _fail(message: str) -> int:

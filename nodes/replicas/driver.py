@@ -76,6 +76,7 @@ from nodes.messages import (
     MembersAnnouncement,
     MoveLeaderRequest,
     MoveLeaderResponse,
+    NewestCommit,
     NodeHeartbeat,
     ReannounceRequest,
     SegmentBoundary,
@@ -777,7 +778,7 @@ class Driver:
 
     def _start_jobs(self, node_records: Callable[[], list[bytes]], boundaries: Sequence[SegmentBoundary]) -> None:
         """Starts the background jobs that need the replicas."""
-        self.recovery_points = RecoveryPoints(self, self.placement.initial_configs)
+        self.recovery_points = RecoveryPoints(self, self.gateway.snapshots.hold)
         self.compaction = Compaction(self, node_records, list(boundaries))
         self.reporter = Reporter(self, self.placement, self.disk, self.gateway, self.boot)
         self.gossip = Gossip(self, self.placement)
@@ -1090,6 +1091,8 @@ class Driver:
                 self.recovery_points.on_closed(message)
             if type(message) is TimestampResponse:
                 self.timestamps.on_response(message)
+            elif type(message) is NewestCommit:
+                self.recovery_points.on_newest_commit(message)
             else:
                 self.gateway.receive(sender, message)
             return

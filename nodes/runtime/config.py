@@ -109,6 +109,11 @@ class Config:
         """This file exists once the node has been removed from its cluster."""
         return self.data / "removed"
 
+    @property
+    def revoked_file(self) -> Path:
+        """This file has the node's copy of the revoked certificates (revocations.py)."""
+        return self.data / "revoked"
+
 
 def load(path: Path) -> Config:
     """Reads a configuration file. Raises ConfigError for a missing, unknown or invalid setting."""

@@ -82,7 +82,7 @@ HAND_OVER_S = 1.0  # a stopping node waits at most this long for others to take 
 EXIT_NOT_A_MEMBER = 3  # the exit status of a node that no longer belongs to its cluster
 REMOVED = "was removed from its cluster: it exits, and its data is no longer needed"
 SHUT_OUT = (
-    "is shut out, because its cluster was rebuilt from another node with `recover`. Its data may have transactions "
+    "is shut out, because its cluster was rebuilt from other nodes with `recover`. Its data may have transactions "
     "that were lost then. To use this host again, let it join with an empty data directory"
 )
 TICKS_PER_SECOND = 1000 // TICK_MS
@@ -121,7 +121,7 @@ class Node:
         )
         if (config.data / REBUILT).exists() or (config.data / INSTALLING).exists():
             raise ConfigError("its recovery was interrupted: run `recover` again, which finishes it")
-        self._revocations = Revocations(config.data / "revoked")
+        self._revocations = Revocations(config.revoked_file)
         self._reserve = DiskReserve(config.data)
         self._stores = SqliteStores(config.data / "engines", open_store)
         self._fan_out = FanOut(self, lambda: self.driver, self._loop.time)
@@ -174,7 +174,7 @@ class Node:
         if Incarnation not in own_records:  # this is the first start
             new_records += [Incarnation(secrets.token_bytes(16)), FormatMarker()]
         elif FormatMarker not in own_records:  # an earlier version has written the data
-            check_upgradable(own_records, self.config.data / "engines")
+            check_upgradable(own_records, self.config.data.glob("engines/s*.db"))
             new_records.append(FormatMarker())
         new_records.append(BootCount(own_records[BootCount].count + 1 if BootCount in own_records else 1))
         own_records.update({type(record): record for record in new_records})

@@ -5,7 +5,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
 from contextlib import closing, suppress
 from pathlib import Path
 
@@ -22,18 +22,18 @@ class DataTooOld(Exception):
     """This version cannot open the node's data, and has not changed it."""
 
 
-def check_upgradable(record_types: Collection[type], engines: Path) -> None:
+def check_upgradable(record_types: Collection[type], shard_files: Iterable[Path]) -> None:
     """Raises DataTooOld unless this version can open the node's data.
 
-    `record_types` are the types of the node's own journal records, whose markers tell the format. `engines` is the
-    folder of its stores.
+    `record_types` are the types of the node's own journal records, whose markers tell the format. `shard_files` are
+    the stores of its shards.
     """
     if FormatMarker in record_types:
         return
     if PreviousFormatMarker not in record_types:
         raise DataTooOld("its data is older than txstore 0.4.0, and is unchanged. Upgrade to 0.4.0 first")
     names: set[str] = set()
-    for path in engines.glob("s*.db"):
+    for path in shard_files:
         # A damaged store is skipped. It will be replaced by a copy from another node, which has passed this check.
         with suppress(StoreDamaged), closing(SqliteEngine(path)) as engine:
             names.update(entry.local_name for entry in engine.tables() if has_obsolete_form(entry))

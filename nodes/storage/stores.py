@@ -54,10 +54,13 @@ class SqliteStores:
         self._numbers = newest
 
     def open(self, group: str) -> Store:
-        number = self._numbers.setdefault(group, 1)
-        store = self._open_file(group, self._path(group, number))
+        store = self._open_file(group, self.path_for(group))
         self._open.append(store)
         return store
+
+    def path_for(self, group: str) -> Path:
+        """Returns the file that the next `open` of the group will use."""
+        return self._path(group, self._numbers.setdefault(group, 1))
 
     def incoming(self, group: str) -> IncomingFile:
         return IncomingFile(self, group, self._directory / f"{group}.incoming")

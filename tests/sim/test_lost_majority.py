@@ -1,4 +1,4 @@
-"""Copies the disks of nodes at random moments of a full simulation, and rebuilds the cluster from each copy.
+"""Copies the disks of nodes at random moments of a full simulation, and rebuilds the cluster from them.
 
 The simulation goes on, so its reference model ends with the true history. A rebuilt shard must equal one that has
 applied only the transactions of that history up to the recovery point, and was never rewound.
@@ -24,7 +24,6 @@ from nodes.core.txn.messages import decode_key_record
 from nodes.core.txn.participant import spilling
 from nodes.core.txn.participant.state import ShardState
 from nodes.messages import RecoveryPoint
-from nodes.recovery.survivor import Rebuilt, Survivor, Unrecoverable
 from nodes.replicas.loader import create_system_tables
 from nodes.replicas.recovery_points import RecoveryPoints
 from nodes.sql import sequences
@@ -39,7 +38,7 @@ from tests.sim.env.cluster import SimCluster, recovery_point_in
 from tests.sim.env.timeline import SECOND
 from tests.sim.faults import FAULT_PHASE
 from tests.sim.simulation import Simulation
-from tests.sim.survivors import DiskCopy, started_alone
+from tests.sim.survivors import DiskCopy, Recovered, started_alone
 from tests.sim.workloads import growth
 from tests.sim.workloads.operations import ACCOUNTS, Operation, Steps, as_received
 from txstore.protocol import ids
@@ -57,7 +56,7 @@ class Disasters:
         self.simulation = Simulation(seed, profile)
         self.rng = random.Random(seed)
         self.model, self.cluster = self.simulation.model, self.simulation.cluster
-        self.copies: list[DiskCopy] = []
+        self.copies: list[list[DiskCopy]] = []  # the survivors of each disaster
         self.seen = Counter[str]()
         for _ in range(COPIES):
             self.cluster.timeline.at(self.rng.randint(SECOND, FAULT_PHASE + 2 * SECOND), self._copy)
@@ -85,42 +84,46 @@ class Disasters:
         follower.receive_log = receive_log
 
     def _copy(self) -> None:
-        node = self.cluster.nodes[self.rng.choice(self.cluster.members())]
-        if not node.disk.is_damaged and not node.stores.damaged:
-            self.copies.append(DiskCopy(node, self.rng))
+        members = self.cluster.members()
+        numbers = self.rng.sample(members, min(len(members), self.rng.choice((1, 2, 2))))
+        nodes = [self.cluster.nodes[number] for number in numbers]
+        if sound := [node for node in nodes if not node.disk.is_damaged and not node.stores.damaged]:
+            self.copies.append([DiskCopy(node, self.rng) for node in sound])
 
     def check_copies(self, starts: int) -> None:
-        """Also starts some of the survivors that have lost transactions."""
-        for copy in self.copies:
-            with closing(copy.stores):
-                try:
-                    rebuilt = self._recover(copy)
-                except Unrecoverable:
+        """Also starts some of the rebuilt clusters that have lost transactions."""
+        for copies in self.copies:
+            rebuilt = Recovered(copies)
+            with closing(rebuilt.stores):
+                if rebuilt.rebuild.obstacle:
                     self.seen["refused"] += 1
                     continue
-                if rebuilt.lost and copy.point.ts > self.simulation.setup_ts and self.seen["served"] < starts:
-                    self._check_serves(copy, rebuilt)
+                self.seen["later together"] += rebuilt.ts > max(copy.point.ts for copy in copies)
+                self._rewind(rebuilt)
+                if rebuilt.lost and rebuilt.ts > self.simulation.setup_ts and self.seen["served"] < starts:
+                    self._check_serves(rebuilt)
 
     def check(self) -> Counter[str]:
         self.check_copies(starts=2)
-        rebuilt = self._recover(self.at_rest)
+        rebuilt = self._rewind(Recovered([self.at_rest]))
         assert not rebuilt.lost
-        assert self.at_rest.point.ts >= self.model.max_commit_ts
-        self._check_serves(self.at_rest, rebuilt)
+        assert rebuilt.ts >= self.model.max_commit_ts
+        self._check_serves(rebuilt)
         return self.seen
 
-    def _recover(self, copy: DiskCopy) -> Rebuilt:
-        survivor = Survivor(copy.node, self.cluster.cluster_identity, copy.point, copy.records, copy.stores)
-        shards = {name: store for name, store in copy.stores.live.items() if isinstance(store, SqliteEngine)}
-        situations = {each for engine in shards.values() for each in _situations(engine, survivor.ts)}
+    def _rewind(self, rebuilt: Recovered) -> Recovered:
+        stores = rebuilt.stores.live
+        retired = rebuilt.rebuild._map.retired
+        shards = {name: store for name, store in stores.items() if isinstance(store, SqliteEngine)}
+        situations = {each for engine in shards.values() for each in _situations(engine, rebuilt.ts)}
         drawn = {name: _sequences(engine) for name, engine in shards.items()}
         largest_ts = max(each.watermarks.largest_ts for each in shards.values())
-        rebuilt = survivor.rebuild(0, SKIPPED)
+        rebuilt.rewind(SKIPPED)
         self.seen.update(["rebuilt", *situations])
-        self.seen.update(["split undone" for name in shards if name not in copy.stores.live])
-        self.seen.update(["split kept" if f"s{each}" in shards else "parent deleted" for each in copy.point.splits])
-        shards = {name: engine for name, engine in shards.items() if name in copy.stores.live}
-        kept = {txn for txn, ts in self.model.committed.items() if ts <= survivor.ts}
+        self.seen.update(["split undone" for name in shards if name not in stores and int(name[1:]) not in retired])
+        self.seen.update(["split kept" if f"s{each}" in stores else "parent deleted" for each in retired])
+        shards = {name: engine for name, engine in shards.items() if name in stores}
+        kept = {txn for txn, ts in self.model.committed.items() if ts <= rebuilt.ts}
         for name, engine in shards.items():
             with closing(self._shard_with_only(name, kept)) as expected:
                 require(_contents(engine) == _contents(expected), "prefix", f"{name} differs from the history")
@@ -128,12 +131,12 @@ class Disasters:
                 for table, state in (*drawn[name].items(), *_sequences(expected).items()):
                     assert (
                         table not in now
-                        or ids.group_code(name) in copy.point.splits
+                        or ids.group_code(name) in retired
                         or sequences.is_ahead(table, now[table], state)
                     )
-        self._check_outcomes(copy.stores.live, kept, copy.point)
-        assert kept.isdisjoint(rebuilt.lost)
-        assert copy.stores.live["c1"].watermarks().reserved > max(largest_ts, survivor.ts)
+        self._check_outcomes(stores, kept, retired)
+        assert kept.isdisjoint(txn for txn, ts in rebuilt.lost.items() if ts or not rebuilt.rebuild.forgotten)
+        assert stores["c1"].watermarks().reserved > max(largest_ts, rebuilt.ts)
         return rebuilt
 
     def _shard_with_only(self, name: str, txns: set[bytes]) -> SqliteEngine:
@@ -154,13 +157,13 @@ class Disasters:
         state.flush()
         return engine
 
-    def _check_outcomes(self, stores: dict[str, Any], kept: set[bytes], point: RecoveryPoint) -> None:
+    def _check_outcomes(self, stores: dict[str, Any], kept: set[bytes], retired: tuple[int, ...]) -> None:
         """The status of a transaction, and its idempotency key, must agree with the rows."""
         for txn in self.model.committed:
             is_anchored = bool(ids.anchor_of(txn)) and txn not in self.model.decisions
             group = ids.anchor_of(txn) if is_anchored else ids.commit_group_of(txn)
             if (store := stores.get(group)) is None:
-                require(txn not in kept or ids.group_code(group) in point.splits, "prefix", f"{group} is missing")
+                require(txn not in kept or ids.group_code(group) in retired, "prefix", f"{group} is missing")
                 continue
             if isinstance(store, SqliteEngine):
                 record = store.outcome(txn, True)
@@ -177,20 +180,20 @@ class Disasters:
             bound = {decode_key_record(record).txn for (record,) in store._main.read("SELECT record FROM client_key")}
             assert bound <= {b"", *kept}
 
-    def _check_serves(self, copy: DiskCopy, rebuilt: Rebuilt) -> None:
+    def _check_serves(self, rebuilt: Recovered) -> None:
         """Starts the survivor alone, and writes to all accounts and to the catalog."""
         self.seen["served"] += 1
-        with serving_alone(copy, rebuilt, self.simulation) as run:
+        with serving_alone(rebuilt, self.simulation) as run:
             for steps in ([("add", [each, 1]) for each in range(ACCOUNTS)], [("create", ["afterwards"])]):
-                assert run(steps).commit_ts > max([copy.point.ts, *rebuilt.lost.values()])
+                assert run(steps).commit_ts > max([rebuilt.ts, *rebuilt.lost.values()])
 
 
 @contextmanager
-def serving_alone(copy: DiskCopy, rebuilt: Rebuilt, old: Simulation) -> Iterator[Callable[[Steps], Reply]]:
-    with started_alone(copy, rebuilt, old.cluster) as cluster:
+def serving_alone(rebuilt: Recovered, old: Simulation) -> Iterator[Callable[[Steps], Reply]]:
+    with started_alone(rebuilt, old.cluster) as cluster:
 
         def run(steps: Steps) -> Reply:
-            request = Operation(0, steps, copy.node, False, False, 8_000).request
+            request = Operation(0, steps, rebuilt.node, False, False, 8_000).request
             replies = list[Any]()
             cluster.drivers()[0].gateway.submit(request, 0, False, b"", lambda _: None, replies.append)
             while not replies:
@@ -240,6 +243,7 @@ def test_any_survivor_gives_a_prefix_of_the_history(seed: int) -> None:
 def test_recoveries_meet_every_situation_under_every_kind_of_fault() -> None:
     seen = sum((Disasters(seed, profile).check() for seed, profile in enumerate(PROFILES, 1_002)), Counter[str]())
     assert seen.keys() >= {"later commit", "prepared", "spilled", "created", "dropped", "altered", "index", "sequence"}
+    assert seen["later together"]
     assert seen["rebuilt"] > 2 * seen["refused"] > 0
 
 
@@ -276,7 +280,7 @@ AFTER = (
 )
 
 
-def _lagging(constants: Constants, later: tuple[str, ...]) -> tuple[Simulation, DiskCopy, Survivor]:
+def _lagging(constants: Constants, later: tuple[str, ...]) -> tuple[Simulation, Recovered]:
     """n1 gets the `later` statements in all shards, but has stopped receiving the log of c3."""
     simulation = Simulation(0, "calm", constants=constants)
     with closing(simulation.cluster) as cluster:
@@ -287,14 +291,14 @@ def _lagging(constants: Constants, later: tuple[str, ...]) -> tuple[Simulation, 
             cluster.network_faults.cut_logs = {(other, 1, ids.group_code("c3")) for other in (2, 3)}
             cluster.run(3 * SECOND)
         copy = DiskCopy(cluster.nodes[1], random.Random(0))
-    return simulation, copy, Survivor(1, cluster.cluster_identity, copy.point, copy.records, copy.stores)
+    return simulation, Recovered([copy])
 
 
 def test_later_schema_changes_leave_no_trace(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(spilling, "MAX_BUFFERED_ROWS", 0)
     monkeypatch.setattr(spilling, "SPILL_ROWS", 0)
-    simulation, copy, survivor = _lagging(Constants(), AFTER)
-    with serving_alone(copy, survivor.rebuild(0, SKIPPED), simulation) as run:
+    simulation, rebuilt = _lagging(Constants(), AFTER)
+    with serving_alone(rebuilt.rewind(SKIPPED), simulation) as run:
         for sql, rows in {
             "ALTER TABLE notes ADD fresh INT DEFAULT 8": [],
             "CREATE INDEX by_n ON notes (n)": [],
@@ -307,13 +311,18 @@ def test_later_schema_changes_leave_no_trace(monkeypatch: pytest.MonkeyPatch) ->
 
 
 def test_a_point_whose_history_is_gone_is_refused() -> None:
-    _, copy, survivor = _lagging(Constants(history_kept_ms=1_000, watermark_every_ms=300), ("DELETE FROM notes",))
-    with closing(copy.stores), pytest.raises(Unrecoverable, match="keeps no history that old"):
-        survivor.rebuild(0, SKIPPED)
+    _, rebuilt = _lagging(Constants(history_kept_ms=1_000, watermark_every_ms=300), ("DELETE FROM notes",))
+    with closing(rebuilt.stores):
+        assert "keeps no history that old" in rebuilt.rebuild.obstacle
 
 
 def _newest_commits(copy: DiskCopy) -> list[int]:
     return [copy.stores.open(name).watermarks.largest_ts for name in copy.stores.durable if name > SYSTEM_SHARD]
+
+
+def _point_at(ts: int, copy: DiskCopy) -> RecoveryPoint:
+    """Returns a point that takes every store for complete up to `ts`, without its log."""
+    return RecoveryPoint(ts, dict.fromkeys(copy.stores.durable, 0))
 
 
 def _ignore_coordinators(self: RecoveryPoints, message: Any, on_closed: Any = RecoveryPoints.on_closed) -> None:
@@ -324,17 +333,17 @@ NAIVE = {
     "it keeps all that the replicas have": (
         DiskCopy,
         "choose_point",
-        lambda copy: RecoveryPoint(max(_newest_commits(copy), default=0)),
+        lambda copy: _point_at(max(_newest_commits(copy), default=0), copy),
     ),
     "it takes the last commit of the slowest shard": (
         DiskCopy,
         "choose_point",
-        lambda copy: RecoveryPoint(min(_newest_commits(copy), default=0)),
+        lambda copy: _point_at(min(_newest_commits(copy), default=0), copy),
     ),
     "it trusts the stores without their logs": (
         DiskCopy,
         "choose_point",
-        lambda copy: RecoveryPoint(recovery_point_in(copy.records).ts),
+        lambda copy: _point_at(recovery_point_in(copy.records).ts, copy),
     ),
     "it does not wait for the decisions": (RecoveryPoints, "on_closed", _ignore_coordinators),
 }

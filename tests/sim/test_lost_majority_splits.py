@@ -11,14 +11,14 @@ import pytest
 from msgspec.structs import replace
 
 from nodes.core.snapshot_transfer import SnapshotChunk
-from nodes.recovery.survivor import Rebuilt, Survivor
+from nodes.recovery.rebuild import Rebuild
 from nodes.replicas.recovery_points import RecoveryPoints
 from tests.sim.env.cluster import SimCluster
 from tests.sim.env.stores import SimStores
 from tests.sim.env.timeline import SECOND
 from tests.sim.lockstep import Client, LockstepCluster, lockstep
 from tests.sim.splitting import ROWS, SUM, TABLE, TOTAL, forget_splits, ids_on, rows
-from tests.sim.survivors import DiskCopy, started_alone
+from tests.sim.survivors import DiskCopy, Recovered, started_alone
 from txstore.protocol import ids
 from txstore.protocol.placement import ChangeSettings
 from txstore.protocol.requests import TxnState
@@ -48,14 +48,13 @@ class History:
         points: Any = self.cluster.drivers()[0].recovery_points
         points.on_closed = lambda message: message.shard == group or RecoveryPoints.on_closed(points, message)
 
-    def recover(self) -> tuple[DiskCopy, Rebuilt]:
-        copy = DiskCopy(self.cluster.nodes[1], random.Random(0))
-        return copy, Survivor(1, self.cluster.cluster_identity, copy.point, copy.records, copy.stores).rebuild(0, 0)
+    def recover(self) -> Recovered:
+        return Recovered([DiskCopy(self.cluster.nodes[1], random.Random(0))]).rewind()
 
     def check(self, kept: int, shards: list[str], states: list[str], has_all_logs: bool = True) -> None:
         """The first `kept` writes survive, and the first ones have these `states`."""
-        copy, rebuilt = self.recover()
-        with started_alone(copy, rebuilt, self.cluster) as cluster:
+        rebuilt = self.recover()
+        with started_alone(rebuilt, self.cluster) as cluster:
             client = Client(cluster, 1)
             assert rows(client, TOTAL) == [[ROWS, SUM + kept]]
             assert client.driver.shards.names == shards
@@ -118,15 +117,13 @@ def test_a_node_that_has_not_built_the_children_keeps_the_parent(history: Histor
 
 @pytest.mark.long
 def test_children_are_rewound_to_before_their_split(history: History) -> None:
-    points: Any = history.cluster.drivers()[0].recovery_points
-    points._record = lambda ts: None
     history.write()
     history.ignore_answers("s0")
     history.write()
     history.cluster.split("s1")
-    del points._record
     history.write()
-    history.check(2, SPLIT, [TxnState.COMMITTED, TxnState.COMMITTED, TxnState.ABORTED, TxnState.ABORTED])
+    history.cluster.delete("s1")
+    history.check(2, SPLIT, [TxnState.EXPIRED, TxnState.EXPIRED, TxnState.EXPIRED, TxnState.ABORTED], False)
 
 
 @pytest.mark.long
@@ -145,20 +142,20 @@ def test_the_balancer_keeps_its_settings(history: History) -> None:
         partial(history.client.driver.gateway.rpc.placement, ChangeSettings({"split_bytes": 0}), 500)
     )
     history.write()
-    with started_alone(*history.recover(), history.cluster) as cluster:
+    with started_alone(history.recover(), history.cluster) as cluster:
         assert cluster.drivers()[0].placement.membership.settings.split_bytes == 0
 
 
-def _without_split(self: Survivor, group: str, members: Any = Survivor._members) -> Any:
+def _without_split(self: Rebuild, group: str, members: Any = Rebuild._members) -> Any:
     return replace(members(self, group), split=None)
 
 
 MUTANTS: dict[str, Any] = {
     "the point stays with the parent": (
-        (RecoveryPoints, "_follow_splits", lambda self: None),
+        (RecoveryPoints, "_local_groups", lambda self: list(self._driver.placement.initial_configs)),
         test_the_point_moves_on_to_the_children,
     ),
-    "a retired shard serves again": ((Survivor, "_members", _without_split), test_the_point_moves_on_to_the_children),
+    "a retired shard serves again": ((Rebuild, "_members", _without_split), test_the_point_moves_on_to_the_children),
     "the stores of an undone split stay": (
         (SimStores, "drop", lambda *_: None),
         test_splits_after_the_point_are_undone,

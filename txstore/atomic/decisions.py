@@ -86,7 +86,7 @@ def is_branch(name: str, prefix: str) -> bool:
 
 
 def is_inherited(name: str, prefix: str) -> bool:
-    """Returns whether a branch was prepared before this cluster was rebuilt from one node.
+    """Returns whether a branch was prepared before this cluster was rebuilt by `recover`.
 
     The id of a rebuilt cluster begins with its former id, so the branch's prefix is a shorter form of `prefix`.
     """

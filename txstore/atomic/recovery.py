@@ -10,7 +10,7 @@ but slower than GRACE_S learns that its transaction did not happen.
 The process that commits a branch also deletes its decision. If it dies first, recovery does: it reads the decisions and
 then the branches. A branch is prepared before it is decided, so one that is missing by then has been committed.
 
-A cluster that has lost its majority is rebuilt from one node (docs/how-to/lost-majority.md). A branch from before that
+A cluster that has lost its majority is rebuilt by `recover` (docs/how-to/lost-majority.md). A branch from before that
 is committed if its decision exists, and is otherwise left to an operator. Rolling it back would be unsafe, because the
 decision may have been lost after another database had committed.
 

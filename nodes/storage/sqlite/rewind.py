@@ -1,6 +1,6 @@
 """Takes a store back to a timestamp, for the recovery from a lost majority (decision 017).
 
-nodes/recovery/survivor.py calls it when it rebuilds a cluster from the files of one node.
+nodes/recovery/survivor.py calls it when it rebuilds a cluster from the files of the nodes that are left.
 
 *Invariant*: afterwards a shard's current rows and definitions are those that a snapshot at the timestamp saw before.
 Older history stays, and each later commit is recorded as aborted. No transaction is prepared, or has uncommitted rows
@@ -25,12 +25,11 @@ from nodes.storage.sqlite.layout import Layout, layout_of
 from nodes.storage.sqlite.store import SqliteStore
 
 # This is the reason in the abort record of each undone commit.
-LOST = "lost when the cluster was rebuilt from one node"
+LOST = "lost when the cluster was rebuilt after a lost majority"
 
 
-def rewind_shard(store: SqliteStore, ts: int, catalog_version: int) -> dict[bytes, int]:
-    """Undoes all that a shard has committed after `ts`, and sets its catalog version. Returns the timestamps of the
-    undone commits by transaction id.
+def rewind_shard(store: SqliteStore, ts: int, catalog_version: int) -> None:
+    """Undoes all that a shard has committed after `ts`, and sets its catalog version.
 
     The shard must still have its history from `ts` on.
     """
@@ -42,16 +41,16 @@ def rewind_shard(store: SqliteStore, ts: int, catalog_version: int) -> dict[byte
         connection.execute("DELETE FROM engine_versions WHERE since > ?", (ts,))
         connection.execute("UPDATE engine_catalog SET version = ?", (catalog_version,))
         connection.execute("DELETE FROM engine_prepared")
-        return _abort_after(connection, "engine_outcome", ts) | _abort_after(connection, "engine_home_outcome", ts)
+        _abort_after(connection, "engine_outcome", ts)
+        _abort_after(connection, "engine_home_outcome", ts)
 
 
-def rewind_decisions(store: SqliteStore, ts: int, reserved: int) -> dict[bytes, int]:
-    """Turns a coordinator group's commits after `ts` into aborts, and frees their idempotency keys. Returns the
-    timestamps of these commits by transaction id. The oracle will continue above `reserved`.
+def rewind_decisions(store: SqliteStore, ts: int, reserved: int) -> None:
+    """Turns a coordinator group's commits after `ts` into aborts, and frees their idempotency keys. The oracle will
+    continue above `reserved`.
     """
+    undone = decisions_after(store, ts)
     with _rewriting(store) as connection:
-        decisions = (decode_decision(record) for (record,) in connection.execute("SELECT record FROM decision"))
-        undone = {decision.txn: decision.commit_ts for decision in decisions if decision.commit_ts > ts}
         aborts = [(encode(DecideTxn(txn, False, 0, [], LOST)), txn) for txn in undone]
         connection.cursor.executemany("UPDATE decision SET record = ? WHERE txn = ?", aborts)
         for key, record in connection.read("SELECT key, record FROM client_key WHERE date > ?", (ts,)):
@@ -60,13 +59,16 @@ def rewind_decisions(store: SqliteStore, ts: int, reserved: int) -> dict[bytes, 
                 connection.execute("DELETE FROM client_key WHERE key = ?", (key,))
         connection.execute("DELETE FROM undone")  # this table lists the commits that shards have yet to acknowledge
         connection.execute("UPDATE marks SET reserved = ?", (reserved,))
-    return undone
+
+
+def decisions_after(store: SqliteStore, ts: int) -> dict[bytes, int]:
+    """Returns the timestamps of a coordinator group's commits after `ts`, by transaction id."""
+    decisions = (decode_decision(record) for (record,) in store._main.execute("SELECT record FROM decision"))
+    return {decision.txn: decision.commit_ts for decision in decisions if decision.commit_ts > ts}
 
 
 def commits_after(store: SqliteStore, ts: int) -> dict[bytes, int]:
-    """Returns the timestamps of a shard's commits after `ts`, by transaction id. Unlike `rewind_shard`, it changes
-    nothing.
-    """
+    """Returns the timestamps of a shard's commits after `ts`, by transaction id."""
     return _commits_after(store._main, "engine_outcome", ts) | _commits_after(store._main, "engine_home_outcome", ts)
 
 
@@ -95,12 +97,11 @@ def _commits_after(connection: SqliteConnection, outcomes: str, ts: int) -> dict
     return {txn: outcome.commit_ts for txn, outcome in decoded if outcome.commit_ts > ts}
 
 
-def _abort_after(connection: SqliteConnection, outcomes: str, ts: int) -> dict[bytes, int]:
-    """Turns the commits after `ts` in the table `outcomes` into aborts, and returns their timestamps by id."""
+def _abort_after(connection: SqliteConnection, outcomes: str, ts: int) -> None:
+    """Turns the commits after `ts` in the table `outcomes` into aborts."""
     undone = _commits_after(connection, outcomes, ts)
     aborted = encode(OutcomeRecord(False, 0, LOST))
     connection.cursor.executemany(f"UPDATE {outcomes} SET record = ? WHERE txn = ?", [(aborted, txn) for txn in undone])
-    return undone
 
 
 def _rewind_entry(connection: SqliteConnection, table: TableDef, is_materialized: bool, ts: int) -> None:

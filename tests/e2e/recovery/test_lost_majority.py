@@ -3,12 +3,9 @@
 from __future__ import annotations
 
 import json
-import os
 import re
 import shutil
 import signal
-import subprocess
-import sys
 from collections.abc import Iterator
 from pathlib import Path
 from uuid import uuid4
@@ -19,9 +16,10 @@ import pytest
 from nodes.runtime.node import EXIT_NOT_A_MEMBER
 from tests.support import bank, postgres
 from tests.support.atomic_worker import database
-from tests.support.cluster import ROOT, LocalCluster, running_cluster
+from tests.support.cluster import LocalCluster, running_cluster
+from tests.support.recoveries import python, recover, wait_recoverable
 from tests.support.transfers import TransferLoad, whole_transfers
-from tests.support.waiting import TIMEOUT_S, eventually
+from tests.support.waiting import eventually
 from txstore.atomic import decisions
 from txstore.atomic.databases import IDENTITY
 from txstore.errors import Unavailable
@@ -53,28 +51,6 @@ print(recovery.foreign_warnings("default", recovery.settle("default", 0)))
 def cluster(tmp_path: Path) -> Iterator[LocalCluster]:
     with running_cluster(tmp_path / "home", shards=SHARDS, restart_s=None) as running:
         yield running
-
-
-def python(cluster: LocalCluster, *arguments: str, answer: str = "") -> tuple[int, str]:
-    environment = os.environ | {"TXSTORE_HOME": str(cluster.directory)}
-    command = [sys.executable, "-B", *arguments]
-    done = subprocess.run(
-        command, cwd=ROOT, env=environment, input=answer, capture_output=True, text=True, timeout=TIMEOUT_S
-    )
-    return done.returncode, done.stdout + done.stderr
-
-
-def recover(cluster: LocalCluster, *arguments: str, answer: str = "", status: int = 0) -> str:
-    found, output = python(cluster, "manage.py", "recover", *arguments, answer=answer)
-    assert found == status, output
-    return output
-
-
-def wait_recoverable(cluster: LocalCluster, node: int) -> None:
-    """Waits until the node's recovery point includes all that was acknowledged so far."""
-    with cluster.client() as client:
-        ts = client.query("SELECT count(*) FROM txstore_tables").session_token
-    eventually(lambda: cluster.node_status(node)["recovery_point"] >= ts)
 
 
 def start_alone(cluster: LocalCluster, survivor: int) -> None:
@@ -173,13 +149,14 @@ def test_refusals_and_kills_lose_nothing_of_an_idle_cluster(cluster: LocalCluste
         with client.lock("report") as lock:
             token = lock.token
     wait_recoverable(cluster, 1)
-    assert "Name the survivor" in recover(cluster, "--yes", status=1)
+    assert "Name survivors" in recover(cluster, "n7", "--yes", status=1)
     assert "n1 is running" in recover(cluster, "n1", "--yes", status=1)
     cluster.kill(1, 2)
     data = cluster.data_dir(1) / "data"
     old = files_in(data)
     assert "n3 still answers" in recover(cluster, "n1", "--yes", status=1)
     cluster.kill(3)
+    assert "nothing to rebuild" in recover(cluster, "--yes")
     assert "Nothing was changed" in recover(cluster, "n1", answer="no\n", status=1)
     config = f"--config={cluster.data_dir(1) / 'config.toml'}"
     assert python(cluster, "-c", DIES_AT_A_STEP, "recover", config, "--yes", "0")[0] == -signal.SIGKILL
@@ -203,13 +180,6 @@ def test_refusals_and_kills_lose_nothing_of_an_idle_cluster(cluster: LocalCluste
         shutil.rmtree(cluster.data_dir(node))
     assert "nothing to rebuild" in recover(cluster)
     assert DataDir(cluster.directory).initial_nodes() == [1]
-
-
-@pytest.mark.long
-def test_a_node_without_all_groups_points_to_the_backups(tmp_path: Path) -> None:
-    with running_cluster(tmp_path / "home", nodes=4, shards=SHARDS, restart_s=None) as cluster:
-        cluster.kill(1, 2, 3, 4)
-        assert re.search("has no replica of c1.*restore a backup", recover(cluster, "n4", "--yes", status=1))
 
 
 @pytest.mark.long

@@ -7,6 +7,7 @@ of its own there, its *timeline*. AFTER and UNTIL are timestamps.
     CLUSTER/log/UNTIL-AFTER       a segment of the log: the versions that begin above AFTER and up to UNTIL
     CLUSTER/rows/UNTIL-RANDOM     further rows of a full backup or a segment that has too many to hold them itself
     CLUSTER/head                  how far the log reaches
+    CLUSTER/stall                 that the cluster still ran when the log last stood still (stalls.py)
     CLUSTER/id                    tells this archive from others; the first archiver creates it
 
 *Invariants*: a file is written after all that it refers to. A backup or a segment states facts about the past, so it
@@ -32,6 +33,7 @@ FULL = "full/"
 LOG = "log/"
 ROWS = "rows/"
 HEAD = "head"
+STALL = "stall"
 ID = "id"
 SECOND = 1_000 << 16  # as a difference of timestamps, which have milliseconds above their lowest 16 bits
 DAY = 86_400 * SECOND

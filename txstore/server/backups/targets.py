@@ -13,8 +13,8 @@ from txstore.client import Cluster
 from txstore.errors import StoreError
 from txstore.protocol import ids
 from txstore.protocol.namespaces import BUILT_IN, DATABASE_PREFIX
-from txstore.server.backups import dump, schema, transactions
-from txstore.server.backups.archive import HEAD, ID, SECOND, Archive, BackupError, Inventory, Segment, Span
+from txstore.server.backups import dump, schema, stalls, transactions
+from txstore.server.backups.archive import HEAD, ID, SECOND, Archive, BackupError, Inventory, Segment, Span, Timeline
 from txstore.server.backups.jobs import ParallelJobs
 from txstore.server.backups.snapshot import Snapshot, replay
 
@@ -99,6 +99,10 @@ class TargetFinder:
         if is_newest:
             _check_end(inventory)
         return str(inventory.timeline), replay(self._wait_for(inventory, ts), ts, jobs, target.table, target.database)
+
+    def describe_loss(self, snapshot: Snapshot) -> str:
+        """Says which acknowledged commits the snapshot may lack."""
+        return stalls.describe_loss(Timeline(self._archive, snapshot.cluster_id), snapshot.ts)
 
     def _timestamp(self, inventory: Inventory) -> int:
         """Returns the timestamp that the target means in one cluster, or 0 if its transaction is not there."""

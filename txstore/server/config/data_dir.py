@@ -468,12 +468,16 @@ class DataDir:
         with_stores = {*self._nodes_with("data/engines"), *self._nodes_with("data/*/engines")}
         return [node for node in self._configured() if node in with_stores and not self.was_removed(node)]
 
-    def keep_only(self, survivor: int) -> None:
-        """Forgets all other nodes and hosts, after the cluster was rebuilt from this node."""
-        others = {*self.initial_nodes(), *self._configured(), *self._recorded_removals()} - {survivor}
-        write_atomically(self.removed_file, "".join(f"n{node}\n" for node in sorted(others)))
+    def forget_shut_out(self) -> None:
+        """Forgets the nodes that a recovery has shut out, and their hosts (nodes/recovery/files.py)."""
+        names = [name for file in self.path.glob("nodes/n*/data/shut-out") for name in file.read_text().split()]
+        if not names:
+            return
+        removed = {int(name[1:]) for name in names} | self._recorded_removals()
+        write_atomically(self.removed_file, "".join(f"n{node}\n" for node in sorted(removed)))
         if self.host():
-            write_atomically(self.hosts_file, f"[{self.host_file.read_text()}]")
+            remaining = [host.as_json() for host in self.hosts() if host.node_ports.keys() - removed]
+            write_atomically(self.hosts_file, f"[{','.join(remaining)}]")
 
     def _recorded_removals(self) -> set[int]:
         try:

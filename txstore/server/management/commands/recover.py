@@ -1,64 +1,101 @@
-"""`manage.py recover` rebuilds the cluster from one node after its majority is lost for good.
+"""`manage.py recover` rebuilds the cluster from the nodes that are left after its majority is lost for good.
 
-`python -m nodes recover` does the work. This command chooses the node, and then makes the data directory forget the
-others. It can be killed and repeated at any point.
+`python -m nodes recover` and `python -m nodes offer` do the work. This command chooses the nodes, tells them how far
+the archive reaches, and then makes the data directory forget the lost nodes. It can be killed and repeated at any
+point.
 """
 
 import os
+import shlex
 import subprocess
 import sys
 import tomllib
 from pathlib import Path
 from typing import Any
 
+from django.conf import settings
 from django.core.management.base import BaseCommand, CommandError, CommandParser
 
+from txstore.server.backups.archive import BackupError
 from txstore.server.config.data_dir import MANAGE, UP, DataDir, private_files, python_path_variables
 from txstore.server.launcher import up
+from txstore.server.launcher.supervisor import die_with_parent
+from txstore.server.management import bulk
 
 
 class Command(BaseCommand):
-    """Runs the recovery on the surviving node, and then keeps only that node in the data directory."""
+    """Runs the recovery on the surviving nodes of this data directory, or offers them to that of another host."""
 
-    help = "Rebuild the cluster from the node in this data directory, after a majority is lost for good."
+    help = "Rebuild the cluster from the nodes that are left and the archive, after a majority is lost for good."
     requires_system_checks: list[str] = []
 
     def add_arguments(self, parser: CommandParser) -> None:
-        parser.add_argument("node", nargs="?", help="the survivor, such as n2, if several nodes have data here")
+        parser.add_argument("nodes", nargs="*", help="the survivors here, such as n2 (default: all that have data)")
+        parser.add_argument("--offer", action="store_true", help="let the recovery on another host use this one")
         parser.add_argument("--yes", action="store_true", help="do not ask")
         parser.add_argument("--skip-values", type=int, help="how many values each sequence skips (default: 10000)")
-
-    def handle(self, *, node: str | None, yes: bool, skip_values: int | None, **_: Any) -> None:
-        data_dir = DataDir.from_env()
-        survivor = _choose(data_dir, node)
-        up.check_not_running(data_dir)
-        # The configuration has the path of the node's data. In a copied directory, that would be the original's.
-        configured = Path(tomllib.loads(data_dir.node_config(survivor).read_text())["data"])
-        if configured.resolve() != (data_dir.node_folder(survivor) / "data").resolve():
-            raise CommandError(f"This data directory was moved or copied. Start and stop `{UP}` once, and try again.")
-        command = [sys.executable, "-m", "nodes", "recover", "--config", str(data_dir.node_config(survivor))]
-        command += ["--yes"] if yes else []
-        command += [] if skip_values is None else [f"--skip-values={skip_values}"]
-        with private_files():
-            if status := subprocess.call(command, env=os.environ | python_path_variables(os.environ)):
-                sys.exit(status)
-        data_dir.keep_only(survivor)
-        self.stdout.write(
-            f"Now run `{UP}`, restart your applications, and add two nodes: until then there is only one replica."
-            " See docs/how-to/lost-majority.md."
+        parser.add_argument("--archive", help="a folder or s3://BUCKET/PREFIX (default: TXSTORE_BACKUPS)")
+        parser.add_argument(
+            "--from", dest="source", choices=("survivors", "archive"), help="take the data only from there"
         )
 
+    def handle(self, *, nodes: list[str], offer: bool, **options: Any) -> None:
+        data_dir = DataDir.from_env()
+        survivors = _choose(data_dir, nodes)
+        up.check_not_running(data_dir)
+        # The configuration has the path of the node's data. In a copied directory, that would be the original's.
+        for node in survivors:
+            configured = Path(tomllib.loads(data_dir.node_config(node).read_text())["data"])
+            if configured.resolve() != (data_dir.node_folder(node) / "data").resolve():
+                raise CommandError(f"This data directory was moved or copied. Start and stop `{UP}`, and try again.")
+        command = [sys.executable, "-m", "nodes", *(["offer"] if offer else ["recover", *self._choices(options)])]
+        command += [f"--config={data_dir.node_config(node)}" for node in survivors]
+        parent = os.getpid()
+        with private_files():
+            environment = os.environ | python_path_variables(os.environ)
+            try:
+                status = subprocess.call(command, env=environment, preexec_fn=lambda: die_with_parent(parent))
+            except KeyboardInterrupt:
+                status = bulk.INTERRUPTED
+        data_dir.forget_shut_out()
+        if status:
+            sys.exit(status)
+        self.stdout.write(
+            f"Now run `{UP}` on each survivor, restart your applications, and add nodes for the lost ones. Until the"
+            " replicas are copied again, there is only one. See docs/how-to/lost-majority.md."
+        )
 
-def _choose(data_dir: DataDir, name: str | None) -> int:
-    """Returns the number of the node `name`, or of the only node that has data here. Raises CommandError otherwise."""
+    def _choices(self, options: dict[str, Any]) -> list[str]:
+        """Returns the options for `python -m nodes recover`."""
+        choices = ["--yes"] if options["yes"] else []
+        if options["skip_values"] is not None:
+            choices.append(f"--skip-values={options['skip_values']}")
+        if options["source"]:
+            choices.append(f"--from={options['source']}")
+        if options["source"] == "survivors" or not (options["archive"] or settings.BACKUPS.location):
+            return choices
+        archive = bulk.open_archive(options["archive"])
+        try:
+            timelines = archive.timelines()
+        except OSError as error:
+            advice = f"Repair that, or do without it: `{MANAGE} recover --from survivors`"
+            raise CommandError(f"The archive cannot be read: {error}. {advice}. Nothing was changed.") from error
+        for timeline in timelines:
+            try:
+                if ranges := timeline.inventory().ranges():
+                    choices.append(f"--archived={timeline.cluster}={ranges[-1].last}")
+            except (BackupError, OSError) as error:  # it may be that of another cluster, with another key
+                self.stderr.write(f"Warning: the backups in {timeline} cannot be used: {error}.")
+        restore = [sys.executable, "-m", "txstore", "restore", archive.location]
+        return [*choices, f"--restore-command={shlex.join(restore)}"]
+
+
+def _choose(data_dir: DataDir, names: list[str]) -> list[int]:
+    """Returns the numbers of the named nodes, or of all that have data here. Raises CommandError otherwise."""
     candidates = {f"n{node}": node for node in data_dir.nodes_with_data()}
     if not candidates:
         raise CommandError(f"{data_dir.path} has no data of a member: restore a backup (docs/how-to/backups.md).")
-    if name is None and len(candidates) == 1:
-        (name,) = candidates
-    if name not in candidates:
+    if not candidates.keys() >= set(names):
         example = f"{MANAGE} recover {min(candidates)}"
-        raise CommandError(
-            f"These nodes have data here: {', '.join(candidates)}. Name the survivor, as in `{example}`."
-        )
-    return candidates[name]
+        raise CommandError(f"These nodes have data here: {', '.join(candidates)}. Name survivors, as in `{example}`.")
+    return [candidates[name] for name in dict.fromkeys(names or candidates)]

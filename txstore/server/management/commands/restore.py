@@ -117,11 +117,12 @@ def _restore(finder: TargetFinder, jobs: ParallelJobs, table: str, new_name: str
     start = time.monotonic()
     source, opening = finder.open(jobs, prefers_running=is_drill or bool(new_name))
     with opening as snapshot, _temporary_client(jobs) if is_drill else nullcontext(store.cluster()) as cluster:
+        loss = "" if is_drill or new_name else f"\n{finder.describe_loss(snapshot)}"
         restored = restore(cluster, snapshot, jobs, table, new_name)
     what = f"{table} as {new_name}" if table else f"{restored.tables} tables"
     where = f"of {what}, as of {time_text(snapshot.ts)}, from {source}{' in a temporary cluster' if is_drill else ''}"
     notes = _login_notes() if restored.has_users and not is_drill else restored.notes
-    return "\n".join([bulk.summary("Restored and compared", restored.rows, where, start), *notes])
+    return "\n".join([bulk.summary("Restored and compared", restored.rows, where, start) + loss, *notes])
 
 
 def _login_notes() -> list[str]:

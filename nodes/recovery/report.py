@@ -1,0 +1,76 @@
+"""Words what a recovery will lose, for the operator who must confirm it."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from datetime import UTC, datetime
+
+from nodes.recovery.files import REPORT
+from nodes.recovery.rebuild import Rebuild
+from txstore.protocol import ids
+
+SHOWN_TXNS = 10
+
+
+class LossReport:
+    """Describes the loss if the cluster is rebuilt as of `ts`: from the archive if it `uses_archive`, or else from the
+    survivors. It must be created before `rebuild` changes the stores.
+
+    `archived_ts` is the end of the archive, or 0.
+    """
+
+    def __init__(self, rebuild: Rebuild, uses_archive: bool, archived_ts: int) -> None:
+        self.ts = archived_ts if uses_archive else rebuild.ts
+        lost = rebuild.lost_after(self.ts)
+        # The commits come first, by timestamp, and then the transactions whose outcome is unknown (0).
+        ordered = sorted(lost, key=lambda txn: (not lost[txn], lost[txn], txn))
+        self._txns = [
+            f"{ids.to_text(txn)}  {time_of(lost[txn]) if lost[txn] else 'outcome unknown'}" for txn in ordered
+        ]
+        self._summary = [f"Warning: {warning}." for warning in rebuild.warnings]
+        self._summary += self._source(rebuild, uses_archive, archived_ts)
+        self._summary.append("All later transactions will be lost, even if they were acknowledged.")
+        if (newest_ts := max([rebuild.newest_commit_ts(), *lost.values()])) > self.ts:
+            seconds = ((newest_ts >> 16) - (self.ts >> 16)) / 1000
+            self._summary.append(f"Commits went on for at least {seconds:,.1f} s, until {time_of(newest_ts)}.")
+        if min(newest_ts, rebuild.outcome_horizon()) > self.ts:
+            self._summary.append(f"The list may lack those that began before {time_of(rebuild.outcome_horizon())}.")
+        self._summary.append(f"The survivors know of {len(lost)} such transactions. The lost nodes may have had more.")
+
+    def _source(self, rebuild: Rebuild, uses_archive: bool, archived_ts: int) -> list[str]:
+        """Returns the lines that say where the data comes from, and what else than commits is lost with that."""
+        reach = f"every transaction up to {time_of(self.ts)} (timestamp {self.ts})."
+        survivors = f"The survivors ({names_of(rebuild.members)})"
+        repeats = "so a request that is repeated may run twice"
+        if uses_archive:
+            reason = rebuild.obstacle or f"they are complete up to {time_of(rebuild.ts)}"
+            return [
+                f"{survivors} get all data from the archive: {reason}.",
+                f"It has no idempotency keys and no outcomes of transactions, {repeats}.",
+                f"The archive has {reach}",
+            ]
+        lines = []
+        if rebuild.forgotten:
+            lines.append(f"The idempotency keys and outcomes in {', '.join(rebuild.forgotten)} are lost, {repeats}.")
+        if archived_ts > self.ts:
+            lines.append(f"The archive reaches {time_of(archived_ts)}. To use it instead, add `--from archive`.")
+        return [*lines, f"{survivors} have {reach}"]
+
+    def short_text(self) -> str:
+        """Returns the report with only the first few transactions."""
+        lines = [*self._summary, *(f"  {line}" for line in self._txns[:SHOWN_TXNS])]
+        if len(self._txns) > SHOWN_TXNS:
+            lines.append(f"  and {len(self._txns) - SHOWN_TXNS} more, which {REPORT} will list")
+        return "\n".join(lines)
+
+    def full_text(self) -> str:
+        return "".join(f"{line}\n" for line in self._summary + self._txns)
+
+
+def names_of(nodes: Iterable[int]) -> str:
+    return ", ".join(map(ids.node_name, nodes))
+
+
+def time_of(ts: int) -> str:
+    """Formats an oracle timestamp, whose bits above the lowest 16 are milliseconds since 1970."""
+    return datetime.fromtimestamp((ts >> 16) / 1000, UTC).isoformat(" ", "milliseconds")

@@ -1,0 +1,191 @@
+"""Loses two of four real nodes, or three of five, and rebuilds the cluster from the rest and the archive.
+
+four:  c1: 1 2 3    c2: 2 3 4    c3: 3 4 1    s1: 2 3 4    s2: 3 4 1    s3: 4 1 2    s4: 1 2 3
+five:  c1: 1 2 3    c2: 2 3 4    c3: 3 4 5    s1: 2 3 4    s2: 3 4 5    s3: 4 5 1    s4: 5 1 2
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from nodes.recovery.offer import RemoteFiles
+from nodes.runtime.config import load
+from tests.support import bank
+from tests.support.cluster import ROOT, LocalCluster, running_cluster
+from tests.support.processes import die_with_parent
+from tests.support.recoveries import recover, wait_recoverable
+from tests.support.transfers import TransferLoad, whole_transfers
+from tests.support.waiting import TIMEOUT_S, eventually
+from txstore.protocol.credentials import load_credential
+from txstore.server.backups import dump
+from txstore.server.backups.archive import STALL, Archive, Timeline
+from txstore.server.backups.stalls import Stall
+from txstore.server.config.data_dir import DataDir
+
+SHARDS = 4
+COUNTERS = bank.counter_ids(SHARDS)
+AUDITED = (
+    "CREATE TABLE owners (id SERIAL PRIMARY KEY, name TEXT UNIQUE)",
+    "CREATE TABLE cards (id SERIAL PRIMARY KEY, owner INT REFERENCES owners ON DELETE CASCADE)",
+    "CREATE TABLE audit (id SERIAL PRIMARY KEY, card INT)",
+    "CREATE FUNCTION note() RETURNS trigger LANGUAGE plpgsql AS"
+    " 'BEGIN INSERT INTO audit (card) VALUES (NEW.id); RETURN NEW; END'",
+    "CREATE TRIGGER noted AFTER INSERT ON cards FOR EACH ROW EXECUTE FUNCTION note()",
+    "INSERT INTO owners (name) VALUES ('ann')",
+    "INSERT INTO cards (owner) VALUES (1), (1)",
+)
+
+
+@contextmanager
+def background(cluster: LocalCluster, *arguments: str, **variables: str) -> Iterator[subprocess.Popen[str]]:
+    environment = os.environ | {"TXSTORE_HOME": str(cluster.directory), **variables}
+    command = [*die_with_parent(), sys.executable, *arguments]
+    with subprocess.Popen(command, cwd=ROOT, env=environment, stdout=subprocess.PIPE, text=True) as process:
+        try:
+            yield process
+        finally:
+            process.kill()
+
+
+@contextmanager
+def offered(cluster: LocalCluster, node: int) -> Iterator[subprocess.Popen[str]]:
+    """Offers a node as another host would."""
+    with background(cluster, "manage.py", "recover", "--offer", f"n{node}") as process:
+        assert process.stdout is not None
+        assert "Offering" in process.stdout.readline()
+        yield process
+
+
+def start_survivors(cluster: LocalCluster, *survivors: int) -> None:
+    """Starts the survivors, and waits until each of them is a voter of every group again."""
+    for node in set(cluster.node_ids) - set(survivors):
+        cluster.mark_removed(node)
+    for node in survivors:
+        cluster.start(node)
+    cluster.wait_ready()
+    eventually(lambda: all(sorted(group["members"]) == sorted(survivors) for group in cluster.status()["groups"]))
+
+
+def commit_on(cluster: LocalCluster, shard: int) -> str:
+    """Commits through n1 on a shard that still has its majority, and returns the transaction's id."""
+    with cluster.client(1) as client:
+        return client.execute_many([(bank.INCREMENT, [COUNTERS[shard]])]).id
+
+
+def test_two_of_four_nodes_rebuild_the_cluster_together(tmp_path: Path) -> None:
+    with running_cluster(tmp_path / "home", nodes=4, shards=SHARDS, restart_s=None) as cluster:
+        with cluster.client() as client:
+            bank.create(client, SHARDS)
+            transfers = TransferLoad(client, SHARDS)
+            try:
+                transfers.wait_for_more(10)
+                safe = set(transfers.committed)
+                wait_recoverable(cluster, 1, 2)
+                cluster.kill(3, 4)
+            finally:
+                client.close()
+                transfers.stop()
+        acknowledged = commit_on(cluster, 4)
+        cluster.kill(1, 2)
+        with offered(cluster, 2) as offer:
+            output = recover(cluster, "n1", answer="yes\n")
+            assert offer.wait(TIMEOUT_S) == 0
+        assert "shut out for good: n3, n4" in output
+        (report,) = cluster.data_dir(1).glob("data/before-recovery-*/lost-transactions.txt")
+        assert acknowledged in report.read_text()
+        assert DataDir(cluster.directory).initial_nodes() == [1, 2]
+        start_survivors(cluster, 1, 2)
+        with cluster.client(2) as client:
+            assert safe <= whole_transfers(client) <= transfers.committed | transfers.unknown
+            assert client.fence(acknowledged).state == "aborted"
+            client.execute_many(bank.transfer_statements(-1, 1, 2, 3))
+
+
+def test_a_lost_shard_comes_from_the_archive_and_later_commits_are_reported(tmp_path: Path) -> None:
+    archive = Archive(str(tmp_path / "archive"))
+    with running_cluster(tmp_path / "home", nodes=5, shards=SHARDS, restart_s=None) as cluster:
+        with background(cluster, "-m", "txstore.server.backups", TXSTORE_BACKUPS=archive.location):
+            with cluster.client() as client:
+                bank.create(client, SHARDS)
+                for sql in AUDITED:
+                    client.execute(sql)
+                kept = client.execute_many(bank.transfer_statements(7, 1, 2, 3))
+                timeline = Timeline(archive, dump.cluster_id(client))
+            eventually(lambda: timeline.inventory().has(kept.commit_ts))
+            cluster.kill(3, 4, 5)
+            acknowledged = []
+
+            def is_stall_recorded() -> bool:
+                acknowledged.append(commit_on(cluster, 4))
+                return (stall := timeline.find(STALL, Stall)) is not None and stall.commits > 0
+
+            eventually(is_stall_recorded)
+        cluster.kill(1, 2)
+        output = recover(cluster, "n1", "n2", "--yes", f"--archive={archive.location}")
+        assert "no survivor has a complete replica of s2" in output
+        assert re.search(r"The archive stalled at .*\nThey acknowledged at least \d+ commits", output), output
+        (report,) = cluster.data_dir(1).glob("data/before-recovery-*/lost-transactions.txt")
+        assert set(acknowledged) <= set(report.read_text().split())
+        start_survivors(cluster, 1, 2)
+        with cluster.client(2) as client:
+            assert whole_transfers(client) == {7}
+            assert client.query("SELECT max(value) FROM counters")[:] == [[0]]
+            assert client.fence(kept.id).state == "expired"
+            client.execute("INSERT INTO cards (owner) VALUES (1)")
+            assert client.query("SELECT count(*) FROM audit")[:] == [[3]]
+
+
+@pytest.mark.long
+def test_two_of_five_nodes_do_without_the_oracle_and_refusals_name_the_way_out(tmp_path: Path) -> None:
+    with running_cluster(tmp_path / "home", nodes=5, shards=SHARDS, restart_s=None) as cluster:
+        with cluster.client() as client:
+            bank.create(client, SHARDS)
+            cluster.split("s2")
+            last = client.execute_many(bank.transfer_statements(7, 1, 2, 3))
+        wait_recoverable(cluster, 4, 5)
+        cluster.kill(1, 2, 3, 4)
+        assert re.search("n5 still answers.*recover --offer", recover(cluster, "n4", "--yes", status=1))
+        cluster.kill(5)
+        refusal = recover(cluster, "n4", "--yes", status=1)
+        assert re.search("complete replica of s4.*recover --offer.*recover --archive.*txstore init", refusal)
+        assert "has no backup" in recover(cluster, "n4", "--from=archive", f"--archive={tmp_path}", status=1)
+        with offered(cluster, 5) as offer:
+            check_offer_is_private(cluster, 5)
+            # The offer ends while the operator reads the report, so n5 misses the end of the recovery.
+            command = [sys.executable, "-u", "-m", "nodes", "recover", f"--config={cluster.data_dir(4)}/config.toml"]
+            with subprocess.Popen(
+                command, cwd=ROOT, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
+            ) as asking:
+                assert asking.stdout is not None
+                assert "outcomes in c1 are lost" in asking.stdout.readline()
+                offer.kill()
+                offer.communicate()  # its output ends with the process that listens
+                assert "n5 has not rejoined" in asking.communicate("yes\n", TIMEOUT_S)[0]
+        with offered(cluster, 5) as offer:
+            assert "n5 stays a member" in recover(cluster, "n4")
+            assert offer.wait(TIMEOUT_S) == 0
+        start_survivors(cluster, 4, 5)
+        with cluster.client(5) as client:
+            assert whole_transfers(client) == {7}
+            assert client.execute_many(bank.transfer_statements(8, 1, 2, 3)).commit_ts > last.commit_ts
+
+
+def check_offer_is_private(cluster: LocalCluster, node: int) -> None:
+    config = load(cluster.data_dir(node) / "config.toml")
+    files = RemoteFiles(config, node, config.listen)
+    with pytest.raises(ConnectionError, match="Not Found"):
+        files.copy("../config.toml", cluster.directory / "stolen")
+    with pytest.raises(ConnectionError, match="Not Found"):
+        RemoteFiles(config, node + 1, config.listen)
+    for secret in (cluster.secret, cluster.operator_secret):
+        with pytest.raises(OSError):
+            RemoteFiles(replace(config, credential=load_credential(secret)), node, config.listen)

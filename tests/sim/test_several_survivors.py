@@ -1,0 +1,158 @@
+"""Rebuilds a cluster of five nodes from several survivors, none of which has every group (decision 035).
+
+c1: 1 2 3    c2: 2 3 4    c3: 3 4 5    s1: 2 3 4    s2: 3 4 5    s3: 4 5 1    s4: 5 1 2
+"""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Iterator
+from contextlib import contextmanager
+from functools import partial
+from itertools import combinations
+from typing import Any
+
+import pytest
+
+from nodes.messages import RecoveryPoint
+from nodes.recovery import rebuild
+from nodes.replicas.recovery_points import RecoveryPoints
+from nodes.sql import keys
+from nodes.sql.shard_map import ShardMap
+from tests.sim.env.cluster import SimCluster
+from tests.sim.env.timeline import SECOND
+from tests.sim.lockstep import Client, LockstepCluster, lockstep
+from tests.sim.splitting import ROWS, SUM, TABLE, TOTAL, rows
+from tests.sim.survivors import DiskCopy, Recovered, started_alone
+from txstore.protocol import ids
+from txstore.protocol.requests import TxnState
+
+SHARDS = 4
+
+
+@contextmanager
+def five_nodes(**constants: int) -> Iterator[LockstepCluster]:
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(SimCluster, "records_recovery_points", True)
+        with lockstep(*TABLE, nodes=5, shards=SHARDS, **constants) as cluster:
+            cluster.run(3 * SECOND)
+            yield cluster
+
+
+def increment(cluster: LockstepCluster, shard: int = 0) -> bytes:
+    """Adds 1 to one row of the shard, or to all rows. Returns the transaction's id."""
+    on_shard = [id for id in range(ROWS) if ShardMap(SHARDS).shard_of(keys.shard_slot(["INT"], [id])) == shard]
+    client = Client(cluster, 1)
+    client.rounds(f"UPDATE t SET n = n + 1 {f'WHERE id = {on_shard[0]}' if shard else ''}")
+    return ids.from_text(client.response.id)
+
+
+def gather(cluster: LockstepCluster, *nodes: int) -> Recovered:
+    return Recovered([DiskCopy(cluster.nodes[node], random.Random(0)) for node in nodes])
+
+
+def check_serves(rebuilt: Recovered, old: LockstepCluster, added: int, states: dict[bytes, str]) -> None:
+    """The rebuilt cluster has `added` to the sum, gives the transactions these `states`, and commits."""
+    with started_alone(rebuilt, old) as cluster:
+        client = Client(cluster, 1)
+        assert rows(client, TOTAL) == [[ROWS, SUM + added]]
+        for txn, state in states.items():
+            client.rounds_of(partial(client.driver.gateway.rpc.txn_status, ids.to_text(txn), True, 10_000))
+            assert client.response.state == state
+        client.rounds("UPDATE t SET n = n + 1")
+        assert rows(client, TOTAL) == [[ROWS, SUM + added + ROWS]]
+
+
+def test_any_two_survivors_rebuild_the_cluster_unless_they_lack_a_shard() -> None:
+    with five_nodes() as cluster:
+        txn = increment(cluster)
+        cluster.run(2 * SECOND)
+        pairs = {pair: gather(cluster, *pair) for pair in combinations(range(1, 6), 2)}
+    obstacles = {pair: rebuilt.rebuild.obstacle[-2:] for pair, rebuilt in pairs.items() if rebuilt.rebuild.obstacle}
+    assert obstacles == {(1, 2): "s2", (1, 5): "s1", (2, 3): "s3", (3, 4): "s4"}
+    assert ids.commit_group_of(txn) == "c1"
+    assert pairs[4, 5].rebuild.forgotten == ["c1"]
+    check_serves(pairs[4, 5].rewind(), cluster, ROWS, {txn: TxnState.EXPIRED})
+    check_serves(pairs[1, 3].rewind(), cluster, ROWS, {txn: TxnState.COMMITTED})
+
+
+def test_a_node_whose_own_shards_are_idle_keeps_up_with_the_others() -> None:
+    with five_nodes() as cluster:
+        increment(cluster, shard=2)  # n1 has no replica of s2
+        cluster.run(2 * SECOND)
+        assert not gather(cluster, 1, 3).rewind().lost
+
+
+def test_shards_keep_their_history_while_another_has_no_majority() -> None:
+    with five_nodes(history_kept_ms=8_000) as cluster:
+        for node in (3, 4):
+            cluster.decommission(node)
+        cluster.run(2 * SECOND)
+        later = []
+        for _ in range(4):
+            later.append(increment(cluster, shard=4))
+            cluster.run(5 * SECOND)
+        rebuilt = gather(cluster, 1, 2, 5)
+    assert not rebuilt.rebuild.obstacle
+    assert rebuilt.rewind().lost.keys() == set(later)
+    check_serves(rebuilt, cluster, 0, dict.fromkeys(later, TxnState.ABORTED))
+
+
+def test_a_stalled_coordinator_group_loses_its_outcomes_instead_of_the_later_commits() -> None:
+    with five_nodes() as cluster:
+        for node in (4, 5):
+            cluster.isolate(node, "c3")
+        cluster.run(12 * SECOND)
+        increment(cluster)
+        cluster.run(2 * SECOND)
+        rebuilt = gather(cluster, 1, 3)
+    assert rebuilt.rebuild.forgotten == ["c3"]
+    check_serves(rebuilt.rewind(), cluster, ROWS, {})
+
+
+@pytest.mark.long
+def test_the_children_of_a_split_come_from_different_survivors() -> None:
+    with five_nodes() as cluster:
+        cluster.split("s1")
+        increment(cluster)
+        cluster.run(2 * SECOND)
+        copies = [DiskCopy(cluster.nodes[node], random.Random(0)) for node in (2, 4)]
+    for copy, child in zip(copies, ("s5", "s6"), strict=True):
+        del copy.stores.durable[child]
+    rebuilt = Recovered(copies)
+    assert rebuilt.rebuild.warnings == ["the replica of s5 on n2 is unusable: it has lost its store"]
+    check_serves(rebuilt.rewind(), cluster, ROWS, {})
+
+
+def test_a_point_of_0_4_0_is_valid_for_all_its_groups() -> None:
+    point = RecoveryPoint(50, {"c1": 7, "s1": 9, "s3": 4}, {1: 20})
+    assert [point.closed_ts(group) for group in ("c1", "s1", "s2", "s3")] == [50, 20, 0, 50]
+
+
+MUTANTS: dict[str, Any] = {
+    "nobody hears of commits elsewhere": (
+        (RecoveryPoints, "on_newest_commit", lambda *_: None),
+        test_a_node_whose_own_shards_are_idle_keeps_up_with_the_others,
+    ),
+    "the history expires during a stall": (
+        (RecoveryPoints, "_hold_if_stalled", lambda *_: None),
+        test_shards_keep_their_history_while_another_has_no_majority,
+    ),
+    "a coordinator group holds all commits back": (
+        (rebuild, "MAX_COORDINATOR_LAG_MS", 1 << 40),
+        test_a_stalled_coordinator_group_loses_its_outcomes_instead_of_the_later_commits,
+    ),
+    "an empty group calls old transactions aborted": (
+        (rebuild, "ExpireDecisions", rebuild.ReserveTimestamps),
+        test_any_two_survivors_rebuild_the_cluster_unless_they_lack_a_shard,
+    ),
+}
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("bug", MUTANTS)
+def test_a_mutant_is_found(bug: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    edit, test = MUTANTS[bug]
+    monkeypatch.setattr(*edit)
+    with pytest.raises(AssertionError):
+        test()
