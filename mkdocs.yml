@@ -171,4 +171,5 @@ nav:
           - decisions/031-a-block-on-one-shard-commits-in-one-phase.md
           - decisions/032-load-and-unload-send-copy-in-requests.md
           - decisions/033-hangs-and-readiness.md
-          - decisions/035-survivors-are-gathered-on-one-host.md
+          - decisions/034-survivors-are-gathered-on-one-host.md
+          - decisions/035-hosts-share-a-log.md

@@ -62,14 +62,14 @@ class CachedCall(Generic[Result]):
             return self._latest[1]
 
 
-def cluster() -> Cluster:
+def cluster(*, any_node: bool = False) -> Cluster:
     """Returns this process's client of the store. Raises Unavailable without a cluster.
 
     On a cluster with several hosts, it uses only this host's nodes while they are up (OWN_NODE_CLIENT, instead of
     STORE_CLIENT). They answer at once even if the host is cut off. And every status then has the same point of view, so
-    a broken link between two nodes does not seem to come and go.
+    a broken link between two nodes does not seem to come and go. `any_node` gives that up.
     """
-    is_own = settings.HOST_NODE and _is_own_node_up
+    is_own = settings.HOST_NODE and _is_own_node_up and not any_node
     client: Cluster = import_string(settings.OWN_NODE_CLIENT if is_own else settings.STORE_CLIENT)()
     return client
 

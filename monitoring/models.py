@@ -4,25 +4,134 @@ A check gives a state to each of its *subjects*, such as a node or a group (moni
 and *beat* are Celery's programs that run and schedule the checks.
 
 *Invariants*: each run has one result, even if its task is delivered twice. Each check and subject has one CheckState,
-which agrees with its last HealthEvent, and at most one unresolved alert of our own. Each self-check has one row per
-workload. Where a model or field has been renamed, its table or column keeps the first name.
+which agrees with its last HealthEvent. Each self-check has one row per workload. Where a model or field has been
+renamed, its table or column keeps the first name.
 """
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from datetime import timedelta
 from enum import StrEnum
+from typing import Any, ClassVar, Self
 
+import msgspec
+from django.conf import settings
 from django.core.validators import MaxValueValidator, MinValueValidator
-from django.db import models
+from django.db import models, transaction
+from django.utils import timezone
 
 from monitoring.checks import states
 from monitoring.checks.base import CLUSTER
-from monitoring.checks.rules import ADVICE, ALERT_TITLES, TITLES
+from monitoring.checks.rules import ABOUT_OWN_HOST, ADVICE, ALERT_TITLES, TITLES, WATCHDOG
 
-# The ids of a host's alerts and events begin at its node's number times this, so an id tells which host has the row.
+# The ids of a host's health events begin at its node's number times this, so an id tells which host has the row.
 IDS_PER_HOST = 10**7
 STATE_CHOICES = [(state.value, state.value) for state in states.HealthState]
+IDS_PER_MS = 1_000  # see `LoggedRow.save`
+MAX_LOGGED_TEXT = 10_000  # characters of one field
+# A fault that comes back within this time after its end continues its alert.
+RELAPSE_WINDOW = timedelta(minutes=10)
+
+
+# -- rows that all hosts have
+
+
+def this_host() -> int:
+    """Returns the number of this host's first node, or 0 in a cluster on one machine."""
+    return int(settings.HOST_NODE)
+
+
+class LoggedRow(models.Model):
+    """The base of the tables that the hosts share through a log in the store (monitoring/shared_log.py).
+
+    `logged` is the row's newest version in that log, as JSON, or "" if it has none. `is_logged` is false while this
+    host has a change to deliver. `save` and `change` see to that, but a plain `update` does not.
+
+    `SHARED_FIELDS` lists the fields that are shared, in groups that change together.
+    """
+
+    SHARED_FIELDS: ClassVar[Sequence[Sequence[str]]]
+
+    host = models.PositiveIntegerField(default=0, help_text="the number of its first node")
+    logged = models.TextField(default="", editable=False)
+    is_logged = models.BooleanField(default=False, db_index=True, editable=False)
+
+    class Meta:
+        abstract = True
+
+    def save(self, **options: Any) -> None:
+        """Saves the row, to be delivered. A new one gets this `host`, and an id that is valid on all hosts.
+
+        The id is the time in milliseconds, followed by three digits for the host. So newer rows have larger ids.
+        """
+        self.is_logged = False
+        if options.get("update_fields"):
+            options["update_fields"] = [*options["update_fields"], "is_logged"]
+        with transaction.atomic(savepoint=False):
+            if self.pk is None:
+                last_id = type(self)._default_manager.aggregate(last=models.Max("pk"))["last"] or 0
+                time_ms = max(int(timezone.now().timestamp() * 1_000), last_id // IDS_PER_MS + 1)
+                self.host = this_host()
+                self.pk = time_ms * IDS_PER_MS + self.host % IDS_PER_MS
+                options["force_insert"] = True
+            super().save(**options)
+
+    def change(self, **fields: object) -> None:
+        """Sets only these fields, to be delivered. It does nothing if the row has been deleted."""
+        type(self)._default_manager.filter(pk=self.pk).update(**fields, is_logged=False)
+
+    @classmethod
+    def undelivered(cls) -> models.QuerySet[Self]:
+        return cls._default_manager.filter(is_logged=False).order_by("pk")
+
+    @classmethod
+    def next_to_deliver(cls, limit: int) -> list[Self]:
+        """Returns the rows for the next entries. The caller has a transaction, and has merged the whole log."""
+        return list(cls.undelivered()[:limit])
+
+    def encode(self) -> str:
+        """Returns the shared fields as JSON. Long texts are cut, so that the store accepts every row."""
+        fields = {name: getattr(self, name) for group in self.SHARED_FIELDS for name in group}
+        for name, value in fields.items():
+            if isinstance(value, str):
+                fields[name] = value[:MAX_LOGGED_TEXT]
+        return msgspec.json.encode(fields).decode()
+
+    def merge(self, data: str) -> None:
+        """Saves the version `data` from the log, except for the groups of fields that this host has changed too.
+
+        Those are delivered next. So of two concurrent changes of a group, the one that reaches the store last wins.
+        """
+        theirs = msgspec.json.decode(data)
+        ours = msgspec.json.decode(self.encode())
+        common = msgspec.json.decode(self.logged or "{}")
+        for group in self.SHARED_FIELDS:
+            is_unchanged = all(name in common and ours[name] == common[name] for name in group)
+            if self._state.adding or (is_unchanged and not self.is_newer_than(theirs)):
+                for name in group:
+                    setattr(self, name, self._meta.get_field(name).to_python(theirs[name]))  # type: ignore[union-attr]
+        self.logged = data
+        self.is_logged = self.encode() == data
+        super().save()
+
+    def is_newer_than(self, version: dict[str, Any]) -> bool:
+        """Returns whether a version from the log is known to be outdated, as it may be after a restore."""
+        return False
+
+
+class LogCursor(models.Model):
+    """Remembers, in its only row, the last entry that this host has read of the shared log (monitoring/shared_log.py).
+
+    `failed_at` is when an exchange with the store last failed.
+    """
+
+    position = models.BigIntegerField(default=0)
+    token = models.CharField(max_length=16, default="")
+    failed_at = models.DateTimeField(null=True)
+
+    class Meta:
+        default_permissions = ()
 
 
 # -- health checks
@@ -88,8 +197,7 @@ class CheckState(models.Model):
 class HealthEvent(models.Model):
     """Records a change of a subject's state.
 
-    `notified_at` is when the webhook accepted it, or when this host found that another one had reported the same
-    change. It is null until then.
+    `notified_at` is when this host posted the new state to the webhook. It stays null if another host did, or nobody.
     """
 
     check_name = models.CharField("check", max_length=40)
@@ -98,9 +206,6 @@ class HealthEvent(models.Model):
     before = models.CharField(max_length=8, choices=STATE_CHOICES)
     after = models.CharField(max_length=8, choices=STATE_CHOICES)
     cause = models.TextField()
-    is_muted = models.BooleanField(
-        "muted", default=False, db_default=False, help_text="a silence or an inhibition kept it back"
-    )
     notified_at = models.DateTimeField(null=True, blank=True, db_column="told_at")
 
     class Meta:
@@ -160,13 +265,30 @@ class AlertQuerySet(models.QuerySet["Alert"]):
         return self.filter(state__in=(AlertState.PENDING, AlertState.FIRING))
 
 
-class Alert(models.Model):
-    """One period in which a subject of a check was `warn` or `fail`.
+class Alert(LoggedRow):
+    """One fault: a period in which a subject of a check was `warn` or `fail`, with the relapses that followed it soon.
 
     `severity` says which of the two, and `state` is pending, firing or resolved (alerts/lifecycle.py). Only an alert
     from Alertmanager has a `fingerprint`, which is its id there. `changed_at` is the time of the last change of state
-    or severity, or of Alertmanager's last report. `mailed` is the `status` that the last mail reported.
+    or severity, or of Alertmanager's last report. `recoveries` counts how often it has become better.
+
+    `host` is its *reporter*, whose checks it follows, and which renews `confirmed_at`. `heard_at` is when this host
+    last saw that happen, by its own clock. `posted` and `mailed` are the `status` that the webhook and the last mail
+    reported.
     """
+
+    _COURSE = ("host", "state", "severity", "changed_at", "confirmed_at", "resolved_at", "resolution", "recoveries")
+    _ACKNOWLEDGEMENT = ("acknowledged_until", "acknowledged_by", "acknowledged_reason")
+    _POSTED = ("posted_at", "posted")
+    _MAILED = ("mailed_at", "mailed")
+    SHARED_FIELDS = (
+        ("check_name", "subject", "fingerprint", "since", "fired_at"),
+        ("message",),
+        _COURSE,
+        _ACKNOWLEDGEMENT,
+        _POSTED,
+        _MAILED,
+    )
 
     check_name = models.CharField(max_length=80)
     subject = models.CharField(max_length=80)
@@ -179,6 +301,11 @@ class Alert(models.Model):
     fired_at = models.DateTimeField(null=True)
     resolved_at = models.DateTimeField(null=True)
     resolution = models.TextField(default="")
+    recoveries = models.PositiveIntegerField(default=0)
+    confirmed_at = models.DateTimeField(null=True)
+    heard_at = models.DateTimeField(default=timezone.now)
+    posted = models.CharField(max_length=8, default="")
+    posted_at = models.DateTimeField(null=True)
     mailed = models.CharField(max_length=8, default="")
     mailed_at = models.DateTimeField(null=True)
     acknowledged_by = models.CharField(max_length=150, default="")
@@ -190,17 +317,18 @@ class Alert(models.Model):
     class Meta:
         default_permissions = ()
         ordering = ["-id"]
-        constraints = [
-            models.UniqueConstraint(
-                fields=["check_name", "subject", "fingerprint"],
-                condition=~models.Q(state=AlertState.RESOLVED.value),
-                name="one_open_alert_per_subject",
-            )
-        ]
 
     def __str__(self) -> str:
         title = ALERT_TITLES.get(self.check_name, self.check_name)
+        if self.check_name == WATCHDOG and self.host and not self.fingerprint:  # every host has the same subjects
+            return f"{title}: {self.subject} on n{self.host}"
         return title if self.subject == CLUSTER else f"{title}: {self.subject}"
+
+    @property
+    def topic(self) -> tuple[str, str, str, int]:
+        """Returns what the alert is about. It is equal for the alerts that several hosts raise for one fault."""
+        is_of_host = self.check_name in ABOUT_OWN_HOST and not self.fingerprint
+        return self.check_name, self.subject, self.fingerprint, self.host if is_of_host else 0
 
     @property
     def status(self) -> str:
@@ -208,8 +336,60 @@ class Alert(models.Model):
         return self.severity if self.state == AlertState.FIRING else self.state
 
     @property
+    def news_key(self) -> str:
+        """Returns a text that differs after each change of `status`."""
+        return f"{self.pk}/{self.status}/{self.recoveries}"
+
+    @property
     def advice(self) -> str:
         return ADVICE.get(self.check_name, "")
+
+    def merge(self, data: str) -> None:
+        confirmed_at = self.confirmed_at
+        super().merge(data)
+        if self.confirmed_at != confirmed_at:
+            Alert.objects.filter(pk=self.pk).update(heard_at=timezone.now())
+
+    @classmethod
+    def undelivered(cls) -> models.QuerySet[Self]:
+        """Leaves out the pending alerts, most of which are noise."""
+        return super().undelivered().exclude(state=AlertState.PENDING)
+
+    @classmethod
+    def next_to_deliver(cls, limit: int) -> list[Self]:
+        """First joins the alerts that another host has delivered before this one to those originals."""
+        duplicates = [alert for alert in super().next_to_deliver(limit) if alert._join_original()]
+        # A join may have changed an original, so the caller must ask again.
+        return [] if duplicates else super().next_to_deliver(limit)
+
+    def _join_original(self) -> bool:
+        """Deletes this alert if it is new to the log, and that has one for the same fault. Returns whether it did.
+
+        That original gets what people were told of this alert, and its acknowledgement.
+        """
+        if self.logged:
+            return False
+        candidates = Alert.objects.filter(check_name=self.check_name, subject=self.subject).exclude(logged="")
+        if self.resolved_at:
+            candidates = candidates.exclude(resolved_at__lt=self.since).filter(since__lte=self.resolved_at)
+        else:
+            candidates = candidates.exclude(resolved_at__lt=self.since - RELAPSE_WINDOW)
+        original = next((alert for alert in candidates if alert.topic == self.topic), None)
+        if original is None:
+            return False
+        names: list[str] = []
+        if original.resolved_at and original.resolved_at < self.since:  # This alert is its relapse.
+            names += [*self._COURSE, "message"]
+        # The first field of these groups is a time, and the later one wins.
+        for group in (self._ACKNOWLEDGEMENT, self._POSTED, self._MAILED):
+            our_time = getattr(self, group[0])
+            their_time = getattr(original, group[0])
+            if our_time and (their_time is None or our_time > their_time):
+                names += group
+        if names:
+            original.change(**{name: getattr(self, name) for name in names})
+        self.delete()
+        return True
 
 
 class Silence(models.Model):
@@ -235,13 +415,15 @@ class Receiver(models.Model):
     """Holds the state of the deliveries to one receiver of alerts (alerts/dispatch.py).
 
     That module sends nothing to it before `due_at`, which serves as a lease and as the pause between deliveries.
-    `failures` counts the failed deliveries in a row, and `error` describes the last of them.
+    `failures` counts the failed deliveries in a row, and `error` describes the last of them. `waiting` says since when
+    each piece of news has been due, in seconds since 1970, while this host leaves it to others (alerts/senders.py).
     """
 
     name = models.CharField(max_length=20, primary_key=True)
     due_at = models.DateTimeField()
     failures = models.PositiveIntegerField(default=0)
     error = models.TextField(default="")
+    waiting = models.JSONField(default=dict)
 
     class Meta:
         default_permissions = ()

@@ -44,6 +44,12 @@ inhibit_rules:
   equal:
   - txstore_url
 - source_matchers:
+  - check = group_leader
+  target_matchers:
+  - check =~ "in_doubt_age|backup_age"
+  equal:
+  - txstore_url
+- source_matchers:
   - check = in_doubt_age
   target_matchers:
   - check =~ "lock_blocking|commit_latency|aborts|reads_refused"

@@ -34,8 +34,8 @@ def due(muter: Muter, now: datetime) -> list[Alert]:
     current = alerts.filter(state=AlertState.FIRING) | alerts.filter(
         state=AlertState.RESOLVED, changed_at__range=(now - ALERT_TTL, now)
     )
-    # A subject that recovered and failed again has two alerts. Only the newer one is sent.
-    newest = {(alert.check_name, alert.subject): alert for alert in current.order_by("id")}
+    # Several alerts may have the same labels, as on several hosts. Only a firing one, or else the newest, is sent.
+    newest = {(alert.check_name, alert.subject): alert for alert in current.order_by("-state", "id")}
     return [alert for alert in newest.values() if not muter.reason_for(alert)]
 
 
@@ -83,9 +83,14 @@ def receive(report: WebhookPayload, now: datetime) -> None:
         for reported in report.alerts:
             if reported.labels.get("origin") != ORIGIN:
                 _store(reported, now)
-        # "firing" sorts before "resolved", so the resolved alerts are deleted first.
-        surplus = Alert.objects.exclude(fingerprint="").order_by("state", "-id")[MAX_RECEIVED:]
-        Alert.objects.filter(pk__in=list(surplus.values_list("pk", flat=True))).delete()
+        _delete_surplus()
+
+
+def _delete_surplus() -> None:
+    # "firing" sorts before "resolved", so the resolved alerts are deleted first.
+    surplus = Alert.objects.exclude(fingerprint="").order_by("state", "-id")[MAX_RECEIVED:]
+    if ids := list(surplus.values_list("pk", flat=True)):
+        Alert.objects.filter(pk__in=ids).delete()
 
 
 def _store(reported: WebhookAlert, now: datetime) -> None:
@@ -96,8 +101,8 @@ def _store(reported: WebhookAlert, now: datetime) -> None:
     if reported.status == "resolved":
         for alert in existing:
             lifecycle.resolve(alert, "Alertmanager has reported its end", now)
-    elif not existing.update(message=message, changed_at=now):
-        alert = Alert(
+    elif not existing.update(message=message, changed_at=now, is_logged=False):
+        Alert.objects.create(
             check_name=_text(labels.get("check") or labels.get("alertname") or "unnamed", 80),
             subject=_text(labels.get("subject") or labels.get("instance") or CLUSTER, 80),
             fingerprint=reported.fingerprint,
@@ -108,8 +113,6 @@ def _store(reported: WebhookAlert, now: datetime) -> None:
             fired_at=now,
             changed_at=now,
         )
-        # A concurrent request may have created the same alert, which the unique constraint then keeps.
-        Alert.objects.bulk_create([alert], ignore_conflicts=True)
 
 
 def _text(text: str, length: int) -> str:
@@ -121,3 +124,4 @@ def resolve_unconfirmed(now: datetime) -> None:
     """Resolves the alerts that Alertmanager has stopped repeating, because the report of their end may be lost."""
     for alert in Alert.objects.open().exclude(fingerprint="").filter(changed_at__lt=now - RESOLVE_TIMEOUT):
         lifecycle.resolve(alert, "Alertmanager has stopped reporting it", now)
+    _delete_surplus()  # Other hosts may have received them.

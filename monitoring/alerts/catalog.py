@@ -5,13 +5,11 @@ The built-in receivers and the files for Prometheus and Alertmanager both follow
 
 from typing import NamedTuple
 
-from monitoring.checks.rules import ALERT_TITLES
+from monitoring.checks.rules import ALERT_TITLES, OVERDUE, PROGRAMS, WATCHDOG
 from monitoring.checks.states import HealthState
 
 # Each bad health state has this value of the label `severity` in Prometheus.
 SEVERITIES = {HealthState.WARN: "warning", HealthState.FAIL: "critical"}
-# What these checks report is specific to the host that runs them, so no other host can report the same.
-ABOUT_OWN_HOST = ("watch", "server_answers")
 # The page of the admin that shows the details of each check's alerts. The default is the cluster page.
 EVIDENCE = {
     "in_doubt_age": "/admin/in-doubt/",
@@ -45,11 +43,26 @@ INHIBITIONS = (
     Inhibition("node_answers", ("replica_lag", "fsync_latency", "clock_difference"), same_subject=True),
     Inhibition("node_answers", ("leader_changes", *_SLOW)),
     Inhibition("group_leader", ("canary", "server_answers", "leader_changes", "lock_blocking", *_SLOW)),
+    Inhibition("group_leader", ("in_doubt_age", "backup_age")),
     Inhibition("in_doubt_age", ("lock_blocking", *_SLOW)),
     Inhibition("lock_blocking", ("commit_latency", "aborts")),
     Inhibition("fsync_latency", ("replica_lag", "journal_size"), same_subject=True),
     Inhibition("fsync_latency", ("commit_latency", "aborts")),
 )
+
+# Overload has no check of its own that could inhibit the others. It shows in any of the signs, in any order, and makes
+# many more checks come and go. While people know of a sign, the news of these effects is collected (news.py).
+SLOW_DISK = "fsync_latency"
+SIGNS_OF_OVERLOAD = ("canary", "commit_latency", "reads_refused", "leader_changes", "group_leader")
+EFFECTS_OF_OVERLOAD = (
+    *SIGNS_OF_OVERLOAD, SLOW_DISK, "aborts", "lock_blocking", "in_doubt_age", "replica_lag", "journal_size",
+    "clock_difference", "backup_age", "server_answers",
+)  # fmt: skip
+
+
+def is_effect_of_overload(check: str, subject: str) -> bool:
+    """Returns whether overload can raise this alert. It also makes heartbeats and the checks themselves late."""
+    return check in EFFECTS_OF_OVERLOAD or (check == WATCHDOG and subject in (*PROGRAMS, OVERDUE))
 
 
 def alert_name(check: str) -> str:

@@ -1,8 +1,7 @@
 """Delivers the notifications that are due to each receiver: Alertmanager, mail and the webhook.
 
-The worker calls `run` periodically, and the web server does so while the worker may be missing (health/watchdog.py).
-For the webhook, this covers only the events that were muted at first. The task `notify` posts the others at once,
-without a lease (webhooks.py).
+The worker calls `run` periodically and after each change of a state. The web server does so while the worker may be
+missing (health/watchdog.py). news.py decides what is sent, and senders.py by which host.
 
 *Invariants*: a process sends only after it has taken a lease on the receiver's row, which keeps this host's other
 processes out for LEASE. A delivery is marked after it has succeeded, so a crash may repeat it but cannot lose it. A
@@ -12,15 +11,18 @@ receiver that fails does not stop the others.
 import logging
 from collections.abc import Callable, Sequence
 from datetime import datetime, timedelta
-from typing import Any, NamedTuple
+from functools import partial
+from typing import NamedTuple
 
 from django.conf import settings
 
-from monitoring.alerts import acknowledgements, alertmanager, lifecycle, mail, webhooks
+from monitoring import shared_log
+from monitoring.alerts import alertmanager, lifecycle, mail, news, webhooks
 from monitoring.alerts.muting import Muter
+from monitoring.alerts.senders import Line
 from monitoring.checks.rules import WATCHDOG
 from monitoring.checks.schedule import schedules
-from monitoring.models import HealthEvent, Receiver
+from monitoring.models import Alert, Receiver
 
 LEASE = timedelta(minutes=1)
 RETRY_S = 5
@@ -32,20 +34,43 @@ logger = logging.getLogger(__name__)
 class Channel(NamedTuple):
     """One way to notify people. It is used if the Django setting with the name `setting` is not empty.
 
-    `due` returns what should be sent now, and `send` delivers it or raises DeliveryError. `pause` is the least time
-    between two deliveries.
+    `due` returns the alerts that this host should send now, and `send` delivers them or raises DeliveryError. `pause`
+    is the least time between two deliveries.
     """
 
     setting: str
-    due: Callable[[Muter, datetime], Sequence[Any]]
-    send: Callable[[Sequence[Any], datetime], None]
+    due: Callable[[Receiver, datetime], list[Alert]]
+    send: Callable[[Sequence[Alert], datetime], None]
     pause: timedelta = timedelta()
 
 
+def _our_share(unsent: Callable[[Muter, datetime], news.News], receiver: Receiver, now: datetime) -> list[Alert]:
+    """Returns the news that this host should send, which is none while it leaves all that is due to other hosts."""
+    untold = unsent(Muter(now), now)
+    now_s = now.timestamp()
+    due_since_s = {alert.news_key: min(now_s, receiver.waiting.get(alert.news_key, now_s)) for alert in untold.due}
+    if due_since_s != receiver.waiting:
+        Receiver.objects.filter(name=receiver.name).update(waiting=due_since_s)
+    if not untold.due:
+        return []
+    line = Line(now)
+    ours = [
+        alert
+        for alert in untold.due
+        if now_s - due_since_s[alert.news_key] >= line.wait_for(alert, is_urgent=alert in untold.urgent).total_seconds()
+    ]
+    if not ours:
+        return []
+    urgent = [alert for alert in untold.urgent if alert in ours]
+    return news.in_order(urgent) + news.in_order(untold.others)
+
+
+# The webhook comes first, so that a slow mail server does not delay it.
 CHANNELS = {
-    "Alertmanager": Channel("ALERTMANAGER_URL", alertmanager.due, alertmanager.send),
-    "mail": Channel("MAIL_TO", mail.due, mail.send, mail.GROUP_INTERVAL),
-    "webhook": Channel("NOTIFY_URL", webhooks.due, webhooks.send),
+    "webhook": Channel("NOTIFY_URL", partial(_our_share, webhooks.unsent), webhooks.send),
+    # Alertmanager expects repeats, and merges those of all hosts.
+    "Alertmanager": Channel("ALERTMANAGER_URL", lambda _, now: alertmanager.due(Muter(now), now), alertmanager.send),
+    "mail": Channel("MAIL_TO", partial(_our_share, mail.unsent), mail.send, mail.GROUP_INTERVAL),
 }
 
 
@@ -54,21 +79,24 @@ def configured() -> dict[str, Channel]:
     return {name: channel for name, channel in CHANNELS.items() if getattr(settings, channel.setting)}
 
 
-def run(now: datetime) -> list[HealthEvent]:
-    """Resolves the alerts of disabled checks and those that Alertmanager has stopped repeating, sends what is due, and
-    copies the acknowledgements of other hosts.
-
-    Returns the events of the disabled checks, which the caller must report to the webhook.
+def run(now: datetime) -> None:
+    """Exchanges alerts and audit entries with the other hosts, ends the alerts that nobody reports any more, and sends
+    what is due.
     """
-    events = lifecycle.resolve_disabled({*schedules(), WATCHDOG}, now)
+    shared_log.sync()
+    lifecycle.resolve_disabled({*schedules(), WATCHDOG}, now)
+    lifecycle.confirm(now)
     alertmanager.resolve_unconfirmed(now)
     for name, channel in configured().items():
         receiver, _ = Receiver.objects.get_or_create(name=name, defaults={"due_at": now})
-        due = channel.due(Muter(now), now)
+        due = channel.due(receiver, now)
         if due and _take_lease(receiver, now):
             _deliver(receiver, channel, due, now)
-    acknowledgements.copy_from_peers(now)
-    return events
+            # The next host in line is waiting to hear of it.
+            if Alert.undelivered().exists():
+                shared_log.catch_up()
+        elif not due and receiver.failures:  # Another host has delivered it.
+            Receiver.objects.filter(name=name).update(failures=0, error="")
 
 
 def _take_lease(receiver: Receiver, now: datetime) -> bool:
@@ -82,7 +110,7 @@ def _take_lease(receiver: Receiver, now: datetime) -> bool:
     return bool(Receiver.objects.filter(name=receiver.name, due_at=receiver.due_at).update(due_at=now + LEASE))
 
 
-def _deliver(receiver: Receiver, channel: Channel, due: Sequence[Any], now: datetime) -> None:
+def _deliver(receiver: Receiver, channel: Channel, due: Sequence[Alert], now: datetime) -> None:
     """Sends what is due, and replaces the lease with the time of the next delivery or retry."""
     try:
         channel.send(due, now)
@@ -95,4 +123,4 @@ def _deliver(receiver: Receiver, channel: Channel, due: Sequence[Any], now: date
         receiver.failures = 0
         receiver.error = ""
         receiver.due_at = now + channel.pause
-    receiver.save()
+    receiver.save(update_fields=["failures", "error", "due_at"])

@@ -17,6 +17,7 @@ from txstore.protocol.ids import node_name
 CLUSTER = "cluster"  # the subject of a sample that is about the whole cluster
 MIB = 1 << 20
 MAX_CONSECUTIVE = 100  # the largest `patience`
+SILENT_MS = 1_500  # twice as long as a status waits for a node
 
 SubjectStates = Mapping[str, SubjectState]
 Status = dict[str, Any]
@@ -95,6 +96,11 @@ def uniform_samples(previous: SubjectStates, state: HealthState, error: str) -> 
     """
     values = {subject: subject_state.value for subject, subject_state in previous.items()} or {CLUSTER: None}
     return [CheckSample(subject, state, error, value) for subject, value in values.items()]
+
+
+def is_slow(status: Status, node: dict[str, Any]) -> bool:
+    """Returns whether a node has missed the status, although other messages still arrive from it."""
+    return not node["up"] and bool(status["clock_ms"] - node["since_ms"] < SILENT_MS)
 
 
 def missing_node_sample(node: dict[str, Any]) -> CheckSample:

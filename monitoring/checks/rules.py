@@ -21,6 +21,7 @@ from monitoring.checks.base import (
     Status,
     StatusPoll,
     SubjectStates,
+    is_slow,
     missing_node_sample,
     removed_node_samples,
     uniform_samples,
@@ -38,6 +39,9 @@ WATCHDOG = "watch"
 # Any other process is one for a while after it has hung.
 OVERDUE = "checks"
 PROGRAMS = ("worker", "beat")
+# What these checks report is specific to the host that runs them, so no other host can report the same.
+ABOUT_OWN_HOST = (WATCHDOG, "server_answers")
+LIVE_CHECKS = ("node_answers", "group_leader")  # these can be evaluated from a status alone, without thresholds
 HEARTBEAT_TIMEOUT_S = 20.0  # this is four heartbeats of the worker or of beat
 STARTUP_GRACE_S = 60.0  # a busy machine needs this long to start them
 CLOCK_JUMP_REPORTED_MS = 60_000
@@ -102,7 +106,9 @@ class NodeAnswers(StatusCheck):
             boot = node["boot"]
             subject_state = previous.get(name)
             previous_boot = subject_state.value if subject_state else None
-            if not node["up"]:
+            if is_slow(status, node):  # It lives, and other checks report the overload.
+                yield CheckSample(name, HealthState.OK, f"{name} is slow to answer", previous_boot)
+            elif not node["up"]:
                 yield CheckSample(name, HealthState.FAIL, f"{name} ({node['address']}) {node['error']}", previous_boot)
             elif subject_state and previous_boot not in (None, boot) and subject_state.state != HealthState.FAIL:
                 # The node restarted between two runs. After a recorded failure, a restart needs no warning.
@@ -128,6 +134,7 @@ class GroupLeader(StatusCheck):
             yield CheckSample(
                 CLUSTER, HealthState.FAIL, "the cluster is not bootstrapped yet: its nodes have not all met"
             )
+        slow_nodes = {node["node"] for node in status["nodes"] if is_slow(status, node)}
         for group in status["groups"]:
             name = group["group"]
             leader = group["leader"]
@@ -136,6 +143,13 @@ class GroupLeader(StatusCheck):
                 running = sum(
                     replica["node"] in group["members"] and not replica["stopped"] for replica in group["replicas"]
                 )
+                slow_voters = len(slow_nodes.intersection(group["members"]))
+                # Only a leader says that it leads, so a slow one is missing from the status.
+                if slow_voters and 2 * (running + slow_voters) > voters:
+                    yield CheckSample(
+                        name, HealthState.UNKNOWN, f"a voter of {name} is slow to answer, and may lead it"
+                    )
+                    continue
                 error = "" if 2 * running > voters else f"; it lacks a quorum, with {running} of {voters} voters"
                 effect = "its outcomes and history are unavailable" if group.get("retired") else "it takes no writes"
                 yield CheckSample(name, HealthState.FAIL, f"{name} has no leader: {effect}{error}")
@@ -391,8 +405,8 @@ class CanaryCheck(Check):
     warn_ms: float = 1_000
 
     def evaluate(self, facts: CanaryResult, previous: SubjectStates) -> list[CheckSample]:
-        is_slow = facts.state == HealthState.OK and facts.took_ms is not None and facts.took_ms >= self.warn_ms
-        return [CheckSample(CLUSTER, HealthState.WARN if is_slow else facts.state, facts.message, facts.took_ms)]
+        is_late = facts.state == HealthState.OK and facts.took_ms is not None and facts.took_ms >= self.warn_ms
+        return [CheckSample(CLUSTER, HealthState.WARN if is_late else facts.state, facts.message, facts.took_ms)]
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -130,7 +130,7 @@ def apply_samples(
         after[sample.subject], change = apply_sample(subject_states.get(sample.subject), sample, now, consecutive)
         if change is not None:
             changes.append(change)
-    # The webhook learns only from an event that an alert has ended.
+    # Otherwise the subject's last event would say that it is still bad.
     for subject, before in subject_states.items():
         if subject not in after and is_bad(before.state):
             changes.append(Transition(subject, before.state, HealthState.OK, f"{subject} is not checked any more"))

@@ -35,7 +35,6 @@ from monitoring.models import CheckResult, HealthEvent, Heartbeat
 
 ELECTION_GRACE_S = 10.0
 HEARD_MS = 1_500  # a node that is too slow for a status still counts as reached if it was heard within this time
-LIVE_CHECKS = ("node_answers", "group_leader")  # these can be evaluated from a status alone, without thresholds
 
 
 class AgeTracker:
@@ -127,7 +126,7 @@ def _diagnose(
         for name in rules.TITLES
         if name != rules.WATCHDOG
     ]
-    live = {stored.check: list(_live_samples(stored, poll)) for stored in records if stored.check in LIVE_CHECKS}
+    live = {stored.check: list(_live_samples(stored, poll)) for stored in records if stored.check in rules.LIVE_CHECKS}
     live[rules.WATCHDOG] = _program_samples(subject_states.get(rules.WATCHDOG, {}), poll, now)
     outage = (
         LiveSample(CheckSample(CLUSTER, HealthState.FAIL, poll.error), poll.silent_s) if poll.status is None else None

@@ -10,20 +10,18 @@ import logging
 import threading
 import time
 import uuid
-from datetime import timedelta
 
-from django.db import DatabaseError, InterfaceError, close_old_connections
+from django.db import DatabaseError, InterfaceError, close_old_connections, transaction
 from django.utils import timezone
 
-from monitoring.alerts import dispatch, webhooks
+from monitoring.alerts import dispatch, lifecycle
 from monitoring.checks.rules import WATCHDOG
-from monitoring.checks.states import CheckSample
+from monitoring.checks.states import CheckSample, is_bad
 from monitoring.health import overall, record
-from monitoring.models import Alert, HealthEvent, Heartbeat
+from monitoring.models import Alert, Heartbeat, this_host
 
 POLL_INTERVAL_S = 2.0
 HEARTBEAT_INTERVAL_S = 5.0
-RETRY_WINDOW = timedelta(days=1)  # An older event is not sent any more.
 
 logger = logging.getLogger(__name__)
 _written_at: dict[str, float] = {}
@@ -60,8 +58,6 @@ def _run() -> None:
             notify()
         except (DatabaseError, InterfaceError) as error:
             logger.warning("the worker and beat cannot be monitored: %s", str(error).strip())
-        except webhooks.DeliveryError as error:
-            logger.warning("%s", error)
         except Exception:
             logger.exception("the worker and beat cannot be monitored")
         finally:
@@ -85,14 +81,11 @@ def poll() -> None:
 
 
 def notify() -> None:
-    """Sends the notifications that the worker may be unable to send, including those that failed before."""
-    # An open alert of the watchdog means that the worker may not be sending, so this process does it.
-    if Alert.objects.internal().open().filter(check_name=WATCHDOG).exists():
-        for event in dispatch.run(timezone.now()):
-            webhooks.notify(event.pk)
-    undelivered = HealthEvent.objects.filter(
-        check_name=WATCHDOG, notified_at=None, at__gt=timezone.now() - RETRY_WINDOW
-    ).order_by("id")
-    for event in undelivered:
-        if webhooks.should_notify(event.before, event.after):
-            webhooks.notify(event.pk)
+    """Sends the notifications while the worker may be unable to."""
+    watched = record.load_states(WATCHDOG)
+    has_alert = Alert.objects.internal().open().filter(check_name=WATCHDOG, host=this_host()).exists()
+    if has_alert or any(is_bad(subject_state.state) for subject_state in watched.values()):
+        # `poll` records only changes of state, but another host or a restore may have changed the alerts too.
+        with transaction.atomic():
+            lifecycle.update(WATCHDOG, watched, timezone.now())
+        dispatch.run(timezone.now())

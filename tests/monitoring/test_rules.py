@@ -11,7 +11,7 @@ from monitoring.checks.base import Source, StatusPoll
 from monitoring.checks.rules import CHECKS, MIB, CanaryResult, Check, build_check
 from monitoring.checks.states import CheckSample, HealthState, SubjectState
 from monitoring.health.runs import SOURCES
-from tests.support.statuses import group, node, status
+from tests.support.statuses import CLOCK_MS, group, node, status
 
 NO_STATUS = StatusPoll(None, "no node answers")
 
@@ -42,6 +42,15 @@ def test_a_healthy_cluster_is_ok_and_no_subject_is_ok_without_a_status(name):
         ("n2", expected, "no node answers", None),
     ]
     assert list(evaluate(name, NO_STATUS)) == ["cluster"]
+
+
+def test_a_node_that_is_only_slow_is_not_taken_for_dead():
+    slow = node(2, up=False, since_ms=CLOCK_MS - 400)
+    groups = [group("s0", leader=None, nodes=(1, 3)), group("s1", leader=None, nodes=(1, 3))]
+    groups[0]["members"] = [1, 2, 3]
+    cluster_status = status([node(1), slow, node(3)], groups)
+    assert states("node_answers", cluster_status) == {"n1": "ok", "n2": "ok", "n3": "ok"}
+    assert states("group_leader", cluster_status) == {"s0": "unknown", "s1": "fail"}
 
 
 def test_a_silent_node_fails_alone_and_keeps_its_boot_number():

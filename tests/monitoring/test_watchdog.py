@@ -9,11 +9,11 @@ from typing import Any
 import pytest
 from django.utils import timezone
 
-from monitoring.alerts.webhooks import DeliveryError
+from monitoring.alerts import dispatch
 from monitoring.checks.rules import HEARTBEAT_TIMEOUT_S, WATCHDOG
 from monitoring.health import overall, watchdog
 from monitoring.health.record import load_states
-from monitoring.models import CheckResult, CheckState, HealthEvent, Heartbeat
+from monitoring.models import CheckResult, CheckState, HealthEvent, Heartbeat, Receiver
 from tests.support.statuses import reset_caches
 from tests.support.webhook import WebhookReceiver, webhook_server
 
@@ -45,6 +45,7 @@ def test_the_web_server_reports_a_worker_that_stops_and_returns(monkeypatch, rec
     for worker_s in (1.0, HEARTBEAT_TIMEOUT_S + 1, HEARTBEAT_TIMEOUT_S + 3, 1.0):
         poll(monkeypatch, worker_s=worker_s)
         watchdog.notify()
+    dispatch.run(timezone.now())  # The worker is back, and tells that itself.
     assert events() == [("worker", "ok", "fail"), ("worker", "fail", "ok")]
     assert [(event["check"], event["subject"], event["after"]) for event in receiver.received] == [
         (WATCHDOG, "worker", "fail"),
@@ -56,8 +57,8 @@ def test_a_failed_notification_is_sent_later(monkeypatch, receiver):
     poll(monkeypatch, worker_s=1.0)
     poll(monkeypatch, worker_s=HEARTBEAT_TIMEOUT_S + 1)
     receiver.statuses = [503]
-    with pytest.raises(DeliveryError):
-        watchdog.notify()
+    watchdog.notify()
+    Receiver.objects.update(due_at=timezone.now())
     watchdog.notify()
     watchdog.notify()
     assert len(receiver.received) == 2

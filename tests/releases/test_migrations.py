@@ -46,6 +46,35 @@ def test_a_database_of_0_4_0_keeps_its_tasks_and_gets_the_new_ones(data_dir: Dat
     assert {("0001_squashed_0017",), ("0001_squashed_0008",)} <= recorded, "worker and beat wait for these names"
 
 
+def test_the_audit_log_and_the_alerts_of_0_4_0_stay_and_are_to_be_shared(data_dir: DataDir) -> None:
+    at = "2026-01-02 03:04:05"
+    with closing(sqlite3.connect(data_dir.database_file, isolation_level=None)) as database:
+        for what in ("split s1", "split s2"):
+            database.execute(
+                "INSERT INTO txstore_operation (at, by, via, what, outcome, words) VALUES (?, '', '', ?, 'asked', '')",
+                (at, what),
+            )
+        database.execute(
+            """INSERT INTO monitoring_alert (check_name, subject, fingerprint, state, severity, words, since,
+                changed_at, resolution, mailed, acknowledged_by, acknowledged_reason)
+            VALUES ('disk_space', 'n9', '', 'firing', 'fail', '', ?1, ?1, '', '', 'olga', '')""",
+            (at,),
+        )
+        database.execute(
+            """INSERT INTO monitoring_flip (check_name, subject, at, before, after, cause, told_at)
+            VALUES ('disk_space', 'n9', ?1, 'ok', 'fail', '', ?1)""",
+            (at,),
+        )
+        prepared = manage(data_dir, "prepare")
+        assert prepared.returncode == 0, prepared.stderr
+        operations = database.execute("SELECT id, what FROM txstore_operation WHERE NOT is_logged AND at = ?", (at,))
+        (first_id, first), (second_id, second) = sorted(operations)
+        assert (first, second) == ("split s1", "split s2")
+        assert 10**15 < first_id < second_id
+        alerts = "SELECT state, posted, acknowledged_by, is_logged FROM monitoring_alert WHERE subject = 'n9'"
+        assert list(database.execute(alerts)) == [("firing", "fail", "olga", 0)]
+
+
 @pytest.mark.parametrize(
     ("command", "app", "missing"),
     [

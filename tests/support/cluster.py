@@ -391,6 +391,7 @@ class LocalCluster:
                 operator.cancel(each.id)
             drop_everything(operator)
             operator.execute("DROP TABLE IF EXISTS txstore_system_state")
+            operator.execute("DROP TABLE IF EXISTS txstore_system_log")
             operator.execute(system_statement(SET_ROLES, (operator.roles_version().version, [])))
         database = DataDir(self.directory).database_file.name
         for pattern in (f"{database}*", "logs/*", "broker/queue/*"):

@@ -50,11 +50,12 @@ class HealthObserver:
         environment = {"PATH": "/usr/bin:/bin", "TXSTORE_HOME": str(self.data_dir.path), **self.broker}
         result = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=TIMEOUT_S)
         assert result.returncode == 0, result
-        assert "The broker does not answer" not in result.stderr
 
     def notified(self, subject: str, after: datetime, check: str = "node_answers") -> list[tuple[str, str]]:
         """Returns the state changes of a subject that the webhook received after a time."""
-        received = [event for event in self.receiver.received if (event["check"], event["subject"]) == (check, subject)]
+        received = [
+            event for event in self.receiver.changes() if (event["check"], event["subject"]) == (check, subject)
+        ]
         return [(event["before"], event["after"]) for event in received if time_of(event["at"]) > after]
 
     def results(self, check: str, after: datetime) -> list[datetime]:

@@ -27,12 +27,13 @@ from django.core.management import call_command
 from django.db import connection
 from django.db.migrations.recorder import MigrationRecorder
 from django.utils import timezone
-from monitoring import peers
-from monitoring.alerts import acknowledgements, mail, webhooks
+from monitoring import peers, shared_log
+from monitoring.alerts import dispatch, lifecycle, mail, webhooks
 from monitoring.selfcheck import results
 from txstore.server import store
 from txstore.server.accounts import scram
 from txstore.server.accounts.encryption import decrypt
+from txstore.server.operations import audit
 from txstore.server.state import follower
 from txstore.server.state.sessions import SessionStore
 from txstore.server.state.tables import shared_tables

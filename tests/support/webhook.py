@@ -39,6 +39,10 @@ class WebhookReceiver:
             self.server.socket = tls.wrap_socket(self.server.socket, server_side=True, do_handshake_on_connect=False)
         self.url = f"http://127.0.0.1:{self.server.server_port}/hook"
 
+    def changes(self, since: int = 0) -> list[dict[str, Any]]:
+        """Returns the changes of alerts in the bodies from the index `since` on, including the related ones."""
+        return [change for body in self.received[since:] for change in (body, *body["related"])]
+
 
 @contextmanager
 def webhook_server(

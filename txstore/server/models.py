@@ -4,15 +4,20 @@ It also defines the permissions on the store. txstore/server/state/tables.py say
 """
 
 from enum import StrEnum
+from typing import Any
 
 from django.conf import settings
 from django.db import models
+from django.utils import timezone
+
+from monitoring.models import LoggedRow
 
 READ = "txstore.read"
 WRITE = "txstore.write"
 OPERATE = "txstore.operate"
 CONNECT = "txstore.connect"
 CREATE_DATABASE = "txstore.create_database"
+ASKED = "asked"  # the outcome of an operation until its result is known
 
 
 class Store(models.Model):
@@ -41,14 +46,19 @@ class Via(StrEnum):
     ADMIN = "admin"
 
 
-class Operation(models.Model):
-    """Logs one action of an operator. txstore/server/operations/audit.py writes the row before it asks the cluster."""
+class Operation(LoggedRow):
+    """Logs one action of an operator. txstore/server/operations/audit.py writes the row before it asks the cluster.
 
-    at = models.DateTimeField(auto_now_add=True)
+    These rows are the audit log, which all hosts have. `host` is where the action was asked for.
+    """
+
+    SHARED_FIELDS = (("host", "at", "by", "via", "what"), ("outcome", "message"))
+
+    at = models.DateTimeField(default=timezone.now, editable=False)
     by = models.CharField(max_length=150, help_text="a user of Django's, or of the machine for a command")
     via = models.CharField(max_length=8, choices=[(via.value, via.value) for via in Via])
     what = models.CharField(max_length=200)
-    outcome = models.CharField(max_length=16, default="asked", help_text="asked: nothing was heard of it since")
+    outcome = models.CharField(max_length=16, default=ASKED, help_text="asked: nothing was heard of it since")
     message = models.TextField(blank=True, db_column="words", help_text="what the cluster answered")
 
     class Meta:
@@ -58,6 +68,9 @@ class Operation(models.Model):
 
     def __str__(self) -> str:
         return f"{self.what} by {self.by}: {self.outcome}"
+
+    def is_newer_than(self, version: dict[str, Any]) -> bool:
+        return bool(version["outcome"] == ASKED != self.outcome)
 
 
 class CommandState(StrEnum):

@@ -49,11 +49,10 @@ ROW = "{:<26} {:>10} {:>10} {:>16} {:>10} {:>14}"
 
 
 def survive(bed: Testbed, machine: Machine, fault: str) -> None:
-    seen = len(bed.alerts.received)
     began = time.monotonic_ns()
     node = machine.node
     machine.cut(fault) if fault in CUTS else machine.power_off()
-    bed.wait_for_alert(seen, "node_answers", f"n{node}")
+    bed.wait_for_alert("node_answers", f"n{node}", bed.machines[bed.machines.index(machine) - 1])
     alert_s = (time.monotonic_ns() - began) / 1e9
     time.sleep(max(0, FAULT_S - alert_s))
     bed.clients.wait_until_served()
@@ -226,10 +225,9 @@ def report_loss(bed: Testbed, what: str, destroyed_at: int) -> float:
 
 def lose_majority(bed: Testbed) -> None:
     *dead, survivor = bed.machines
-    seen = len(bed.alerts.received)
     destroyed_at = destroy(bed, dead)
     for machine in dead:
-        bed.wait_for_alert(seen, "node_answers", f"n{machine.node}")
+        bed.wait_for_alert("node_answers", f"n{machine.node}", survivor)
     look_at_admin(survivor, 2, "does not serve")
     survivor.stop()
     print(survivor.run(bed.guide("Losing two hosts for good"), input="yes\n"))

@@ -153,3 +153,20 @@ class Testbed:
             lambda: any(state in states for state in self.states_of(check, subject, since)),
             lambda: self.alerts.received[since:],
         )
+    def wait_for_alert(self, check: str, subject: str, witness: Machine) -> None:
+        """Waits until the `witness` lists the subject as failed, and the webhook's last news of it says so too.
+
+        That news may be older than the fault, because the recovery of a subject that flaps is held back.
+        """
+
+        def is_this(alert: dict[str, Any]) -> bool:
+            return (alert["check"], alert["subject"]) == (check, subject)
+
+        def is_told() -> bool:
+            return [change["after"] for change in self.alerts.changes() if is_this(change)][-1:] == ["fail"]
+
+        def is_listed() -> bool:
+            listed = get(witness.data_dir.require_host().web_url, "/api/v1/alerts?state=firing")
+            return bool(listed) and any(map(is_this, listed.json()["results"]))
+
+        eventually(lambda: is_told() and is_listed(), self.alerts.changes)

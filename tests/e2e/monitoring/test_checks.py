@@ -165,10 +165,10 @@ def test_the_canary_moves_its_rows_and_nothing_else(observer):
 def test_the_webhook_gets_a_failed_self_check_and_a_later_good_one(observer):
     began_at = now()
     observer.manage("shell", "-c", INVALID_REQUEST)
-    eventually(lambda: observer.notified("bank", began_at, "self_check") == [("unknown", "warn")])
+    eventually(lambda: observer.notified("bank", began_at, "self_check") == [("ok", "warn")])
     assert "seconds must be above 0" in checks(observer)["self_check"]["words"]
     observer.manage("selfcheck", "--seconds", "1", "--clients", "1")
-    eventually(lambda: observer.notified("bank", began_at, "self_check") == [("unknown", "warn"), ("warn", "ok")])
+    eventually(lambda: observer.notified("bank", began_at, "self_check") == [("ok", "warn"), ("warn", "ok")])
     found = checks(observer)["self_check"]
     assert (found["state"], found["enabled"]) == ("ok", False)
     assert [subject["subject"] for subject in found["subjects"]] == sorted(WORKLOADS)

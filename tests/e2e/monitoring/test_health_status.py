@@ -121,7 +121,7 @@ def reasons(observer: HealthObserver) -> dict[tuple[str, str], dict[str, Any]]:
 
 def notified(observer: HealthObserver) -> set[tuple[str, str]]:
     """Returns (check, subject) of each problem that is still open according to the webhook."""
-    last = {(event["check"], event["subject"]): event["after"] for event in observer.receiver.received}
+    last = {(event["check"], event["subject"]): event["after"] for event in observer.receiver.changes()}
     return {subject for subject, state in last.items() if state in ("warn", "fail")}
 
 

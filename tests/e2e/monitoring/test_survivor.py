@@ -43,7 +43,7 @@ def test_a_survivor_that_has_restarted_its_programs_shows_the_outage_and_reports
         web = HostServer(cluster, TXSTORE_NOTIFY_URL=receiver.url)
 
         def reported() -> set[tuple[str, str]]:
-            return {(each["check"], each["subject"]) for each in receiver.received if each["after"] == "fail"}
+            return {(each["check"], each["subject"]) for each in receiver.changes() if each["after"] == "fail"}
 
         try:
             web.start()

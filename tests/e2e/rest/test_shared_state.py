@@ -17,7 +17,6 @@ from tests.support.rest import ApiClient, check_problem, post
 from tests.support.sql_server import SqlServer
 from tests.support.waiting import eventually
 from tests.support.web import WebServer
-from tests.support.webhook import webhook_server
 from txstore.server.config.data_dir import DataDir
 from txstore.server.state import remote
 
@@ -178,41 +177,8 @@ def test_a_log_in_gives_a_session_that_the_log_out_of_an_earlier_copy_does_not_e
 def hosts(first: Shell, second: Shell) -> tuple[Shell, Shell]:
     for node, shell in enumerate((first, second), 1):
         shell(f"settings.HOST_NODE, settings.OWN_NODE_CLIENT = {node}, settings.STORE_CLIENT")
-        shell("peers.TIMEOUT_S = peers.CREATE_TIMEOUT_S = peers.collect.STATUS_TIMEOUT_S = 60; now = timezone.now()")
+        shell("peers.TIMEOUT_S = peers.CREATE_TIMEOUT_S = peers.collect.STATUS_TIMEOUT_S = 60")
     return first, second
-
-
-def test_hosts_send_an_event_once_and_never_leave_it_out(hosts):
-    first, second = hosts
-
-    def report(shell: Shell, subject: str) -> str:
-        fields = f"check_name='node_answers', subject={subject!r}, at=now, before='ok', after='fail'"
-        return shell.error(f"webhooks.notify(HealthEvent.objects.create({fields}).pk)")
-
-    with webhook_server() as receiver:
-        for shell in hosts:
-            shell(f"settings.NOTIFY_URL, webhooks.TIMEOUT_S = {receiver.url!r}, 60")
-        assert [report(first, "n7"), report(second, "n7"), len(receiver.received)] == ["", "", 1]
-        report(second, "n7")  # it has failed once more
-        receiver.statuses = [500]
-        assert [report(first, "n8"), report(second, "n8")] == ["DeliveryError", ""]
-        first("peers.SENDER_WAIT_S = 0")
-        second("peers.tell('webhook node_answers n9', 'sending fail')")  # and then it dies
-        report(first, "n9")
-    senders = [(each["subject"], each["host"]) for each in receiver.received]
-    assert senders == [("n7", "n1"), ("n7", "n2"), ("n8", "n1"), ("n8", "n2"), ("n9", "n1")]
-
-
-def test_hosts_send_one_mail_and_share_an_acknowledgement(hosts):
-    first, second = hosts
-    for shell in hosts:
-        shell("fields = dict(state='firing', severity='fail', since=now.replace(2020, 1, 1), changed_at=now)")
-        shell("alert = Alert.objects.create(check_name='disk_space', subject='n7', **fields)")
-        shell("mails = []; mail.send_mail = lambda *parts: mails.append(parts); mail.send([alert], now)")
-    assert [shell("len(mails)") for shell in hosts] == [1, 0]
-    first("acknowledgements.acknowledge(alert, 'olga', 'a disk is ordered', now.replace(2100, 1, 1))")
-    second("acknowledgements.copy_from_peers(now); alert.refresh_from_db()")
-    assert second("alert.acknowledged_by") == "olga"
 
 
 def test_one_host_runs_a_job_and_the_other_gets_the_results(hosts):

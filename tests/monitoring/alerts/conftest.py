@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import uuid
 from collections.abc import Iterator
 from datetime import timedelta
 from email.message import Message
@@ -12,9 +11,8 @@ import pytest
 from aiosmtpd import controller, handlers
 from django.utils import timezone
 
-from monitoring.alerts import dispatch, webhooks
-from monitoring.checks.states import CheckSample
-from monitoring.health import record
+from monitoring.alerts import dispatch
+from tests.support.alerts import record_run
 from tests.support.cluster import free_ports
 from tests.support.webhook import WebhookReceiver, webhook_server
 from txstore.server.config import environment
@@ -25,19 +23,14 @@ class AlertHarness:
         self.now = timezone.now()
 
     def record_runs(self, check: str, runs: int = 2, **states: str) -> None:
-        """Records runs of a check with a patience of 2, and calls the webhook as the worker does."""
-        samples = [CheckSample(subject, state, f"{subject} is {state}") for subject, state in states.items()]
+        """Records runs of a check with a patience of 2, and sends alerts after a change, as the worker does."""
         for _ in range(runs):
-            for event in record.record(
-                record.CheckRun(uuid.uuid4().hex, check, self.now, 0, record.last_id(check)), samples, 2
-            ):
-                if webhooks.should_notify(event.before, event.after):
-                    webhooks.notify(event.pk)
+            if record_run(check, states, self.now):
+                dispatch.run(self.now)
 
     def wait(self, seconds: float) -> None:
         self.now += timedelta(seconds=seconds)
-        for event in dispatch.run(self.now):
-            webhooks.notify(event.pk)
+        dispatch.run(self.now)
 
 
 @pytest.fixture

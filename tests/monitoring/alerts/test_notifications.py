@@ -9,9 +9,10 @@ from django.core.exceptions import ImproperlyConfigured
 from django_celery_beat.models import PeriodicTask
 
 from monitoring import tasks
-from monitoring.alerts import dispatch, lifecycle, mail
+from monitoring.alerts import dispatch, lifecycle, mail, news
 from monitoring.health import overall, watchdog
-from monitoring.models import Alert, Receiver, Silence
+from monitoring.models import RELAPSE_WINDOW, Alert, Receiver, Silence
+from tests.support.alerts import OVERLOAD_ROUNDS, ROUND_S, overload, record_run
 from txstore.server.config import environment
 
 HOUR = 3_600
@@ -22,7 +23,7 @@ def subjects(mails) -> list[str]:
 
 
 def posts(webhook) -> list[str]:
-    return [f"{each['check']} {each['subject']} {each['after']}" for each in webhook.received]
+    return [f"{each['check']} {each['subject']} {each['after']}" for each in webhook.changes()]
 
 
 def silence(harness, check: str = "", subject: str = "") -> None:
@@ -39,7 +40,8 @@ def silence(harness, check: str = "", subject: str = "") -> None:
         ("fail fail ok fail ok", ["fail"]),
         ("fail fail unknown unknown", ["fail"]),
         ("fail fail ok ok", ["resolved"]),
-        ("fail fail ok ok warn warn", ["warn", "resolved"]),
+        ("fail fail ok ok warn", ["pending", "resolved"]),
+        ("fail fail ok ok warn warn", ["warn"]),
     ],
 )
 def test_an_alert_follows_the_samples_of_its_check(harness, samples, alerts):
@@ -61,8 +63,7 @@ def test_an_alert_ends_with_its_subject_or_check_but_an_anomaly_stays(harness):
 
 
 @pytest.mark.parametrize("send_alerts", [tasks.send_alerts, watchdog.notify], ids=["worker", "web server"])
-def test_the_webhook_hears_of_an_alert_that_is_switched_off_and_on(harness, webhook, monkeypatch, send_alerts):
-    monkeypatch.setattr(tasks.notify, "delay", tasks.notify)
+def test_the_webhook_hears_of_an_alert_that_is_switched_off_and_on(harness, webhook, send_alerts):
     harness.record_runs("watch", worker="fail")  # only then does the web server send alerts
     harness.record_runs("disk_space", n1="ok", n2="fail")
     PeriodicTask.objects.update(enabled=False)
@@ -85,6 +86,60 @@ def test_a_dead_node_and_forty_groups_send_one_mail_and_one_for_the_end(harness,
             harness.wait(5)
     assert subjects(mails) == ["FAIL Node down: n2 (and 40 more)", "RESOLVED Node down: n2 (and 40 more)"]
     assert "http://127.0.0.1:8000/docs/monitoring#node_answers" in mails[0].get_payload()
+
+
+def test_forty_groups_share_one_post(harness, webhook):
+    harness.record_runs("group_leader", **{f"s{number}": "fail" for number in range(40)})
+    assert (len(webhook.received), len(posts(webhook))) == (1, 40)
+
+
+def test_a_check_that_flaps_is_one_alert_and_soon_stays_quiet(harness, webhook):
+    for state in ["warn", "ok"] * 20:
+        harness.record_runs("disk_space", n2=state)
+        harness.wait(20)
+    assert [change["after"] for change in webhook.received] == ["warn", "ok", "warn"]
+    assert Alert.objects.get().status == "resolved"
+    harness.wait(news.HOLDS[-1].total_seconds())
+    assert posts(webhook)[3:] == ["disk_space n2 ok"]
+    assert len({body["id"] for body in webhook.received}) == 4
+    harness.wait(RELAPSE_WINDOW.total_seconds())
+    harness.record_runs("disk_space", n2="warn")
+    assert (posts(webhook)[4:], Alert.objects.count()) == (["disk_space n2 warn"], 2)
+
+
+def test_an_overload_gives_a_handful_of_posts_and_delays_no_other_fault(harness, webhook, seed):
+    events = []
+    for number, checks in enumerate(overload(seed, host=1)):
+        if number >= 100:
+            checks["disk_space"] = {"n3": "fail"}
+        for check, states in checks.items():
+            events += record_run(check, states, harness.now)
+        harness.wait(ROUND_S)
+        assert ("disk_space n3 fail" in posts(webhook)) == (number > 100)
+        if number == OVERLOAD_ROUNDS:
+            during_overload = len(webhook.received) - 1
+    for _ in range(15):
+        harness.wait(60)
+    print(f"{len(events)} changes gave {during_overload} posts, and {len(webhook.received) - 1} with their ends")
+    assert len(events) > 77
+    assert during_overload <= 7
+    assert len(webhook.received) <= 11
+    last_heard = {(change["check"], change["subject"]): change["after"] for change in webhook.changes()}
+    assert {topic for topic, state in last_heard.items() if state != "ok"} == {("disk_space", "n3")}
+
+
+def test_a_first_failure_or_slow_disk_is_told_at_once_despite_an_overload(harness, webhook):
+    harness.record_runs("canary", cluster="warn")
+    harness.record_runs("replica_lag", n1="warn")
+    harness.record_runs("server_answers", web="fail", sql="ok")
+    harness.record_runs("server_answers", web="fail", sql="fail")
+    harness.record_runs("fsync_latency", n2="warn")
+    assert [body["check"] for body in webhook.received] == ["canary", "server_answers", "fsync_latency"]
+    harness.record_runs("fsync_latency", n2="warn", n3="warn")
+    harness.wait(news.DIGEST_INTERVAL.total_seconds() - 1)
+    assert len(webhook.received) == 3
+    harness.wait(1)
+    assert posts(webhook)[-1] == "fsync_latency n3 warn"
 
 
 def test_a_symptom_is_reported_only_if_it_outlasts_its_cause(harness, webhook):

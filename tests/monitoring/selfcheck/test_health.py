@@ -6,12 +6,13 @@ from collections.abc import Iterator
 from typing import Any
 
 import pytest
+from django_celery_beat.models import PeriodicTask
 
 from monitoring import tasks
 from monitoring.checks.rules import SELF_CHECK
 from monitoring.health.overall import list_events
 from monitoring.health.record import load_states
-from monitoring.models import CheckResult, HealthEvent, SelfCheck
+from monitoring.models import CheckResult, SelfCheck
 from monitoring.selfcheck import results
 from monitoring.selfcheck.run import WORKLOADS, WorkloadResult
 from tests.support.webhook import WebhookReceiver, webhook_server
@@ -25,11 +26,11 @@ EMPTY = WorkloadResult("bank", "unknown", "no transaction happened")
 
 
 @pytest.fixture
-def receiver(settings: Any, monkeypatch: pytest.MonkeyPatch) -> Iterator[WebhookReceiver]:
-    """Runs a webhook receiver, and sends notifications at once instead of through a worker."""
+def receiver(settings: Any) -> Iterator[WebhookReceiver]:
+    """Runs a webhook receiver, which hears of self-checks only while they are switched on."""
+    PeriodicTask.objects.filter(task=tasks.selfcheck.name).update(enabled=True)
     with webhook_server() as found:
         settings.NOTIFY_URL = found.url
-        monkeypatch.setattr(tasks.notify, "delay", lambda event: tasks.notify.apply(args=[event]).get())
         yield found
 
 
@@ -37,6 +38,7 @@ def receiver(settings: Any, monkeypatch: pytest.MonkeyPatch) -> Iterator[Webhook
 def nightly(monkeypatch: pytest.MonkeyPatch) -> Any:
     """Returns a function that runs the task with the given findings or exception."""
     numbers = iter(range(1_000))
+    monkeypatch.setattr(tasks.send_alerts, "delay", tasks.send_alerts)
 
     def once(*found: WorkloadResult | Exception, **options: Any) -> None:
         def run(*_: Any) -> list[WorkloadResult]:
@@ -107,7 +109,7 @@ def test_a_failed_run_warns_and_is_reported(
 
 def test_a_failed_first_run_is_reported_too(nightly: Any, receiver: WebhookReceiver) -> None:
     nightly(EMPTY)
-    assert [(each["before"], each["after"]) for each in receiver.received] == [("unknown", "warn")]
+    assert [(each["before"], each["after"]) for each in receiver.received] == [("ok", "warn")]
 
 
 def test_a_failed_run_does_not_clear_an_anomaly(nightly: Any) -> None:
@@ -137,22 +139,3 @@ def test_invalid_options_count_as_a_failed_run(nightly: Any, receiver: WebhookRe
     assert "seconds must be above 0" in receiver.received[0]["cause"]
     nightly(GOOD, second=3)
     assert SelfCheck.objects.filter(message__contains="unexpected keyword argument 'second'").count() == len(WORKLOADS)
-
-
-def test_a_change_that_a_command_found_is_handed_to_the_worker(
-    nightly: Any, settings: Any, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    settings.NOTIFY_URL = ""  # the shell of a command need not know it
-    for finding in (GOOD, ANOMALY):
-        nightly(finding)
-    rows = list(HealthEvent.objects.all())
-    sent: list[Any] = []
-    monkeypatch.setattr(tasks.notify, "apply_async", lambda args, retry: sent.append((args, retry)))
-    assert tasks.notify_via_worker(rows)
-    assert sent == [((rows[0].pk,), False)]
-
-    def no_broker(**_: Any) -> None:
-        raise tasks.OperationalError("refused")
-
-    monkeypatch.setattr(tasks.notify, "apply_async", no_broker)
-    assert not tasks.notify_via_worker(rows)

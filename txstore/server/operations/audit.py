@@ -3,15 +3,17 @@
 Changing leaders, nodes or shards requires the operators' credential. The web server lacks it, and passes such commands
 to the worker (`tasks.py`). It can end a transaction itself, on behalf of the transaction's owner.
 
-*Invariant*: an action is logged before the cluster is asked. Its outcome is added afterwards.
+*Invariant*: an action is logged before the cluster is asked. Its outcome is added afterwards. Both need only this
+host's database, from which monitoring/shared_log.py delivers the entry to the store and the other hosts.
 """
 
 import logging
 from collections.abc import Callable
 from typing import TypeVar
 
-from django.db import DatabaseError
+from django.db import DatabaseError, transaction
 
+from monitoring import shared_log
 from txstore.client import Cluster
 from txstore.errors import StoreError, TxnOutcome
 from txstore.protocol.ids import node_name
@@ -205,3 +207,5 @@ def logged(what: str, by: str, via: Via, action: Callable[[], T], message: Calla
             row.save(update_fields=["outcome", "message"])
         except DatabaseError:  # the caller still gets the cluster's answer
             logger.exception("the outcome of %s could not be logged: %s, %s", what, row.outcome, row.message)
+        # The worker would deliver it too, but this host may be the one that is about to be switched off.
+        transaction.on_commit(shared_log.catch_up, robust=True)

@@ -21,7 +21,6 @@ from django.db import DatabaseError
 from django.utils import timezone
 from kombu.exceptions import OperationalError
 
-from monitoring.tasks import validate_row_id
 from txstore.celery import app
 from txstore.errors import ErrorInfo, Forbidden, OutcomeUnknown, StoreError, Unavailable
 from txstore.server.models import OPERATE, CommandState, QueuedCommand, Via
@@ -135,5 +134,14 @@ def _dispatch(payload: _Payload) -> Any:
 @app.task(name="txstore.carry_out")
 def run_admin_command(command: int) -> None:
     """Runs a command that an operator gave over REST or in the admin."""
-    validate_row_id(command)
+    _validate_row_id(command)
     execute(command)
+
+
+def _validate_row_id(id: object) -> None:
+    """Raises TypeError unless the id from a task's message is an integer.
+
+    The lookup of an id like the decimal 1e9999999 would keep the worker computing for hours.
+    """
+    if type(id) is not int:
+        raise TypeError(f"a row's id must be an integer, not a {type(id).__name__}")

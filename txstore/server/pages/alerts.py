@@ -7,7 +7,6 @@ from datetime import datetime, timedelta
 from typing import Any
 
 from django import forms
-from django.conf import settings
 from django.contrib import admin, messages
 from django.core.exceptions import PermissionDenied
 from django.db import transaction
@@ -17,9 +16,9 @@ from django.urls import path
 from django.utils import timezone
 from django.views.decorators.http import require_http_methods
 
-from monitoring.alerts import acknowledgements
+from monitoring import shared_log
 from monitoring.checks.rules import TITLES
-from monitoring.models import IDS_PER_HOST, Alert, AlertState, Silence
+from monitoring.models import Alert, AlertState, Silence
 from monitoring.pages import alert_pages
 from monitoring.pages.views import render_page, staff_fragment
 from txstore.errors import TxnOutcome
@@ -57,6 +56,7 @@ def alerts(request: HttpRequest) -> HttpResponse:
     if form.is_valid():
         _silence(request, form, form.cleaned_data["check"], form.cleaned_data["subject"])
         return redirect("alerts")
+    shared_log.catch_up()
     context = alert_pages.list_context() | {"form": form}
     return render_page(request, "txstore/alerts", "Alerts", context, 400 if form.errors else 200)
 
@@ -70,13 +70,12 @@ def alerts_live(request: HttpRequest) -> HttpResponse:
 @admin.site.admin_view
 def alert(request: HttpRequest, id: int) -> HttpResponse:
     """GET shows an alert. POST acknowledges or silences it."""
-    # An id says which host has recorded the alert, and a load balancer may have sent the request to another. Ids below
-    # IDS_PER_HOST belong to no particular host.
-    if settings.HOST_NODE and id // IDS_PER_HOST not in (0, settings.HOST_NODE):
-        messages.warning(request, "That alert was recorded by another host. Nothing was changed; look for it here.")
-        return redirect("alerts")
     form = ReasonForm(_operator_post_data(request))
-    shown_alert = get_object_or_404(Alert, pk=id)
+    shared_log.catch_up()
+    if (shown_alert := Alert.objects.filter(pk=id).first()) is None:
+        # A notification that was sent without the store may link to an alert that has since joined another host's.
+        messages.warning(request, "This host has no alert with that number. Nothing was changed; look for it here.")
+        return redirect("alerts")
     if not form.is_valid():
         context = alert_pages.detail_context(shown_alert) | {"form": form}
         return render_page(request, "txstore/alert", "Alert", context, 400 if form.errors else 200)
@@ -127,7 +126,7 @@ def _acknowledge(request: HttpRequest, form: ReasonForm, firing_alert: Alert) ->
     by = request.user.get_username()
     reason = form.cleaned_data["reason"]
     until = form.until()
-    acknowledgements.acknowledge(firing_alert, by, reason, until)
+    firing_alert.change(acknowledged_by=by, acknowledged_reason=reason, acknowledged_until=until)
     _log(
         request, f"acknowledge {firing_alert}", f"The alert is acknowledged until {until:%Y-%m-%d %H:%M} UTC: {reason}"
     )
@@ -138,6 +137,7 @@ def _log(request: HttpRequest, what: str, message: str) -> None:
     Operation.objects.create(
         by=request.user.get_username(), via=Via.ADMIN, what=what, outcome=TxnOutcome.HAPPENED, message=message
     )
+    transaction.on_commit(shared_log.catch_up, robust=True)
     messages.success(request, message)
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from decimal import Decimal
 from typing import Any
 
 import pytest
@@ -48,6 +49,11 @@ def test_a_command_that_no_worker_takes_is_withdrawn(cluster: FakeCluster, sent:
     tasks.execute(*sent)  # the worker arrives too late
     assert cluster.calls == []
     assert not Operation.objects.exists()
+
+
+def test_a_message_names_a_command_by_a_whole_number() -> None:
+    with pytest.raises(TypeError):
+        run_admin_command.apply(args=[Decimal("1e9999999")]).get()
 
 
 def test_an_unreachable_broker_counts_as_no_worker(cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -12,7 +12,7 @@ from django.views.decorators.csrf import csrf_exempt
 from django.views.decorators.http import require_POST
 from msgspec import Meta, Struct
 
-from monitoring import models
+from monitoring import models, shared_log
 from monitoring.alerts import alertmanager
 from monitoring.alerts.muting import Muter
 from monitoring.pages import alert_pages
@@ -29,6 +29,7 @@ class Alert(Struct):
     id: int
     check: str
     subject: str
+    host: Annotated[int, doc("The first node of the host that reports it, or 0 in a cluster on one machine.")]
     source: Literal["txstore", "alertmanager"]
     state: AlertState
     severity: Literal["warn", "fail"]
@@ -70,6 +71,7 @@ class AlertsView(StoreView):
 
     @endpoint("alerts", "List the alerts")
     def get(self, request: ApiRequest, query: AlertQuery) -> Alerts:
+        shared_log.catch_up()
         rows = models.Alert.objects.filter(state=query.state) if query.state else models.Alert.objects.open()
         rows = rows.filter(id__lt=query.after or fields.MAX_BIGINT)
         muter = Muter(timezone.now())

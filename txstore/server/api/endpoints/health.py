@@ -79,7 +79,7 @@ class HealthEventReply(Struct):
     before: choices.HealthState
     after: choices.HealthState
     cause: str
-    told_at: Annotated[AwareDatetime | None, doc("The time at which the webhook accepted the change.")]
+    told_at: Annotated[AwareDatetime | None, doc("When this host posted the change to the webhook, if it did.")]
 
 
 @fields.schema_name("FlipPageForm")

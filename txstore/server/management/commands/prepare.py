@@ -7,7 +7,7 @@ from django.contrib.auth import get_user_model
 from django.core.management import call_command
 from django.core.management.base import BaseCommand
 
-from monitoring.models import IDS_PER_HOST, Alert, HealthEvent
+from monitoring.models import IDS_PER_HOST, HealthEvent
 from txstore.server.launcher import database
 from txstore.server.state import replica
 from txstore.server.state.base import connection
@@ -24,10 +24,9 @@ class Command(BaseCommand):
         database.check_version()
         database.enable_wal()
         call_command("migrate", interactive=False, verbosity=0)
-        # Each host numbers its alerts and events in a range of its own, so an id shows which host has the row.
+        # Each host numbers its health events in a range of its own, so an id shows which host has the row.
         if host := settings.DATA_DIR.host():
-            for model in (Alert, HealthEvent):
-                skip_ids(model._meta.db_table, host.node * IDS_PER_HOST)
+            skip_ids(HealthEvent._meta.db_table, host.node * IDS_PER_HOST)
         # An empty head means that the database has never been in step with the store (state/replica.py), so it may have
         # no user yet. `detached` writes to SQLite alone.
         if not replica.head():

@@ -14,8 +14,6 @@ from rich.table import Table
 from monitoring.checks.states import HealthState
 from monitoring.selfcheck.results import SavedRun, run_and_save
 from monitoring.selfcheck.run import WORKLOADS, SelfCheckOptions, WorkloadResult, worst_state
-from monitoring.tasks import notify_via_worker
-from txstore.celery import app
 from txstore.errors import StoreError
 from txstore.server import store
 from txstore.server.config.data_dir import UP
@@ -56,9 +54,6 @@ class Command(BaseCommand):
             raise CommandError(message, returncode=2) from error
         except KeyboardInterrupt:
             raise CommandError("Stopped; nothing was judged.", returncode=INTERRUPTED) from None
-        app.set_current()  # sends tasks to the worker's broker
-        if not notify_via_worker(saved.events):
-            self.stderr.write("The broker does not answer: state changes will be reported when the next worker starts.")
         self._print_results(saved.results, console)
 
     def _run(self, options: SelfCheckOptions, console: Console) -> SavedRun:

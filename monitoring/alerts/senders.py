@@ -1,0 +1,57 @@
+"""Decides which host sends a notification, without any message between the hosts.
+
+The hosts stand *in line* by the numbers of their nodes, and those with a dead node or a full disk go to the end. The
+first one sends at once. Each other one waits, and sends only if the shared alerts still say that nobody has.
+
+*Invariant*: every host sends in the end, unless it learns that the receiver has accepted the news.
+"""
+
+from datetime import datetime, timedelta
+
+from django.conf import settings
+
+from monitoring import collect, shared_log
+from monitoring.checks.base import is_slow
+from monitoring.checks.rules import ABOUT_OWN_HOST, CHECKS, LIVE_CHECKS
+from monitoring.checks.states import HealthState
+from monitoring.models import Alert
+
+# For each host before it, a host waits for two rounds of "Send alerts".
+WAIT = timedelta(seconds=10)
+# Without the store it cannot learn what they have sent, so it waits for this time, multiplied by the square of their
+# number. A long outage is then told again after 1, 4 and 9 minutes, and a short one only once.
+BLIND_WAIT = timedelta(minutes=1)
+
+
+class Line:
+    """Knows this host's place in the line at one moment. In a cluster on one machine, it is always the first."""
+
+    def __init__(self, now: datetime) -> None:
+        self._poll = collect.status() if settings.HOST_NODE else None
+        self._is_blind = shared_log.has_failed_within(BLIND_WAIT, now)
+        status = self._poll.last if self._poll else None
+        able = [
+            node["node"]
+            for node in (status["nodes"] if status else [])
+            if (node["up"] and not node.get("refusal")) or (status and is_slow(status, node))
+        ]
+        self._place = sorted(able).index(settings.HOST_NODE) if settings.HOST_NODE in able else len(able)
+
+    def wait_for(self, alert: Alert, *, is_urgent: bool) -> timedelta:
+        """Returns how long this host leaves the alert's news to the others."""
+        place = self._place
+        # The first host in line may never hear of a fault of another host's own programs, so that host comes before it.
+        if is_urgent and alert.check_name in ABOUT_OWN_HOST and settings.HOST_NODE:
+            place = 0 if alert.host == settings.HOST_NODE else place + 1
+        wait = place**2 * BLIND_WAIT if self._is_blind else place * WAIT
+        return wait + WAIT if self._is_doubtful(alert) else wait
+
+    def _is_doubtful(self, alert: Alert) -> bool:
+        """Returns whether the alert fires although the present status shows no such fault.
+
+        A host that was cut off comes back with alerts about all other nodes, which its next checks resolve.
+        """
+        if self._poll is None or alert.check_name not in LIVE_CHECKS or alert.status != HealthState.FAIL:
+            return False
+        samples = CHECKS[alert.check_name]().evaluate(self._poll, {})
+        return any(sample.subject == alert.subject and sample.state == HealthState.OK for sample in samples)
