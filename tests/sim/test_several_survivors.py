@@ -1,4 +1,4 @@
-"""Rebuilds a cluster of five nodes from several survivors, none of which has every group (decision 035).
+"""Rebuilds a cluster of five nodes from several survivors, none of which has every group (decision 034).
 
 c1: 1 2 3    c2: 2 3 4    c3: 3 4 5    s1: 2 3 4    s2: 3 4 5    s3: 4 5 1    s4: 5 1 2
 """
