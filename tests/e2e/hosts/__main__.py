@@ -73,12 +73,9 @@ def survive(bed: Testbed, machine: Machine, fault: str) -> None:
 def survive_half_dead(bed: Testbed, machine: Machine, name: str) -> None:
     fault = HOST_FAULTS[name]
     subject = fault.subject.format(node=f"n{machine.node}")
-    # An alert that is still open from an earlier fault would not be sent again.
-    eventually(lambda: set(BAD).isdisjoint(bed.states_of(fault.check, subject)[-1:]))
-    seen = len(bed.alerts.received)
     began = time.monotonic_ns()
     with fault.cause(machine):
-        bed.wait_for_alert(seen, fault.check, subject, BAD)
+        bed.wait_for_alert(fault.check, subject, bed.machines[bed.machines.index(machine) - 1], BAD)
         alert_s = (time.monotonic_ns() - began) / 1e9
         time.sleep(max(0, FAULT_S - alert_s))
         bed.clients.wait_until_served()

@@ -142,19 +142,8 @@ class Testbed:
                     return group
         return None
 
-    def states_of(self, check: str, subject: str, since: int = 0) -> list[str]:
-        """Returns the states of this subject in the notifications from the index `since` on."""
-        events = self.alerts.received[since:]
-        return [event["after"] for event in events if (event["check"], event["subject"]) == (check, subject)]
-
-    def wait_for_alert(self, since: int, check: str, subject: str, states: Collection[str] = ("fail",)) -> None:
-        """Waits until a notification from the index `since` on gives this subject one of the `states`."""
-        eventually(
-            lambda: any(state in states for state in self.states_of(check, subject, since)),
-            lambda: self.alerts.received[since:],
-        )
-    def wait_for_alert(self, check: str, subject: str, witness: Machine) -> None:
-        """Waits until the `witness` lists the subject as failed, and the webhook's last news of it says so too.
+    def wait_for_alert(self, check: str, subject: str, witness: Machine, states: Collection[str] = ("fail",)) -> None:
+        """Waits until the `witness` lists an alert of the subject, and the webhook's last news has one of `states`.
 
         That news may be older than the fault, because the recovery of a subject that flaps is held back.
         """
@@ -163,7 +152,8 @@ class Testbed:
             return (alert["check"], alert["subject"]) == (check, subject)
 
         def is_told() -> bool:
-            return [change["after"] for change in self.alerts.changes() if is_this(change)][-1:] == ["fail"]
+            told = [change["after"] for change in self.alerts.changes() if is_this(change)]
+            return bool(told) and told[-1] in states
 
         def is_listed() -> bool:
             listed = get(witness.data_dir.require_host().web_url, "/api/v1/alerts?state=firing")
