@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 from django.utils import timezone
 
+from monitoring import collect
 from monitoring.alerts import dispatch
 from monitoring.checks.rules import HEARTBEAT_TIMEOUT_S, WATCHDOG
 from monitoring.health import overall, watchdog
@@ -84,3 +85,13 @@ def test_nothing_is_written_while_all_stays_as_it_is(monkeypatch):
         poll(monkeypatch, worker_s=worker_s)
     assert CheckResult.objects.filter(check_name=WATCHDOG).count() == 1
     assert load_states(WATCHDOG).keys() == {"worker", "beat", "checks"}
+
+
+def test_a_hang_is_one_alert_that_ends_by_itself(monkeypatch, receiver):
+    hangs = {"sql": "sql was stopped by a signal, so it was restarted"}
+    for hung in ({}, hangs, hangs, {}, {}):
+        monkeypatch.setattr(collect, "hangs", lambda _, hung=hung: hung)
+        poll(monkeypatch, worker_s=1.0)
+        dispatch.run(timezone.now())
+    assert [(change["subject"], change["after"]) for change in receiver.changes()] == [("sql", "fail"), ("sql", "ok")]
+    assert "sql" not in load_states(WATCHDOG)

@@ -32,6 +32,7 @@ hangs.STOPPED_S = float(sys.argv[3])
 supervisor.POLL_INTERVAL_S = min(supervisor.POLL_INTERVAL_S, hangs.STOPPED_S)
 supervisor.STOP_S = float(sys.argv[2])
 supervisor.MAX_LOG_BYTES = 100_000
+supervisor.PATIENCE_RESET_S = 0.3
 paths = lambda fields: {k: Path(v) if k in ("log", "pid_file", "lock") else v for k, v in fields.items()}
 patience = lambda fields: {"patience": hangs.Patience(*fields.get("patience", ()))}
 programs = [supervisor.Program(**paths(fields) | patience(fields)) for fields in json.loads(sys.argv[1])]
@@ -218,6 +219,7 @@ def test_a_stopped_program_is_restarted_unless_it_would_stay_down(supervise, tmp
 
 
 def test_a_program_that_computes_without_heartbeats_is_restarted_until_it_gets_enough_time(supervise, tmp_path):
+    """Its step takes longer than PATIENCE_RESET_S."""
     code = f"""
 import os, time
 from nodes.hangs import send_heartbeat

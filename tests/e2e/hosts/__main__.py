@@ -25,7 +25,7 @@ from tests.e2e.hosts import network
 from tests.e2e.hosts.clients import OWNER, rest_client
 from tests.e2e.hosts.faults import HOST_FAULTS
 from tests.e2e.hosts.network import CUTS, Machine
-from tests.e2e.hosts.testbed import Testbed, token_in
+from tests.e2e.hosts.testbed import ExpectedAlert, Testbed, token_in
 from tests.support.browser import Window, chromium
 from tests.support.waiting import TIMEOUT_S, eventually
 from tests.support.webhook import webhook_server
@@ -49,17 +49,19 @@ ROW = "{:<26} {:>10} {:>10} {:>16} {:>10} {:>14}"
 
 
 def survive(bed: Testbed, machine: Machine, fault: str) -> None:
+    alert = ExpectedAlert.node_down(machine)
+    witness = bed.machines[bed.machines.index(machine) - 1]
+    bed.wait_until_no_alert(alert, witness)
     began = time.monotonic_ns()
-    node = machine.node
     machine.cut(fault) if fault in CUTS else machine.power_off()
-    bed.wait_for_alert("node_answers", f"n{node}", bed.machines[bed.machines.index(machine) - 1])
+    bed.wait_for_alert(alert, witness)
     alert_s = (time.monotonic_ns() - began) / 1e9
     time.sleep(max(0, FAULT_S - alert_s))
     bed.clients.wait_until_served()
     waits = [bed.clients.longest_wait_s(kind, began) for kind in KINDS]
     healed = time.monotonic_ns()
     if fault == REPLACED:
-        bed.replace(machine, bed.machines[bed.machines.index(machine) - 1])
+        bed.replace(machine, witness)
     else:
         machine.heal()
     if fault == KILLED:
@@ -72,10 +74,13 @@ def survive(bed: Testbed, machine: Machine, fault: str) -> None:
 
 def survive_half_dead(bed: Testbed, machine: Machine, name: str) -> None:
     fault = HOST_FAULTS[name]
-    subject = fault.subject.format(node=f"n{machine.node}")
+    node = f"n{machine.node}"
+    alert = ExpectedAlert(fault.check, fault.subject.format(node=node), node, BAD)
+    witness = bed.machines[bed.machines.index(machine) - 1]
+    bed.wait_until_no_alert(alert, witness)
     began = time.monotonic_ns()
     with fault.cause(machine):
-        bed.wait_for_alert(fault.check, subject, bed.machines[bed.machines.index(machine) - 1], BAD)
+        bed.wait_for_alert(alert, witness)
         alert_s = (time.monotonic_ns() - began) / 1e9
         time.sleep(max(0, FAULT_S - alert_s))
         bed.clients.wait_until_served()
@@ -222,9 +227,12 @@ def report_loss(bed: Testbed, what: str, destroyed_at: int) -> float:
 
 def lose_majority(bed: Testbed) -> None:
     *dead, survivor = bed.machines
+    alerts = [ExpectedAlert.node_down(machine) for machine in dead]
+    for alert in alerts:
+        bed.wait_until_no_alert(alert, survivor)
     destroyed_at = destroy(bed, dead)
-    for machine in dead:
-        bed.wait_for_alert("node_answers", f"n{machine.node}", survivor)
+    for alert in alerts:
+        bed.wait_for_alert(alert, survivor)
     look_at_admin(survivor, 2, "does not serve")
     survivor.stop()
     print(survivor.run(bed.guide("Losing two hosts for good"), input="yes\n"))

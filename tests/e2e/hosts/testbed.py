@@ -8,10 +8,11 @@ import shutil
 import subprocess
 from collections.abc import Collection
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import httpx
 
+from monitoring.checks.rules import ABOUT_OWN_HOST
 from tests.e2e.hosts import network
 from tests.e2e.hosts.clients import URL, Clients, rest_client
 from tests.e2e.hosts.network import Machine, sh
@@ -51,6 +52,24 @@ def get(url: str, path: str) -> httpx.Response | None:
     except httpx.TransportError:
         return None
     return response if response.is_success else None
+
+
+class ExpectedAlert(NamedTuple):
+    """The alert that a fault on the host of the node with the name `node` must raise, with one of the `states`."""
+
+    check: str
+    subject: str
+    node: str
+    states: Collection[str] = ("fail",)
+
+    def matches(self, alert: dict[str, Any], reporter: str | None) -> bool:
+        """All hosts have subjects such as `sql`, so for those the reporter must be the faulty host."""
+        is_of_host = self.check not in ABOUT_OWN_HOST or reporter == self.node
+        return is_of_host and (alert["check"], alert["subject"]) == (self.check, self.subject)
+
+    @classmethod
+    def node_down(cls, machine: Machine) -> ExpectedAlert:
+        return cls("node_answers", f"n{machine.node}", f"n{machine.node}")
 
 
 class Testbed:
@@ -142,21 +161,30 @@ class Testbed:
                     return group
         return None
 
-    def wait_for_alert(self, check: str, subject: str, witness: Machine, states: Collection[str] = ("fail",)) -> None:
-        """Waits until the `witness` lists an alert of the subject, and the webhook's last news has one of `states`.
+    def wait_until_no_alert(self, alert: ExpectedAlert, witness: Machine) -> None:
+        """Waits until the `witness` answers without this alert, so an earlier fault cannot pass for the next."""
+        eventually(lambda: _firing(alert, witness) == [], lambda: _firing(alert, witness))
 
-        That news may be older than the fault, because the recovery of a subject that flaps is held back.
+    def wait_for_alert(self, alert: ExpectedAlert, witness: Machine) -> None:
+        """Waits until the `witness` lists the alert, and the webhook's last news of its subject agrees.
+
+        That news may be older than the fault, because the recovery of a subject that flaps is held back. The listing
+        is not, if `wait_until_no_alert` was called before the fault.
         """
 
-        def is_this(alert: dict[str, Any]) -> bool:
-            return (alert["check"], alert["subject"]) == (check, subject)
-
         def is_told() -> bool:
-            told = [change["after"] for change in self.alerts.changes() if is_this(change)]
-            return bool(told) and told[-1] in states
+            told = [change["after"] for change in self.alerts.changes() if alert.matches(change, change.get("host"))]
+            return bool(told) and told[-1] in alert.states
 
         def is_listed() -> bool:
-            listed = get(witness.data_dir.require_host().web_url, "/api/v1/alerts?state=firing")
-            return bool(listed) and any(map(is_this, listed.json()["results"]))
+            return any(listed["severity"] in alert.states for listed in _firing(alert, witness) or ())
 
-        eventually(lambda: is_told() and is_listed(), self.alerts.changes)
+        eventually(lambda: is_listed() and is_told(), lambda: (alert, _firing(alert, witness), self.alerts.changes()))
+
+
+def _firing(alert: ExpectedAlert, witness: Machine) -> list[dict[str, Any]] | None:
+    """Returns the firing alerts that match, as the `witness` lists them, or None if it does not answer."""
+    response = get(witness.data_dir.require_host().web_url, "/api/v1/alerts?state=firing")
+    if response is None:
+        return None
+    return [listed for listed in response.json()["results"] if alert.matches(listed, f"n{listed['host']}")]

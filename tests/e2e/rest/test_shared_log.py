@@ -141,7 +141,7 @@ def test_a_fault_that_one_host_sees_shows_on_all_until_that_host_is_gone(hosts):
         hosts.run(1, on=(3,), step_s=20, canary={"cluster": "fail"})
         hosts.run(1, on=(1, 2), step_s=20, watch={"worker": "ok"}, canary={"cluster": "ok"})
     hosts.run(2)
-    assert hosts.firing() == ["Canary", "Health checks stopped: worker on n3"]
+    assert hosts.firing() == ["Canary", "Program stopped: worker on n3"]
     hosts.run(8, on=(1, 2), step_s=60, canary={"cluster": "ok"})
     assert sorted(hosts.told()) == ["canary cluster fail", "canary cluster ok", "watch worker fail", "watch worker ok"]
     hosts.run(2, on=(3,), watch={"worker": "ok"}, canary={"cluster": "ok"})

@@ -16,14 +16,13 @@ does not matter who writes it, how late, or whether it overlaps with others. Gap
 
 import re
 from collections import deque
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from datetime import timedelta
 from typing import NamedTuple, TypeVar
 
 import msgspec
 
-from nodes.hangs import send_heartbeat
 from txstore.protocol import ids
 from txstore.protocol.versions import DefinitionVersion, RowVersion
 from txstore.server.backups import envelope
@@ -118,6 +117,7 @@ class Archive:
         self.key = key
         self.storage = open_storage(location)
         self.writes = 0  # counts the files that this process has written, by which the archiver notices a stall
+        self.on_write: Callable[[], None] = lambda: None  # is called after each of them
 
     def timelines(self) -> list["Timeline"]:
         """Returns the timeline of each cluster that has files here."""
@@ -139,7 +139,7 @@ class Timeline:
         name = f"{self.cluster}/{file}"
         self.archive.storage.write(name, envelope.seal(name, msgspec.msgpack.encode(content), self.archive.key))
         self.archive.writes += 1
-        send_heartbeat()  # the archiver makes progress for as long as it writes
+        self.archive.on_write()
 
     def find(self, file: str, kind: type[T]) -> T | None:
         """Returns the content of the file as a `kind`, or None if the file is missing."""

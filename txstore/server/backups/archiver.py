@@ -163,6 +163,8 @@ class Archiver:
     def __init__(self, cluster: Callable[[], Cluster], archive: Archive, kept_days: float, host: str) -> None:
         self._cluster = cluster
         self._archive = archive
+        # Only writes to this object show progress. stalls.py writes to the same place just when the archiver hangs.
+        archive.on_write = send_heartbeat
         self._kept_days = kept_days
         self._host = host
         self._last_error = ""

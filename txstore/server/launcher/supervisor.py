@@ -41,7 +41,7 @@ STOP_S = 5.0  # a program has this long between SIGTERM and SIGKILL
 MIN_UPTIME_S = 10.0  # an earlier exit doubles the restart delay
 STARTUP_S = 60.0  # on a busy machine, a program needs many seconds just for its imports
 START_ATTEMPTS = 3
-PATIENCE_RESET_S = 600.0  # a process that hangs after this uptime does not count as hanging again
+PATIENCE_RESET_S = 600.0  # a process that has shown progress for this long gets the normal patience again
 CRASH_SIGNALS = (signal.SIGABRT, signal.SIGBUS, signal.SIGFPE, signal.SIGILL, signal.SIGSEGV, signal.SIGSYS)
 REASON_LINES = 12  # this much of its output is shown if a program cannot start
 POLL_INTERVAL_S = 1.0
@@ -206,7 +206,7 @@ class _Child:
         self._has_started = bool(program.success_message)
         self._log_offset = 0  # where the output of the current process begins
         self._detector: HangDetector | None = None  # of the current process, until it is killed
-        self._has_heartbeat = False  # the current process has sent one
+        self._first_heartbeat_at: float | None = None  # of the current process
         self._patience = program.patience
         self._hung_at = 0.0
 
@@ -248,11 +248,11 @@ class _Child:
         has_progressed = self._heartbeats.receive()
         if self._detector is None or self.program.restart_s is None:
             return
+        if has_progressed:
+            self._on_heartbeat(now)
         # A start may take any time, for example to replay a journal or to wait for migrations.
-        self._has_heartbeat |= has_progressed
-        if now - self._started_at > PATIENCE_RESET_S:
-            self._patience = self.program.patience
-        hang = self._detector.poll(has_progressed, self._patience if self._has_heartbeat else UNLIMITED)
+        is_starting = self._first_heartbeat_at is None
+        hang = self._detector.poll(has_progressed, UNLIMITED if is_starting else self._patience)
         if hang is None:
             return
         _kill_with_stopped_descendants(self._detector.process)
@@ -263,6 +263,13 @@ class _Child:
         if hang is not Hang.STOPPED:
             # If this was a long step and no endless one, a later process gets enough time for it.
             self._patience = Patience(2 * self._patience.computing_s, 2 * self._patience.waiting_s)
+
+    def _on_heartbeat(self, now: float) -> None:
+        """Ends a raised patience after lasting progress. Uptime alone would also end it within a very long step."""
+        if self._first_heartbeat_at is None:
+            self._first_heartbeat_at = now
+        elif now - self._first_heartbeat_at > PATIENCE_RESET_S:
+            self._patience = self.program.patience
 
     def wait_s(self) -> float:
         """Returns the seconds until this program needs a turn."""
@@ -325,7 +332,7 @@ class _Child:
             )
         self._started_at = now
         self._has_pid_file = False
-        self._has_heartbeat = False
+        self._first_heartbeat_at = None
         self._enter(RunState.RUNNING)
         self._detector = HangDetector(psutil.Process(self._pid))
 

@@ -58,7 +58,7 @@ METRICS_PORT_OFFSET = 2000  # by default, a node's metrics port is this far abov
 PORT_GRACE_S = 1.0
 MAX_BACKOFF_S = 30.0
 BACKGROUND_PROGRAMS = ("archiver", "worker", "beat")  # no transaction needs them
-# The others work around a silent node within seconds, so it gets much time for a long step, such as a large DROP.
+# The others work around a silent node within seconds, so it gets much time for a long step.
 NODE_PATIENCE = Patience(computing_s=30.0, waiting_s=30.0)
 SERVER_PATIENCE = Patience(computing_s=8.0, waiting_s=8.0)  # an event loop waits for nothing
 SERVICE_PATIENCE = Patience(computing_s=8.0, waiting_s=120.0)  # these wait for the store, the broker or the archive

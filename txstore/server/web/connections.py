@@ -14,6 +14,7 @@ from typing import Any, Protocol
 
 from uvicorn.protocols.http.httptools_impl import STATUS_LINE, HttpToolsProtocol
 
+from nodes.hangs import send_heartbeat
 from txstore.errors import ErrorInfo
 from txstore.protocol.limits import MAX_MESSAGE_BYTES
 from txstore.server.config.environment import WebLimits
@@ -89,6 +90,9 @@ class HttpConnection(HttpToolsProtocol):
         vars(self).update(cycle=None, scope=None)  # breaks the reference cycles, which would prolong collections
 
     def data_received(self, data: bytes) -> None:
+        # The loop waits for the interpreter lock after each socket. With busy threads and many connections, one turn
+        # can take seconds, so the server's timer alone would make `up` kill a server that is only busy.
+        send_heartbeat()
         if self.is_paused and not self.cycle:
             # The event loop starts to read a new connection even if it is paused, so this pauses it again. uvicorn
             # ignores a second pause unless reading was resumed in between.
@@ -168,6 +172,7 @@ class HttpConnection(HttpToolsProtocol):
 
     def on_response(self, size: int, owner: str, is_authenticated: bool) -> None:
         """Records that a response of `size` bytes is about to be sent."""
+        send_heartbeat()
         self.job = None
         self.body_bytes = 0
         self._has_responded = True

@@ -8,6 +8,7 @@ import asyncio
 import ssl
 from typing import Any
 
+from nodes.hangs import send_heartbeat
 from txstore.protocol.tls import TlsSession
 
 USE_HTTPS = b"HTTP/1.0 400 Bad Request\r\ncontent-type: text/plain\r\n\r\nThis port speaks only HTTPS: use https://.\n"
@@ -32,6 +33,7 @@ class TlsLayer(asyncio.Protocol):
         self._inner.connection_made(self)
 
     def data_received(self, data: bytes) -> None:
+        send_heartbeat()  # a handshake is progress too (see HttpConnection)
         try:
             plain = self._tls.decrypt(data)
         except ssl.SSLError as error:
