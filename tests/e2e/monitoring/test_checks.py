@@ -92,6 +92,8 @@ def test_a_killed_node_is_shown_and_its_return_too(observer):
         eventually(lambda: observer.events("node_answers", "n2", killed_at))
         assert observer.events("node_answers", "n2", killed_at) == [("ok", "fail")]
         assert observer.state() == "fail"
+        # A retry tells the state of its own time, so the node must still be down then.
+        eventually(lambda: observer.notified("n2", killed_at) == [("ok", "fail"), ("ok", "fail")])
     finally:
         launcher.resume()
     eventually(lambda: node_pid(observer.data_dir, 2) not in (0, killed))
