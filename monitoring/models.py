@@ -11,7 +11,7 @@ renamed, its table or column keeps the first name.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from datetime import timedelta
+from datetime import datetime, timedelta
 from enum import StrEnum
 from typing import Any, ClassVar, Self
 
@@ -108,15 +108,15 @@ class LoggedRow(models.Model):
         common = msgspec.json.decode(self.logged or "{}")
         for group in self.SHARED_FIELDS:
             is_unchanged = all(name in common and ours[name] == common[name] for name in group)
-            if self._state.adding or (is_unchanged and not self.is_newer_than(theirs)):
+            if self._state.adding or (is_unchanged and not self.is_newer_than(theirs, group)):
                 for name in group:
                     setattr(self, name, self._meta.get_field(name).to_python(theirs[name]))  # type: ignore[union-attr]
         self.logged = data
         self.is_logged = self.encode() == data
         super().save()
 
-    def is_newer_than(self, version: dict[str, Any]) -> bool:
-        """Returns whether a version from the log is known to be outdated, as it may be after a restore."""
+    def is_newer_than(self, version: dict[str, Any], group: Sequence[str]) -> bool:
+        """Returns whether this group of a version from the log is known to be outdated, as after a restore."""
         return False
 
 
@@ -281,6 +281,7 @@ class Alert(LoggedRow):
     _ACKNOWLEDGEMENT = ("acknowledged_until", "acknowledged_by", "acknowledged_reason")
     _POSTED = ("posted_at", "posted")
     _MAILED = ("mailed_at", "mailed")
+    _TIMED = (_ACKNOWLEDGEMENT, _POSTED, _MAILED)  # The first field of these groups is a time.
     SHARED_FIELDS = (
         ("check_name", "subject", "fingerprint", "since", "fired_at"),
         ("message",),
@@ -350,6 +351,18 @@ class Alert(LoggedRow):
         if self.confirmed_at != confirmed_at:
             Alert.objects.filter(pk=self.pk).update(heard_at=timezone.now())
 
+    def is_newer_than(self, version: dict[str, Any], group: Sequence[str]) -> bool:
+        """Takes a version for outdated if it lacks a recovery that the log has had before, which needs no clock.
+
+        Such a version may also come from a host that was cut off, so a later notification or acknowledgement counts.
+        """
+        if not self.logged or version["recoveries"] >= msgspec.json.decode(self.logged)["recoveries"]:
+            return False
+        if group not in self._TIMED or version[group[0]] is None:
+            return True
+        our_time: datetime | None = getattr(self, group[0])
+        return our_time is not None and our_time >= datetime.fromisoformat(version[group[0]])
+
     @classmethod
     def undelivered(cls) -> models.QuerySet[Self]:
         """Leaves out the pending alerts, most of which are noise."""
@@ -380,8 +393,9 @@ class Alert(LoggedRow):
         names: list[str] = []
         if original.resolved_at and original.resolved_at < self.since:  # This alert is its relapse.
             names += [*self._COURSE, "message"]
-        # The first field of these groups is a time, and the later one wins.
-        for group in (self._ACKNOWLEDGEMENT, self._POSTED, self._MAILED):
+            # The count must not fall, or a later notification would repeat the id of an earlier one.
+            self.recoveries += original.recoveries
+        for group in self._TIMED:  # The later one wins.
             our_time = getattr(self, group[0])
             their_time = getattr(original, group[0])
             if our_time and (their_time is None or our_time > their_time):

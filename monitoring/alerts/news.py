@@ -5,7 +5,8 @@ So changes that cancel each other before they are sent are never sent. One notif
 some of it is *urgent*, and otherwise when the previous one is DIGEST_INTERVAL old. All news is urgent, except:
 
 - The recovery of an alert that *flaps* is no news until it has lasted (HOLDS).
-- While the cluster is *overloaded*, which the receiver already knows, the further effects of that can wait.
+- While the cluster is *overloaded*, which the receiver already knows, the further effects of that can wait. A
+  failure waits only until it has lasted for LASTING, because the effects of an overload come and go.
 """
 
 from collections.abc import Collection
@@ -24,6 +25,7 @@ from monitoring.models import Alert, AlertState
 # An alert's first, second and any later recovery must last this long before people are told of it.
 HOLDS = (timedelta(), timedelta(minutes=1), timedelta(minutes=5))
 DIGEST_INTERVAL = timedelta(minutes=10)
+LASTING = timedelta(minutes=1)
 MAX_AGE = timedelta(days=1)  # The end of an alert is not told later than this.
 
 _RANKS: dict[str, int] = {HealthState.WARN: 1, HealthState.FAIL: 2}  # any other status has the rank 0
@@ -81,7 +83,7 @@ def for_receiver(told: Told, muter: Muter, now: datetime) -> News:
         is_effect = is_overloaded and is_effect_of_overload(alert.check_name, alert.subject)
         if _RANKS.get(alert.status, 0) > _RANKS.get(heard, 0):
             if not muter.reason_for(alert):
-                can_wait = is_effect and not _is_new_kind(alert, known, told)
+                can_wait = is_effect and not _is_new_kind(alert, known, told) and not _is_lasting_failure(alert, now)
                 (news.others if can_wait else news.urgent).append(alert)
         elif alert.state == AlertState.RESOLVED and (
             alert.topic in continued or (not heard and muter.reason_for(alert))
@@ -123,11 +125,18 @@ def _shows_overload(alert: Alert, now: datetime) -> bool:
 def _is_new_kind(alert: Alert, known: Collection[Alert], told: Told) -> bool:
     """Returns whether an effect of overload may be a fault of its own, unlike any that the receiver knows.
 
-    That is so for the first failure of its check, and for the first slow disk.
+    That is so for the first failure among the effects that its check reports, and for the first slow disk.
     """
     if alert.severity != HealthState.FAIL and alert.check_name != SLOW_DISK:
         return False
-    return not any(other.check_name == alert.check_name and told.status_of(other) == alert.severity for other in known)
+    effects = [other for other in known if is_effect_of_overload(other.check_name, other.subject)]
+    return not any(
+        other.check_name == alert.check_name and told.status_of(other) == alert.severity for other in effects
+    )
+
+
+def _is_lasting_failure(alert: Alert, now: datetime) -> bool:
+    return alert.severity == HealthState.FAIL and _age(alert, now) >= LASTING
 
 
 def _is_digest_due(told: Told, now: datetime) -> bool:

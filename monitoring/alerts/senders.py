@@ -1,7 +1,7 @@
 """Decides which host sends a notification, without any message between the hosts.
 
-The hosts stand *in line* by the numbers of their nodes, and those with a dead node or a full disk go to the end. The
-first one sends at once. Each other one waits, and sends only if the shared alerts still say that nobody has.
+The hosts stand *in line* by the numbers of their first nodes. Those whose nodes are all dead or cannot write go to the
+end. The first one sends at once. Each other one waits, and sends only if the shared alerts still say that nobody has.
 
 *Invariant*: every host sends in the end, unless it learns that the receiver has accepted the news.
 """
@@ -11,7 +11,7 @@ from datetime import datetime, timedelta
 from django.conf import settings
 
 from monitoring import collect, shared_log
-from monitoring.checks.base import is_slow
+from monitoring.checks.base import Status, is_slow
 from monitoring.checks.rules import ABOUT_OWN_HOST, CHECKS, LIVE_CHECKS
 from monitoring.checks.states import HealthState
 from monitoring.models import Alert
@@ -23,19 +23,23 @@ WAIT = timedelta(seconds=10)
 BLIND_WAIT = timedelta(minutes=1)
 
 
+def _able_hosts(status: Status) -> list[int]:
+    """Returns the hosts that have a node which lives and can write, in order. Each is named by its first node."""
+    host_of_node = {node: host.node for host in settings.DATA_DIR.hosts() for node in host.node_ports}
+    able_nodes = [
+        node["node"] for node in status["nodes"] if (node["up"] and not node.get("refusal")) or is_slow(status, node)
+    ]
+    return sorted({host_of_node.get(node, node) for node in able_nodes})
+
+
 class Line:
     """Knows this host's place in the line at one moment. In a cluster on one machine, it is always the first."""
 
     def __init__(self, now: datetime) -> None:
         self._poll = collect.status() if settings.HOST_NODE else None
         self._is_blind = shared_log.has_failed_within(BLIND_WAIT, now)
-        status = self._poll.last if self._poll else None
-        able = [
-            node["node"]
-            for node in (status["nodes"] if status else [])
-            if (node["up"] and not node.get("refusal")) or (status and is_slow(status, node))
-        ]
-        self._place = sorted(able).index(settings.HOST_NODE) if settings.HOST_NODE in able else len(able)
+        able = _able_hosts(self._poll.last) if self._poll and self._poll.last else []
+        self._place = able.index(settings.HOST_NODE) if settings.HOST_NODE in able else len(able)
 
     def wait_for(self, alert: Alert, *, is_urgent: bool) -> timedelta:
         """Returns how long this host leaves the alert's news to the others."""

@@ -26,7 +26,7 @@ from django_celery_beat.models import PeriodicTask
 
 from monitoring import collect
 from monitoring.checks import rules
-from monitoring.checks.base import CLUSTER, StatusPoll, SubjectStates
+from monitoring.checks.base import CLUSTER, StatusPoll, SubjectStates, is_slow
 from monitoring.checks.schedule import STALE_MIN, schedules, stale_at
 from monitoring.checks.states import SEVERITY, CheckSample, HealthState
 from monitoring.health import record
@@ -34,7 +34,6 @@ from monitoring.health.diagnosis import CheckRecord, Finding, HealthVerdict, Liv
 from monitoring.models import CheckResult, HealthEvent, Heartbeat
 
 ELECTION_GRACE_S = 10.0
-HEARD_MS = 1_500  # a node that is too slow for a status still counts as reached if it was heard within this time
 
 
 class AgeTracker:
@@ -89,8 +88,7 @@ def is_ready(health_verdict: HealthVerdict, poll: StatusPoll) -> bool:
         _served_at = time.monotonic()
     elif settings.HOST_NODE and poll.status and time.monotonic() < _served_at + ELECTION_GRACE_S:
         up = {node["node"] for node in poll.status["nodes"] if node["up"]}
-        heard_since_ms = poll.status["clock_ms"] - HEARD_MS
-        slow = {node["node"] for node in poll.status["nodes"] if not node["up"] and node["since_ms"] > heard_since_ms}
+        slow = {node["node"] for node in poll.status["nodes"] if is_slow(poll.status, node)}
         if slow:
             _served_at = time.monotonic()
         voters_of_groups = [group["members"] for group in poll.status["groups"] if not group.get("retired")]

@@ -3,6 +3,7 @@
 It also defines the permissions on the store. txstore/server/state/tables.py says which tables all hosts share.
 """
 
+from collections.abc import Sequence
 from enum import StrEnum
 from typing import Any
 
@@ -69,7 +70,7 @@ class Operation(LoggedRow):
     def __str__(self) -> str:
         return f"{self.what} by {self.by}: {self.outcome}"
 
-    def is_newer_than(self, version: dict[str, Any]) -> bool:
+    def is_newer_than(self, version: dict[str, Any], group: Sequence[str]) -> bool:
         return bool(version["outcome"] == ASKED != self.outcome)
 
 

@@ -141,7 +141,7 @@ def test_a_fault_that_one_host_sees_shows_on_all_until_that_host_is_gone(hosts):
         hosts.run(1, on=(3,), step_s=20, canary={"cluster": "fail"})
         hosts.run(1, on=(1, 2), step_s=20, watch={"worker": "ok"}, canary={"cluster": "ok"})
     hosts.run(2)
-    assert hosts.firing() == ["Canary", "Health checks stopped: worker on n3"]
+    assert hosts.firing() == ["Canary", "Program stopped: worker on n3"]
     hosts.run(8, on=(1, 2), step_s=60, canary={"cluster": "ok"})
     assert sorted(hosts.told()) == ["canary cluster fail", "canary cluster ok", "watch worker fail", "watch worker ok"]
     hosts.run(2, on=(3,), watch={"worker": "ok"}, canary={"cluster": "ok"})
@@ -177,6 +177,41 @@ def test_a_host_that_was_cut_off_from_the_receiver_too_raises_no_false_alarm_on_
     hosts.shells[1]("is_cut_off = False; dead = []; settings.NOTIFY_URL = url")
     hosts.run(4, node_answers={"n2": "ok", "n3": "ok"})
     assert not [change for change in hosts.told() if change.endswith("fail")]
+
+
+def test_an_alert_that_has_ended_does_not_fire_again_when_a_recovery_rewinds_the_log(hosts, cluster):
+    hosts.run(4, disk_space={"n2": "fail"})
+    last_position = entries(cluster)[-1][1]
+    hosts.run(4, disk_space={"n2": "ok"})
+    with cluster.client() as client:
+        client.execute("DELETE FROM txstore_system_log WHERE position > $1", [last_position])
+    hosts.run(2)
+    assert (hosts.firing(), hosts.told()) == ([], ["disk_space n2 fail", "disk_space n2 ok"])
+
+
+def test_what_a_cut_off_host_has_told_of_an_ended_alert_is_corrected(hosts):
+    hosts.run(3, on=(1, 2, 3), disk_space={"n2": "warn"})
+    hosts.shells[1]("is_cut_off = True")
+    hosts.run(6, on=(2,), step_s=60, disk_space={"n2": "ok"})
+    hosts.run(2, on=(1,), disk_space={"n2": "fail"})
+    hosts.shells[1]("is_cut_off = False")
+    hosts.run(1, on=(1,))
+    hosts.run(5, on=(2, 3, 1), disk_space={"n2": "ok"})
+    assert hosts.firing() == []
+    assert [change.split()[-1] for change in hosts.told()] == ["warn", "ok", "fail", "ok"]
+
+
+def test_a_relapse_that_was_raised_without_the_store_has_posts_with_new_ids(hosts):
+    hosts.shells[1]("is_cut_off = True")
+    for state in ("fail", "ok"):
+        hosts.run(2, on=(3,), disk_space={"n2": state})
+        hosts.run(2, on=(3,), step_s=15)
+    hosts.run(2, on=(1,), disk_space={"n2": "fail"})
+    hosts.shells[1]("is_cut_off = False")
+    hosts.run(2, on=(1,), disk_space={"n2": "fail"})
+    hosts.run(5, on=(1,), step_s=30, disk_space={"n2": "ok"})
+    assert [change.split()[-1] for change in hosts.told()] == ["fail", "ok", "fail", "ok"]
+    assert len({body["id"] for body in hosts.receiver.received}) == 4
 
 
 def test_each_audit_entry_reaches_all_hosts_once_and_returns_after_the_log_was_rewound(hosts, cluster):

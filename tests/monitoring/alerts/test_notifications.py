@@ -8,12 +8,15 @@ import pytest
 from django.core.exceptions import ImproperlyConfigured
 from django_celery_beat.models import PeriodicTask
 
-from monitoring import tasks
-from monitoring.alerts import dispatch, lifecycle, mail, news
+from monitoring import collect, tasks
+from monitoring.alerts import dispatch, lifecycle, mail, news, senders
+from monitoring.checks.base import StatusPoll
 from monitoring.health import overall, watchdog
 from monitoring.models import RELAPSE_WINDOW, Alert, Receiver, Silence
+from tests.support import statuses
 from tests.support.alerts import OVERLOAD_ROUNDS, ROUND_S, overload, record_run
 from txstore.server.config import environment
+from txstore.server.config.data_dir import DataDir, Host
 
 HOUR = 3_600
 
@@ -140,6 +143,35 @@ def test_a_first_failure_or_slow_disk_is_told_at_once_despite_an_overload(harnes
     assert len(webhook.received) == 3
     harness.wait(1)
     assert posts(webhook)[-1] == "fsync_latency n3 warn"
+
+
+def test_a_second_failure_that_lasts_is_told_despite_an_overload(harness, webhook):
+    harness.record_runs("group_leader", s0="fail", s1="ok")
+    harness.record_runs("group_leader", s0="fail", s1="fail")
+    harness.wait(news.LASTING.total_seconds() - 1)
+    assert posts(webhook) == ["group_leader s0 fail"]
+    harness.wait(1)
+    assert posts(webhook)[1:] == ["group_leader s1 fail"]
+
+
+def test_a_program_that_has_hung_delays_no_news_of_the_worker(harness, webhook):
+    harness.record_runs("commit_latency", cluster="warn")
+    harness.record_runs("watch", sql="fail", worker="ok")
+    harness.record_runs("watch", sql="fail", worker="fail")
+    assert posts(webhook)[1:] == ["watch sql fail", "watch worker fail"]
+
+
+@pytest.mark.parametrize(("dead", "places"), [([], [0, 1, 2]), ([1], [0, 1, 2]), ([1, 2, 3], [2, 0, 1])])
+def test_a_host_with_several_nodes_has_one_place_in_the_line(harness, settings, monkeypatch, dead, places):
+    hosts = [Host(1, "a", nodes=3), Host(4, "b"), Host(5, "c")]
+    status = statuses.status([statuses.node(number, up=number not in dead) for number in range(1, 6)])
+    monkeypatch.setattr(collect, "status", lambda: StatusPoll(status, last=status))
+    monkeypatch.setattr(DataDir, "hosts", lambda _: hosts)
+    for host, place in zip(hosts, places, strict=True):
+        settings.HOST_NODE = host.node
+        assert (
+            senders.Line(harness.now).wait_for(Alert(check_name="disk_space"), is_urgent=True) == place * senders.WAIT
+        )
 
 
 def test_a_symptom_is_reported_only_if_it_outlasts_its_cause(harness, webhook):
