@@ -27,6 +27,11 @@ DEFAULT_RIGHTS = (READ, WRITE, ATOMIC, LOCKS, FEEDS)
 RIGHTS = (*DEFAULT_RIGHTS, SCHEMA, MAPREDUCE, MONITOR)
 USERS = range(9_000_000, 16_000_000)  # the user numbers of applications; Django's users have lower ones
 CREDENTIALS_TABLE = "txstore_system_credentials"
+# This lists the recorded certificates. Each of its rows has the parameters for SAVE_CREDENTIAL.
+READ_CREDENTIALS = f"""SELECT serial, role, name, rights, authority, expires, is_revoked FROM {CREDENTIALS_TABLE}
+    WHERE part = 0"""
+SAVE_CREDENTIAL = f"""INSERT INTO {CREDENTIALS_TABLE} AS c VALUES (0, $1, $2, $3, $4, $5, $6, $7)
+    ON CONFLICT (part, serial) DO UPDATE SET is_revoked = c.is_revoked OR excluded.is_revoked"""
 
 
 def user_of(name: str) -> int:

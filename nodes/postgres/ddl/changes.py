@@ -258,6 +258,8 @@ class PlanDdl(msgspec.Struct, array_like=True, tag="change"):
             _refuse_domain_constants(database, supported + [id for id in objects if id not in existing])
         with reading_printed_texts():
             after = describe_after(database, objects, before)
+        if is_restore:
+            grants.close_restored(obj for id, obj in after.items() if id not in existing)
         old_names = {obj.name for obj in before.values()}
         refuse_other_sessions([obj for obj in after.values() if obj.name not in old_names], self.request.context)
         if database.connection.is_watched and not is_restore:

@@ -14,7 +14,7 @@ from nodes.sql.ddl.planner import DdlPlan, DdlRequest, planned_change
 from nodes.sql.privileges import ROLES_ENTRY
 from nodes.sql.schema import EntryKind, RolesDef, TableDef
 from txstore.errors import BadRequest
-from txstore.protocol.roles import SET_PRIVILEGES, SET_ROLES, Privileges, Role
+from txstore.protocol.roles import ADMIN, SET_PRIVILEGES, SET_ROLES, Privileges, Role
 
 
 def is_system_change(request: DdlRequest) -> bool:
@@ -47,6 +47,16 @@ def _roles(argument: str, entries: Catalog) -> list[TableDef]:
 
 
 def _privileges(argument: str, entries: Catalog) -> list[TableDef]:
-    """Returns the entries that the argument names, with their new privileges."""
-    by_name = msgspec.json.decode(argument, type=dict[str, Privileges])
-    return [replace(entries.by_name[name], privileges=privileges) for name, privileges in by_name.items()]
+    """Returns the entries that the argument names, with their new privileges. Raises BadRequest.
+
+    A restore creates its objects as `postgres`. The owner of their schema may have put its own code in the place of one
+    since, and that code must not get the owner of the saved object.
+    """
+    put = []
+    for name, privileges in msgspec.json.decode(argument, type=dict[str, Privileges]).items():
+        entry = entries.by_name[name]
+        is_built_in_kind = entry.kind in (EntryKind.SCHEMA, EntryKind.DATABASE)  # these may exist before the restore
+        if not is_built_in_kind and entry.privileges.owner not in (ADMIN, privileges.owner):
+            raise BadRequest(f"another role has taken the name {entry.sql_name} meanwhile", sqlstate="42501")
+        put.append(replace(entry, privileges=privileges))
+    return put

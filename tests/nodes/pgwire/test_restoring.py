@@ -15,6 +15,10 @@ from tests.support.cluster import drop_everything
 from tests.support.sql_server import PASSWORD, SqlServer, serve_sql
 from tests.support.waiting import TIMEOUT_S
 from txstore.client import Cluster
+from txstore.errors import StoreError
+from txstore.protocol.applications import CREDENTIALS_TABLE
+from txstore.server.backups import restore as restoring
+from txstore.server.backups.archive import BackupError
 from txstore.server.backups.targets import Target
 from txstore.server.config.data_dir import DataDir
 
@@ -156,6 +160,111 @@ def test_no_trigger_gets_the_function_that_an_interrupted_restore_has_left(serve
     assert keeper.execute("SELECT FROM pg_trigger WHERE tgname = 'noted'").fetchall() == []
 
 
+def test_code_that_a_role_has_planted_never_runs_as_a_stronger_one(server, client, keeper, tmp_path, monkeypatch):
+    shop = client.in_database("shop")
+    shop.execute("ALTER DEFAULT PRIVILEGES GRANT SELECT ON TABLES TO clerk")
+    keeper.execute("""CREATE TABLE bait (id int); CREATE VIEW peek AS TABLE bait;
+        CREATE FUNCTION step(text, bait) RETURNS text SECURITY DEFINER RETURN current_user;
+        CREATE AGGREGATE who(bait) (SFUNC = step, STYPE = text)""")
+    shop.execute("CREATE FUNCTION strong(bait) RETURNS int SECURITY DEFINER RETURN 1")
+    archive = back_up(client, tmp_path)
+    keeper.execute("DROP TABLE bait CASCADE")
+    grant = restoring._grant
+    rights = []
+
+    def attack_and_grant(cluster, saved):
+        if any(obj.name == "peek" for obj in saved.objects) and not rights:
+            may_use = """has_function_privilege('clerk', 'who(bait)', 'EXECUTE'),
+                has_table_privilege('clerk', 'peek', 'SELECT')"""
+            rights.extend(keeper.execute(f"SELECT {may_use}").fetchone() or ())
+            keeper.execute("DROP FUNCTION strong; CREATE FUNCTION strong(bait) RETURNS int SECURITY DEFINER RETURN 2")
+        grant(cluster, saved)
+
+    monkeypatch.setattr(restoring, "_grant", attack_and_grant)
+    with pytest.raises(BackupError, match=r"another role has taken the name public\.strong"):
+        restore_from(client, archive, Target(table="bait", database="shop"), "bait")
+    assert rights == [False, False]
+    assert keeper.execute("SELECT proowner::regrole::text FROM pg_proc WHERE proname = 'strong'").fetchone() == (
+        "keeper",
+    )
+
+
+@pytest.mark.long
+def test_a_table_uses_no_type_or_sequence_of_a_role_that_has_taken_its_name(server, client, keeper, tmp_path):
+    keeper.execute("""GRANT CREATE ON SCHEMA public TO clerk; CREATE TYPE mood AS ENUM ('sad'); CREATE SEQUENCE numbers;
+        CREATE TABLE diary (id int DEFAULT nextval('numbers'), mood mood)""")
+    archive = back_up(client, tmp_path)
+    keeper.execute("DROP TABLE diary; DROP TYPE mood; DROP SEQUENCE numbers")
+    diary = Target(table="diary", database="shop")
+    with server.connect("clerk", dbname="shop") as clerk:
+        clerk.execute("CREATE DOMAIN mood AS text CHECK (VALUE IN ('sad', ' AS ENUM (')); CREATE SEQUENCE numbers")
+        with pytest.raises(BackupError, match="the sequence numbers, whose name another role has taken"):
+            restore_from(client, archive, diary, "diary")
+        clerk.execute("DROP SEQUENCE numbers")
+    restore_from(client, archive, diary, "diary")
+    assert keeper.execute("SELECT pg_typeof((NULL::diary).mood)::text LIKE 'diary_mood_%'").fetchone() == (True,)
+
+
+@pytest.mark.long
+def test_printed_statements_are_safe_to_paste(server, admin, client, keeper, tmp_path):
+    admin.execute("CREATE ROLE leaver")
+    keeper.execute("""CREATE TABLE offers ("x DEFAULT (1); DROP TABLE audit; --)" int DEFAULT nextval('orders_id_seq'));
+        CREATE VIEW "v\n    DROP TABLE audit;" AS SELECT 1 FROM orders, customers;
+        CREATE FUNCTION lure(orders, customers) RETURNS int SECURITY DEFINER RETURN 1;
+        COMMENT ON FUNCTION lure IS 'quote ''\b'""")
+    client.in_database("shop").execute("ALTER FUNCTION lure OWNER TO leaver")
+    archive = back_up(client, tmp_path)
+    keeper.execute("DROP TABLE orders, customers CASCADE")
+    admin.execute("DROP ROLE leaver")
+    notes = restore_from(client, archive, ORDERS, "orders").notes
+    assert all(note.partition("\n")[0].endswith((".", "run:")) and "\b" not in note for note in notes)
+    keeper.execute("CREATE TABLE customers (id int PRIMARY KEY)")
+    # As in a terminal, psql goes on after an error.
+    command = [installation() / "psql", "--no-psqlrc", "shop"]
+    pasted = "\n".join(statements_in(notes))
+    subprocess.run(command, input=pasted, env=server.environment(), text=True, timeout=TIMEOUT_S, check=True)
+    facts = "SELECT to_regclass('audit') IS NOT NULL, to_regproc('lure') IS NULL"
+    assert keeper.execute(facts).fetchone() == (True, True)
+    assert keeper.execute("INSERT INTO offers DEFAULT VALUES RETURNING *").fetchall()[0][0] > 2
+
+
+@pytest.mark.long
+def test_a_failed_restore_names_all_that_must_be_dropped(server, admin, client, keeper, tmp_path, monkeypatch):
+    keeper.execute("CREATE SEQUENCE numbers; ALTER TABLE orders ADD number int DEFAULT nextval('numbers')")
+    before = dumped(server, "shop")
+    archive = back_up(client, tmp_path)
+    keeper.execute("DROP TABLE orders CASCADE; DROP SEQUENCE numbers; DROP FUNCTION note")
+
+    def fail(*_):
+        raise StoreError("the cluster is down")
+
+    def advice() -> str:
+        with monkeypatch.context() as patch:
+            patch.setattr(restoring, "write_rows", fail)
+            with pytest.raises(restoring.IncompleteRestore) as failure:
+                restore_from(client, archive, ORDERS, "orders")
+        return str(failure.value)
+
+    for name in advice().partition("what exists of ")[2].removesuffix(", and begin again").split(", "):
+        kind, _, sql_name = name.removeprefix("the ").rpartition(" ")
+        keeper.execute(f"DROP {kind} IF EXISTS {sql_name} CASCADE")
+    restore_from(client, archive, ORDERS, "orders")
+    assert dumped(server, "shop") == before
+    assert keeper.execute("SELECT nextval('numbers') > 2").fetchone() == (True,)
+
+    admin.execute("REVOKE ALL ON DATABASE shop FROM PUBLIC")
+    archive = back_up(client, tmp_path / "closed")
+    admin.execute("DROP DATABASE shop WITH (FORCE)")
+    may_connect = (
+        "SELECT has_database_privilege(role, 'shop', 'CONNECT') FROM unnest('{keeper, clerk}'::name[]) AS role"
+    )
+    assert advice().endswith("drop the database shop, and begin again")
+    assert admin.execute(may_connect).fetchall() == [(False,), (False,)]
+    admin.execute("DROP DATABASE shop")
+    restore_from(client, archive, ORDERS, "copy")
+    assert admin.execute(may_connect).fetchall() == [(True,), (False,)]
+
+
 @pytest.mark.long
 def test_a_dropped_database_comes_back_whole_under_another_name(server, admin, client, keeper, tmp_path):
     keeper.execute("ALTER DEFAULT PRIVILEGES GRANT SELECT ON TABLES TO sales; GRANT CREATE ON SCHEMA public TO clerk")
@@ -235,13 +344,25 @@ def test_after_a_whole_restore_the_files_work_and_the_credentials_are_listed(ser
     admin.execute("ALTER USER admin PASSWORD 'lost with the old hosts'")
     admin.execute("ALTER USER keeper NOLOGIN")
     admin.execute("CREATE FUNCTION one() RETURNS int SECURITY DEFINER RETURN 1")
+    issue = """from django.utils import timezone
+from txstore.server import store
+from txstore.server.operations import credentials
+expires = timezone.now().replace(year=2200, day=1)
+authority = credentials.of_this_host()[0].authority
+records = [credentials.Record(f"{n}a", "application", f"app{n}", "read", authority, expires) for n in (1, 2)]
+credentials.save(store.cluster(), records)"""
+    server.web.manage("shell", "--verbosity", "0", "-c", issue)
     archive = back_up(client, tmp_path)
     drop_everything(client)
+    client.execute(f"UPDATE {CREDENTIALS_TABLE} SET is_revoked = true WHERE name = 'app1'")
     server.web.manage("cluster", "rotate-token")
     output = server.web.manage("restore", archive.location, "--cluster", archive.timelines()[0].cluster)
     with server.connect(password=data_dir.admin_password()) as connection:
         assert connection.execute("SELECT has_function_privilege('public', 'one()', 'EXECUTE')").fetchone() == (True,)
     assert data_dir.api_token() == old_token
     assert f"Log in as admin with the password in {data_dir.admin_password_file}" in output
-    assert output.endswith("later:\n  admin: the token in api-token\n  clerk: password, 1 API token\n")
+    assert output.endswith(
+        "later:\n  admin: the token in api-token\n  clerk: password, 1 API token\n"
+        "These applications have valid certificates, which may have been revoked later: app2.\n"
+    )
     assert not [secret for secret in (token[:8], old_token, data_dir.admin_password()) if secret in output]

@@ -8,15 +8,13 @@ deletes there.
 *Invariant*: no object that exists is replaced, and a living table gets nothing but its foreign keys and triggers.
 """
 
-import re
 from collections.abc import Collection, Iterator
+from itertools import pairwise
 
 from txstore.protocol import lexer
 from txstore.protocol.requests import SchemaObject
 from txstore.server.backups import renaming, schema
 from txstore.server.backups.grants import Omission, SavedRoles
-
-_DEFAULT = re.compile(r" DEFAULT (\(.*\))", re.DOTALL)  # within the definition of a column
 
 
 def describe(obj: SchemaObject) -> str:
@@ -58,7 +56,9 @@ class Dependents:
         return ""
 
     def omission(self, obj: SchemaObject, cause: str) -> Omission:
-        return Omission(f"Left out {describe(obj)}, because {cause}", self._roles.creation(obj))
+        # The statements find what they need by name, so they would use the namesake that the restore has refused.
+        advice = "Remove that cause first, and then run"
+        return Omission(f"Left out {describe(obj)}, because {cause}", self._roles.creation(obj), advice)
 
     def changed(self) -> Iterator[Omission]:
         """Yields an omission for each dependent that exists, but with another definition."""
@@ -81,12 +81,28 @@ class Dependents:
             if clause in present_clauses or not any(name in clause for name in lost_names):
                 continue
             column = lexer.tokenize(clause)[0].text
-            default = _DEFAULT.search(clause)
+            default = _default_in(clause)
             if default and column in present_columns:
-                statements.append(f"ALTER TABLE {saved.sql_name} ALTER {column} SET DEFAULT {default[1]}")
+                statements.append(f"ALTER TABLE {saved.sql_name} ALTER {column} SET DEFAULT {default}")
             else:
                 statements.append(f"ALTER TABLE {saved.sql_name} ADD {clause}")
         return statements
+
+
+def _default_in(clause: str) -> str:
+    """Returns the default in the definition of a column, with its parentheses, or "" if it has none.
+
+    It goes by tokens, because a name or a string may contain any text.
+    """
+    depth = 0
+    start = 0
+    for previous, token in pairwise(lexer.tokenize(clause)):
+        if not depth and (previous.text, token.text) == ("default", "("):
+            start = token.start
+        depth += (token.text == "(") - (token.text == ")")
+        if start and not depth:
+            return clause[start : token.end]
+    return ""
 
 
 def _clauses(table: SchemaObject) -> list[str]:

@@ -44,10 +44,11 @@ _DEFAULT_WORDS = {"r": "TABLES", "S": "SEQUENCES", "f": "ROUTINES", "T": "TYPES"
 
 
 class Omission(NamedTuple):
-    """Says why a restore has left something out. The `statements` would add it."""
+    """Says why a restore has left something out. The `statements` would add it, and the `advice` introduces them."""
 
     reason: str
     statements: list[str]
+    advice: str = "To change that, run"
 
 
 class _Account(NamedTuple):
@@ -125,6 +126,10 @@ class SavedRoles:
             owner = ORPHAN
         return owner == self.owner(saved) or (owner == ADMIN and not _acts_as_owner(present))
 
+    def is_original(self, saved: SchemaObject, present: SchemaObject) -> bool:
+        """Returns whether the `present` object is the `saved` one itself, whoever owns it now."""
+        return self.is_same_cluster and present.id == saved.id
+
     def without_grants(self, saved: SchemaObject) -> SchemaObject:
         """Returns the object with only its owner."""
         owner = self.owner(saved)
@@ -143,7 +148,7 @@ class SavedRoles:
         omissions = []
         # Such an object would let others reach the objects of all roles that are gone.
         if owner != old.owner and _acts_as_owner(saved):
-            closed_because = "Views and SECURITY DEFINER routines whose owner is gone have no grants"
+            closed_because = "Views, aggregates and SECURITY DEFINER routines whose owner is gone have no grants"
 
         def remaining(acl: Acl, target: str, column: str = "", prefix: str = "") -> Acl:
             """Filters one ACL. The other arguments are those of `_grant_statements`."""
@@ -197,7 +202,9 @@ class SavedRoles:
             for grant in acl:
                 if grant.grantee != saved.privileges.owner:
                     statements += self._grant_statements(grant, _target(saved), column)
-        return statements
+        # If only OWNER TO failed, the superuser would own a user's code. If only CREATE did, a namesake would get
+        # the owner and the grants.
+        return ["BEGIN", *statements, "COMMIT"] if len(statements) > 1 else statements
 
     def _owner_statements(self, saved: SchemaObject) -> list[str]:
         """Returns the statement that gives an object its owner, or none if it needs none or SQL has none."""

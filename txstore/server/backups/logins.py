@@ -24,10 +24,10 @@ from txstore.server.state.tables import decrypted
 ADMIN = "admin"
 
 
-def settle() -> list[str]:
+def settle(keeps_password: bool) -> list[str]:
     """Brings this host up to date with the restored users, and returns the lines of the report.
 
-    Raises StoreError, OSError or Django's DatabaseError.
+    If it `keeps_password`, `admin` has that of the backup. Raises StoreError, OSError or Django's DatabaseError.
     """
     admin = follower.change(User.objects.filter(username=ADMIN, is_active=True).first)
     data_dir = settings.DATA_DIR
@@ -39,6 +39,8 @@ def settle() -> list[str]:
             f"do not work. Log in as one of its superusers ({', '.join(map(str, superusers)) or 'it has none'}), "
             f"or run `{MANAGE} createsuperuser`."
         ]
+    elif keeps_password:
+        lines = [f"Log in as {ADMIN} with its password of that time."]
     elif not data_dir.admin_password_file.exists():  # a container gets only the secrets that it needs
         lines = [
             f"Log in as {ADMIN} with its password of that time, and not with the one in this cluster's file "

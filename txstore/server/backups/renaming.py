@@ -89,15 +89,20 @@ def changed_since(
 def _still_fits(saved: SchemaObject, present: SchemaObject, roles: SavedRoles) -> bool:
     """Returns whether the restored table can use the cluster's `present` object in place of the `saved` one.
 
-    An enum fits if it has only got more labels. Any other object must be unchanged, and have a trusted owner.
+    An enum fits if it has only got more labels, and any other object must be unchanged. Its owner must be trusted.
     """
     old, new = (
         [sql for sql in schema.statements(obj.script) if sql.startswith(("CREATE ", "ALTER "))]
         for obj in (saved, present)
     )
-    if all(" AS ENUM (" in statements[0] for statements in (old, new)):
-        return _strings_in(old) <= _strings_in(new)
-    return old == new and roles.is_trusted(saved, present)
+    is_trusted = roles.is_trusted(saved, present)
+    if _is_enum(saved) and _is_enum(present):
+        return _strings_in(old) <= _strings_in(new) and (is_trusted or roles.is_original(saved, present))
+    return old == new and is_trusted
+
+
+def _is_enum(obj: SchemaObject) -> bool:
+    return obj.kind == "type" and ("as", "enum") in pairwise(token.text for token in lexer.tokenize(obj.script))
 
 
 def _strings_in(statements: list[str]) -> set[str]:

@@ -28,6 +28,7 @@ from txstore.client.bulk.batches import BATCH_ROWS, batches
 from txstore.client.bulk.layout import DESCRIBE, TableLayout
 from txstore.client.loading import Progress
 from txstore.errors import BadRequest, ConstraintViolation, StoreError, TooLarge
+from txstore.protocol.applications import CREDENTIALS_TABLE, READ_CREDENTIALS, SAVE_CREDENTIAL
 from txstore.protocol.namespaces import BUILT_IN, DATABASE_PREFIX, namespace_of
 from txstore.protocol.requests import DEFAULT_DATABASE, MAX_TIMEOUT_MS, Request, SchemaObject, Statement
 from txstore.protocol.versions import RESTORE_ROWS, SavedRows
@@ -40,6 +41,7 @@ from txstore.server.backups.grants import USERS, Omission, SavedRoles
 from txstore.server.backups.jobs import TIMEOUT_S, ParallelJobs
 from txstore.server.backups.schema import PUBLIC_SCHEMA
 from txstore.server.backups.snapshot import Snapshot
+from txstore.server.backups.terminal import one_line, visible_sql
 
 DUPLICATE_TABLE = "42P07"
 SCHEMA_CHANGE_MS = MAX_TIMEOUT_MS  # a foreign key checks all rows, so only `txn_timeout_ms` limits it
@@ -145,35 +147,82 @@ def _restore_table(
         raise BackupError(f"the cluster already has the {obj.kind} {obj.name}: choose another name")
     changed = renaming.changed_since(own, shared, existing, roles)
     objects = own + [obj for obj in shared if obj.name not in existing or obj in changed]
-    is_database_missing = not cluster.databases(saved.name, TIMEOUT_S)
-    with _incomplete(f"drop the table {new_name} with CASCADE, and begin again"):
+    _refuse_namesakes(objects, [obj for obj in shared if obj not in objects], existing, roles)
+    short_name = new_name.rpartition(".")[2]
+    # A second try would take what the first has left for living objects, and give them no rows, values or grants.
+    leftovers = [f"the table {new_name}"]
+    leftovers += [f"the {obj.kind} {renaming.copy_name(obj, short_name)}" for obj in changed]
+    leftovers += _separate_objects([obj for obj in objects if obj not in own + changed])
+    if not is_copy:
+        taken = {*existing, *(obj.name for obj in objects)}
+        leftovers += _separate_objects(
+            schema.to_create(saved.objects, schema.dependents(saved.objects, objects), taken)
+        )
+    advice = f"drop with CASCADE what exists of {', '.join(leftovers)}, and begin again"
+    if is_database_missing := not cluster.databases(saved.name, TIMEOUT_S):
+        advice = f"drop the database {saved.name}, and begin again"
+    with _incomplete(advice):
         if is_database_missing:
-            _change_schema(cluster, saved.requests[:1])  # its first request creates it
+            _change_schema(cluster, [saved.requests[0], [_closing_sql(saved.name)]])
         if changed:
-            objects = _create_beside(database, objects, changed, existing, new_name.rpartition(".")[2])
+            objects = _create_beside(database, objects, changed, existing, short_name)
         else:
             objects = _create(database, snapshot, objects)
         _grant(cluster, Database(saved.name, None, list(map(roles.without_grants, objects))))
         restored = _fill(database, snapshot, objects, jobs)
         if is_copy:
-            return restored._replace(notes=_as_notes(left_out_of_copy(saved.objects, table, objects)))
+            omissions = left_out_of_copy(saved.objects, table, objects)
+            omissions += _open_database(cluster, saved, roles) if is_database_missing else []
+            return restored._replace(notes=_as_notes(omissions))
         dependents = Dependents(saved.objects, objects, _objects_in(database), roles)
         added, rows, omissions = _add_dependents(cluster, snapshot, jobs, dependents, roles)
         # The grants come last, so that other roles cannot write before the triggers and the foreign keys exist.
-        objects += added
-        if is_database_missing:  # otherwise the table would be open to those who could not reach it before
-            _finish(cluster, saved)
-            objects += [obj for obj in saved.objects if obj.name == PUBLIC_SCHEMA]
-        granted, lost_grants = _with_grants(objects, roles)
-        entry = None
-        if is_database_missing and saved.entry is not None:
-            entry, lost_connections = roles.with_grants(saved.entry)
-            lost_grants += roles.lost_owner(saved.entry) + lost_connections
-        _grant(cluster, Database(saved.name, entry, granted))
-    notes = [f"Restored with it: {', '.join(map(describe, added))}."] if added else []
+        granted, lost_grants = _with_grants(objects + added, roles)
+        _grant(cluster, Database(saved.name, None, granted))
+        if is_database_missing:
+            lost_grants += _open_database(cluster, saved, roles)
+    notes = [one_line(f"Restored with it: {', '.join(map(describe, added))}.")] if added else []
     notes += _grantees_note(granted, roles)
     tables = restored.tables + sum(obj.kind == schema.TABLE for obj in added)
     return Restored(tables, restored.rows + rows, (*notes, *_as_notes(omissions + lost_grants)))
+
+
+def _refuse_namesakes(
+    objects: list[SchemaObject], shared: list[SchemaObject], existing: dict[str, SchemaObject], roles: SavedRoles
+) -> None:
+    """Raises BackupError if one of the objects needs a `shared` one whose name another role has taken.
+
+    That role would choose the values of a sequence, or the code behind a view or an aggregate.
+    """
+    needed = {name for obj in objects for name in obj.needs}
+    for obj in shared:
+        present = existing[obj.name]
+        is_safe = roles.is_trusted(obj, present) or roles.is_original(obj, present)
+        if obj.name in needed and obj.kind not in (schema.SCHEMA, schema.EXTENSION) and not is_safe:
+            raise BackupError(
+                f"the table needs {describe(obj)}, whose name another role has taken: rename or drop that object"
+            )
+
+
+def _separate_objects(objects: list[SchemaObject]) -> list[str]:
+    """Describes those objects that are not dropped together with a table, and that a second try must create again."""
+    skipped = (schema.INDEX, schema.PRIMARY_KEY, schema.FOREIGN_KEY, schema.TRIGGER, schema.EXTENSION)
+    return [describe(obj) for obj in objects if obj.kind not in skipped]
+
+
+def _closing_sql(database: str) -> str:
+    """Returns the statement that keeps other roles out of a new database until it gets its grants."""
+    return f"REVOKE ALL ON DATABASE {Identifier(database).as_string()} FROM PUBLIC"
+
+
+def _open_database(cluster: Cluster, saved: Database, roles: SavedRoles) -> list[Omission]:
+    """Gives a database that was created for one table its settings, its owner and its grants. Returns what it lacks."""
+    assert saved.entry is not None, "a database that a restore can create has an entry"
+    _finish(cluster, saved)
+    public_schema, omissions = _with_grants([obj for obj in saved.objects if obj.name == PUBLIC_SCHEMA], roles)
+    entry, lost_connections = roles.with_grants(saved.entry)
+    _grant(cluster, Database(saved.name, entry, public_schema))
+    return omissions + roles.lost_owner(saved.entry) + lost_connections
 
 
 def _objects_in(database: Cluster) -> dict[str, SchemaObject]:
@@ -246,18 +295,17 @@ def _grantees_note(objects: list[SchemaObject], roles: SavedRoles) -> list[str]:
         for grant in obj.privileges.grants
         if grant.grantee != obj.privileges.owner
     }
-    return [f"These roles have their grants of that time: {', '.join(sorted(grantees))}."] if grantees else []
+    note = f"These roles have their grants of that time: {', '.join(sorted(grantees))}."
+    return [one_line(note)] if grantees else []
 
 
 def _as_notes(omissions: list[Omission]) -> tuple[str, ...]:
     """Returns one note for each reason, with its statements on the following lines."""
-    by_reason: dict[str, list[str]] = {}
-    for reason, statements in omissions:
-        by_reason.setdefault(reason, []).extend(statements)
-    return tuple(
-        "\n".join([f"{reason}.{' To change that, run:' if statements else ''}", *(f"    {sql};" for sql in statements)])
-        for reason, statements in by_reason.items()
-    )
+    by_heading: dict[str, list[str]] = {}
+    for reason, statements, advice in omissions:
+        heading = one_line(f"{reason}. {advice}:" if statements else f"{reason}.")
+        by_heading.setdefault(heading, []).extend(f"    {visible_sql(sql)};" for sql in statements)
+    return tuple("\n".join([heading, *lines]) for heading, lines in by_heading.items())
 
 
 def _create_beside(
@@ -305,7 +353,7 @@ def _restore_database(
     granted_entry, entry_omissions = roles.with_grants(entry, closed_because)
     granted, omissions = _with_grants(saved.objects, roles)
     with _incomplete(f"drop the database {saved.name}, and begin again"):
-        restored = _create_and_fill(cluster, snapshot, jobs, saved, [f"REVOKE ALL ON DATABASE {sql_name} FROM PUBLIC"])
+        restored = _create_and_fill(cluster, snapshot, jobs, saved, [_closing_sql(saved.name)])
         _finish(cluster, saved)
         _grant(cluster, Database(saved.name, granted_entry, granted))
     notes = _grantees_note([*granted, granted_entry], roles)
@@ -314,11 +362,16 @@ def _restore_database(
 
 @contextmanager
 def _incomplete(advice: str) -> Iterator[None]:
-    """Turns a failure within the block into an IncompleteRestore, whose message ends with the `advice`."""
+    """Turns a failure within the block into an IncompleteRestore, whose message ends with the `advice`.
+
+    A KeyboardInterrupt gets the advice as its message.
+    """
     try:
         yield
     except (BackupError, StoreError, OSError) as error:
-        raise IncompleteRestore(f"{error}. The restore is incomplete: {advice}") from error
+        raise IncompleteRestore(one_line(f"{error}. The restore is incomplete: {advice}")) from error
+    except KeyboardInterrupt:
+        raise KeyboardInterrupt(one_line(advice)) from None
 
 
 def _create_and_fill(
@@ -480,16 +533,20 @@ def _compare(cluster: Cluster, snapshot: Snapshot, tables: list[SchemaObject], j
 def _replace_system_rows(cluster: Cluster, snapshot: Snapshot, objects: list[SchemaObject]) -> None:
     """Replaces the rows of the system tables, and sets their sequences.
 
-    The servers are using these tables, so one transaction replaces all their rows.
+    The servers are using these tables, so one transaction replaces all their rows. The cluster keeps its certificate
+    authority, so it also keeps the certificates that it has recorded, and a revoked one stays revoked.
     """
     tables = [obj for obj in objects if obj.kind == schema.TABLE]
     layouts = [TableLayout(table.name, cluster.query(DESCRIBE, [table.name], TIMEOUT_S)) for table in tables]
 
     def replace_rows(txn: Transaction) -> None:
         for table, layout in zip(tables, layouts, strict=True):
+            certificates = list(txn.query(READ_CREDENTIALS)) if table.name == CREDENTIALS_TABLE else []
             txn.execute(f"DELETE FROM {table.sql_name}")
             for batch in batches(layout, snapshot.records(table.id), 0, BATCH_ROWS):
                 txn.submit(batch.statements())
+            for certificate in certificates:
+                txn.execute(SAVE_CREDENTIAL, list(certificate))
 
     if tables:
         cluster.run(replace_rows, timeout=TIMEOUT_S)

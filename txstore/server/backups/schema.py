@@ -32,7 +32,10 @@ PROCEDURE = "procedure"
 TRIGGER = "trigger"
 INDEX = "index"
 VIEW = "view"
-ROUTINES = (FUNCTION, PROCEDURE, "aggregate")
+AGGREGATE = "aggregate"
+SCHEMA = "schema"
+EXTENSION = "extension"
+ROUTINES = (FUNCTION, PROCEDURE, AGGREGATE)
 
 PUBLIC_SCHEMA = "public."  # the name of that schema in the catalog
 # These tables belong to the running cluster, like its health checks and its decisions for other databases.
@@ -45,7 +48,7 @@ _INTERNAL_TABLES = (
     "txstore_system_roles",  # the servers derive it from the users
 )
 # The body of a function may compute with objects whose kind begins with one of these.
-_COMPUTING = (FUNCTION, "aggregate", "type", "domain", "collation", "text search")
+_COMPUTING = (FUNCTION, AGGREGATE, "type", "domain", "collation", "text search")
 _DEFINER = "SECURITY DEFINER"
 _WORD = re.compile(r"\w+")
 MAX_STATEMENTS = 500  # in one request; a wide table may have more comments
@@ -110,8 +113,11 @@ def has_own_rows(obj: SchemaObject) -> bool:
 
 
 def is_definer(obj: SchemaObject) -> bool:
-    """Returns whether the object is a routine that may run with the rights of its owner."""
-    return obj.kind in (FUNCTION, PROCEDURE) and _DEFINER in obj.script
+    """Returns whether the object is a routine that may run with the rights of its owner.
+
+    An aggregate counts, because its owner needs EXECUTE on its functions, and its caller does not.
+    """
+    return obj.kind == AGGREGATE or (obj.kind in ROUTINES and _DEFINER in obj.script)
 
 
 def of_table(definitions: list[SchemaObject], name: str) -> list[SchemaObject]:
@@ -204,7 +210,7 @@ def pre_data(definitions: list[SchemaObject]) -> list[Creation]:
             # A restore creates a routine as `postgres`, and sets its privileges later. Until then, this one would run
             # with all rights of `postgres`.
             if is_definer(obj):
-                ddl.append(f"REVOKE ALL ON {obj.kind.upper()} {obj.sql_name} FROM PUBLIC")
+                ddl.append(f"REVOKE ALL ON ROUTINE {obj.sql_name} FROM PUBLIC")
             creations.append(Creation(obj, ddl))
     return creations
 

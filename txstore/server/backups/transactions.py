@@ -19,6 +19,7 @@ from txstore.protocol.namespaces import local_name
 from txstore.protocol.requests import CommitsPage
 from txstore.server.backups import schema
 from txstore.server.backups.archive import Inventory, Segment, Span
+from txstore.server.backups.terminal import one_line
 
 SEARCH_S = 1.0  # the time spent on ids for each segment, which is not written until then
 LISTING_S = 10.0
@@ -158,7 +159,7 @@ def _commits(segment: Segment, table: str) -> Iterator[Commit]:
         changes += [f"{name}: {_row_change(*row_counts)}" for name, row_counts in counts.items()]
         drops = sum(any(dropped) for name, dropped in tables.items() if is_wanted(name))
         rows = sum(sum(row_counts) for name, row_counts in counts.items() if is_wanted(name))
-        yield Commit(drops, rows or 1, ts, "; ".join(changes))
+        yield Commit(drops, rows or 1, ts, one_line("; ".join(changes)))
 
 
 def _schema_change(dropped: set[bool]) -> str:

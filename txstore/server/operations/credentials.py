@@ -22,7 +22,7 @@ from monitoring.checks.base import CLUSTER
 from monitoring.checks.rules import CertificateFacts
 from txstore.client import Cluster
 from txstore.errors import NotFound, StoreError
-from txstore.protocol.applications import CREDENTIALS_TABLE
+from txstore.protocol.applications import CREDENTIALS_TABLE, READ_CREDENTIALS, SAVE_CREDENTIAL
 from txstore.protocol.credentials import FILES, ROLES, CredentialRole
 from txstore.server import store
 from txstore.server.config import tls
@@ -34,13 +34,10 @@ _CREATE = f"""CREATE TABLE IF NOT EXISTS {CREDENTIALS_TABLE} (
     part INT, serial TEXT, role TEXT NOT NULL, name TEXT NOT NULL, rights TEXT NOT NULL, authority TEXT NOT NULL,
     expires TIMESTAMPTZ NOT NULL, is_revoked BOOLEAN NOT NULL, PRIMARY KEY (part, serial)
 ) SHARD BY (part)"""
-# $1 to $7 are the fields of Record, in their order.
-_UPSERT = f"""INSERT INTO {CREDENTIALS_TABLE} AS c VALUES (0, $1, $2, $3, $4, $5, $6, $7)
-    ON CONFLICT (part, serial) DO UPDATE SET is_revoked = c.is_revoked OR excluded.is_revoked"""
 
 
 class Record(NamedTuple):
-    """Describes one certificate, as a row of the table.
+    """Describes one certificate, as a row of READ_CREDENTIALS.
 
     `serial` is in hexadecimal, `rights` is a list with commas, and `authority` is the name of its issuer.
     """
@@ -87,7 +84,7 @@ def listed(cluster: Cluster, timeout: float = TIMEOUT_S) -> list[Record]:
     trusted = {
         certificate.subject.rfc4514_string() for certificate in certificates_of(settings.DATA_DIR.cluster_secret())[1:]
     }
-    rows = cluster.query(f"SELECT {', '.join(Record._fields)} FROM {CREDENTIALS_TABLE} WHERE part = 0", timeout=timeout)
+    rows = cluster.query(READ_CREDENTIALS, timeout=timeout)
     records = [record for record in map(Record._make, rows) if record.authority in trusted]
     return sorted(records, key=lambda record: (record.role, record.name, record.expires))
 
@@ -96,7 +93,9 @@ def save(cluster: Cluster, records: Sequence[Record]) -> None:
     """Adds the records to the table, which it creates if necessary. A revoked certificate stays revoked."""
     if not _has_table(cluster, TIMEOUT_S):
         cluster.execute(_CREATE, timeout=TIMEOUT_S)
-    cluster.execute_many([(_UPSERT, list(record)) for record in records], timeout=TIMEOUT_S, idempotency_key=uuid4())
+    cluster.execute_many(
+        [(SAVE_CREDENTIAL, list(record)) for record in records], timeout=TIMEOUT_S, idempotency_key=uuid4()
+    )
 
 
 def revoke(cluster: Cluster, records: Sequence[Record]) -> None:

@@ -86,7 +86,8 @@ class Command(BaseCommand):
                     choices.append(f"--archived={timeline.cluster}={ranges[-1].last}")
             except (BackupError, OSError) as error:  # it may be that of another cluster, with another key
                 self.stderr.write(f"Warning: the backups in {timeline} cannot be used: {error}.")
-        restore = [sys.executable, "-m", "txstore", "restore", archive.location]
+        # The hosts stay, so `admin-password` has the first password, which may have been changed because it leaked.
+        restore = [sys.executable, "-m", "txstore", "restore", archive.location, "--keep-password"]
         return [*choices, f"--restore-command={shlex.join(restore)}"]
 
 

@@ -10,10 +10,12 @@ from typing import Any
 from django.core.exceptions import ImproperlyConfigured
 from django.core.management.base import BaseCommand, CommandError, CommandParser
 from django.db import DatabaseError
+from django.utils import timezone
 
 from txstore.client import Cluster
 from txstore.errors import StoreError
 from txstore.protocol import ids
+from txstore.protocol.credentials import CredentialRole
 from txstore.server import store
 from txstore.server.backups import logins
 from txstore.server.backups.archive import SECOND, BackupError, Span, time_text
@@ -23,6 +25,7 @@ from txstore.server.backups.targets import Target, TargetFinder
 from txstore.server.backups.transactions import largest_commits
 from txstore.server.config.data_dir import MANAGE, DataDir
 from txstore.server.management import bulk
+from txstore.server.operations import credentials
 from txstore.testing import temporary_cluster
 
 LISTED_SPAN = 3_600 * SECOND
@@ -47,6 +50,7 @@ class Command(BaseCommand):
         parser.add_argument("--database", default="", help="only this database, or the table in it")
         parser.add_argument("--as", dest="new_name", default="", help="the name of the restored table or database")
         parser.add_argument("--cluster", default="", metavar="ID", help="choose among several clusters in the archive")
+        parser.add_argument("--keep-password", action="store_true", help="leave admin the password of the backup")
         mode.add_argument("--drill", action="store_true", help="restore into a temporary cluster instead")
         mode.add_argument("--list", action="store_true", help="show the ranges, and the largest transactions")
         parser.add_argument("--since", type=_timestamp, default=0, help="list from this time on (default: for an hour)")
@@ -67,13 +71,15 @@ class Command(BaseCommand):
                 self._list(finder, target, options["since"], options["limit"])
                 return
             with bulk.jobs_with_progress(jobs) as runner:
-                summary = _restore(finder, runner, target.table, new_name, drill)
+                summary = _restore(finder, runner, target.table, new_name, drill, options["keep_password"])
         except IncompleteRestore as error:
             raise CommandError(f"{failed}: {error}.") from error
         except (BackupError, ImproperlyConfigured, StoreError, OSError) as error:
             raise CommandError(f"{failed}: {error}. Nothing was restored.") from error
-        except KeyboardInterrupt:
+        except KeyboardInterrupt as interrupt:
             message = "Stopped." if drill or options["list"] else "Stopped; the cluster may have a part of the backup."
+            if interrupt.args and not drill:
+                message = f"Stopped; the cluster may have a part of the backup: {interrupt}."
             raise CommandError(message, returncode=bulk.INTERRUPTED) from None
         self.stdout.write(summary)
 
@@ -109,7 +115,9 @@ def _target(new_name: str, options: dict[str, Any]) -> Target:
     return Target(ts, before, table, options["cluster"], options["database"], moment.is_time)
 
 
-def _restore(finder: TargetFinder, jobs: ParallelJobs, table: str, new_name: str, is_drill: bool) -> str:
+def _restore(
+    finder: TargetFinder, jobs: ParallelJobs, table: str, new_name: str, is_drill: bool, keeps_password: bool
+) -> str:
     """Restores the target, and compares the restored rows with the source. Returns the summary for the user.
 
     A *drill* restores into a temporary cluster, to prove that the archive can be restored.
@@ -121,19 +129,30 @@ def _restore(finder: TargetFinder, jobs: ParallelJobs, table: str, new_name: str
         restored = restore(cluster, snapshot, jobs, table, new_name)
     what = f"{table} as {new_name}" if table else f"{restored.tables} tables"
     where = f"of {what}, as of {time_text(snapshot.ts)}, from {source}{' in a temporary cluster' if is_drill else ''}"
-    notes = _login_notes() if restored.has_users and not is_drill else restored.notes
+    notes = _login_notes(keeps_password) if restored.has_users and not is_drill else restored.notes
     return "\n".join([bulk.summary("Restored and compared", restored.rows, where, start) + loss, *notes])
 
 
-def _login_notes() -> list[str]:
+def _login_notes(keeps_password: bool) -> list[str]:
     """Says how to log in after a whole restore. That has succeeded, so a failure here is only reported."""
     try:
-        return logins.settle()
+        return logins.settle(keeps_password) + _certificate_notes()
     except (StoreError, DatabaseError, OSError) as error:
         return [
             f"The users of that time are back, but this host could not check their credentials: {error}.",
             f"If the file admin-password does not work, set its password with `{MANAGE} changepassword admin`.",
         ]
+
+
+def _certificate_notes() -> list[str]:
+    """Names the applications whose certificates the cluster accepts. It has some if it has kept its authority."""
+    names = {
+        record.name
+        for record in credentials.listed(store.cluster())
+        if record.role == CredentialRole.APPLICATION and not record.is_revoked and record.expires > timezone.now()
+    }
+    note = f"These applications have valid certificates, which may have been revoked later: {', '.join(sorted(names))}."
+    return [note] if names else []
 
 
 @contextmanager
