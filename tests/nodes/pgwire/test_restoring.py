@@ -16,7 +16,6 @@ from tests.support.sql_server import PASSWORD, SqlServer, serve_sql
 from tests.support.waiting import TIMEOUT_S
 from txstore.client import Cluster
 from txstore.errors import StoreError
-from txstore.protocol.applications import CREDENTIALS_TABLE
 from txstore.server.backups import restore as restoring
 from txstore.server.backups.archive import BackupError
 from txstore.server.backups.targets import Target
@@ -45,6 +44,13 @@ SHOP = """CREATE FUNCTION twice(n int) RETURNS int IMMUTABLE LANGUAGE plpgsql
     GRANT SELECT ON recent TO sales WITH GRANT OPTION;
     INSERT INTO customers VALUES (1), (2); INSERT INTO orders (customer) VALUES (1), (2);
     INSERT INTO lines VALUES (1)"""
+CERTIFICATES = """from datetime import UTC, datetime
+from txstore.server import store
+from txstore.server.backups import logins
+from txstore.server.operations import credentials
+issued = credentials.of_this_host()[0]._replace(role="application", expires=datetime(2200, 1, 1, tzinfo=UTC))
+records = [issued._replace(serial=f"{number}a", name=f"app{number}") for number in (1, 2)]
+"""
 ORDERS = Target(table="orders", database="shop")
 
 
@@ -230,7 +236,8 @@ def test_printed_statements_are_safe_to_paste(server, admin, client, keeper, tmp
 
 @pytest.mark.long
 def test_a_failed_restore_names_all_that_must_be_dropped(server, admin, client, keeper, tmp_path, monkeypatch):
-    keeper.execute("CREATE SEQUENCE numbers; ALTER TABLE orders ADD number int DEFAULT nextval('numbers')")
+    keeper.execute("CREATE SEQUENCE numbers; ALTER TABLE orders ALTER customer SET DEFAULT nextval('numbers')")
+    keeper.execute("SELECT setval('numbers', 2)")
     before = dumped(server, "shop")
     archive = back_up(client, tmp_path)
     keeper.execute("DROP TABLE orders CASCADE; DROP SEQUENCE numbers; DROP FUNCTION note")
@@ -344,17 +351,12 @@ def test_after_a_whole_restore_the_files_work_and_the_credentials_are_listed(ser
     admin.execute("ALTER USER admin PASSWORD 'lost with the old hosts'")
     admin.execute("ALTER USER keeper NOLOGIN")
     admin.execute("CREATE FUNCTION one() RETURNS int SECURITY DEFINER RETURN 1")
-    issue = """from django.utils import timezone
-from txstore.server import store
-from txstore.server.operations import credentials
-expires = timezone.now().replace(year=2200, day=1)
-authority = credentials.of_this_host()[0].authority
-records = [credentials.Record(f"{n}a", "application", f"app{n}", "read", authority, expires) for n in (1, 2)]
-credentials.save(store.cluster(), records)"""
-    server.web.manage("shell", "--verbosity", "0", "-c", issue)
+    server.web.manage("shell", "--verbosity", "0", "-c", CERTIFICATES + "credentials.save(store.cluster(), records)")
     archive = back_up(client, tmp_path)
     drop_everything(client)
-    client.execute(f"UPDATE {CREDENTIALS_TABLE} SET is_revoked = true WHERE name = 'app1'")
+    code = "credentials.revoke(store.cluster(), records[:1]); logins.settle(keeps_password=True)"
+    server.web.manage("shell", "--verbosity", "0", "-c", CERTIFICATES + code)
+    server.connect(password="lost with the old hosts").close()
     server.web.manage("cluster", "rotate-token")
     output = server.web.manage("restore", archive.location, "--cluster", archive.timelines()[0].cluster)
     with server.connect(password=data_dir.admin_password()) as connection:
