@@ -17,8 +17,9 @@ from tests.support.waiting import TIMEOUT_S
 from txstore.client import Cluster
 from txstore.errors import StoreError
 from txstore.server.backups import restore as restoring
-from txstore.server.backups.archive import BackupError
+from txstore.server.backups.archive import BackupError, Segment
 from txstore.server.backups.targets import Target
+from txstore.server.backups.transactions import _commits
 from txstore.server.config.data_dir import DataDir
 
 Connection = psycopg.Connection[Any]
@@ -319,6 +320,11 @@ def test_the_namesakes_in_another_cluster_get_nothing(server, client, keeper, tm
                 for sql in statements.splitlines():
                     connection.execute(sql)
         assert dumped(other, "shop") == dumped(server, "shop")
+
+
+def test_the_name_of_a_table_cannot_forge_a_line_of_the_list():
+    segment = Segment([], counts={7: {"orders": [0, 1], "a\nb": [1, 0]}})
+    assert [commit.changes for commit in _commits(segment, "orders")] == ["orders: 1 deleted; a\\nb: 1 written"]
 
 
 def test_the_default_database_is_copied_without_the_users_and_stays_closed(server, admin, client, tmp_path):
