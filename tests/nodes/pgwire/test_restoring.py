@@ -253,7 +253,7 @@ def test_a_failed_restore_names_all_that_must_be_dropped(server, admin, client, 
                 restore_from(client, archive, ORDERS, "orders")
         return str(failure.value)
 
-    for name in advice().partition("what exists of ")[2].removesuffix(", and begin again").split(", "):
+    for name in advice().partition("incomplete: drop ")[2].partition(" (with")[0].split(", "):
         kind, _, sql_name = name.removeprefix("the ").rpartition(" ")
         keeper.execute(f"DROP {kind} IF EXISTS {sql_name} CASCADE")
     restore_from(client, archive, ORDERS, "orders")

@@ -158,7 +158,7 @@ def _restore_table(
         leftovers += _separate_objects(
             schema.to_create(saved.objects, schema.dependents(saved.objects, objects), taken)
         )
-    advice = f"drop with CASCADE what exists of {', '.join(leftovers)}, and begin again"
+    advice = f"drop {', '.join(leftovers)} (with IF EXISTS and CASCADE), and begin again"
     if is_database_missing := not cluster.databases(saved.name, TIMEOUT_S):
         advice = f"drop the database {saved.name}, and begin again"
     with _incomplete(advice):
