@@ -47,7 +47,9 @@ def main() -> int:
             "--config", type=Path, action="append", help="the node's config.toml (default: the environment)"
         )
     commands.choices["serve"].add_argument("--pid-file", type=Path, help="write the process id to this file")
-    commands.choices["serve"].add_argument("--data", type=Path, help="use this folder instead of the configured one")
+    commands.choices["serve"].add_argument(
+        "--alone", nargs=2, metavar=("FOLDER", "PORT"), help="for `recover`: run on this data, only at this local port"
+    )
     recovery = commands.choices["recover"]
     recovery.add_argument("--yes", action="store_true", help="do not ask")
     recovery.add_argument("--skip-values", type=int, default=10_000, help="how many values each sequence skips")
@@ -72,7 +74,10 @@ def main() -> int:
         return check(configs[0])
     if arguments.command in ("recover", "offer"):
         return recover(configs, arguments)
-    config = replace(configs[0], data=arguments.data or configs[0].data)
+    config = configs[0]
+    if arguments.alone:
+        folder, port = arguments.alone
+        config = replace(config, data=Path(folder), listen=("127.0.0.1", int(port)), metrics=None, is_alone=True)
     with pid_file_written(arguments.pid_file) if arguments.pid_file else nullcontext():
         return serve(config)
 

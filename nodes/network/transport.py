@@ -56,7 +56,7 @@ class Transport(ConnectionOwner):
     a decoder closes the connection; one in a handler goes to the loop's exception handler.
 
     - `addresses` has the initially known nodes, and may include this one. Any node with the credential may connect,
-      because it may want to join.
+      because it may want to join. Unless the transport `dials`, it connects to none.
     - `check_revocation` raises AuthenticationFailed for a revoked certificate.
     - `decode` decodes a peer's frame for `on_peer_message`, and `decode_client` (by default the same) a client's.
     - After `on_peer_up`, `send` reaches the peer.
@@ -86,6 +86,7 @@ class Transport(ConnectionOwner):
         decode_client: Callable[[bytes], Any] | None = None,
         limits: ConnectionLimits | None = None,
         rng: random.Random | None = None,
+        dials: bool = True,
     ) -> None:
         self.limits = limits or ConnectionLimits()
         self.log = log
@@ -97,6 +98,7 @@ class Transport(ConnectionOwner):
         self.sent_bytes = self.received_bytes = 0
         self._node = node
         self._listen = listen
+        self._dials = dials
         self._addresses = {peer: address for peer, address in sorted(addresses.items()) if peer != node}
         self._credential = credential
         self._check_revocation = check_revocation
@@ -396,7 +398,7 @@ class Transport(ConnectionOwner):
     async def _keep_dialling(self, peer: int) -> None:
         """Keeps a connection to the peer until `stop`, and redials with backoff."""
         delay_s = self.limits.retry_min_s
-        while not self._is_stopped and peer in self._addresses:
+        while self._dials and not self._is_stopped and peer in self._addresses:
             self._retry_now[peer].clear()
             was_established = await self._dial(peer)
             delay_s = self.limits.retry_min_s if was_established else min(delay_s * 2, self.limits.retry_max_s)

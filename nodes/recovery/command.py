@@ -17,6 +17,7 @@ import os
 import secrets
 import shutil
 import signal
+import socket
 import subprocess
 import sys
 import threading
@@ -43,7 +44,7 @@ from nodes.recovery.offer import OfferServer, RemoteFiles
 from nodes.recovery.rebuild import Rebuild
 from nodes.recovery.report import LossReport, names_of
 from nodes.recovery.survivor import Survivor, UnusableReplica
-from nodes.runtime.config import Config
+from nodes.runtime.config import UNSTARTED, Config
 from nodes.runtime.node import open_store
 from nodes.runtime.upgrade import DataTooOld, check_upgradable
 from nodes.storage.files import FileSystem
@@ -82,7 +83,7 @@ class Options:
     If it `asks`, the operator must confirm the loss. Each sequence skips `skipped_values`, which the lost nodes may
     have handed out. `archived` has the last timestamp that the archive can restore, by cluster id in hexadecimal.
     `restore_command` restores the archive into the running node, and gets the options `--cluster` and `--time`.
-    `serve_command` runs the node, and gets the option `--data`.
+    `serve_command` runs the node, and gets the option `--alone`.
     """
 
     asks: bool
@@ -140,7 +141,7 @@ class Recovery:
         try:
             with _locked(self._configs):
                 try:
-                    self._recover()
+                    return 0 if self._recover() else 1
                 finally:
                     files.discard(self._data)
         except Refused as error:
@@ -153,27 +154,35 @@ class Recovery:
             return _fail(f"The recovery has failed: {error}. The old data is kept. Run the command again.")
         except KeyboardInterrupt:
             return _fail("Stopped. The old data is kept. Run the command again.")
-        return 0
 
-    def _recover(self) -> None:
+    def _recover(self) -> bool:
+        """Rebuilds the cluster, or finishes an earlier run. Returns False if a survivor has failed to rejoin."""
         interrupted = [config.node for config in self._configs if files.install(config.data)]
         if interrupted:
             print(f"Finished the interrupted recovery. The old data is in {self._data / files.ARCHIVE_PREFIX}*.")
         with closing(SqliteStores(files.begin(self._data), open_store)) as stores:
             survivors, system = self._find_survivors(stores)
             identity = survivors[0].identity
+            # A second recovery would shut out the members that are not offered now, and gain nothing.
+            if (self._data / UNSTARTED).exists():
+                print(f"The cluster is already rebuilt, and {self._name} has not run since.")
+                if absent := sorted(set(system.members.all).difference(survivor.node for survivor in survivors)):
+                    print(
+                        f"Warning: there is no offer of {names_of(absent)}. Unless that has ended with the words `The"
+                        f" cluster was rebuilt`, run {OFFER} there again, and then this command here."
+                    )
+                return self._admit(survivors[1:], identity, system)
             # Members with an older cluster id have missed the end of an earlier recovery.
             outdated = [survivor for survivor in survivors if survivor.identity.cluster_id != identity.cluster_id]
             if interrupted or any(survivor.node in system.members.all for survivor in outdated):
-                self._admit(outdated, identity, system)
-                return
+                return self._admit(outdated, identity, system)
             survivors = [survivor for survivor in survivors if survivor.identity.cluster_id == identity.cluster_id]
             self._check_room(survivors)
             rebuild = Rebuild(survivors, stores)
             if not _lost_nodes(rebuild) and self._options.source != Source.ARCHIVE:
                 print(f"All members are here ({names_of(rebuild.members)}), so there is nothing to rebuild.")
                 print("If some cannot start, name only the others. If none can, add `--from archive`.")
-                return
+                return True
             uses_archive, report = self._confirm_loss(rebuild, identity)
             clock_ms = time.time_ns() // 1_000_000
             if uses_archive:
@@ -187,11 +196,12 @@ class Recovery:
         files.write_journal(self._data, start.records)
         if uses_archive:
             self._restore(identity, successor, report.ts)
+            self._check_silent(rebuild, identity)  # a restore may take hours
         files.commit(self._data, start, report.full_text())
         files.install(self._data)
         archive = self._data / f"{files.ARCHIVE_PREFIX}{start.label}"
         print(f"Rebuilt the cluster as {successor.cluster_id.hex()}. The old data and {files.REPORT} are in {archive}.")
-        self._admit(survivors[1:], successor, system)
+        return self._admit(survivors[1:], successor, system)
 
     # -- the survivors
 
@@ -232,7 +242,10 @@ class Recovery:
                 raise Corrupt("it has no data of a cluster")
             identity: ClusterIdentity = own_records[ClusterIdentity]
             if leading and ids.is_rebuilt_from(identity.cluster_id, leading.cluster_id):
-                raise Refused(f"The cluster was already rebuilt on n{node}: run {OFFER} here, and `recover` there.")
+                raise Refused(
+                    f"The cluster was already rebuilt with n{node}. To finish that, repeat the same `recover` on the"
+                    f" same host, with {OFFER} on the others."
+                )
             if leading and not leading.cluster_id.startswith(identity.cluster_id):
                 raise Corrupt("it belongs to another cluster")
         except Corrupt as error:
@@ -270,8 +283,14 @@ class Recovery:
 
         One answering node is enough, even if it has no majority with the survivors. It may have one with nodes that
         joined without their knowledge, and the old cluster would then run beside the rebuilt one.
+
+        A survivor whose offer has ended must be silent too, because the report lacks what it commits from then on.
         """
-        for node in _lost_nodes(rebuild):
+        offers = {node: remote for node, remote in self._files.items() if isinstance(remote, RemoteFiles)}
+        # An offer answers at its node's port, so that node does not run.
+        for node in sorted({*_lost_nodes(rebuild), *offers}):
+            if node in offers and offers[node].is_offered():
+                continue
             where = "{}:{}".format(*self._addresses[node])
             try:
                 status = self._status_at(self._addresses[node])
@@ -289,8 +308,11 @@ class Recovery:
                     " other hosts, and try again."
                 )
 
-    def _admit(self, survivors: list[Survivor], identity: ClusterIdentity, system: Configuration) -> None:
-        """Makes those survivors empty members of the rebuilt cluster that `s0` has as members."""
+    def _admit(self, survivors: list[Survivor], identity: ClusterIdentity, system: Configuration) -> bool:
+        """Makes those survivors empty members of the rebuilt cluster that `s0` has as members. Returns whether all of
+        them have rejoined.
+        """
+        have_rejoined = True
         for survivor in [survivor for survivor in survivors if survivor.node in system.members.all]:
             name = ids.node_name(survivor.node)
             # It has no replica but an empty one of `s0`, from which it learns of the others.
@@ -302,12 +324,14 @@ class Recovery:
             try:
                 self._files[survivor.node].rejoin(_new_start(survivor, identity, system, records))
             except OSError as error:
+                have_rejoined = False
                 print(
                     f"Warning: {name} has not rejoined ({error}). Before you start any node, run {OFFER} there again,"
                     " and then this command here. Or give it up, and replace it like a lost node."
                 )
             else:
                 print(f"{name} stays a member, and gets its replicas again once it runs.")
+        return have_rejoined
 
     # -- the decision
 
@@ -344,15 +368,20 @@ class Recovery:
     # -- the archive
 
     def _restore(self, old: ClusterIdentity, new: ClusterIdentity, ts: int) -> None:
-        """Runs the node on the empty stores in `rebuilding`, and has the archive restored into it as of `ts`."""
+        """Runs the node on the empty stores in `rebuilding`, and has the archive restored into it as of `ts`.
+
+        The restore may still fail, so nobody else may meet this node. An application would see half of the data and
+        lose its commits, and a node of the old cluster would shut itself out for good.
+        """
         work = self._data / files.REBUILDING
         if self._config.revoked_file.exists():
             shutil.copy(self._config.revoked_file, work)
-        address = self._config.nodes.get(self._config.node, self._config.advertise)
-        where = f"[{address[0]}]:{address[1]}" if ":" in address[0] else "{}:{}".format(*address)
+        with socket.create_server(("127.0.0.1", 0)) as probe:  # the system chooses a free port
+            address: Address = probe.getsockname()
+        where = "{}:{}".format(*address)
         print("Restoring the archive.", flush=True)
         with (work / "log").open("wb") as log:
-            command = [*self._options.serve_command, f"--data={work}"]
+            command = [*self._options.serve_command, "--alone", str(work), str(address[1])]
             node = subprocess.Popen(command, stdout=log, stderr=log, preexec_fn=_die_with_parent)
         try:
             deadline = time.monotonic() + START_S

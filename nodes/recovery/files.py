@@ -26,7 +26,7 @@ from typing import Annotated, Any, Protocol
 import msgspec
 
 from nodes.replicas.compaction import read_records
-from nodes.runtime.config import INSTALLING, REBUILT
+from nodes.runtime.config import INSTALLING, REBUILT, UNSTARTED
 from nodes.storage.journal import Journal
 
 REBUILDING = "rebuilding"
@@ -70,7 +70,10 @@ class NodeFiles(Protocol):
         """Copies one of these files."""
 
     def rejoin(self, start: NewStart) -> None:
-        """Sets the node's data aside, so that it starts as an empty member of the rebuilt cluster."""
+        """Sets the node's data aside, so that it starts as an empty member of the rebuilt cluster.
+
+        It does nothing if that has already happened.
+        """
 
 
 class LocalFiles:
@@ -87,6 +90,8 @@ class LocalFiles:
         shutil.copyfile(self.data / name, target)
 
     def rejoin(self, start: NewStart) -> None:
+        if (self.data / f"{ARCHIVE_PREFIX}{start.label}").exists():
+            return
         begin(self.data)
         write_journal(self.data, start.records)
         commit(self.data, start)
@@ -140,7 +145,7 @@ def discard(data: Path) -> None:
 
 def commit(data: Path, start: NewStart, report: str = "") -> None:
     """Makes the recovery final: it completes and syncs `rebuilding`, and renames it to `rebuilt`. The caller calls
-    `install` next.
+    `install` next. Only the node on which the cluster is rebuilt has a `report`.
     """
     work = data / REBUILDING
     # A node that has run in this folder has left files that must not replace those in `data`, such as its lock.
@@ -152,6 +157,7 @@ def commit(data: Path, start: NewStart, report: str = "") -> None:
     (archive := work / f"{ARCHIVE_PREFIX}{start.label}").mkdir()
     if report:
         (archive / REPORT).write_text(report)
+        (work / UNSTARTED).touch()
     (work / SHUT_OUT).write_text("".join(f"n{node}\n" for node in start.removed))
     _sync([*work.rglob("*"), work])
     _move(work, data / REBUILT)

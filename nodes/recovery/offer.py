@@ -128,6 +128,12 @@ class RemoteFiles:
         with self._request("GET", "", timeout_s=CONNECT_S) as response:
             self._sizes = msgspec.msgpack.decode(response.read(), type=dict[str, int])
 
+    def is_offered(self) -> bool:
+        """Returns whether the offer still answers. Otherwise the node may be running again."""
+        with suppress(OSError), self._request("GET", "", timeout_s=CONNECT_S):
+            return True
+        return False
+
     def sizes(self) -> dict[str, int]:
         return self._sizes
 

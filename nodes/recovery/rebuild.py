@@ -1,4 +1,4 @@
-"""Turns the replicas of all survivors into one whole cluster, as of one timestamp (decisions 017 and 035).
+"""Turns the replicas of all survivors into one whole cluster, as of one timestamp (decisions 017 and 034).
 
 1. For each group, it takes the replica that is complete up to the latest timestamp (survivor.py).
 2. The cluster's timestamp is the latest one for which these replicas cover `s0` and every hash slot. The slots of a

@@ -37,6 +37,7 @@ from nodes.core.txn.entries import decode_coordinator_entry, decode_shard_entry
 from nodes.core.txn.participant.state import ShardState
 from nodes.messages import NODE_CODE, RecoveryPoint, encode_record
 from nodes.replicas.loader import create_system_tables
+from nodes.storage.sqlite import rewind
 from nodes.storage.sqlite.decisions import SqliteDecisions
 from nodes.storage.sqlite.engine import SqliteEngine
 from nodes.storage.sqlite.store import SqliteStore
@@ -80,6 +81,8 @@ class Survivor:
         store = None
         try:
             store = cast(SqliteStore, stores.open(group))
+            if store.path is not None:  # it will be the only replica, so no other could repair it later
+                rewind.check_pages(store)
             replica = StoppedReplica(group, store, self.point.closed_ts(group))
             records = self.records.get(ids.group_code(group), [])
             replica.catch_up(self.node, self.replicas()[group], records, self.point.slots.get(group, 0))

@@ -1,4 +1,4 @@
-"""Records in the journal up to which timestamp each replica of this node has every commit (decisions 017 and 035).
+"""Records in the journal up to which timestamp each replica of this node has every commit (decisions 017 and 034).
 
 After a lost majority, nodes/recovery/ rebuilds the cluster from these *recovery points*. A shard *closes* a timestamp
 at a slot by promising that its log up to that slot has every commit at or below the timestamp.

@@ -54,6 +54,7 @@ VARIABLES = {
 # These two folders in the data directory mean that a recovery is unfinished (nodes/recovery/files.py).
 REBUILT = "rebuilt"
 INSTALLING = "installing"
+UNSTARTED = "unstarted"  # this file means that the cluster was rebuilt on this node, which has not run since
 OPTIONAL_VARIABLES = {
     "shards": "TXSTORE_SHARDS",
     "advertise": "TXSTORE_ADVERTISE",
@@ -75,7 +76,7 @@ class Config:
     """A node's checked settings, which the module's docstring describes. An address is (host, port).
 
     `credential` is the node's own, from the folder `secrets`. If `shards` is None, a new cluster gets the default, and
-    an existing one may have any number.
+    an existing one may have any number. A node that `is_alone` dials no other; only a recovery sets that.
     """
 
     node: int
@@ -93,6 +94,7 @@ class Config:
     metrics: tuple[str, int] | None = None
     host: str = ""
     zone: str = ""
+    is_alone: bool = False
 
     @property
     def locality(self) -> Locality:

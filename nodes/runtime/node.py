@@ -60,11 +60,12 @@ from nodes.reports.fan_out import FanOut
 from nodes.reports.metrics import NodeMetrics
 from nodes.resources import GcTrigger, SchedulingPolicy, enable_gc
 from nodes.runtime.clients import ClientHandler
-from nodes.runtime.config import INSTALLING, REBUILT, Config, ConfigError
+from nodes.runtime.config import INSTALLING, REBUILT, UNSTARTED, Config, ConfigError
 from nodes.runtime.revocations import Revocations
 from nodes.runtime.system import SystemEnvironment
 from nodes.runtime.ticker import Ticker
 from nodes.runtime.upgrade import DataTooOld, check_upgradable
+from nodes.storage.files import FileSystem
 from nodes.storage.journal import Journal
 from nodes.storage.reserve import DiskReserve
 from nodes.storage.sqlite.decisions import SqliteDecisions
@@ -121,6 +122,9 @@ class Node:
         )
         if (config.data / REBUILT).exists() or (config.data / INSTALLING).exists():
             raise ConfigError("its recovery was interrupted: run `recover` again, which finishes it")
+        if (config.data / UNSTARTED).exists():
+            (config.data / UNSTARTED).unlink()
+            FileSystem().sync_directory(config.data)
         self._revocations = Revocations(config.revoked_file)
         self._reserve = DiskReserve(config.data)
         self._stores = SqliteStores(config.data / "engines", open_store)
@@ -234,6 +238,7 @@ class Node:
             node=self.config.node,
             addresses=self.config.nodes | self.config.joined,
             listen=self.config.listen,
+            dials=not self.config.is_alone,
             credential=self.config.credential,
             check_revocation=self._revocations.check,
             cluster_id=lambda: (

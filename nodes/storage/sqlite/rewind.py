@@ -1,6 +1,6 @@
 """Takes a store back to a timestamp, for the recovery from a lost majority (decision 017).
 
-nodes/recovery/survivor.py calls it when it rebuilds a cluster from the files of the nodes that are left.
+nodes/recovery/rebuild.py calls it when it rebuilds a cluster from the files of the nodes that are left.
 
 *Invariant*: afterwards a shard's current rows and definitions are those that a snapshot at the timestamp saw before.
 Older history stays, and each later commit is recorded as aborted. No transaction is prepared, or has uncommitted rows
@@ -21,11 +21,25 @@ from nodes.core.txn.messages import decode_key_record
 from nodes.sql.schema import EntryKind, TableDef
 from nodes.storage.sqlite import spills
 from nodes.storage.sqlite.connection import SqliteConnection
+from nodes.storage.sqlite.errors import STORAGE_ERRORS, storage_error
 from nodes.storage.sqlite.layout import Layout, layout_of
 from nodes.storage.sqlite.store import SqliteStore
+from txstore.errors import StoreDamaged
 
 # This is the reason in the abort record of each undone commit.
 LOST = "lost when the cluster was rebuilt after a lost majority"
+
+
+def check_pages(store: SqliteStore) -> None:
+    """Reads the store's whole file, and raises StoreDamaged if a page is damaged."""
+    try:
+        with _rewriting(store) as connection:
+            ((finding,),) = connection.read("PRAGMA quick_check(1)")
+    except STORAGE_ERRORS as error:
+        raise storage_error(error, store.path) from error
+    # Only findings about pages begin like this. Others are about old rows, which need not fit today's definitions.
+    if finding.startswith("***"):
+        raise StoreDamaged(f"its store is damaged: {finding.splitlines()[-1]}")
 
 
 def rewind_shard(store: SqliteStore, ts: int, catalog_version: int) -> None:

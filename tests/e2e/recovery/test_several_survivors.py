@@ -8,10 +8,12 @@ from __future__ import annotations
 
 import os
 import re
+import select
+import socket
 import subprocess
 import sys
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 from pathlib import Path
 
@@ -65,6 +67,16 @@ def offered(cluster: LocalCluster, node: int) -> Iterator[subprocess.Popen[str]]
         yield process
 
 
+@contextmanager
+def watched_ports(cluster: LocalCluster, *nodes: int) -> Iterator[None]:
+    """Takes the nodes' ports, so that none can serve there, and checks that nobody dials them."""
+    with ExitStack() as cleanup:
+        addresses = [load(cluster.data_dir(node) / "config.toml").listen for node in nodes]
+        listeners = [cleanup.enter_context(socket.create_server(address)) for address in addresses]
+        yield
+        assert not select.select(listeners, [], [], 0)[0]
+
+
 def start_survivors(cluster: LocalCluster, *survivors: int) -> None:
     """Starts the survivors, and waits until each of them is a voter of every group again."""
     for node in set(cluster.node_ids) - set(survivors):
@@ -99,6 +111,9 @@ def test_two_of_four_nodes_rebuild_the_cluster_together(tmp_path: Path) -> None:
         with offered(cluster, 2) as offer:
             output = recover(cluster, "n1", answer="yes\n")
             assert offer.wait(TIMEOUT_S) == 0
+        # To repeat the command does no harm, with or without the other survivor.
+        assert "no offer of n2" in recover(cluster, "n1", "--yes")
+        assert "n2 stays a member" in recover(cluster, "--yes")
         assert "shut out for good: n3, n4" in output
         (report,) = cluster.data_dir(1).glob("data/before-recovery-*/lost-transactions.txt")
         assert acknowledged in report.read_text()
@@ -130,7 +145,8 @@ def test_a_lost_shard_comes_from_the_archive_and_later_commits_are_reported(tmp_
 
             eventually(is_stall_recorded)
         cluster.kill(1, 2)
-        output = recover(cluster, "n1", "n2", "--yes", f"--archive={archive.location}")
+        with watched_ports(cluster, 1, 2):
+            output = recover(cluster, "n1", "n2", "--yes", f"--archive={archive.location}")
         assert "no survivor has a complete replica of s2" in output
         assert re.search(r"The archive stalled at .*\nThey acknowledged at least \d+ commits", output), output
         (report,) = cluster.data_dir(1).glob("data/before-recovery-*/lost-transactions.txt")
@@ -160,16 +176,10 @@ def test_two_of_five_nodes_do_without_the_oracle_and_refusals_name_the_way_out(t
         assert "has no backup" in recover(cluster, "n4", "--from=archive", f"--archive={tmp_path}", status=1)
         with offered(cluster, 5) as offer:
             check_offer_is_private(cluster, 5)
-            # The offer ends while the operator reads the report, so n5 misses the end of the recovery.
-            command = [sys.executable, "-u", "-m", "nodes", "recover", f"--config={cluster.data_dir(4)}/config.toml"]
-            with subprocess.Popen(
-                command, cwd=ROOT, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
-            ) as asking:
-                assert asking.stdout is not None
-                assert "outcomes in c1 are lost" in asking.stdout.readline()
-                offer.kill()
-                offer.communicate()  # its output ends with the process that listens
-                assert "n5 has not rejoined" in asking.communicate("yes\n", TIMEOUT_S)[0]
+            assert "n5 still answers" in recover_while_offer_ends(cluster, offer, restarts=True)
+        cluster.kill(5)
+        with offered(cluster, 5) as offer:
+            assert "n5 has not rejoined" in recover_while_offer_ends(cluster, offer, restarts=False)
         with offered(cluster, 5) as offer:
             assert "n5 stays a member" in recover(cluster, "n4")
             assert offer.wait(TIMEOUT_S) == 0
@@ -177,6 +187,24 @@ def test_two_of_five_nodes_do_without_the_oracle_and_refusals_name_the_way_out(t
         with cluster.client(5) as client:
             assert whole_transfers(client) == {7}
             assert client.execute_many(bank.transfer_statements(8, 1, 2, 3)).commit_ts > last.commit_ts
+
+
+def recover_while_offer_ends(cluster: LocalCluster, offer: subprocess.Popen[str], restarts: bool) -> str:
+    """Ends the offer of n5 while the operator of n4 reads the report. Returns the output of the failing recovery."""
+    command = [sys.executable, "-u", "-m", "nodes", "recover", f"--config={cluster.data_dir(4)}/config.toml"]
+    with subprocess.Popen(
+        command, cwd=ROOT, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True
+    ) as asking:
+        assert asking.stdout is not None
+        assert "outcomes in c1 are lost" in asking.stdout.readline()
+        offer.kill()
+        offer.communicate()  # its output ends with the process that listens
+        if restarts:
+            cluster.start(5)
+            eventually(lambda: cluster.node_status(5))
+        output, _ = asking.communicate("yes\n", TIMEOUT_S)
+    assert asking.returncode == 1, output
+    return output
 
 
 def check_offer_is_private(cluster: LocalCluster, node: int) -> None:

@@ -139,7 +139,9 @@ class Timeline:
         name = f"{self.cluster}/{file}"
         self.archive.storage.write(name, envelope.seal(name, msgspec.msgpack.encode(content), self.archive.key))
         self.archive.writes += 1
-        send_heartbeat()  # the archiver makes progress for as long as it writes
+        # The archiver makes progress for as long as it writes. But another thread records a stall, also while it hangs.
+        if file != STALL:
+            send_heartbeat()
 
     def find(self, file: str, kind: type[T]) -> T | None:
         """Returns the content of the file as a `kind`, or None if the file is missing."""

@@ -263,7 +263,7 @@ class DataDir:
         host = self.host()
         addresses = ",".join(self.node_addresses())
         local = ""
-        if host and host in self.hosts():
+        if host and host in self.hosts() and not self.nodes_at:  # that list need not have this host's nodes
             local = ",".join(host.node_addresses[node] for node in self.host_nodes())
         return {"addresses": addresses, "secret": self.cluster_secret_file, "local_node": local} if addresses else {}
 
