@@ -22,7 +22,7 @@ from tests.support.cluster import free_ports
 from tests.support.fake_api import FakeCluster, replacing_status
 from txstore.errors import Unavailable
 from txstore.server import store
-from txstore.server.config.data_dir import PROJECT, DataDir, DataDirError, Topology
+from txstore.server.config.data_dir import PROJECT, DataDir, DataDirError, Host, Topology
 from txstore.server.launcher import up
 
 INITIAL_NODES = {node: f"127.0.0.1:{7100 + node}" for node in (1, 2, 3)}
@@ -264,3 +264,11 @@ def test_the_web_tier_dials_joined_nodes_and_drops_removed_nodes(
     ]
     data_dir.topology_file.write_text("what no up wrote")
     assert store.cluster() is third
+
+
+def test_a_host_can_be_sent_to_nodes_other_than_its_own(data_dir: DataDir) -> None:
+    """A recovery does that, to restore the archive into a node at a private port."""
+    data_dir.host_file.write_text(Host(1, "db1", nodes=2).as_json())
+    data_dir.hosts_file.write_text(f"[{data_dir.host_file.read_text()}]")
+    assert data_dir.client_options()["local_node"] == "db1:7101,db1:7102"
+    assert DataDir(data_dir.path, nodes_at=["127.0.0.1:1"]).client_options()["local_node"] == ""
