@@ -23,6 +23,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import dataclass, field
 from enum import StrEnum
@@ -288,12 +289,14 @@ class Recovery:
         """
         offers = {node: remote for node, remote in self._files.items() if isinstance(remote, RemoteFiles)}
         # An offer answers at its node's port, so that node does not run.
-        for node in sorted({*_lost_nodes(rebuild), *offers}):
-            if node in offers and offers[node].is_offered():
-                continue
+        stopped = {node for node, remote in offers.items() if remote.is_offered()}
+        suspects = sorted({*_lost_nodes(rebuild), *offers} - stopped)
+        with ThreadPoolExecutor(len(suspects) or 1) as threads:  # each silent node takes the whole timeout
+            answers = {node: threads.submit(self._status_at, self._addresses[node]) for node in suspects}
+        for node, answer in answers.items():
             where = "{}:{}".format(*self._addresses[node])
             try:
-                status = self._status_at(self._addresses[node])
+                status = answer.result()
             except AuthenticationFailed as error:
                 raise Refused(f"A node may still run at {where} ({error}): repair or stop it.") from error
             except StoreError:
