@@ -97,6 +97,7 @@ def test_two_of_four_nodes_rebuild_the_cluster_together(tmp_path: Path) -> None:
     with running_cluster(tmp_path / "home", nodes=4, shards=SHARDS, restart_s=None) as cluster:
         with cluster.client() as client:
             bank.create(client, SHARDS)
+        with cluster.client(timeout=5.0) as client:  # a transfer that waits for a lost shard ends only by its timeout
             transfers = TransferLoad(client, SHARDS)
             try:
                 transfers.wait_for_more(10)
