@@ -38,20 +38,21 @@ Key = tuple[Any, ...]
 # Finds the rules of a table that one row can break by itself, apart from a valid NOT NULL. Each has its description,
 # and the condition that a row breaks it. A value is tested within an array, so that its domains also see a NULL.
 _RULES = """
-SELECT format('the constraint %I', conname), CASE contype
-    WHEN 'c' THEN format('(%s) IS FALSE', pg_get_expr(conbin, conrelid))
-    ELSE format('pg_catalog.num_nulls(%I) = 1', attname) END
+SELECT pg_catalog.format('the constraint %I', conname), CASE contype
+    WHEN 'c' THEN pg_catalog.format('(%s) IS FALSE', pg_catalog.pg_get_expr(conbin, conrelid))
+    ELSE pg_catalog.format('pg_catalog.num_nulls(%I) = 1', attname) END
 FROM pg_constraint LEFT JOIN pg_attribute ON (attrelid, attnum) = (conrelid, conkey[1])
 WHERE conrelid = {oid} AND conenforced AND (contype = 'c' OR contype = 'n' AND NOT convalidated)
-UNION ALL SELECT format('the type of the column %I', attname), format(
+UNION ALL SELECT pg_catalog.format('the type of the column %I', attname), pg_catalog.format(
     'NOT pg_catalog.pg_input_is_valid(ARRAY[%I]::text, %L)', attname,
-    format_type(coalesce(nullif(typarray, 0), atttypid), NULL))
+    pg_catalog.format_type(coalesce(nullif(typarray, 0), atttypid), NULL))
 FROM pg_attribute JOIN pg_type ON pg_type.oid = atttypid
 WHERE attrelid = {oid} AND attnum > 0 AND atttypid >= 16384 AND typtype <> 'e'"""
 # Finds each key of an index, and the operator by which two rows conflict in it. A B-tree's strategy 3 is equality.
 _COMPARISONS = """
-SELECT pg_get_indexdef(indexrelid, place + 1, false), format('OPERATOR(%s.%s)', oprnamespace::regnamespace, oprname)
-FROM pg_index CROSS JOIN generate_series(0, indnkeyatts - 1) AS place JOIN pg_operator ON pg_operator.oid = coalesce(
+SELECT pg_catalog.pg_get_indexdef(indexrelid, place + 1, false),
+    pg_catalog.format('OPERATOR(%s.%s)', oprnamespace::regnamespace, oprname)
+FROM pg_index CROSS JOIN pg_catalog.generate_series(0, indnkeyatts - 1) AS place JOIN pg_operator ON pg_operator.oid = coalesce(
     (SELECT conexclop[place + 1] FROM pg_constraint WHERE conindid = indexrelid AND contype = 'x'),
     (SELECT amopopr FROM pg_opclass JOIN pg_amop ON amopfamily = opcfamily WHERE pg_opclass.oid = indclass[place]
         AND (amoplefttype, amoprighttype, amopstrategy) = (opcintype, opcintype, 3)))
@@ -112,14 +113,15 @@ class _Scratch:
         _, result = self._database.connection.run("; ".join(script))
         return [[result.get_value(row, at) or b"" for at in range(result.nfields)] for row in range(result.ntuples)]
 
-    def _ask_catalog(self, query: str, relation: TableDef) -> list[list[str]]:
-        """Runs a query about the `oid` of a table or an index, outside the `opened` block.
+    def _ask_catalog(self, query: str, relation: TableDef, coming: Sequence[Row]) -> list[list[str]]:
+        """Runs a query about the `oid` of a table or an index, before the block that is `opened` for these rows.
 
-        Its search path keeps a user's function from standing in for a built-in one.
+        PostgreSQL prints an expression so that it means the same under the present search path and with the present
+        functions. So both must be as in that block, or another role's overload could replace a built-in function.
         """
-        connection = self._database.connection
-        ((oid,),) = connection.rows(f"SELECT {quote_literal(relation.sql_name)}::regclass::oid")
-        return connection.rows(f"SET LOCAL search_path = pg_catalog, pg_temp; {query.format(oid=oid)}")
+        database = self._database
+        database.load(loader.named_in(database.entries, self._table, coming))
+        return database.connection.rows(query.format(oid=f"{quote_literal(relation.sql_name)}::regclass::oid"))
 
     def with_keys(self, some_rows: list[Row]) -> list[FetchedRow]:
         """Returns the rows in their order, with their keys in all indexes."""
@@ -140,7 +142,7 @@ class _Scratch:
             if row[at] is None
         }
         loadable = [row for row in some_rows if key_of(table, row) not in broken]
-        rules = self._ask_catalog(_RULES, table) if loadable else []
+        rules = self._ask_catalog(_RULES, table, loadable) if loadable else []
         if not rules:
             return broken
         cases = " ".join([f"WHEN {condition} THEN {number}" for number, (_, condition) in enumerate(rules)])
@@ -152,7 +154,7 @@ class _Scratch:
     def rivals(self, index: TableDef, old_rows: list[Row], present_rows: list[Row]) -> list[tuple[Key, Key]]:
         """Returns the keys of each old row and each present row that the index does not allow side by side."""
         detail = indexes.detail_of(index)
-        comparisons = self._ask_catalog(_COMPARISONS, index)
+        comparisons = self._ask_catalog(_COMPARISONS, index, old_rows + present_rows)
         items = ", ".join([f"{expression} AS k{at}" for at, (expression, _) in enumerate(comparisons)])
         conflict = " AND ".join(
             f"(a.k{at} {operator} b.k{at} OR {detail.nulls_are_equal} AND pg_catalog.num_nulls(a.k{at}, b.k{at}) = 2)"

@@ -25,6 +25,7 @@ from tests.support.waiting import TIMEOUT_MS, TIMEOUT_S, eventually
 from tests.support.web import WebServer
 from txstore.client import Cluster
 from txstore.errors import BadRequest, ConstraintViolation, SnapshotTooOld, StoreError
+from txstore.protocol.library_sql import DECISION_CREATE
 from txstore.protocol.requests import Request, Statement
 from txstore.protocol.undo import JUDGE_UNDO, UNDO_ROWS
 from txstore.server.backups.archive import Archive
@@ -109,11 +110,11 @@ def test_the_command_shows_asks_undoes_once_and_logs(
 
 
 def test_the_button_previews_and_skips_a_conflict(ledger: Cluster, web: WebServer) -> None:
-    def press(page: str, action: str) -> tuple[str, str]:
+    def press(page: str, action: str, **fields: str) -> tuple[str, str]:
         """Returns the address of the job's page, and its content when the job has ended."""
 
         def start_job() -> str:
-            address = admin.submit(page, f"/admin/undo/{wrong}/", {"action": action}).url.path
+            address = admin.submit(page, f"/admin/undo/{wrong}/", {"action": action, **fields}).url.path
             return address if address.startswith("/admin/undo/jobs/") else ""
 
         job = eventually(start_job, "the worker has started")
@@ -129,7 +130,11 @@ def test_the_button_previews_and_skips_a_conflict(ledger: Cluster, web: WebServe
     assert "it was changed later" in content
     assert "Skip the conflicts, and undo 11 rows" in content
     assert "Nothing was changed." in press(job, "undo")[1]
-    assert "Done: undid 11 rows and skipped 1" in press(job, "undo-skipping")[1]
+    assert 'name="conflicts" value="1"' in content
+    unseen = commit(ledger, "UPDATE entries SET amount = 99 WHERE id = 2")
+    assert "2 rows conflict by now, but you agreed to skip 1" in press(job, "undo-skipping", conflicts="1")[1]
+    undo(ledger, unseen)
+    assert "Done: undid 11 rows and skipped 1" in press(job, "undo-skipping", conflicts="1")[1]
     assert ledger.execute("SELECT sum(amount)::text FROM entries").rows == [["181.50"]]
 
     script = """from django.contrib.auth.models import *
@@ -207,12 +212,42 @@ def test_what_cannot_be_undone_is_refused(empty: Cluster) -> None:
         undo(empty, written)
     with pytest.raises(BadRequest, match=f"has changed the schema.*{advice}"):
         undo(empty, rewritten)
+    commit(empty, "CREATE TABLE gone (id int PRIMARY KEY)")
+    with pytest.raises(BadRequest, match="--table gone --as gone`"):  # a copy would lack its triggers and grants
+        undo(empty, commit(empty, "DROP TABLE gone"))
     commit(empty, "CREATE TABLE txstore_system_notes (id int PRIMARY KEY)")
     with pytest.raises(BadRequest, match="has changed no row in the tables of users"):
         undo(empty, commit(empty, "INSERT INTO txstore_system_notes VALUES (1)"))
     for command in (JUDGE_UNDO, UNDO_ROWS):
         with pytest.raises(BadRequest, match="permission denied"):
             empty.on_behalf_of(1).submit(Request([Statement(f"{command}t", [b""], is_restore=True)], TIMEOUT_MS))
+
+
+def test_the_report_warns_of_the_part_in_other_databases(empty: Cluster) -> None:
+    commit(empty, DECISION_CREATE, "CREATE TABLE t (id int PRIMARY KEY)")
+    decision = "INSERT INTO txstore_decisions VALUES ('a', 0, 'billing', 'billing', now(), now(), 'infinity')"
+    distributed = commit(empty, "INSERT INTO t VALUES (1)", decision)
+    local = commit(empty, "INSERT INTO t VALUES (2)", "DELETE FROM txstore_decisions")
+    assert "other PostgreSQL databases" in preview(empty, distributed).warning
+    assert not preview(empty, local).warning
+
+
+def test_an_overload_does_not_replace_the_built_in_function_of_a_constraint(empty: Cluster) -> None:
+    commit(
+        empty,
+        "CREATE TABLE t (r int4range CHECK (NOT isempty(r)), EXCLUDE USING gist (range_merge(r, r) WITH &&))",
+        "INSERT INTO t VALUES ('[1,2)'), ('[3,4)')",
+    )
+    wrong = commit(empty, "DELETE FROM t WHERE r = '[1,2)'")
+    commit(
+        empty,
+        "CREATE FUNCTION isempty(int4range) RETURNS bool RETURN true",
+        "CREATE FUNCTION range_merge(int4range, int4range) RETURNS int4range RETURN int4range(0, 9)",
+    )
+    # A worker loads a function only when it is needed, so a default makes the table need both.
+    commit(empty, "ALTER TABLE t ADD n bool")
+    commit(empty, "ALTER TABLE t ALTER n SET DEFAULT isempty(range_merge(int4range(1, 2), int4range(1, 2)))")
+    assert not conflicts_of(empty, wrong)
 
 
 # Each case has the tables, the wrong transaction, later work, and the reason of each conflict. Only `t` is compared:

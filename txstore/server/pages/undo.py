@@ -23,7 +23,8 @@ def start(request: HttpRequest, id: str) -> HttpResponse:
     """Starts the job that the form's `action` names, and redirects to its page."""
     _require_operator(request)
     try:
-        arguments = [parse_transaction(id), Action(request.POST.get("action", ""))]
+        confirmed_skips = int(request.POST.get("conflicts", "0"))
+        arguments = [parse_transaction(id), Action(request.POST.get("action", "")), confirmed_skips]
     except ValueError as error:
         raise Http404("there is no such transaction or action") from error
     try:

@@ -27,6 +27,7 @@ from txstore.server.undo.worksheet import Values, Worksheet
 
 CANNOT_UNDO = "55000"  # the SQLSTATE object_not_in_prerequisite_state
 READING = "reading the transaction"
+DECISIONS = "txstore_decisions"  # a transaction over other databases inserts its decision there
 
 Show = Callable[[str, int], object]  # gets the name of a step, and the number of rows that it has handled
 
@@ -72,13 +73,18 @@ def _unreadable(error: Exception) -> Unavailable:
 
 
 class ChangeReader:
-    """Fills a worksheet with the changes of the commit at `ts`. Their values are those of the present columns."""
+    """Fills a worksheet with the changes of the commit at `ts`. Their values are those of the present columns.
+
+    `spans_other_databases` says that the commit has also decided writes to PostgreSQL databases. Only the history tells
+    that, because the archive has no decisions.
+    """
 
     def __init__(self, cluster: Cluster, ts: int, worksheet: Worksheet, show: Show) -> None:
         self._cluster = cluster
         self._ts = ts
         self._worksheet = worksheet
         self._show = show
+        self.spans_other_databases = False
         self.present = schema.catalog_after({}, dump.read_definitions(cluster, 0, 0)[1])
         self._databases = {database.namespace: database.name for database in cluster.databases("", TIMEOUT_S)}
         self._tables: dict[int, DefinitionVersion] = {}  # as they were just before the commit
@@ -106,8 +112,12 @@ class ChangeReader:
         count = 0
         with suppress(SnapshotTooOld):
             at_commit = dump.read_definitions(cluster, ts - 1, ts)[1]
-            self._take_definitions(dump.read_definitions(cluster, 0, ts - 1)[1], at_commit)
+            earlier = dump.read_definitions(cluster, 0, ts - 1)[1]
+            self._take_definitions(earlier, at_commit)
+            decisions = [version.object.id for version in earlier if version.object.name == DECISIONS]
             for shard in dump.data_shards(cluster):
+                for page in dump.pages(cluster, VersionScan(shard, ts - 1, ts, decisions)) if decisions else ():
+                    self.spans_other_databases |= any(row.values is not None for row in page.rows)
                 for page in dump.pages(cluster, VersionScan(shard, ts - 1, ts, list(self._tables), with_replaced=True)):
                     self._worksheet.add(map(self._change, page.rows, page.replaced))
                     self._show(READING, count := count + len(page.rows))
@@ -177,7 +187,10 @@ class ChangeReader:
         if table is None or database is None:
             return f"Restore its database under another name, with `{command} --database NAME --as NEW_NAME`"
         options = [] if database == DEFAULT_DATABASE else ["--database", database]
-        options += ["--table", table.local_name, "--as", f"{table.local_name.rpartition('.')[2]}_before"]
+        # Only under its own name does a table get its foreign keys, triggers and grants back.
+        is_alive = table.id in self.present or any(other.object.name == table.name for other in self.present.values())
+        new_name = table.local_name.rpartition(".")[2] + ("_before" if is_alive else "")
+        options += ["--table", table.local_name, "--as", new_name]
         return f"Get the table back as it was before, with `{command} {shlex.join(options)}`"
 
 

@@ -52,20 +52,23 @@ class JobState(StrEnum):
 
 
 class Job(msgspec.Struct):
-    """The state of a job. `message` has its progress, its outcome or its error."""
+    """The state of a job. `message` has its progress, its outcome or its error. `confirmed_skips` is as in `Undo`."""
 
     transaction: str
     action: Action
+    confirmed_skips: int
     state: JobState = JobState.RUNNING
     message: str = "beginning"
     report: Report | None = None
 
 
 @worker_command
-def start_undo_job(transaction: str, action: str, by: str, via: Via, timeout: float | None = None) -> str:
+def start_undo_job(
+    transaction: str, action: str, confirmed_skips: int, by: str, via: Via, timeout: float | None = None
+) -> str:
     """Starts a job for the operator `by`, and returns its id. The web server calls this through `run_in_worker`."""
     job_id = uuid4().hex
-    job = Job(transaction, Action(action))
+    job = Job(transaction, Action(action), confirmed_skips)
     store.cluster().execute(_CREATE, timeout=timeout)
     store.cluster().execute(_EXPIRE, timeout=timeout)
     _save(job_id, job)
@@ -116,6 +119,7 @@ def _work(job: Job, by: str, via: Via) -> None:
             store.operator_client() as cluster,
             open_undo(cluster, configured_archive(), job.transaction, show, LISTED_ROWS) as undo,
         ):
+            undo.confirmed_skips = job.confirmed_skips
             try:
                 if job.action == Action.PREVIEW:
                     undo.preview()

@@ -12,6 +12,7 @@ from txstore.server.undo.history import Table
 from txstore.server.undo.worksheet import Conflict, Counts, Worksheet
 
 MAX_VALUE_CHARACTERS = 40
+OTHER_DATABASES = "The transaction has also written to other PostgreSQL databases. The undo leaves those as they are."
 
 _REASONS = {
     Role.UNIQUE: "another row has its old value in the unique index {name}",
@@ -49,6 +50,7 @@ class Report(msgspec.Struct):
 
     time: str
     tables: list[TableReport]
+    warning: str = ""
 
     @property
     def conflicts(self) -> int:
@@ -72,9 +74,7 @@ def describe_table(
         f"{_describe_change(names, conflict.change)}: {_reason(conflict, catalog)}"
         for conflict in worksheet.conflicts(obj.id, limit)
     ]
-    return TableReport(
-        _printable(name), worksheet.counts(obj.id), [*map(_printable, rows)], [*map(_printable, conflicts)]
-    )
+    return TableReport(printable(name), worksheet.counts(obj.id), [*map(printable, rows)], [*map(printable, conflicts)])
 
 
 def _describe_change(names: list[str], change: RowChange) -> str:
@@ -99,7 +99,7 @@ def _shown(value: str | None) -> str:
     return value if len(value) <= MAX_VALUE_CHARACTERS else f"{value[:MAX_VALUE_CHARACTERS]}..."
 
 
-def _printable(text: str) -> str:
+def printable(text: str) -> str:
     """Escapes control characters, with which a user's value could forge lines on the operator's terminal."""
     return "".join(character if character.isprintable() else repr(character)[1:-1] for character in text)
 

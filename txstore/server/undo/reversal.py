@@ -30,7 +30,7 @@ from txstore.server.models import Via
 from txstore.server.operations import audit
 from txstore.server.undo import worksheet as worksheets
 from txstore.server.undo.history import ChangeReader, Show, Table, commit_timestamp, refusal
-from txstore.server.undo.report import Report, describe_table
+from txstore.server.undo.report import OTHER_DATABASES, Report, describe_table
 
 DEFAULT_LIMIT = 10
 KEEP_ALIVE_S = 5.0  # a node ends a transaction that is idle for `interactive_idle_ms`
@@ -82,7 +82,8 @@ class Undo:
     """The undo of one transaction. Its methods raise a StoreError, whose outcome says whether anything has changed.
 
     `report` describes the last judgement of the rows, with up to `limit` rows and conflicts of each table. `show` gets
-    the progress.
+    the progress. `confirmed_skips` is the number of conflicts that the operator has seen and agreed to skip, or None if
+    nobody was asked. Skipped rows can never be undone, so more conflicts than that stop the undo.
     """
 
     def __init__(
@@ -96,12 +97,14 @@ class Undo:
     ) -> None:
         self.report: Report | None = None
         self.show = show
+        self.confirmed_skips: int | None = None
         self._cluster = cluster
         self._archive = archive
         self._transaction = transaction
         self._worksheet = worksheet
         self._limit = limit
         self._ts = 0
+        self._warning = ""
         self._catalog: dict[int, DefinitionVersion] = {}
         self._tables: list[Table] = []
 
@@ -136,6 +139,7 @@ class Undo:
         reader = ChangeReader(self._cluster, self._ts, self._worksheet, self.show)
         self._tables = reader.read(self._archive)
         self._catalog = reader.present
+        self._warning = OTHER_DATABASES if reader.spans_other_databases else ""
 
     def _reverse(self, txn: Transaction, skips_conflicts: bool, by: str) -> Undone:
         """Does all the work of the undoing transaction. It runs again if that loses a conflict or its node."""
@@ -148,6 +152,9 @@ class Undo:
                 raise refusal("all rows of the transaction conflict with later changes")
             if report.conflicts and not skips_conflicts:
                 raise refusal(f"{report.conflicts:,} rows conflict with later changes: resolve them, or skip them")
+            if self.confirmed_skips is not None and report.conflicts > self.confirmed_skips:
+                reason = f"{report.conflicts:,} rows conflict by now, but you agreed to skip {self.confirmed_skips:,}"
+                raise refusal(f"{reason}: look at them, and confirm again")
             for query in (worksheets.FIRST_WRITES, worksheets.LAST_WRITES):
                 for _, statement in self._statements("undoing", UNDO_ROWS, query):
                     txn.submit([statement])
@@ -164,7 +171,7 @@ class Undo:
             worksheet.add_findings(row_ids, answer)
         worksheet.find_conflicts()
         tables = [describe_table(worksheet, table, self._catalog, self._limit) for table in self._tables]
-        self.report = Report(time_text(self._ts), tables)
+        self.report = Report(time_text(self._ts), tables, self._warning)
         return self.report
 
     def _statements(self, step: str, command: str, query: str) -> Iterator[tuple[list[int], Statement]]:

@@ -12,7 +12,7 @@ from txstore.errors import StoreError, TxnOutcome
 from txstore.server import store
 from txstore.server.management import bulk
 from txstore.server.models import Via
-from txstore.server.undo.report import Report
+from txstore.server.undo.report import Report, printable
 from txstore.server.undo.reversal import DEFAULT_LIMIT, Undo, configured_archive, open_undo, parse_transaction
 
 UNCHANGED = "Nothing was changed."
@@ -52,11 +52,13 @@ class Command(BaseCommand):
                     if dry_run:
                         return
                     self._confirm(preview, skip_conflicts)
+                    undo.confirmed_skips = preview.conflicts
                 is_applying = True
                 self._apply(undo, skip_conflicts)
         except StoreError as error:
             advice = UNCHANGED if error.info.outcome == TxnOutcome.DID_NOT_HAPPEN or not is_applying else REPEAT
-            raise CommandError(f"The undo has failed: {error}. {advice}") from error
+            # The error may have the name of a user's table, or come from a user's function.
+            raise CommandError(f"The undo has failed: {printable(str(error))}. {advice}") from error
         except KeyboardInterrupt:
             message = f"Stopped. {REPEAT if is_applying else UNCHANGED}"
             raise CommandError(message, returncode=bulk.INTERRUPTED) from None
@@ -95,6 +97,8 @@ class Command(BaseCommand):
             lines += [f"  CONFLICT {conflict}" for conflict in table.conflicts]
             if table.unlisted_conflicts:
                 lines.append(f"  and {table.unlisted_conflicts:,} more conflicts, which a higher --limit lists")
+        if report.warning:
+            lines.append(report.warning)
         self.stdout.write("\n".join(lines))
 
 
