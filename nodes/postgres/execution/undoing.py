@@ -52,7 +52,8 @@ WHERE attrelid = {oid} AND attnum > 0 AND atttypid >= 16384 AND typtype <> 'e'""
 _COMPARISONS = """
 SELECT pg_catalog.pg_get_indexdef(indexrelid, place + 1, false),
     pg_catalog.format('OPERATOR(%s.%s)', oprnamespace::regnamespace, oprname)
-FROM pg_index CROSS JOIN pg_catalog.generate_series(0, indnkeyatts - 1) AS place JOIN pg_operator ON pg_operator.oid = coalesce(
+FROM pg_index CROSS JOIN pg_catalog.generate_series(0, indnkeyatts - 1) AS place
+JOIN pg_operator ON pg_operator.oid = coalesce(
     (SELECT conexclop[place + 1] FROM pg_constraint WHERE conindid = indexrelid AND contype = 'x'),
     (SELECT amopopr FROM pg_opclass JOIN pg_amop ON amopfamily = opcfamily WHERE pg_opclass.oid = indclass[place]
         AND (amoplefttype, amoprighttype, amopstrategy) = (opcintype, opcintype, 3)))
