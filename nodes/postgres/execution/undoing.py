@@ -25,12 +25,13 @@ from nodes.postgres.worker import with_database
 from nodes.sql import versions
 from nodes.sql.gather import changes, indexes, rows
 from nodes.sql.gather.changes import TableDelta
-from nodes.sql.gather.constraints import ConstraintCheck, ForeignKeySide, sides_of
+from nodes.sql.gather.constraints import CheckReason, ConstraintCheck, ForeignKeySide, sides_of
 from nodes.sql.gather.reads import ReadContext, ReadPlan
 from nodes.sql.gather.rows import PackedRows, Row, key_of
 from nodes.sql.plan import GatherStatement, IndexedTable
 from nodes.sql.schema import BYTEA, NO_LAYER, ConstraintTiming, TableDef
 from nodes.sql.undo import Census, Change, changes_of, content_of
+from txstore.errors import NotSupported
 from txstore.protocol.undo import Findings, Move, Role, Tally
 
 Key = tuple[Any, ...]
@@ -149,7 +150,11 @@ class _Scratch:
         cases = " ".join([f"WHEN {condition} THEN {number}" for number, (_, condition) in enumerate(rules)])
         with self.opened(loadable):
             keys = {fetched.position: key for key, fetched in self.add(loadable).items()}
-            verdicts = self._ask_as_owner(f"SELECT ctid, CASE {cases} ELSE -1 END FROM {table.sql_name}")
+            try:
+                verdicts = self._ask_as_owner(f"SELECT ctid, CASE {cases} ELSE -1 END FROM {table.sql_name}")
+            except NotSupported as error:
+                message = f"an undo in {table.sql_name}, where a CHECK calls a function that uses tables or has effects"
+                raise NotSupported(f"{message}: drop that CHECK, and add it again after the undo") from error
         return broken | {keys[ctid]: rules[int(number)][0] for ctid, number in verdicts if int(number) >= 0}
 
     def rivals(self, index: TableDef, old_rows: list[Row], present_rows: list[Row]) -> list[tuple[Key, Key]]:
@@ -378,7 +383,14 @@ class UndoRows(msgspec.Struct, array_like=True, tag="undo"):
         removed = scratch.with_keys([change.after for change in all_changes if change.after is not None])
         added = scratch.with_keys([change.before for change in all_changes if change.before is not None])
         deltas = as_changes(stored, removed, added)
-        checks = changes.checks(self.context, plan, deltas)
+        # An orphan under a NOT VALID key may stay, but looks new here if it was removed to free a unique value.
+        # JUDGE_UNDO has locked the parents of the children that really are new.
+        not_valid = {reference.key.id for reference in plan.references if reference.may_have_orphans}
+        checks = [
+            check
+            for check in changes.checks(self.context, plan, deltas)
+            if check.constraint.id not in not_valid or check.reason != CheckReason.NEW_CHILDREN
+        ]
         # An ordinary statement has PostgreSQL compare these rows while it runs, so `changes.checks` leaves them out.
         for index in stored.indexes:
             check = ConstraintCheck(self.context, index, stored, stored, b"", database=plan.context.database)

@@ -24,7 +24,7 @@ from tests.support.undo import commit, preview, undo, without_history
 from tests.support.waiting import TIMEOUT_MS, TIMEOUT_S, eventually
 from tests.support.web import WebServer
 from txstore.client import Cluster
-from txstore.errors import BadRequest, ConstraintViolation, SnapshotTooOld, StoreError
+from txstore.errors import BadRequest, ConstraintViolation, NotSupported, SnapshotTooOld, StoreError
 from txstore.protocol.library_sql import DECISION_CREATE
 from txstore.protocol.requests import Request, Statement
 from txstore.protocol.undo import JUDGE_UNDO, UNDO_ROWS
@@ -235,19 +235,39 @@ def test_the_report_warns_of_the_part_in_other_databases(empty: Cluster) -> None
 def test_an_overload_does_not_replace_the_built_in_function_of_a_constraint(empty: Cluster) -> None:
     commit(
         empty,
-        "CREATE TABLE t (r int4range CHECK (NOT isempty(r)), EXCLUDE USING gist (range_merge(r, r) WITH &&))",
+        "CREATE TABLE t (r int4range CHECK (NOT isempty(r)))",
         "INSERT INTO t VALUES ('[1,2)'), ('[3,4)')",
     )
     wrong = commit(empty, "DELETE FROM t WHERE r = '[1,2)'")
+    commit(empty, "CREATE FUNCTION isempty(int4range) RETURNS bool RETURN true")
+    # A worker loads a function only when it is needed, so a default makes the table need it.
+    commit(empty, "ALTER TABLE t ADD n bool")
+    commit(empty, "ALTER TABLE t ALTER n SET DEFAULT isempty(int4range(1, 2))")
+    assert not conflicts_of(empty, wrong)
+
+
+def test_an_orphan_under_a_key_that_is_not_valid_gets_its_unique_value_back(empty: Cluster) -> None:
+    commit(empty, "CREATE TABLE u (id int PRIMARY KEY)", "CREATE TABLE t (id int PRIMARY KEY, n int UNIQUE, u int)")
+    commit(empty, "INSERT INTO t VALUES (1, 1, 5), (2, 2, 5)")
+    commit(empty, "ALTER TABLE t ADD FOREIGN KEY (u) REFERENCES u NOT VALID")
+    wrong = commit(empty, "DELETE FROM t WHERE id = 2", "UPDATE t SET n = 3")
+    assert undo(empty, wrong, skips=True)[1:] == (1, 1)  # the deleted orphan must not come back
+    assert rows_of(empty, "t") == ["(1,1,5)"]
+
+
+def test_a_check_that_reads_tables_is_refused_with_the_way_out(empty: Cluster) -> None:
     commit(
         empty,
-        "CREATE FUNCTION isempty(int4range) RETURNS bool RETURN true",
-        "CREATE FUNCTION range_merge(int4range, int4range) RETURNS int4range RETURN int4range(0, 9)",
+        "CREATE TABLE u (id int PRIMARY KEY)",
+        "CREATE FUNCTION is_free(n int) RETURNS bool LANGUAGE plpgsql AS 'BEGIN RETURN n NOT IN (TABLE u); END'",
+        "CREATE TABLE t (id int PRIMARY KEY CONSTRAINT free CHECK (is_free(id)))",
     )
-    # A worker loads a function only when it is needed, so a default makes the table need both.
-    commit(empty, "ALTER TABLE t ADD n bool")
-    commit(empty, "ALTER TABLE t ALTER n SET DEFAULT isempty(range_merge(int4range(1, 2), int4range(1, 2)))")
-    assert not conflicts_of(empty, wrong)
+    commit(empty, "INSERT INTO t VALUES (1)")
+    wrong = commit(empty, "DELETE FROM t")
+    with pytest.raises(NotSupported, match="drop that CHECK"):
+        undo(empty, wrong)
+    commit(empty, "ALTER TABLE t DROP CONSTRAINT free")
+    assert undo(empty, wrong).rows == 1
 
 
 # Each case has the tables, the wrong transaction, later work, and the reason of each conflict. Only `t` is compared:
