@@ -65,6 +65,10 @@ class StoreBlocked(Unavailable):
     run out of file descriptors. Nothing happened, and the call can be retried."""
 
 
+class SchemaChangeUnwritten(StoreBlocked):
+    """A shard's replica has applied all the given entries in memory, but its blocked store lacks a schema change."""
+
+
 class Evaluation(msgspec.Struct):
     """Holds the rows of each evaluated fragment, and the net row images of all fragments together.
 

@@ -167,9 +167,9 @@ class ConsistencyChecker:
         group = self._group
         self._pending = None
         group.flush()
-        # The worker reads the file, which lacks the slot if the flush was blocked. A node with a full disk (`refusal`)
-        # stays out, because it could neither send a copy of its store nor receive one.
-        if group.stop_reason or group.store.applied < message.slot or group.refusal:
+        # The worker reads the file, which lacks the slot if the flush was blocked. A node with a full disk stays out,
+        # because it could neither send a copy of its store nor receive one.
+        if group.stop_reason or group.store.applied < message.slot or group.is_disk_full:
             return
 
         def read(digest: Digest | None, error: StoreError | None) -> None:

@@ -31,7 +31,7 @@ NOTICE_TICKS = 1_000 // TICK_MS  # a node repeats its notice this often while it
 NOTICE_KEPT_TICKS = 5 * NOTICE_TICKS
 RETRY_AFTER_S = 5
 MIN_UNUSED_BYTES = 2 << 20  # shrinking a store with less is not worth its sync
-ADVICE = "DROP, TRUNCATE and DELETE still work, unless they also insert or update rows, as a trigger may"
+ADVICE = "DROP, TRUNCATE and DELETE still work. If a trigger of theirs inserts or updates rows, disable it meanwhile"
 
 
 class _Problem(NamedTuple):
@@ -46,13 +46,15 @@ class DiskMonitor:
 
     `write_error` describes the problem of this node's disk, or is "". `refusal` is the error for all transactions at
     its replicas while it is blocked. `outage` is the error for all writes at its gateway while some group has no
-    majority without its blocked voters. Such a group could not even log a refusal.
+    majority without its blocked voters. Such a group could not even log a refusal. `has_shortage` says whether some
+    group takes no new rows.
     """
 
     def __init__(self, driver: LocalNode, placement: Placement) -> None:
         self.write_error = ""
         self.refusal: ErrorInfo | None = None
         self.outage: ErrorInfo | None = None
+        self.has_shortage = False
         self.space = DiskSpace()
         self._driver = driver
         self._placement = placement
@@ -101,13 +103,13 @@ class DiskMonitor:
             self._announce(notice)
         elif notice.problem and driver.now - self._sent_at >= NOTICE_TICKS:
             self._announce(notice)
-            if notice.is_blocked:
-                self._hand_over()
+            self._hand_over()
         oldest = driver.now - NOTICE_KEPT_TICKS
         self._problems = {node: problem for node, problem in self._problems.items() if problem.heard_at >= oldest}
         groups = self._placement.all_members().values() if self._problems else ()
         blockage = next(filter(None, [self.blockage(members.voters) for members in groups]), None)
         self.outage = blockage and replace(blockage, message=f"{blockage.message}; nothing happened")
+        self.has_shortage = any(self.shortage(members.voters) for members in groups)
 
     def _announce(self, notice: DiskNotice) -> None:
         self._sent = notice

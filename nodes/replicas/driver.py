@@ -34,7 +34,16 @@ from nodes.core.balancer.load import REQUESTS, LoadMeter
 from nodes.core.balancer.messages import NodeReport
 from nodes.core.bootstrap import ClusterIdentity
 from nodes.core.disk_space import DiskSpace
-from nodes.core.engine import CHILD_BASE_SLOT, DecisionStore, Engine, NewStore, Store, StoreBlocked, StoreManager
+from nodes.core.engine import (
+    CHILD_BASE_SLOT,
+    DecisionStore,
+    Engine,
+    NewStore,
+    SchemaChangeUnwritten,
+    Store,
+    StoreBlocked,
+    StoreManager,
+)
 from nodes.core.entry import Entry
 from nodes.core.host import GATEWAY, StateMachine
 from nodes.core.locality import Locality
@@ -203,6 +212,11 @@ class Group:
         return self.driver.disk.shortage(self.configuration.members.voters)
 
     @property
+    def is_disk_full(self) -> bool:
+        """Returns whether this node's own disk is low or blocked."""
+        return bool(self.driver.disk.write_error)
+
+    @property
     def preferred(self) -> int:
         """Returns the node that should lead: the first voter that is not leaving the cluster, or the first of all if
         all are leaving.
@@ -286,7 +300,7 @@ class Group:
     def receive_log(self, sender: int, message: Any) -> None:
         """Passes a Raft or Paxos message to the log."""
         self.wake()
-        if type(message) in TAKE_OVERS and self.driver.disk.write_error:
+        if type(message) in TAKE_OVERS and self.is_disk_full:
             self.log.decline_transfer(sender)  # a node that refuses writes must not take over
             self._mark_dirty()
             return
@@ -636,9 +650,9 @@ class Group:
         """
         try:
             self.machine.apply(entries)
-        except StoreBlocked:
-            # The entries are applied in memory, but the store lacks a schema change, so no plan could be checked.
-            # Such a replica must not lead, and `_serve` keeps it from doing so again until the store is written.
+        except SchemaChangeUnwritten:
+            # Only a shard raises this. It could check no plan, so it must not lead, and `_serve` keeps it from doing so
+            # again until the store is written. Stepping down also ends the work that has waited for these entries.
             if self.log.is_leader:
                 cast(RaftReplica, self.log).become_follower(self.log.epoch, None)
                 self.check_leadership()
@@ -1009,6 +1023,11 @@ class Driver:
         if self.disk.refusal is not None:
             message = f"n{self.node} cannot follow a schema change: {self.disk.write_error}; nothing happened"
             self.catalog.fail_waiters(DiskFull(message, detail={"hint": "Connect again, to another node."}).info)
+
+    @property
+    def history_kept_ms(self) -> int:
+        """Returns how long every shard keeps its history at least, which is shorter while one of them lacks room."""
+        return self.constants.shortest_history_ms if self.disk.has_shortage else self.constants.history_kept_ms
 
     @property
     def disk_outage(self) -> ErrorInfo | None:

@@ -149,7 +149,7 @@ class RecoveryPoints:
         if (ts := min(self._answered.values(), default=0)) > self._all_answered_ts:
             self._all_answered_ts = ts
             self._all_answered_at = driver.now
-        patience = max(driver.constants.history_kept_ms // 2 // TICK_MS, MIN_STALL_POLLS * POLL_TICKS * intervals)
+        patience = max(driver.history_kept_ms // 2 // TICK_MS, MIN_STALL_POLLS * POLL_TICKS * intervals)
         if driver.now - self._all_answered_at >= patience and self._closed:
             # A parent is needed only while its children lack a point, and then its own history stands still.
             retired = driver.shards.retired

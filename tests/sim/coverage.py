@@ -425,7 +425,9 @@ def _compacted(self: Compaction, result: list[bytes]) -> Iterator[str]:
 
 
 _before(Group, "stop")(lambda self, reason: iter(["replica stopped by a lost engine"]))
-_before(DiskMonitor, "update")(lambda self, error: _if(error and not self.write_error, "low on disk: writes refused"))
+_before(DiskMonitor, "update")(
+    lambda self, space, error="": _if((space.problem or error) and not self.write_error, "low on disk: writes refused")
+)
 
 # -- transactions
 

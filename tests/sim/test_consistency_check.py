@@ -96,7 +96,7 @@ def test_no_store_is_given_up_while_the_others_have_no_room_to_copy_theirs() -> 
         change_a_row(simulation, diverged)
         with ExitStack() as full:
             for driver in others:
-                driver.disk.update(DiskSpace("the disk is full", is_blocked=True))
+                driver.disk.update(DiskSpace("the disk is full"))
                 full.enter_context(patch.object(driver.disk, "update"))
             simulation.cluster.run(2 * PERIOD + 10 * SECOND)
             assert not replica.stopped

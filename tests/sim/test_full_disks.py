@@ -3,12 +3,18 @@
 from __future__ import annotations
 
 from typing import Any
+from unittest.mock import patch
+
+import pytest
 
 from nodes.core.disk_space import DiskSpace
+from nodes.core.engine import StoreBlocked
+from nodes.messages import RecoveryPoint
 from tests.sim.env.timeline import SECOND
 from tests.sim.lockstep import Client, LockstepCluster, lockstep
 from tests.sim.splitting import ROWS, SUM, TABLE, TOTAL, begin, call, ids_on, rows
 from txstore.errors import DiskFull
+from txstore.protocol.library_sql import FEED_CREATE, MAP_CREATE
 from txstore.protocol.messages import TxnOp
 
 LOW = DiskSpace("little is free")
@@ -40,6 +46,25 @@ def test_low_followers_stop_new_rows_only_as_a_majority_and_never_stop_deletes()
         client.rounds(INSERT)
 
 
+def test_a_low_leader_gives_way_to_a_voter_that_gets_room_later() -> None:
+    """Only a leader with room can copy its store for a move."""
+    with lockstep(*TABLE) as cluster:
+        set_disks(cluster, dict.fromkeys((1, 2, 3), LOW))
+        assert cluster.leader_of("s1").node == 2
+        set_disks(cluster, {1: LOW, 2: LOW})
+        assert cluster.leader_of("s1").node == 3
+
+
+def test_low_disks_take_the_position_of_a_feed_but_no_work_of_map_reduce() -> None:
+    with lockstep(FEED_CREATE, MAP_CREATE) as cluster:
+        client = Client(cluster, 1)
+        set_disks(cluster, {2: LOW, 3: LOW})
+        client.rounds("INSERT INTO txstore_feeds VALUES ('feed', 'here')")
+        assert (
+            rows(client, "INSERT INTO txstore_map_tasks (job, shard, definition) VALUES ('j', 's1', '')") == "disk_full"
+        )
+
+
 def test_a_blocked_majority_refuses_all_writes_without_a_log_entry() -> None:
     with lockstep(*TABLE) as cluster:
         client = Client(cluster, 1)
@@ -61,6 +86,33 @@ def test_a_lasting_shortage_shortens_the_history() -> None:
         assert cluster.leader_of("s1").machine.state.watermarks.horizon == 0
         cluster.run(4 * SECOND)
         assert cluster.leader_of("s1").machine.state.watermarks.horizon > client.response.commit_ts
+
+
+def test_a_shortened_history_keeps_what_a_recovery_would_go_back_to() -> None:
+    with lockstep(*TABLE, watermark_every_ms=1_000) as cluster:
+        client = Client(cluster, 1)
+        for driver in cluster.drivers():
+            driver.recovery_points.start(RecoveryPoint())
+        cluster.run(2 * SECOND)
+        for node in cluster.nodes:
+            cluster.isolate(node, "s2")
+        cluster.run(2 * SECOND)
+        client.rounds(f"DELETE FROM t WHERE id = {ids_on(1)[0]}")
+        set_disks(cluster, dict.fromkeys((1, 2, 3), LOW))
+        cluster.run(8 * SECOND)
+        point_ts = max(driver.recovery_points.durable_ts for driver in cluster.drivers())
+        assert 0 < cluster.leader_of("s1").machine.state.watermarks.horizon <= point_ts < client.response.commit_ts
+
+
+def test_a_replica_does_not_go_on_if_its_store_fails_before_the_last_entry_is_applied() -> None:
+    with lockstep(*TABLE) as cluster:
+        follower: Any = cluster.drivers()[0].groups[1]
+        Client(cluster, 1).rounds(f"DELETE FROM t WHERE id = {ids_on(1)[0]}")
+        with patch.object(follower.machine.state, "outcome", side_effect=StoreBlocked("no memory")):
+            Client(cluster, 2).request(f"DELETE FROM t WHERE id = {ids_on(1)[1]}")(lambda response: None)
+            with pytest.raises(StoreBlocked):  # this ends the process, which then replays its journal
+                cluster.run(SECOND)
+        assert follower.applied_slot <= follower.machine.state.applied
 
 
 def test_a_store_that_cannot_write_a_schema_change_neither_ends_nor_stalls_its_node() -> None:

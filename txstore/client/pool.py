@@ -34,7 +34,7 @@ from txstore.client.connection import Connection
 from txstore.client.discovery import NodeDirectory
 from txstore.client.environment import Address, ClientEnvironment
 from txstore.client.exchange import Exchange, GiveUpPolicy, NotSent, Response, ResponseLost
-from txstore.errors import BadRequest, StoreError, TooLarge, Unavailable
+from txstore.errors import BadRequest, DiskFull, StoreError, TooLarge, Unavailable
 from txstore.protocol import ids
 from txstore.protocol.credentials import Credential
 from txstore.protocol.frames import FrameError
@@ -305,7 +305,7 @@ class ConnectionPool:
                 self._close_idle(unused_node)
         if isinstance(reply, ExecuteResponse):
             self._balancer.on_gateway_hint(node, reply.gateway)
-        elif isinstance(reply, ErrorResponse) and reply.error.code == Unavailable.code:
+        elif isinstance(reply, ErrorResponse) and reply.error.code in (Unavailable.code, DiskFull.code):
             self._balancer.avoid(node)
 
     async def _checkout(self, node: int, deadline: Deadline) -> Connection:

@@ -241,8 +241,7 @@ def open_file(path: Path | None, clock: Callable[[], float]) -> SqliteConnection
     try:
         if path is not None:
             set_page_format(db, PAGE_BYTES)
-            if not db.pragma("page_count"):  # only a new file can get this, so those of 0.4.0 never shrink
-                db.pragma("auto_vacuum", "INCREMENTAL")
+            allow_shrinking(db)
         db.pragma("journal_mode", "wal")
         db.pragma("synchronous", "NORMAL")
         db.pragma("journal_size_limit", _WAL_KEPT_BYTES)
@@ -258,6 +257,12 @@ def set_page_format(db: apsw.Connection, page_bytes: int) -> None:
     """Gives a new file pages of this size, with checksums. An existing file keeps its format."""
     db.pragma("page_size", page_bytes)
     db.reserve_bytes(reserve=_CHECKSUM_BYTES)
+
+
+def allow_shrinking(db: apsw.Connection) -> None:
+    """Lets a new file give unused pages back to the file system. An existing one, as of 0.4.0, cannot learn that."""
+    if not db.pragma("page_count"):
+        db.pragma("auto_vacuum", "INCREMENTAL")
 
 
 def require_checksums(db: apsw.Connection, schema: str = "main") -> None:

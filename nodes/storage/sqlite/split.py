@@ -19,7 +19,7 @@ from msgspec.structs import replace
 from nodes.sql.schema import TableDef, quote
 from nodes.storage.sqlite import spills
 from nodes.storage.sqlite.child import key_filter
-from nodes.storage.sqlite.connection import PAGE_BYTES, require_checksums, set_page_format
+from nodes.storage.sqlite.connection import PAGE_BYTES, allow_shrinking, require_checksums, set_page_format
 from nodes.storage.sqlite.engine import SqliteEngine
 from nodes.storage.sqlite.errors import STORAGE_ERRORS, storage_error
 from nodes.storage.sqlite.layout import Layout, layout_of
@@ -61,6 +61,7 @@ class CopySlots(msgspec.Struct, array_like=True, tag="copy slots"):
         with closing(apsw.Connection(self.path, flags=apsw.SQLITE_OPEN_READWRITE | apsw.SQLITE_OPEN_URI)) as db:
             set_page_format(db, PAGE_BYTES)
             db.pragma("journal_mode", "off")
+            allow_shrinking(db)
             # This writes the file's first page. Checksums are computed only after that page has announced them.
             db.pragma("user_version", 1)
             db.execute("ATTACH ? AS parent", (f"{parent.absolute().as_uri()}?mode=ro",))

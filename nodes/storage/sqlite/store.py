@@ -14,6 +14,7 @@ until `rollback`. Cached values reflect the last commit, also after a rollback.
 from __future__ import annotations
 
 import os
+import shutil
 import threading
 import time
 from collections.abc import Callable, Iterable, Sequence
@@ -35,6 +36,7 @@ FORMAT = 7  # a file with another format number is refused
 PAGE_RECORDS = 500
 PAGE_BYTES = 256 << 10
 SHRINK_PAGES = 1_000  # `shrink` gives back at most this many, because it runs on the event loop
+COPY_SHARE = 0.8  # a copy may take this much of the free space
 
 _STATE_TABLE = """
 CREATE TABLE engine_state (one INTEGER PRIMARY KEY CHECK (one = 1), format INTEGER NOT NULL, applied INTEGER NOT NULL,
@@ -288,7 +290,10 @@ class SqliteStore:
         return storage_error(error, self.path)
 
     def copy(self) -> StoreCopy:
-        """Returns a consistent copy of the store, made by SQLite's backup API. Any thread may call it."""
+        """Returns a consistent copy of the store, made by SQLite's backup API. Any thread may call it.
+
+        Raises StoreBlocked if the copy would fill the disk, which would block the node's journal and all its stores.
+        """
         if self.path is None:
             return StoreCopy(self._main.db.serialize("main"))
         with self._copying:
@@ -298,6 +303,9 @@ class SqliteStore:
         source = apsw.Connection(str(self.path), flags=apsw.SQLITE_OPEN_READONLY)
         destination = apsw.Connection(str(target))
         try:
+            size = source.pragma("page_count") * source.pragma("page_size")
+            if size > COPY_SHARE * shutil.disk_usage(target.parent).free:
+                raise StoreBlocked(f"the disk has no room for a copy of {self.path}, which has {size:,} bytes")
             destination.pragma("synchronous", "OFF")
             set_page_format(destination, source.pragma("page_size"))  # another size would put checksums within rows
             # This writes the file's first page. Checksums are computed only after that page has announced them.

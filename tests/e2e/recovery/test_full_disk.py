@@ -37,6 +37,12 @@ SMALL = {"segment_bytes": 200_000, "compact_bytes": 200_000}
 THREE_CHECKS_S = 35
 INSERT = "INSERT INTO notes (id, body) VALUES ($1, $2)"
 INSERT_ENTRIES = "INSERT INTO entries (account, body) SELECT 1, repeat('x', 20000) FROM generate_series(1, 100)"
+AUDIT = """CREATE TABLE deleted (id INT PRIMARY KEY);
+    CREATE FUNCTION audit() RETURNS trigger LANGUAGE plpgsql
+        AS 'BEGIN INSERT INTO deleted VALUES (OLD.id); RETURN OLD; END';
+    CREATE TRIGGER audit AFTER DELETE ON entries FOR EACH ROW EXECUTE FUNCTION audit()"""
+WITHOUT_AUDIT = """BEGIN; ALTER TABLE entries DISABLE TRIGGER audit; DELETE FROM accounts;
+    ALTER TABLE entries ENABLE TRIGGER audit; COMMIT"""
 
 
 @pytest.fixture
@@ -147,6 +153,7 @@ def test_on_a_full_disk_reads_go_on_and_writes_are_refused_until_there_is_room(d
     "remedy",
     [
         pytest.param("DELETE FROM accounts", marks=pytest.mark.system),
+        pytest.param(WITHOUT_AUDIT, marks=pytest.mark.long, id="DELETE without its trigger"),
         pytest.param("TRUNCATE entries", marks=pytest.mark.long),
         pytest.param("DROP TABLE entries", marks=pytest.mark.long),
     ],
@@ -163,6 +170,9 @@ def test_a_user_who_has_filled_the_disks_of_a_majority_gets_53100_and_can_free_t
                 " (id SERIAL PRIMARY KEY, account INT REFERENCES accounts ON DELETE CASCADE, body TEXT)"
             )
             connection.execute("INSERT INTO accounts DEFAULT VALUES")
+            is_audited = remedy != "DELETE FROM accounts"
+            if is_audited:
+                connection.execute(AUDIT)
             for node in (2, 3):  # this leaves them about 70 MB for rows
                 free = shutil.disk_usage(cluster.disks[node]).free
                 (cluster.disks[node] / "other").write_bytes(bytes(free - (145 << 20)))
@@ -181,6 +191,8 @@ def test_a_user_who_has_filled_the_disks_of_a_majority_gets_53100_and_can_free_t
                 (cluster.disks[node] / "more").write_bytes(bytes(20 << 20))
             eventually(lambda: not takes(INSERT_ENTRIES))
             assert stored_bytes() > 15 << 20
+            if is_audited:
+                assert not takes("DELETE FROM accounts")
             connection.execute(remedy)
             eventually(lambda: stored_bytes() < 6 << 20, stored_bytes)
             eventually(lambda: takes("INSERT INTO accounts DEFAULT VALUES"))

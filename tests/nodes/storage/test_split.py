@@ -74,6 +74,18 @@ def test_a_child_has_only_its_slots_and_follows_the_parent(stores: SqliteStores,
     assert not list(tmp_path.glob("*split*"))
 
 
+def test_a_child_gives_back_the_room_of_deleted_rows(stores: SqliteStores, parent: Any) -> None:
+    child = stores.child("s1", "s2", SLOTS)
+    child.open(CopySlots(child.path, SLOTS.start, SLOTS.stop).run(parent))
+    child.seal()
+    store: Any = child.install()
+    size = store.path.stat().st_size
+    store._main.execute("DELETE FROM t2_1")
+    store.shrink()
+    assert store.path.stat().st_size < size / 2
+    assert store._main.read("PRAGMA integrity_check") == [("ok",)]
+
+
 def test_damage_does_not_pass_to_a_child(stores: SqliteStores, parent: Any, tmp_path: Path) -> None:
     parent.close()
     parent.path.write_bytes(parent.path.read_bytes().replace(b"xxxx", b"xyxx", 1))

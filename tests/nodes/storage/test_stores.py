@@ -7,6 +7,7 @@ import resource
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from pathlib import Path
+from unittest.mock import Mock, patch
 
 import apsw
 import pytest
@@ -172,6 +173,18 @@ def test_a_store_that_cannot_grow_is_blocked_and_accepts_a_retry(tmp_path: Path)
     fill(store, 2)
     assert (store.applied, store.write_error) == (2, "")
     store.close()
+
+
+def test_a_copy_that_would_fill_the_disk_is_not_begun(tmp_path: Path) -> None:
+    store = SqliteStore(tmp_path / "s1.db", TABLE)
+    fill(store, 1)
+    with (
+        patch("shutil.disk_usage", return_value=Mock(free=store.used_bytes())),
+        pytest.raises(StoreBlocked, match="no room for a copy"),
+    ):
+        store.copy()
+    store.close()
+    assert names(tmp_path) == ["s1.db"]
 
 
 def test_an_incoming_copy_fails_on_a_full_disk(tmp_path: Path) -> None:

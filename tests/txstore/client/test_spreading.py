@@ -13,7 +13,7 @@ from tests.txstore.client.gateways import MakeClient, MakeNode, served_by
 from txstore.client.balancer import AVOID_S, BATCH_CALLS, LoadBalancer
 from txstore.client.connection import Connection
 from txstore.client.discovery import NodeDirectory
-from txstore.errors import AuthenticationFailed, Unavailable
+from txstore.errors import AuthenticationFailed, DiskFull, Unavailable
 from txstore.protocol.messages import NodeList
 
 
@@ -86,10 +86,11 @@ def test_a_client_keeps_to_its_addresses_if_told_so_or_if_the_nodes_use_others(
     assert homes(client(nodes[0]), 3) == [1, 1, 1]
 
 
+@pytest.mark.parametrize("error", [Unavailable("it is joining"), DiskFull("it cannot follow a schema change")])
 def test_a_session_leaves_an_unavailable_gateway_and_returns_later(
-    node: MakeNode, client: MakeClient, env: NoSleepEnvironment
+    node: MakeNode, client: MakeClient, env: NoSleepEnvironment, error: Unavailable
 ) -> None:
-    nodes = announce(1, [node(1), node(2, refused(Unavailable("it is joining")), responds), node(3)])
+    nodes = announce(1, [node(1), node(2, refused(error), responds), node(3)])
     cluster = client(nodes[0])
     homes(cluster, 1)
     assert homes(cluster, 4) == [3, 3, 1, 1]

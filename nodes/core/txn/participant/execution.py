@@ -64,6 +64,8 @@ from txstore.errors import ErrorInfo, SnapshotTooOld, StoreError
 from txstore.protocol import applications, ids
 from txstore.protocol.workload import COORDINATION_TABLES, SYSTEM_PREFIX
 
+# These tables take rows even on full disks. The results of MapReduce may have any size.
+_SMALL_TABLES = frozenset(COORDINATION_TABLES) - {"txstore_map_tasks"}
 # Most transactions in these states soon cause an entry.
 _ENTRY_EXPECTED = (ActiveState.LOCKING, ActiveState.TIMESTAMPING, ActiveState.APPENDED)
 
@@ -759,7 +761,7 @@ class StatementRunner:
         """
         for table_id in {image.table for image in images if image.row is not None} - {CATALOG_TABLE}:
             table = self._state.engine.table(table_id)
-            is_own = table is not None and (table.name.startswith(SYSTEM_PREFIX) or table.name in COORDINATION_TABLES)
+            is_own = table is not None and (table.name.startswith(SYSTEM_PREFIX) or table.name in _SMALL_TABLES)
             if table is None or not (is_own or table.kind == EntryKind.SEQUENCE):
                 return True
         return False

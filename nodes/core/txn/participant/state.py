@@ -21,7 +21,7 @@ from typing import NamedTuple
 
 import msgspec
 
-from nodes.core.engine import Engine, Evaluation, SpillInfo, StoreBlocked, Watermarks
+from nodes.core.engine import Engine, Evaluation, SchemaChangeUnwritten, SpillInfo, StoreBlocked, Watermarks
 from nodes.core.entry import Entry
 from nodes.core.locks import CONFLICT, Mode, Resource
 from nodes.core.membership import CONFIG_CHANGE_PREFIX, Configuration, Split, decode_members
@@ -94,7 +94,8 @@ class ShardState:
     def apply(self, entries: list[Entry]) -> list[tuple[Entry, ShardEntry]]:
         """Applies the entries, and returns each with its decoded form. Leaves out no-ops and membership changes.
 
-        Raises StoreBlocked if a committed schema change cannot be written. The entries are applied all the same.
+        Raises SchemaChangeUnwritten after the last entry, if a committed schema change cannot be written. After any
+        other error, some of the entries may be missing.
         """
         decoded: list[tuple[Entry, ShardEntry]] = []
         for entry in entries:
@@ -112,7 +113,10 @@ class ShardState:
             self.epoch = max(self.epoch, entry.epoch)
             self._bytes += len(data)
         if self._write_buffer.has_ddl:
-            self.flush()
+            try:
+                self.flush()
+            except StoreBlocked as error:
+                raise SchemaChangeUnwritten(str(error)) from error
         elif (
             self.applied - self.engine.applied >= FLUSH_ENTRIES
             or self._bytes >= FLUSH_BYTES
