@@ -56,6 +56,9 @@ def test_a_cancel_is_too_late_if_the_leader_splits_before_it_hears_of_it() -> No
             cluster.leader_of("s1").driver.mover.tick = lambda: None
             operator.driver.gateway.rpc.placement(CancelMove("s1"), 20_000, answers.append)
             operator.wait_for(lambda view: view.moves[0].phase == "being cancelled")
+            cluster.run(SECOND)
+            assert not answers, "only the shard's leader can confirm the cancel"
+            cluster.request_split("s1")  # as its mover would go on doing
         cluster.run_until(lambda: answers)
         assert "too late" in str(answers[0])
         assert operator.settle().moves[0].state == MoveState.DONE
