@@ -222,6 +222,23 @@ def test_a_cycle_through_a_sequence_and_a_schema_change_aborts_no_transaction(st
     stage.reply_to(change)
 
 
+def test_a_cycle_through_a_changed_sequence_aborts_the_transaction_that_draws_from_it(stage: Stage) -> None:
+    stage.rows("CREATE SEQUENCE s")
+    changer, drawer = stage.transactions(2)
+    changer.rows("ALTER SEQUENCE s RESTART 5")
+    drawer.rows(ADD(1))
+    drawer.blocked("SELECT nextval('s')")
+    changer.start(ADD(1))
+    stage.simulation.cluster.run(SECOND)
+    assert drawer.responses
+    error = drawer.responses[0].info
+    assert error.sqlstate == "40P01"
+    assert "waited for a sequence" in error.message and "advisory" not in error.message
+    changer.result()
+    changer.commit()
+    assert stage.rows("SELECT nextval('s')") == [[5]]
+
+
 # -- key-share locks
 
 

@@ -116,8 +116,11 @@ def txn_timed_out(timeout_ms: int) -> TransactionAborted:
 def _conflict(refusal: Refused, table: TableDef | None, key: list[Value]) -> Conflict:
     """Returns the error for a lost lock or a changed table. `key` has the values that the client may see."""
     winner = ids.to_text(refusal.winner) if refusal.winner else ""
-    # Gateways report the waits for named locks, and shards those for rows.
-    where = describe_named_lock(refusal.key) if refusal.shard == GATEWAY else describe_lock(table, key)
+    # Shards report the waits for rows. Gateways report those for named locks, and for their own internal transactions.
+    if refusal.shard != GATEWAY:
+        where = describe_lock(table, key)
+    else:
+        where = describe_named_lock(refusal.key) if refusal.key else "a sequence or a table"
     message, help = _explained(refusal, winner, where)
     name = "" if table is None else table.name
     info = ConflictInfo(winner, name, key, refusal.waited_ms, CAUSES[refusal.cause], help)
@@ -135,6 +138,8 @@ def _explained(refusal: Refused, winner: str, where: str) -> tuple[str, str]:
         return f"{where} was altered or dropped while the transaction ran", _PLAN_AGAIN
     if refusal.cause == RefusalCause.DEADLOCK:
         message = f"the transaction waited for {where} behind {winner}, which in turn waited for it"
+        if refusal.shard == GATEWAY and not refusal.key:
+            return message, "try again, and prevent it by changing the schema in a transaction of its own"
         if refusal.shard == GATEWAY:
             return message, "try again, and prevent it by taking advisory locks in one order, and before any row"
         return message, "try again, and prevent it by locking rows in one order, with FOR UPDATE if they will change"
