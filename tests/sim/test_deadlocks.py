@@ -233,7 +233,8 @@ def test_a_cycle_through_a_changed_sequence_aborts_the_transaction_that_draws_fr
     assert drawer.responses
     error = drawer.responses[0].info
     assert error.sqlstate == "40P01"
-    assert "waited for a sequence" in error.message and "advisory" not in error.message
+    assert "waited for a sequence" in error.message
+    assert "advisory" not in error.message
     changer.result()
     changer.commit()
     assert stage.rows("SELECT nextval('s')") == [[5]]
