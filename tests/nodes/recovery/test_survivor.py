@@ -13,7 +13,7 @@ from nodes.messages import RecoveryPoint
 from nodes.recovery.survivor import Survivor, UnusableReplica
 from nodes.runtime.node import open_store
 from nodes.storage.stores import SqliteStores
-from tests.nodes.storage.test_damage import create_store, flip
+from tests.nodes.storage.damage import create_store, flip
 
 
 def test_a_replica_with_a_damaged_page_of_rows_is_not_used(tmp_path: Path) -> None:

@@ -15,26 +15,11 @@ from nodes.storage.sqlite.decisions import SqliteDecisions
 from nodes.storage.sqlite.engine import SqliteEngine
 from nodes.storage.sqlite.view import StoreView
 from tests.nodes.storage.bank import apply, commits, reads, rows_now, with_accounts, writes
+from tests.nodes.storage.damage import MARKER, create_store, flip
 from txstore.errors import StoreDamaged
 
 HEADER_BYTES = 100
-MARKER = "a note that is easy to find"
 READ = reads("SELECT note FROM t2_1 WHERE id = 5", snapshot_sql="SELECT note FROM t2_1 WHERE id = 5 AND _ts <= ?")
-
-
-def create_store(path: Path) -> None:
-    """Creates a bank with MARKER in account 5."""
-    engine = with_accounts(SqliteEngine(path), *((number, 100) for number in range(200)))
-    commits(engine, 20, writes("UPDATE t2_1 SET note = ? WHERE id = 5", MARKER))
-    engine.close()
-
-
-def flip(path: Path, at: int = -1) -> None:
-    """Flips one bit at the offset `at`, or in MARKER."""
-    content = bytearray(path.read_bytes())
-    at = content.index(MARKER.encode()) if at < 0 else at
-    content[at] ^= 1
-    path.write_bytes(content)
 
 
 def copy_store(path: Path) -> None:

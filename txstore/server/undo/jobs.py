@@ -39,12 +39,16 @@ logger = logging.getLogger(__name__)
 
 
 class Action(StrEnum):
+    """The work that an operator has asked of a job."""
+
     PREVIEW = "preview"
     UNDO = "undo"
     UNDO_SKIPPING = "undo-skipping"  # it skips the rows that conflict
 
 
 class JobState(StrEnum):
+    """The progress or the outcome of a job."""
+
     RUNNING = "running"
     DONE = "done"
     FAILED = "failed"  # nothing has changed
