@@ -117,7 +117,10 @@ class Catalog:
 
     @property
     def user_tables(self) -> dict[str, TableDef]:
-        """Returns the users' tables in bytewise order of their names. Sorts them at most once per catalog version."""
+        """Returns the permanent tables of all databases, with the `txstore_system_` ones that the servers create.
+
+        They are in bytewise order of their names, and sorted at most once per catalog version.
+        """
         if self._engine is not None and self._user_tables[0] != self.version:
             tables = [
                 entry for entry in self.objects if entry.kind == EntryKind.TABLE and not temporary.schema_of(entry.name)
