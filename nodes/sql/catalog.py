@@ -111,6 +111,10 @@ class Catalog:
         """
         return [schema for schema in map(self.schema, self.search_path) if schema is not None]
 
+    def with_short_name(self, short_name: str) -> list[TableDef]:
+        """Returns the entries of this name in any schema."""
+        return [self.by_name[name] for name in self._by_short_name.get(short_name, ())]
+
     def mentioned(self, identifiers: Collection[str]) -> list[TableDef]:
         """Returns the entries that a statement with these identifiers may mean, ordered by id.
 

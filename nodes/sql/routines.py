@@ -9,6 +9,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable
 from functools import lru_cache
+from typing import NamedTuple
 
 from nodes.sql.catalog import Catalog, closure, name_in_catalog
 from nodes.sql.schema import ROUTINES, EntryKind, TableDef
@@ -21,6 +22,7 @@ _CATCHING = {"others", "sqlstate", "integrity_constraint_violation", "unique_vio
 _CATCHING_LOCKS = {"others", "sqlstate", "lock_not_available", "object_not_in_prerequisite_state"}
 # These functions take a type as an argument. So they may run the CHECK of any domain, and no dependency shows which.
 _CONVERTS_TO_ANY_TYPE = re.compile(r"\b(pg_input_\w+|(domain|array|record|range|multirange)_in)\(")
+_NAME = re.compile(r'[\w"]')  # how an identifier begins
 _OWN_PATH = re.compile(r"^ SET search_path TO (.*)", re.M)
 _WRITING = {"insert", "update", "delete", "merge", "execute"}
 
@@ -46,6 +48,33 @@ def unrecorded_names(script: str) -> set[str]:
     PostgreSQL records no dependencies for these, so they neither follow a rename nor prevent a drop.
     """
     return set[str]().union(*map(identifiers_in, [*_bodies(script), *_OWN_PATH.findall(script)]))
+
+
+class Call(NamedTuple):
+    """The name by which a stored definition calls a function. That is read with the search path `public`, so this is
+    also the `schema` of a built-in function.
+    """
+
+    schema: str
+    name: str
+
+
+@lru_cache(maxsize=1_000)
+def calls_in(script: str) -> frozenset[Call]:
+    """Returns the calls that a printed definition may have. A body in quotes does not count, because PostgreSQL too
+    looks up its names only when it runs.
+    """
+    tokens = tokenize(script)
+    is_aggregate = script.startswith("CREATE AGGREGATE ")  # it names functions without arguments, as in SFUNC = s.f
+    calls = set[Call]()
+    for at, token in enumerate(tokens[2:], start=2):
+        is_qualified = tokens[at - 1].text == "."
+        is_own_name = is_qualified and tokens[at - 3].text in ROUTINES
+        has_arguments = script.startswith("(", token.end)  # a keyword is printed with a space before a parenthesis
+        if _NAME.match(token.text) and not is_own_name and (has_arguments or (is_aggregate and is_qualified)):
+            schema = name(tokens[at - 2].text) if is_qualified else "public"
+            calls.add(Call("public" if schema == "pg_catalog" else schema, name(token.text)))
+    return frozenset(calls)
 
 
 def named_by(entries: Catalog, entry: TableDef) -> list[TableDef]:

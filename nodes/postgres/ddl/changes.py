@@ -10,7 +10,7 @@ which it thereby converts, checks and indexes.
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
 from itertools import product
@@ -27,7 +27,7 @@ from nodes.postgres.catalog.database import EmbeddedDatabase
 from nodes.postgres.catalog.rewriting import ddl_time_literals, with_calls
 from nodes.postgres.client.connection import quote_literal
 from nodes.postgres.client.sandbox import LoadingSandbox, Sandbox
-from nodes.postgres.ddl import grants
+from nodes.postgres.ddl import grants, overloads
 from nodes.postgres.ddl.descriptions import describe_after, describe_before
 from nodes.postgres.ddl.reloading import reading_printed_texts, refuse_unloadable
 from nodes.postgres.execution.evaluation import GatherResult, encoded_steps, read_sequences, set_sequences_sql
@@ -171,8 +171,9 @@ class PlanDdl(msgspec.Struct, array_like=True, tag="change"):
 
         Without `with_keys`, it raises NeedsForeignKeys if the change turns out to concern foreign keys.
         """
+        callers: list[TableDef] = []  # of the functions that the change overloads
         while True:
-            affected = load_affected(database, identifiers, with_keys)
+            affected = load_affected(database, identifiers, with_keys, callers)
             unread_sequences = [
                 entry
                 for entry in affected
@@ -194,8 +195,10 @@ class PlanDdl(msgspec.Struct, array_like=True, tag="change"):
                 if any(obj.kind == EntryKind.EXTENSION for obj in new_objects):
                     members = text.identifiers_in(database.connection.rows(_MEMBERS)[0][0])
                     taken |= {entry.short_name for entry in database.entries.mentioned(members)}
-                if taken <= identifiers:
-                    return self._plan_with_fill(database, dry_run)
+                new_callers = [entry for entry in overloads.callers(database.entries, dry_run) if entry not in callers]
+                callers += new_callers
+                if taken <= identifiers and all(entry.name in names for entry in new_callers):
+                    return self._plan_with_fill(database, dry_run, callers)
             finally:
                 database.roll_back()
                 if any(map(is_type_command, self.request.statements)) and database.connection.is_open:
@@ -203,7 +206,7 @@ class PlanDdl(msgspec.Struct, array_like=True, tag="change"):
                     database.connection.send("DISCARD PLANS")
             identifiers |= taken  # the next dry run has these entries too
 
-    def _plan_with_fill(self, database: EmbeddedDatabase, dry_run: DryRun) -> DdlPlan:
+    def _plan_with_fill(self, database: EmbeddedDatabase, dry_run: DryRun, callers: list[TableDef]) -> DdlPlan:
         """Returns the plan for a dry run, including what PostgreSQL was not told: the rows from a query, and ON COMMIT
         (planning/creation.py). A statement with these comes alone, or with the script of its own object.
         """
@@ -221,7 +224,8 @@ class PlanDdl(msgspec.Struct, array_like=True, tag="change"):
         unloaded = broken.dropped_along(database, dry_run, any(entry.script == PUBLIC_DROPPED for entry in built_in))
         plan = plan_change(self.request, database.entries, dry_run, database, built_in, unloaded)
         if not self.request.is_restore:
-            refuse_unloadable(database, dry_run)
+            overloads.refuse_foreign_callers(database, dry_run, callers)
+            refuse_unloadable(database, dry_run, callers)
         plan.fill = fill
         plan.warnings = database.connection.warnings
         return plan
@@ -340,9 +344,11 @@ def identifiers_of(request: DdlRequest) -> set[str]:
     }
 
 
-def load_affected(database: EmbeddedDatabase, identifiers: set[str], with_keys: bool = True) -> list[TableDef]:
+def load_affected(
+    database: EmbeddedDatabase, identifiers: set[str], with_keys: bool = True, callers: Sequence[TableDef] = ()
+) -> list[TableDef]:
     """Loads and returns everything that DDL with these identifiers may change, together with what that needs.
-    `with_keys` includes the foreign keys that it does not name."""
+    `with_keys` includes the foreign keys that it does not name. The `callers` count too (overloads.py)."""
     if identifiers & _DEFINES_CODE:
         database.connection.watch()
     database.is_changing = True
@@ -356,8 +362,9 @@ def load_affected(database: EmbeddedDatabase, identifiers: set[str], with_keys: 
         for entry in named
         if entry.kind not in (EntryKind.EXTENSION, EntryKind.COLLATION) or entry.kind in identifiers
     ]
-    affected = database.with_dependencies(closure(named, neighbours))
+    affected = database.with_dependencies([*closure(named, neighbours), *callers])
     database.load(affected)
+    database.load(overloads.namesakes(database.entries, affected))
     return [entry for entry in affected if entry.kind != EntryKind.SEQUENCE or entry.name not in database.broken]
 
 

@@ -4,7 +4,8 @@ An object's *script* is its definition as PostgreSQL prints it. PostgreSQL itsel
 ensure that it can read this text again. It prints some expressions in a form that it refuses, or reads with other
 operators. It also allows changes after which an existing trigger or call could not be created. No embedded database
 could load or drop such an object, and no backup of it could be restored. So each doubtful object gets a *trial*: within
-the dry run (changes.py), it is created once more from its script, and the copy must use the same operators.
+the dry run (changes.py), it is created once more from its script, and the copy must use the same operators and
+functions.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ from nodes.postgres.client.connection import quote_literal
 from nodes.postgres.loader import suspend_rules_sql
 from nodes.sql.ddl.diff import DryRun
 from nodes.sql.ddl.introspection import PgObject
-from nodes.sql.schema import ROUTINES, EntryKind, quote
+from nodes.sql.schema import ROUTINES, EntryKind, TableDef, quote
 from txstore.errors import BadRequest, ConstraintViolation, NotSupported, StoreError
 
 # After ALTER DOMAIN … DROP CONSTRAINT, PostgreSQL fails in a savepoint unless a write has flushed its invalidations.
@@ -36,20 +37,30 @@ class _Trial(NamedTuple):
     id_sql: str
 
 
-def refuse_unloadable(database: EmbeddedDatabase, dry_run: DryRun) -> None:
-    """Tries each changed object that has expressions, and each one that depends on a changed object.
+class _Bindings(NamedTuple):
+    """The ids of the operators and functions that an object uses, apart from built-in ones, as texts of arrays."""
+
+    operators: bytes | None
+    functions: bytes | None
+
+
+def refuse_unloadable(database: EmbeddedDatabase, dry_run: DryRun, callers: list[TableDef]) -> None:
+    """Tries each changed object that has expressions, each one that depends on a changed object, and the `callers` of
+    the functions that the change overloads (overloads.py).
 
     Call it within the dry run, once its objects are known to form no cycle. Raises NotSupported.
     """
     objects = {obj.name: obj for obj in dry_run.after.values()}
     ids = {obj.name: id for id, obj in dry_run.after.items()}
     concerned = {obj.name for id, obj in dry_run.after.items() if _is_redefined(dry_run.before.get(id), obj)}
+    calling = {entry.name for entry in callers}
     for name in TopologicalSorter({name: obj.dependency_names for name, obj in objects.items()}).static_order():
         obj = objects.get(name)
-        if obj is None or concerned.isdisjoint([name, *obj.dependency_names]):
+        if obj is None:
             continue
-        concerned.add(name)
-        if trial := _trial_of(obj, objects):
+        if not concerned.isdisjoint(obj.dependency_names):
+            concerned.add(name)
+        if (name in concerned or name in calling) and (trial := _trial_of(obj, objects)):
             _run_trial(database, ids[name], obj, trial)
 
 
@@ -118,28 +129,30 @@ def _run_trial(database: EmbeddedDatabase, id: str, obj: PgObject, trial: _Trial
     subject = f'the {obj.kind} "{obj.short_name}"'
     database.count_dead_entries(1)
     try:
-        is_same = _has_same_operators(database, id, trial)
+        original, copy = _bindings(database, id, trial)
     except (BadRequest, ConstraintViolation) as error:
         example = ", for example CYCLE without TO and DEFAULT" if " CYCLE " in trial.script else ""
         raise _unreadable(subject, error, example) from None
-    if not is_same:
+    if original.operators != copy.operators:
         raise NotSupported(
             f"a change after which the meaning of {subject} depends on the search path: use = instead of"
             " IS DISTINCT FROM, NULLIF, CASE … WHEN or USING, or create the extension in the schema public"
         )
+    if original.functions != copy.functions:
+        raise NotSupported(f"an overload that would take over a call in {subject}: choose another name")
     database.connection.run("ROLLBACK TO trial; RELEASE trial")
 
 
-def _has_same_operators(database: EmbeddedDatabase, id: str, trial: _Trial) -> bool:
-    """Creates the copy under the conditions of loading, and returns whether it uses the same operators as the object
-    `id`. It leaves the savepoint `trial` open.
+def _bindings(database: EmbeddedDatabase, id: str, trial: _Trial) -> list[_Bindings]:
+    """Creates the copy under the conditions of loading, and returns what the object `id` uses, and what the copy does.
+    It leaves the savepoint `trial` open.
     """
     statements = [
         "SET LOCAL check_function_bodies = off",
-        f"SELECT txstore_operators({id})",
+        f"SELECT * FROM txstore_bindings({id})",
         suspend_rules_sql([]) if may_check_domains(trial.script) else "",
         script_with_calls(trial.script),
-        f"SELECT txstore_operators({trial.id_sql})",
+        f"SELECT * FROM txstore_bindings({trial.id_sql})",
     ]
     script = "; ".join(statements)
     try:
@@ -150,4 +163,4 @@ def _has_same_operators(database: EmbeddedDatabase, id: str, trial: _Trial) -> b
             raise
         # Loading has all privileges. They are rarely missing here, and granting them changes many rows.
         original, copy = database.connection.run(f"ROLLBACK TO trial; CALL txstore_reset_privileges(); {script}")
-    return original.get_value(0, 0) == copy.get_value(0, 0)
+    return [_Bindings(result.get_value(0, 0), result.get_value(0, 1)) for result in (original, copy)]

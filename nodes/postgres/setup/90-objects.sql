@@ -36,18 +36,23 @@ CREATE FUNCTION pg_catalog.txstore_row_versions(ids oid[]) RETURNS TABLE (id oid
     WHERE c.oid = ANY(ids) AND relkind IN ('r', 'i', 'S');
 END $$;
 
--- Lists each use of an extension's operator in an object's expressions (ddl/reloading.py). Printing names the schema of
--- a function, but cannot do that for the operator behind IS DISTINCT FROM and the like.
-CREATE FUNCTION pg_catalog.txstore_operators(id oid) RETURNS oid[] STABLE LANGUAGE plpgsql
+-- Lists each use of an operator or a function that is not built in, in an object's expressions (ddl/reloading.py).
+-- Printing cannot name the schema of the operator behind IS DISTINCT FROM and the like, and cannot tell the overloads of
+-- one schema apart.
+CREATE FUNCTION pg_catalog.txstore_bindings(id oid, OUT operators oid[], OUT functions oid[]) STABLE LANGUAGE plpgsql
     SET search_path = pg_catalog, pg_temp SET plan_cache_mode = force_generic_plan SET enable_seqscan = off AS $$ BEGIN
-    RETURN ARRAY(SELECT operator::oid FROM (
+    SELECT array_agg(used::oid ORDER BY used) FILTER (WHERE match[1] ~ '^op'),
+        array_agg(used::oid ORDER BY used) FILTER (WHERE match[1] !~ '^op') INTO operators, functions FROM (
             SELECT adbin::text FROM pg_attrdef WHERE adrelid = id
             UNION ALL SELECT conbin::text FROM pg_constraint WHERE conrelid = id OR contypid = id
             UNION ALL SELECT concat(indexprs, indpred) FROM pg_index WHERE indexrelid = id
             UNION ALL SELECT ev_action::text FROM pg_rewrite WHERE ev_class = id
             UNION ALL SELECT tgqual::text FROM pg_trigger WHERE oid = id
             UNION ALL SELECT concat(proargdefaults, prosqlbody) FROM pg_proc WHERE oid = id
+            UNION ALL SELECT concat_ws(' ', ' :funcid', aggtransfn::oid, aggfinalfn::oid, aggcombinefn::oid,
+                aggmtransfn::oid, aggminvtransfn::oid, aggmfinalfn::oid) FROM pg_aggregate WHERE aggfnoid = id
             UNION ALL SELECT typdefaultbin::text FROM pg_type WHERE oid = id) AS trees (tree),
-        regexp_matches(tree, ' :(?:opno|opnos \(o) (\d+(?: \d+)*)', 'g') AS match, string_to_table(match[1], ' ') AS operator
-        WHERE operator::oid >= 16384 ORDER BY 1);
+        regexp_matches(tree, ' :(opno|opnos \(o|funcid|aggfnoid|winfnoid) (\d+(?: \d+)*)', 'g') AS match,
+        string_to_table(match[2], ' ') AS used
+        WHERE used::oid >= 16384;
 END $$;

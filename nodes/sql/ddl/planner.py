@@ -30,7 +30,6 @@ from nodes.sql.privileges import PUBLIC_DROPPED, ROLES_ENTRY, Roles, with_defaul
 from nodes.sql.schema import (
     CATALOG_TABLE,
     NO_LAYER,
-    ROUTINES,
     SHARED_KINDS,
     SYSTEM_TABLE,
     TEXT,
@@ -193,7 +192,7 @@ def _locks(catalog: Catalog, change: Change) -> list[Lock]:
 def _word_locks(catalog: Catalog, defined: Sequence[TableDef], dropped: Sequence[int]) -> list[Lock]:
     """Returns the locks on words whose meaning must stay, although no dependency says so (routines.py).
 
-    A change has S on the name of each routine that it calls, which an overload could make ambiguous, and on each word
+    A change has S on the name of each function that it calls, which an overload could take over, and on each word
     in the routines whose results it stores. A change of what such a word may mean has IX. So each of the two sees the
     other and may refuse it, while changes of the same kind do not wait for each other.
     """
@@ -201,7 +200,7 @@ def _word_locks(catalog: Catalog, defined: Sequence[TableDef], dropped: Sequence
     # A change concerns another database only to copy or purge it, and nobody can name anything there meanwhile.
     new = [entry for entry in defined if namespace_of(entry.name) == catalog.namespace]
     old = [entry for entry in replaced if namespace_of(entry.name) == catalog.namespace]
-    used = {needed.short_name for entry in new for needed in catalog.dependencies(entry) if needed.kind in ROUTINES}
+    used = {call.name for entry in new for call in routines.calls_in(entry.script)}
     for routine in routines.with_stored_results(catalog, new):
         used |= routines.unrecorded_names(routine.script)
     changed = {entry.short_name for entry in new + old if entry.kind not in (*NEVER_COMPUTED_WITH, *SHARED_KINDS)}

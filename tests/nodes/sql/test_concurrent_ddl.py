@@ -9,6 +9,7 @@ import pytest
 from tests.nodes.sql.differential import StoreClient
 from tests.nodes.sql.followed_table import ROWS, replayed, write
 from tests.support.backups import restore_from, start_log
+from tests.support.tiers import long
 from tests.support.waiting import eventually
 from txstore.server.backups.archive import Archive
 
@@ -66,6 +67,20 @@ def test_a_deadlock_over_the_limits_of_a_sequence_is_found(store, blocked):
     run(store, TABLE, "CREATE SEQUENCE s", "BEGIN", "ALTER SEQUENCE s INCREMENT 2")
     waiting = blocked("BEGIN", ROWS, "ALTER SEQUENCE s MAXVALUE 99")
     assert {store.query(ROWS).error, waiting.result()} == {"", "40P01"}
+
+
+@pytest.mark.parametrize("order", [1, long(-1)])
+def test_an_overload_and_a_new_call_see_each_other(store, blocked, order):
+    first, second = [
+        "CREATE TABLE t (r int4range CHECK (NOT pg_catalog.isempty(r)), b BOOL)",
+        "CREATE FUNCTION isempty(int4range) RETURNS BOOL RETURN true",
+    ][::order]
+    run(store, "BEGIN", first)
+    waiting = blocked(second)
+    run(store, "COMMIT")
+    assert waiting.result() == ""
+    (table,) = [entry for entry in store.client.definitions() if entry.name == "t"]
+    assert "pg_catalog.isempty(r)" in table.script
 
 
 def test_a_user_cannot_lock_a_coordination_table_by_a_view(store):

@@ -56,6 +56,16 @@ def test_a_dropped_schema_comes_back_with_what_its_functions_name(client, tmp_pa
 
 
 @pytest.mark.long
+def test_a_restored_overload_leaves_the_calls_of_an_earlier_restored_table_alone(client, tmp_path):
+    one = client.in_database("one")
+    one.execute("CREATE TABLE t (a int CHECK (row_to_json(t.*) IS NOT NULL))", timeout=60)
+    one.execute("CREATE FUNCTION row_to_json(t) RETURNS json RETURN NULL::json", timeout=60)
+    restore_from(client, back_up(client, tmp_path), Target(database="one"), "two")
+    scripts = [entry.script for entry in client.definitions() if entry.name.endswith("/t")]
+    assert ["pg_catalog.row_to_json(" in script for script in scripts] == [True, True]
+
+
+@pytest.mark.long
 def test_the_temporary_schemas_of_a_renamed_database_are_swept(client):
     client.execute("ALTER DATABASE one RENAME TO two", timeout=60)
     schema = f"{temporary.ALIAS}{3:018}"
