@@ -260,18 +260,18 @@ def test_code_gets_no_rights_from_the_store_or_from_other_sessions(
 def test_an_overload_cannot_take_over_a_call_of_another_role(
     server: SqlServer, connection: psycopg.Connection[Any]
 ) -> None:
-    add_user(connection, "oscar")
-    connection.execute("GRANT CREATE ON SCHEMA public TO oscar")
+    add_user(connection, "otto")
+    connection.execute("GRANT CREATE ON SCHEMA public TO otto")
     connection.execute("CREATE TABLE spans (r int4range CHECK (NOT isempty(r)))")
-    with server.connect("oscar") as oscar:
-        assert outcome(oscar, "CREATE FUNCTION isempty(int8range) RETURNS bool RETURN false") == "CREATE FUNCTION"
-        created = outcome(oscar, "CREATE FUNCTION isempty(int4range) RETURNS bool RETURN false")
+    with server.connect("otto") as otto:
+        assert outcome(otto, "CREATE FUNCTION isempty(int8range) RETURNS bool RETURN false") == "CREATE FUNCTION"
+        created = outcome(otto, "CREATE FUNCTION isempty(int4range) RETURNS bool RETURN false")
         # A worker keeps the function, and loads the table anew after a change.
-        outcome(oscar, "SELECT isempty(int4range(1, 2))")
+        outcome(otto, "SELECT isempty(int4range(1, 2))")
         connection.execute("ALTER TABLE spans RENAME TO periods")
-        outcome(oscar, "SELECT isempty(int4range(1, 2))")
+        outcome(otto, "SELECT isempty(int4range(1, 2))")
     assert (created, outcome(connection, "INSERT INTO periods VALUES ('empty')")) == ("0A000", "23514")
-    connection.execute("DROP FUNCTION isempty(int8range); REVOKE CREATE ON SCHEMA public FROM oscar")
+    connection.execute("DROP FUNCTION isempty(int8range); REVOKE CREATE ON SCHEMA public FROM otto")
 
 
 @pytest.mark.long
