@@ -42,8 +42,9 @@ def servers(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Servers]:
         data_dir = DataDir(cluster.directory)
         web = HttpsServer(cluster)
         port = int(cluster.addresses[1].rpartition(":")[2])
-        data_dir.host_file.write_text(json.dumps({"node": 1, "address": HOST, "node_port": port}))
-        with SqlServer(cluster) as sql:
+        sql = SqlServer(cluster)
+        data_dir.host_file.write_text(json.dumps({"node": 1, "address": HOST, "node_port": port, "sql_port": sql.port}))
+        with sql:
             try:
                 web.start()
                 yield data_dir, web, sql

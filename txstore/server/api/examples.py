@@ -92,6 +92,12 @@ PROBLEMS = [
     ErrorInfo("internal", "The server failed; its log says how.", outcome=TxnOutcome.UNKNOWN),
     ErrorInfo("unavailable", "no node answers: 127.0.0.1:7101: Connection refused", sqlstate="57P03", retryable=True),
     ErrorInfo(
+        "disk_full",
+        "there is no room on n1, n2 (n1: the disk of /var/lib/txstore has 480 MiB free); nothing happened",
+        sqlstate="53100",
+        retryable=True,
+    ),
+    ErrorInfo(
         "outcome_unknown",
         "the node gave no answer in time; its status could not be learnt",
         sqlstate="08007",
