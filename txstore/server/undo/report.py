@@ -8,6 +8,7 @@ from txstore.protocol.namespaces import local_name
 from txstore.protocol.requests import DEFAULT_DATABASE
 from txstore.protocol.undo import Role, RowChange
 from txstore.protocol.versions import DefinitionVersion
+from txstore.server.backups.terminal import one_line
 from txstore.server.undo.history import Table
 from txstore.server.undo.worksheet import Conflict, Counts, Worksheet
 
@@ -74,7 +75,7 @@ def describe_table(
         f"{_describe_change(names, conflict.change)}: {_reason(conflict, catalog)}"
         for conflict in worksheet.conflicts(obj.id, limit)
     ]
-    return TableReport(printable(name), worksheet.counts(obj.id), [*map(printable, rows)], [*map(printable, conflicts)])
+    return TableReport(one_line(name), worksheet.counts(obj.id), [*map(one_line, rows)], [*map(one_line, conflicts)])
 
 
 def _describe_change(names: list[str], change: RowChange) -> str:
@@ -97,11 +98,6 @@ def _shown(value: str | None) -> str:
     if value is None:
         return "NULL"
     return value if len(value) <= MAX_VALUE_CHARACTERS else f"{value[:MAX_VALUE_CHARACTERS]}..."
-
-
-def printable(text: str) -> str:
-    """Escapes control characters, with which a user's value could forge lines on the operator's terminal."""
-    return "".join(character if character.isprintable() else repr(character)[1:-1] for character in text)
 
 
 def _reason(conflict: Conflict, catalog: dict[int, DefinitionVersion]) -> str:

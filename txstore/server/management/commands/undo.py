@@ -10,9 +10,10 @@ from django.core.management.base import BaseCommand, CommandError, CommandParser
 
 from txstore.errors import StoreError, TxnOutcome
 from txstore.server import store
+from txstore.server.backups.terminal import one_line
 from txstore.server.management import bulk
 from txstore.server.models import Via
-from txstore.server.undo.report import Report, printable
+from txstore.server.undo.report import Report
 from txstore.server.undo.reversal import DEFAULT_LIMIT, Undo, configured_archive, open_undo, parse_transaction
 
 UNCHANGED = "Nothing was changed."
@@ -58,7 +59,7 @@ class Command(BaseCommand):
         except StoreError as error:
             advice = UNCHANGED if error.info.outcome == TxnOutcome.DID_NOT_HAPPEN or not is_applying else REPEAT
             # The error may have the name of a user's table, or come from a user's function.
-            raise CommandError(f"The undo has failed: {printable(str(error))}. {advice}") from error
+            raise CommandError(f"The undo has failed: {one_line(str(error))}. {advice}") from error
         except KeyboardInterrupt:
             message = f"Stopped. {REPEAT if is_applying else UNCHANGED}"
             raise CommandError(message, returncode=bulk.INTERRUPTED) from None
