@@ -20,7 +20,8 @@ from txstore.protocol.workload import COORDINATION_TABLES, SYSTEM_PREFIX
 from txstore.server.backups.archive import BackupError
 
 RESERVED_PREFIX = "txstore_"  # begins the names of txstore's own objects
-STAGED_PREFIX = "#"  # begins the name of an object that a schema change is still filling
+# A schema change fills an object under a name that begins with "#" and its job's id. A user's name may begin with "#".
+_STAGED_NAME = re.compile(r"#\d+-[0-9a-f]+/")
 
 # These are kinds of objects.
 TABLE = "table"
@@ -93,6 +94,11 @@ def has_saved_rows(definition: DefinitionVersion) -> bool:
 def is_system(obj: SchemaObject) -> bool:
     """Returns whether the object belongs to the system tables, which hold the servers' state, such as the users."""
     return obj.name.startswith(SYSTEM_PREFIX)
+
+
+def is_users_name(name: str) -> bool:
+    """Returns whether a name in the catalog is neither one of txstore's own, nor the hidden one of a staged object."""
+    return not name.startswith(RESERVED_PREFIX) and not _STAGED_NAME.match(name)
 
 
 def is_part(obj: SchemaObject, table: str) -> bool:

@@ -184,7 +184,7 @@ def _is_unused(inventory: Inventory) -> bool:
     files = [*(Span(0, ts).file for ts in inventory.full_backups[::-1]), *(span.file for span in inventory.log)]
     names = (name for segment in inventory.timeline.read_all(files, Segment) for name in _names_in(segment))
     built_in = {DATABASE_PREFIX + name for name in BUILT_IN}
-    return all(name in built_in or name.startswith((schema.RESERVED_PREFIX, schema.STAGED_PREFIX)) for name in names)
+    return all(name in built_in or not schema.is_users_name(name) for name in names)
 
 
 def _names_in(segment: Segment) -> set[str]:

@@ -135,7 +135,7 @@ def _commits(segment: Segment, table: str) -> Iterator[Commit]:
     """Yields the segment's commits to users' tables, or to one `table`, without their ids."""
 
     def is_shown(name: str) -> bool:
-        return local_name(name) == table or not name.startswith((schema.RESERVED_PREFIX, schema.STAGED_PREFIX))
+        return local_name(name) == table or schema.is_users_name(name)
 
     def is_wanted(name: str) -> bool:
         return not table or local_name(name) == table
