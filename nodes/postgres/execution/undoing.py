@@ -229,7 +229,8 @@ class JudgeRows(msgspec.Struct, array_like=True, tag="judge"):
     def _obstacles(self, scratch: _Scratch, all_changes: list[Change]) -> dict[int, str]:
         table = self.gathered.plan.tables[0].table
         present = {key_of(table, row): row for row in rows.unpack(table, self.present)}
-        broken = scratch.broken_rules([change.before for change in all_changes if change.before is not None])
+        old_rows = [change.before for change in all_changes if change.before is not None]
+        broken = scratch.broken_rules(old_rows) | _partly_null_references(self.gathered, old_rows)
         obstacles = {}
         for number, (key, _, after) in enumerate(all_changes):
             row = present.get(key)
@@ -242,6 +243,18 @@ class JudgeRows(msgspec.Struct, array_like=True, tag="judge"):
             elif key in broken:
                 obstacles[number] = f"its old values violate {broken[key]}"
         return obstacles
+
+
+def _partly_null_references(gathered: GatherStatement, some_rows: list[Row]) -> dict[Key, str]:
+    """Returns a foreign key with MATCH FULL that each row breaks by itself, by the keys of the rows that break any."""
+    table = gathered.plan.tables[0].table
+    return {
+        key_of(table, row): f"MATCH FULL of the foreign key {reference.key.short_name}"
+        for reference in gathered.plan.references
+        if reference.child == 0 and reference.detail.is_match_full
+        for row in some_rows
+        if len({row[at] is None for at in reference.detail.columns}) > 1
+    }
 
 
 class _MoveFinder:

@@ -294,6 +294,17 @@ CONFLICTS = {
         ["the constraint t_a_check", "NOT NULL of the column b", "the type of the column c"],
         ["(2,2,2)", "(2,2,2)"],
     ),
+    "a MATCH FULL that was added later": (
+        [
+            "CREATE TABLE u (a int, b int, PRIMARY KEY (a, b))",
+            "CREATE TABLE t (id int PRIMARY KEY, a int, b int)",
+            "INSERT INTO t VALUES (1, 1, NULL), (2, NULL, NULL)",
+        ],
+        ["DELETE FROM t"],
+        ["ALTER TABLE t ADD FOREIGN KEY (a, b) REFERENCES u MATCH FULL"],
+        ["MATCH FULL of the foreign key t_a_b_fkey"],
+        ["(2,,)"],
+    ),
     "hashed and computed keys": (
         [
             "CREATE TABLE t (id jsonb PRIMARY KEY, mail text)",
