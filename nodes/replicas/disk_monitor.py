@@ -32,6 +32,10 @@ NOTICE_KEPT_TICKS = 5 * NOTICE_TICKS
 RETRY_AFTER_S = 5
 MIN_UNUSED_BYTES = 2 << 20  # shrinking a store with less is not worth its sync
 ADVICE = "DROP, TRUNCATE and DELETE still work. If a trigger of theirs inserts or updates rows, disable it meanwhile"
+BLOCKED_ADVICE = (
+    "Not even DROP or DELETE can be logged. Delete other files on these disks, enlarge them,"
+    " or stop each node and move its folder `data` to a larger disk"
+)
 
 
 class _Problem(NamedTuple):
@@ -165,7 +169,8 @@ class DiskMonitor:
             return None
         blocked = [node for node in voters if node in self._problems and self._problems[node].notice.is_blocked]
         reason = self._explain(voters, blocked)
-        return DiskFull(reason, detail={"retry_after_s": RETRY_AFTER_S}).info if reason else None
+        detail = {"retry_after_s": RETRY_AFTER_S, "hint": f"{BLOCKED_ADVICE}."}
+        return DiskFull(reason, detail=detail).info if reason else None
 
     def _explain(self, voters: Collection[int], full: list[int]) -> str:
         """Says why the `full` voters leave no majority, or returns "" if they do leave one, or if there are none."""

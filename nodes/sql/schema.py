@@ -681,7 +681,7 @@ class Image(msgspec.Struct, array_like=True, gc=False, omit_defaults=True):
     old_key: list[Any] | None
     old_ts: int
     row: list[Any] | None
-    old_bytes: int = 0  # the size of an old version over 64 KiB, which takes long to move to the history; else 0
+    old_bytes: int = 0  # the size of an old version over 4 KiB, whose move to the history takes time and room; else 0
 
 
 class ShardRows(msgspec.Struct, array_like=True):

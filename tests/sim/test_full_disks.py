@@ -9,6 +9,8 @@ import pytest
 
 from nodes.core.disk_space import DiskSpace
 from nodes.core.engine import StoreBlocked
+from nodes.core.txn.entries import Spill
+from nodes.core.txn.participant.state import Flush
 from nodes.messages import RecoveryPoint
 from tests.sim.env.timeline import SECOND
 from tests.sim.lockstep import Client, LockstepCluster, lockstep
@@ -46,6 +48,23 @@ def test_low_followers_stop_new_rows_only_as_a_majority_and_never_stop_deletes()
         client.rounds(INSERT)
 
 
+def test_a_delete_of_wide_rows_on_low_disks_is_written_in_small_parts() -> None:
+    """A local transaction needs room for all the rows that it deletes. One that never fits would end the shard."""
+    row_bytes = 50_000
+    values = ", ".join(f"({id})" for id in range(100))
+    wide = ("CREATE TABLE w (id INT PRIMARY KEY, body TEXT)", f"INSERT INTO w (id) VALUES {values}")
+    with lockstep(*wide, shards=1) as cluster:
+        client = Client(cluster, 1)
+        client.rounds("UPDATE w SET body = $1", "x" * row_bytes)
+        set_disks(cluster, {2: LOW, 3: LOW})
+        flushes = list[Flush]()
+        cluster.leader_of("s1").machine.state.on_flush = flushes.append
+        client.rounds("DELETE FROM w")
+        assert rows(client, "SELECT count(*) FROM w") == [[0]]
+        spills = [change for flush in flushes for change in flush.buffer._changes if isinstance(change, Spill)]
+        assert [len(spill.images) for spill in spills] == [20] * 5
+
+
 def test_a_low_leader_gives_way_to_a_voter_that_gets_room_later() -> None:
     """Only a leader with room can copy its store for a move."""
     with lockstep(*TABLE) as cluster:
@@ -72,6 +91,7 @@ def test_a_blocked_majority_refuses_all_writes_without_a_log_entry() -> None:
         last_slot = cluster.leader_of("s1").log.last_slot
         delete = f"DELETE FROM t WHERE id = {ids_on(1)[0]}"
         assert rows(client, delete) == "disk_full"
+        assert "Delete other files" in client.response.info.detail["hint"]
         assert isinstance(call(client, begin(client), TxnOp.RUN, delete), DiskFull)
         assert cluster.leader_of("s1").log.last_slot == last_slot
         assert rows(client, TOTAL) == [[ROWS, SUM]]

@@ -46,6 +46,7 @@ def apply_order(state: ClusterState, order: BalancerOrder | MembershipCommand) -
             return replace(changed, membership=_cancel_moves(state, changed.membership, needless))
         if changed is not None and order.action != MembershipAction.ADD:
             after = Constraints(replace(state, membership=changed.membership))
+            _check_majorities(constraints, order)
             _check_removal(constraints, after, order)
             _check_targets(after, order)
         return changed or members
@@ -60,6 +61,15 @@ def apply_order(state: ClusterState, order: BalancerOrder | MembershipCommand) -
 
 def _refusal(message: str) -> BadRequest:
     return BadRequest(f"{message}; nothing happened")
+
+
+def _check_majorities(constraints: Constraints, command: MembershipCommand) -> None:
+    """Raises BadRequest if a group of the leaving node has lost its majority, so that it cannot change its members."""
+    for group in [] if command.allow_fewer else constraints.state.groups.values():
+        down = [node for node in group.voters if not constraints.is_up(node)]
+        if command.node in group.voters and not has_majority(group.voters, set(group.voters).difference(down)):
+            problem = f"{group.name} has no majority without {names(down)}, so it cannot change its members"
+            raise _refusal(f"{problem}: bring a node back, or run `txstore recover` (docs/how-to/lost-majority.md)")
 
 
 def _check_removal(before: Constraints, after: Constraints, command: MembershipCommand) -> None:

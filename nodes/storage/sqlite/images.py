@@ -33,7 +33,7 @@ from nodes.storage.sqlite.errors import STORAGE_ERRORS
 from nodes.storage.sqlite.layout import Layout
 from txstore.errors import ReplicaStopped, StoreError
 
-WIDE_BYTES = 64 << 10  # an image records the size of an old version that is larger than this
+WIDE_BYTES = 4 << 10  # an image records the size of an old version that is larger than this
 MANY_IMAGES = 20  # from this many images on, new rows are inserted in batches
 
 Row = tuple[Any, ...]
@@ -85,28 +85,14 @@ def net_images(
     return [image for image in images if image.old_key is not None or image.row is not None]
 
 
-def set_old_bytes(images: Sequence[Image], changes: Sequence[PreUpdate], layouts: Mapping[str, Layout]) -> None:
-    """Sets `old_bytes` in the images that replace a version of more than WIDE_BYTES. Moving such a version to the
-    history takes time, so it counts towards the transaction's size (nodes/core/txn/participant/spilling.py).
-
-    Only workers call this. On the event loop, such a large row exceeds the budget (`_SHORT_VALUE_BYTES` in
-    connection.py).
-    """
-    wide_sizes: dict[tuple[int, Row], int] = {}
-    for name, old, _ in changes:
-        if old is not None and (size := length_of(old)) > WIDE_BYTES:
-            wide_sizes.setdefault((layouts[name].table.id, layouts[name].stored_key_of(old)), size)
-    for image in images if wide_sizes else ():
-        image.old_bytes = image.old_bytes or wide_sizes.get((image.table, tuple(image.old_key or ())), 0)
-
-
 def _image(layout: Layout, old: Row | None, new: Row | None) -> Image:
     """Returns the image of the first change to a row."""
     row = None if new is None else layout.values_of(new)
     if old is None:
         return Image(layout.table.id, None, 0, row)
     assert old[0] > 0, "a row written by this evaluation is not a committed version"
-    return Image(layout.table.id, list(layout.stored_key_of(old)), old[0], row)
+    size = length_of(old)
+    return Image(layout.table.id, list(layout.stored_key_of(old)), old[0], row, size if size > WIDE_BYTES else 0)
 
 
 # A malformed image raises these through constraints, our functions, unbindable values, or a row that is too short.

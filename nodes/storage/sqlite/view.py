@@ -34,7 +34,7 @@ from nodes.storage.sqlite.connection import NO_TABLES, open_attached, too_many_b
 from nodes.storage.sqlite.digest import digest_at
 from nodes.storage.sqlite.engine import check_counts, read_at
 from nodes.storage.sqlite.errors import STATEMENT_ERRORS, STORAGE_ERRORS, describe, storage_error
-from nodes.storage.sqlite.images import PreUpdate, net_images, set_old_bytes, stage
+from nodes.storage.sqlite.images import PreUpdate, net_images, stage
 from nodes.storage.sqlite.layout import Layout, layout_of
 from nodes.storage.sqlite.tables import catalog_at, try_definition
 from txstore.errors import ErrorInfo, StoreError
@@ -127,7 +127,6 @@ class StoreView:
                 rows.append(self._run(fragment))
             by_name = {layout.table.physical: layout for layout in self._fetched.values()}
             images = net_images(self._changes, by_name, self._fetched, staged)
-            set_old_bytes(images, self._changes, by_name)
             self._drop_overlays()
             return Evaluation(rows, images)
         except apsw.NoMemError:

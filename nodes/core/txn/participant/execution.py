@@ -744,10 +744,12 @@ class StatementRunner:
         """Returns an error if the evaluation exceeds a limit, or its snapshot has expired. An interactive transaction
         has limits for each step, and none for their sum.
         """
-        if evaluation.images and (shortage := self._host.shortage) and self._adds_rows(evaluation.images):
+        shortage = self._host.shortage if evaluation.images else None
+        if shortage is not None and self._adds_rows(evaluation.images):
             return shortage
         if active.finish != Finish.KEEP_OPEN:
-            return limits.check_limits(evaluation.images, evaluation.rows)
+            error = limits.check_limits(evaluation.images, evaluation.rows)
+            return error or limits.check_deleted_size(evaluation.images, is_disk_low=shortage is not None)
         if active.fragments and 0 < active.fragments[0].read_ts < self._state.watermarks.horizon:
             return SnapshotTooOld("the statement's snapshot has expired while it ran; run it again").info
         error = limits.check_limits((), evaluation.rows) or limits.check_step_size(added_bytes)

@@ -51,6 +51,7 @@ from txstore.protocol import ids
 
 # Applied entries are written to the store every FLUSH_TICKS, and earlier when they reach one of the other limits.
 MAX_IMAGES = 1_000
+IMAGE_BYTES = 4 << 10  # an image counts once more for this many bytes of the version that it replaces
 FLUSH_TICKS = 20
 FLUSH_ENTRIES = 1_000
 FLUSH_BYTES = 1 << 20
@@ -440,7 +441,7 @@ class WriteBuffer:
     ) -> None:
         """Adds the changes of a commit that held these locks."""
         self._changes.append((ddl, images, commit_ts))
-        self.image_count += len(images)
+        self.image_count += len(images) + sum([image.old_bytes for image in images]) // IMAGE_BYTES
         for table, key, mode in locks:
             if CONFLICT[mode][Mode.S]:  # only a write takes such a lock
                 (self.ancestors if mode == Mode.IX else self.rows).add((table, key))
@@ -467,7 +468,7 @@ class WriteBuffer:
 
     @property
     def is_full(self) -> bool:
-        """Returns whether writing even more rows at once would block the event loop too long."""
+        """Returns whether writing even more rows at once would take too long, or too much room on the disk."""
         return self.image_count >= MAX_IMAGES
 
     def overlaps(self, fragments: Sequence[Fragment]) -> bool:
