@@ -23,7 +23,7 @@ MAX_INLINE_SCANS = 8  # the event loop tries up to this many scans of small tabl
 MAX_INLINE_VALUES = 2_000  # measured: an INSERT of more values hardly ever ends within INLINE_BUDGET_MS
 MAX_IMAGES = 10_000  # limits the rows that a one-shot request changes on each shard
 MAX_BYTES = MAX_MESSAGE_BYTES  # limits a transaction's log entry, and the rows that it returns, on each shard
-MAX_DELETED_BYTES_IF_FULL = 4 << 20  # limits what a one-shot request deletes on a shard whose disks are low
+MAX_LOW_DISK_BYTES = 4 << 20  # limits the rows that a one-shot request deletes on a shard whose disks are low
 STATEMENT_TIMEOUT = ErrorInfo("too_large", "canceling statement due to statement timeout: it took too long", "57014")
 
 
@@ -55,17 +55,17 @@ def check_limits(images: Sequence[Image], replies: Sequence[ShardRows]) -> Error
     return check_reply_size(size)
 
 
-def check_deleted_size(images: Sequence[Image], is_disk_low: bool) -> ErrorInfo | None:
-    """Returns an error if a one-shot request deletes too many bytes. The gateway then runs it in pages, which spill.
+def check_replaced_size(images: Sequence[Image], is_disk_low: bool) -> ErrorInfo | None:
+    """Returns an error if a one-shot request deletes or replaces too many bytes. The gateway then runs it in pages.
 
     However small its entry is, each replica must copy these rows to the history in one local transaction. If that did
     not fit on the disks, the shard could never apply another entry, not even a DROP.
     """
-    size = sum([image.old_bytes for image in images if image.row is None])
-    limit = MAX_DELETED_BYTES_IF_FULL if is_disk_low else MAX_BYTES
+    size = sum([image.old_bytes for image in images])
+    limit = MAX_LOW_DISK_BYTES if is_disk_low else MAX_BYTES
     if size <= limit:
         return None
-    message = f"the transaction deletes {size} bytes on one shard; at most {limit} are allowed at once: split it"
+    message = f"the transaction replaces {size} bytes on one shard; at most {limit} are allowed at once: split it"
     return ErrorInfo("too_large", message, "54000")
 
 

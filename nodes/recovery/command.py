@@ -107,6 +107,7 @@ def offer(configs: Sequence[Config]) -> int:
             if servers:
                 names = names_of(config.node for config in waiting)
                 print(f"Offering the data of {names}. Leave this running, and run `txstore recover` on one other host.")
+                print("If that ends without saying that each of them stays a member, stop this with Ctrl-C.")
             sys.stdout.flush()
             for server in servers:
                 server.has_rejoined.wait()
@@ -316,6 +317,8 @@ class Recovery:
         them have rejoined.
         """
         have_rejoined = True
+        if strangers := sorted(self._files.keys() - set(system.members.all)):
+            print(f"No members any more: {names_of(strangers)}. Stop their offers with Ctrl-C, and join them anew.")
         for survivor in [survivor for survivor in survivors if survivor.node in system.members.all]:
             name = ids.node_name(survivor.node)
             # It has no replica but an empty one of `s0`, from which it learns of the others.

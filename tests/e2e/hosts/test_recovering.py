@@ -119,5 +119,7 @@ def test_two_of_four_hosts_rebuild_the_cluster_from_their_replicas_and_from_the_
         assert "The survivors (n1, n4) have every transaction" in recover(1, 4)
         restart_and_insert(2)
     with ExitStack() as cleanup:
-        assert "Restored and compared" in recover(4, 1, "--from=archive")
+        output = recover(4, 1, "--from=archive")
+        assert "Restored and compared" in output
+        assert "Log in as admin with its password of that time." in output, output
         restart_and_insert(3)

@@ -749,7 +749,7 @@ class StatementRunner:
             return shortage
         if active.finish != Finish.KEEP_OPEN:
             error = limits.check_limits(evaluation.images, evaluation.rows)
-            return error or limits.check_deleted_size(evaluation.images, is_disk_low=shortage is not None)
+            return error or limits.check_replaced_size(evaluation.images, is_disk_low=shortage is not None)
         if active.fragments and 0 < active.fragments[0].read_ts < self._state.watermarks.horizon:
             return SnapshotTooOld("the statement's snapshot has expired while it ran; run it again").info
         error = limits.check_limits((), evaluation.rows) or limits.check_step_size(added_bytes)
