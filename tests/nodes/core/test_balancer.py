@@ -428,7 +428,7 @@ def test_an_order_that_cannot_proceed_is_refused(spare_node: dict[str, Any], ord
 def test_a_node_cannot_be_removed_from_a_group_that_has_lost_its_majority() -> None:
     model = Model(nodes=5)
     model.add(3, 4, down_ms=DEAD_MS)
-    with pytest.raises(BadRequest, match="has no majority without n3, n4.*txstore recover"):
+    with pytest.raises(BadRequest, match=r"has no majority without n3, n4.*txstore recover"):
         model.order(MembershipCommand(MembershipAction.REMOVE, 3))
 
 
