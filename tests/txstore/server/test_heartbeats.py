@@ -10,6 +10,7 @@ import uvicorn
 from uvicorn.server import ServerState
 
 from nodes import hangs
+from txstore.server.backups import archiver
 from txstore.server.backups.archive import ID, Archive, Timeline
 from txstore.server.backups.archiver import Archiver
 from txstore.server.config.environment import web_limits
@@ -34,6 +35,15 @@ def test_the_thread_that_records_stalls_does_not_hide_a_hung_archiver(heartbeats
     assert not heartbeats.receive()
     Timeline(own, "cluster").write(ID, "id")
     assert heartbeats.receive()
+
+
+def test_a_full_backup_does_not_hide_a_hung_archiver(heartbeats, tmp_path, monkeypatch):
+    monkeypatch.setattr(archiver, "maintain", lambda cluster, timeline, *_: timeline.write(ID, "id"))
+    timeline = Timeline(Archive(str(tmp_path)), "cluster")
+    Archiver(Mock(), timeline.archive, 7, "db1")._maintain(timeline, Mock())
+    assert timeline.read(ID, str) == "id"
+    assert not heartbeats.receive()
+    assert timeline.archive.writes == 0, "a stalled leader must resign"
 
 
 def test_a_web_server_shows_progress_within_a_long_turn_of_its_loop(heartbeats):

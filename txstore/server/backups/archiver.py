@@ -163,7 +163,7 @@ class Archiver:
     def __init__(self, cluster: Callable[[], Cluster], archive: Archive, kept_days: float, host: str) -> None:
         self._cluster = cluster
         self._archive = archive
-        # Only writes to this object show progress. stalls.py writes to the same place just when the archiver hangs.
+        # Only writes to this object show progress. stalls.py and the maintenance go on writing while the log hangs.
         archive.on_write = send_heartbeat
         self._kept_days = kept_days
         self._host = host
@@ -259,7 +259,9 @@ class Archiver:
         This has its own thread, because a full backup may take hours. So it also goes on if the lock is lost.
         """
         try:
-            maintain(self._cluster(), timeline, self._kept_days, ParallelJobs(concurrency=1))
+            # With an Archive of its own, its writes do not count as progress of the log.
+            unwatched = Timeline(Archive(self._archive.location, self._archive.key), timeline.cluster)
+            maintain(self._cluster(), unwatched, self._kept_days, ParallelJobs(concurrency=1))
             writer.on_listed(timeline.inventory())
             self._maintain_at = time.monotonic() + MAINTENANCE_S
         except ERRORS as error:
