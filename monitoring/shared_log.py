@@ -12,6 +12,7 @@ differs from the log. An entry has a whole row, so only the newest one of each r
   nor repeated.
 - A host that no longer finds the last entry that it has read, as after a restore or a recovery, reads the whole log
   again, and delivers the rows that it lacks.
+- An entry that cannot be read is skipped, so it stops neither the later entries nor the notifications.
 - While no row changes, nothing is written to the store.
 """
 
@@ -23,8 +24,10 @@ from datetime import datetime, timedelta
 from typing import NamedTuple
 
 from django.apps import apps
-from django.db import DatabaseError, connection, transaction
+from django.core.exceptions import ValidationError
+from django.db import DatabaseError, IntegrityError, connection, transaction
 from django.utils import timezone
+from msgspec import DecodeError
 
 from monitoring import collect, peers
 from monitoring.models import LogCursor, LoggedRow
@@ -185,10 +188,15 @@ def _forget_missing(entries: Sequence[Entry]) -> None:
 
 
 def _merge(entry: Entry) -> None:
-    model = _models()[entry.kind]
-    row = model._default_manager.filter(pk=entry.id).first() or model()
-    row.pk = entry.id
-    row.merge(entry.data)
+    try:
+        model = _models()[entry.kind]
+        with transaction.atomic():
+            row = model._default_manager.filter(pk=entry.id).first() or model()
+            row.pk = entry.id
+            row.merge(entry.data)
+    # Any other error of the database, such as a full disk, is not the entry's fault, so the entry is read again.
+    except (LookupError, TypeError, ValueError, OverflowError, DecodeError, ValidationError, IntegrityError) as error:
+        logger.error("entry %d of %s cannot be read, so it is skipped: %r", entry.position, TABLE, error)
 
 
 # -- from this host to the store

@@ -269,6 +269,21 @@ def test_pruning_keeps_the_audit_log_and_the_last_version_of_each_alert(hosts, c
     assert entries(cluster) == [entry for entry in before if entry[3] == "txstore.operation"]
 
 
+def test_entries_that_cannot_be_read_stop_no_alert(hosts, cluster):
+    hosts.shells[1]("audit.logged('readable', 'olga', 'command', lambda: 'done', str)")
+    _, end, _, kind, _, data, written_s = entries(cluster)[-1]
+    unreadable = [("txstore.future", "{}"), (kind, "{"), (kind, "{}"), (kind, data.replace('"olga"', "null"))]
+    with cluster.client() as client:
+        for number, (bad_kind, bad_data) in enumerate(unreadable, 1):
+            values = [end + number, f"token {number}", bad_kind, number, bad_data, written_s]
+            client.execute("INSERT INTO txstore_system_log VALUES (0, $1, $2, $3, $4, $5, $6)", values)
+        hosts.run(4, disk_space={"n2": "fail"})
+        assert (hosts.firing(), hosts.told()) == (["Disk space: n2"], ["disk_space n2 fail"])
+        assert hosts.agreed(AUDIT_LOG)[-1][2] == "readable"
+        hosts.run(3, disk_space={"n2": "ok"})
+        client.execute("DELETE FROM txstore_system_log WHERE id <= $1", [len(unreadable)])
+
+
 def test_a_user_can_neither_read_nor_change_the_log(hosts, cluster):
     with cluster.client() as client:
         for sql in ("TABLE txstore_system_log", "DELETE FROM txstore_system_log"):
