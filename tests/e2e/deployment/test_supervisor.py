@@ -6,6 +6,7 @@ import fcntl
 import json
 import os
 import signal
+import socket
 import subprocess
 import sys
 import time
@@ -235,6 +236,17 @@ print("done", flush=True)
     up = supervise(program(tmp_path, "a", code, restart_s=0.05, restart_s_max=0.05, patience=[0.2]), stopped_s=0.05)
     assert up.stdout.readline() == "a computed without progress, so it is killed\n"
     eventually(lambda: "done" in (tmp_path / "a.log").read_text())
+
+
+def test_systemd_gets_heartbeats_from_the_supervisor_alone(supervise, tmp_path, monkeypatch):
+    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as systemd:
+        systemd.bind("")
+        systemd.settimeout(TIMEOUT_S)
+        monkeypatch.setenv("NOTIFY_SOCKET", "@" + systemd.getsockname()[1:].decode())
+        code = f"import os; print('NOTIFY_SOCKET' in os.environ, flush=True)\n{WAITS}"
+        supervise(program(tmp_path, "a", code), stopped_s=0.05)
+        assert [systemd.recv(100) for _ in range(2)] == [b"READY=1\nWATCHDOG=1"] * 2
+    assert eventually(lambda: (tmp_path / "a.log").read_text().strip()) == "False"
 
 
 def test_a_second_signal_does_not_wait(supervise, tmp_path):

@@ -4,7 +4,8 @@ If a program keeps dying soon after its start, the restart delay doubles from `r
 `restart_s` None, the program stays down. A program *cannot start* if its first START_ATTEMPTS processes all fail by
 themselves within STARTUP_S. The supervisor then reports what the last one has printed, and its caller decides.
 
-A program that hangs (nodes/hangs.py) is killed, and then starts again like one that has crashed.
+A program that hangs (nodes/hangs.py) is killed, and then starts again like one that has crashed. The supervisor shows
+its own progress to the watchdog of systemd.
 
 *Invariants*: a child never outlives the supervisor, even after kill -9, because the kernel ends it (PR_SET_PDEATHSIG).
 A child must arrange the same for its own children. Each child leads a process group, which is killed before the child's
@@ -36,6 +37,7 @@ from txstore.errors import TRANSIENT_ERRNOS
 from txstore.server.config.data_dir import write_atomically
 
 PR_SET_PDEATHSIG = 1
+NOTIFY_SOCKET = "NOTIFY_SOCKET"  # systemd sets this variable for the main process of a service
 MAX_LOG_BYTES = 10 * 1024 * 1024
 STOP_S = 5.0  # a program has this long between SIGTERM and SIGKILL
 MIN_UPTIME_S = 10.0  # an earlier exit doubles the restart delay
@@ -106,6 +108,7 @@ class Supervisor:
     """Runs programs until SIGINT, SIGTERM or SIGHUP; a second signal ends them without waiting."""
 
     def __init__(self, programs: Sequence[Program], environment: dict[str, str], report: Callable[[str], None]) -> None:
+        environment = {name: value for name, value in environment.items() if name != NOTIFY_SOCKET}
         self._children = [_Child(program, environment, report) for program in programs]
         self._signals = 0  # counts the requests to stop
         # Python writes to `_waker` when a signal arrives, which ends a sleep on `_wake`.
@@ -116,6 +119,7 @@ class Supervisor:
         self._catch_signals()
         try:
             while not self._signals:
+                _notify_systemd()
                 for child in self._children:
                     child.poll()
                 wait_s = min([on_poll(), POLL_INTERVAL_S, *(child.wait_s() for child in self._children)])
@@ -168,6 +172,16 @@ class Supervisor:
         deadline = time.monotonic() + STOP_S
         while any(map(_is_running, descendants)) and self._signals == signals_before and time.monotonic() < deadline:
             self._sleep(EXIT_POLL_S)
+
+
+def _notify_systemd() -> None:
+    """Tells systemd, if it has started this process, that it runs and makes progress (sd_notify). It never blocks."""
+    if address := os.environ.get(NOTIFY_SOCKET):
+        if address.startswith("@"):  # an abstract name
+            address = f"\0{address[1:]}"
+        with suppress(OSError), socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK) as sender:
+            # READY=1 is repeated too, because a datagram is dropped while the queue of systemd is full.
+            sender.sendto(b"READY=1\nWATCHDOG=1", address)
 
 
 def _is_running(process: psutil.Process) -> bool:
