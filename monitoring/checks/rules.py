@@ -36,7 +36,7 @@ from txstore.atomic.checks import DatabaseHealth, find_problems
 SELF_CHECK = "self_check"
 WATCHDOG = "watch"
 # The watchdog's subjects are OVERDUE, which stands for checks without a recent result, and the PROGRAMS of Celery.
-# Any other process is one for a while after it has hung.
+# Any other process but a node is one for a while after it has hung.
 OVERDUE = "checks"
 PROGRAMS = ("worker", "beat")
 # What these checks report is specific to the host that runs them, so no other host can report the same.
@@ -510,11 +510,15 @@ class BackupAge(Check):
 
 @dataclass(frozen=True)
 class ProbeResult:
-    """Describes one log-in and query at `server`. `error` is "" if the query got its answer."""
+    """Describes one log-in and query at `server`. `error` is "" if the query got its answer.
+
+    `has_hung` says that `up` has just restarted the server because it hung.
+    """
 
     server: str
     took_ms: int
     error: str = ""
+    has_hung: bool = False
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -533,6 +537,8 @@ class ServerAnswers(Check):
         ]
 
     def _sample(self, probe: ProbeResult) -> CheckSample:
+        if probe.error and probe.has_hung:  # The check `watch` reports that fault.
+            return CheckSample(probe.server, HealthState.UNKNOWN, f"{probe.server} has hung, and is starting again")
         if probe.error:
             return CheckSample(probe.server, HealthState.FAIL, f"{probe.server} does not answer a query: {probe.error}")
         return CheckSample(probe.server, HealthState.OK, f"{probe.server} answers", probe.took_ms)

@@ -120,7 +120,7 @@ HOST_FAULTS = {
     "sql frozen": _frozen("sql"),
     "backend frozen": _frozen("backend", "PostgreSQL of {node}"),
     "postmaster frozen": _frozen("postmaster", "PostgreSQL of {node}"),
-    "node frozen": _frozen("node", "{node}"),
+    "node frozen": _frozen("node", "{node}", "node_answers"),
     "web frozen": _frozen("web"),
     "node's worker frozen": _frozen("txstore-worker", "worker process of {node}"),
     "pgctl frozen": _frozen("txstore-pgctl", "PostgreSQL of {node}"),

@@ -2,7 +2,8 @@
 
 A *probe* logs in at a SQL port, and runs a query that needs a current catalog, a shard and the embedded PostgreSQL
 (worker/probes.py). A slow or failed probe alone proves nothing, because the whole cluster may be busy. So a host gives
-up its clients only if another host would serve them at once, or if its SQL port is closed.
+up its clients only if another host would serve them at once, or if its SQL port is closed. Without other hosts, it
+does so after ALONE_S of failures.
 
 *Invariant*: a load balancer that keeps asking a host never waits for the store, because it would take a late answer
 for a dead host.
@@ -31,7 +32,7 @@ from txstore.server.worker import probes
 PROMPT_S = 1.0  # a probe that is answered within this time shows that its host is well
 LATE_S = 2.5  # a host gives way to a prompt one if its own probe takes longer
 MAX_PEERS = 3  # a host compares itself with at most this many others
-ALONE_S = 10.0  # without other hosts, it is not ready once its probes have gone unanswered for this long
+ALONE_S = 10.0  # without other hosts, it is not ready once its probes have failed for this long
 FRESH_S = 1.0  # a probe is repeated after this time, if somebody asks
 USABLE_S = 15.0  # an older result is not used, so the caller waits for a new one
 STATUS_WAIT_S = 1.0
@@ -93,12 +94,12 @@ class SqlPath:
 
     def __init__(self, probe: Callable[[str], ProbeResult]) -> None:
         self._probe = probe
-        self._unanswered_ms = 0  # the time of the last probes in a row that got no answer
+        self._failing_s = 0.0  # the time that the last failed probes in a row stand for
 
     def is_open(self, own: str, peers: list[str]) -> bool:
         """Returns whether clients should use the server with the URL `own`, if they could also go to the `peers`."""
         if _is_served(self._start(own), PROMPT_S):
-            self._unanswered_ms = 0
+            self._failing_s = 0.0
             return True
         if _is_closed(own):
             return False
@@ -112,9 +113,11 @@ class SqlPath:
         if peers:
             return True
         result = again.result()
-        is_unanswered = result.error and result.took_ms >= probes.TIMEOUT_S * 1000
-        self._unanswered_ms = self._unanswered_ms + result.took_ms if is_unanswered else 0
-        return self._unanswered_ms < ALONE_S * 1000
+        if result.error and not probes.is_user_refused(result):
+            self._failing_s += max(result.took_ms / 1000, FRESH_S)  # a quick failure stands until the next probe
+        else:
+            self._failing_s = 0.0
+        return self._failing_s < ALONE_S
 
     def _start(self, server: str) -> Future[ProbeResult]:
         return _in_thread(lambda: self._probe(server))

@@ -6,6 +6,7 @@ It does not use the store, so it works without a majority.
 from __future__ import annotations
 
 import os
+import re
 import shutil
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
@@ -69,10 +70,11 @@ def local(data_dir: DataDir, program: str = "") -> HostReport:
 def hung_programs() -> dict[str, str]:
     """Describes the programs of this host that `up` has lately killed because they hung, by their names.
 
-    It also lists `up` while that is stopped. Nobody restarts it, and no transaction needs it.
+    It leaves out the nodes, because all hosts report their silence or their restart, in the check `node_answers`. It
+    also lists `up` while that is stopped. Only systemd restarts that, and no transaction needs it.
     """
     where = f" on {settings.HOST.address}" if settings.HOST else ""
-    programs = _programs(settings.DATA_DIR)
+    programs = [state for state in _programs(settings.DATA_DIR) if not re.fullmatch(r"n\d+", state.name)]
     messages = {
         state.name: f"{state.name}{where} {state.hang}, so it was restarted" for state in programs if state.hang
     }

@@ -14,6 +14,7 @@ import socket
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from dataclasses import replace
 from functools import partial
 from typing import Any
 from urllib.parse import urlsplit
@@ -31,6 +32,7 @@ from monitoring.checks.rules import ProbeResult
 from txstore.errors import StoreError
 from txstore.http_client import post_json, shut_down_after
 from txstore.server.config import tls
+from txstore.server.hosts.reports import hung_programs
 from txstore.server.state import follower
 
 USER = "txstore-health-check"
@@ -38,6 +40,8 @@ USER = "txstore-health-check"
 # a SQL server also waits until its node has the current catalog.
 QUERY = "SELECT id FROM txstore_tables WHERE name = '' UNION ALL SELECT generate_series(1, 1)"
 TIMEOUT_S = 5
+# With these words, a SQL server refuses a user. libpq gives no SQLSTATE for a failed log-in.
+REFUSALS = ("password authentication failed", "may not read", "too many wrong passwords", "permission denied for")
 
 
 def probe_servers() -> list[ProbeResult]:
@@ -45,12 +49,24 @@ def probe_servers() -> list[ProbeResult]:
     if not settings.SERVERS:
         return []
     with ThreadPoolExecutor(len(settings.SERVERS)) as threads:
-        return list(threads.map(partial(_probe, secret=_credential()), settings.SERVERS))
+        results = list(threads.map(partial(_probe, secret=_credential()), settings.SERVERS))
+    hung = hung_programs()
+    return [replace(result, has_hung=_program_of(result.server) in hung) for result in results]
+
+
+def _program_of(server: str) -> str:
+    """Returns the name that `up` has for the server with this URL."""
+    return "web" if server.startswith("http") else "sql"
 
 
 def probe_server(server: str) -> ProbeResult:
     """Asks the server with this URL. A failure is a result, too."""
     return _probe(server, _credential())
+
+
+def is_user_refused(result: ProbeResult) -> bool:
+    """Returns whether a SQL server has refused USER, as after a change of that user. It may well serve all others."""
+    return any(refusal in result.error for refusal in REFUSALS)
 
 
 def _credential() -> str:

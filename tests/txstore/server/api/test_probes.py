@@ -1,20 +1,26 @@
-"""Checks where the token of the health check goes."""
+"""Checks where the token of the health check goes, and which failures it leaves to another check."""
 
 from __future__ import annotations
 
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 from urllib.request import build_opener
 
+import msgspec
 import pytest
 from knox.crypto import hash_token
 from knox.models import AuthToken
 
+from monitoring.checks.rules import ServerAnswers
+from nodes.hangs import Hang
 from tests.support.certificates import AUTHORITY, OTHER_AUTHORITY
+from tests.support.cluster import free_ports
 from tests.support.webhook import webhook_server
 from txstore import http_client
 from txstore.server.config.data_dir import DataDir, Host
 from txstore.server.hosts import reports
+from txstore.server.launcher.supervisor import ProgramState, RunState
 from txstore.server.pgwire.admin_client import admin_password
 from txstore.server.worker import probes
 
@@ -43,3 +49,14 @@ def test_a_lost_host_knows_no_password_after_the_authority_is_replaced(settings:
     assert passwords(AUTHORITY.trusting(OTHER_AUTHORITY.certificates).text) == known
     assert set(passwords(OTHER_AUTHORITY.text)).isdisjoint(known)
     assert not AuthToken.objects.filter(digest=hash_token(known[0])).exists()
+
+
+def test_only_one_check_reports_a_program_that_has_hung(settings: Any, tmp_path: Path) -> None:
+    settings.DATA_DIR = data_dir = DataDir(tmp_path)
+    data_dir.django_secret_file.write_text(settings.SECRET_KEY)
+    (port,) = free_ports(1)
+    settings.SERVERS = [f"http://127.0.0.1:{port}", f"postgresql://127.0.0.1:{port}"]
+    killed = [ProgramState(name, "", RunState.DOWN, datetime.now(UTC), hang=Hang.STOPPED) for name in ("n1", "sql")]
+    data_dir.programs_file.write_bytes(msgspec.json.encode(killed))
+    assert list(reports.hung_programs()) == ["sql"], "node_answers reports the node"
+    assert [sample.state for sample in ServerAnswers().evaluate(probes.probe_servers(), {})] == ["fail", "unknown"]

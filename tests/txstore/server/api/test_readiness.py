@@ -17,6 +17,7 @@ from txstore.server.worker import probes
 
 ANSWERS = ProbeResult("", 20)
 FAILS = ProbeResult("", 20, "the disk is full")
+IS_REFUSED = ProbeResult("", 20, f'FATAL:  password authentication failed for user "{probes.USER}"')
 TIMES_OUT = ProbeResult("", probes.TIMEOUT_S * 1000, "no answer")
 
 
@@ -40,7 +41,7 @@ def every_result_is_in_time(monkeypatch: pytest.MonkeyPatch) -> None:
         ([TIMES_OUT, TIMES_OUT], [TIMES_OUT, ANSWERS], False),
         ([FAILS, FAILS], [ANSWERS, ANSWERS], False),
         ([TIMES_OUT, TIMES_OUT], [TIMES_OUT, TIMES_OUT], True),  # the cluster is busy
-        ([FAILS, FAILS], [FAILS, FAILS], True),  # somebody has changed the user of the probes
+        ([IS_REFUSED, IS_REFUSED], [IS_REFUSED, IS_REFUSED], True),  # somebody has changed the user of the probes
         ([TIMES_OUT, ANSWERS], [ANSWERS, ANSWERS], True),  # an election has just ended
     ],
 )
@@ -58,6 +59,12 @@ def test_a_single_host_is_not_ready_while_its_probes_keep_timing_out(own):
     results = iter([TIMES_OUT] * 4 + [ANSWERS])
     path = SqlPath(lambda server: next(results))
     assert [path.is_open(own, []) for _ in range(3)] == [True, False, True]
+
+
+@pytest.mark.parametrize(("result", "stays_open"), [(FAILS, False), (IS_REFUSED, True)])
+def test_a_single_host_is_not_ready_while_its_probes_fail_quickly_unless_only_their_user_does(own, result, stays_open):
+    path = SqlPath(lambda server: result)
+    assert [path.is_open(own, []) for _ in range(10)] == [True] * 9 + [stays_open]
 
 
 def test_a_caller_gets_the_previous_result_while_the_next_takes_long(monkeypatch):
