@@ -3,7 +3,8 @@
 The hosts stand *in line* by the numbers of their first nodes. Those whose nodes are all dead or cannot write go to the
 end. The first one sends at once. Each other one waits, and sends only if the shared alerts still say that nobody has.
 
-*Invariant*: every host sends in the end, unless it learns that the receiver has accepted the news.
+*Invariant*: every host sends in the end, unless it learns that the receiver has accepted the news, or sees that a
+fault which it has found itself is over.
 """
 
 from datetime import datetime, timedelta
@@ -48,7 +49,10 @@ class Line:
         if is_urgent and alert.check_name in ABOUT_OWN_HOST and settings.HOST_NODE:
             place = 0 if alert.host == settings.HOST_NODE else place + 1
         wait = place**2 * BLIND_WAIT if self._is_blind else place * WAIT
-        return wait + WAIT if self._is_doubtful(alert) else wait
+        if not self._is_doubtful(alert):
+            return wait
+        # Another host may see a fault that this one cannot. But an alert of its own is simply out of date.
+        return timedelta.max if alert.host == settings.HOST_NODE else wait + WAIT
 
     def _is_doubtful(self, alert: Alert) -> bool:
         """Returns whether the alert fires although the present status shows no such fault.

@@ -293,8 +293,12 @@ class FanOut:
         self._unresponsive.discard(peer)
 
     def record_contact(self, peer: int) -> None:
-        """Records that any message has arrived from the peer."""
-        self._last_contact[peer] = self._time()
+        """Records that any message has arrived from the peer, unless this node cannot reach it.
+
+        A peer whose messages pass in only one direction is of no use, so it must not count as merely slow.
+        """
+        if self._host.is_connected(peer):
+            self._last_contact[peer] = self._time()
 
     def tick(self) -> None:
         """Periodically fetches the steps of a slow or aborted attempt, before the ring buffers overwrite them."""

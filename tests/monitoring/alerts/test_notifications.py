@@ -174,6 +174,17 @@ def test_a_host_with_several_nodes_has_one_place_in_the_line(harness, settings, 
         )
 
 
+def test_a_host_that_was_cut_off_does_not_report_the_others_when_it_is_back(harness, settings, monkeypatch):
+    status = statuses.status([statuses.node(number) for number in (1, 2, 3)])
+    monkeypatch.setattr(collect, "status", lambda: StatusPoll(status, last=status))
+    monkeypatch.setattr(DataDir, "hosts", lambda _: [Host(1, "a"), Host(2, "b"), Host(3, "c")])
+    settings.HOST_NODE = 1
+    alert = Alert(check_name="node_answers", subject="n3", state="firing", severity="fail", host=1)
+    assert senders.Line(harness.now).wait_for(alert, is_urgent=True) == timedelta.max
+    alert.host = 2
+    assert senders.Line(harness.now).wait_for(alert, is_urgent=True) == senders.WAIT
+
+
 def test_a_symptom_is_reported_only_if_it_outlasts_its_cause(harness, webhook):
     harness.record_runs("node_answers", runs=1, n2="fail")
     harness.record_runs("replica_lag", n1="warn", n2="warn")

@@ -199,6 +199,7 @@ def test_a_disconnected_node_is_reported_at_once_with_its_last_contact(
     host.now_ms = 75_000  # its machine was cut off, and the connection broke only now
     host.connected.discard(3)
     host.fan_out.on_peer_lost(3)
+    host.fan_out.record_contact(3)  # it can still send, but cannot be dialled
     sent: list[dict[str, Any]] = []
     host.fan_out.status(True, sent.append)
     host.answer_status(2)
