@@ -65,6 +65,32 @@ def test_a_delete_of_wide_rows_on_low_disks_is_written_in_small_parts() -> None:
         assert [len(spill.images) for spill in spills] == [20] * 5
 
 
+@pytest.mark.parametrize("was_blocked", [False, True])
+def test_a_follower_that_catches_up_writes_many_deletes_in_small_parts(was_blocked: bool) -> None:
+    """It has fallen behind because it was cut off, or because its store could not be written for a while."""
+    values = ", ".join(f"({id})" for id in range(120))
+    wide = ("CREATE TABLE w (id INT PRIMARY KEY, body TEXT)", f"INSERT INTO w (id) VALUES {values}")
+    with lockstep(*wide, shards=1) as cluster:
+        client = Client(cluster, 1)
+        client.rounds("UPDATE w SET body = $1", "x" * 100_000)
+        cluster.run(2 * SECOND)
+        follower: Any = cluster.drivers()[2].groups[1]
+        flushes = list[Flush]()
+        follower.machine.state.on_flush = flushes.append
+        if was_blocked:
+            cluster.nodes[3].stores.has_space = lambda: False
+        else:
+            cluster.network_faults.cut_logs.add((2, 3, 1))
+        for end in range(20, 121, 20):
+            client.rounds(f"DELETE FROM w WHERE id < {end}")
+        cluster.run(SECOND // 5)
+        cluster.nodes[3].stores.has_space = lambda: True
+        cluster.network_faults.cut_logs.clear()
+        cluster.run(2 * SECOND)
+        deleted = [sum(len(change[1]) for change in flush.buffer._changes) for flush in flushes]  # type: ignore[index]
+        assert [count for count in deleted if count] == [40, 40, 40]
+
+
 def test_a_low_leader_gives_way_to_a_voter_that_gets_room_later() -> None:
     """Only a leader with room can copy its store for a move."""
     with lockstep(*TABLE) as cluster:

@@ -15,6 +15,7 @@ While the store is blocked (`StoreBlocked`), applied entries stay in memory and 
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import NamedTuple
@@ -83,7 +84,9 @@ class ShardState:
         self.on_flush: Callable[[Flush], None] | None = None
         self._needs_gc = True
         self._write_buffer = WriteBuffer()
-        self._bytes = 0  # the size of the entries since the last flush
+        self._bytes = 0  # the size of its entries
+        # These earlier buffers are too large to share a local transaction. Only a blocked store leaves any unwritten.
+        self._backlog: deque[Flush] = deque()
         self._flush_at = ids.group_code(group) % FLUSH_TICKS  # staggers the flushes of a node's shards
         self._ended = IdFilter(engine.newest_outcome())
 
@@ -102,6 +105,9 @@ class ShardState:
         for entry in entries:
             if entry.slot != self.applied + 1:
                 raise ReplicaStopped(f"{self.group}: slot {entry.slot} cannot follow the applied slot {self.applied}")
+            if self._write_buffer.is_large:
+                self._backlog.append(self._newest_flush())
+                self._begin_buffer()
             data = entry.data
             if data.startswith(CONFIG_CHANGE_PREFIX):
                 self._write_buffer.members = Configuration(entry.slot, decode_members(data))
@@ -113,7 +119,7 @@ class ShardState:
             self.applied = entry.slot
             self.epoch = max(self.epoch, entry.epoch)
             self._bytes += len(data)
-        if self._write_buffer.has_ddl:
+        if self._write_buffer.has_ddl or (self._backlog and any(flush.buffer.has_ddl for flush in self._backlog)):
             try:
                 self.flush()
             except StoreBlocked as error:
@@ -122,6 +128,7 @@ class ShardState:
             self.applied - self.engine.applied >= FLUSH_ENTRIES
             or self._bytes >= FLUSH_BYTES
             or self._write_buffer.is_full
+            or self._backlog
         ):
             self._try_to_flush()
         return decoded
@@ -134,26 +141,46 @@ class ShardState:
             self.watches.on_split()
 
     def flush(self) -> None:
-        """Writes all applied entries to the store in one local transaction. Raises StoreBlocked or ReplicaStopped."""
+        """Writes all applied entries to the store. Raises StoreBlocked or ReplicaStopped.
+
+        Each buffer has its own local transaction, which needs room on the disk for all the rows that it changes. So a
+        replica that has fallen behind needs no more room than one that has not.
+        """
+        while self._backlog:
+            self._write(self._backlog[0])
+            self._backlog.popleft()
+        if self.applied != self.engine.applied:
+            self._write(self._newest_flush())
+            self._begin_buffer()
+
+    def _newest_flush(self) -> Flush:
+        """Returns the local transaction that would write the current buffer."""
+        first_slot = self._backlog[-1].slots.stop if self._backlog else self.engine.applied + 1
+        return Flush(range(first_slot, self.applied + 1), self.epoch, self._write_buffer, self.watermarks, self._bytes)
+
+    def _begin_buffer(self) -> None:
+        self._write_buffer = WriteBuffer()
+        self._bytes = 0
+
+    def _write(self, flush: Flush) -> None:
         engine = self.engine
-        if self.applied == engine.applied:
-            return
-        slots = range(engine.applied + 1, self.applied + 1)
         try:
             engine.begin()
-            self._write_buffer.write(engine)
-            engine.set_watermarks(self.watermarks)
-            for slot in slots:
-                engine.advance(slot, self.epoch)
+            flush.buffer.write(engine)
+            engine.set_watermarks(flush.watermarks)
+            for slot in flush.slots:
+                engine.advance(slot, flush.epoch)
             engine.commit()
         except BaseException:
             engine.rollback()
             raise
         if self.on_flush is not None:
-            self.on_flush(Flush(slots, self._write_buffer, self.watermarks, self._bytes))
-        self._needs_gc |= self._write_buffer.advances_watermarks
-        self._write_buffer = WriteBuffer()
-        self._bytes = 0
+            self.on_flush(flush)
+        self._needs_gc |= flush.buffer.advances_watermarks
+
+    def _buffers(self) -> list[WriteBuffer]:
+        """Returns all unwritten buffers."""
+        return [*[flush.buffer for flush in self._backlog], self._write_buffer]
 
     def _try_to_flush(self) -> None:
         with suppress(StoreBlocked):
@@ -166,7 +193,7 @@ class ShardState:
 
     def flush_for(self, fragments: Sequence[Fragment]) -> None:
         """Flushes if the fragments might read unwritten changes."""
-        if self._write_buffer.overlaps(fragments):
+        if self._backlog or self._write_buffer.overlaps(fragments):
             self.flush()
 
     def may_have_any(self, names: tuple[str, ...], ts: int) -> bool:
@@ -227,7 +254,7 @@ class ShardState:
     @property
     def has_unwritten_ddl(self) -> bool:
         """Returns whether a blocked store lacks a spilled schema change, or has yet to undo one."""
-        return self._write_buffer.has_spilled_ddl
+        return any(buffer.has_spilled_ddl for buffer in self._buffers())
 
     def is_commit_group_of(self, txn: bytes) -> bool:
         """Returns whether this shard may decide the transaction, and so must keep its outcome for clients."""
@@ -262,8 +289,10 @@ class ShardState:
         """Returns the record of a transaction that has ended here, or None if there is none or it was deleted."""
         if txn not in self._ended:
             return None
-        recent = self._write_buffer.outcomes.get(txn)
-        record = recent[0] if recent is not None else self.engine.outcome(txn, self.is_commit_group_of(txn))
+        for buffer in self._buffers():
+            if txn in buffer.outcomes:
+                return decode_outcome(buffer.outcomes[txn][0])
+        record = self.engine.outcome(txn, self.is_commit_group_of(txn))
         return None if record is None else decode_outcome(record)
 
     def commits_before(self, cursor: bytes) -> tuple[dict[bytes, int], bytes]:
@@ -273,7 +302,8 @@ class ShardState:
         next_cursor = page[-1][0] if page else b""
         page += [
             (txn, record)
-            for txn, (record, is_own) in self._write_buffer.outcomes.items()
+            for buffer in self._buffers()
+            for txn, (record, is_own) in buffer.outcomes.items()
             if is_own and next_cursor <= txn < cursor
         ]
         return {txn: decode_outcome_head(record).commit_ts for txn, record in page}, next_cursor
@@ -306,7 +336,7 @@ class ShardState:
 
     def _remove_prepared(self, txn: bytes) -> PrepareTxn | None:
         prepared = self.prepared.pop(txn, None)
-        # A prepare that was never written only has to leave the buffer.
+        # A prepare that is still in the current buffer only has to leave it.
         if prepared is not None and self._write_buffer.prepared.pop(txn, None) is None:
             self._write_buffer.ended.append(txn)
         return prepared
@@ -417,7 +447,7 @@ class WriteBuffer:
 
     __slots__ = (
         "_changes", "image_count", "advances_watermarks", "ancestors", "ended", "has_ddl", "has_spilled_ddl",
-        "members", "outcomes", "prepared", "rows", "_undone",
+        "members", "outcomes", "prepared", "rows", "_undone", "_weight",
     )  # fmt: skip
 
     def __init__(self) -> None:
@@ -434,14 +464,17 @@ class WriteBuffer:
         self.advances_watermarks = False
         # These are in log order. A tuple is a commit as (ddl, images, commit_ts), and an EndTxn commits spills.
         self._changes: list[tuple[Ddl | None, Sequence[Image], int] | Spill | UndoSpill | EndTxn] = []
-        self.image_count = 0
+        self.image_count = 0  # as `_weight`, but each spill or undo counts as MAX_IMAGES
+        self._weight = 0
 
     def change(
         self, ddl: Ddl | None, images: Sequence[Image], locks: Sequence[tuple[int, bytes, Mode]], commit_ts: int
     ) -> None:
         """Adds the changes of a commit that held these locks."""
         self._changes.append((ddl, images, commit_ts))
-        self.image_count += len(images) + sum([image.old_bytes for image in images]) // IMAGE_BYTES
+        weight = _weight_of(images)
+        self.image_count += weight
+        self._weight += weight
         for table, key, mode in locks:
             if CONFLICT[mode][Mode.S]:  # only a write takes such a lock
                 (self.ancestors if mode == Mode.IX else self.rows).add((table, key))
@@ -455,6 +488,7 @@ class WriteBuffer:
         self._changes.append(entry)
         self.image_count += MAX_IMAGES
         if isinstance(entry, Spill):
+            self._weight += _weight_of(entry.images)
             tables = [entry.images[0].table] if entry.ddl is None else entry.ddl.ids
             self.rows.update([(table, b"") for table in tables])
         else:  # an undo does not name its tables, and copying all would make the rollback of a migration quadratic
@@ -468,8 +502,13 @@ class WriteBuffer:
 
     @property
     def is_full(self) -> bool:
-        """Returns whether writing even more rows at once would take too long, or too much room on the disk."""
+        """Returns whether the buffer should be written without waiting for more entries."""
         return self.image_count >= MAX_IMAGES
+
+    @property
+    def is_large(self) -> bool:
+        """Returns whether writing even more rows at once would take too long, or too much room on the disk."""
+        return self._weight >= MAX_IMAGES
 
     def overlaps(self, fragments: Sequence[Fragment]) -> bool:
         """Returns whether the fragments might read an unwritten change. New watermarks and committed schema changes
@@ -528,9 +567,10 @@ class WriteBuffer:
 
 
 class Flush(NamedTuple):
-    """Describes one local transaction that has applied the entries at `slots`, which have `size` bytes."""
+    """Describes one local transaction for the entries at `slots`, which have `size` bytes and end in `epoch`."""
 
     slots: range
+    epoch: int
     buffer: WriteBuffer
     watermarks: Watermarks
     size: int
@@ -543,6 +583,11 @@ class Flush(NamedTuple):
             engine.advance(slot, 0)
         self.buffer.write_rows(engine)
         engine.set_watermarks(self.watermarks)
+
+
+def _weight_of(images: Sequence[Image]) -> int:
+    """Counts the images, and those that replace a wide row several times."""
+    return len(images) + sum([image.old_bytes for image in images]) // IMAGE_BYTES
 
 
 def _commit(engine: Engine, ddl: Ddl | None, images: Sequence[Image], commit_ts: int) -> None:
