@@ -176,6 +176,9 @@ class Store(Protocol):
     def sync(self) -> int:
         """Makes all earlier commits durable and returns their applied slot. Returns 0 if that was not possible."""
 
+    def has_room_for_copy(self) -> bool:
+        """Returns whether the store's disk has room for `copy`. It never fails."""
+
     def copy(self) -> StoreSnapshot:
         """Returns a consistent copy of the store, for a replica that is too far behind."""
 

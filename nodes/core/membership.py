@@ -40,8 +40,8 @@ class Move(msgspec.Struct, array_like=True, frozen=True):
     """Describes a decision of the balancer: `group` must get these `voters`, or split.
 
     If the move `hands_over`, the first voter also becomes the leader. `is_retired` says whether the group had split
-    when this was planned. `cancel_slot` is 0 unless an operator has cancelled the move: all memberships from that slot
-    of `s0` on say so. The other fields are as in MoveInfo (txstore/protocol/placement.py).
+    when this was planned. `cancel_slot` is 0 unless an operator or the balancer has cancelled the move: all memberships
+    from that slot of `s0` on say so. The other fields are as in MoveInfo (txstore/protocol/placement.py).
     """
 
     kind: MoveKind
@@ -67,7 +67,7 @@ class Move(msgspec.Struct, array_like=True, frozen=True):
         return members.voters == self.voters
 
     def is_being_cancelled(self, members: Members) -> bool:
-        """Returns whether an operator has cancelled the move in time, as far as these members of its group show."""
+        """Returns whether the move was cancelled in time, as far as these members of its group show."""
         return self.cancel_slot > 0 and not self.is_irrevocable(members)
 
 

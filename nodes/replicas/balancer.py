@@ -192,7 +192,9 @@ class Balancer:
         if report is None:
             return NodeState(self._placement.locality_of(node), 0, down_ms)
         has_clients = report.has_clients and not down_ms
-        return NodeState(report.locality, report.spare_bytes, down_ms, has_clients, report.cushion_bytes)
+        return NodeState(
+            report.locality, report.spare_bytes, down_ms, has_clients, report.cushion_bytes, report.uncopyable
+        )
 
     def _group_state(self, name: str, config: Configuration, lead: tuple[int, LeaderReport] | None) -> GroupState:
         """Returns a group's state. `lead` is its leader with that node's report, or None.

@@ -75,6 +75,11 @@ class Mover:
         elif move is not None and step is not None:
             # A leader cannot remove itself, so another voter has to take this step.
             self._hand_over(group, move, [node for node in goal if node in ready and node in members.voters])
+        elif move is not None and group.transfer.lacks_room_for(move.target):
+            # Only a leader sends copies. The leadership goes round the voters until it reaches one with room.
+            rank = members.voters.index(group.node)
+            following = (*members.voters[rank + 1 :], *members.voters[:rank])
+            self._hand_over(group, move, [node for node in following if node in ready])
         elif move is not None and move.hands_over and members.voters == goal and goal[0] in ready[1:]:
             # The voters are right, and only the leadership has yet to move to the first of them.
             self._hand_over(group, move, [goal[0]])

@@ -77,6 +77,9 @@ class Reporter:
             leads,
             self._has_clients(),
             self._disk.space.cushion_bytes,
+            tuple(
+                [group.group for group in driver.groups.values() if group.group in stores and group.transfer.lacks_room]
+            ),
         )
 
     def _has_clients(self) -> bool:

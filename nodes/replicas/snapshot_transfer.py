@@ -89,6 +89,15 @@ class SnapshotTransfer:
     def is_idle(self) -> bool:
         return not self._outgoing and not self._lagging_peers()
 
+    @property
+    def lacks_room(self) -> bool:
+        """Returns whether this node has no room for a copy of its store. A running copy has taken its room already."""
+        return not (self._copying or self._outgoing or self.group.store.has_room_for_copy())
+
+    def lacks_room_for(self, peer: int) -> bool:
+        """Returns whether `peer` waits for a copy for which this leader has no room."""
+        return peer in self._lagging_peers() and self.lacks_room
+
     def oldest_slot(self) -> int | None:
         """Returns the lowest slot among the copies that peers are getting or have just got, or None without any. The
         peers need the log's entries after it, so compaction.py keeps them.
@@ -129,6 +138,11 @@ class SnapshotTransfer:
         """Copies the store in a thread, and then starts sending it if the peer still needs it."""
         group = self.group
         store = self.group.store
+        if self.lacks_room:
+            group.driver.log.error("the disk has no room for a copy of %s, which n%d needs", group.group, peer)
+            self._slots.pop(peer, None)  # an earlier copy must not hold back the compaction during the pause
+            self._cooldown_until[peer] = group.now + COOLDOWN_TICKS
+            return
         if self.needs_snapshot(peer) and store.applied < self._requests[peer][0]:
             group.flush()
             if group.stopped or store.applied < self._requests[peer][0]:

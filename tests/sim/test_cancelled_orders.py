@@ -4,12 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import contextmanager
+from typing import Any
 from unittest.mock import patch
 
 import pytest
 
+from nodes.core.disk_space import DiskSpace
 from nodes.core.membership import MembershipAction, MembershipCommand
 from nodes.core.txn.participant.draining import Drain
+from nodes.messages import MembersAnnouncement
 from tests.sim.env.timeline import MS, SECOND
 from tests.sim.lockstep import LockstepCluster, lockstep
 from tests.sim.orders import ROWS, Operator
@@ -24,8 +27,8 @@ KEEP = MembershipCommand(MembershipAction.KEEP, 3)
 
 
 @contextmanager
-def with_spare_node() -> Iterator[tuple[LockstepCluster, Operator]]:
-    with lockstep(*TABLE, rebalance_after_ms=500) as cluster:
+def with_spare_node(**constants: int) -> Iterator[tuple[LockstepCluster, Operator]]:
+    with lockstep(*TABLE, rebalance_after_ms=500, **constants) as cluster:
         operator = Operator(cluster)
         operator.configure(is_paused=True)
         operator.add(4)
@@ -61,6 +64,48 @@ def test_a_cancel_is_too_late_if_the_leader_splits_before_it_hears_of_it() -> No
             cluster.request_split("s1")  # as its mover would go on doing
         cluster.run_until(lambda: answers)
         assert "too late" in str(answers[0])
+        assert operator.settle().moves[0].state == MoveState.DONE
+
+
+@pytest.mark.parametrize("is_cut_off", [False, True])
+def test_a_split_that_the_balancer_gives_up_is_cancelled_only_once_its_leader_knows(is_cut_off: bool) -> None:
+    with with_spare_node() as (cluster, operator):
+        answers = list[Any]()
+        with patch.object(Drain, "tick"):
+            operator.order(SplitShard("s1"))
+            operator.wait_for(lambda view: view.moves[0].phase == "waiting for open transactions")
+            if is_cut_off:  # n2 goes on leading s1, but hears no newer membership
+                cluster.isolate(2, "s0")
+                cluster.dropped = (MembersAnnouncement,)
+            cluster.nodes[3].scripted_space = DiskSpace("little is free")
+            cluster.run(4 * SECOND)
+            operator.driver.gateway.rpc.placement(CancelMove("s1"), 20_000, answers.append)
+            cluster.run(SECOND)
+        cluster.run(5 * SECOND)
+        assert (operator.members("s1").split is not None) == is_cut_off
+        assert ("too late" in str(answers[0])) == is_cut_off
+        move = operator.wait_for(lambda view: view.moves[0].ended_ms).moves[0]
+        assert move.state == (MoveState.DONE if is_cut_off else MoveState.CANCELLED)
+
+
+def test_a_move_needs_a_voter_with_room_for_a_copy_of_its_store() -> None:
+    def leave_room_on(*nodes: int) -> None:
+        for number in (1, 2, 3):
+            cluster.nodes[number].stores.has_room_for_copies = number in nodes
+
+    with with_spare_node(compact_entries=2, kept_entries=1) as (cluster, operator):
+        cluster.run_until(lambda: cluster.leader_of("s1").log.first_slot > 1)  # a new replica needs a copy
+        leave_room_on()  # the balancer has yet to hear of this
+        operator.order(MoveReplica("s1", 2, 4))
+        move = operator.wait_for(lambda view: view.moves[0].ended_ms).moves[0]
+        assert move.state == MoveState.CANCELLED
+        assert "no voter has room for a copy" in move.phase
+        for order in (MoveReplica("s1", 2, 4), MembershipCommand(MembershipAction.REMOVE, 2)):
+            with pytest.raises(BadRequest, match="no voter has room for a copy"):
+                operator.order(order)
+        leave_room_on(1)  # n2 leads, and n3 is the next voter
+        cluster.run(3 * SECOND)
+        operator.order(MoveReplica("s1", 2, 4))
         assert operator.settle().moves[0].state == MoveState.DONE
 
 

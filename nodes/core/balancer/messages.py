@@ -34,7 +34,7 @@ class NodeReport(msgspec.Struct, array_like=True, frozen=True, tag=248):
     `stores` has the used bytes of each running replica that has a store, and `leads` describes the groups that the node
     leads. The node can use `spare_bytes` more before it refuses writes. It knows the membership up to `membership_slot`
     of `s0`. While it `has_clients`, its removal would abort their work. Its disk is filling if it can spare
-    less than `cushion_bytes`.
+    less than `cushion_bytes`. It has no room for a copy of its stores of the groups in `uncopyable`.
     """
 
     sent_at: tuple[int, int]  # (count of the node's starts, tick)
@@ -46,3 +46,4 @@ class NodeReport(msgspec.Struct, array_like=True, frozen=True, tag=248):
     leads: dict[str, LeaderReport]
     has_clients: bool = False
     cushion_bytes: int = 0
+    uncopyable: tuple[str, ...] = ()

@@ -11,7 +11,7 @@ import msgspec
 from msgspec.structs import asdict, replace
 
 from nodes.constants import SYSTEM_SHARD
-from nodes.core.balancer.planner import begin, replica_move, split_move
+from nodes.core.balancer.planner import CANCELLED, begin, cancel, replica_move, split_move
 from nodes.core.balancer.state import ClusterState, Constraints, GroupState, has_majority, names, size_text
 from nodes.core.membership import ClusterMembership, Members, MembershipAction, MembershipCommand, Move, apply_command
 from txstore.errors import BadRequest, NotFound
@@ -94,7 +94,7 @@ def _check_removal(before: Constraints, after: Constraints, command: MembershipC
 
 
 def _check_targets(after: Constraints, command: MembershipCommand) -> None:
-    """Raises BadRequest if a replica of a leaving node has a place to go to, but every such node is down or full.
+    """Raises BadRequest if a replica of a leaving node has a place to go to, but cannot be copied there.
 
     `after` describes the cluster with the command. A node that has never reported gets the benefit of the doubt,
     because it has only just been added.
@@ -117,6 +117,8 @@ def _check_targets(after: Constraints, command: MembershipCommand) -> None:
             problem = f"there is no room for it on {names(up)}" if up else f"{names(places)} would get it, but is down"
             remedy = "make room" if up else "bring that back"
             raise _refusal(f"{group.name} cannot leave {node_name(source)}: {problem}. First {remedy}, or add a node")
+        if obstacle := after.copy_obstacle(group):
+            raise _refusal(f"{group.name} cannot leave {node_name(source)}: {obstacle}")
         if host != nodes[source].locality.host:  # within a machine, each move frees what it has taken
             planned[host] += group.used_bytes
 
@@ -127,11 +129,8 @@ def _is_for_leaving(move: Move, node: int) -> bool:
 
 
 def _cancel_moves(state: ClusterState, membership: ClusterMembership, cancelled: list[Move]) -> ClusterMembership:
-    """Marks those of the moves that are running. Each ends once its group has confirmed that (mover.py)."""
-    moves = [
-        replace(move, cancel_slot=move.cancel_slot or state.membership_slot + 1) if move in cancelled else move
-        for move in membership.moves
-    ]
+    """Cancels those of the moves that are running."""
+    moves = [cancel(state, move, CANCELLED) if move in cancelled else move for move in membership.moves]
     return replace(membership, moves=tuple(moves))
 
 
@@ -146,10 +145,8 @@ def move_to_cancel(state: ClusterState, order: CancelMove) -> Move:
         raise _refusal(f"it is too late, because {name} has split, and shards never merge")
     if move is None:
         raise NotFound(f"{name} is not being moved or split; nothing happened")
-    is_too_late = (
-        move.is_irrevocable(_group(state, name).members) if move in membership.moves else not move.cancel_reason
-    )
-    if is_too_late:
+    is_done = move not in membership.moves and not move.cancel_reason
+    if is_done or move.is_irrevocable(_group(state, name).members):
         raise _refusal(f"it is too late, because {name} has its new voters: move the replica back if you want to")
     return move
 
@@ -209,7 +206,7 @@ def _move(constraints: Constraints, order: MoveReplica) -> Move | None:
         logged for logged in (*state.membership.ended_moves, *state.membership.moves) if logged.group == group.name
     ]
     for last in earlier[-1:]:
-        is_cancelled = last.cancel_reason or last.is_being_cancelled(group.members)
+        is_cancelled = last.is_being_cancelled(group.members) if last in state.membership.moves else last.cancel_reason
         if (last.kind, last.source, last.target) == (MoveKind.MOVE, source, target) and not is_cancelled:
             return None
     if target not in state.nodes:
@@ -233,6 +230,8 @@ def _move_obstacle(constraints: Constraints, group: GroupState, move: Move) -> s
         return "that node is down or leaving"
     if not constraints.has_room(target, group.used_bytes):
         return f"that node has no room for {size_text(group.used_bytes)}"
+    if obstacle := constraints.copy_obstacle(group):
+        return obstacle
     if group.unavailable and move.source in group.stores and not has_majority(move.voters, group.stores):
         return f"its majority would depend on the new replica, so move the one on {names(group.unavailable)} first"
     return ""

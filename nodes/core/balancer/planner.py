@@ -89,6 +89,13 @@ def begin(membership: ClusterMembership, move: Move, clock_ms: int) -> ClusterMe
     return replace(membership, moves=(*membership.moves, begun), last_move_id=begun.id)
 
 
+def cancel(state: ClusterState, move: Move, reason: str) -> Move:
+    """Marks a running move. It ends only once its group has confirmed that (mover.py), because a leader that has not
+    heard of the cancel goes on.
+    """
+    return replace(move, cancel_reason=reason, cancel_slot=move.cancel_slot or state.membership_slot + 1)
+
+
 def replica_move(group: GroupState, source: int, target: int, reason: str) -> Move:
     """Returns the move of a replica from `source` to `target`, which inherits its rank among the voters. Without a
     source (0) it adds a replica, and without a target it removes one.
@@ -140,18 +147,29 @@ def _localities(state: ClusterState) -> dict[int, Locality]:
 
 
 def _end_moves(state: ClusterState) -> ClusterMembership:
-    """Returns the membership with the finished and the cancelled moves among the ended ones."""
+    """Returns the membership with the finished and the cancelled moves among the ended ones. It also cancels the moves
+    that cannot proceed.
+    """
     constraints = Constraints(state)
     running: list[Move] = []
     ended = list(state.membership.ended_moves)
     for move in state.membership.moves:
         group = state.groups[move.group]
         if _is_done(constraints, move, group):
-            ended.append(replace(move, ended_ms=state.clock_ms))
-        elif reason := _cancel_reason(constraints, move, group):
+            ended.append(replace(move, ended_ms=state.clock_ms, cancel_reason=""))
+        elif group.is_retired != move.is_retired:
+            ended.append(replace(move, ended_ms=state.clock_ms, cancel_reason="the shard has split"))
+        elif move.is_being_cancelled(group.members):
+            if group.members.membership_slot >= move.cancel_slot:  # the group has logged it, so no leader will go on
+                ended.append(replace(move, ended_ms=state.clock_ms))
+            else:
+                running.append(move)
+        elif not (reason := _cancel_reason(constraints, move, group)):
+            running.append(move)
+        elif move.is_irrevocable(group.members):  # no step is left that a cancel could prevent
             ended.append(replace(move, ended_ms=state.clock_ms, cancel_reason=reason))
         else:
-            running.append(move)
+            running.append(cancel(state, move, reason))
     return replace(state.membership, moves=tuple(running), ended_moves=tuple(ended[-ENDED_KEPT:]))
 
 
@@ -170,10 +188,6 @@ def _cancel_reason(constraints: Constraints, move: Move, group: GroupState) -> s
 
     Nothing has to be undone: a leader drops a learner that no move names, and a repair removes a surplus voter.
     """
-    if group.is_retired != move.is_retired:
-        return "the shard has split"
-    if move.is_being_cancelled(group.members) and group.members.membership_slot >= move.cancel_slot:
-        return CANCELLED  # the group has logged that it knows of the cancel, so no leader will go on (mover.py)
     nodes = constraints.state.nodes
     dead = constraints.state.membership.dead
     lost = [node for node in move.voters if node not in nodes or node in dead or nodes[node].down_ms > GIVE_UP_MS]
@@ -185,6 +199,8 @@ def _cancel_reason(constraints: Constraints, move: Move, group: GroupState) -> s
                 return f"{node_name(node)} is down"
             if constraints.is_up(node) and node not in constraints.usable:
                 return f"the disk of {node_name(node)} is full"
+            if node == move.target and (obstacle := constraints.copy_obstacle(group)):
+                return obstacle
     return "" if has_majority(move.voters, set(move.voters).difference(lost)) else f"it needs {names(lost)}"
 
 
@@ -308,7 +324,8 @@ class Planner:
             if target := self._best_target(group, source):
                 return replica_move(group, source, target, reason)
             if places := constraints.places(group, source, constraints.staying):
-                return Obstacle(group.name, f"{reason}, but each node for a replica is down or full: {names(places)}")
+                no_place = f"each node for a replica is down or full: {names(places)}"
+                return Obstacle(group.name, f"{reason}, but {constraints.copy_obstacle(group) or no_place}")
             if not source or source in constraints.staying:
                 return Obstacle(group.name, f"{reason}, but no other host can take a replica: add a node")
         # The group has too many voters, or a leaving node cannot be replaced, so a replica is only removed.
@@ -377,7 +394,8 @@ class Planner:
             ]
             yield from moves[:1]
             if held and not moves and source not in constraints.usable:
-                yield Obstacle(held[0].name, f"{reason}, but no other node has room for its shards: add a node")
+                obstacle = constraints.copy_obstacle(held[0]) or "no other node has room for its shards: add a node"
+                yield Obstacle(held[0].name, f"{reason}, but {obstacle}")
 
     def _may_fill(self, source: int, target: int, size: int) -> bool:
         """Returns whether evening out may move `size` bytes to `target`, without giving `_relieve_disks` new work.
@@ -416,6 +434,7 @@ class Planner:
             if MIN_GAP * _weight(group) <= gap
             and target not in group.voters
             and constraints.crowding(group, source, target) <= constraints.crowding(group, source, source)
+            and not constraints.copy_obstacle(group)
             and self._may_fill(source, target, group.used_bytes)
         ]
         fitting.sort(key=lambda group: (abs(gap - 2 * _weight(group)), group.voters[0] == source))

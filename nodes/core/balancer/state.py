@@ -32,6 +32,7 @@ class NodeState(msgspec.Struct, frozen=True):
     down_ms: int = 0
     has_clients: bool = False
     cushion_bytes: int = 0
+    uncopyable: tuple[str, ...] = ()
 
 
 class GroupState(msgspec.Struct, frozen=True):
@@ -170,7 +171,23 @@ class Constraints:
 
     def targets(self, group: GroupState, source: int) -> list[int]:
         """Returns the places that can take the replica now."""
+        if self.copy_obstacle(group):
+            return []
         return [node for node in self.places(group, source, self.usable) if self.has_room(node, group.used_bytes)]
+
+    def copy_obstacle(self, group: GroupState) -> str:
+        """Returns why no voter can send its store to a new replica, or "".
+
+        The leader first copies the store on its own disk, or else hands over. A node whose disk is full takes no group
+        over. `s0` needs no copy for a move, because every node has it.
+        """
+        nodes = self.state.nodes
+        holders = [node for node in group.voters if node in group.stores]
+        lacking = [node for node in holders if group.name in nodes[node].uncopyable]
+        may_lead = [node for node in holders if node == group.leader or nodes[node].spare_bytes > 0]
+        if group.name == SYSTEM_SHARD or not lacking or set(may_lead).difference(lacking):
+            return ""
+        return f"no voter has room for a copy of its store to send: make room on one of {names(holders)}"
 
     def has_room(self, node: int, size: int) -> bool:
         """Returns whether the node can take a store of `size` bytes, besides the running moves to its machine."""

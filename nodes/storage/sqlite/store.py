@@ -289,6 +289,15 @@ class SqliteStore:
             return SyncFailed(f"{self.path}: {error}")
         return storage_error(error, self.path)
 
+    def has_room_for_copy(self) -> bool:
+        if self.path is None:
+            return True
+        try:
+            # A copy includes the file's unused pages. The newest pages may be only in the write-ahead log.
+            return _has_room(self.path, max(self.path.stat().st_size, self._measured[1]))
+        except OSError:
+            return True  # `copy` reports what is wrong with the file
+
     def copy(self) -> StoreCopy:
         """Returns a consistent copy of the store, made by SQLite's backup API. Any thread may call it.
 
@@ -304,7 +313,7 @@ class SqliteStore:
         destination = apsw.Connection(str(target))
         try:
             size = source.pragma("page_count") * source.pragma("page_size")
-            if size > COPY_SHARE * shutil.disk_usage(target.parent).free:
+            if not _has_room(self.path, size):
                 raise StoreBlocked(f"the disk has no room for a copy of {self.path}, which has {size:,} bytes")
             destination.pragma("synchronous", "OFF")
             set_page_format(destination, source.pragma("page_size"))  # another size would put checksums within rows
@@ -324,6 +333,11 @@ class SqliteStore:
 
     def close(self) -> None:
         self._main.close()
+
+
+def _has_room(path: Path, size: int) -> bool:
+    """Returns whether a copy of `size` bytes may be made next to the file."""
+    return size <= COPY_SHARE * shutil.disk_usage(path.parent).free
 
 
 class StoreCopy:

@@ -231,6 +231,9 @@ def test_a_move_is_cancelled_if_its_target_fails(fault: dict[str, Any], reason: 
     model.add(4)
     model.plan()
     model.add(4, **fault)
+    for move in model.plan():
+        assert move.cancel_reason == reason
+        model.change(move.group, members=replace(model.groups[move.group].members, membership_slot=move.cancel_slot))
     assert not model.plan()
     assert {move.cancel_reason for move in model.membership.ended_moves} == {reason}
 
@@ -381,6 +384,14 @@ def test_shards_leave_a_disk_that_is_filling_and_do_not_come_back() -> None:
     assert not model.plan()
     model.room[2] = 10_000 * MIB
     assert [move.target for move in model.settle() if move.kind == MoveKind.MOVE] == [2, 2]
+
+
+def test_the_balancer_moves_only_the_shards_that_a_voter_has_room_to_copy() -> None:
+    model = DiskModel({1: 10_000 * MIB, 2: 0, 3: 10_000 * MIB, 4: 10_000 * MIB}, shards=4)
+    model.nodes = {node: replace(described, uncopyable=("s1",)) for node, described in model.nodes.items()}
+    model.settle()
+    assert [shard.name for shard in model.live() if 2 in shard.voters] == ["s1"]
+    assert "no voter has room for a copy" in model.obstacles()["s1"]
 
 
 def test_a_full_disk_that_cannot_be_relieved_is_an_obstacle() -> None:

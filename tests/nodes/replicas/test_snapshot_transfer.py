@@ -36,6 +36,7 @@ class Group:
     configuration = initial_configuration(1, LAGGING)
     store = SimpleNamespace(
         applied=5,
+        has_room_for_copy=lambda: True,
         copy=lambda: SimpleNamespace(
             size=len(STORE), read=lambda at, limit: STORE[at : at + limit], close=lambda: None
         ),
@@ -61,7 +62,7 @@ def test_a_replica_that_lost_its_store_gets_one_that_connects_to_its_log() -> No
     """The leader's store lags behind its applied slot, so the leader flushes it first."""
     group = Group()
     group.log = SimpleNamespace(is_leader=True, epoch=3, lagging_peers=list, needs_snapshot=False)
-    group.store = SimpleNamespace(applied=5, copy=Group.store.copy)
+    group.store = SimpleNamespace(**vars(Group.store))
     group.stopped = ""
 
     def flush() -> None:
@@ -103,7 +104,8 @@ def test_the_copies_for_learners_share_the_rate_limit_of_their_node(voters: tupl
     transfers = {}
     for group in (Group(), Group()):
         group.driver = SimpleNamespace(log=Group.driver.log, constants=Constants(chunk_bytes=1_000), copy_limit=limit)
-        group.store, group.configuration = SimpleNamespace(applied=5, copy=lambda: copy), initial_configuration(*voters)
+        group.store = SimpleNamespace(applied=5, has_room_for_copy=lambda: True, copy=lambda: copy)
+        group.configuration = initial_configuration(*voters)
         transfers[group] = SnapshotTransfer(group, None, 0)  # type: ignore[arg-type]
     for _ in range(12_000 // TICK_MS):
         limit.tick()

@@ -178,11 +178,11 @@ def test_a_store_that_cannot_grow_is_blocked_and_accepts_a_retry(tmp_path: Path)
 def test_a_copy_that_would_fill_the_disk_is_not_begun(tmp_path: Path) -> None:
     store = SqliteStore(tmp_path / "s1.db", TABLE)
     fill(store, 1)
-    with (
-        patch("shutil.disk_usage", return_value=Mock(free=store.used_bytes())),
-        pytest.raises(StoreBlocked, match="no room for a copy"),
-    ):
-        store.copy()
+    assert store.has_room_for_copy()
+    with patch("shutil.disk_usage", return_value=Mock(free=store.used_bytes())):
+        assert not store.has_room_for_copy()
+        with pytest.raises(StoreBlocked, match="no room for a copy"):
+            store.copy()
     store.close()
     assert names(tmp_path) == ["s1.db"]
 

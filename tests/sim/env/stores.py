@@ -18,12 +18,12 @@ from typing import Any
 
 import apsw
 
-from nodes.core.engine import Store
+from nodes.core.engine import Store, StoreBlocked
 from nodes.sql.time_budget import LOOP_BUDGET
 from nodes.storage.sqlite.child import ChildEngine
 from nodes.storage.sqlite.decisions import SqliteDecisions
 from nodes.storage.sqlite.engine import SqliteEngine
-from nodes.storage.sqlite.store import SqliteStore
+from nodes.storage.sqlite.store import SqliteStore, StoreCopy
 from tests.sim.checks.reference_model import require
 from tests.sim.coverage import count
 from txstore.errors import StoreDamaged
@@ -44,6 +44,7 @@ class SimStores:
 
     def __init__(self, rng: random.Random, has_space: Callable[[], bool] = lambda: True) -> None:
         self.has_space = has_space
+        self.has_room_for_copies = True
         self.live: dict[str, SqliteStore] = {}
         self.durable: dict[str, bytes] = {}
         self.lost: dict[str, SqliteStore] = {}  # stores lost since the current process started
@@ -240,6 +241,14 @@ class _SimStore(SqliteStore):
             return
         ((slot,),) = self._main.cursor.execute("SELECT applied FROM engine_state")
         require(slot == self.applied, "10 applied slot", f"{self._group} applied {self.applied} to a file at {slot}")
+
+    def has_room_for_copy(self) -> bool:
+        return self._stores.has_room_for_copies
+
+    def copy(self) -> StoreCopy:
+        if not self.has_room_for_copy():
+            raise StoreBlocked("the disk has no room for a copy")
+        return super().copy()
 
     def sync(self) -> int:
         return self.applied if self._stores.sync(self._group, self) else 0
