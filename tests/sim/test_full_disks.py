@@ -87,7 +87,7 @@ def test_a_follower_that_catches_up_writes_many_deletes_in_small_parts(was_block
         cluster.nodes[3].stores.has_space = lambda: True
         cluster.network_faults.cut_logs.clear()
         cluster.run(2 * SECOND)
-        deleted = [sum(len(change[1]) for change in flush.buffer._changes) for flush in flushes]  # type: ignore[index]
+        deleted = [sum(len(change[1]) for change in flush.buffer._changes) for flush in flushes]
         assert [count for count in deleted if count] == [40, 40, 40]
 
 
