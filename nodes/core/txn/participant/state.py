@@ -289,10 +289,8 @@ class ShardState:
         """Returns the record of a transaction that has ended here, or None if there is none or it was deleted."""
         if txn not in self._ended:
             return None
-        for buffer in self._buffers():
-            if txn in buffer.outcomes:
-                return decode_outcome(buffer.outcomes[txn][0])
-        record = self.engine.outcome(txn, self.is_commit_group_of(txn))
+        recent = [buffer.outcomes[txn][0] for buffer in self._buffers() if txn in buffer.outcomes]
+        record = recent[0] if recent else self.engine.outcome(txn, self.is_commit_group_of(txn))
         return None if record is None else decode_outcome(record)
 
     def commits_before(self, cursor: bytes) -> tuple[dict[bytes, int], bytes]:
