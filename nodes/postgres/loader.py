@@ -370,12 +370,14 @@ def ctids_in(result: Result) -> set[bytes | None]:
     return {result.get_value(at, 0) for at in range(result.ntuples)}
 
 
-def restore_hidden_keys(table: TableDef, fetched: list[FetchedRow], stored: Sequence[Row]) -> None:
+def restore_hidden_keys(
+    table: TableDef, fetched: list[FetchedRow], stored: Sequence[Row], ignored: Sequence[int] = ()
+) -> None:
     """Gives the `fetched` rows the hidden keys of the `stored` rows with the same values, because PostgreSQL does not
-    have these keys. Rows with the same values are interchangeable.
+    have these keys. Rows with the same values are interchangeable. The columns at the `ignored` positions may differ.
     """
     (position,) = table.primary_key
-    visible = [at for at in table.visible if not table.columns[at].is_generated]
+    visible = [at for at in table.visible if not table.columns[at].is_generated and at not in ignored]
     keys: dict[str, list[Value]] = {}
     for row in stored:
         keys.setdefault(_content(row, visible), []).append(row[position])

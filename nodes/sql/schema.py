@@ -303,6 +303,29 @@ class TableOrigin(msgspec.Struct, array_like=True, frozen=True):
     columns: tuple[int, ...] | None = None
 
 
+class ColumnAncestry(msgspec.Struct, array_like=True, frozen=True):
+    """Identifies a column across the copies of its table, and says what ADD COLUMN has given the rows of that time.
+
+    `identity` is the id of the table to which it was added, and its position there. The rows have all got the one
+    value in `constant`. If that is None, `default_sql` has computed their values, or "" says that nobody knows how.
+    """
+
+    identity: tuple[int, int]
+    constant: tuple[Any] | None
+    default_sql: str = ""
+
+
+class Ancestry(msgspec.Struct, array_like=True, frozen=True):
+    """Says that the copies since the `table` with this id have converted no column, and have kept the primary key. So
+    an undo can bring back a row of any of them. `columns` has one item for each column that the last copy began with.
+
+    `TableOrigin` cannot tell that, because it describes only the rows that were there to be copied.
+    """
+
+    table: int
+    columns: tuple[ColumnAncestry, ...]
+
+
 class TableDef(msgspec.Struct, array_like=True, frozen=True):
     """Describes an entry of the catalog, which may be any kind of schema object.
 
@@ -313,8 +336,8 @@ class TableDef(msgspec.Struct, array_like=True, frozen=True):
     `primary_key` and `shard_by` hold positions in `columns`, in key order. The rows are complete from the version
     `complete_at` on. An entry with a `job_id` is *staged*: it is still being filled for a schema change, and only that
     change knows it. A table gets a new `id` when it is emptied or copied, and then `first_id` is its original id, and
-    `origin` names its predecessor. `gaps` lists unused columns in a shard's SQLite table, so only that shard's own
-    definition has any (nodes/storage/sqlite/layout.py).
+    `origin` names its predecessor. A copy that converts nothing also has an `ancestry`. `gaps` lists unused columns in
+    a shard's SQLite table, so only that shard's own definition has any (nodes/storage/sqlite/layout.py).
     """
 
     id: int
@@ -340,6 +363,7 @@ class TableDef(msgspec.Struct, array_like=True, frozen=True):
     first_id: int = 0
     gaps: tuple[int, ...] = ()
     privileges: Privileges = NO_GRANTS
+    ancestry: Ancestry | None = None
 
     def __hash__(self) -> int:
         """Hashes only the id and the version, which is fast, and works even if the default of a column cannot be
@@ -361,6 +385,17 @@ class TableDef(msgspec.Struct, array_like=True, frozen=True):
     def visible(self) -> list[int]:
         """Returns the positions of the columns that PostgreSQL has, in its order."""
         return [position for position, column in enumerate(self.columns) if not column.is_hidden]
+
+    @property
+    def ancestor(self) -> int:
+        """Returns the id of the oldest table whose rows would still fit this one (`Ancestry`)."""
+        return self.id if self.ancestry is None else self.ancestry.table
+
+    def ancestry_of(self, position: int) -> ColumnAncestry:
+        """Returns the ancestry of a column, which may also have been added in place."""
+        if self.ancestry is not None and position < len(self.ancestry.columns):
+            return self.ancestry.columns[position]
+        return ColumnAncestry((self.id, position), (self.columns[position].missing_value,))
 
     @property
     def loaded_columns(self) -> list[int]:

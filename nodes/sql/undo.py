@@ -18,7 +18,7 @@ from nodes.sql.gather.rows import PackedRows, Row
 from nodes.sql.plan import GatherStatement, IndexedTable
 from nodes.sql.schema import TableDef
 from txstore.errors import BadRequest
-from txstore.protocol.undo import ChangedRows, Findings, Role, Tally
+from txstore.protocol.undo import ChangedRows, Findings, Role, RowChange, Tally
 
 
 class Change(NamedTuple):
@@ -29,34 +29,49 @@ class Change(NamedTuple):
     after: Row | None
 
 
-def changes_of(gathered: GatherStatement) -> list[Change]:
+def parameter_of(gathered: GatherStatement) -> ChangedRows:
     """Decodes the parameter of JUDGE_UNDO or UNDO_ROWS. Raises BadRequest if it is for another table of that name."""
     table = gathered.plan.tables[0].table
     changed = msgspec.msgpack.decode(gathered.values[0], type=ChangedRows)
     if changed.table != table.id:
         raise BadRequest(f"the table {table.local_name} was replaced or rewritten meanwhile", sqlstate="55000")
-    parsers = [(at, versions.parser(table.columns[at].type)) for at in changed.positions]
-    # A column may have been added or dropped since the client has read the definition.
-    blank = [None if column.is_hidden else column.missing_value for column in table.columns]
-    visible = set(table.visible)
+    return changed
 
-    def parse(key: bytes, texts: list[str | None] | None) -> Row | None:
+
+def changes_of(table: TableDef, changed: ChangedRows) -> list[Change]:
+    """Returns the changes in the engine's form. The columns that they lack have their missing values."""
+    # A column may have been dropped since the client has read the definition.
+    parsers = {at: versions.parser(table.columns[at].type) for at in table.visible}
+    blank = [None if column.is_hidden else column.missing_value for column in table.columns]
+
+    def parse(change: RowChange, texts: list[str | None] | None) -> Row | None:
         if texts is None:
             return None
         row = list(blank)
-        for (at, parser), text in zip(parsers, texts, strict=True):
-            if at in visible:
-                row[at] = None if text is None else parser(text)
+        for at, text in enumerate(texts) if change.is_complete else zip(changed.positions, texts, strict=True):
+            if at in parsers:
+                row[at] = None if text is None else parsers[at](text)
         if table.has_hidden_key:
-            (row[table.primary_key[0]],) = msgspec.msgpack.decode(key)
+            (row[table.primary_key[0]],) = msgspec.msgpack.decode(change.key)
         return row
 
     changes = []
     for change in changed.rows:
-        before = parse(change.key, change.before)
-        after = parse(change.key, change.after)
+        before = parse(change, change.before)
+        after = parse(change, change.after)
         changes.append(Change(rows.key_of(table, before or after or blank), before, after))
     return changes
+
+
+def as_complete(table: TableDef, numbered: dict[int, Change]) -> dict[int, RowChange]:
+    """Returns the changes in the client's form, with all their columns."""
+    converter = versions.RowConverter(table)
+    completed = {}
+    for number, (key, before, after) in numbered.items():
+        old = converter.version(0, list(key), before)
+        new = converter.version(0, list(key), after)
+        completed[number] = RowChange(old.key, old.values, new.values, is_complete=True)
+    return completed
 
 
 def content_of(table: TableDef, row: Row | None) -> bytes:
@@ -77,7 +92,7 @@ class LocateChanged(msgspec.Struct, array_like=True, tag="locate changed"):
 
     def run(self, _: object = None) -> ReadPlan:
         table = self.gathered.plan.tables[0].table
-        keys = [change.key for change in changes_of(self.gathered)]
+        keys = [change.key for change in changes_of(table, parameter_of(self.gathered))]
         return ReadPlan(self.context, table, reads.by_keys(self.context, table, keys), "by key")
 
 

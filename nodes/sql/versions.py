@@ -42,7 +42,8 @@ def schema_object(stored: TableDef) -> SchemaObject:
 
 def definition_version(entry: TableDef, ts: int, is_dropped: bool) -> DefinitionVersion:
     """Returns the record which says that the entry has got this definition, or was dropped, at the timestamp `ts`."""
-    return DefinitionVersion(ts, schema_object(entry), _stored_columns(entry), bool(entry.job_id), is_dropped)
+    columns = _stored_columns(entry)
+    return DefinitionVersion(ts, schema_object(entry), columns, bool(entry.job_id), is_dropped, entry.ancestor)
 
 
 def _stored_columns(entry: TableDef) -> list[StoredColumn]:
@@ -57,7 +58,10 @@ def _stored_columns(entry: TableDef) -> list[StoredColumn]:
         return [StoredColumn("keys", 1, None)] if may_call_routine and has_rows else []
     return [
         StoredColumn(
-            column.name, position, None if column.missing_value is None else _printer(column.type)(column.missing_value)
+            column.name,
+            position,
+            None if column.missing_value is None else _printer(column.type)(column.missing_value),
+            entry.ancestry_of(position).identity,
         )
         for position, column in enumerate(entry.columns)
         if entry.kind == EntryKind.TABLE and not column.is_hidden

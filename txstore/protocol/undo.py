@@ -22,20 +22,29 @@ UNDO_ROWS = "UNDO ROWS OF "
 class RowChange(msgspec.Struct, array_like=True, gc=False):
     """One row before and after a transaction, where None means that there was no row.
 
-    The `key` and the values are as in a backup (versions.py).
+    The `key` and the values are as in a backup (versions.py). A change that `is_complete` has the values of all
+    stored columns, whatever `ChangedRows.positions` says.
     """
 
     key: bytes
     before: list[str | None] | None
     after: list[str | None] | None
+    is_complete: bool = False
 
 
 class ChangedRows(msgspec.Struct, array_like=True):
-    """Some changes of the table with the id `table`. Their values are those of the columns at these `positions`."""
+    """Some changes of the table with the id `table`. Their values are those of the columns at these `positions`.
+
+    The other columns were added after the transaction. `is_copy` says that the transaction has changed an ancestor of
+    the table. `earlier_deletions` counts the deleted rows in the table's earlier batches: a preview only looks ahead
+    in a sequence, so it must skip the values that those would take.
+    """
 
     table: int
     positions: list[int]
     rows: list[RowChange]
+    is_copy: bool = False
+    earlier_deletions: int = 0
 
 
 class Role(IntEnum):
@@ -70,9 +79,11 @@ class Findings(msgspec.Struct, array_like=True):
     """A part of the answer to JUDGE_UNDO.
 
     `obstacles` says in words why some rows cannot be undone, whatever becomes of the others. For the remaining rows,
-    that follows from the `moves` and `tallies` of all statements together.
+    that follows from the `moves` and `tallies` of all statements together. If the table has added columns, a
+    transaction also gets these rows `completed`, as they were judged. It must send them to UNDO_ROWS in that form.
     """
 
     obstacles: dict[int, str] = {}
     moves: list[Move] = []
     tallies: list[Tally] = []
+    completed: dict[int, RowChange] = {}

@@ -44,12 +44,14 @@ class VersionScan(msgspec.Struct, array_like=True, frozen=True):
 class StoredColumn(msgspec.Struct, array_like=True, frozen=True):
     """Says where a column's value is in the stored rows of its table.
 
-    Rows that are older than the column are shorter than its `position`, and have the `missing_value`.
+    Rows that are older than the column are shorter than its `position`, and have the `missing_value`. The column keeps
+    its `identity` in the copies of its table. Archives of version 0.4.0 lack that (`DefinitionVersion.identity_of`).
     """
 
     name: str
     position: int
     missing_value: str | None
+    identity: tuple[int, int] | None = None
 
     def value_in(self, stored: list[str | None]) -> str | None:
         """Returns the column's value in a stored row."""
@@ -65,6 +67,9 @@ class DefinitionVersion(msgspec.Struct, array_like=True, frozen=True):
 
     An index has a column only if it calls a routine, because only then does a backup save its rows. Each of these rows
     has the `key` of the indexed row and then its own encoded keys, all in hexadecimal.
+
+    A schema change may copy a table to a new id. Tables with the same `ancestor` are copies of each other with the same
+    primary key and unconverted columns. Archives of version 0.4.0 have 0 there, which stands for the table's own id.
     """
 
     ts: int
@@ -72,6 +77,11 @@ class DefinitionVersion(msgspec.Struct, array_like=True, frozen=True):
     columns: list[StoredColumn]
     is_staged: bool
     is_dropped: bool
+    ancestor: int = 0
+
+    def identity_of(self, column: StoredColumn) -> tuple[int, int]:
+        """Returns what one of the `columns` has in common with the same column in any copy of the table."""
+        return column.identity or (self.object.id, column.position)
 
 
 class RowVersion(msgspec.Struct, array_like=True, frozen=True, gc=False):

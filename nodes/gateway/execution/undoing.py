@@ -11,8 +11,9 @@ from nodes.gateway.execution.access import LockingAccess
 from nodes.gateway.execution.gathering import GatherExecutor
 from nodes.gateway.execution.shard_reads import TableScan
 from nodes.postgres.execution.evaluation import GatherResult
-from nodes.postgres.execution.undoing import FindRivals, Judgement, JudgeRows, UndoRows
+from nodes.postgres.execution.undoing import Draws, FindRivals, Judgement, JudgeRows, UndoRows
 from nodes.sql.plan import PlanKind
+from nodes.sql.schema import SequenceState
 from nodes.sql.undo import CountRows, LocateChanged
 from txstore.protocol.requests import Result
 
@@ -30,7 +31,12 @@ class UndoExecutor(GatherExecutor):
         gathered = self._gathered
         for_update = msgspec.structs.replace(self._context, writes=isinstance(reads.access, LockingAccess), max_rows=0)
         (present,) = await reads.fetch([await reads.compute(LocateChanged(for_update, gathered))])
-        judgement: Judgement = await self._in_postgres(JudgeRows(self._context, gathered, present.packed))
+        task = JudgeRows(self._context, gathered, present.packed, is_preview=not for_update.writes)
+        judgement: Judgement | Draws = await self._in_postgres(task)
+        if isinstance(judgement, Draws):
+            task.sequence_starts = await self._draw(judgement)
+            judgement = await self._in_postgres(task)
+        assert isinstance(judgement, Judgement), "the task has got all that it asked for"
         findings = [judgement.findings]
         for census in judgement.censuses:
             scan = TableScan(reads, census, self._context.max_rows)
@@ -41,8 +47,21 @@ class UndoExecutor(GatherExecutor):
             assert search.read.index is not None, "rivals are searched in their index"
             (candidates,) = await reads.fetch([search.read])
             if packed := candidates.packed:
-                findings.append(await self._in_postgres(FindRivals(gathered, search.read.index, search.rows, packed)))
+                comparison = FindRivals(gathered, search.read.index, search.old_rows, packed)
+                findings.append(await self._in_postgres(comparison))
         return Result(rows=[[encoded] for encoded in findings], row_count=len(findings))
+
+    async def _draw(self, draws: Draws) -> dict[int, SequenceState]:
+        """Returns the state of each column's sequence before the values that it takes. A preview takes none."""
+        access = self._reads.access
+        allocator = self._gateway.sequences
+        deadline = self._reads.deadline
+        if not isinstance(access, LockingAccess):
+            return {at: await allocator.take(sequence, 0, deadline, 0) for at, sequence in draws.sequences.items()}
+        with allocator.inherit_priority([sequence.id for sequence in draws.sequences.values()], access):
+            return {
+                at: await allocator.take(sequence, draws.count, deadline, 0) for at, sequence in draws.sequences.items()
+            }
 
     async def _undo(self) -> Result:
         access = self._reads.access

@@ -22,19 +22,23 @@ from nodes.postgres.execution.evaluation import GatherResult, as_changes, encode
 from nodes.postgres.execution.restoring import is_computed, with_plain_keys
 from nodes.postgres.loader import FetchedRow
 from nodes.postgres.worker import with_database
-from nodes.sql import versions
+from nodes.sql import sequences, versions
 from nodes.sql.gather import changes, indexes, rows
 from nodes.sql.gather.changes import TableDelta
 from nodes.sql.gather.constraints import CheckReason, ConstraintCheck, ForeignKeySide, sides_of
+from nodes.sql.gather.planner import without_ddl
 from nodes.sql.gather.reads import ReadContext, ReadPlan
 from nodes.sql.gather.rows import PackedRows, Row, key_of
 from nodes.sql.plan import GatherStatement, IndexedTable
-from nodes.sql.schema import BYTEA, NO_LAYER, ConstraintTiming, TableDef
-from nodes.sql.undo import Census, Change, changes_of, content_of
-from txstore.errors import NotSupported
-from txstore.protocol.undo import Findings, Move, Role, Tally
+from nodes.sql.schema import BYTEA, NO_LAYER, ColumnDef, ConstraintTiming, SequenceState, TableDef, literal
+from nodes.sql.undo import Census, Change, as_complete, changes_of, content_of, parameter_of
+from nodes.sql.values import types
+from txstore.errors import BadRequest, ConstraintViolation, NotSupported
+from txstore.protocol.undo import ChangedRows, Findings, Move, Role, RowChange, Tally
 
 Key = tuple[Any, ...]
+
+_IDENTITY = "identity"  # the `default_sql` of an identity column
 
 # Finds the rules of a table that one row can break by itself, apart from a valid NOT NULL. Each has its description,
 # and the condition that a row breaks it. A value is tested within an array, so that its domains also see a NULL.
@@ -68,29 +72,29 @@ class _Scratch:
         self._database = database
         self._gathered = gathered
         self._stored = gathered.plan.tables[0]
-        self._table = database.entries.by_id[self._stored.table.id]
+        self.table = database.entries.by_id[self._stored.table.id]
         self._ctids: set[bytes | None] = set()
         needed = [entry for index in self._stored.indexes for entry in database.entries.dependencies(index)]
-        database.load([self._table, *needed])  # an index that is still being built is no part of its table yet
-        database.refuse_broken([self._table, *database.entries.parts(self._table)])
+        database.load([self.table, *needed])  # an index that is still being built is no part of its table yet
+        database.refuse_broken([self.table, *database.entries.parts(self.table)])
 
     @contextmanager
     def opened(self, coming: Sequence[Row]) -> Iterator[None]:
         """Lets the table take the `coming` rows during the block, and empties it afterwards."""
         database = self._database
-        database.load(loader.named_in(database.entries, self._table, coming))
+        database.load(loader.named_in(database.entries, self.table, coming))
         clock = loader.set_clock_sql(self._gathered.values[-1], "")
         self._ctids = set()
         try:
-            database.connection.run(f"BEGIN; {clock}; {loader.suspend_rules_sql([self._table])}")
+            database.connection.run(f"BEGIN; {clock}; {loader.suspend_rules_sql([self.table])}")
             yield
         finally:
-            database.count_dead_entries(len(self._table.columns))
-            database.roll_back({self._table.sql_name: len(coming)})
+            database.count_dead_entries(len(self.table.columns))
+            database.roll_back({self.table.sql_name: len(coming)})
 
     def add(self, new_rows: Sequence[Row], index_defs: Sequence[TableDef] = ()) -> dict[Key, FetchedRow]:
         """Adds rows with different keys. Returns them by their keys, with their ctids and their keys in the indexes."""
-        table = self._table
+        table = self.table
         copy, data = loader.copy_in(table, new_rows)
         (result,) = self._database.connection.run(f"{copy}; {loader.select_all_sql(table, index_defs)}", [data])
         loaded = loader.parse_rows(result, table, index_defs, self._ctids)
@@ -105,7 +109,7 @@ class _Scratch:
 
         The role changes in a statement of its own, because planning the query may already call a user's function.
         """
-        name = self._table.sql_name
+        name = self.table.sql_name
         script = [
             "CALL txstore_resume_constraints()",
             f"GRANT SELECT ON {name} TO PUBLIC",  # the owner may have revoked that from itself
@@ -122,7 +126,7 @@ class _Scratch:
         functions. So both must be as in that block, or another role's overload could replace a built-in function.
         """
         database = self._database
-        database.load(loader.named_in(database.entries, self._table, coming))
+        database.load(loader.named_in(database.entries, self.table, coming))
         return database.connection.rows(query.format(oid=f"{quote_literal(relation.sql_name)}::regclass::oid"))
 
     def with_keys(self, some_rows: list[Row]) -> list[FetchedRow]:
@@ -133,9 +137,43 @@ class _Scratch:
         with self.opened(some_rows):
             return list(self.add(some_rows, index_defs).values())
 
+    def compute(self, some_rows: list[Row], positions: list[int]) -> None:
+        """Gives the rows their defaults or generated values at these positions. Raises what the expressions raise."""
+        table = self.table
+        connection = self._database.connection
+        names = {at: table.columns[at].name for at in table.loaded_columns if at not in positions}
+        as_owner = f"GRANT INSERT ON {table.sql_name} TO PUBLIC; SELECT {loader.act_as_owner_sql(table.sql_name)}"
+        copy, data = loader.copy_in(table, some_rows, names=names, enter_sql=as_owner)
+        with self.opened(some_rows):
+            _, result = connection.run(f"{copy}; {loader.select_all_sql(table, ())}", [data])
+            # The embedded database does not know which values a sequence has given out.
+            ((locked,),) = connection.rows("CALL txstore_used_sequences(NULL)")
+            if connection.rows(f"SELECT 1 FROM pg_sequence WHERE seqrelid = ANY({quote_literal(locked)}::oidvector)"):
+                raise NotSupported("a default that uses a sequence within an expression")
+        computed = loader.parse_rows(result, table, (), set())
+        if table.has_hidden_key:
+            loader.restore_hidden_keys(table, computed, some_rows, ignored=positions)
+        by_key = {key_of(table, fetched.row): fetched.row for fetched in computed}
+        for row in some_rows:
+            for at in positions:
+                row[at] = by_key[key_of(table, row)][at]
+
+    def sequence_of(self, column: ColumnDef) -> TableDef | None:
+        """Returns the sequence of an identity column, or of an integer column whose default is a plain `nextval`."""
+        entries = self._database.entries
+        default_sql = column.default_sql
+        if default_sql == _IDENTITY:
+            arguments = f"{quote_literal(self.table.sql_name)}, {quote_literal(column.name)}"
+            ((name,),) = self._database.connection.rows(f"SELECT pg_get_serial_sequence({arguments})::regclass")
+            default_sql = f"nextval({literal(name)}::regclass)"
+        for entry in [*entries.dependencies(self.table), *entries.parts(self.table)]:
+            if default_sql == f"nextval({literal(entry.sql_name)}::regclass)" and column.type in types.INTEGERS:
+                return entry
+        return None
+
     def broken_rules(self, some_rows: list[Row]) -> dict[Key, str]:
         """Returns a rule that each row breaks, such as a CHECK, by the keys of the rows that break any."""
-        table = self._table
+        table = self.table
         required = [(at, table.columns[at].name) for at in table.visible if table.columns[at].not_null]
         broken = {
             key_of(table, row): f"NOT NULL of the column {name}"
@@ -166,7 +204,7 @@ class _Scratch:
             f"(a.k{at} {operator} b.k{at} OR {detail.nulls_are_equal} AND pg_catalog.num_nulls(a.k{at}, b.k{at}) = 2)"
             for at, (_, operator) in enumerate(comparisons)
         )
-        indexed = f"SELECT ctid AS place, {items} FROM {self._table.sql_name} WHERE {detail.condition or 'true'}"
+        indexed = f"SELECT ctid AS place, {items} FROM {self.table.sql_name} WHERE {detail.condition or 'true'}"
         with self.opened(old_rows + present_rows):
             old = {fetched.position: key for key, fetched in self.add(old_rows).items()}
             present = {fetched.position: key for key, fetched in self.add(present_rows).items()}
@@ -185,13 +223,16 @@ def _is_stale(database: EmbeddedDatabase, gathered: GatherStatement) -> bool:
 
 
 class RivalSearch(msgspec.Struct, array_like=True):
-    """Says that the old versions of these `rows` must be compared with those that `read` finds in its index."""
+    """Says that the `old_rows` must be compared with those that `read` finds in its index.
 
-    rows: list[int]
+    They are encoded as in `Findings.completed`, because they may have values that the statement's parameter lacks.
+    """
+
+    old_rows: bytes
     read: ReadPlan
 
 
-class Judgement(msgspec.Struct, array_like=True):
+class Judgement(msgspec.Struct, array_like=True, tag="judgement"):
     """Holds encoded Findings, and the reads from which the remaining ones follow."""
 
     findings: bytes
@@ -199,50 +240,159 @@ class Judgement(msgspec.Struct, array_like=True):
     searches: list[RivalSearch]
 
 
+class Draws(msgspec.Struct, array_like=True, tag="draws"):
+    """Asks for `count` values of each of the `sequences`, which are listed by the positions of their columns."""
+
+    sequences: dict[int, TableDef]
+    count: int
+
+
 class JudgeRows(msgspec.Struct, array_like=True, tag="judge"):
     """A task that compares the changes of a JUDGE_UNDO with the `present` rows, and finds their moves.
 
+    If it returns `Draws`, it must run again with the `sequence_starts`, which are the states before the drawn values.
     Like the other tasks here, it returns None if the table has changed since the statement was planned.
     """
 
-    result_type: ClassVar[Any] = Judgement | None
+    result_type: ClassVar[Any] = Judgement | Draws | None
 
     context: ReadContext
     gathered: GatherStatement
     present: PackedRows
+    is_preview: bool
+    sequence_starts: dict[int, SequenceState] = {}
 
-    def run(self, evaluator: Evaluator) -> Judgement | None:
+    def run(self, evaluator: Evaluator) -> Judgement | Draws | None:
         return with_database(evaluator, 0, self._judge, NO_LAYER, self.gathered.plan.context)
 
-    def _judge(self, database: EmbeddedDatabase) -> Judgement | None:
+    def _judge(self, database: EmbeddedDatabase) -> Judgement | Draws | None:
         if _is_stale(database, self.gathered):
             return None
         scratch = _Scratch(database, self.gathered)
-        all_changes = changes_of(self.gathered)
-        obstacles = self._obstacles(scratch, all_changes)
-        possible = {number: change for number, change in enumerate(all_changes) if number not in obstacles}
-        moves = _MoveFinder(self.context, self.gathered, possible)
+        table = scratch.table
+        changed = parameter_of(self.gathered)
+        all_changes = changes_of(table, changed)
+        present = {key_of(table, row): row for row in rows.unpack(table, self.present)}
+        added = _AddedColumns(scratch, changed.positions)
+        added.keep_present_values(all_changes, present)
+        obstacles = _later_changes(table, all_changes, present, changed.is_copy)
+        possible = [change for number, change in enumerate(all_changes) if number not in obstacles]
+        returning = [change.before for change in possible if change.before is not None and change.after is None]
+        updated = [change.before for change in possible if change.before is not None and change.after is not None]
+        if returning and added.sequences and not self.sequence_starts:
+            return Draws({at: without_ddl(sequence) for at, sequence in added.sequences.items()}, len(returning))
+        skipped_values = changed.earlier_deletions if self.is_preview else 0
+        reasons = added.fill(returning, self.sequence_starts, skipped_values) | added.generate(updated)
+        old_rows = [row for row in returning + updated if key_of(table, row) not in reasons]
+        broken = scratch.broken_rules(old_rows) | _partly_null_references(self.gathered, old_rows)
+        reasons |= {key: f"its old values violate {rule}" for key, rule in broken.items()}
+        obstacles |= {number: reasons[change.key] for number, change in enumerate(all_changes) if change.key in reasons}
+        remaining = {number: change for number, change in enumerate(all_changes) if number not in obstacles}
+        moves = _MoveFinder(self.context, self.gathered, remaining)
         moves.add_foreign_keys()
         moves.add_unique_indexes(scratch)
-        return Judgement(msgspec.msgpack.encode(Findings(obstacles, moves.moves)), moves.censuses, moves.searches)
+        findings = Findings(obstacles, moves.moves)
+        if added.positions and not self.is_preview:
+            findings.completed = as_complete(table, remaining)
+        return Judgement(msgspec.msgpack.encode(findings), moves.censuses, moves.searches)
 
-    def _obstacles(self, scratch: _Scratch, all_changes: list[Change]) -> dict[int, str]:
-        table = self.gathered.plan.tables[0].table
-        present = {key_of(table, row): row for row in rows.unpack(table, self.present)}
-        old_rows = [change.before for change in all_changes if change.before is not None]
-        broken = scratch.broken_rules(old_rows) | _partly_null_references(self.gathered, old_rows)
-        obstacles = {}
-        for number, (key, _, after) in enumerate(all_changes):
-            row = present.get(key)
-            if row is None and after is not None:
-                obstacles[number] = "it was deleted later"
-            elif row is not None and after is None:
-                obstacles[number] = "a later row has its key"
-            elif content_of(table, row) != content_of(table, after):
-                obstacles[number] = "it was changed later"
-            elif key in broken:
-                obstacles[number] = f"its old values violate {broken[key]}"
-        return obstacles
+
+def _later_changes(
+    table: TableDef, all_changes: list[Change], present: dict[Key, Row], is_copy: bool
+) -> dict[int, str]:
+    """Returns the obstacle of each row that is no longer as the transaction left it, by the number of its change."""
+    obstacles = {}
+    for number, (key, _, after) in enumerate(all_changes):
+        row = present.get(key)
+        if row is None and after is not None and is_copy and table.has_hidden_key:
+            obstacles[number] = "it cannot be found, because the table was copied later and has no usable primary key"
+        elif row is None and after is not None:
+            obstacles[number] = "it was deleted later"
+        elif row is not None and after is None:
+            obstacles[number] = "a later row has its key"
+        elif content_of(table, row) != content_of(table, after):
+            obstacles[number] = "it was changed later"
+    return obstacles
+
+
+class _AddedColumns:
+    """Gives rows their values in the columns that the transaction has never `seen`. It changes the rows in place.
+
+    `sequences` has the sequence of each serial or identity column among these, by the column's position. `fill` and
+    `generate` return an obstacle for each row that cannot get its values, by the row's key.
+    """
+
+    def __init__(self, scratch: _Scratch, seen: list[int]) -> None:
+        self._scratch = scratch
+        self._table = table = scratch.table
+        self.positions = sorted(set(table.visible) - set(seen))
+        self.sequences: dict[int, TableDef] = {}
+        self._generated: list[int] = []
+        self._constants: dict[int, Any] = {}
+        self._defaulted: list[int] = []
+        self._unknown: list[int] = []
+        for at in self.positions:
+            column = table.columns[at]
+            ancestry = table.ancestry_of(at)
+            if column.is_generated:
+                self._generated.append(at)
+            elif ancestry.constant is not None:
+                (self._constants[at],) = ancestry.constant
+            elif not ancestry.default_sql or ancestry.default_sql != column.default_sql:
+                self._unknown.append(at)
+            elif sequence := scratch.sequence_of(column):
+                self.sequences[at] = sequence
+            else:
+                self._defaulted.append(at)
+
+    def keep_present_values(self, all_changes: list[Change], present: dict[Key, Row]) -> None:
+        """Gives both versions of each row that still exists its present values, so that these are not compared."""
+        for key, before, after in all_changes:
+            for row in filter(None, (before, after)) if key in present else ():
+                for at in self.positions:
+                    row[at] = present[key][at]
+
+    def generate(self, updated: list[Row]) -> dict[Key, str]:
+        """Computes the generated columns of rows that still exist, from their old values."""
+        return self._compute(updated, self._generated) if self._generated else {}
+
+    def fill(self, returning: list[Row], starts: dict[int, SequenceState], skipped_values: int) -> dict[Key, str]:
+        """Gives deleted rows what ADD COLUMN would have given them. Each sequence continues from its start."""
+        table = self._table
+        if self._unknown:
+            name = table.columns[self._unknown[0]].name
+            reason = f"it has no value in the added column {name}, whose original default is gone"
+            return {key_of(table, row): reason for row in returning}
+        reasons = {}
+        for number, row in enumerate(returning, skipped_values):
+            for at, value in self._constants.items():
+                row[at] = value
+            for at, sequence in self.sequences.items():
+                state = sequences.after(sequence, starts[at], number + 1)
+                row[at] = state.last_value
+                if sequences.distance(sequence, starts[at], state) <= number:
+                    reasons[key_of(table, row)] = f"the sequence {sequence.sql_name} has no value left for it"
+        if self._defaulted or self._generated or self.sequences:  # a sequence's value may be too large for its column
+            return self._compute(returning, self._defaulted + self._generated) | reasons
+        return reasons
+
+    def _compute(self, some_rows: list[Row], positions: list[int]) -> dict[Key, str]:
+        """Has PostgreSQL compute the columns at these positions. After an error, it halves the rows to find its cause."""
+        table = self._table
+        # `broken_rules` reports the other rows. PostgreSQL would refuse them.
+        required = [at for at in table.visible if table.columns[at].not_null and at not in positions]
+        loadable = [row for row in some_rows if all(row[at] is not None for at in required)]
+        if not loadable:
+            return {}
+        try:
+            self._scratch.compute(loadable, positions)
+        except (BadRequest, ConstraintViolation) as error:
+            if len(loadable) == 1 or isinstance(error, NotSupported):
+                reason = f"its values in the added columns cannot be computed ({error.info.message})"
+                return {key_of(table, row): reason for row in loadable}
+            half = len(loadable) // 2
+            return self._compute(loadable[:half], positions) | self._compute(loadable[half:], positions)
+        return {}
 
 
 def _partly_null_references(gathered: GatherStatement, some_rows: list[Row]) -> dict[Key, str]:
@@ -317,7 +467,8 @@ class _MoveFinder:
         if returning := [number for number in moved if number in old_values]:
             entries = TableDelta(index, added=[list(old_values[number]) for number in returning])
             read = changes.with_same_keys(self._context, self._stored.table, entries)
-            self.searches.append(RivalSearch(returning, read))
+            searched = {number: self._changes[number]._replace(after=None) for number in returning}
+            self.searches.append(RivalSearch(msgspec.msgpack.encode(as_complete(self._stored.table, searched)), read))
 
     def _add(self, id: int, role: Role, old: dict[int, Key], new: dict[int, Key]) -> tuple[list[Key], list[Key]]:
         """Adds the moves from the rows' `new` values back to their `old` ones. Returns the gained and lost values."""
@@ -355,7 +506,7 @@ class FindRivals(msgspec.Struct, array_like=True, tag="rivals"):
 
     gathered: GatherStatement
     index: TableDef
-    rows: list[int]
+    old_rows: bytes
     present: PackedRows
 
     def run(self, evaluator: Evaluator) -> bytes | None:
@@ -364,11 +515,12 @@ class FindRivals(msgspec.Struct, array_like=True, tag="rivals"):
     def _find(self, database: EmbeddedDatabase) -> bytes | None:
         if _is_stale(database, self.gathered):
             return None
-        all_changes = changes_of(self.gathered)
-        numbers = {all_changes[number].key: number for number in self.rows}
-        old_rows = [all_changes[number].before or [] for number in self.rows]
-        present_rows = rows.unpack(self.gathered.plan.tables[0].table, self.present)
-        pairs = _Scratch(database, self.gathered).rivals(self.index, old_rows, present_rows)
+        table = self.gathered.plan.tables[0].table
+        completed = msgspec.msgpack.decode(self.old_rows, type=dict[int, RowChange])
+        searched = changes_of(table, ChangedRows(table.id, [], list(completed.values())))
+        numbers = {change.key: number for number, change in zip(completed, searched, strict=True)}
+        old_rows = [change.before or [] for change in searched]
+        pairs = _Scratch(database, self.gathered).rivals(self.index, old_rows, rows.unpack(table, self.present))
         id = self.index.id
         moves = [Move(numbers[old], id, Role.RIVAL, versions.identity(list(rival)), True) for old, rival in pairs]
         tallies = [Tally(id, Role.RIVAL, value, 1) for value in dict.fromkeys([move.value for move in moves])]
@@ -392,7 +544,7 @@ class UndoRows(msgspec.Struct, array_like=True, tag="undo"):
         plan = self.gathered.plan
         stored = plan.tables[0]
         scratch = _Scratch(database, self.gathered)
-        all_changes = changes_of(self.gathered)
+        all_changes = changes_of(stored.table, parameter_of(self.gathered))
         removed = scratch.with_keys([change.after for change in all_changes if change.after is not None])
         added = scratch.with_keys([change.before for change in all_changes if change.before is not None])
         deltas = as_changes(stored, removed, added)

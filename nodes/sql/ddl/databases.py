@@ -267,7 +267,8 @@ def _contents(entries: Catalog, namespace: str) -> list[TableDef]:
 def _clone(entry: TableDef, names: dict[str, str]) -> TableDef:
     """Returns a new entry like this one. `names` maps the names in the template to those in the new database."""
     depends_on = tuple([names.get(name, name) for name in entry.depends_on])
-    return replace(entry, id=0, name=names[entry.name], depends_on=depends_on, complete_at=0, origin=None, first_id=0)
+    renamed = replace(entry, name=names[entry.name], depends_on=depends_on)
+    return replace(renamed, id=0, complete_at=0, origin=None, first_id=0, ancestry=None)
 
 
 def _with_options(old: DatabaseDef, options: dict[str, str], known: set[str]) -> DatabaseDef:

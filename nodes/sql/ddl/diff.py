@@ -26,6 +26,7 @@ from nodes.sql.values import types
 from txstore.errors import BadRequest, NotSupported
 from txstore.protocol import temporary
 from txstore.protocol.classifier import is_refresh, is_truncate
+from txstore.protocol.lexer import words_of
 
 Objects = dict[str, PgObject]  # by their ids in the embedded database
 
@@ -34,6 +35,10 @@ _NAMES_OBJECTS = re.compile(rf"'::({schema.OBJECT_ID_TYPES}|regrole)\[\]")
 _CHECKS_SEQUENCE = re.compile(r" CHECK \((?:[^';]|'[^']*+')*\b(nextval|setval|pg_sequence_last_value)\(")
 _CALLS_INTERNAL = re.compile(r"\btxstore_\w+\(")
 _READS_SEARCH_PATH = re.compile(r'\bcurrent_schemas?"?\(|\bCURRENT_SCHEMA\b')
+# These two search the `words_of` a statement. They see what a comparison of the columns misses: a USING, and a change
+# that a later one of the same request hides.
+_CONVERTS_COLUMN = re.compile(r"\balter .* alter .* (type|set expression) ", re.S)
+_REPLACES_DEFAULT = re.compile(r"(?<!on delete)(?<!on update) (set default|drop (default|identity|expression))\b")
 # `_refuse_changed_results` ignores changes of these kinds, which the function of an index cannot rely on.
 NEVER_COMPUTED_WITH = (
     EntryKind.TABLE,
@@ -299,11 +304,11 @@ class SchemaDiff:
             # A table whose rows move keeps the id 0, and so gets a new one at the commit.
             table = replace(table, first_id=old.first_id or (old.id if is_moved else 0))
             if not is_moved:
-                table = replace(table, id=old.id, complete_at=old.complete_at, origin=old.origin)
+                table = replace(table, id=old.id, complete_at=old.complete_at, origin=old.origin, ancestry=old.ancestry)
             elif self.truncates:
                 table = replace(table, origin=schema.TableOrigin(old.id))
             else:
-                table = replace(table, origin=self._origin(id, mapped))
+                table = replace(table, origin=self._origin(id, mapped), ancestry=self._ancestry(id, mapped))
                 self.copied.append(id)
         return MappedTable(table, mapped.positions)
 
@@ -320,6 +325,47 @@ class SchemaDiff:
                     return schema.TableOrigin(old.id)
                 columns[new_position] = old_position
         return schema.TableOrigin(old.id, tuple(columns))
+
+    def _ancestry(self, id: str, copy: MappedTable) -> schema.Ancestry | None:
+        """Returns the ancestry of a copy, or None if it might change a row that the old table has ever had."""
+        old = self.old[id]
+        old_columns, new_columns = self.columns(id)
+        old_positions = dict(zip(old_columns, old.visible, strict=True))
+        kept = {at: old_positions[number] for number, at in copy.positions.items() if number in old_positions}
+        if old.has_hidden_key and copy.table.has_hidden_key:
+            kept[copy.table.primary_key[0]] = old.primary_key[0]
+        if (
+            id in self.relabelled
+            or old.is_materialized_view
+            or tuple([kept.get(at) for at in copy.table.primary_key]) != old.primary_key
+            or any(_CONVERTS_COLUMN.search(words_of(sql)) for sql in self.statements)
+            or any(column.type != old_columns.get(number, column).type for number, column in new_columns.items())
+        ):
+            return None
+        columns = {at: old.ancestry_of(old_position) for at, old_position in kept.items()}
+        for number, at in copy.positions.items():
+            if at not in kept:
+                # The copy has no id yet. The old table ends here, so no other column can get these positions in it.
+                identity = (old.id, len(old.columns) + at)
+                columns[at] = self._added_column(id, identity, new_columns[number], copy.table.columns[at])
+        return schema.Ancestry(old.ancestor, tuple([columns[at] for at in sorted(columns)]))
+
+    def _added_column(
+        self, id: str, identity: tuple[int, int], described: PgColumn, column: schema.ColumnDef
+    ) -> schema.ColumnAncestry:
+        """Returns the ancestry of a column that a copy of the table adds."""
+        is_rewritten = self.before[id].filenode != self.after[id].filenode
+        if not is_rewritten and not column.is_generated:
+            return schema.ColumnAncestry(identity, (column.missing_value,))
+        # PostgreSQL forgets the missing values when it rewrites a table, so only the default tells what the rows got.
+        if any(_REPLACES_DEFAULT.search(words_of(sql)) for sql in self.statements):
+            return schema.ColumnAncestry(identity, None)
+        if column.has_default and not column.default_is_now:
+            return schema.ColumnAncestry(identity, (column.default,))
+        domain = self.after.get(str(described.type))
+        if column.default_sql or (domain is not None and " DEFAULT " in domain.script):
+            return schema.ColumnAncestry(identity, None, column.default_sql)
+        return schema.ColumnAncestry(identity, (None,))
 
     def _moves_rows(self, id: str, previous: MappedTable, key: list[int]) -> bool:
         """Returns whether the table needs a new entry with new storage, because its stored rows no longer fit, or it is

@@ -292,8 +292,8 @@ class GatherPlanner:
 
 
 def without_ddl(entry: TableDef) -> TableDef:
-    """Returns the entry without what only the embedded database needs: its script, its checks and its privileges."""
-    return msgspec.structs.replace(entry, script="", checks=(), privileges=NO_GRANTS)
+    """Returns the entry without what only the embedded database needs, such as its script and its privileges."""
+    return msgspec.structs.replace(entry, script="", checks=(), privileges=NO_GRANTS, ancestry=None)
 
 
 def _is_circular(plan: GatherPlan, reference: ForeignKeyRef) -> bool:

@@ -183,11 +183,13 @@ def test_it_works_across_a_split_and_changed_columns_and_from_the_archive(tmp_pa
         archive = Archive(str(tmp_path / "archive"))
         _, log = start_log(client, archive)  # so most old versions are only in the full backup
         commit(client, "UPDATE accounts SET balance = 5 WHERE id = 3")
-        before = rows_of(client, "(SELECT id, balance, parent, 'new' FROM accounts)"), rows_of(client, "entries")
+        before = rows_of(client, "(SELECT id, balance, parent, 'new', NULL FROM accounts)"), rows_of(client, "entries")
         first = commit(client, "DELETE FROM accounts WHERE id < 4")
         second = commit(client, "UPDATE accounts SET id = id + 10")
         node.split("s1")
         commit(client, "ALTER TABLE accounts ADD note text NOT NULL DEFAULT 'new', DROP name")
+        commit(client, "ALTER TABLE accounts ADD code int UNIQUE")  # this copies the table
+        node.split("s2")
         commit(client, "ALTER TABLE accounts RENAME TO books")
         log.extend()
         from_history = preview(client, first).tables
@@ -201,6 +203,51 @@ def test_it_works_across_a_split_and_changed_columns_and_from_the_archive(tmp_pa
                 undo(client, first)
             undo(client, first, archive=archive)
         assert (rows_of(client, "books"), rows_of(client, "entries")) == before
+
+
+def test_it_works_across_columns_whose_addition_has_copied_the_table(empty: Cluster) -> None:
+    commit(empty, "CREATE TABLE t (id int PRIMARY KEY, gone int, n int)")
+    commit(empty, "INSERT INTO t VALUES (1, 0, 1), (2, 0, 2), (3, 0, 0)")
+    wrong = commit(empty, "DELETE FROM t WHERE id > 1", "UPDATE t SET n = 5", "INSERT INTO t VALUES (4, 0, 4)")
+    # Like a migration of Django, this has several changes and a write in one transaction.
+    commit(
+        empty,
+        "ALTER TABLE t DROP gone, ADD kind text NOT NULL DEFAULT 'old'",
+        "ALTER TABLE t ALTER kind DROP DEFAULT",
+        "ALTER TABLE t ADD code int UNIQUE",
+        "ALTER TABLE t ADD number serial UNIQUE",
+        "UPDATE t SET code = 10 * id",
+    )
+    commit(empty, "ALTER TABLE t ADD token uuid UNIQUE DEFAULT gen_random_uuid()")
+    commit(empty, "ALTER TABLE t ADD share int GENERATED ALWAYS AS (100 / n) STORED")
+    (conflict,) = conflicts_of(empty, wrong)
+    assert re.fullmatch(r"deleted \(id=3, n=0\): .* cannot be computed \(division by zero\)", conflict)
+    assert undo(empty, wrong, skips=True)[1:] == (3, 1)
+    shown = "(SELECT id, n, kind, code, number > 2, share FROM t WHERE token IS NOT NULL)"
+    assert rows_of(empty, shown) == ["(1,1,old,10,f,100)", "(2,2,old,,t,50)"]
+    assert empty.execute("SELECT n FROM t WHERE code = 10").rows == [[1]]
+    # The preview has taken no value, and the undo one for each deleted row.
+    assert empty.execute("SELECT nextval('t_number_seq')").rows == [[5]]
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    "change",
+    [
+        "TRUNCATE t; ALTER TABLE t ADD new int UNIQUE",
+        "ALTER TABLE t ALTER n TYPE numeric(5, 1); ALTER TABLE t ADD new int UNIQUE",
+        "ALTER TABLE t ADD new int UNIQUE, ALTER n TYPE numeric(5, 2) USING 2 * n",
+        "ALTER TABLE t DROP CONSTRAINT t_pkey, ADD new serial PRIMARY KEY",
+        "ALTER TYPE mood RENAME VALUE 'sad' TO 'blue'",
+    ],
+)
+def test_a_conversion_is_refused_although_it_found_no_row_to_convert(empty: Cluster, change: str) -> None:
+    commit(empty, "CREATE TYPE mood AS ENUM ('sad')", "CREATE TABLE t (id int PRIMARY KEY, n numeric(5, 2), m mood)")
+    commit(empty, "INSERT INTO t VALUES (1, 1.25, 'sad')")
+    wrong = commit(empty, "DELETE FROM t")
+    commit(empty, "ALTER TABLE t ADD first serial", *change.split(";"))
+    with pytest.raises(BadRequest, match="truncated or rewritten since"):
+        undo(empty, wrong)
 
 
 def test_what_cannot_be_undone_is_refused(empty: Cluster) -> None:
@@ -328,6 +375,34 @@ CONFLICTS = {
         ["a later row has its key", "the row of u that it referred to would be missing"],
         ["(1,a)"],
     ),
+    "a copy of a table without a key": (
+        ["CREATE TABLE t (n int)", "INSERT INTO t VALUES (1), (1), (2)"],
+        ["DELETE FROM t WHERE n = 1", "UPDATE t SET n = 3"],
+        ["ALTER TABLE t ADD new int GENERATED ALWAYS AS IDENTITY, ADD one int DEFAULT 1 + floor(random())"],
+        ["has no usable primary key"],
+        ["(1,2,1)", "(1,3,1)", "(3,1,1)"],
+    ),
+    "an added column whose default is gone": (
+        ["CREATE TABLE t (id int PRIMARY KEY, n int)", "INSERT INTO t VALUES (1, 1), (2, 2)"],
+        ["DELETE FROM t WHERE id = 1", "UPDATE t SET n = 3"],
+        ["ALTER TABLE t ADD new int DEFAULT floor(random())", "ALTER TABLE t ALTER new DROP DEFAULT"],
+        ["whose original default is gone"],
+        ["(2,2,0)"],
+    ),
+    "an added column whose value is taken": (
+        ["CREATE TABLE t (id int PRIMARY KEY, n int)", "INSERT INTO t VALUES (1, 1), (2, 2), (3, 3)"],
+        ["DELETE FROM t WHERE id < 3"],
+        ["UPDATE t SET n = 1", "ALTER TABLE t ADD j jsonb GENERATED ALWAYS AS (n::text::jsonb) STORED UNIQUE"],
+        ["conflict with another row"],
+        ["(2,2,2)", "(3,1,1)"],
+    ),
+    "an added column whose sequence has ended": (
+        ["CREATE TABLE t (id int PRIMARY KEY, n int)", "INSERT INTO t VALUES (1, 1), (2, 2)"],
+        ["DELETE FROM t WHERE id = 1", "UPDATE t SET n = 0"],
+        ["ALTER TABLE t ADD new int GENERATED ALWAYS AS IDENTITY (START 2 MAXVALUE 2)"],
+        ["has no value left"],
+        ["(2,2,2)"],
+    ),
     "values of all kinds": (
         [
             """CREATE TABLE t (id float8, flag bool, at timestamptz, r real UNIQUE, bytes bytea, n numeric, tags text[],
@@ -380,6 +455,21 @@ def test_a_column_that_was_added_to_the_emptied_table_gets_its_value(empty: Clus
     commit(empty, f"ALTER TABLE t ADD new {column}")
     undo(empty, wrong)
     assert rows_of(empty, "t") == ["(1,2)"]
+
+
+@pytest.mark.long
+def test_an_added_default_runs_as_the_owner_and_cannot_hide_a_sequence(empty: Cluster) -> None:
+    commit(empty, "CREATE SEQUENCE s", "CREATE TABLE t (id int PRIMARY KEY)", "INSERT INTO t VALUES (1), (2)")
+    commit(empty, "CREATE FUNCTION who() RETURNS text LANGUAGE plpgsql AS 'BEGIN RETURN current_user; END'")
+    first = commit(empty, "DELETE FROM t WHERE id = 1")
+    second = commit(empty, "DELETE FROM t")
+    commit(empty, "ALTER TABLE t ADD who text DEFAULT who()")
+    undo(empty, first)
+    assert empty.execute("SELECT who = tableowner FROM t, pg_tables WHERE tablename = 't'").rows == [[True]]
+    commit(empty, "DELETE FROM t")
+    commit(empty, "ALTER TABLE t ADD code text DEFAULT 'n' || nextval('s')")
+    (conflict,) = conflicts_of(empty, second)
+    assert "uses a sequence within an expression" in conflict
 
 
 @pytest.mark.long

@@ -17,7 +17,7 @@ from txstore.protocol import temporary
 from txstore.protocol.namespaces import namespace_of
 from txstore.protocol.requests import DEFAULT_DATABASE, SchemaObject, TxnState
 from txstore.protocol.undo import RowChange
-from txstore.protocol.versions import DefinitionVersion, RowVersion, VersionScan
+from txstore.protocol.versions import DefinitionVersion, RowVersion, StoredColumn, VersionScan
 from txstore.server.backups import dump, schema
 from txstore.server.backups.archive import Archive, BackupError, Inventory, Segment, Timeline, time_text
 from txstore.server.backups.jobs import TIMEOUT_S
@@ -33,10 +33,16 @@ Show = Callable[[str, int], object]  # gets the name of a step, and the number o
 
 
 class Table(NamedTuple):
-    """A table that the transaction has changed, with its present `definition` and the name of its `database`."""
+    """A table that the transaction has changed, with its present `definition` and the name of its `database`.
 
+    A schema change may have copied it since, so its `old_id` may differ. `columns` has those that the transaction has
+    seen and that still exist. It maps each, as it was stored then, to its present form.
+    """
+
+    old_id: int
     definition: DefinitionVersion
     database: str
+    columns: dict[StoredColumn, StoredColumn]
 
 
 def refusal(reason: str) -> BadRequest:
@@ -73,7 +79,7 @@ def _unreadable(error: Exception) -> Unavailable:
 
 
 class ChangeReader:
-    """Fills a worksheet with the changes of the commit at `ts`. Their values are those of the present columns.
+    """Fills a worksheet with the changes of the commit at `ts`. Their values are those of `Table.columns`.
 
     `spans_other_databases` says that the commit has also decided writes to PostgreSQL databases. Only the history tells
     that, because the archive has no decisions.
@@ -88,6 +94,7 @@ class ChangeReader:
         self.present = schema.catalog_after({}, dump.read_definitions(cluster, 0, 0)[1])
         self._databases = {database.namespace: database.name for database in cluster.databases("", TIMEOUT_S)}
         self._tables: dict[int, DefinitionVersion] = {}  # as they were just before the commit
+        self._changed: dict[int, Table] = {}  # by their old ids
 
     def read(self, archive: Archive | None) -> list[Table]:
         """Returns the changed tables. Raises a StoreError if the transaction cannot be undone."""
@@ -103,7 +110,7 @@ class ChangeReader:
         self._worksheet.drop_unchanged()
         if not (ids := self._worksheet.tables()):
             raise refusal("the transaction has changed no row in the tables of users")
-        return [Table(self.present[id], self._databases[namespace_of(self.present[id].object.name)]) for id in ids]
+        return [self._changed[id] for id in ids]
 
     def _read_history(self) -> bool:
         """Returns False if the history has expired."""
@@ -170,15 +177,29 @@ class ChangeReader:
     def _change(self, version: RowVersion, old_values: Values) -> tuple[int, RowChange]:
         """Returns a change with the id of its table. Raises BadRequest if that table is gone."""
         table = version.table
-        present = self.present.get(table)
-        if present is None or namespace_of(present.object.name) not in self._databases:
-            gone = self._tables[table].object
-            reason = f"the table {gone.local_name} has been dropped, truncated or rewritten since"
-            raise refusal(f"{reason}. {self._restore_advice(gone)}")
+        if table not in self._changed:
+            self._changed[table] = self._follow(self._tables[table])
         return table, RowChange(version.key, self._values(table, old_values), self._values(table, version.values))
 
+    def _follow(self, old: DefinitionVersion) -> Table:
+        """Finds a table in the present catalog, across its copies. Raises BadRequest if its old rows no longer fit."""
+        copies = [
+            version
+            for version in self.present.values()
+            if version.ancestor == (old.ancestor or old.object.id) and not version.is_staged
+        ]
+        if not copies or namespace_of(copies[0].object.name) not in self._databases:
+            reason = f"the table {old.object.local_name} has been dropped, truncated or rewritten since"
+            raise refusal(f"{reason}. {self._restore_advice(old.object)}")
+        (present,) = copies
+        seen = {old.identity_of(column): column for column in old.columns}
+        columns = {
+            seen[identity]: column for column in present.columns if (identity := present.identity_of(column)) in seen
+        }
+        return Table(old.object.id, present, self._databases[namespace_of(present.object.name)], columns)
+
     def _values(self, table: int, stored: Values) -> Values:
-        return None if stored is None else [column.value_in(stored) for column in self.present[table].columns]
+        return None if stored is None else [column.value_in(stored) for column in self._changed[table].columns]
 
     def _restore_advice(self, table: SchemaObject | None) -> str:
         """Returns the sentence that names the command which brings back a table, or else a database."""

@@ -68,14 +68,15 @@ def describe_table(
 ) -> TableReport:
     """Returns the report on one table, with up to `limit` rows and as many conflicts."""
     obj = table.definition.object
-    names = [column.name for column in table.definition.columns]
+    names = [column.name for column in table.columns.values()]
     name = obj.local_name if table.database == DEFAULT_DATABASE else f"{obj.local_name} in {table.database}"
-    rows = [_describe_change(names, change) for change in worksheet.samples(obj.id, limit)]
+    rows = [_describe_change(names, change) for change in worksheet.samples(table.old_id, limit)]
     conflicts = [
         f"{_describe_change(names, conflict.change)}: {_reason(conflict, catalog)}"
-        for conflict in worksheet.conflicts(obj.id, limit)
+        for conflict in worksheet.conflicts(table.old_id, limit)
     ]
-    return TableReport(one_line(name), worksheet.counts(obj.id), [*map(one_line, rows)], [*map(one_line, conflicts)])
+    counts = worksheet.counts(table.old_id)
+    return TableReport(one_line(name), counts, [*map(one_line, rows)], [*map(one_line, conflicts)])
 
 
 def _describe_change(names: list[str], change: RowChange) -> str:

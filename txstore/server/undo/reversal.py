@@ -177,15 +177,18 @@ class Undo:
     def _statements(self, step: str, command: str, query: str) -> Iterator[tuple[list[int], Statement]]:
         """Yields a statement for each batch of the changes that the worksheet's `query` finds, with their ids."""
         count = 0
-        for definition, database in self._tables:
+        for old_id, definition, database, columns in self._tables:
             table = definition.object
-            positions = [column.position for column in definition.columns]
+            positions = [column.position for column in columns.values()]
             context = StatementContext(database=database)
-            for batch in self._worksheet.batches(query, table.id):
+            deletions = 0
+            for batch in self._worksheet.batches(query, old_id):
                 self.show(step, count)
-                changed = msgspec.msgpack.encode(ChangedRows(table.id, positions, list(batch.values())))
+                rows = list(batch.values())
+                changed = msgspec.msgpack.encode(ChangedRows(table.id, positions, rows, table.id != old_id, deletions))
                 yield list(batch), Statement(command + table.local_name, [changed], context=context, is_restore=True)
                 count += len(batch)
+                deletions += sum(change.after is None for change in rows)
 
 
 def _refuse_repeat(records: Result) -> None:

@@ -30,7 +30,8 @@ BUSY_STEPS = 100_000  # instructions of SQLite between two calls of `on_busy`
 Values = list[str | None] | None
 
 # In `changes`, an image is NULL if there was no row. `before_ts` is the timestamp of the version in `before`. The row
-# of a conflict has either an `obstacle`, or the move that was refused in this `round`.
+# of a conflict has either an `obstacle`, or the move that was refused in this `round`. `completed` has the images to write,
+# if the table has columns that the transaction never saw.
 _CREATE = """
 PRAGMA journal_mode = OFF; PRAGMA synchronous = OFF; PRAGMA cache_size = -32768;
 CREATE TABLE changes (id INTEGER PRIMARY KEY, tbl, key, before, after, before_ts DEFAULT 0, UNIQUE (tbl, key));
@@ -39,6 +40,7 @@ CREATE TABLE moves (rule, value, role, row INTEGER, is_gain, PRIMARY KEY (row, r
     WITHOUT ROWID;
 CREATE INDEX moves_by_value ON moves (rule, value);
 CREATE TABLE tallies (rule, value, is_of_children, count, PRIMARY KEY (rule, value, is_of_children)) WITHOUT ROWID;
+CREATE TABLE completed (row INTEGER PRIMARY KEY, before, after);
 CREATE TABLE conflicts (row INTEGER PRIMARY KEY, round, obstacle, rule, role);
 CREATE INDEX conflicts_by_round ON conflicts (round)"""
 _ALL_VALUES = "SELECT DISTINCT rule, value FROM moves"
@@ -64,14 +66,17 @@ SELECT row, :round, NULL, rule, role FROM outcomes CROSS JOIN moves USING (rule,
 
 _HAS_NO_CONFLICT = "id NOT IN (SELECT row FROM conflicts)"
 _GAINS_UNIQUE = f"EXISTS (SELECT 1 FROM moves WHERE row = id AND role = {Role.UNIQUE} AND is_gain)"
-# Each of these three finds the id, the key and the two images of some changes of a table.
-ALL = "SELECT id, key, before, after FROM changes WHERE tbl = ? ORDER BY id"
+_WRITABLE = f"""(
+SELECT id, key, coalesce(completed.before, changes.before) AS before, coalesce(completed.after, changes.after) AS after,
+    completed.row IS NOT NULL AS is_complete
+FROM changes LEFT JOIN completed ON completed.row = id WHERE tbl = ? AND {_HAS_NO_CONFLICT})"""
+# Each of these three finds the id, the key, the two images and `is_complete` of some changes of a table.
+ALL = "SELECT id, key, before, after, false FROM changes WHERE tbl = ? ORDER BY id"
 # A row that takes a unique value may have to wait until another has given it up. So it is only removed at first.
 FIRST_WRITES = f"""
-SELECT * FROM (SELECT id, key, CASE WHEN NOT {_GAINS_UNIQUE} THEN before END AS before, after
-    FROM changes WHERE tbl = ? AND {_HAS_NO_CONFLICT} ORDER BY id) WHERE before IS NOT NULL OR after IS NOT NULL"""
-LAST_WRITES = f"""
-SELECT id, key, before, NULL FROM changes WHERE tbl = ? AND {_HAS_NO_CONFLICT} AND {_GAINS_UNIQUE} ORDER BY id"""
+SELECT * FROM (SELECT id, key, CASE WHEN NOT {_GAINS_UNIQUE} THEN before END AS before, after, is_complete
+    FROM {_WRITABLE} ORDER BY id) WHERE before IS NOT NULL OR after IS NOT NULL"""
+LAST_WRITES = f"SELECT id, key, before, NULL, is_complete FROM {_WRITABLE} WHERE {_GAINS_UNIQUE} ORDER BY id"
 
 
 class Counts(NamedTuple):
@@ -107,7 +112,7 @@ def temporary_worksheet() -> Iterator[Worksheet]:
 
 
 class Worksheet:
-    """Holds the changes of one transaction, and the findings about them. Its methods name a table by its id."""
+    """Holds the changes of one transaction, and the findings about them. Its methods name a table by its old id."""
 
     def __init__(self, db: sqlite3.Connection) -> None:
         self._db = db
@@ -136,19 +141,19 @@ class Worksheet:
         """Yields the changes that the query finds (ALL, FIRST_WRITES or LAST_WRITES), by their ids."""
         batch: dict[int, RowChange] = {}
         size = 0
-        for id, key, before, after in self._db.execute(query, (table,)):
+        for id, key, before, after, is_complete in self._db.execute(query, (table,)):
             row_size = len(before or b"") + len(after or b"")
             if batch and (len(batch) == BATCH_ROWS or size + row_size > BATCH_BYTES):
                 yield batch
                 batch = {}
                 size = 0
-            batch[id] = RowChange(key, _decoded(before), _decoded(after))
+            batch[id] = RowChange(key, _decoded(before), _decoded(after), bool(is_complete))
             size += row_size
         if batch:
             yield batch
 
     def forget_findings(self) -> None:
-        self._db.executescript("DELETE FROM moves; DELETE FROM tallies; DELETE FROM conflicts")
+        self._db.executescript("DELETE FROM moves; DELETE FROM tallies; DELETE FROM conflicts; DELETE FROM completed")
 
     def add_findings(self, ids: list[int], answer: list[Findings]) -> None:
         """Takes the answer of one JUDGE_UNDO, which was about the changes with these ids."""
@@ -158,6 +163,11 @@ class Worksheet:
             self._db.executemany("INSERT INTO conflicts (row, round, obstacle) VALUES (?, 0, ?)", obstacles)
             moves = ((move.constraint, move.value, move.role, ids[move.row], move.is_gain) for move in findings.moves)
             self._db.executemany("INSERT INTO moves VALUES (?, ?, ?, ?, ?)", moves)
+            completed = (
+                (ids[number], _encoded(change.before), _encoded(change.after))
+                for number, change in findings.completed.items()
+            )
+            self._db.executemany("INSERT INTO completed VALUES (?, ?, ?)", completed)
             for tally in findings.tallies:
                 counts[tally.constraint, tally.value, tally.role == Role.CHILD] += tally.count
         tallies = ((*value, count) for value, count in counts.items())
