@@ -377,7 +377,7 @@ class _AddedColumns:
         return reasons
 
     def _compute(self, some_rows: list[Row], positions: list[int]) -> dict[Key, str]:
-        """Has PostgreSQL compute the columns at these positions. After an error, it halves the rows to find its cause."""
+        """Has PostgreSQL compute the columns at these positions. It halves the rows to find the cause of an error."""
         table = self._table
         # `broken_rules` reports the other rows. PostgreSQL would refuse them.
         required = [at for at in table.visible if table.columns[at].not_null and at not in positions]

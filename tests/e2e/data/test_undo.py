@@ -13,6 +13,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext, suppress
 from pathlib import Path
 from typing import Any
+from unittest.mock import ANY
 
 import httpx
 import pytest
@@ -234,7 +235,7 @@ def test_it_works_across_columns_whose_addition_has_copied_the_table(empty: Clus
 @pytest.mark.parametrize(
     "change",
     [
-        "TRUNCATE t; ALTER TABLE t ADD new int UNIQUE",
+        "INSERT INTO t SELECT generate_series(1, 3000); TRUNCATE t RESTART IDENTITY; ALTER TABLE t ADD new int UNIQUE",
         "ALTER TABLE t ALTER n TYPE numeric(5, 1); ALTER TABLE t ADD new int UNIQUE",
         "ALTER TABLE t ADD new int UNIQUE, ALTER n TYPE numeric(5, 2) USING 2 * n",
         "ALTER TABLE t DROP CONSTRAINT t_pkey, ADD new serial PRIMARY KEY",
@@ -506,32 +507,62 @@ RANDOM_STATEMENTS = (
     "DELETE FROM accounts WHERE id IN ({a}, {b})",
     "DELETE FROM entries WHERE id % 5 = {a} % 5",
 )
+CODE_STATEMENT = "UPDATE accounts SET code = {b} WHERE id IN (SELECT min(id) FROM accounts WHERE id >= {a})"
+# The history adds these columns to `accounts`, in this order. All but `kind` copy the table.
+ADDED_COLUMNS = (
+    "code int UNIQUE",
+    "kind text DEFAULT 'old'",
+    "triple int GENERATED ALWAYS AS (3 * balance) STORED",
+    "number int GENERATED ALWAYS AS IDENTITY UNIQUE",
+    "token uuid UNIQUE DEFAULT gen_random_uuid()",
+)
+ID, NAME, BALANCE, PARENT, CODE, KIND, TRIPLE, NUMBER, TOKEN = range(9)  # the positions in `accounts`
 
 
-def model_undo(before: State, after: State, present: State) -> tuple[State, int, int]:
+def with_added_columns(old: tuple[Any, ...], present: tuple[Any, ...] | None, width: int) -> tuple[Any, ...]:
+    """Returns the old version of an account as an undo writes it, when the table has `width` columns."""
+    values = {CODE: None, KIND: "old", NUMBER: ANY, TOKEN: ANY} if present is None else dict(enumerate(present))
+    values[TRIPLE] = 3 * old[BALANCE]
+    return (*old, *[values[at] for at in range(len(old), width)])
+
+
+def model_undo(before: State, after: State, present: State, width: int) -> tuple[State, int, int]:
     """Returns the state after an undo that skips its conflicts, and the numbers of undone and of skipped rows.
 
-    It tries the whole undo, leaves out the rows that have broken a constraint, and tries again.
+    It tries the whole undo, leaves out the rows that have broken a constraint, and tries again. `width` is the
+    present number of columns in `accounts`.
     """
 
     def parent_of(key: tuple[Any, ...], row: tuple[Any, ...] | None) -> tuple[Any, ...] | None:
-        account = None if row is None else {"accounts": row[-1], "entries": row[0], "audit": None}[key[0]]
+        position = {"accounts": PARENT, "entries": 0}.get(key[0])
+        account = None if row is None or position is None else row[position]
         return None if account is None else ("accounts", account)
 
-    def name_of(key: tuple[Any, ...], row: tuple[Any, ...] | None) -> str | None:
-        return row[1] if row and key[0] == "accounts" else None
+    def unique_values(key: tuple[Any, ...], row: tuple[Any, ...] | None) -> set[tuple[int, Any]]:
+        values = enumerate(row if row and key[0] == "accounts" else ())
+        return {(at, value) for at, value in values if at in (NAME, CODE) and value is not None}
+
+    def is_unchanged(key: tuple[Any, ...]) -> bool:
+        if key in present and key in after:
+            return present[key][: len(after[key])] == after[key]
+        return key not in present and key not in after
+
+    before_today = {
+        key: with_added_columns(row, present.get(key), width) if key[0] == "accounts" else row
+        for key, row in before.items()
+    }
 
     changed = {key for key in before.keys() | after.keys() if before.get(key) != after.get(key)}
-    undone = {key for key in changed if present.get(key) == after.get(key)}
+    undone = {key for key in changed if is_unchanged(key)}
     while True:
         final = {key: row for key, row in present.items() if key not in undone}
-        final |= {key: before[key] for key in undone if key in before}
-        names = Counter(name_of(key, row) for key, row in final.items())
+        final |= {key: before_today[key] for key in undone if key in before}
+        holders = Counter(value for key, row in final.items() for value in unique_values(key, row))
         blamed = set()
         for key, row in final.items():
-            name = name_of(key, row)
+            gained = unique_values(key, row) - unique_values(key, present.get(key))
             parent = parent_of(key, row)
-            if name is not None and names[name] > 1 and name != name_of(key, present.get(key)):
+            if any(holders[value] > 1 for value in gained):
                 blamed.add(key)
             if parent is not None and parent not in final:
                 blamed.add(parent if parent == parent_of(key, present.get(key)) else key)
@@ -552,17 +583,23 @@ def test_random_histories_agree_with_a_model(
     _, log = start_log(ledger, archive)
     history: list[tuple[str, State, State]] = []
     present = state_of(ledger)
-    for _ in range(rounds):
+    added = 0
+    for round in range(rounds):
+        statements = [*RANDOM_STATEMENTS, CODE_STATEMENT, CODE_STATEMENT] if added else RANDOM_STATEMENTS
         while len(history) < 4:
             numbers = dict(zip("abc", rng.sample(range(1, 9), 3), strict=True))
-            script = ";".join(rng.sample(RANDOM_STATEMENTS, rng.randint(1, 3))).format(**numbers)
+            script = ";".join(rng.sample(statements, rng.randint(1, 3))).format(**numbers)
             with suppress(ConstraintViolation):
                 transaction = commit(ledger, *script.split(";"))
                 if (state := state_of(ledger)) != present:
                     history.append((transaction, present, state))
                     present = state
+        if round % (rounds // len(ADDED_COLUMNS)) == 0:
+            commit(ledger, f"ALTER TABLE accounts ADD {ADDED_COLUMNS[added]}")
+            added += 1
+            present = state_of(ledger)
         transaction, before, after = history.pop(rng.randrange(len(history)))
-        expected, undone_rows, skipped_rows = model_undo(before, after, present)
+        expected, undone_rows, skipped_rows = model_undo(before, after, present, CODE + added)
         is_archived = rng.random() < 0.3
         if is_archived:
             log.extend()
@@ -578,6 +615,14 @@ def test_random_histories_agree_with_a_model(
         by_index = ledger.query("SELECT id FROM accounts WHERE name IN ('n1', 'n2', 'n3', 'n4') ORDER BY id")
         named = [key[1] for key, row in present.items() if key[0] == "accounts" and row[1] in ("n1", "n2", "n3", "n4")]
         assert [id for (id,) in by_index] == sorted(named)
+        accounts = [row for key, row in present.items() if key[0] == "accounts"]
+        for at, column in list(enumerate(ADDED_COLUMNS, CODE))[:added]:
+            if "UNIQUE" in column:
+                holders = [row for row in accounts if row[at] is not None or at != CODE]
+                query = f"SELECT id FROM accounts WHERE {column.split()[0]} = ANY($1) ORDER BY id"
+                assert len({row[at] for row in holders}) == len(holders)
+                by_index = ledger.query(query, [[row[at] for row in holders]])
+                assert [id for (id,) in by_index] == sorted(row[ID] for row in holders)
 
 
 # -- time and size

@@ -30,8 +30,8 @@ BUSY_STEPS = 100_000  # instructions of SQLite between two calls of `on_busy`
 Values = list[str | None] | None
 
 # In `changes`, an image is NULL if there was no row. `before_ts` is the timestamp of the version in `before`. The row
-# of a conflict has either an `obstacle`, or the move that was refused in this `round`. `completed` has the images to write,
-# if the table has columns that the transaction never saw.
+# of a conflict has either an `obstacle`, or the move that was refused in this `round`. `completed` has the images to
+# write, if the table has columns that the transaction never saw.
 _CREATE = """
 PRAGMA journal_mode = OFF; PRAGMA synchronous = OFF; PRAGMA cache_size = -32768;
 CREATE TABLE changes (id INTEGER PRIMARY KEY, tbl, key, before, after, before_ts DEFAULT 0, UNIQUE (tbl, key));
