@@ -164,7 +164,8 @@ class _Scratch:
         default_sql = column.default_sql
         if default_sql == _IDENTITY:
             arguments = f"{quote_literal(self.table.sql_name)}, {quote_literal(column.name)}"
-            ((name,),) = self._database.connection.rows(f"SELECT pg_get_serial_sequence({arguments})::regclass")
+            query = f"SELECT pg_catalog.pg_get_serial_sequence({arguments})::regclass"
+            ((name,),) = self._database.connection.rows(query)
             default_sql = f"nextval({literal(name)}::regclass)"
         for entry in [*entries.dependencies(self.table), *entries.parts(self.table)]:
             if default_sql == f"nextval({literal(entry.sql_name)}::regclass)" and column.type in types.INTEGERS:

@@ -37,7 +37,7 @@ _CALLS_INTERNAL = re.compile(r"\btxstore_\w+\(")
 _READS_SEARCH_PATH = re.compile(r'\bcurrent_schemas?"?\(|\bCURRENT_SCHEMA\b')
 # These two search the `words_of` a statement. They see what a comparison of the columns misses: a USING, and a change
 # that a later one of the same request hides.
-_CONVERTS_COLUMN = re.compile(r"\balter .* alter .* (type|set expression) ", re.S)
+_CONVERTS_COLUMN = re.compile(r"\A(?>.*? alter ).* (type|set expression) ", re.S)
 _REPLACES_DEFAULT = re.compile(r"(?<!on delete)(?<!on update) (set default|drop (default|identity|expression))\b")
 # `_refuse_changed_results` ignores changes of these kinds, which the function of an index cannot rely on.
 NEVER_COMPUTED_WITH = (

@@ -235,7 +235,7 @@ def test_it_works_across_columns_whose_addition_has_copied_the_table(empty: Clus
 @pytest.mark.parametrize(
     "change",
     [
-        "INSERT INTO t SELECT generate_series(1, 3000); TRUNCATE t RESTART IDENTITY; ALTER TABLE t ADD new int UNIQUE",
+        "INSERT INTO t SELECT generate_series(1, 5001); TRUNCATE t; ALTER TABLE t ADD new int UNIQUE",
         "ALTER TABLE t ALTER n TYPE numeric(5, 1); ALTER TABLE t ADD new int UNIQUE",
         "ALTER TABLE t ADD new int UNIQUE, ALTER n TYPE numeric(5, 2) USING 2 * n",
         "ALTER TABLE t DROP CONSTRAINT t_pkey, ADD new serial PRIMARY KEY",
