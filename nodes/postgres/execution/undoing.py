@@ -362,7 +362,7 @@ class _AddedColumns:
         table = self._table
         if self._unknown:
             name = table.columns[self._unknown[0]].name
-            reason = f"it has no value in the added column {name}, whose original default is gone"
+            reason = f"it has no value in the added column {name}, whose original default is gone or unknown"
             return {key_of(table, row): reason for row in returning}
         reasons = {}
         for number, row in enumerate(returning, skipped_values):

@@ -597,6 +597,7 @@ CREATE FUNCTION pg_catalog.txstore_columns(id oid) RETURNS json STABLE LANGUAGE 
             SELECT conkey[1] FROM pg_constraint WHERE conrelid = id AND contype = 'n' AND NOT convalidated),
         'declared', format_type(atttypid, atttypmod), 'is_generated', attgenerated <> '', 'tree', adbin,
         'is_stored', attgenerated = 's',
+        'has_domain_default', (SELECT typdefaultbin IS NOT NULL FROM pg_type WHERE oid = atttypid),
         'folded_by', (SELECT oid FROM pg_collation WHERE oid = attcollation AND NOT collisdeterministic),
         'default_sql', CASE WHEN attidentity <> '' THEN 'identity' ELSE coalesce(pg_get_expr(adbin, adrelid), '') END,
         'before', array_to_string(attmissingval, ''), 'comment', txstore_comment(

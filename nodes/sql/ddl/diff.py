@@ -362,8 +362,7 @@ class SchemaDiff:
             return schema.ColumnAncestry(identity, None)
         if column.has_default and not column.default_is_now:
             return schema.ColumnAncestry(identity, (column.default,))
-        domain = self.after.get(str(described.type))
-        if column.default_sql or (domain is not None and " DEFAULT " in domain.script):
+        if column.default_sql or described.has_domain_default:
             return schema.ColumnAncestry(identity, None, column.default_sql)
         return schema.ColumnAncestry(identity, (None,))
 

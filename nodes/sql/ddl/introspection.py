@@ -74,6 +74,7 @@ class PgColumn(msgspec.Struct):
     tree: str | None
     before: str | None
     folded_by: str | None = None  # the id of its collation, if that is nondeterministic
+    has_domain_default: bool = False
 
 
 class PgCheck(msgspec.Struct):

@@ -390,6 +390,13 @@ CONFLICTS = {
         ["whose original default is gone"],
         ["(2,2,0)"],
     ),
+    "an added column with the default of a domain": (
+        ["CREATE TABLE t (id int PRIMARY KEY, n int)", "INSERT INTO t VALUES (1, 1), (2, 2)"],
+        ["DELETE FROM t WHERE id = 1", "UPDATE t SET n = 3"],
+        ["CREATE DOMAIN positive AS int DEFAULT 4 CHECK (VALUE > 0)", "ALTER TABLE t ADD new positive"],
+        ["whose original default is gone or unknown"],
+        ["(2,2,4)"],
+    ),
     "an added column whose value is taken": (
         ["CREATE TABLE t (id int PRIMARY KEY, n int)", "INSERT INTO t VALUES (1, 1), (2, 2), (3, 3)"],
         ["DELETE FROM t WHERE id < 3"],
