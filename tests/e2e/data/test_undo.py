@@ -13,6 +13,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext, suppress
 from pathlib import Path
 from typing import Any
+from unittest.mock import ANY
 
 import httpx
 import pytest
@@ -183,11 +184,13 @@ def test_it_works_across_a_split_and_changed_columns_and_from_the_archive(tmp_pa
         archive = Archive(str(tmp_path / "archive"))
         _, log = start_log(client, archive)  # so most old versions are only in the full backup
         commit(client, "UPDATE accounts SET balance = 5 WHERE id = 3")
-        before = rows_of(client, "(SELECT id, balance, parent, 'new' FROM accounts)"), rows_of(client, "entries")
+        before = rows_of(client, "(SELECT id, balance, parent, 'new', NULL FROM accounts)"), rows_of(client, "entries")
         first = commit(client, "DELETE FROM accounts WHERE id < 4")
         second = commit(client, "UPDATE accounts SET id = id + 10")
         node.split("s1")
         commit(client, "ALTER TABLE accounts ADD note text NOT NULL DEFAULT 'new', DROP name")
+        commit(client, "ALTER TABLE accounts ADD code int UNIQUE")  # this copies the table
+        node.split("s2")
         commit(client, "ALTER TABLE accounts RENAME TO books")
         log.extend()
         from_history = preview(client, first).tables
@@ -201,6 +204,51 @@ def test_it_works_across_a_split_and_changed_columns_and_from_the_archive(tmp_pa
                 undo(client, first)
             undo(client, first, archive=archive)
         assert (rows_of(client, "books"), rows_of(client, "entries")) == before
+
+
+def test_it_works_across_columns_whose_addition_has_copied_the_table(empty: Cluster) -> None:
+    commit(empty, "CREATE TABLE t (id int PRIMARY KEY, gone int, n int)")
+    commit(empty, "INSERT INTO t VALUES (1, 0, 1), (2, 0, 2), (3, 0, 0)")
+    wrong = commit(empty, "DELETE FROM t WHERE id > 1", "UPDATE t SET n = 5", "INSERT INTO t VALUES (4, 0, 4)")
+    # Like a migration of Django, this has several changes and a write in one transaction.
+    commit(
+        empty,
+        "ALTER TABLE t DROP gone, ADD kind text NOT NULL DEFAULT 'old'",
+        "ALTER TABLE t ALTER kind DROP DEFAULT",
+        "ALTER TABLE t ADD code int UNIQUE",
+        "ALTER TABLE t ADD number serial UNIQUE",
+        "UPDATE t SET code = 10 * id",
+    )
+    commit(empty, "ALTER TABLE t ADD token uuid UNIQUE DEFAULT gen_random_uuid()")
+    commit(empty, "ALTER TABLE t ADD share int GENERATED ALWAYS AS (100 / n) STORED")
+    (conflict,) = conflicts_of(empty, wrong)
+    assert re.fullmatch(r"deleted \(id=3, n=0\): .* cannot be computed \(division by zero\)", conflict)
+    assert undo(empty, wrong, skips=True)[1:] == (3, 1)
+    shown = "(SELECT id, n, kind, code, number > 2, share FROM t WHERE token IS NOT NULL)"
+    assert rows_of(empty, shown) == ["(1,1,old,10,f,100)", "(2,2,old,,t,50)"]
+    assert empty.execute("SELECT n FROM t WHERE code = 10").rows == [[1]]
+    # The preview has taken no value, and the undo one for each deleted row.
+    assert empty.execute("SELECT nextval('t_number_seq')").rows == [[5]]
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    "change",
+    [
+        "INSERT INTO t SELECT generate_series(1, 5001); TRUNCATE t; ALTER TABLE t ADD new int UNIQUE",
+        "ALTER TABLE t ALTER n TYPE numeric(5, 1); ALTER TABLE t ADD new int UNIQUE",
+        "ALTER TABLE t ADD new int UNIQUE, ALTER n TYPE numeric(5, 2) USING 2 * n",
+        "ALTER TABLE t DROP CONSTRAINT t_pkey, ADD new serial PRIMARY KEY",
+        "ALTER TYPE mood RENAME VALUE 'sad' TO 'blue'",
+    ],
+)
+def test_a_conversion_is_refused_although_it_found_no_row_to_convert(empty: Cluster, change: str) -> None:
+    commit(empty, "CREATE TYPE mood AS ENUM ('sad')", "CREATE TABLE t (id int PRIMARY KEY, n numeric(5, 2), m mood)")
+    commit(empty, "INSERT INTO t VALUES (1, 1.25, 'sad')")
+    wrong = commit(empty, "DELETE FROM t")
+    commit(empty, "ALTER TABLE t ADD first serial", *change.split(";"))
+    with pytest.raises(BadRequest, match="truncated or rewritten since"):
+        undo(empty, wrong)
 
 
 def test_what_cannot_be_undone_is_refused(empty: Cluster) -> None:
@@ -328,6 +376,41 @@ CONFLICTS = {
         ["a later row has its key", "the row of u that it referred to would be missing"],
         ["(1,a)"],
     ),
+    "a copy of a table without a key": (
+        ["CREATE TABLE t (n int)", "INSERT INTO t VALUES (1), (1), (2)"],
+        ["DELETE FROM t WHERE n = 1", "UPDATE t SET n = 3"],
+        ["ALTER TABLE t ADD new int GENERATED ALWAYS AS IDENTITY, ADD one int DEFAULT 1 + floor(random())"],
+        ["has no usable primary key"],
+        ["(1,2,1)", "(1,3,1)", "(3,1,1)"],
+    ),
+    "an added column whose default is gone": (
+        ["CREATE TABLE t (id int PRIMARY KEY, n int)", "INSERT INTO t VALUES (1, 1), (2, 2)"],
+        ["DELETE FROM t WHERE id = 1", "UPDATE t SET n = 3"],
+        ["ALTER TABLE t ADD new int DEFAULT floor(random())", "ALTER TABLE t ALTER new DROP DEFAULT"],
+        ["whose original default is gone"],
+        ["(2,2,0)"],
+    ),
+    "an added column with the default of a domain": (
+        ["CREATE TABLE t (id int PRIMARY KEY, n int)", "INSERT INTO t VALUES (1, 1), (2, 2)"],
+        ["DELETE FROM t WHERE id = 1", "UPDATE t SET n = 3"],
+        ["CREATE DOMAIN positive AS int DEFAULT 4 CHECK (VALUE > 0)", "ALTER TABLE t ADD new positive"],
+        ["whose original default is gone or unknown"],
+        ["(2,2,4)"],
+    ),
+    "an added column whose value is taken": (
+        ["CREATE TABLE t (id int PRIMARY KEY, n int)", "INSERT INTO t VALUES (1, 1), (2, 2), (3, 3)"],
+        ["DELETE FROM t WHERE id < 3"],
+        ["UPDATE t SET n = 1", "ALTER TABLE t ADD j jsonb GENERATED ALWAYS AS (n::text::jsonb) STORED UNIQUE"],
+        ["conflict with another row"],
+        ["(2,2,2)", "(3,1,1)"],
+    ),
+    "an added column whose sequence has ended": (
+        ["CREATE TABLE t (id int PRIMARY KEY, n int)", "INSERT INTO t VALUES (1, 1), (2, 2)"],
+        ["DELETE FROM t WHERE id = 1", "UPDATE t SET n = 0"],
+        ["ALTER TABLE t ADD new int GENERATED ALWAYS AS IDENTITY (START 2 MAXVALUE 2)"],
+        ["has no value left"],
+        ["(2,2,2)"],
+    ),
     "values of all kinds": (
         [
             """CREATE TABLE t (id float8, flag bool, at timestamptz, r real UNIQUE, bytes bytea, n numeric, tags text[],
@@ -383,6 +466,21 @@ def test_a_column_that_was_added_to_the_emptied_table_gets_its_value(empty: Clus
 
 
 @pytest.mark.long
+def test_an_added_default_runs_as_the_owner_and_cannot_hide_a_sequence(empty: Cluster) -> None:
+    commit(empty, "CREATE SEQUENCE s", "CREATE TABLE t (id int PRIMARY KEY)", "INSERT INTO t VALUES (1), (2)")
+    commit(empty, "CREATE FUNCTION who() RETURNS text LANGUAGE plpgsql AS 'BEGIN RETURN current_user; END'")
+    first = commit(empty, "DELETE FROM t WHERE id = 1")
+    second = commit(empty, "DELETE FROM t")
+    commit(empty, "ALTER TABLE t ADD who text DEFAULT who()")
+    undo(empty, first)
+    assert empty.execute("SELECT who = tableowner FROM t, pg_tables WHERE tablename = 't'").rows == [[True]]
+    commit(empty, "DELETE FROM t")
+    commit(empty, "ALTER TABLE t ADD code text DEFAULT 'n' || nextval('s')")
+    (conflict,) = conflicts_of(empty, second)
+    assert "uses a sequence within an expression" in conflict
+
+
+@pytest.mark.long
 def test_another_database_a_feed_and_the_undo_of_an_undo(empty: Cluster) -> None:
     empty.execute("CREATE DATABASE shop", timeout=TIMEOUT_S)
     shop = empty.in_database("shop")
@@ -416,32 +514,62 @@ RANDOM_STATEMENTS = (
     "DELETE FROM accounts WHERE id IN ({a}, {b})",
     "DELETE FROM entries WHERE id % 5 = {a} % 5",
 )
+CODE_STATEMENT = "UPDATE accounts SET code = {b} WHERE id IN (SELECT min(id) FROM accounts WHERE id >= {a})"
+# The history adds these columns to `accounts`, in this order. All but `kind` copy the table.
+ADDED_COLUMNS = (
+    "code int UNIQUE",
+    "kind text DEFAULT 'old'",
+    "triple int GENERATED ALWAYS AS (3 * balance) STORED",
+    "number int GENERATED ALWAYS AS IDENTITY UNIQUE",
+    "token uuid UNIQUE DEFAULT gen_random_uuid()",
+)
+ID, NAME, BALANCE, PARENT, CODE, KIND, TRIPLE, NUMBER, TOKEN = range(9)  # the positions in `accounts`
 
 
-def model_undo(before: State, after: State, present: State) -> tuple[State, int, int]:
+def with_added_columns(old: tuple[Any, ...], present: tuple[Any, ...] | None, width: int) -> tuple[Any, ...]:
+    """Returns the old version of an account as an undo writes it, when the table has `width` columns."""
+    values = {CODE: None, KIND: "old", NUMBER: ANY, TOKEN: ANY} if present is None else dict(enumerate(present))
+    values[TRIPLE] = 3 * old[BALANCE]
+    return (*old, *[values[at] for at in range(len(old), width)])
+
+
+def model_undo(before: State, after: State, present: State, width: int) -> tuple[State, int, int]:
     """Returns the state after an undo that skips its conflicts, and the numbers of undone and of skipped rows.
 
-    It tries the whole undo, leaves out the rows that have broken a constraint, and tries again.
+    It tries the whole undo, leaves out the rows that have broken a constraint, and tries again. `width` is the
+    present number of columns in `accounts`.
     """
 
     def parent_of(key: tuple[Any, ...], row: tuple[Any, ...] | None) -> tuple[Any, ...] | None:
-        account = None if row is None else {"accounts": row[-1], "entries": row[0], "audit": None}[key[0]]
+        position = {"accounts": PARENT, "entries": 0}.get(key[0])
+        account = None if row is None or position is None else row[position]
         return None if account is None else ("accounts", account)
 
-    def name_of(key: tuple[Any, ...], row: tuple[Any, ...] | None) -> str | None:
-        return row[1] if row and key[0] == "accounts" else None
+    def unique_values(key: tuple[Any, ...], row: tuple[Any, ...] | None) -> set[tuple[int, Any]]:
+        values = enumerate(row if row and key[0] == "accounts" else ())
+        return {(at, value) for at, value in values if at in (NAME, CODE) and value is not None}
+
+    def is_unchanged(key: tuple[Any, ...]) -> bool:
+        if key in present and key in after:
+            return present[key][: len(after[key])] == after[key]
+        return key not in present and key not in after
+
+    before_today = {
+        key: with_added_columns(row, present.get(key), width) if key[0] == "accounts" else row
+        for key, row in before.items()
+    }
 
     changed = {key for key in before.keys() | after.keys() if before.get(key) != after.get(key)}
-    undone = {key for key in changed if present.get(key) == after.get(key)}
+    undone = {key for key in changed if is_unchanged(key)}
     while True:
         final = {key: row for key, row in present.items() if key not in undone}
-        final |= {key: before[key] for key in undone if key in before}
-        names = Counter(name_of(key, row) for key, row in final.items())
+        final |= {key: before_today[key] for key in undone if key in before}
+        holders = Counter(value for key, row in final.items() for value in unique_values(key, row))
         blamed = set()
         for key, row in final.items():
-            name = name_of(key, row)
+            gained = unique_values(key, row) - unique_values(key, present.get(key))
             parent = parent_of(key, row)
-            if name is not None and names[name] > 1 and name != name_of(key, present.get(key)):
+            if any(holders[value] > 1 for value in gained):
                 blamed.add(key)
             if parent is not None and parent not in final:
                 blamed.add(parent if parent == parent_of(key, present.get(key)) else key)
@@ -462,17 +590,23 @@ def test_random_histories_agree_with_a_model(
     _, log = start_log(ledger, archive)
     history: list[tuple[str, State, State]] = []
     present = state_of(ledger)
-    for _ in range(rounds):
+    added = 0
+    for round in range(rounds):
+        statements = [*RANDOM_STATEMENTS, CODE_STATEMENT, CODE_STATEMENT] if added else RANDOM_STATEMENTS
         while len(history) < 4:
             numbers = dict(zip("abc", rng.sample(range(1, 9), 3), strict=True))
-            script = ";".join(rng.sample(RANDOM_STATEMENTS, rng.randint(1, 3))).format(**numbers)
+            script = ";".join(rng.sample(statements, rng.randint(1, 3))).format(**numbers)
             with suppress(ConstraintViolation):
                 transaction = commit(ledger, *script.split(";"))
                 if (state := state_of(ledger)) != present:
                     history.append((transaction, present, state))
                     present = state
+        if round % (rounds // len(ADDED_COLUMNS)) == 0:
+            commit(ledger, f"ALTER TABLE accounts ADD {ADDED_COLUMNS[added]}")
+            added += 1
+            present = state_of(ledger)
         transaction, before, after = history.pop(rng.randrange(len(history)))
-        expected, undone_rows, skipped_rows = model_undo(before, after, present)
+        expected, undone_rows, skipped_rows = model_undo(before, after, present, CODE + added)
         is_archived = rng.random() < 0.3
         if is_archived:
             log.extend()
@@ -488,6 +622,14 @@ def test_random_histories_agree_with_a_model(
         by_index = ledger.query("SELECT id FROM accounts WHERE name IN ('n1', 'n2', 'n3', 'n4') ORDER BY id")
         named = [key[1] for key, row in present.items() if key[0] == "accounts" and row[1] in ("n1", "n2", "n3", "n4")]
         assert [id for (id,) in by_index] == sorted(named)
+        accounts = [row for key, row in present.items() if key[0] == "accounts"]
+        for at, column in list(enumerate(ADDED_COLUMNS, CODE))[:added]:
+            if "UNIQUE" in column:
+                holders = [row for row in accounts if row[at] is not None or at != CODE]
+                query = f"SELECT id FROM accounts WHERE {column.split()[0]} = ANY($1) ORDER BY id"
+                assert len({row[at] for row in holders}) == len(holders)
+                by_index = ledger.query(query, [[row[at] for row in holders]])
+                assert [id for (id,) in by_index] == sorted(row[ID] for row in holders)
 
 
 # -- time and size
