@@ -347,11 +347,16 @@ class _AddedColumns:
                 self._defaulted.append(at)
 
     def keep_present_values(self, all_changes: list[Change], present: dict[Key, Row]) -> None:
-        """Gives both versions of each row that still exists its present values, so that these are not compared."""
+        """Gives both versions of each row that still exists its present values, so that these are not compared.
+
+        An inserted row gets the constants that ADD COLUMN has given it instead. Any other value there is later work,
+        which would be deleted with the row.
+        """
         for key, before, after in all_changes:
             for row in filter(None, (before, after)) if key in present else ():
                 for at in self.positions:
-                    row[at] = present[key][at]
+                    is_compared = before is None and at in self._constants
+                    row[at] = self._constants[at] if is_compared else present[key][at]
 
     def generate(self, updated: list[Row]) -> dict[Key, str]:
         """Computes the generated columns of rows that still exist, from their old values."""

@@ -209,7 +209,9 @@ def test_it_works_across_a_split_and_changed_columns_and_from_the_archive(tmp_pa
 def test_it_works_across_columns_whose_addition_has_copied_the_table(empty: Cluster) -> None:
     commit(empty, "CREATE TABLE t (id int PRIMARY KEY, gone int, n int)")
     commit(empty, "INSERT INTO t VALUES (1, 0, 1), (2, 0, 2), (3, 0, 0)")
-    wrong = commit(empty, "DELETE FROM t WHERE id > 1", "UPDATE t SET n = 5", "INSERT INTO t VALUES (4, 0, 4)")
+    wrong = commit(
+        empty, "DELETE FROM t WHERE id > 1", "UPDATE t SET n = 5", "INSERT INTO t VALUES (4, 0, 4), (5, 0, 4)"
+    )
     # Like a migration of Django, this has several changes and a write in one transaction.
     commit(
         empty,
@@ -217,18 +219,19 @@ def test_it_works_across_columns_whose_addition_has_copied_the_table(empty: Clus
         "ALTER TABLE t ALTER kind DROP DEFAULT",
         "ALTER TABLE t ADD code int UNIQUE",
         "ALTER TABLE t ADD number serial UNIQUE",
-        "UPDATE t SET code = 10 * id",
+        "UPDATE t SET code = 10 * id WHERE id <> 4",
     )
     commit(empty, "ALTER TABLE t ADD token uuid UNIQUE DEFAULT gen_random_uuid()")
     commit(empty, "ALTER TABLE t ADD share int GENERATED ALWAYS AS (100 / n) STORED")
-    (conflict,) = conflicts_of(empty, wrong)
-    assert re.fullmatch(r"deleted \(id=3, n=0\): .* cannot be computed \(division by zero\)", conflict)
-    assert undo(empty, wrong, skips=True)[1:] == (3, 1)
-    shown = "(SELECT id, n, kind, code, number > 2, share FROM t WHERE token IS NOT NULL)"
-    assert rows_of(empty, shown) == ["(1,1,old,10,f,100)", "(2,2,old,,t,50)"]
+    deleted, inserted = sorted(conflicts_of(empty, wrong))
+    assert re.fullmatch(r"deleted \(id=3, n=0\): .* cannot be computed \(division by zero\)", deleted)
+    assert inserted == "inserted (id=5, n=4): it was changed later"
+    assert undo(empty, wrong, skips=True)[1:] == (3, 2)
+    shown = "(SELECT id, n, kind, code, number > 3, share FROM t WHERE token IS NOT NULL)"
+    assert rows_of(empty, shown) == ["(1,1,old,10,f,100)", "(2,2,old,,t,50)", "(5,4,old,50,f,25)"]
     assert empty.execute("SELECT n FROM t WHERE code = 10").rows == [[1]]
     # The preview has taken no value, and the undo one for each deleted row.
-    assert empty.execute("SELECT nextval('t_number_seq')").rows == [[5]]
+    assert empty.execute("SELECT nextval('t_number_seq')").rows == [[6]]
 
 
 @pytest.mark.long
@@ -551,7 +554,9 @@ def model_undo(before: State, after: State, present: State, width: int) -> tuple
 
     def is_unchanged(key: tuple[Any, ...]) -> bool:
         if key in present and key in after:
-            return present[key][: len(after[key])] == after[key]
+            is_inserted_account = key[0] == "accounts" and key not in before
+            expected = with_added_columns(after[key], None, width) if is_inserted_account else after[key]
+            return present[key][: len(expected)] == expected
         return key not in present and key not in after
 
     before_today = {
