@@ -642,7 +642,8 @@ def test_random_histories_agree_with_a_model(
 
 @pytest.mark.long
 def test_the_archive_serves_when_the_store_has_forgotten_rows_and_id(tmp_path: Path) -> None:
-    constants = {"history_kept_ms": 10_000, "txn_age_max_ms": 10_000, "outcomes_kept_ms": 10_000}
+    # Each preview below renews its hold on the snapshot, so that must end by its age.
+    constants = dict.fromkeys(("history_kept_ms", "txn_age_max_ms", "outcomes_kept_ms", "snapshot_age_max_ms"), 10_000)
     shape = {"nodes": 1, "shards": 2, "replicas": 1, "constants": constants}
     with running_cluster(tmp_path / "node", **shape) as node, node.client() as client:
         commit(client, *LEDGER)
