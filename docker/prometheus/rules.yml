@@ -463,7 +463,7 @@ groups:
       severity: warning
     annotations:
       summary: 'Program stopped: {{ $labels.subject }}'
-      description: Read the log of that program. If the worker or beat stays silent, see whether the broker answers.
+      description: Read the logs on that host. `up` restarts what exits or hangs, so check that `up` itself is running.
       runbook_url: '{{ $externalLabels.txstore_url }}/docs/monitoring#watch'
       evidence_url: '{{ $externalLabels.txstore_url }}/admin/monitoring/checkresult/'
   - alert: TxstoreProgramStopped
@@ -474,7 +474,7 @@ groups:
       severity: critical
     annotations:
       summary: 'Program stopped: {{ $labels.subject }}'
-      description: Read the log of that program. If the worker or beat stays silent, see whether the broker answers.
+      description: Read the logs on that host. `up` restarts what exits or hangs, so check that `up` itself is running.
       runbook_url: '{{ $externalLabels.txstore_url }}/docs/monitoring#watch'
       evidence_url: '{{ $externalLabels.txstore_url }}/admin/monitoring/checkresult/'
   - alert: TxstoreWebServerDown

@@ -617,7 +617,7 @@ TITLES = {name: check.title for name, check in CHECKS.items()} | {SELF_CHECK: "S
 """Lists all checks in display order."""
 ADVICE = {name: check.advice for name, check in CHECKS.items()} | {
     SELF_CHECK: "After an anomaly, stop critical writes, keep data and logs, and report the proof.",
-    WATCHDOG: "Read the log of that program. If the worker or beat stays silent, see whether the broker answers.",
+    WATCHDOG: "Read the logs on that host. `up` restarts what exits or hangs, so check that `up` itself is running.",
 }
 """Says what to do when a check is not `ok`."""
 # An alert is named after the problem, where the title of its check describes the healthy state.
