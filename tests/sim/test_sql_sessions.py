@@ -9,6 +9,7 @@ from typing import Any
 from unittest.mock import patch
 
 import pytest
+from msgspec.structs import replace
 
 from nodes.core.membership import MembershipAction, MembershipCommand
 from nodes.core.txn.messages import Execute, Finished
@@ -22,7 +23,7 @@ from tests.nodes.pgwire.raw import SYNC, bind, describe, execute, parse
 from tests.sim.env.timeline import MS, SECOND
 from tests.sim.lockstep import HOP, Client, LockstepCluster, lockstep, roles_sql
 from tests.sim.orders import Operator
-from tests.sim.sql_sessions import SimServer, SimSession
+from tests.sim.sql_sessions import ACCOUNT, SimServer, SimSession
 from txstore.errors import Unavailable
 from txstore.protocol import relay
 
@@ -430,3 +431,15 @@ def test_transfers_happen_once_or_not_at_all_under_cancels_disconnects_and_split
 def _has_committed(answers: list[str]) -> bool:
     assert {each for each in answers if each[0].isdigit()} <= {"40001", "40P01", "57014", "57P01"}
     return ("COMMIT" if answers[0] == "BEGIN" else "INSERT 0 1") in answers
+
+
+def test_a_right_that_could_not_be_looked_up_is_unavailable_and_not_denied() -> None:
+    reader = replace(ACCOUNT, may_write=False, is_unconfirmed=True)
+    with lockstep(*SETUP) as cluster:
+        server = SimServer(cluster)
+        session = server.connect(reader)
+        assert session.run(BY_KEY) == [["0"], "SELECT 1"]
+        # Within a session, `unavailable` is sent as a serialization failure, which clients retry.
+        assert [session.run(sql) for sql in (ADD, f"{BY_KEY} FOR UPDATE")] == [["40001"], ["40001"]]
+        server.connect(replace(reader, is_unconfirmed=False))  # the sessions of a user share the newest account
+        assert session.run(ADD) == ["42501"]

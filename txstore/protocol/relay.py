@@ -32,6 +32,8 @@ class Account(msgspec.Struct, array_like=True, frozen=True):
     `settings` come from ALTER ROLE … SET. `granted` lists the actions that only its privileges in the store allow, and
     not its permissions in Django (txstore/server/roles/admission.py). Unless the user `may_hold_locks`, the gateway's
     idle timeout ends a SERIALIZABLE transaction of that user, so that its locks cannot stop the writers for long.
+
+    If it `is_unconfirmed`, the store could not be asked for the privileges, so the user may have more rights than this.
     """
 
     id: int
@@ -43,6 +45,12 @@ class Account(msgspec.Struct, array_like=True, frozen=True):
     granted: tuple[str, ...] = ()
     may_hold_locks: bool = False
     is_superuser: bool = False
+    is_unconfirmed: bool = False
+
+    @property
+    def unconfirmed_message(self) -> str:
+        """Returns the error for a missing right, if the account `is_unconfirmed`."""
+        return f'the privileges of the user "{self.name}" cannot be looked up: try again when the store serves'
 
 
 class Item(msgspec.Struct, array_like=True, tag=True):

@@ -8,6 +8,7 @@ from contextlib import contextmanager
 from unittest import mock
 
 import httpx
+import psycopg
 import pytest
 
 from tests.support.admin import AdminClient
@@ -204,6 +205,25 @@ def test_a_host_that_cannot_save_a_revocation_refuses_tokens_and_sql_users(first
     assert (first(log_ins[0]), first.error(log_ins[1])) == (None, "AuthenticationFailed")
 
 
+def test_a_host_that_has_not_got_the_users_calls_no_log_in_wrong(first):
+    first("from unittest import mock; from txstore.server.api import auth; from txstore.server.pgwire import users")
+    first("from txstore.server.accounts.password_forms import LoginForm")
+    first("empty = mock.patch.object(follower, 'is_filled', lambda: False); empty.start(); None")
+    refused = [first.error("users.look_up(username='unseen')"), first.error("auth._look_up(b'', 'unseen', False)")]
+    form_error = first("LoginForm().get_invalid_login_error().code")
+    first("empty.stop()")
+    assert (refused, form_error) == (["Unavailable", "Unavailable"], "unavailable")
+
+
+def test_privileges_that_the_store_does_not_tell_are_unconfirmed(first):
+    first("from unittest import mock; from txstore.errors import Unavailable; from txstore.server.pgwire import users")
+    look_up = "account = users.look_up(username='from-before').account"
+    first(f"with mock.patch.object(type(store.cluster()), 'access_summary', side_effect=Unavailable('')): {look_up}")
+    assert first("account.may_read, account.is_unconfirmed") == [False, True]
+    first(look_up)
+    assert first("account.may_read, account.is_unconfirmed") == [False, False]
+
+
 def test_a_change_that_the_store_does_not_take_changes_nothing(first):
     first("follower.catch_up(); store._refresh_at = float('inf'); store.cluster().close()")
     assert first.error("Group.objects.create(name='lost')") == "Unavailable"
@@ -277,3 +297,24 @@ def test_without_the_store_a_restarted_host_lets_the_admin_in_and_refuses_change
         assert "never-made" not in admin.get("/admin/auth/group/")
     finally:
         cluster.resume(1)
+
+
+@pytest.mark.long
+def test_without_the_store_a_role_with_grants_is_told_to_try_again(cluster, first, web):
+    with SqlServer(cluster) as sql:
+        with sql.connect() as admin:
+            admin.execute(f"CREATE ROLE ledger LOGIN PASSWORD '{PASSWORD}'")
+            admin.execute("CREATE TABLE entries (id int PRIMARY KEY); GRANT ALL ON entries TO ledger")
+        first("follower.catch_up()")
+        token = first("AuthToken.objects.create(User.objects.get(username='ledger'))[1]")
+        assert status_for(web, first("AuthToken.objects.create(User.objects.get(username='admin'))[1]")) == 200
+        cluster.pause(1)
+        try:
+            with pytest.raises(psycopg.OperationalError, match="cannot be looked up"):
+                sql.connect("ledger", password=PASSWORD)
+            with pytest.raises(psycopg.OperationalError, match="password authentication failed"):
+                sql.connect("ledger", password="wrong")
+            assert status_for(web, token) == 503
+        finally:
+            cluster.resume(1)
+        sql.log.write_text("")  # it names the lost link

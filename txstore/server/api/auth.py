@@ -196,6 +196,7 @@ def _look_up(key: bytes, token: str, is_from_file: bool) -> CachedToken:
         user, row = (_admin(), None) if is_from_file else KnoxTokens().authenticate_credentials(token.encode())
         user.get_all_permissions()  # the user object keeps them
     except AuthenticationFailed as error:
+        follower.require_filled()
         raise AuthenticationFailed("The token is wrong, revoked or expired, or its user is not active.") from error
     except DatabaseError as error:
         raise Unavailable(f"the database of users is unavailable, so nothing was done: {error}") from error

@@ -16,6 +16,7 @@ from django.conf import settings
 from nodes.pgwire import messages
 from nodes.pgwire.errors import FatalError
 from nodes.pgwire.messages import MessageReader
+from txstore.errors import Unavailable
 from txstore.protocol.relay import Account
 from txstore.server.accounts import scram
 from txstore.server.accounts.lockout import AttemptLimit, LoginAttempt, normalize_address
@@ -108,7 +109,8 @@ async def negotiate(
 async def authenticate(channel: FrontendChannel, parameters: dict[str, str], tls: TlsConfig | None) -> Account:
     """Runs the SCRAM exchange, and returns the user's account.
 
-    Raises FatalError unless the client knows the password of a user who may read.
+    Raises FatalError unless the client knows the password of a user who may read, or Unavailable if only the store
+    could tell.
     """
     name = parameters.get("user", "")[:200]
     address = normalize_address(channel.address)
@@ -127,6 +129,8 @@ async def authenticate(channel: FrontendChannel, parameters: dict[str, str], tls
         raise FatalError(f'password authentication failed for user "{name}"', "28P01")
     channel.send(messages.authentication(_FINAL, proof) + messages.authentication(_OK))
     if not login.account.may_read:
+        if login.account.is_unconfirmed:
+            raise Unavailable(login.account.unconfirmed_message)
         message = f'the user "{name}" may not read the store'
         raise FatalError(message, "28000", "That requires the group readers or writers.")
     return login.account

@@ -67,16 +67,18 @@ def look_up(known: Account | None = None, **condition: object) -> Login | None:
     """Returns the active user who meets the `condition` of Django's `filter`, or None. Raises Unavailable.
 
     A user may read or write either by a permission in Django, or by privileges from GRANT
-    (txstore/server/roles/admission.py). Only the store knows the privileges. If it does not answer, they stay as in the
-    `known` account, or count as none without one.
+    (txstore/server/roles/admission.py). Only the store knows the privileges. If it does not answer, the account
+    `is_unconfirmed`, and has only the privileges of the `known` one.
     """
     if "username" in condition:  # a log-in may come right after a change on another host
         follower.catch_up()
     replica.require_current_users()
     user = DjangoUser.objects.filter(is_active=True, **condition).select_related("sqlpassword").first()
     if user is None:
+        follower.require_filled()
         return None
     granted = known.granted if known else ()
+    is_unconfirmed = True
     with suppress(StoreError):
         if not remote.is_silent:
             granted = tuple(
@@ -86,6 +88,7 @@ def look_up(known: Account | None = None, **condition: object) -> Login | None:
                     if not user.has_perm(permission) and is_admitted(user, action)
                 ]
             )
+            is_unconfirmed = False
     # PERMISSIONS lists the actions in this order.
     may_read, may_write, may_hold_locks = [
         action in granted or user.has_perm(permission) for action, permission in PERMISSIONS.items()
@@ -102,6 +105,7 @@ def look_up(known: Account | None = None, **condition: object) -> Login | None:
         granted,
         may_hold_locks,
         user.is_superuser,
+        is_unconfirmed,
     )
     return Login(account, scram.verifier_of(user))
 
@@ -109,7 +113,7 @@ def look_up(known: Account | None = None, **condition: object) -> Login | None:
 async def recheck(account: Account) -> Account:
     """Returns the present state of an account. A user who is deleted or inactive may neither read nor write."""
     login = await _in_thread(_RECHECK_THREAD, lambda: look_up(account, pk=account.id))
-    return login.account if login else replace(account, may_read=False, may_write=False)
+    return login.account if login else replace(account, may_read=False, may_write=False, is_unconfirmed=False)
 
 
 async def edit_roles(account: Account, function: Callable[[], T]) -> T:

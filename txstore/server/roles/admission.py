@@ -8,6 +8,7 @@ from enum import StrEnum
 
 from django.contrib.auth.models import User
 
+from txstore.errors import Unavailable
 from txstore.protocol.roles import FIRST_USER, READ_ALL, WRITE_ALL, memberships
 from txstore.server import store
 from txstore.server.models import CONNECT, READ, WRITE
@@ -46,8 +47,8 @@ def _by_privileges(user: User) -> tuple[Action, ...]:
         return ()
     role_ids = memberships(roles.current(), FIRST_USER + user.pk)
     summary = store.cluster().access_summary(sorted(role_ids), remote.read_timeout_s())
-    if not summary.version:  # the nodes have no list of roles yet, so they could not check privileges
-        return ()
+    if not summary.version:
+        raise Unavailable("the nodes have no list of roles yet, so they cannot check privileges; nothing was done")
     if summary.may_write or WRITE_ALL in role_ids:
         return Action.READ_SOME, Action.WRITE_SOME, Action.HOLD_LOCKS
     # This permission lets a user without privileges try statements, each of which the nodes then allow or refuse.

@@ -61,6 +61,12 @@ def is_filled() -> bool:
     return bool(_announced or not connection.is_replica or replica.head())
 
 
+def require_filled() -> None:
+    """Raises Unavailable unless the replica `is_filled`. Until then, a user or token that it lacks may well exist."""
+    if not is_filled():
+        raise Unavailable("this host has not got the users from the store yet: try again later, or use another host")
+
+
 def catch_up() -> None:
     """Lets the caller see what other hosts have just changed, if the store answers quickly."""
     with suppress(StoreError, DatabaseError):

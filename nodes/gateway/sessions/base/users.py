@@ -18,7 +18,7 @@ import msgspec
 from nodes.gateway.sessions.base.link import Link
 from nodes.gateway.sessions.base.scheduler import RunQueue, Semaphore
 from nodes.pgwire.errors import FatalError
-from txstore.errors import TooManyRequests
+from txstore.errors import TooManyRequests, Unavailable
 from txstore.protocol.relay import RECHECK_INTERVAL_S, Account, CheckAccount
 
 MAX_REQUESTS = 64  # one-shot requests of a user at once; more wait here, so that the gateway need not refuse them
@@ -77,6 +77,8 @@ class UserState:
             finally:
                 self._check_lock.release()
         if not self.account.may_read:
+            if self.account.is_unconfirmed:
+                raise FatalError(self.account.unconfirmed_message, Unavailable.sqlstate)
             raise FatalError(f'the user "{self.account.name}" may not read the store any more', "28000")
 
     async def check_now(self) -> None:

@@ -414,6 +414,8 @@ class SessionRunner:
             self._locks.busy.clear()
             await self._locks.release_unused()
         if failure is not None:
+            if failure.info.sqlstate == "25006" and self._user.account.is_unconfirmed:
+                self._transactions.require_writer()  # the transaction may be read-only just because the store is down
             raise failure
         return results
 

@@ -35,7 +35,7 @@ from nodes.pgwire.errors import DEADLOCK_DETECTED, QUERY_CANCELED, sql_error
 from nodes.pgwire.settings import SavedSettings, SessionSettings
 from nodes.sql.plan import PlanKind
 from nodes.sql.time_budget import length_of
-from txstore.errors import BadRequest, Forbidden, NotSupported, OutcomeUnknown, StoreError, TooLarge
+from txstore.errors import BadRequest, Forbidden, NotSupported, OutcomeUnknown, StoreError, TooLarge, Unavailable
 from txstore.protocol.classifier import CommandKind
 from txstore.protocol.effects import Effect
 from txstore.protocol.frames import MAX_CLIENT_BYTES
@@ -358,8 +358,10 @@ class Transactions:
         return bool(self.settings.reads_past or self.settings[guc.SHARD] or not self.user.account.may_write)
 
     def require_writer(self) -> None:
-        """Raises Forbidden unless the user may write."""
+        """Raises Forbidden unless the user may write, or Unavailable if only the store could tell."""
         if not self.user.account.may_write:
+            if self.user.account.is_unconfirmed:
+                raise Unavailable(self.user.account.unconfirmed_message)
             raise Forbidden(f'the user "{self.user.account.name}" may not write: that requires the group writers')
 
     def check_writable(self, command: SqlCommand) -> None:
