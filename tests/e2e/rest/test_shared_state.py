@@ -317,4 +317,3 @@ def test_without_the_store_a_role_with_grants_is_told_to_try_again(cluster, firs
             assert status_for(web, token) == 503
         finally:
             cluster.resume(1)
-        sql.log.write_text("")  # it names the lost link
