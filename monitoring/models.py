@@ -352,16 +352,27 @@ class Alert(LoggedRow):
             Alert.objects.filter(pk=self.pk).update(heard_at=timezone.now())
 
     def is_newer_than(self, version: dict[str, Any], group: Sequence[str]) -> bool:
-        """Takes a version for outdated if it lacks a recovery that the log has had before, which needs no clock.
+        """Takes a version for outdated if it lacks a change of status that the log has had before.
 
         Such a version may also come from a host that was cut off, so a later notification or acknowledgement counts.
         """
-        if not self.logged or version["recoveries"] >= msgspec.json.decode(self.logged)["recoveries"]:
-            return False
-        if group not in self._TIMED or version[group[0]] is None:
-            return True
+        is_behind = bool(self.logged) and self._progress(version) < self._progress(msgspec.json.decode(self.logged))
+        if group not in self._TIMED:
+            return is_behind
         our_time: datetime | None = getattr(self, group[0])
-        return our_time is not None and our_time >= datetime.fromisoformat(version[group[0]])
+        their_time = version[group[0]] and datetime.fromisoformat(version[group[0]])
+        is_ours_later = our_time is not None and (their_time is None or our_time > their_time)
+        if is_behind:
+            return their_time is None or is_ours_later or our_time == their_time
+        # The log may have lost only the notification. One of the present status always counts, because clocks differ.
+        their_status = version["severity"] if version["state"] == AlertState.FIRING else version["state"]
+        return group != self._ACKNOWLEDGEMENT and is_ours_later and version[group[1]] != their_status
+
+    @staticmethod
+    def _progress(version: dict[str, Any]) -> tuple[int, bool, bool]:
+        """Returns a value that grows with each change of status. Between two recoveries, an alert only gets worse."""
+        is_firing = version["state"] == AlertState.FIRING
+        return version["recoveries"], is_firing, is_firing and version["severity"] == states.HealthState.FAIL
 
     @classmethod
     def undelivered(cls) -> models.QuerySet[Self]:

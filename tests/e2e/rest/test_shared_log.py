@@ -189,6 +189,19 @@ def test_an_alert_that_has_ended_does_not_fire_again_when_a_recovery_rewinds_the
     assert (hosts.firing(), hosts.told()) == ([], ["disk_space n2 fail", "disk_space n2 ok"])
 
 
+@pytest.mark.parametrize("lost_entries", [2, 1], ids=["the relapse and its post", "only its post"])
+def test_a_relapse_and_its_end_are_told_once_when_a_recovery_rewinds_the_log(hosts, cluster, lost_entries):
+    for state in ("fail", "ok", "fail"):
+        hosts.run(3, disk_space={"n2": state})
+    last_position = entries(cluster)[-1][1]
+    with cluster.client() as client:
+        client.execute("DELETE FROM txstore_system_log WHERE position > $1", [last_position - lost_entries])
+    hosts.run(2)
+    assert hosts.firing() == ["Disk space: n2"]
+    hosts.run(4, step_s=30, disk_space={"n2": "ok"})
+    assert [change.split()[-1] for change in hosts.told()] == ["fail", "ok", "fail", "ok"]
+
+
 def test_what_a_cut_off_host_has_told_of_an_ended_alert_is_corrected(hosts):
     hosts.run(3, on=(1, 2, 3), disk_space={"n2": "warn"})
     hosts.shells[1]("is_cut_off = True")
@@ -254,6 +267,7 @@ def test_a_whole_restore_brings_the_audit_log_back_beside_the_entries_of_the_new
         shell(f"call_command('restore', {archive!r}, stdout=io.StringIO()); shared_log.sync()")
         log = shell(AUDIT_LOG)
         assert [row for row in [*saved, own] if row not in log] == []
+        assert [row[2:] for row in log if row not in [*saved, own]] == [["restore", "happened"]]
         assert sorted(entry[4] for entry in entries(new) if entry[3] == "txstore.operation") == [row[0] for row in log]
 
 
