@@ -57,7 +57,10 @@ def main() -> int:
     recovery.add_argument(
         "--archived", action="append", default=[], metavar="CLUSTER=TS", help="the end of a cluster's archive"
     )
-    recovery.add_argument("--restore-command", default="", help="restores the archive; `txstore recover` sets both")
+    recovery.add_argument(
+        "--unarchived", action="append", default=[], metavar="CLUSTER=N", help="the commits counted after that end"
+    )
+    recovery.add_argument("--restore-command", default="", help="restores the archive; `txstore recover` sets these")
     installer = commands.add_parser("install-postgres", help="install a node's PostgreSQL, and check that it starts")
     installer.add_argument("--download", type=Path, metavar="FOLDER", help="only save its packages, for use offline")
     arguments = parser.parse_args()
@@ -155,6 +158,7 @@ def recover(configs: list[Config], arguments: argparse.Namespace) -> int:
         skipped_values=arguments.skip_values,
         source=Source(arguments.source or Source.BEST),
         archived={cluster: int(ts) for cluster, ts in (pair.split("=") for pair in arguments.archived)},
+        unarchived={cluster: int(commits) for cluster, commits in (pair.split("=") for pair in arguments.unarchived)},
         restore_command=shlex.split(arguments.restore_command),
         serve_command=[sys.executable, "-m", "nodes", "serve", *config_option],
     )

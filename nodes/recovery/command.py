@@ -83,6 +83,7 @@ class Options:
 
     If it `asks`, the operator must confirm the loss. Each sequence skips `skipped_values`, which the lost nodes may
     have handed out. `archived` has the last timestamp that the archive can restore, by cluster id in hexadecimal.
+    `unarchived` has the number of commits that the archivers have counted after that.
     `restore_command` restores the archive into the running node, and gets the options `--cluster` and `--time`.
     `serve_command` runs the node, and gets the option `--alone`.
     """
@@ -91,6 +92,7 @@ class Options:
     skipped_values: int
     source: Source = Source.BEST
     archived: Mapping[str, int] = field(default_factory=dict)
+    unarchived: Mapping[str, int] = field(default_factory=dict)
     restore_command: Sequence[str] = ()
     serve_command: Sequence[str] = ()
 
@@ -359,7 +361,8 @@ class Recovery:
                 " `txstore recover --archive LOCATION`. With neither, that data is lost: create a new cluster with"
                 " `txstore init` or `up` in an empty data directory."
             )
-        report = LossReport(rebuild, uses_archive, archived_ts)
+        unarchived_commits = self._options.unarchived.get(identity.cluster_id.hex(), 0)
+        report = LossReport(rebuild, uses_archive, archived_ts, unarchived_commits)
         print(report.short_text())
         if rebuild.has_majorities():
             print("The survivors are a majority of every group. If you can start them instead, nothing is lost.")

@@ -16,10 +16,10 @@ class LossReport:
     """Describes the loss if the cluster is rebuilt as of `ts`: from the archive if it `uses_archive`, or else from the
     survivors. It must be created before `rebuild` changes the stores.
 
-    `archived_ts` is the end of the archive, or 0.
+    `archived_ts` is the end of the archive, or 0. At least `unarchived_commits` were acknowledged after it.
     """
 
-    def __init__(self, rebuild: Rebuild, uses_archive: bool, archived_ts: int) -> None:
+    def __init__(self, rebuild: Rebuild, uses_archive: bool, archived_ts: int, unarchived_commits: int) -> None:
         self.ts = archived_ts if uses_archive else rebuild.ts
         lost = rebuild.lost_after(self.ts)
         # The commits come first, by timestamp, and then the transactions whose outcome is unknown (0).
@@ -35,7 +35,11 @@ class LossReport:
             self._summary.append(f"Commits went on for at least {seconds:,.1f} s, until {time_of(newest_ts)}.")
         if min(newest_ts, rebuild.outcome_horizon()) > self.ts:
             self._summary.append(f"The list may lack those that began before {time_of(rebuild.outcome_horizon())}.")
-        self._summary.append(f"The survivors know of {len(lost)} such transactions. The lost nodes may have had more.")
+        more = "The lost nodes may have had more."
+        # The archivers also count the commits of nodes that were lost later, of which the survivors know nothing.
+        if self.ts <= archived_ts and unarchived_commits > len(lost):
+            more = f"With those of the lost nodes, there were at least {unarchived_commits:,}."
+        self._summary.append(f"The survivors know of {len(lost)} such transactions. {more}")
 
     def _source(self, rebuild: Rebuild, uses_archive: bool, archived_ts: int) -> list[str]:
         """Returns the lines that say where the data comes from, and what else than commits is lost with that."""

@@ -34,6 +34,7 @@ from txstore.server.backups.databases import by_database
 from txstore.server.backups.jobs import ParallelJobs
 from txstore.server.backups.restore import IncompleteRestore, write_rows
 from txstore.server.backups.targets import Target
+from txstore.server.models import Operation
 
 KEY = "0123456789abcdef" * 2
 ACCOUNTS = 6_000  # more rows than one batch has
@@ -138,7 +139,7 @@ def archive(tmp_path: Path) -> Archive:
 
 
 @pytest.fixture
-def command(archive: Archive, monkeypatch: pytest.MonkeyPatch) -> Callable[..., str]:
+def command(archive: Archive, monkeypatch: pytest.MonkeyPatch, db: None) -> Callable[..., str]:
     """Runs `manage.py restore` beside a cluster, and returns its output."""
 
     def run_command(cluster: Cluster, *arguments: str) -> str:
@@ -385,6 +386,9 @@ def test_the_command_saves_what_a_restore_brings_back(
     saved_at = output.getvalue().partition("as of ")[2].split()[0]
     run(source, "DELETE FROM notes")
     command(source, "--time", saved_at, "--table", "notes", "--as", "saved")
+    assert [(row.what, row.outcome) for row in Operation.objects.all()] == [
+        ("restore --table notes --as saved", "happened")
+    ]
     assert source.query("SELECT id FROM saved ORDER BY id")[:] == [[1], [2]]
     (saved_ts,) = archive.timelines()[0].inventory().full_backups
     with pytest.raises(CommandError, match="does not reach"):  # unlike a time, a timestamp is exact

@@ -27,6 +27,7 @@ from tests.support.processes import die_with_parent
 from tests.support.recoveries import recover, wait_recoverable
 from tests.support.transfers import TransferLoad, whole_transfers
 from tests.support.waiting import TIMEOUT_S, eventually
+from tests.support.web import WebServer
 from txstore.protocol.credentials import load_credential
 from txstore.server.backups import dump
 from txstore.server.backups.archive import STALL, Archive, Timeline
@@ -146,10 +147,14 @@ def test_a_lost_shard_comes_from_the_archive_and_later_commits_are_reported(tmp_
 
             eventually(is_stall_recorded)
         cluster.kill(1, 2)
+        web = WebServer(cluster)
+        web.prepare()
         with watched_ports(cluster, 1, 2):
             output = recover(cluster, "n1", "n2", "--yes", f"--archive={archive.location}")
         assert "no survivor has a complete replica of s2" in output
-        assert re.search(r"The archive stalled at .*\nThey acknowledged at least \d+ commits", output), output
+        assert output.count("acknowledged") == output.count("such transactions") == 1, output
+        audit_log = "print(*Operation.objects.all())"
+        assert re.fullmatch(r"recover n1 n2 by \S+: happened\n", web.manage("shell", "-v0", "-c", audit_log))
         (report,) = cluster.data_dir(1).glob("data/before-recovery-*/lost-transactions.txt")
         assert set(acknowledged) <= set(report.read_text().split())
         start_survivors(cluster, 1, 2)

@@ -75,6 +75,12 @@ def _now(status: dict[str, Any]) -> int:
     return int(status["clock_ms"]) * SECOND // 1_000
 
 
+def unarchived_commits(timeline: Timeline, end: int) -> int:
+    """Returns how many commits were acknowledged at least after `end`, where the archive ends. Raises OSError."""
+    stall = _find_stall(timeline)
+    return stall.commits if stall and stall.since >= end else 0
+
+
 def describe_loss(timeline: Timeline, ts: int) -> str:
     """Says which acknowledged commits a restore as of `ts` may lack. Raises BackupError or OSError."""
     end = timeline.inventory().end

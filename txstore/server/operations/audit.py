@@ -4,9 +4,11 @@ Changing leaders, nodes or shards requires the operators' credential. The web se
 to the worker (`tasks.py`). It can end a transaction itself, on behalf of the transaction's owner.
 
 *Invariant*: an action is logged before the cluster is asked. Its outcome is added afterwards. Both need only this
-host's database, from which monitoring/shared_log.py delivers the entry to the store and the other hosts.
+host's database, from which monitoring/shared_log.py delivers the entry to the store and the other hosts. The
+exception is `record_command`.
 """
 
+import getpass
 import logging
 from collections.abc import Callable
 from typing import TypeVar
@@ -182,6 +184,16 @@ def _as_operator(action: Callable[[Cluster], T]) -> T:
 def _for_owner(id: str) -> Cluster:
     """Returns a client that acts on behalf of the transaction's owner, whose number is part of the id."""
     return store.cluster().on_behalf_of(owner_of(id))
+
+
+def record_command(what: str, message: str) -> None:
+    """Logs a restore or a recovery that has succeeded. These must work even if this host's database does not."""
+    try:
+        Operation.objects.create(
+            by=getpass.getuser(), via=Via.COMMAND, what=what, outcome=TxnOutcome.HAPPENED, message=message
+        )
+    except DatabaseError as error:
+        logger.warning("`%s` is missing in the audit log: %s", what, error)
 
 
 def logged(what: str, by: str, via: Via, action: Callable[[], T], message: Callable[[T], str]) -> T:

@@ -23,6 +23,7 @@ from kombu.exceptions import OperationalError
 
 from txstore.celery import app
 from txstore.errors import ErrorInfo, Forbidden, OutcomeUnknown, StoreError, Unavailable
+from txstore.server.config.data_dir import MANAGE
 from txstore.server.models import OPERATE, CommandState, QueuedCommand, Via
 from txstore.server.operations import audit
 
@@ -79,7 +80,7 @@ def run_in_worker(
         if QueuedCommand.objects.filter(pk=row.pk, state=CommandState.PENDING).delete()[0]:
             raise Unavailable(
                 "the Celery worker did not take this command: nothing was done. Start"
-                " it, or give the command on its machine with `manage.py cluster`"
+                f" it, or give the command on its machine with `{MANAGE} cluster`"
             )
         row.refresh_from_db()
     except DatabaseError as error:

@@ -16,11 +16,14 @@ from typing import Any
 from django.conf import settings
 from django.core.management.base import BaseCommand, CommandError, CommandParser
 
+from txstore.protocol.ids import node_name
+from txstore.server.backups import stalls
 from txstore.server.backups.archive import BackupError
 from txstore.server.config.data_dir import MANAGE, UP, DataDir, private_files, python_path_variables
 from txstore.server.launcher import up
 from txstore.server.launcher.supervisor import die_with_parent
 from txstore.server.management import bulk
+from txstore.server.operations import audit
 
 
 class Command(BaseCommand):
@@ -60,6 +63,13 @@ class Command(BaseCommand):
         data_dir.forget_shut_out()
         if status:
             sys.exit(status)
+        words = ["recover", *map(node_name, survivors)]
+        if offer:
+            words.append("--offer")
+        if options["source"]:
+            words.append(f"--from {options['source']}")
+        with private_files():
+            audit.record_command(" ".join(words), "the survivors can start")
         self.stdout.write(
             f"Now run `{UP}` on each survivor, restart your applications, and add nodes for the lost ones. Until the"
             " replicas are copied again, there is only one. See docs/how-to/lost-majority.md."
@@ -84,10 +94,12 @@ class Command(BaseCommand):
             try:
                 if ranges := timeline.inventory().ranges():
                     choices.append(f"--archived={timeline.cluster}={ranges[-1].last}")
+                    commits = stalls.unarchived_commits(timeline, ranges[-1].last)
+                    choices.append(f"--unarchived={timeline.cluster}={commits}")
             except (BackupError, OSError) as error:  # it may be that of another cluster, with another key
                 self.stderr.write(f"Warning: the backups in {timeline} cannot be used: {error}.")
         # The hosts stay, so `admin-password` has the first password, which may have been changed because it leaked.
-        restore = [sys.executable, "-m", "txstore", "restore", archive.location, "--keep-password"]
+        restore = [sys.executable, "-m", "txstore", "restore", archive.location, "--keep-password", "--for-recovery"]
         return [*choices, f"--restore-command={shlex.join(restore)}"]
 
 

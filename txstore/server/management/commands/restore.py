@@ -1,7 +1,7 @@
 """`manage.py restore` restores a point in time, lists what can be restored, or tries it (docs/how-to/backups.md)."""
 
 import time
-from argparse import ArgumentTypeError
+from argparse import SUPPRESS, ArgumentTypeError
 from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext
 from datetime import datetime
@@ -12,6 +12,7 @@ from django.core.management.base import BaseCommand, CommandError, CommandParser
 from django.db import DatabaseError
 from django.utils import timezone
 
+from monitoring import shared_log
 from txstore.client import Cluster
 from txstore.errors import StoreError
 from txstore.protocol import ids
@@ -25,7 +26,7 @@ from txstore.server.backups.targets import Target, TargetFinder
 from txstore.server.backups.transactions import largest_commits
 from txstore.server.config.data_dir import MANAGE, DataDir
 from txstore.server.management import bulk
-from txstore.server.operations import credentials
+from txstore.server.operations import audit, credentials
 from txstore.testing import temporary_cluster
 
 LISTED_SPAN = 3_600 * SECOND
@@ -51,6 +52,8 @@ class Command(BaseCommand):
         parser.add_argument("--as", dest="new_name", default="", help="the name of the restored table or database")
         parser.add_argument("--cluster", default="", metavar="ID", help="choose among several clusters in the archive")
         parser.add_argument("--keep-password", action="store_true", help="leave admin the password of the backup")
+        # `recover` passes this, because it reports the loss and writes the audit entry itself.
+        parser.add_argument("--for-recovery", action="store_true", help=SUPPRESS)
         mode.add_argument("--drill", action="store_true", help="restore into a temporary cluster instead")
         mode.add_argument("--list", action="store_true", help="show the ranges, and the largest transactions")
         parser.add_argument("--since", type=_timestamp, default=0, help="list from this time on (default: for an hour)")
@@ -71,7 +74,9 @@ class Command(BaseCommand):
                 self._list(finder, target, options["since"], options["limit"])
                 return
             with bulk.jobs_with_progress(jobs) as runner:
-                summary = _restore(finder, runner, target.table, new_name, drill, options["keep_password"])
+                summary = _restore(
+                    finder, runner, target.table, new_name, drill, options["keep_password"], options["for_recovery"]
+                )
         except IncompleteRestore as error:
             raise CommandError(f"{failed}: {error}.") from error
         except (BackupError, ImproperlyConfigured, StoreError, OSError) as error:
@@ -82,6 +87,11 @@ class Command(BaseCommand):
                 message = f"Stopped; the cluster may have a part of the backup: {interrupt}."
             raise CommandError(message, returncode=bulk.INTERRUPTED) from None
         self.stdout.write(summary)
+        if not drill and not options["for_recovery"]:
+            names = {"--database": target.database, "--table": target.table, "--as": new_name}
+            words = ["restore", *(f"{option} {name}" for option, name in names.items() if name)]
+            audit.record_command(" ".join(words), summary.splitlines()[0])
+            shared_log.catch_up()
 
     def _list(self, finder: TargetFinder, target: Target, since: int, limit: int) -> None:
         """Prints the times that each cluster in the archive can restore, and its `limit` largest commits up to the
@@ -116,7 +126,13 @@ def _target(new_name: str, options: dict[str, Any]) -> Target:
 
 
 def _restore(
-    finder: TargetFinder, jobs: ParallelJobs, table: str, new_name: str, is_drill: bool, keeps_password: bool
+    finder: TargetFinder,
+    jobs: ParallelJobs,
+    table: str,
+    new_name: str,
+    is_drill: bool,
+    keeps_password: bool,
+    is_for_recovery: bool,
 ) -> str:
     """Restores the target, and compares the restored rows with the source. Returns the summary for the user.
 
@@ -125,7 +141,7 @@ def _restore(
     start = time.monotonic()
     source, opening = finder.open(jobs, prefers_running=is_drill or bool(new_name))
     with opening as snapshot, _temporary_client(jobs) if is_drill else nullcontext(store.cluster()) as cluster:
-        loss = "" if is_drill or new_name else f"\n{finder.describe_loss(snapshot)}"
+        loss = "" if is_drill or new_name or is_for_recovery else f"\n{finder.describe_loss(snapshot)}"
         restored = restore(cluster, snapshot, jobs, table, new_name)
     what = f"{table} as {new_name}" if table else f"{restored.tables} tables"
     where = f"of {what}, as of {time_text(snapshot.ts)}, from {source}{' in a temporary cluster' if is_drill else ''}"
