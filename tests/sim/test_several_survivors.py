@@ -117,10 +117,11 @@ def test_the_children_of_a_split_come_from_different_survivors() -> None:
         increment(cluster)
         cluster.run(2 * SECOND)
         copies = [DiskCopy(cluster.nodes[node], random.Random(0)) for node in (2, 4)]
+    copies.sort(key=lambda copy: -copy.point.closed_ts("s5"))  # the more complete survivor is tried first
     for copy, child in zip(copies, ("s5", "s6"), strict=True):
         del copy.stores.durable[child]
     rebuilt = Recovered(copies)
-    assert rebuilt.rebuild.warnings == ["the replica of s5 on n2 is unusable: it has lost its store"]
+    assert rebuilt.rebuild.warnings == [f"the replica of s5 on n{copies[0].node} is unusable: it has lost its store"]
     check_serves(rebuilt.rewind(), cluster, ROWS, {})
 
 
