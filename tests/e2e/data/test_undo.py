@@ -263,9 +263,15 @@ def test_what_cannot_be_undone_is_refused(empty: Cluster) -> None:
         undo(empty, written)
     with pytest.raises(BadRequest, match=f"has changed the schema.*{advice}"):
         undo(empty, rewritten)
-    commit(empty, "CREATE TABLE gone (id int PRIMARY KEY)")
-    with pytest.raises(BadRequest, match="--table gone --as gone`"):  # a copy would lack its triggers and grants
-        undo(empty, commit(empty, "DROP TABLE gone"))
+    commit(empty, "CREATE SCHEMA s", "CREATE TABLE s.a (id text REFERENCES t)", "CREATE TABLE s.b (id int)")
+    filled = commit(empty, "INSERT INTO t VALUES (2)", "INSERT INTO s.a VALUES (2)", "INSERT INTO s.b VALUES (2)")
+    commit(empty, "CREATE MATERIALIZED VIEW m AS TABLE s.b")
+    dropped = commit(empty, "DROP TABLE s.a, s.b CASCADE")
+    for transaction in (filled, dropped):
+        with pytest.raises(BadRequest) as refused:
+            undo(empty, transaction)
+        # The parent t has lost nothing, and copies would lack their triggers and grants.
+        assert re.findall("--table (.*?)`", str(refused.value)) == ["s.a --as s.a", "s.b --as s.b"]
     commit(empty, "CREATE TABLE txstore_system_notes (id int PRIMARY KEY)")
     with pytest.raises(BadRequest, match="has changed no row in the tables of users"):
         undo(empty, commit(empty, "INSERT INTO txstore_system_notes VALUES (1)"))

@@ -21,6 +21,7 @@ from txstore.protocol.versions import DefinitionVersion, RowVersion, StoredColum
 from txstore.server.backups import dump, schema
 from txstore.server.backups.archive import Archive, BackupError, Inventory, Segment, Timeline, time_text
 from txstore.server.backups.jobs import TIMEOUT_S
+from txstore.server.backups.terminal import one_line
 from txstore.server.backups.transactions import archived_commit_ts
 from txstore.server.config.data_dir import MANAGE
 from txstore.server.undo.worksheet import Values, Worksheet
@@ -28,6 +29,7 @@ from txstore.server.undo.worksheet import Values, Worksheet
 CANNOT_UNDO = "55000"  # the SQLSTATE object_not_in_prerequisite_state
 READING = "reading the transaction"
 DECISIONS = "txstore_decisions"  # a transaction over other databases inserts its decision there
+MAX_ADVISED_TABLES = 10
 
 Show = Callable[[str, int], object]  # gets the name of a step, and the number of rows that it has handled
 
@@ -95,6 +97,7 @@ class ChangeReader:
         self._databases = {database.namespace: database.name for database in cluster.databases("", TIMEOUT_S)}
         self._tables: dict[int, DefinitionVersion] = {}  # as they were just before the commit
         self._changed: dict[int, Table] = {}  # by their old ids
+        self._lost: dict[int, SchemaObject] = {}  # the changed tables that its old rows no longer fit, by their ids
 
     def read(self, archive: Archive | None) -> list[Table]:
         """Returns the changed tables. Raises a StoreError if the transaction cannot be undone."""
@@ -107,6 +110,11 @@ class ChangeReader:
                 self._read_archive(_inventory(self._cluster, archive))
             except (BackupError, OSError) as error:
                 raise _unreadable(error) from error
+        if lost := list(self._lost.values()):
+            names = one_line(", ".join(sorted(table.local_name for table in lost)[:MAX_ADVISED_TABLES]))
+            subject = f"the table {names} has" if len(lost) == 1 else f"the tables {names} have"
+            reason = f"{subject} been dropped, truncated or rewritten since"
+            raise refusal(f"{reason}. {self._restore_advice(lost)}")
         self._worksheet.drop_unchanged()
         if not (ids := self._worksheet.tables()):
             raise refusal("the transaction has changed no row in the tables of users")
@@ -126,7 +134,7 @@ class ChangeReader:
                 for page in dump.pages(cluster, VersionScan(shard, ts - 1, ts, decisions)) if decisions else ():
                     self.spans_other_databases |= any(row.values is not None for row in page.rows)
                 for page in dump.pages(cluster, VersionScan(shard, ts - 1, ts, list(self._tables), with_replaced=True)):
-                    self._worksheet.add(map(self._change, page.rows, page.replaced))
+                    self._worksheet.add(self._changes(zip(page.rows, page.replaced, strict=True)))
                     self._show(READING, count := count + len(page.rows))
             return True
         return False
@@ -145,7 +153,7 @@ class ChangeReader:
             [version for version in definitions if version.ts == ts],
         )
         for rows in self._archived_rows(timeline, own_files, set(self._tables)):
-            self._worksheet.add(self._change(row, None) for row in rows if row.ts == ts)
+            self._worksheet.add(self._changes((row, None) for row in rows if row.ts == ts))
         for rows in self._archived_rows(timeline, earlier_files, set(self._worksheet.tables())):
             self._worksheet.offer_old_versions(
                 (row.table, row.key, row.ts, self._values(row.table, row.values)) for row in rows if row.ts < ts
@@ -169,28 +177,48 @@ class ChangeReader:
             for id, version in catalog.items()
             if version.object.kind == schema.TABLE and _is_of_user(version.object) and not version.is_staged
         }
-        if changed := [version.object for version in at_commit if _is_of_user(version.object)]:
-            tables = [self._tables[obj.id].object for obj in changed if obj.id in self._tables]
+        if any(_is_of_user(version.object) for version in at_commit):
             reason = "the transaction has changed the schema or truncated a table, and undo reverses only rows"
-            raise refusal(f"{reason}. {self._restore_advice(tables[0] if tables else None)}")
+            raise refusal(f"{reason}. {self._restore_advice(self._redefined(catalog, at_commit))}")
 
-    def _change(self, version: RowVersion, old_values: Values) -> tuple[int, RowChange]:
-        """Returns a change with the id of its table. Raises BadRequest if that table is gone."""
-        table = version.table
-        if table not in self._changed:
-            self._changed[table] = self._follow(self._tables[table])
-        return table, RowChange(version.key, self._values(table, old_values), self._values(table, version.values))
+    def _redefined(
+        self, catalog: dict[int, DefinitionVersion], at_commit: list[DefinitionVersion]
+    ) -> list[SchemaObject]:
+        """Returns the tables that the commit has dropped, replaced or altered, as they were before.
 
-    def _follow(self, old: DefinitionVersion) -> Table:
-        """Finds a table in the present catalog, across its copies. Raises BadRequest if its old rows no longer fit."""
+        A table also gets a new version when a foreign key to it is added or dropped, but its script stays the same.
+        """
+        tables = []
+        for version in at_commit:
+            old = self._tables.get(version.object.id)
+            if old and (version.is_dropped or version.is_staged or version.object.script != old.object.script):
+                tables.append(old.object)
+        # A materialized view that CASCADE has dropped comes back with its table.
+        dropped = [table for table in tables if schema.has_own_rows(table) and not self._is_alive(table)]
+        dependents = schema.dependents([version.object for version in catalog.values()], dropped)
+        return [table for table in tables if schema.has_own_rows(table) or table not in dependents]
+
+    def _changes(self, versions: Iterable[tuple[RowVersion, Values]]) -> Iterator[tuple[int, RowChange]]:
+        """Turns versions with their old values into changes with the ids of their tables. It skips lost tables."""
+        for version, old_values in versions:
+            id = version.table
+            if id not in self._changed and id not in self._lost:
+                if table := self._follow(self._tables[id]):
+                    self._changed[id] = table
+                else:
+                    self._lost[id] = self._tables[id].object
+            if id in self._changed:
+                yield id, RowChange(version.key, self._values(id, old_values), self._values(id, version.values))
+
+    def _follow(self, old: DefinitionVersion) -> Table | None:
+        """Finds a table in the present catalog, across its copies. Returns None if its old rows no longer fit."""
         copies = [
             version
             for version in self.present.values()
             if version.ancestor == (old.ancestor or old.object.id) and not version.is_staged
         ]
         if not copies or namespace_of(copies[0].object.name) not in self._databases:
-            reason = f"the table {old.object.local_name} has been dropped, truncated or rewritten since"
-            raise refusal(f"{reason}. {self._restore_advice(old.object)}")
+            return None
         (present,) = copies
         seen = {old.identity_of(column): column for column in old.columns}
         columns = {
@@ -201,18 +229,31 @@ class ChangeReader:
     def _values(self, table: int, stored: Values) -> Values:
         return None if stored is None else [column.value_in(stored) for column in self._changed[table].columns]
 
-    def _restore_advice(self, table: SchemaObject | None) -> str:
-        """Returns the sentence that names the command which brings back a table, or else a database."""
+    def _restore_advice(self, tables: list[SchemaObject]) -> str:
+        """Returns the sentences that name the commands which bring back the tables, or else a database."""
         command = f"{MANAGE} restore --before {self._ts}"
-        database = self._databases.get(namespace_of(table.name)) if table else None
-        if table is None or database is None:
+        if not tables or any(namespace_of(table.name) not in self._databases for table in tables):
             return f"Restore its database under another name, with `{command} --database NAME --as NEW_NAME`"
+        # The dropped tables come first, so that the limit cuts off those that still exist.
+        tables = sorted(tables, key=lambda table: (self._is_alive(table), table.name))
+        commands = [f"`{command} {self._restore_options(table)}`" for table in tables[:MAX_ADVISED_TABLES]]
+        subject = "the table back as it was" if len(tables) == 1 else f"the {len(tables)} tables back as they were"
+        advice = f"Get {subject} before, with {' and '.join(commands)}"
+        if len(tables) > MAX_ADVISED_TABLES:
+            advice += f", and so on. `{MANAGE} restore --list --since {self._ts - 1} --time {self._ts}` names them all"
+        return one_line(advice)
+
+    def _restore_options(self, table: SchemaObject) -> str:
+        database = self._databases[namespace_of(table.name)]
         options = [] if database == DEFAULT_DATABASE else ["--database", database]
         # Only under its own name does a table get its foreign keys, triggers and grants back.
-        is_alive = table.id in self.present or any(other.object.name == table.name for other in self.present.values())
-        new_name = table.local_name.rpartition(".")[2] + ("_before" if is_alive else "")
-        options += ["--table", table.local_name, "--as", new_name]
-        return f"Get the table back as it was before, with `{command} {shlex.join(options)}`"
+        new_name = table.local_name + ("_before" if self._is_alive(table) else "")
+        return shlex.join([*options, "--table", table.local_name, "--as", new_name])
+
+    def _is_alive(self, table: SchemaObject) -> bool:
+        """Returns whether the table still exists, or another object has its name."""
+        living = [version.object for version in self.present.values() if not version.is_staged]
+        return any(obj.id == table.id or obj.name == table.name for obj in living)
 
 
 def _is_of_user(obj: SchemaObject) -> bool:
