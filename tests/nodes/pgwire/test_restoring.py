@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import subprocess
 from collections.abc import Iterator
+from itertools import product
 from typing import Any
 
 import psycopg
@@ -122,6 +123,25 @@ def test_a_dropped_table_comes_back_whole_and_a_copy_says_what_it_lacks(server, 
     facts = """SELECT (SELECT count(*) FROM audit), (SELECT count(*) FROM lines), col_description('copy'::regclass, 3),
         has_table_privilege('clerk', 'copy', 'SELECT')"""
     assert keeper.execute(facts).fetchone() == (3, 0, "a\\b", False)
+
+
+def test_nobody_writes_to_a_table_until_it_is_whole(server, client, keeper, tmp_path, monkeypatch):
+    archive = back_up(client, tmp_path)
+    keeper.execute("DROP TABLE orders CASCADE")
+    add_dependents = restoring._add_dependents
+    writes = ("INSERT INTO orders (customer) VALUES (9)", "UPDATE orders SET note = 'x'", "DELETE FROM orders")
+
+    def write_and_add_dependents(*arguments):
+        with server.connect(dbname="shop") as superuser:
+            for connection, sql in product((keeper, superuser), (*writes, "TRUNCATE orders")):
+                with pytest.raises(psycopg.errors.ObjectNotInPrerequisiteState, match="orders is being restored"):
+                    connection.execute(sql)
+        return add_dependents(*arguments)
+
+    monkeypatch.setattr(restoring, "_add_dependents", write_and_add_dependents)
+    restore_from(client, archive, ORDERS, "orders")
+    keeper.execute("INSERT INTO orders (customer) VALUES (1)")
+    assert keeper.execute("TABLE orders").rowcount == keeper.execute("TABLE audit").rowcount == 3
 
 
 @pytest.mark.long

@@ -160,6 +160,11 @@ def short_name(obj: SchemaObject) -> str:
     return lexer.name(_name_token(obj).text)
 
 
+def schema_prefix(obj: SchemaObject) -> str:
+    """Returns the SQL before the object's short name: its schema with a dot, or nothing."""
+    return obj.sql_name[: _name_token(obj).start]
+
+
 def _name_token(obj: SchemaObject) -> Token:
     """Returns the token with the short name in `sql_name`. It is the last one, apart from a function's arguments."""
     return list(takewhile(lambda token: token.text != "(", lexer.tokenize(obj.sql_name)))[-1]

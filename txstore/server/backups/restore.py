@@ -38,6 +38,7 @@ from txstore.server.backups.archive import BackupError
 from txstore.server.backups.databases import Database, by_database
 from txstore.server.backups.dependents import Dependents, describe, left_out_of_copy
 from txstore.server.backups.grants import USERS, Omission, SavedRoles
+from txstore.server.backups.guards import Guards
 from txstore.server.backups.jobs import TIMEOUT_S, ParallelJobs
 from txstore.server.backups.schema import PUBLIC_SCHEMA
 from txstore.server.backups.snapshot import Snapshot
@@ -130,7 +131,8 @@ def _restore_table(
     """Restores one table as `new_name`. Only under its own name does it get its grants and its dependents.
 
     It also creates the objects that the table needs and the cluster lacks. Where a type or a function of the cluster no
-    longer fits the saved rows, the table gets a copy of the old one (renaming.py).
+    longer fits the saved rows, the table gets a copy of the old one (renaming.py). Nobody else can write to the
+    table until it is whole (guards.py).
     """
     database = cluster.in_database(saved.name)
     roles = SavedRoles(cluster, snapshot)
@@ -158,6 +160,9 @@ def _restore_table(
         leftovers += _separate_objects(
             schema.to_create(saved.objects, schema.dependents(saved.objects, objects), taken)
         )
+    guards = Guards(objects)
+    objects = list(map(guards.added_to, objects))
+    leftovers += [f"the function {function}" for function in guards.functions]
     advice = f"drop {', '.join(leftovers)} (with IF EXISTS and CASCADE), and begin again"
     if is_database_missing := not cluster.databases(saved.name, TIMEOUT_S):
         advice = f"drop the database {saved.name}, and begin again"
@@ -171,14 +176,15 @@ def _restore_table(
         _grant(cluster, Database(saved.name, None, list(map(roles.without_grants, objects))))
         restored = _fill(database, snapshot, objects, jobs)
         if is_copy:
+            _change_schema(database, guards.removal())
             omissions = left_out_of_copy(saved.objects, table, objects)
             omissions += _open_database(cluster, saved, roles) if is_database_missing else []
             return restored._replace(notes=_as_notes(omissions))
         dependents = Dependents(saved.objects, objects, _objects_in(database), roles)
         added, rows, omissions = _add_dependents(cluster, snapshot, jobs, dependents, roles)
-        # The grants come last, so that other roles cannot write before the triggers and the foreign keys exist.
         granted, lost_grants = _with_grants(objects + added, roles)
         _grant(cluster, Database(saved.name, None, granted))
+        _change_schema(database, guards.removal())
         if is_database_missing:
             lost_grants += _open_database(cluster, saved, roles)
     notes = [one_line(f"Restored with it: {', '.join(map(describe, added))}.")] if added else []
