@@ -38,6 +38,11 @@ def new_namespace(database: str, id: int) -> str:
     return f"@{re.sub('[^0-9A-Za-z]', '_', database)}#{id}/"
 
 
+def first_name(namespace: str) -> str:
+    """Returns the name with which the database was created, with "_" for all but its ASCII letters and digits."""
+    return namespace.removeprefix("@").partition("#")[0]
+
+
 def marker_name(namespace: str, renames: int) -> str:
     """Returns the name of the marker which says that a database has lost the name that it had after this many
     `renames`.

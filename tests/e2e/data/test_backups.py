@@ -261,7 +261,10 @@ def test_all_databases_are_restored_or_one_that_was_dropped(
     before = state_of(sold), state_of(gone)
     drop = run(source, "DROP DATABASE gone")
     log.extend()
-    assert "the database @gone#" in command(source, "--list", "--time", str(drop.commit_ts))
+    listing = command(source, "--list", "--time", str(drop.commit_ts))
+    assert "the database gone: dropped" in listing
+    assert "s.t in gone: 1 written" in listing
+    assert "@" not in listing
     drop_everything(source)
     restore_from(source, archive, Target(drop.commit_ts))
     assert (source.databases("gone"), source.databases("sold")[0].settings) == (
@@ -403,6 +406,13 @@ def test_the_list_for_one_table_names_all_that_its_transactions_changed(
     log.extend()
     (line,) = command(source, "--list", "--table", "a", "--time", str(delete.commit_ts)).splitlines()[1:]
     assert sorted(line.split("  ")[2].split("; ")) == ["a: 1 deleted", "b: 2 deleted"]
+
+    run(source, "CREATE DATABASE shop", "ALTER DATABASE shop RENAME TO sold")
+    log.extend()
+    run(source.in_database("sold"), "CREATE SCHEMA s", "CREATE TABLE s.t (id int)")
+    log.extend()
+    assert command(source, "--list", "--table", "t").endswith("a table named t. Did you mean s.t?\n")
+    assert command(source, "--list", "--table", "s.t").endswith("  s.t in sold: created or altered\n")
 
 
 def test_a_batch_that_is_too_large_is_restored_in_parts() -> None:

@@ -85,6 +85,7 @@ class Segment(msgspec.Struct):
     - `row_files` names the files with further rows, and has the ids of the tables in each.
     - `counts` has [rows written, rows deleted], by commit timestamp and then by the name of the table.
     - `transactions` has transaction ids by commit timestamp, also for the commits of earlier segments.
+    - `databases` has the names of the databases that it changes, by their namespaces. Older segments lack them.
     """
 
     definitions: list[DefinitionVersion]
@@ -92,6 +93,7 @@ class Segment(msgspec.Struct):
     row_files: dict[str, list[int]] = {}
     counts: dict[int, dict[str, list[int]]] = {}
     transactions: dict[int, str] = {}
+    databases: dict[str, str] = {}
 
 
 class Head(msgspec.Struct, frozen=True):

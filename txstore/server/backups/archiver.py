@@ -35,7 +35,7 @@ from txstore.server.backups.archive import (
     time_text,
 )
 from txstore.server.backups.jobs import ParallelJobs
-from txstore.server.backups.transactions import IdFinder
+from txstore.server.backups.transactions import IdFinder, database_names
 
 INTERVAL_S = 2.0  # between two extensions of the log
 CAMPAIGN_S = 1.0  # between two attempts to become the leader
@@ -107,6 +107,7 @@ class LogWriter:
         versions = [*segment.definitions[::-1], *self._catalog.values()]
         copier = dump.RowCopier(cluster, self._timeline, Span(after, until), segment, versions)
         copier.run(ParallelJobs())
+        segment.databases = database_names(segment, versions)
         segment.transactions = self._ids.find(
             cluster, {*segment.counts, *(definition.ts for definition in segment.definitions)}
         )

@@ -15,8 +15,9 @@ from typing import NamedTuple
 from txstore.client import Cluster
 from txstore.errors import NotFound, StoreError
 from txstore.protocol import ids
-from txstore.protocol.namespaces import local_name
+from txstore.protocol.namespaces import DATABASE_PREFIX, first_name, local_name, namespace_of
 from txstore.protocol.requests import CommitsPage
+from txstore.protocol.versions import DefinitionVersion
 from txstore.server.backups import schema
 from txstore.server.backups.archive import Inventory, Segment, Span
 from txstore.server.backups.terminal import one_line
@@ -102,6 +103,17 @@ def archived_commit_ts(inventory: Inventory, id: str) -> int:
     return next((ts for segment in segments for ts, txn_id in segment.transactions.items() if txn_id == id), 0)
 
 
+def database_names(segment: Segment, versions: list[DefinitionVersion]) -> dict[str, str]:
+    """Returns `Segment.databases`. Of several `versions` of a database, the last one gives its name."""
+    changed = set(map(namespace_of, _table_names(segment)))
+    changed |= {version.object.namespace for version in segment.definitions}
+    return {
+        obj.namespace: obj.local_name
+        for obj in (version.object for version in versions)
+        if obj.kind == "database" and obj.name.startswith(DATABASE_PREFIX) and obj.namespace in changed
+    }
+
+
 class Commit(NamedTuple):
     """Describes a transaction for `restore --list`. Those that have destroyed the most compare as the greatest.
 
@@ -131,6 +143,21 @@ def largest_commits(inventory: Inventory, span: Span, table: str, limit: int) ->
     return sorted(commits, key=lambda commit: commit.ts)
 
 
+def namesakes(inventory: Inventory, span: Span, table: str) -> list[str]:
+    """Returns the tables of other schemas that have the short name of `table`, and have changed within the span."""
+    short_name = table.rpartition(".")[2]
+    names = set[str]()
+    for segment in inventory.timeline.read_all(inventory.log_between(*span), Segment):
+        names.update(local_name(name) for name in _table_names(segment) if schema.is_users_name(name))
+    return sorted(name for name in names - {table} if name.rpartition(".")[2] == short_name)
+
+
+def _table_names(segment: Segment) -> set[str]:
+    """Returns the catalog's names of the tables whose rows or definitions the segment changes."""
+    defined = {version.object.name for version in segment.definitions if version.object.kind == schema.TABLE}
+    return defined.union(*segment.counts.values())
+
+
 def _commits(segment: Segment, table: str) -> Iterator[Commit]:
     """Yields the segment's commits to users' tables, or to one `table`, without their ids."""
 
@@ -140,6 +167,13 @@ def _commits(segment: Segment, table: str) -> Iterator[Commit]:
     def is_wanted(name: str) -> bool:
         return not table or local_name(name) == table
 
+    def database(namespace: str) -> str:
+        return segment.databases.get(namespace) or first_name(namespace)
+
+    def readable(name: str) -> str:
+        namespace = namespace_of(name)
+        return f"{local_name(name)} in {database(namespace)}" if namespace else name
+
     # For each commit timestamp and name, this has the values of `is_dropped` among the definitions: {True} after a
     # DROP, {False} after a CREATE, and both after a TRUNCATE, which replaces the table.
     defined: dict[int, dict[str, set[bool]]] = {}
@@ -147,7 +181,7 @@ def _commits(segment: Segment, table: str) -> Iterator[Commit]:
         # DROP DATABASE does not show as a dropped definition, but as one that `is_staged` and has no script.
         is_marker = version.object.kind == "database" and version.is_staged and not version.is_dropped
         if is_marker and not version.object.script:
-            defined.setdefault(version.ts, {})[f"the database {version.object.namespace}"] = {True}
+            defined.setdefault(version.ts, {})[f"the database {database(version.object.namespace)}"] = {True}
         if version.object.kind == schema.TABLE and is_shown(version.object.name):
             defined.setdefault(version.ts, {}).setdefault(version.object.name, set()).add(version.is_dropped)
     for ts in defined.keys() | segment.counts.keys():
@@ -155,8 +189,8 @@ def _commits(segment: Segment, table: str) -> Iterator[Commit]:
         counts = {name: row_counts for name, row_counts in segment.counts.get(ts, {}).items() if is_shown(name)}
         if not any(map(is_wanted, [*tables, *counts])):
             continue
-        changes = [f"{name}: {_schema_change(dropped)}" for name, dropped in tables.items()]
-        changes += [f"{name}: {_row_change(*row_counts)}" for name, row_counts in counts.items()]
+        changes = [f"{readable(name)}: {_schema_change(dropped)}" for name, dropped in tables.items()]
+        changes += [f"{readable(name)}: {_row_change(*row_counts)}" for name, row_counts in counts.items()]
         drops = sum(any(dropped) for name, dropped in tables.items() if is_wanted(name))
         rows = sum(sum(row_counts) for name, row_counts in counts.items() if is_wanted(name))
         yield Commit(drops, rows or 1, ts, one_line("; ".join(changes)))

@@ -18,11 +18,12 @@ from txstore.protocol import ids
 from txstore.protocol.credentials import CredentialRole
 from txstore.server import store
 from txstore.server.backups import logins
-from txstore.server.backups.archive import SECOND, BackupError, Span, time_text
+from txstore.server.backups.archive import SECOND, BackupError, Inventory, Span, time_text
 from txstore.server.backups.jobs import ParallelJobs
 from txstore.server.backups.restore import IncompleteRestore, restore
 from txstore.server.backups.targets import Target, TargetFinder
-from txstore.server.backups.transactions import largest_commits
+from txstore.server.backups.terminal import one_line
+from txstore.server.backups.transactions import largest_commits, namesakes
 from txstore.server.config.data_dir import MANAGE, DataDir
 from txstore.server.management import bulk
 from txstore.server.operations import credentials
@@ -92,8 +93,21 @@ class Command(BaseCommand):
         for inventory in inventories:
             self.stdout.write(f"Cluster {inventory.timeline.cluster} can restore {inventory.describe()}.")
             until = target.ts or inventory.end
-            for commit in largest_commits(inventory, Span(since or until - LISTED_SPAN, until), target.table, limit):
+            span = Span(since or until - LISTED_SPAN, until)
+            commits = largest_commits(inventory, span, target.table, limit)
+            if not commits:
+                self.stdout.write(_nothing_listed(inventory, span, target.table))
+            for commit in commits:
                 self.stdout.write(f"{time_text(commit.ts)}  {commit.id or commit.ts}  {commit.changes}")
+
+
+def _nothing_listed(inventory: Inventory, span: Span, table: str) -> str:
+    """Says that no commit matches, and what the user may have meant."""
+    what = f"a table named {table}" if table else "a table"
+    message = f"Its log has no transaction since {time_text(span.after)} that has changed {what}."
+    if table and (names := namesakes(inventory, span, table)):
+        return one_line(f"{message} Did you mean {' or '.join(names)}?")
+    return one_line(f"{message} To look further back, give --since.")
 
 
 def _target(new_name: str, options: dict[str, Any]) -> Target:
