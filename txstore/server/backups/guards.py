@@ -13,7 +13,8 @@ from txstore.protocol.requests import SchemaObject
 from txstore.server.backups import renaming, schema
 
 # This names no function or operator, because it would find them on the search path of whoever writes.
-_BODY = """BEGIN RAISE 'the table % is being restored', TG_TABLE_NAME USING ERRCODE = 'object_not_in_prerequisite_state',
+_BODY = """BEGIN RAISE 'the table % is being restored', TG_TABLE_NAME
+    USING ERRCODE = 'object_not_in_prerequisite_state',
     HINT = 'Try again when the restore has ended. If it has failed, drop the table and restore it again.'; END"""
 
 
