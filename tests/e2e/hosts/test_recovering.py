@@ -58,7 +58,8 @@ def test_a_joined_host_rebuilds_the_cluster(tmp_path: Path) -> None:
             ts = client.execute_many([("INSERT INTO notes VALUES (7)", [])]).commit_ts
             eventually(lambda: client.status(wide=False)["recovery_point"] >= ts)
         os.kill(node_pid(first, 1), signal.SIGKILL)
-    manage(survivor, "recover", "--yes")
+    recovery = Up(survivor, "recover", "--yes")
+    assert recovery.process.wait(TIMEOUT_S) == 0, recovery.output()
     assert survivor.hosts() == [survivor.host()]
     with ExitStack() as cleanup:
         start(survivor).wait_ready()
