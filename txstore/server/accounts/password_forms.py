@@ -20,7 +20,6 @@ from unfold.forms import AdminOwnPasswordChangeForm, AuthenticationForm
 from txstore.errors import StoreError
 from txstore.server.accounts.hashing import in_background, keeps_old_hashes
 from txstore.server.accounts.lockout import AttemptLimit, LoginAttempt, client_address
-from txstore.server.state import follower
 
 PERIOD_S = 300
 USER_AT_ADDRESS = AttemptLimit(5, PERIOD_S)
@@ -64,13 +63,6 @@ class LoginForm(AuthenticationForm):
             cleaned = self._authenticate()
         attempt.succeeded()
         return cleaned
-
-    def get_invalid_login_error(self) -> ValidationError:
-        if not follower.is_filled():  # the password may well be right
-            message = "This host has not got the users from the store yet. It knows only admin, with its own password."
-            return ValidationError(message, code="unavailable")
-        error: ValidationError = super().get_invalid_login_error()
-        return error
 
     def _authenticate(self) -> dict[str, Any]:
         """Checks the password, even while the store is down.

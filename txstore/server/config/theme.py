@@ -36,6 +36,6 @@ UNFOLD: dict[str, Any] = {
             "950": "oklch(29% .066 246)",
         },
     },
-    "LOGIN": {"form": "txstore.server.accounts.password_forms.LoginForm"},
+    "LOGIN": {"form": "txstore.server.pages.login.HostLoginForm"},
     "SIDEBAR": {"navigation": "monitoring.pages.navigation.sidebar"},
 }
