@@ -29,6 +29,7 @@ from tests.support.webhook import webhook_server
 from txstore.server.config.data_dir import DataDir
 
 MAX_MEMORY_MB = 110  # measured for the worker: 85 at rest, and 98 with Redis after a self-check
+SWITCH_SELF_CHECK = "task = PeriodicTask.objects.get(name='Self-check'); task.enabled = {}; task.save()"
 INVALID_REQUEST = "from txstore.celery import app; app.send_task('monitoring.selfcheck', kwargs={'seconds': 0})"
 
 
@@ -166,11 +167,13 @@ def test_the_canary_moves_its_rows_and_nothing_else(observer):
 @pytest.mark.long
 def test_the_webhook_gets_a_failed_self_check_and_a_later_good_one(observer):
     began_at = now()
+    observer.manage("shell", "-c", SWITCH_SELF_CHECK.format(True))  # while it is off, only an anomaly counts
     observer.manage("shell", "-c", INVALID_REQUEST)
     eventually(lambda: observer.notified("bank", began_at, "self_check") == [("ok", "warn")])
     assert "seconds must be above 0" in checks(observer)["self_check"]["words"]
     observer.manage("selfcheck", "--seconds", "1", "--clients", "1")
     eventually(lambda: observer.notified("bank", began_at, "self_check") == [("ok", "warn"), ("warn", "ok")])
+    observer.manage("shell", "-c", SWITCH_SELF_CHECK.format(False))
     found = checks(observer)["self_check"]
     assert (found["state"], found["enabled"]) == ("ok", False)
     assert [subject["subject"] for subject in found["subjects"]] == sorted(WORKLOADS)

@@ -10,6 +10,7 @@ import pytest
 
 from tests.support.admin import AdminClient
 from tests.support.cluster import DEFAULT_ELECTION_TIMEOUT, HOST, running_cluster
+from tests.support.sql_server import SqlServer
 from tests.support.waiting import TIMEOUT_S, eventually
 from tests.support.web import WebServer
 from tests.support.webhook import webhook_server
@@ -39,7 +40,8 @@ def test_a_survivor_that_has_restarted_its_programs_shows_the_outage_and_reports
     with running_cluster(tmp_path, DEFAULT_ELECTION_TIMEOUT, shards=2) as cluster, webhook_server() as receiver:
         data_dir = DataDir(tmp_path)
         port = int(data_dir.node_addresses()[0].rpartition(":")[2])
-        data_dir.host_file.write_text(Host(1, HOST, node_port=port).as_json())
+        sql = SqlServer(cluster)
+        data_dir.host_file.write_text(Host(1, HOST, node_port=port, sql_port=sql.port).as_json())
         web = HostServer(cluster, TXSTORE_NOTIFY_URL=receiver.url)
 
         def reported() -> set[tuple[str, str]]:
@@ -47,10 +49,11 @@ def test_a_survivor_that_has_restarted_its_programs_shows_the_outage_and_reports
 
         try:
             web.start()
-            eventually(lambda: web.status_of("/readyz") == 200)
-            cluster.pause(2)
-            cluster.pause(3)
-            eventually(lambda: web.status_of("/readyz") == 503)
+            with sql:  # /readyz goes through it
+                eventually(lambda: web.status_of("/readyz") == 200)
+                cluster.pause(2)
+                cluster.pause(3)
+                eventually(lambda: web.status_of("/readyz") == 503)
             web.stop()
             web.start()
             web.start_worker("--concurrency=8")
