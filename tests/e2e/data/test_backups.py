@@ -413,10 +413,11 @@ def test_the_list_for_one_table_names_all_that_its_transactions_changed(
 
     run(source, "CREATE DATABASE shop", "ALTER DATABASE shop RENAME TO sold")
     log.extend()
-    run(source.in_database("sold"), "CREATE SCHEMA s", "CREATE TABLE s.t (id int)")
+    created = run(source.in_database("sold"), "CREATE SCHEMA s", "CREATE TABLE s.t (id int)")
     log.extend()
-    assert command(source, "--list", "--table", "t").endswith("a table named t. Did you mean s.t?\n")
-    assert command(source, "--list", "--table", "s.t").endswith("  s.t in sold: created or altered\n")
+    until = f"--time={created.commit_ts}"  # otherwise it would wait for an archiver
+    assert command(source, "--list", until, "--table", "t").endswith("a table named t. Did you mean s.t?\n")
+    assert command(source, "--list", until, "--table", "s.t").endswith("  s.t in sold: created or altered\n")
 
 
 def test_a_batch_that_is_too_large_is_restored_in_parts() -> None:
@@ -487,7 +488,7 @@ def test_a_full_archive_loses_only_what_has_expired(
 def test_a_restored_table_that_differs_is_reported(source: Cluster, tmp_path: Path) -> None:
     def tamper(step: str, rows: int) -> None:
         if step == "checking foreign keys":
-            run(source, "UPDATE copy SET id = 2")
+            run(source, "ALTER TABLE copy DISABLE TRIGGER USER", "UPDATE copy SET id = 2")  # as its owner may
 
     run(source, "CREATE TABLE notes (id int)", "INSERT INTO notes VALUES (1)")
     with pytest.raises(IncompleteRestore, match=r"copy differs from the backup.* drop the table copy"):

@@ -207,10 +207,10 @@ def test_a_host_that_cannot_save_a_revocation_refuses_tokens_and_sql_users(first
 
 def test_a_host_that_has_not_got_the_users_calls_no_log_in_wrong(first):
     first("from unittest import mock; from txstore.server.api import auth; from txstore.server.pgwire import users")
-    first("from txstore.server.accounts.password_forms import LoginForm")
+    first("from txstore.server.pages.login import HostLoginForm")
     first("empty = mock.patch.object(follower, 'is_filled', lambda: False); empty.start(); None")
     refused = [first.error("users.look_up(username='unseen')"), first.error("auth._look_up(b'', 'unseen', False)")]
-    form_error = first("LoginForm().get_invalid_login_error().code")
+    form_error = first("HostLoginForm().get_invalid_login_error().code")
     first("empty.stop()")
     assert (refused, form_error) == (["Unavailable", "Unavailable"], "unavailable")
 
