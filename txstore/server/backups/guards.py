@@ -3,6 +3,9 @@
 Until the table has its triggers and foreign keys, a write would escape them. Privileges cannot prevent that. The table
 needs its owner early, or a cascade would run that owner's code as `postgres`, and writers need no grants at all. So the
 table is created with a *guard*, a trigger that refuses every statement. The restore's own writes fire no triggers.
+
+A backup or a recovery of a moment within a restore keeps the guard, because the table may be incomplete there. So the
+guard's error says how to remove it.
 """
 
 from uuid import uuid4
@@ -12,10 +15,13 @@ from msgspec.structs import replace
 from txstore.protocol.requests import SchemaObject
 from txstore.server.backups import renaming, schema
 
-# This names no function or operator, because it would find them on the search path of whoever writes.
+MAX_DROPPED = 100  # guards in one request; a database may have thousands of tables
+# This names no operator, and no function without its schema, because it runs with the search path of whoever writes.
 _BODY = """BEGIN RAISE 'the table % is being restored', TG_TABLE_NAME
     USING ERRCODE = 'object_not_in_prerequisite_state',
-    HINT = 'Try again when the restore has ended. If it has failed, drop the table and restore it again.'; END"""
+    HINT = pg_catalog.format('Try again when the restore has ended. If none is running, the table may lack rows, \
+foreign keys and triggers, so drop it and restore it again. To keep it as it is, have a superuser run: \
+DROP FUNCTION %I.%I CASCADE', TG_TABLE_SCHEMA, TG_NAME); END"""
 
 
 class Guards:
@@ -23,12 +29,16 @@ class Guards:
 
     def __init__(self, objects: list[SchemaObject]) -> None:
         # The name is random, so that no other role can take it first.
-        self._name = f"being_restored_{uuid4().hex[:12]}"
+        self._prefix = f"being_restored_{uuid4().hex[:12]}"
         self._functions = {
-            obj.name: f"{renaming.schema_prefix(obj)}{self._name}_{obj.id}()"
+            obj.name: f"{renaming.schema_prefix(obj)}{self._name(obj)}()"
             for obj in objects
             if obj.kind == schema.TABLE and schema.has_own_rows(obj)
         }
+
+    def _name(self, table: SchemaObject) -> str:
+        """Returns the name of both the trigger and its function."""
+        return f"{self._prefix}_{table.id}"
 
     @property
     def functions(self) -> list[str]:
@@ -42,11 +52,15 @@ class Guards:
         first, *others = schema.statements(obj.script)
         guard = [
             f"CREATE FUNCTION {function} RETURNS trigger LANGUAGE plpgsql AS $$ {_BODY} $$",
-            f"CREATE TRIGGER {self._name} BEFORE INSERT OR UPDATE OR DELETE OR TRUNCATE ON {obj.sql_name} "
+            f"CREATE TRIGGER {self._name(obj)} BEFORE INSERT OR UPDATE OR DELETE OR TRUNCATE ON {obj.sql_name} "
             f"FOR EACH STATEMENT EXECUTE FUNCTION {function}",
         ]
         return replace(obj, script="; ".join([first, *guard, *others]))
 
     def removal(self) -> schema.Requests:
-        """Returns the request that opens all tables at once. One whose definition was refused has no guard."""
-        return [[f"DROP FUNCTION IF EXISTS {', '.join(self.functions)} CASCADE"]] if self._functions else []
+        """Returns the requests that open all tables. One whose definition was refused has no guard."""
+        functions = self.functions
+        return [
+            [f"DROP FUNCTION IF EXISTS {', '.join(functions[start : start + MAX_DROPPED])} CASCADE"]
+            for start in range(0, len(functions), MAX_DROPPED)
+        ]

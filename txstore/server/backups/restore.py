@@ -342,7 +342,8 @@ def _restore_database(
     """Restores one database under the name of `saved`, with its owners and grants.
 
     It is closed to all but its owner until it is complete. It stays so unless it takes the place of a dropped database,
-    because a role that has lost a grant in the original must not find it again in a copy.
+    because a role that has lost a grant in the original must not find it again in a copy. Writers and superusers can
+    connect anyway, so its tables have guards (guards.py).
     """
     if saved.name in present:
         raise BackupError(f"the cluster already has the database {saved.name}: choose another name")
@@ -358,10 +359,16 @@ def _restore_database(
     entry = replace(saved.entry, name=DATABASE_PREFIX + saved.name, sql_name=sql_name)
     granted_entry, entry_omissions = roles.with_grants(entry, closed_because)
     granted, omissions = _with_grants(saved.objects, roles)
+    public_schema = [obj for obj in granted if obj.name == PUBLIC_SCHEMA]
+    guards = Guards(saved.objects)
+    guarded = saved._replace(objects=list(map(guards.added_to, saved.objects)))
     with _incomplete(f"drop the database {saved.name}, and begin again"):
-        restored = _create_and_fill(cluster, snapshot, jobs, saved, [_closing_sql(saved.name)])
+        restored = _create_and_fill(cluster, snapshot, jobs, guarded, [_closing_sql(saved.name)])
+        # The guards go once the code of the triggers has its owners, and before `_finish` may close the database.
+        _grant(cluster, Database(saved.name, None, [obj for obj in granted if obj.name != PUBLIC_SCHEMA]))
+        _change_schema(cluster.in_database(saved.name), guards.removal())
         _finish(cluster, saved)
-        _grant(cluster, Database(saved.name, granted_entry, granted))
+        _grant(cluster, Database(saved.name, granted_entry, public_schema))
     notes = _grantees_note([*granted, granted_entry], roles)
     return restored._replace(notes=(*notes, *_as_notes(omissions + roles.lost_owner(entry) + entry_omissions)))
 
