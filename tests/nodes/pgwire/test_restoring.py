@@ -1,4 +1,4 @@
-"""What a restore brings back is whole, or the restore says what is missing. pg_dump is the judge."""
+"""Tests that a restore brings objects back whole, or says what is missing. The tests compare pg_dump's output."""
 
 from __future__ import annotations
 
@@ -14,6 +14,7 @@ from nodes.postgres.server.installation import installation
 from tests.support.backups import back_up, restore_from
 from tests.support.cluster import drop_everything
 from tests.support.sql_server import PASSWORD, SqlServer, serve_sql
+from tests.support.tiers import long
 from tests.support.waiting import TIMEOUT_S
 from txstore.client import Cluster
 from txstore.errors import StoreError
@@ -53,6 +54,7 @@ from txstore.server.operations import credentials
 issued = credentials.of_this_host()[0]._replace(role="application", expires=datetime(2200, 1, 1, tzinfo=UTC))
 records = [issued._replace(serial=f"{number}a", name=f"app{number}") for number in (1, 2)]
 """
+OVERLOAD = "FUNCTION to_json(uuid) RETURNS json RETURN NULL::json"
 ORDERS = Target(table="orders", database="shop")
 
 
@@ -142,6 +144,65 @@ def test_nobody_writes_to_a_table_until_it_is_whole(server, client, keeper, tmp_
     restore_from(client, archive, ORDERS, "orders")
     keeper.execute("INSERT INTO orders (customer) VALUES (1)")
     assert keeper.execute("TABLE orders").rowcount == keeper.execute("TABLE audit").rowcount == 3
+
+
+def test_a_database_refuses_writes_while_it_is_restored_and_a_backup_of_that_names_a_way_out(
+    server, admin, client, tmp_path, monkeypatch
+):
+    admin.execute("CREATE DATABASE small")
+    client.in_database("small").execute('CREATE TABLE "It\'s $$" (id int)', timeout=TIMEOUT_S)
+    insert = 'INSERT INTO "It\'s $$" VALUES (1)'
+    fill = restoring._fill
+    archives = []
+
+    def refusal(database: str) -> str:
+        with server.connect(dbname=database) as superuser:
+            with pytest.raises(psycopg.errors.ObjectNotInPrerequisiteState, match="is being restored") as refused:
+                superuser.execute(insert)
+        return str(refused.value.diag.message_hint)
+
+    def write_and_fill(*arguments):
+        refusal("whole")
+        archives.append(back_up(client, tmp_path / "midway"))
+        return fill(*arguments)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(restoring, "_fill", write_and_fill)
+        restore_from(client, back_up(client, tmp_path / "before"), Target(database="small"), "whole")
+    client.in_database("whole").execute(insert, timeout=TIMEOUT_S)
+    restore_from(client, archives[0], Target(database="whole"), "partial")
+    with server.connect(dbname="partial") as superuser:
+        superuser.execute(refusal("partial").partition("run: ")[2])
+        superuser.execute(insert)
+    assert not [obj.name for obj in client.definitions() if "being_restored" in obj.name]
+    for name in ("small", "whole", "partial"):
+        admin.execute(f"DROP DATABASE {name} WITH (FORCE)")
+
+
+@pytest.mark.parametrize(
+    ("definition", "namesake"),
+    [
+        ("ALTER TABLE bait ADD CHECK (to_json(id) IS NOT NULL)", OVERLOAD),
+        long(
+            """CREATE FUNCTION fits(anyelement) RETURNS bool LANGUAGE sql AS 'SELECT true';
+            ALTER TABLE bait ADD CHECK (fits(id) IS NOT NULL)""",
+            "DOMAIN fits AS uuid",
+        ),
+        long("CREATE VIEW peek AS SELECT to_json(id) FROM bait", OVERLOAD),
+        long(
+            "CREATE TRIGGER t AFTER INSERT ON bait FOR ROW WHEN (to_json(NEW.id) IS NULL) EXECUTE FUNCTION note()",
+            OVERLOAD,
+        ),
+    ],
+)
+def test_no_overload_of_another_role_takes_over_a_restored_call(server, client, keeper, tmp_path, definition, namesake):
+    keeper.execute(f"GRANT CREATE ON SCHEMA public TO clerk; CREATE TABLE bait (id uuid); {definition}")
+    archive = back_up(client, tmp_path)
+    keeper.execute("DROP TABLE bait CASCADE")
+    with server.connect("clerk", dbname="shop") as clerk:
+        clerk.execute(f"CREATE {namesake}")
+    with pytest.raises(BackupError, match=r"(to_json\(uuid\)|fits) has taken over a call.*drop the table bait"):
+        restore_from(client, archive, Target(table="bait", database="shop"), "bait")
 
 
 @pytest.mark.long

@@ -13,7 +13,9 @@ from itertools import pairwise
 
 from txstore.protocol import lexer
 from txstore.protocol.requests import SchemaObject
+from txstore.protocol.roles import ADMIN
 from txstore.server.backups import renaming, schema
+from txstore.server.backups.archive import BackupError
 from txstore.server.backups.grants import Omission, SavedRoles
 
 
@@ -87,6 +89,30 @@ class Dependents:
             else:
                 statements.append(f"ALTER TABLE {saved.sql_name} ADD {clause}")
         return statements
+
+
+def refuse_captured_calls(restored: list[SchemaObject], existing: dict[str, SchemaObject]) -> None:
+    """Raises BackupError if a call in one of the `restored` objects, which exist by now, has got another meaning.
+
+    A script names its functions, so an overload that was created after the backup wins if it fits better. A type of
+    that name turns the call into a cast (nodes/postgres/ddl/overloads.py). This looks at what PostgreSQL has chosen,
+    because a role could add the overload just after an earlier look. As elsewhere, `postgres` is trusted.
+    """
+    own = {obj.name for obj in restored}
+    for saved in [obj for obj in restored if obj.name in existing]:
+        new_needs = set(existing[saved.name].needs).difference(saved.needs, own)
+        for needed in [existing[name] for name in sorted(new_needs) if name in existing]:
+            if needed.privileges.owner != ADMIN and (needed.kind in schema.ROUTINES or _is_called(needed, saved)):
+                raise BackupError(
+                    f"{describe(needed)} has taken over a call in {describe(saved)}, so it must be renamed or dropped"
+                )
+
+
+def _is_called(obj: SchemaObject, caller: SchemaObject) -> bool:
+    """Returns whether the caller's script has a call with the object's name, or with that of its array type."""
+    name = renaming.short_name(obj)
+    words = pairwise(token.text for token in lexer.tokenize(caller.script))
+    return any(following == "(" and lexer.name(word) in (name, f"_{name}") for word, following in words)
 
 
 def _default_in(clause: str) -> str:

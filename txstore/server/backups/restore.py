@@ -36,7 +36,7 @@ from txstore.protocol.workload import SYSTEM_PREFIX
 from txstore.server.backups import dump, renaming, schema
 from txstore.server.backups.archive import BackupError
 from txstore.server.backups.databases import Database, by_database
-from txstore.server.backups.dependents import Dependents, describe, left_out_of_copy
+from txstore.server.backups.dependents import Dependents, describe, left_out_of_copy, refuse_captured_calls
 from txstore.server.backups.grants import USERS, Omission, SavedRoles
 from txstore.server.backups.guards import Guards
 from txstore.server.backups.jobs import TIMEOUT_S, ParallelJobs
@@ -173,6 +173,7 @@ def _restore_table(
             objects = _create_beside(database, objects, changed, existing, short_name)
         else:
             objects = _create(database, snapshot, objects)
+        refuse_captured_calls(objects, _objects_in(database))
         _grant(cluster, Database(saved.name, None, list(map(roles.without_grants, objects))))
         restored = _fill(database, snapshot, objects, jobs)
         if is_copy:
@@ -181,7 +182,7 @@ def _restore_table(
             omissions += _open_database(cluster, saved, roles) if is_database_missing else []
             return restored._replace(notes=_as_notes(omissions))
         dependents = Dependents(saved.objects, objects, _objects_in(database), roles)
-        added, rows, omissions = _add_dependents(cluster, snapshot, jobs, dependents, roles)
+        added, rows, omissions = _add_dependents(cluster, snapshot, jobs, objects, dependents, roles)
         granted, lost_grants = _with_grants(objects + added, roles)
         _grant(cluster, Database(saved.name, None, granted))
         _change_schema(database, guards.removal())
@@ -238,9 +239,14 @@ def _objects_in(database: Cluster) -> dict[str, SchemaObject]:
 
 
 def _add_dependents(
-    cluster: Cluster, snapshot: Snapshot, jobs: ParallelJobs, dependents: Dependents, roles: SavedRoles
+    cluster: Cluster,
+    snapshot: Snapshot,
+    jobs: ParallelJobs,
+    restored: list[SchemaObject],
+    dependents: Dependents,
+    roles: SavedRoles,
 ) -> tuple[list[SchemaObject], int, list[Omission]]:
-    """Creates the missing dependents of a restored table, with their owners but without their grants.
+    """Creates the missing dependents of the `restored` objects, with their owners but without their grants.
 
     Returns those that it has created, the number of rows in its materialized views, and what it has left out.
     """
@@ -255,6 +261,7 @@ def _add_dependents(
                 omissions.append(dependents.omission(obj, cause))
             else:
                 created[obj.name] = obj
+        refuse_captured_calls([*restored, *created.values()], _objects_in(database))
 
     create(schema.pre_data(dependents.missing))
     # The function of a trigger must have its owner before the trigger can fire.
