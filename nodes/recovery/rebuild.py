@@ -36,19 +36,22 @@ from nodes.core.txn.entries import (
     ExpireDecisions,
     PrepareTxn,
     ReserveTimestamps,
+    Spill,
     decode_decision,
     decode_outcome_head,
+    decode_prepared,
     encode,
 )
 from nodes.recovery.survivor import StoppedReplica, Survivor, UnusableReplica
 from nodes.sql import sequences
-from nodes.sql.schema import EntryKind, Image, TableDef
+from nodes.sql.schema import DatabaseDef, EntryKind, Image, TableDef
 from nodes.sql.shard_map import ShardMap
 from nodes.storage.sqlite import rewind
 from nodes.storage.sqlite.decisions import SqliteDecisions
 from nodes.storage.sqlite.engine import SqliteEngine
 from nodes.storage.sqlite.store import SqliteStore
 from txstore.protocol import ids
+from txstore.protocol.namespaces import DATABASE_PREFIX, first_name, namespace_of
 
 MARGIN_MS = RESERVATION_MS + 2_000  # how far the lost oracle may have been ahead of this node's clock
 MAX_COORDINATOR_LAG_MS = 10_000  # commits of at most this long are given up to keep a coordinator group's outcomes
@@ -199,6 +202,23 @@ class Rebuild:
             lost |= rewind.decisions_after(store, ts)
         return {txn: commit_ts for txn, commit_ts in lost.items() if not self._is_kept(txn, ts)}
 
+    def tables_of(self, lost: dict[bytes, int], ts: int) -> dict[bytes, set[str]]:
+        """Maps the transactions in the result of `lost_after(ts)` to the names of the tables that they have changed.
+
+        It lacks what only a lost shard knew.
+        """
+        engines = self._shards().values()
+        entries = [entry for entry in self._tails if isinstance(entry, PrepareTxn | CommitTxn | Spill)]
+        entries += [decode_prepared(record) for engine in engines for _, record in engine.prepared()]
+        changes = {(entry.txn, image.table) for entry in entries for image in entry.images}
+        changes.update(change for engine in engines for change in rewind.changed_tables(engine, ts, lost))
+        names = _table_names([lifetime.table for engine in engines for lifetime in engine.lifetimes()])
+        tables: dict[bytes, set[str]] = {txn: set() for txn in lost}
+        for txn, table in changes:
+            if txn in lost and table in names:
+                tables[txn].add(names[table])
+        return tables
+
     def _commits_in_tails(self) -> dict[bytes, int]:
         commits = [entry for entry in self._tails if isinstance(entry, CommitTxn | EndTxn | DecideTxn)]
         return {entry.txn: entry.commit_ts for entry in commits if entry.commit_ts}
@@ -345,6 +365,22 @@ class Rebuild:
         )
         learners = tuple(node for node in self.members if node != self._node)
         return replace(members, learners=learners, membership=membership)
+
+
+def _table_names(entries: list[TableDef]) -> dict[int, str]:
+    """Maps the ids of the tables to their newest names, which are like `orders` or `orders in shop`."""
+    ordered = sorted(entries, key=lambda entry: entry.version)
+    databases = {
+        entry.detail.namespace: entry.local_name
+        for entry in ordered
+        if isinstance(entry.detail, DatabaseDef) and entry.name.startswith(DATABASE_PREFIX)
+    }
+    names = {}
+    for table in [entry for entry in ordered if entry.kind == EntryKind.TABLE and not entry.job_id]:
+        names[table.id] = table.local_name
+        if namespace := namespace_of(table.name):
+            names[table.id] += f" in {databases.get(namespace) or first_name(namespace)}"
+    return names
 
 
 def _advance_sequence(engine: SqliteEngine, sequence: TableDef, drawn: list[list[int]], skipped: int, ts: int) -> None:

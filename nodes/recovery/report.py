@@ -24,9 +24,8 @@ class LossReport:
         lost = rebuild.lost_after(self.ts)
         # The commits come first, by timestamp, and then the transactions whose outcome is unknown (0).
         ordered = sorted(lost, key=lambda txn: (not lost[txn], lost[txn], txn))
-        self._txns = [
-            f"{ids.to_text(txn)}  {time_of(lost[txn]) if lost[txn] else 'outcome unknown'}" for txn in ordered
-        ]
+        tables = rebuild.tables_of(lost, self.ts)
+        self._txns = [_txn_line(txn, lost[txn], tables[txn]) for txn in ordered]
         self._summary = [f"Warning: {warning}." for warning in rebuild.warnings]
         self._summary += self._source(rebuild, uses_archive, archived_ts)
         self._summary.append("All later transactions will be lost, even if they were acknowledged.")
@@ -40,6 +39,8 @@ class LossReport:
         if self.ts <= archived_ts and unarchived_commits > len(lost):
             more = f"With those of the lost nodes, there were at least {unarchived_commits:,}."
         self._summary.append(f"The survivors know of {len(lost)} such transactions. {more}")
+        if lost:
+            self._summary.append("Each may have changed further tables, on shards that the survivors lack.")
 
     def _source(self, rebuild: Rebuild, uses_archive: bool, archived_ts: int) -> list[str]:
         """Returns the lines that say where the data comes from, and what else than commits is lost with that."""
@@ -69,6 +70,13 @@ class LossReport:
 
     def full_text(self) -> str:
         return "".join(f"{line}\n" for line in self._summary + self._txns)
+
+
+def _txn_line(txn: bytes, commit_ts: int, tables: set[str]) -> str:
+    """Describes a lost transaction. `commit_ts` is 0 if its outcome is unknown."""
+    # The owner of a table chooses its name, which must not forge a line or steer the terminal.
+    names = ", ".join(name if name.isprintable() else repr(name) for name in sorted(tables))
+    return f"{ids.to_text(txn)}  {time_of(commit_ts) if commit_ts else 'outcome unknown'}  {names or 'tables unknown'}"
 
 
 def names_of(nodes: Iterable[int]) -> str:

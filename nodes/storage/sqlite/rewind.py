@@ -11,7 +11,7 @@ An *entry* is an object of the catalog. It is *materialized* (`laid_out`) if it 
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 
 import msgspec
@@ -84,6 +84,25 @@ def decisions_after(store: SqliteStore, ts: int) -> dict[bytes, int]:
 def commits_after(store: SqliteStore, ts: int) -> dict[bytes, int]:
     """Returns the timestamps of a shard's commits after `ts`, by transaction id."""
     return _commits_after(store._main, "engine_outcome", ts) | _commits_after(store._main, "engine_home_outcome", ts)
+
+
+def changed_tables(store: SqliteStore, ts: int, commits: Mapping[bytes, int]) -> Iterator[tuple[bytes, int]]:
+    """Yields the ids of a transaction and of a table whose rows it has changed on this shard. Pairs may repeat.
+
+    `commits` has the timestamps of the commits after `ts`, by transaction id. Other transactions appear only if they
+    have spilled.
+    """
+    txn_at = {commit_ts: txn for txn, commit_ts in commits.items()}
+    for (definition,) in store._main.read("SELECT definition FROM engine_tables WHERE laid_out"):
+        table = layout_of(definition).table
+        if table.kind != EntryKind.TABLE:
+            continue
+        history = f"{table.physical}__history"
+        sql = f"""SELECT _ts FROM {table.physical} WHERE _ts > ?1
+            UNION SELECT _ts FROM {history} WHERE _ts > ?1 UNION SELECT _end FROM {history} WHERE _end > ?1"""
+        yield from ((txn_at[changed], table.id) for (changed,) in store._main.read(sql, (ts,)) if changed in txn_at)
+    # Spilled rows have the timestamps of their spills, and not that of their commit.
+    yield from spills.hidden_tables(store._main)
 
 
 def current_rows(store: SqliteStore, table: TableDef) -> list[tuple[int, ...]]:

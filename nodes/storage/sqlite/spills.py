@@ -98,6 +98,11 @@ def spilled(connection: SqliteConnection) -> dict[bytes, SpillInfo]:
     return spills_by_txn
 
 
+def hidden_tables(connection: SqliteConnection) -> list[tuple[bytes, int]]:
+    """Returns the id of the transaction and that of the entry for each hidden interval, whether it is open or not."""
+    return connection.read("SELECT txn, table_id FROM engine_hidden") if _has_tables(connection) else []
+
+
 def _ddl_of(connection: SqliteConnection, txn: bytes) -> dict[int, SpilledDdl]:
     """Returns the transaction's spilled schema changes by their numbers."""
     rows = connection.read("SELECT number, keys FROM engine_spills WHERE txn = ? AND table_id = ?", (txn, _DDL))

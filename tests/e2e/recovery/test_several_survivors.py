@@ -118,7 +118,7 @@ def test_two_of_four_nodes_rebuild_the_cluster_together(tmp_path: Path) -> None:
         assert "n2 stays a member" in recover(cluster, "--yes")
         assert "shut out for good: n3, n4" in output
         (report,) = cluster.data_dir(1).glob("data/before-recovery-*/lost-transactions.txt")
-        assert acknowledged in report.read_text()
+        assert re.search(f"^{acknowledged} .*  counters$", report.read_text(), re.MULTILINE)
         assert DataDir(cluster.directory).initial_nodes() == [1, 2]
         start_survivors(cluster, 1, 2)
         with cluster.client(2) as client:
