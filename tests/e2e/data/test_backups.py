@@ -389,13 +389,14 @@ def test_the_command_saves_what_a_restore_brings_back(
     saved_at = output.getvalue().partition("as of ")[2].split()[0]
     run(source, "DELETE FROM notes")
     command(source, "--time", saved_at, "--table", "notes", "--as", "saved")
-    assert [(row.what, row.outcome) for row in Operation.objects.all()] == [
-        ("restore --table notes --as saved", "happened")
-    ]
     assert source.query("SELECT id FROM saved ORDER BY id")[:] == [[1], [2]]
     (saved_ts,) = archive.timelines()[0].inventory().full_backups
     with pytest.raises(CommandError, match="does not reach"):  # unlike a time, a timestamp is exact
         command(source, "--before", str(saved_ts), "--table", "notes", "--as", "earlier")
+    assert [(row.what, row.outcome) for row in Operation.objects.order_by("at")] == [
+        ("restore --table notes --as saved", "happened"),
+        ("restore --table notes --as earlier", "did_not_happen"),
+    ]
     with pytest.raises(CommandError, match="The backup has failed"):
         call_command("backup", f"{__file__}/archive")
 

@@ -149,12 +149,14 @@ def test_a_lost_shard_comes_from_the_archive_and_later_commits_are_reported(tmp_
         cluster.kill(1, 2)
         web = WebServer(cluster)
         web.prepare()
+        recover(cluster, "n1", "--from=survivors", status=1)
         with watched_ports(cluster, 1, 2):
             output = recover(cluster, "n1", "n2", "--yes", f"--archive={archive.location}")
         assert "no survivor has a complete replica of s2" in output
         assert output.count("acknowledged") == output.count("such transactions") == 1, output
-        audit_log = "print(*Operation.objects.all())"
-        assert re.fullmatch(r"recover n1 n2 by \S+: happened\n", web.manage("shell", "-v0", "-c", audit_log))
+        audit_log = "print(*Operation.objects.order_by('-at'))"
+        entries = r"recover n1 n2 by \S+: happened recover n1 --from survivors by \S+: unknown\n"
+        assert re.fullmatch(entries, web.manage("shell", "-v0", "-c", audit_log))
         (report,) = cluster.data_dir(1).glob("data/before-recovery-*/lost-transactions.txt")
         assert set(acknowledged) <= set(report.read_text().split())
         start_survivors(cluster, 1, 2)

@@ -186,12 +186,13 @@ def _for_owner(id: str) -> Cluster:
     return store.cluster().on_behalf_of(owner_of(id))
 
 
-def record_command(what: str, message: str) -> None:
-    """Logs a restore or a recovery that has succeeded. These must work even if this host's database does not."""
+def record_command(what: str, outcome: TxnOutcome, message: str) -> None:
+    """Logs a restore or a recovery that has ended. These must work even if this host's database does not.
+
+    The `message` of a failure must not have its error, which may quote rows that not every reader of the log may see.
+    """
     try:
-        Operation.objects.create(
-            by=getpass.getuser(), via=Via.COMMAND, what=what, outcome=TxnOutcome.HAPPENED, message=message
-        )
+        Operation.objects.create(by=getpass.getuser(), via=Via.COMMAND, what=what, outcome=outcome, message=message)
     except DatabaseError as error:
         logger.warning("`%s` is missing in the audit log: %s", what, error)
 

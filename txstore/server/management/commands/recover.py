@@ -16,6 +16,7 @@ from typing import Any
 from django.conf import settings
 from django.core.management.base import BaseCommand, CommandError, CommandParser
 
+from txstore.errors import TxnOutcome
 from txstore.protocol.ids import node_name
 from txstore.server.backups import stalls
 from txstore.server.backups.archive import BackupError
@@ -61,15 +62,17 @@ class Command(BaseCommand):
             except KeyboardInterrupt:
                 status = bulk.INTERRUPTED
         data_dir.forget_shut_out()
-        if status:
-            sys.exit(status)
         words = ["recover", *map(node_name, survivors)]
         if offer:
             words.append("--offer")
         if options["source"]:
             words.append(f"--from {options['source']}")
         with private_files():
-            audit.record_command(" ".join(words), "the survivors can start")
+            if status:
+                # The status does not tell a refusal from a failure after the cluster was rebuilt.
+                audit.record_command(" ".join(words), TxnOutcome.UNKNOWN, "was refused or stopped, or has failed")
+                sys.exit(status)
+            audit.record_command(" ".join(words), TxnOutcome.HAPPENED, "the survivors can start")
         self.stdout.write(
             f"Now run `{UP}` on each survivor, restart your applications, and add nodes for the lost ones. Until the"
             " replicas are copied again, there is only one. See docs/how-to/lost-majority.md."

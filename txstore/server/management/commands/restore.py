@@ -14,7 +14,7 @@ from django.utils import timezone
 
 from monitoring import shared_log
 from txstore.client import Cluster
-from txstore.errors import StoreError
+from txstore.errors import StoreError, TxnOutcome
 from txstore.protocol import ids
 from txstore.protocol.credentials import CredentialRole
 from txstore.server import store
@@ -69,6 +69,14 @@ class Command(BaseCommand):
         else:
             action = "restore"
         failed = f"The {action} has failed"
+
+        def record(outcome: TxnOutcome, message: str) -> None:
+            if action == "restore" and not options["for_recovery"]:
+                names = {"--database": target.database, "--table": target.table, "--as": new_name}
+                words = ["restore", *(f"{option} {name}" for option, name in names.items() if name)]
+                audit.record_command(" ".join(words), outcome, message)
+                shared_log.catch_up()
+
         try:
             finder = TargetFinder(bulk.open_archive(archive), target, store.cluster)
             if options["list"]:
@@ -79,20 +87,19 @@ class Command(BaseCommand):
                     finder, runner, target.table, new_name, drill, options["keep_password"], options["for_recovery"]
                 )
         except IncompleteRestore as error:
+            record(TxnOutcome.UNKNOWN, "has failed, and may have left a part of the backup")
             raise CommandError(f"{failed}: {error}.") from error
         except (BackupError, ImproperlyConfigured, StoreError, OSError) as error:
+            record(TxnOutcome.DID_NOT_HAPPEN, "has failed, and restored nothing")
             raise CommandError(f"{failed}: {error}. Nothing was restored.") from error
         except KeyboardInterrupt as interrupt:
+            record(TxnOutcome.UNKNOWN, "was stopped, and may have left a part of the backup")
             message = "Stopped." if drill or options["list"] else "Stopped; the cluster may have a part of the backup."
             if interrupt.args and not drill:
                 message = f"Stopped; the cluster may have a part of the backup: {interrupt}."
             raise CommandError(message, returncode=bulk.INTERRUPTED) from None
         self.stdout.write(summary)
-        if not drill and not options["for_recovery"]:
-            names = {"--database": target.database, "--table": target.table, "--as": new_name}
-            words = ["restore", *(f"{option} {name}" for option, name in names.items() if name)]
-            audit.record_command(" ".join(words), summary.splitlines()[0])
-            shared_log.catch_up()
+        record(TxnOutcome.HAPPENED, summary.splitlines()[0])
 
     def _list(self, finder: TargetFinder, target: Target, since: int, limit: int) -> None:
         """Prints the times that each cluster in the archive can restore, and its `limit` largest commits up to the
