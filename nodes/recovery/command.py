@@ -12,11 +12,9 @@ A recovery runs on one survivor, which will lead the rebuilt cluster. It takes t
 
 from __future__ import annotations
 
-import ctypes
 import os
 import secrets
 import shutil
-import signal
 import socket
 import subprocess
 import sys
@@ -39,11 +37,12 @@ from nodes.core.bootstrap import BootCount, Bootstrapped, ClusterIdentity, Incar
 from nodes.core.membership import Configuration, ReplicaAdded, ReplicaRemoved
 from nodes.core.oracle import at_ms
 from nodes.messages import NODE_CODE, FormatMarker, RecoveryPoint, encode_record
+from nodes.parent_death import die_with_parent
 from nodes.recovery import files
 from nodes.recovery.files import LocalFiles, NewStart, NodeFiles
 from nodes.recovery.offer import OfferServer, RemoteFiles
 from nodes.recovery.rebuild import Rebuild
-from nodes.recovery.report import LossReport, names_of
+from nodes.recovery.report import LossReport
 from nodes.recovery.survivor import Survivor, UnusableReplica
 from nodes.runtime.config import UNSTARTED, Config
 from nodes.runtime.node import open_store
@@ -52,13 +51,13 @@ from nodes.storage.files import FileSystem
 from nodes.storage.stores import SqliteStores
 from txstore.errors import AuthenticationFailed, Corrupt, ReplicaStopped, StoreError
 from txstore.protocol import ids
+from txstore.protocol.ids import node_names
 
 Address = tuple[str, int]
 # The archive has no idempotency keys, and takes long to restore. So it is preferred only if it is this much newer.
 ARCHIVE_LEAD_MS = 60_000
 POLL_S = 0.2
 START_S = 120.0  # the node into which the archive is restored has this long to start
-PR_SET_PDEATHSIG = 1
 OFFER = "`txstore recover --offer`"
 OTHER_WAYS = (
     "Run the command on another survivor, or create a new cluster and run `txstore restore` (docs/how-to/backups.md)."
@@ -70,7 +69,7 @@ class Refused(Exception):
 
 
 class Source(StrEnum):
-    """Where the rebuilt cluster gets its data."""
+    """Says where the rebuilt cluster gets its data. BEST leaves the choice to the recovery."""
 
     BEST = "best"
     SURVIVORS = "survivors"
@@ -79,7 +78,7 @@ class Source(StrEnum):
 
 @dataclass(frozen=True)
 class Options:
-    """The choices for a recovery.
+    """Holds the choices for a recovery.
 
     If it `asks`, the operator must confirm the loss. Each sequence skips `skipped_values`, which the lost nodes may
     have handed out. `archived` has the last timestamp that the archive can restore, by cluster id in hexadecimal.
@@ -107,7 +106,7 @@ def offer(configs: Sequence[Config]) -> int:
                 threading.Thread(target=server.serve_forever, daemon=True).start()
                 cleanup.callback(server.shutdown)
             if servers:
-                names = names_of(config.node for config in waiting)
+                names = node_names(config.node for config in waiting)
                 print(f"Offering the data of {names}. Leave this running, and run `txstore recover` on one other host.")
                 print("If that ends without saying that each of them stays a member, stop this with Ctrl-C.")
             sys.stdout.flush()
@@ -117,7 +116,7 @@ def offer(configs: Sequence[Config]) -> int:
         return _fail(f"The data cannot be offered: {error}")
     except KeyboardInterrupt:
         return _fail("Stopped. Offer the data again before a recovery begins.")
-    print(f"The cluster was rebuilt with {names_of(config.node for config in configs)}. The old data is kept.")
+    print(f"The cluster was rebuilt with {node_names(config.node for config in configs)}. The old data is kept.")
     return 0
 
 
@@ -172,7 +171,7 @@ class Recovery:
                 print(f"The cluster is already rebuilt, and {self._name} has not run since.")
                 if absent := sorted(set(system.members.all).difference(survivor.node for survivor in survivors)):
                     print(
-                        f"Warning: there is no offer of {names_of(absent)}. Unless that has ended with the words `The"
+                        f"Warning: there is no offer of {node_names(absent)}. Unless that has ended with the words `The"
                         f" cluster was rebuilt`, run {OFFER} there again, and then this command here."
                     )
                 return self._admit(survivors[1:], identity, system)
@@ -184,7 +183,7 @@ class Recovery:
             self._check_room(survivors)
             rebuild = Rebuild(survivors, stores)
             if not _lost_nodes(rebuild) and self._options.source != Source.ARCHIVE:
-                print(f"All members are here ({names_of(rebuild.members)}), so there is nothing to rebuild.")
+                print(f"All members are here ({node_names(rebuild.members)}), so there is nothing to rebuild.")
                 print("If some cannot start, name only the others. If none can, add `--from archive`.")
                 return True
             uses_archive, report = self._confirm_loss(rebuild, identity)
@@ -320,7 +319,7 @@ class Recovery:
         """
         have_rejoined = True
         if strangers := sorted(self._files.keys() - set(system.members.all)):
-            print(f"No members any more: {names_of(strangers)}. Stop their offers with Ctrl-C, and join them anew.")
+            print(f"No members any more: {node_names(strangers)}. Stop their offers with Ctrl-C, and join them anew.")
         for survivor in [survivor for survivor in survivors if survivor.node in system.members.all]:
             name = ids.node_name(survivor.node)
             # It has no replica but an empty one of `s0`, from which it learns of the others.
@@ -350,13 +349,13 @@ class Recovery:
         uses_archive = self._options.source == Source.ARCHIVE
         if self._options.source == Source.BEST and archived_ts:
             uses_archive = bool(rebuild.obstacle) or archived_ts > rebuild.ts + at_ms(ARCHIVE_LEAD_MS)
-        lost_names = names_of(_lost_nodes(rebuild))
+        lost_names = node_names(_lost_nodes(rebuild))
         if uses_archive and not archived_ts:
             raise Refused(f"The archive has no backup of the cluster {identity.cluster_id.hex()}: check --archive.")
         if rebuild.obstacle and not uses_archive:
             reasons = "; ".join([rebuild.obstacle, *rebuild.warnings])
             raise Refused(
-                f"The cluster cannot be rebuilt from {names_of(rebuild.members)} alone: {reasons}. If one of"
+                f"The cluster cannot be rebuilt from {node_names(rebuild.members)} alone: {reasons}. If one of"
                 f" {lost_names} still has its disk, run {OFFER} there, and try again. If there are backups, run"
                 " `txstore recover --archive LOCATION`. With neither, that data is lost: create a new cluster with"
                 " `txstore init` or `up` in an empty data directory."
@@ -388,10 +387,11 @@ class Recovery:
         with socket.create_server(("127.0.0.1", 0)) as probe:  # the system chooses a free port
             address: Address = probe.getsockname()
         where = "{}:{}".format(*address)
+        end_with_us = partial(die_with_parent, os.getpid())
         print("Restoring the archive.", flush=True)
         with (work / "log").open("wb") as log:
             command = [*self._options.serve_command, "--alone", str(work), str(address[1])]
-            node = subprocess.Popen(command, stdout=log, stderr=log, preexec_fn=_die_with_parent)
+            node = subprocess.Popen(command, stdout=log, stderr=log, preexec_fn=end_with_us)
         try:
             deadline = time.monotonic() + START_S
             while not self._serves(address, new):
@@ -399,7 +399,7 @@ class Recovery:
                     raise Refused(f"{self._name} does not start:\n{(work / 'log').read_text()[-2_000:]}")
                 time.sleep(POLL_S)
             command = [*self._options.restore_command, f"--cluster={old.cluster_id.hex()}", f"--time={ts}"]
-            if subprocess.call(command, env=os.environ | {"TXSTORE_NODES_AT": where}, preexec_fn=_die_with_parent):
+            if subprocess.call(command, env=os.environ | {"TXSTORE_NODES_AT": where}, preexec_fn=end_with_us):
                 raise Refused(f"The archive could not be restored. Remove the cause, and try again. {OTHER_WAYS}")
         finally:
             node.terminate()
@@ -456,11 +456,6 @@ def _new_start(survivor: Survivor, identity: ClusterIdentity, system: Configurat
         label=identity.cluster_id[-4:].hex(),
         removed=list(system.members.membership.removed),
     )
-
-
-def _die_with_parent() -> None:
-    """Makes the kernel kill this child when the recovery ends, even by kill -9."""
-    ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)
 
 
 def _ask() -> None:

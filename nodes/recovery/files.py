@@ -49,7 +49,7 @@ def _journal_files(folder: Path) -> list[Path]:
 
 
 class NewStart(msgspec.Struct, frozen=True):
-    """What a survivor needs to take part in the rebuilt cluster.
+    """Holds what a survivor needs to take part in the rebuilt cluster.
 
     `records` are those of its new journal. Its old data goes into the folder `before-recovery-` + `label`. `removed`
     has the numbers of the nodes that the cluster no longer has.

@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-from datetime import UTC, datetime
-
 from nodes.recovery.files import REPORT
 from nodes.recovery.rebuild import Rebuild
 from txstore.protocol import ids
+from txstore.protocol.ids import node_names
 
 SHOWN_TXNS = 10
 
@@ -45,7 +43,7 @@ class LossReport:
     def _source(self, rebuild: Rebuild, uses_archive: bool, archived_ts: int) -> list[str]:
         """Returns the lines that say where the data comes from, and what else than commits is lost with that."""
         reach = f"every transaction up to {time_of(self.ts)} (timestamp {self.ts})."
-        survivors = f"The survivors ({names_of(rebuild.members)})"
+        survivors = f"The survivors ({node_names(rebuild.members)})"
         repeats = "so a request that is repeated may run twice"
         if uses_archive:
             reason = rebuild.obstacle or f"they are complete up to {time_of(rebuild.ts)}"
@@ -79,10 +77,5 @@ def _txn_line(txn: bytes, commit_ts: int, tables: set[str]) -> str:
     return f"{ids.to_text(txn)}  {time_of(commit_ts) if commit_ts else 'outcome unknown'}  {names or 'tables unknown'}"
 
 
-def names_of(nodes: Iterable[int]) -> str:
-    return ", ".join(map(ids.node_name, nodes))
-
-
 def time_of(ts: int) -> str:
-    """Formats an oracle timestamp, whose bits above the lowest 16 are milliseconds since 1970."""
-    return datetime.fromtimestamp((ts >> 16) / 1000, UTC).isoformat(" ", "milliseconds")
+    return ids.time_at(ts).isoformat(" ", "milliseconds")

@@ -51,7 +51,7 @@ class UnusableReplica(Exception):
 
 @dataclass(frozen=True)
 class Survivor:
-    """What is left of one node.
+    """Holds what is left of one stopped node, and opens its replicas.
 
     `records` are those of its journal, by group code. `copy_store(group)` copies its store of that group, if it has
     one, to the stores in which the cluster is rebuilt.

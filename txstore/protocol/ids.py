@@ -25,6 +25,7 @@ from __future__ import annotations
 import functools
 import hashlib
 import re
+from collections.abc import Iterable
 from datetime import UTC, datetime, timedelta
 from itertools import product
 from uuid import UUID
@@ -50,6 +51,11 @@ _ANCHOR_SHIFT = 4
 
 def node_name(node: int) -> str:
     return f"n{node}"
+
+
+def node_names(nodes: Iterable[int]) -> str:
+    """Lists the nodes for a message, as in "n1, n3"."""
+    return ", ".join([node_name(node) for node in nodes])
 
 
 @functools.cache

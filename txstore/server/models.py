@@ -18,6 +18,7 @@ WRITE = "txstore.write"
 OPERATE = "txstore.operate"
 CONNECT = "txstore.connect"
 CREATE_DATABASE = "txstore.create_database"
+ADMIN_USER = "admin"  # the first superuser, whose password and token the data directory has
 ASKED = "asked"  # the outcome of an operation until its result is known
 
 

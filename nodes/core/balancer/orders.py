@@ -12,10 +12,10 @@ from msgspec.structs import asdict, replace
 
 from nodes.constants import SYSTEM_SHARD
 from nodes.core.balancer.planner import CANCELLED, begin, cancel, replica_move, split_move
-from nodes.core.balancer.state import ClusterState, Constraints, GroupState, has_majority, names, size_text
+from nodes.core.balancer.state import ClusterState, Constraints, GroupState, has_majority, size_text
 from nodes.core.membership import ClusterMembership, Members, MembershipAction, MembershipCommand, Move, apply_command
 from txstore.errors import BadRequest, NotFound
-from txstore.protocol.ids import node_name
+from txstore.protocol.ids import node_name, node_names
 from txstore.protocol.placement import (
     MAX_REPLICAS,
     BalancerOrder,
@@ -68,7 +68,7 @@ def _check_majorities(constraints: Constraints, command: MembershipCommand) -> N
     for group in [] if command.allow_fewer else constraints.state.groups.values():
         down = [node for node in group.voters if not constraints.is_up(node)]
         if command.node in group.voters and not has_majority(group.voters, set(group.voters).difference(down)):
-            problem = f"{group.name} has no majority without {names(down)}, so it cannot change its members"
+            problem = f"{group.name} has no majority without {node_names(down)}, so it cannot change its members"
             raise _refusal(f"{problem}: bring a node back, or run `txstore recover` (docs/how-to/lost-majority.md)")
 
 
@@ -89,7 +89,7 @@ def _check_removal(before: Constraints, after: Constraints, command: MembershipC
             staying = [node for node in group.voters if node in after.staying]
             successors = after.targets(group, command.node)[: len(group.voters) - len(staying)]
             if not has_majority((*staying, *successors), group.stores.union(successors)):
-                remedy = f"bring back or replace {names(group.unavailable)}" if group.unavailable else "add a node"
+                remedy = f"bring back or replace {node_names(group.unavailable)}" if group.unavailable else "add a node"
                 raise _refusal(f"without {name}, {group.name} would have no majority: {remedy} first")
 
 
@@ -114,7 +114,11 @@ def _check_targets(after: Constraints, command: MembershipCommand) -> None:
         target = max(up, key=left.__getitem__, default=0)
         host = nodes[target].locality.host if target else ""
         if not target or not after.has_room(target, group.used_bytes + planned[host]):
-            problem = f"there is no room for it on {names(up)}" if up else f"{names(places)} would get it, but is down"
+            problem = (
+                f"there is no room for it on {node_names(up)}"
+                if up
+                else f"{node_names(places)} would get it, but is down"
+            )
             remedy = "make room" if up else "bring that back"
             raise _refusal(f"{group.name} cannot leave {node_name(source)}: {problem}. First {remedy}, or add a node")
         if obstacle := after.copy_obstacle(group):
@@ -212,7 +216,7 @@ def _move(constraints: Constraints, order: MoveReplica) -> Move | None:
     if target not in state.nodes:
         raise NotFound(f"there is no node {node_name(target)}: add it first; nothing happened")
     if source not in group.voters:
-        raise NotFound(f"{node_name(source)} has no replica of {group.name}: it is on {names(group.voters)}")
+        raise NotFound(f"{node_name(source)} has no replica of {group.name}: it is on {node_names(group.voters)}")
     move = replica_move(group, source, target, ORDERED)
     if reason := _busy_reason(constraints, group) or _move_obstacle(constraints, group, move):
         raise _refusal(f"{group.name} cannot move to {node_name(target)}: {reason}")
@@ -233,5 +237,5 @@ def _move_obstacle(constraints: Constraints, group: GroupState, move: Move) -> s
     if obstacle := constraints.copy_obstacle(group):
         return obstacle
     if group.unavailable and move.source in group.stores and not has_majority(move.voters, group.stores):
-        return f"its majority would depend on the new replica, so move the one on {names(group.unavailable)} first"
+        return f"its majority would depend on the new replica, so move the one on {node_names(group.unavailable)} first"
     return ""

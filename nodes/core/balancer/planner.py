@@ -20,10 +20,10 @@ from collections.abc import Callable, Iterator
 from msgspec.structs import replace
 
 from nodes.constants import ORACLE_GROUP, SYSTEM_SHARD
-from nodes.core.balancer.state import ClusterState, Constraints, GroupState, has_majority, names, size_text
+from nodes.core.balancer.state import ClusterState, Constraints, GroupState, has_majority, size_text
 from nodes.core.locality import Locality
 from nodes.core.membership import ClusterMembership, Members, Move, remove_from_cluster
-from txstore.protocol.ids import node_name
+from txstore.protocol.ids import node_name, node_names
 from txstore.protocol.placement import MoveKind, Obstacle
 
 MIN_WEIGHT = 1 << 20  # a smaller shard counts as this many bytes, so small shards are spread by their number
@@ -201,7 +201,7 @@ def _cancel_reason(constraints: Constraints, move: Move, group: GroupState) -> s
                 return f"the disk of {node_name(node)} is full"
             if node == move.target and (obstacle := constraints.copy_obstacle(group)):
                 return obstacle
-    return "" if has_majority(move.voters, set(move.voters).difference(lost)) else f"it needs {names(lost)}"
+    return "" if has_majority(move.voters, set(move.voters).difference(lost)) else f"it needs {node_names(lost)}"
 
 
 def _expired_shards(state: ClusterState) -> dict[int, int]:
@@ -324,7 +324,7 @@ class Planner:
             if target := self._best_target(group, source):
                 return replica_move(group, source, target, reason)
             if places := constraints.places(group, source, constraints.staying):
-                no_place = f"each node for a replica is down or full: {names(places)}"
+                no_place = f"each node for a replica is down or full: {node_names(places)}"
                 return Obstacle(group.name, f"{reason}, but {constraints.copy_obstacle(group) or no_place}")
             if not source or source in constraints.staying:
                 return Obstacle(group.name, f"{reason}, but no other host can take a replica: add a node")

@@ -14,7 +14,7 @@ from nodes.constants import SYSTEM_SHARD
 from nodes.core.locality import Locality, count_neighbors
 from nodes.core.membership import ClusterMembership, Members
 from nodes.sql.shard_map import ShardMap
-from txstore.protocol.ids import node_name
+from txstore.protocol.ids import node_name, node_names
 from txstore.protocol.placement import MoveKind
 
 DISK_MARGIN = 1.25  # a copy needs this multiple of the store's size, because a store grows while it is copied
@@ -95,10 +95,6 @@ class ClusterState(msgspec.Struct, frozen=True):
 
 def has_majority(voters: tuple[int, ...], available: Iterable[int]) -> bool:
     return 2 * len(set(voters).intersection(available)) > len(voters)
-
-
-def names(nodes: Iterable[int]) -> str:
-    return ", ".join([node_name(node) for node in nodes])
 
 
 def size_text(size: float) -> str:
@@ -187,7 +183,7 @@ class Constraints:
         may_lead = [node for node in holders if node == group.leader or nodes[node].spare_bytes > 0]
         if group.name == SYSTEM_SHARD or not lacking or set(may_lead).difference(lacking):
             return ""
-        return f"no voter has room for a copy of its store to send: make room on one of {names(holders)}"
+        return f"no voter has room for a copy of its store to send: make room on one of {node_names(holders)}"
 
     def has_room(self, node: int, size: int) -> bool:
         """Returns whether the node can take a store of `size` bytes, besides the running moves to its machine."""
@@ -218,7 +214,7 @@ class Constraints:
         if len(shards.slots_of(group.shard)) < 2:
             return "it has only one hash slot"
         if group.unavailable:
-            return f"its replica on {names(group.unavailable)} is down or has no store"
+            return f"its replica on {node_names(group.unavailable)} is down or has no store"
         machines = [self.state.nodes[node].locality.host for node in group.voters]
         for node, machine in zip(group.voters, machines, strict=True):
             if node not in self.staying:

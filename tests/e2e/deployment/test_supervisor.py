@@ -58,7 +58,7 @@ while True:
 FORKS = """
 import os, signal
 from pathlib import Path
-from txstore.server.launcher.supervisor import die_with_parent
+from nodes.parent_death import die_with_parent
 parent = os.getpid()
 child = os.fork()
 if child == 0:

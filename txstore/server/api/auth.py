@@ -34,9 +34,9 @@ from rest_framework.request import Request
 from txstore.errors import Unavailable
 from txstore.server.accounts.lockout import AttemptLimit, LoginAttempt, client_address
 from txstore.server.config.http import USER_KEY
+from txstore.server.models import ADMIN_USER
 from txstore.server.state import follower, replica
 
-ADMIN = "admin"
 FILE_KEY = b"file"  # the cache key of the data directory's token
 CACHE_TTL_S = 10.0
 REFRESH_AFTER_S = 4.0
@@ -221,7 +221,7 @@ def _refresh(key: bytes, token: str, is_from_file: bool) -> None:
 
 def _admin() -> User:
     """Returns the user of the data directory's token. Raises AuthenticationFailed if it is missing or inactive."""
-    user: User | None = User.objects.filter(username=ADMIN, is_active=True).first()
+    user: User | None = User.objects.filter(username=ADMIN_USER, is_active=True).first()
     if user is None:
         raise AuthenticationFailed
     return user

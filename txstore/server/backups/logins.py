@@ -17,11 +17,9 @@ from django.utils import timezone
 from knox.models import AuthToken
 
 from txstore.server.config.data_dir import MANAGE
-from txstore.server.models import AdminToken, SqlPassword
+from txstore.server.models import ADMIN_USER, AdminToken, SqlPassword
 from txstore.server.state import follower
 from txstore.server.state.tables import decrypted
-
-ADMIN = "admin"
 
 
 def settle(keeps_password: bool) -> list[str]:
@@ -29,39 +27,39 @@ def settle(keeps_password: bool) -> list[str]:
 
     If it `keeps_password`, `admin` has that of the backup. Raises StoreError, OSError or Django's DatabaseError.
     """
-    admin = follower.change(User.objects.filter(username=ADMIN, is_active=True).first)
+    admin = follower.change(User.objects.filter(username=ADMIN_USER, is_active=True).first)
     data_dir = settings.DATA_DIR
     has_new_password = False
     if admin is None:
         superusers = User.objects.filter(is_superuser=True, is_active=True).order_by("username")
         lines = [
-            f"The backup has no active user {ADMIN}, so {data_dir.admin_password_file} and {data_dir.api_token_file} "
+            f"The backup has no active user {ADMIN_USER}, so {data_dir.admin_password_file} and {data_dir.api_token_file} "
             f"do not work. Log in as one of its superusers ({', '.join(map(str, superusers)) or 'it has none'}), "
             f"or run `{MANAGE} createsuperuser`."
         ]
     elif keeps_password:
-        lines = [f"Log in as {ADMIN} with its password of that time."]
+        lines = [f"Log in as {ADMIN_USER} with its password of that time."]
     elif not data_dir.admin_password_file.exists():  # a container gets only the secrets that it needs
         lines = [
-            f"Log in as {ADMIN} with its password of that time, and not with the one in this cluster's file "
-            f"{data_dir.admin_password_file.name}. `{MANAGE} changepassword {ADMIN}` sets another one."
+            f"Log in as {ADMIN_USER} with its password of that time, and not with the one in this cluster's file "
+            f"{data_dir.admin_password_file.name}. `{MANAGE} changepassword {ADMIN_USER}` sets another one."
         ]
     else:
-        lines = [f"Log in as {ADMIN} with the password in {data_dir.admin_password_file}, on any host."]
+        lines = [f"Log in as {ADMIN_USER} with the password in {data_dir.admin_password_file}, on any host."]
         if has_new_password := not check_password(data_dir.admin_password(), admin.password):
             follower.change(_give_admin_the_password_of_the_file)
-            lines.append(f"The old password of {ADMIN} does not work any more, not even for applications.")
+            lines.append(f"The old password of {ADMIN_USER} does not work any more, not even for applications.")
     has_old_token = False
     if admin is not None and data_dir.api_token_file.exists():
         has_old_token = any(decrypted(row.encrypted) == data_dir.api_token() for row in AdminToken.objects.all())
         origin = "now has the token of the backup" if has_old_token else "is unchanged"
-        lines.append(f"The API token of {ADMIN} is in {data_dir.api_token_file}, which {origin}.")
+        lines.append(f"The API token of {ADMIN_USER} is in {data_dir.api_token_file}, which {origin}.")
     follower.catch_up()  # this sends the roles to the nodes
     return lines + _valid_again(has_new_password, has_old_token)
 
 
 def _give_admin_the_password_of_the_file() -> None:
-    admin = User.objects.get(username=ADMIN)
+    admin = User.objects.get(username=ADMIN_USER)
     admin.set_password(settings.DATA_DIR.admin_password())
     admin.save()
 
@@ -74,7 +72,7 @@ def _valid_again(has_new_password: bool, has_old_token: bool) -> list[str]:
     verifiers = {row.pk: decrypted(row.encrypted) for row in SqlPassword.objects.all()}
     lines = []
     for user in User.objects.filter(is_active=True).order_by("username"):
-        is_admin = user.username == ADMIN
+        is_admin = user.username == ADMIN_USER
         has_password = user.has_usable_password() or verifiers.get(user.pk, "").endswith(f" {user.password}")
         credentials = []
         if user.password and has_password and not (is_admin and has_new_password):

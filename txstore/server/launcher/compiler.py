@@ -13,7 +13,8 @@ from pathlib import Path
 
 from nodes import compiled
 from nodes.compile import obstacle
-from txstore.server.launcher.supervisor import Program, die_with_parent
+from nodes.parent_death import die_with_parent
+from txstore.server.launcher.supervisor import Program
 
 COMPILE = (sys.executable, "-m", "nodes.compile")
 DONE = "The nodes are compiled. They use the faster code from their next start: restart txstore when it suits you."

@@ -14,7 +14,6 @@ has started it is left alone.
 *Left out*: start order and dependencies. Each program must tolerate that the others are not running yet.
 """
 
-import ctypes
 import fcntl
 import os
 import select
@@ -33,10 +32,10 @@ from pathlib import Path
 import psutil
 
 from nodes.hangs import REPORTED_S, UNLIMITED, Hang, HangDetector, HeartbeatReceiver, Patience
+from nodes.parent_death import die_with_parent
 from txstore.errors import TRANSIENT_ERRNOS
 from txstore.server.config.data_dir import write_atomically
 
-PR_SET_PDEATHSIG = 1
 NOTIFY_SOCKET = "NOTIFY_SOCKET"  # systemd sets this variable for the main process of a service
 MAX_LOG_BYTES = 10 * 1024 * 1024
 STOP_S = 5.0  # a program has this long between SIGTERM and SIGKILL
@@ -56,9 +55,6 @@ class RunState(StrEnum):
     RUNNING = "running"
     DOWN = "down"  # it has not started yet, or has exited before its work was done
     DONE = "done"  # it has finished its work
-
-
-_libc = ctypes.CDLL(None, use_errno=True)
 
 
 @dataclass(frozen=True)
@@ -415,14 +411,6 @@ def describe_process(pid_file: Path | None) -> str:
     """Names the process in a pid file, for a message."""
     pid = pid_file.read_text().strip() if pid_file and pid_file.exists() else ""
     return f"process {pid}" if pid else "another process"
-
-
-def die_with_parent(parent: int, with_signal: int = signal.SIGKILL) -> None:
-    """Makes the kernel signal this process when `parent` exits, or at once if it already has."""
-    if _libc.prctl(PR_SET_PDEATHSIG, with_signal, 0, 0, 0):
-        raise OSError(ctypes.get_errno(), "prctl(PR_SET_PDEATHSIG)")
-    if os.getppid() != parent:
-        os.kill(os.getpid(), with_signal)
 
 
 def _signal_name(number: int) -> str:

@@ -9,6 +9,7 @@ from django.core.management.base import BaseCommand
 
 from monitoring.models import IDS_PER_HOST, HealthEvent
 from txstore.server.launcher import database
+from txstore.server.models import ADMIN_USER
 from txstore.server.state import replica
 from txstore.server.state.base import connection
 from txstore.server.state.tables import skip_ids
@@ -37,5 +38,5 @@ class Command(BaseCommand):
     def _create_admin(self) -> None:
         """Creates the superuser `admin` on this host. If the store has users already, they replace this one."""
         users = get_user_model().objects
-        if not users.filter(username="admin").exists():
-            users.create_superuser("admin", password=settings.DATA_DIR.admin_password())
+        if not users.filter(username=ADMIN_USER).exists():
+            users.create_superuser(ADMIN_USER, password=settings.DATA_DIR.admin_password())

@@ -16,13 +16,13 @@ from typing import Any
 from django.conf import settings
 from django.core.management.base import BaseCommand, CommandError, CommandParser
 
+from nodes.parent_death import die_with_parent
 from txstore.errors import TxnOutcome
 from txstore.protocol.ids import node_name
 from txstore.server.backups import stalls
 from txstore.server.backups.archive import BackupError
 from txstore.server.config.data_dir import MANAGE, UP, DataDir, private_files, python_path_variables
 from txstore.server.launcher import up
-from txstore.server.launcher.supervisor import die_with_parent
 from txstore.server.management import bulk
 from txstore.server.operations import audit
 

@@ -1,7 +1,7 @@
 """`manage.py restore` restores a point in time, lists what can be restored, or tries it (docs/how-to/backups.md)."""
 
 import time
-from argparse import SUPPRESS, ArgumentTypeError
+from argparse import ArgumentTypeError
 from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext
 from datetime import datetime
@@ -53,8 +53,11 @@ class Command(BaseCommand):
         parser.add_argument("--as", dest="new_name", default="", help="the name of the restored table or database")
         parser.add_argument("--cluster", default="", metavar="ID", help="choose among several clusters in the archive")
         parser.add_argument("--keep-password", action="store_true", help="leave admin the password of the backup")
-        # `recover` passes this, because it reports the loss and writes the audit entry itself.
-        parser.add_argument("--for-recovery", action="store_true", help=SUPPRESS)
+        parser.add_argument(
+            "--for-recovery",
+            action="store_true",
+            help="leave the report of lost commits and the audit entry to `recover`",
+        )
         mode.add_argument("--drill", action="store_true", help="restore into a temporary cluster instead")
         mode.add_argument("--list", action="store_true", help="show the ranges, and the largest transactions")
         parser.add_argument("--since", type=_timestamp, default=0, help="list from this time on (default: for an hour)")

@@ -12,12 +12,13 @@ from django.conf import settings
 from django.core.management import call_command
 from django.core.management.base import BaseCommand, CommandError, CommandParser
 
+from nodes.parent_death import die_with_parent
 from txstore.server.config import tls
 from txstore.server.config.data_dir import DataDir, DataDirError, private_files, write_if_changed
 from txstore.server.launcher import compiler, up
 from txstore.server.launcher.progress import ProgressDisplay
 from txstore.server.launcher.renewal import CertificateRenewer
-from txstore.server.launcher.supervisor import Program, Supervisor, die_with_parent
+from txstore.server.launcher.supervisor import Program, Supervisor
 from txstore.server.management.output import as_file
 
 
