@@ -44,14 +44,15 @@ from nodes.core.txn.entries import (
 )
 from nodes.recovery.survivor import StoppedReplica, Survivor, UnusableReplica
 from nodes.sql import sequences
-from nodes.sql.schema import DatabaseDef, EntryKind, Image, TableDef
+from nodes.sql.databases import all_databases, database_def
+from nodes.sql.schema import EntryKind, Image, TableDef
 from nodes.sql.shard_map import ShardMap
 from nodes.storage.sqlite import rewind
 from nodes.storage.sqlite.decisions import SqliteDecisions
 from nodes.storage.sqlite.engine import SqliteEngine
 from nodes.storage.sqlite.store import SqliteStore
 from txstore.protocol import ids
-from txstore.protocol.namespaces import DATABASE_PREFIX, first_name, namespace_of
+from txstore.protocol.namespaces import first_name, namespace_of
 
 MARGIN_MS = RESERVATION_MS + 2_000  # how far the lost oracle may have been ahead of this node's clock
 MAX_COORDINATOR_LAG_MS = 10_000  # commits of at most this long are given up to keep a coordinator group's outcomes
@@ -370,11 +371,7 @@ class Rebuild:
 def _table_names(entries: list[TableDef]) -> dict[int, str]:
     """Maps the ids of the tables to their newest names, which are like `orders` or `orders in shop`."""
     ordered = sorted(entries, key=lambda entry: entry.version)
-    databases = {
-        entry.detail.namespace: entry.local_name
-        for entry in ordered
-        if isinstance(entry.detail, DatabaseDef) and entry.name.startswith(DATABASE_PREFIX)
-    }
+    databases = {database_def(entry).namespace: entry.short_name for entry in all_databases(ordered)}
     names = {}
     for table in [entry for entry in ordered if entry.kind == EntryKind.TABLE and not entry.job_id]:
         names[table.id] = table.local_name

@@ -156,9 +156,11 @@ def test_a_database_refuses_writes_while_it_is_restored_and_a_backup_of_that_nam
     archives = []
 
     def refusal(database: str) -> str:
-        with server.connect(dbname=database) as superuser:
-            with pytest.raises(psycopg.errors.ObjectNotInPrerequisiteState, match="is being restored") as refused:
-                superuser.execute(insert)
+        with (
+            server.connect(dbname=database) as superuser,
+            pytest.raises(psycopg.errors.ObjectNotInPrerequisiteState, match="is being restored") as refused,
+        ):
+            superuser.execute(insert)
         return str(refused.value.diag.message_hint)
 
     def write_and_fill(*arguments):

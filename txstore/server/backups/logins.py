@@ -33,9 +33,9 @@ def settle(keeps_password: bool) -> list[str]:
     if admin is None:
         superusers = User.objects.filter(is_superuser=True, is_active=True).order_by("username")
         lines = [
-            f"The backup has no active user {ADMIN_USER}, so {data_dir.admin_password_file} and {data_dir.api_token_file} "
-            f"do not work. Log in as one of its superusers ({', '.join(map(str, superusers)) or 'it has none'}), "
-            f"or run `{MANAGE} createsuperuser`."
+            f"The backup has no active user {ADMIN_USER}, so {data_dir.admin_password_file} and "
+            f"{data_dir.api_token_file} do not work. Log in as one of its superusers "
+            f"({', '.join(map(str, superusers)) or 'it has none'}), or run `{MANAGE} createsuperuser`."
         ]
     elif keeps_password:
         lines = [f"Log in as {ADMIN_USER} with its password of that time."]
