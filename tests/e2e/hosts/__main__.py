@@ -16,6 +16,8 @@ import signal
 import subprocess
 import tempfile
 import time
+from collections.abc import Iterator
+from contextlib import contextmanager
 from datetime import timedelta
 from pathlib import Path
 
@@ -48,38 +50,45 @@ MAX_ARCHIVE_LOSS_S = 10
 ROW = "{:<26} {:>10} {:>10} {:>16} {:>10} {:>14}"
 
 
-def survive(bed: Testbed, machine: Machine, fault: str) -> None:
+@contextmanager
+def cut_off(machine: Machine, cut: str) -> Iterator[None]:
+    machine.cut(cut)
+    yield
+    machine.heal()
+
+
+@contextmanager
+def killed(bed: Testbed, machine: Machine) -> Iterator[None]:
+    machine.power_off()
+    yield
+    machine.heal()
+    bed.restart(machine)
+
+
+@contextmanager
+def replaced(bed: Testbed, machine: Machine, member: Machine) -> Iterator[None]:
+    machine.power_off()
+    yield
+    bed.replace(machine, member)
+
+
+def survive(bed: Testbed, machine: Machine, name: str) -> None:
+    """Causes one fault, waits for its alert, ends it, and prints how long the clients waited."""
+    witness = bed.machines[bed.machines.index(machine) - 1]
     alert = ExpectedAlert.node_down(machine)
-    witness = bed.machines[bed.machines.index(machine) - 1]
-    bed.wait_until_no_alert(alert, witness)
-    began = time.monotonic_ns()
-    machine.cut(fault) if fault in CUTS else machine.power_off()
-    bed.wait_for_alert(alert, witness)
-    alert_s = (time.monotonic_ns() - began) / 1e9
-    time.sleep(max(0, FAULT_S - alert_s))
-    bed.clients.wait_until_served()
-    waits = [bed.clients.longest_wait_s(kind, began) for kind in KINDS]
-    healed = time.monotonic_ns()
-    if fault == REPLACED:
-        bed.replace(machine, witness)
+    if name == KILLED:
+        fault = killed(bed, machine)
+    elif name == REPLACED:
+        fault = replaced(bed, machine, witness)
+    elif name in CUTS:
+        fault = cut_off(machine, name)
     else:
-        machine.heal()
-    if fault == KILLED:
-        bed.restart(machine)
-    bed.wait_until_whole()
-    bed.clients.wait_until_served()
-    times = [*waits, alert_s, bed.clients.longest_wait_s("", healed)]
-    print(ROW.format(f"{machine.name} {fault}", *(f"{each:.1f} s" for each in times)))
-
-
-def survive_half_dead(bed: Testbed, machine: Machine, name: str) -> None:
-    fault = HOST_FAULTS[name]
-    node = f"n{machine.node}"
-    alert = ExpectedAlert(fault.check, fault.subject.format(node=node), node, BAD)
-    witness = bed.machines[bed.machines.index(machine) - 1]
+        half_dead = HOST_FAULTS[name]
+        alert = ExpectedAlert(half_dead.check, half_dead.subject.format(node=alert.node), alert.node, BAD)
+        fault = half_dead.cause(machine)
     bed.wait_until_no_alert(alert, witness)
     began = time.monotonic_ns()
-    with fault.cause(machine):
+    with fault:
         bed.wait_for_alert(alert, witness)
         alert_s = (time.monotonic_ns() - began) / 1e9
         time.sleep(max(0, FAULT_S - alert_s))
@@ -295,8 +304,6 @@ def run(bed: Testbed, faults: list[tuple[Machine, str]], with_disasters: bool) -
     for machine, fault in faults:
         if fault == BUSY:
             survive_overload(bed)
-        elif fault in HOST_FAULTS:
-            survive_half_dead(bed, machine, fault)
         else:
             survive(bed, machine, fault)
     bed.clients.stop()
