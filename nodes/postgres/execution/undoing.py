@@ -276,7 +276,7 @@ class JudgeRows(msgspec.Struct, array_like=True, tag="judge"):
         present = {key_of(table, row): row for row in rows.unpack(table, self.present)}
         added = _AddedColumns(scratch, changed.positions)
         added.keep_present_values(all_changes, present)
-        obstacles = _later_changes(table, all_changes, present, changed.is_copy)
+        obstacles = added.unverifiable(all_changes) | _later_changes(table, all_changes, present, changed.is_copy)
         possible = [change for number, change in enumerate(all_changes) if number not in obstacles]
         returning = [change.before for change in possible if change.before is not None and change.after is None]
         updated = [change.before for change in possible if change.before is not None and change.after is not None]
@@ -357,6 +357,17 @@ class _AddedColumns:
                 for at in self.positions:
                     is_compared = before is None and at in self._constants
                     row[at] = self._constants[at] if is_compared else present[key][at]
+
+    def unverifiable(self, all_changes: list[Change]) -> dict[int, str]:
+        """Returns an obstacle for each inserted row, by the number of its change, if ADD COLUMN has given each row a
+        value of its own. Nothing records those values, so the present ones may be later work.
+        """
+        computed = [*self.sequences, *self._defaulted, *self._unknown]
+        if not computed:
+            return {}
+        name = self._table.columns[min(computed)].name
+        reason = f"its value in the added column {name} may be later work: check that, and delete the row yourself"
+        return {number: reason for number, change in enumerate(all_changes) if change.before is None}
 
     def generate(self, updated: list[Row]) -> dict[Key, str]:
         """Computes the generated columns of rows that still exist, from their old values."""

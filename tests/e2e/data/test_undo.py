@@ -223,12 +223,14 @@ def test_it_works_across_columns_whose_addition_has_copied_the_table(empty: Clus
     )
     commit(empty, "ALTER TABLE t ADD token uuid UNIQUE DEFAULT gen_random_uuid()")
     commit(empty, "ALTER TABLE t ADD share int GENERATED ALWAYS AS (100 / n) STORED")
-    deleted, inserted = sorted(conflicts_of(empty, wrong))
+    commit(empty, "UPDATE t SET number = -1 WHERE id = 4")
+    deleted, renumbered, inserted = sorted(conflicts_of(empty, wrong))
     assert re.fullmatch(r"deleted \(id=3, n=0\): .* cannot be computed \(division by zero\)", deleted)
+    assert renumbered.startswith("inserted (id=4, n=4): its value in the added column number may be later work")
     assert inserted == "inserted (id=5, n=4): it was changed later"
-    assert undo(empty, wrong, skips=True)[1:] == (3, 2)
+    assert undo(empty, wrong, skips=True)[1:] == (2, 3)
     shown = "(SELECT id, n, kind, code, number > 3, share FROM t WHERE token IS NOT NULL)"
-    assert rows_of(empty, shown) == ["(1,1,old,10,f,100)", "(2,2,old,,t,50)", "(5,4,old,50,f,25)"]
+    assert rows_of(empty, shown) == ["(1,1,old,10,f,100)", "(2,2,old,,t,50)", "(4,4,old,,f,25)", "(5,4,old,50,f,25)"]
     assert empty.execute("SELECT n FROM t WHERE code = 10").rows == [[1]]
     # The preview has taken no value, and the undo one for each deleted row.
     assert empty.execute("SELECT nextval('t_number_seq')").rows == [[6]]
@@ -399,6 +401,13 @@ CONFLICTS = {
         ["whose original default is gone"],
         ["(2,2,0)"],
     ),
+    "an added volatile column that was changed later": (
+        ["CREATE TABLE t (id int PRIMARY KEY, n int)", "INSERT INTO t VALUES (1, 1)"],
+        ["UPDATE t SET n = 3", "INSERT INTO t VALUES (2, 2)"],
+        ["ALTER TABLE t ADD new int DEFAULT floor(random())", "UPDATE t SET new = 7"],
+        ["the added column new may be later work"],
+        ["(1,1,7)", "(2,2,7)"],
+    ),
     "an added column with the default of a domain": (
         ["CREATE TABLE t (id int PRIMARY KEY, n int)", "INSERT INTO t VALUES (1, 1), (2, 2)"],
         ["DELETE FROM t WHERE id = 1", "UPDATE t SET n = 3"],
@@ -562,7 +571,8 @@ def model_undo(before: State, after: State, present: State, width: int) -> tuple
         if key in present and key in after:
             is_inserted_account = key[0] == "accounts" and key not in before
             expected = with_added_columns(after[key], None, width) if is_inserted_account else after[key]
-            return present[key][: len(expected)] == expected
+            is_comparable = all(value is not ANY for value in expected)
+            return is_comparable and present[key][: len(expected)] == expected
         return key not in present and key not in after
 
     before_today = {
