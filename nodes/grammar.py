@@ -62,6 +62,10 @@ _ALTERABLE = (
     "TRIGGER", "DOMAIN", "TYPE", "SCHEMA", "DATABASE",
 )  # fmt: skip
 _CREATABLE = (*_ALTERABLE, "EXTENSION", "COLLATION", "TEXT SEARCH CONFIGURATION", "TEXT SEARCH DICTIONARY")
+# These actions of ALTER TABLE compute a column's values anew, or change what new rows get in it.
+_CONVERTING_ACTIONS = ("AT_AlterColumnType", "AT_SetExpression")
+_DEFAULT_ACTIONS = ("AT_ColumnDefault", "AT_DropIdentity", "AT_DropExpression")
+_DOMAIN_DEFAULT = "T"  # the subtype of ALTER DOMAIN with SET DEFAULT or DROP DEFAULT
 # This matches a string or a brace, so that braces within strings are passed over.
 _JSON_TOKEN = re.compile(rb'"(?:[^"\\]++|\\.)*"|[{}]')
 
@@ -81,6 +85,8 @@ class Syntax(NamedTuple):
     changes_privileges: bool = False  # it changes only privileges, or an owner
     changes_owner: bool = False  # perhaps as one of several actions of ALTER TABLE
     keeps_search_path: bool = False  # it has SET search_path FROM CURRENT
+    converts_column: bool = False  # it sets the type or the generating expression of a column
+    replaces_default: bool = False  # it sets or drops the default of a column or a domain, or drops what acts as one
     is_malformed: bool = False  # the parser has refused it, but not as a syntax error; the embedded PostgreSQL says why
 
 
@@ -156,6 +162,9 @@ def _of_definition(words: list[str], type: str, node: Node) -> Syntax:
         creates_temporary=verb == "CREATE" and _is_temporary(node.get("into", node)),
         changes_privileges=only_changes_owner,
         changes_owner=changes_owner,
+        converts_column=any(action in _CONVERTING_ACTIONS for action in actions),
+        replaces_default=any(action in _DEFAULT_ACTIONS for action in actions)
+        or (type == "AlterDomainStmt" and node["subtype"] == _DOMAIN_DEFAULT),
         keeps_search_path=any(
             setting.get("kind") == "VAR_SET_CURRENT" and setting["name"].lower() == "search_path"
             for setting in settings

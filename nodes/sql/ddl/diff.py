@@ -17,6 +17,7 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
+from nodes.grammar import syntax_of
 from nodes.sql import routines, schema, sequences
 from nodes.sql.catalog import Catalog, closure
 from nodes.sql.ddl import introspection
@@ -26,7 +27,6 @@ from nodes.sql.values import types
 from txstore.errors import BadRequest, NotSupported
 from txstore.protocol import temporary
 from txstore.protocol.classifier import is_refresh, is_truncate
-from txstore.protocol.lexer import words_of
 
 Objects = dict[str, PgObject]  # by their ids in the embedded database
 
@@ -35,10 +35,6 @@ _NAMES_OBJECTS = re.compile(rf"'::({schema.OBJECT_ID_TYPES}|regrole)\[\]")
 _CHECKS_SEQUENCE = re.compile(r" CHECK \((?:[^';]|'[^']*+')*\b(nextval|setval|pg_sequence_last_value)\(")
 _CALLS_INTERNAL = re.compile(r"\btxstore_\w+\(")
 _READS_SEARCH_PATH = re.compile(r'\bcurrent_schemas?"?\(|\bCURRENT_SCHEMA\b')
-# These two search the `words_of` a statement. They see what a comparison of the columns misses: a USING, and a change
-# that a later one of the same request hides.
-_CONVERTS_COLUMN = re.compile(r"\A(?>.*? alter ).* (type|set expression) ", re.S)
-_REPLACES_DEFAULT = re.compile(r"(?<!on delete)(?<!on update) (set default|drop (default|identity|expression))\b")
 # `_refuse_changed_results` ignores changes of these kinds, which the function of an index cannot rely on.
 NEVER_COMPUTED_WITH = (
     EntryKind.TABLE,
@@ -338,7 +334,8 @@ class SchemaDiff:
             id in self.relabelled
             or old.is_materialized_view
             or tuple([kept.get(at) for at in copy.table.primary_key]) != old.primary_key
-            or any(_CONVERTS_COLUMN.search(words_of(sql)) for sql in self.statements)
+            # The columns do not show a USING, nor a conversion that a later one of the same request reverses.
+            or any(syntax_of(sql).converts_column for sql in self.statements)
             or any(column.type != old_columns.get(number, column).type for number, column in new_columns.items())
         ):
             return None
@@ -358,7 +355,7 @@ class SchemaDiff:
         if not is_rewritten and not column.is_generated:
             return schema.ColumnAncestry(identity, (column.missing_value,))
         # PostgreSQL forgets the missing values when it rewrites a table, so only the default tells what the rows got.
-        if any(_REPLACES_DEFAULT.search(words_of(sql)) for sql in self.statements):
+        if any(syntax_of(sql).replaces_default for sql in self.statements):
             return schema.ColumnAncestry(identity, None)
         if column.has_default and not column.default_is_now:
             return schema.ColumnAncestry(identity, (column.default,))

@@ -222,7 +222,10 @@ def test_it_works_across_columns_whose_addition_has_copied_the_table(empty: Clus
         "UPDATE t SET code = 10 * id WHERE id <> 4",
     )
     commit(empty, "ALTER TABLE t ADD token uuid UNIQUE DEFAULT gen_random_uuid()")
-    commit(empty, "ALTER TABLE t ADD share int GENERATED ALWAYS AS (100 / n) STORED")
+    # The name `type` does not make this a conversion.
+    commit(
+        empty, "ALTER TABLE t ALTER n SET NOT NULL, ADD type int, ADD share int GENERATED ALWAYS AS (100 / n) STORED"
+    )
     commit(empty, "UPDATE t SET number = -1 WHERE id = 4")
     deleted, renumbered, inserted = sorted(conflicts_of(empty, wrong))
     assert re.fullmatch(r"deleted \(id=3, n=0\): .* cannot be computed \(division by zero\)", deleted)
