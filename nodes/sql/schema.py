@@ -705,6 +705,9 @@ def has_only_ready_rows(fragments: Sequence[Fragment]) -> bool:
     return all(fragment.is_ready or not fragment.writes for fragment in fragments)
 
 
+WIDE_BYTES = 4 << 10  # moving a larger version to the history takes noticeable time and room
+
+
 class Image(msgspec.Struct, array_like=True, gc=False, omit_defaults=True):
     """A row image describes one changed row and names the version that it replaces (docs/architecture/4-engine.md).
 
@@ -716,7 +719,7 @@ class Image(msgspec.Struct, array_like=True, gc=False, omit_defaults=True):
     old_key: list[Any] | None
     old_ts: int
     row: list[Any] | None
-    old_bytes: int = 0  # the size of an old version over 4 KiB, whose move to the history takes time and room; else 0
+    old_bytes: int = 0  # the size of the old version if that is over WIDE_BYTES, and otherwise 0
 
 
 class ShardRows(msgspec.Struct, array_like=True):

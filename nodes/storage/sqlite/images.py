@@ -26,14 +26,13 @@ from typing import Any
 
 import apsw
 
-from nodes.sql.schema import Image
+from nodes.sql.schema import WIDE_BYTES, Image
 from nodes.sql.time_budget import length_of
 from nodes.storage.sqlite.connection import SqliteConnection
 from nodes.storage.sqlite.errors import STORAGE_ERRORS
 from nodes.storage.sqlite.layout import Layout
 from txstore.errors import ReplicaStopped, StoreError
 
-WIDE_BYTES = 4 << 10  # an image records the size of an old version that is larger than this
 MANY_IMAGES = 20  # from this many images on, new rows are inserted in batches
 
 Row = tuple[Any, ...]

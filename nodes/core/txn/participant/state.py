@@ -46,13 +46,22 @@ from nodes.core.txn.entries import (
 from nodes.core.txn.id_filter import IdFilter
 from nodes.core.txn.participant.watches import Watches
 from nodes.sql import keys
-from nodes.sql.schema import CATALOG_TABLE, INTENTION_MODES, TEXT, UNCOMMITTED, Ddl, Fragment, Image, as_change
+from nodes.sql.schema import (
+    CATALOG_TABLE,
+    INTENTION_MODES,
+    TEXT,
+    UNCOMMITTED,
+    WIDE_BYTES,
+    Ddl,
+    Fragment,
+    Image,
+    as_change,
+)
 from txstore.errors import ReplicaStopped, SnapshotTooOld
 from txstore.protocol import ids
 
 # Applied entries are written to the store every FLUSH_TICKS, and earlier when they reach one of the other limits.
 MAX_IMAGES = 1_000
-IMAGE_BYTES = 4 << 10  # an image counts once more for this many bytes of the version that it replaces
 FLUSH_TICKS = 20
 FLUSH_ENTRIES = 1_000
 FLUSH_BYTES = 1 << 20
@@ -584,8 +593,8 @@ class Flush(NamedTuple):
 
 
 def _weight_of(images: Sequence[Image]) -> int:
-    """Counts the images, and those that replace a wide row several times."""
-    return len(images) + sum([image.old_bytes for image in images]) // IMAGE_BYTES
+    """Counts the images. Each counts once more for every WIDE_BYTES of the version that it replaces."""
+    return len(images) + sum([image.old_bytes for image in images]) // WIDE_BYTES
 
 
 def _commit(engine: Engine, ddl: Ddl | None, images: Sequence[Image], commit_ts: int) -> None:
