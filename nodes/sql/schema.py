@@ -296,7 +296,7 @@ class TableOrigin(msgspec.Struct, array_like=True, frozen=True):
     """Holds the id of the table that a copy or a TRUNCATE has replaced, so that a change feed can continue across that.
 
     If all rows have kept their values, `columns` has the old position of each column, or -1 for a new one. Otherwise it
-    is None.
+    is None. An origin is about one step and the rows that were there, and `Ancestry` about all copies and all old rows.
     """
 
     table: int

@@ -414,8 +414,10 @@ class SessionRunner:
             self._locks.busy.clear()
             await self._locks.release_unused()
         if failure is not None:
-            if failure.info.sqlstate == "25006" and self._user.account.is_unconfirmed:
-                self._transactions.require_writer()  # the transaction may be read-only just because the store is down
+            # A user whose right to write could not be looked up gets read-only transactions. If a SELECT turns out to
+            # write or lock in one, the failed look-up is the cause, as `check_writable` says for other statements.
+            if failure.info.sqlstate == "25006" and self._user.account.is_unconfirmed:  # read_only_sql_transaction
+                self._transactions.require_writer()
             raise failure
         return results
 
