@@ -18,7 +18,7 @@ from nodes.sql.gather.rows import PackedRows, Row
 from nodes.sql.plan import GatherStatement, IndexedTable
 from nodes.sql.schema import TableDef
 from txstore.errors import BadRequest
-from txstore.protocol.undo import ChangedRows, Findings, Role, RowChange, Tally
+from txstore.protocol.undo import ChangedRows, Findings, KeyKind, RowChange, Tally
 
 
 class Change(NamedTuple):
@@ -109,7 +109,7 @@ class Census(msgspec.Struct, array_like=True, tag="census"):
     stored: IndexedTable
     columns: list[tuple[int, str]]
     constraint: int
-    role: Role
+    kind: KeyKind
     values: bytes
     limit: int = 0
     after: dict[str, list[Any]] | None = None
@@ -137,7 +137,7 @@ class CountRows(msgspec.Struct, array_like=True, tag="count rows"):
         side = ForeignKeySide(census.stored, census.columns)
         counts = Counter([side.key_in(row) for row in rows.unpack(census.stored.table, self.packed)])
         tallies = [
-            Tally(census.constraint, census.role, versions.identity(list(value)), counts[value])
+            Tally(census.constraint, census.kind, versions.identity(list(value)), counts[value])
             for value in census.wanted()
             if value in counts
         ]

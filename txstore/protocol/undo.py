@@ -47,8 +47,8 @@ class ChangedRows(msgspec.Struct, array_like=True):
     earlier_deletions: int = 0
 
 
-class Role(IntEnum):
-    """The part that a row plays in a constraint, by having some value."""
+class KeyKind(IntEnum):
+    """Says which kind of key a row's value is in a constraint."""
 
     UNIQUE = 0  # no other row may have the value
     RIVAL = 1  # the value is the key of a row that it may not exist beside, as under an exclusion constraint
@@ -56,12 +56,12 @@ class Role(IntEnum):
     CHILD = 3  # a parent must have the value
 
 
-class Move(msgspec.Struct, array_like=True, gc=False):
+class KeyDelta(msgspec.Struct, array_like=True, gc=False):
     """Says that undoing a row makes it gain or lose a `value`. `row` is its place in `ChangedRows.rows`."""
 
     row: int
     constraint: int
-    role: Role
+    kind: KeyKind
     value: bytes
     is_gain: bool
 
@@ -70,7 +70,7 @@ class Tally(msgspec.Struct, array_like=True, gc=False):
     """Counts the rows that have a `value` at present. The tallies of one statement's result add up."""
 
     constraint: int
-    role: Role
+    kind: KeyKind
     value: bytes
     count: int
 
@@ -79,11 +79,11 @@ class Findings(msgspec.Struct, array_like=True):
     """A part of the answer to JUDGE_UNDO.
 
     `obstacles` says in words why some rows cannot be undone, whatever becomes of the others. For the remaining rows,
-    that follows from the `moves` and `tallies` of all statements together. If the table has added columns, a
+    that follows from the `deltas` and `tallies` of all statements together. If the table has added columns, a
     transaction also gets these rows `completed`, as they were judged. It must send them to UNDO_ROWS in that form.
     """
 
     obstacles: dict[int, str] = {}
-    moves: list[Move] = []
+    deltas: list[KeyDelta] = []
     tallies: list[Tally] = []
     completed: dict[int, RowChange] = {}

@@ -34,7 +34,7 @@ from nodes.sql.schema import BYTEA, NO_LAYER, ColumnDef, ConstraintTiming, Seque
 from nodes.sql.undo import Census, Change, as_complete, changes_of, content_of, parameter_of
 from nodes.sql.values import types
 from txstore.errors import BadRequest, ConstraintViolation, NotSupported
-from txstore.protocol.undo import ChangedRows, Findings, Move, Role, RowChange, Tally
+from txstore.protocol.undo import ChangedRows, Findings, KeyDelta, KeyKind, RowChange, Tally
 
 Key = tuple[Any, ...]
 
@@ -249,7 +249,7 @@ class Draws(msgspec.Struct, array_like=True, tag="draws"):
 
 
 class JudgeRows(msgspec.Struct, array_like=True, tag="judge"):
-    """A task that compares the changes of a JUDGE_UNDO with the `present` rows, and finds their moves.
+    """A task that compares the changes of a JUDGE_UNDO with the `present` rows, and finds their deltas.
 
     If it returns `Draws`, it must run again with the `sequence_starts`, which are the states before the drawn values.
     Like the other tasks here, it returns None if the table has changed since the statement was planned.
@@ -289,13 +289,13 @@ class JudgeRows(msgspec.Struct, array_like=True, tag="judge"):
         reasons |= {key: f"its old values violate {rule}" for key, rule in broken.items()}
         obstacles |= {number: reasons[change.key] for number, change in enumerate(all_changes) if change.key in reasons}
         remaining = {number: change for number, change in enumerate(all_changes) if number not in obstacles}
-        moves = _MoveFinder(self.context, self.gathered, remaining)
-        moves.add_foreign_keys()
-        moves.add_unique_indexes(scratch)
-        findings = Findings(obstacles, moves.moves)
+        finder = _DeltaFinder(self.context, self.gathered, remaining)
+        finder.add_foreign_keys()
+        finder.add_unique_indexes(scratch)
+        findings = Findings(obstacles, finder.deltas)
         if added.positions and not self.is_preview:
             findings.completed = as_complete(table, remaining)
-        return Judgement(msgspec.msgpack.encode(findings), moves.censuses, moves.searches)
+        return Judgement(msgspec.msgpack.encode(findings), finder.censuses, finder.searches)
 
 
 def _later_changes(
@@ -424,11 +424,11 @@ def _partly_null_references(gathered: GatherStatement, some_rows: list[Row]) -> 
     }
 
 
-class _MoveFinder:
-    """Collects the moves of some changes, which it gets by their numbers, and the reads that these moves need."""
+class _DeltaFinder:
+    """Collects the deltas of some changes, which it gets by their numbers, and the reads that these deltas need."""
 
     def __init__(self, context: ReadContext, gathered: GatherStatement, numbered: dict[int, Change]) -> None:
-        self.moves: list[Move] = []
+        self.deltas: list[KeyDelta] = []
         self.censuses: list[Census] = []
         self.searches: list[RivalSearch] = []
         self._context = context
@@ -445,11 +445,11 @@ class _MoveFinder:
             id = reference.key.id
             child, parent = sides_of(reference.detail, tables[reference.child], tables[reference.parent])
             if reference.child == 0:
-                gained, _ = self._add(id, Role.CHILD, _references(child, self._old), _references(child, self._new))
-                self._count(id, Role.PARENT, parent, gained)
+                gained, _ = self._add(id, KeyKind.CHILD, _references(child, self._old), _references(child, self._new))
+                self._count(id, KeyKind.PARENT, parent, gained)
             if reference.parent == 0:
-                _, lost = self._add(id, Role.PARENT, _references(parent, self._old), _references(parent, self._new))
-                self._count(id, Role.CHILD, child, lost)
+                _, lost = self._add(id, KeyKind.PARENT, _references(parent, self._old), _references(parent, self._new))
+                self._count(id, KeyKind.CHILD, child, lost)
 
     def add_unique_indexes(self, scratch: _Scratch) -> None:
         """A value that comes back must be free."""
@@ -466,9 +466,9 @@ class _MoveFinder:
             old = _unique_values(index, {number: entries[at] for number, entries in old_entries.items()})
             if detail.is_lossless:
                 new = _unique_values(index, {number: entries[at] for number, entries in new_entries.items()})
-                gained, _ = self._add(index.id, Role.UNIQUE, old, new)
+                gained, _ = self._add(index.id, KeyKind.UNIQUE, old, new)
                 entries = ForeignKeySide(IndexedTable(index), [(key, BYTEA) for key in range(len(detail.keys))])
-                self._count(index.id, Role.UNIQUE, entries, gained)
+                self._count(index.id, KeyKind.UNIQUE, entries, gained)
             elif detail.is_unique and not index.job_id:
                 self._add_rivals(index, old)
 
@@ -480,27 +480,27 @@ class _MoveFinder:
             for number, (_, before, after) in self._changes.items()
             if before is None or after is None or any(before[at] != after[at] for at in columns)
         ]
-        self._add(index.id, Role.RIVAL, {}, {number: self._changes[number].key for number in moved})
+        self._add(index.id, KeyKind.RIVAL, {}, {number: self._changes[number].key for number in moved})
         if returning := [number for number in moved if number in old_values]:
             entries = TableDelta(index, added=[list(old_values[number]) for number in returning])
             read = changes.with_same_keys(self._context, self._stored.table, entries)
             searched = {number: self._changes[number]._replace(after=None) for number in returning}
             self.searches.append(RivalSearch(msgspec.msgpack.encode(as_complete(self._stored.table, searched)), read))
 
-    def _add(self, id: int, role: Role, old: dict[int, Key], new: dict[int, Key]) -> tuple[list[Key], list[Key]]:
-        """Adds the moves from the rows' `new` values back to their `old` ones. Returns the gained and lost values."""
+    def _add(self, id: int, kind: KeyKind, old: dict[int, Key], new: dict[int, Key]) -> tuple[list[Key], list[Key]]:
+        """Adds the deltas from the rows' `new` values back to their `old` ones. Returns the gained and lost values."""
         gained = {number: value for number, value in old.items() if new.get(number) != value}
         lost = {number: value for number, value in new.items() if old.get(number) != value}
         for values, is_gain in ((gained, True), (lost, False)):
-            self.moves += [
-                Move(number, id, role, versions.identity(list(value)), is_gain) for number, value in values.items()
+            self.deltas += [
+                KeyDelta(number, id, kind, versions.identity(list(value)), is_gain) for number, value in values.items()
             ]
         return list(gained.values()), list(lost.values())
 
-    def _count(self, id: int, role: Role, side: ForeignKeySide, values: list[Key]) -> None:
+    def _count(self, id: int, kind: KeyKind, side: ForeignKeySide, values: list[Key]) -> None:
         if values:
             encoded = msgspec.msgpack.encode(list(dict.fromkeys(values)))
-            self.censuses.append(Census(self._context, side.stored, side.columns, id, role, encoded))
+            self.censuses.append(Census(self._context, side.stored, side.columns, id, kind, encoded))
 
 
 def _references(side: ForeignKeySide, numbered: dict[int, Row]) -> dict[int, Key]:
@@ -539,9 +539,11 @@ class FindRivals(msgspec.Struct, array_like=True, tag="rivals"):
         old_rows = [change.before or [] for change in searched]
         pairs = _Scratch(database, self.gathered).rivals(self.index, old_rows, rows.unpack(table, self.present))
         id = self.index.id
-        moves = [Move(numbers[old], id, Role.RIVAL, versions.identity(list(rival)), True) for old, rival in pairs]
-        tallies = [Tally(id, Role.RIVAL, value, 1) for value in dict.fromkeys([move.value for move in moves])]
-        return msgspec.msgpack.encode(Findings(moves=moves, tallies=tallies))
+        deltas = [
+            KeyDelta(numbers[old], id, KeyKind.RIVAL, versions.identity(list(rival)), True) for old, rival in pairs
+        ]
+        tallies = [Tally(id, KeyKind.RIVAL, value, 1) for value in dict.fromkeys([delta.value for delta in deltas])]
+        return msgspec.msgpack.encode(Findings(deltas=deltas, tallies=tallies))
 
 
 class UndoRows(msgspec.Struct, array_like=True, tag="undo"):

@@ -6,7 +6,7 @@ import msgspec
 
 from txstore.protocol.namespaces import local_name
 from txstore.protocol.requests import DEFAULT_DATABASE
-from txstore.protocol.undo import Role, RowChange
+from txstore.protocol.undo import KeyKind, RowChange
 from txstore.protocol.versions import DefinitionVersion
 from txstore.server.backups.terminal import one_line
 from txstore.server.undo.history import Table
@@ -16,10 +16,10 @@ MAX_VALUE_CHARACTERS = 40
 OTHER_DATABASES = "The transaction has also written to other PostgreSQL databases. The undo leaves those as they are."
 
 _REASONS = {
-    Role.UNIQUE: "another row has its old value in the unique index {name}",
-    Role.RIVAL: "its old values conflict with another row under {name}",
-    Role.PARENT: "rows of {child} would still refer to it ({name})",
-    Role.CHILD: "the row of {parent} that it referred to would be missing ({name})",
+    KeyKind.UNIQUE: "another row has its old value in the unique index {name}",
+    KeyKind.RIVAL: "its old values conflict with another row under {name}",
+    KeyKind.PARENT: "rows of {child} would still refer to it ({name})",
+    KeyKind.CHILD: "the row of {parent} that it referred to would be missing ({name})",
 }
 
 
@@ -108,4 +108,4 @@ def _reason(conflict: Conflict, catalog: dict[int, DefinitionVersion]) -> str:
         return "it would violate a constraint that was just added"
     # A foreign key needs its child table first, and then its parent.
     child, parent = map(local_name, (constraint.object.needs * 2)[:2])
-    return _REASONS[conflict.role].format(name=constraint.object.sql_name, child=child, parent=parent)
+    return _REASONS[conflict.kind].format(name=constraint.object.sql_name, child=child, parent=parent)

@@ -1,6 +1,6 @@
 """Keeps the rows of an undo in a temporary SQLite file, and works out which of them conflict.
 
-The nodes report *moves* and *tallies* (txstore/protocol/undo.py). A move is *live* while its row has no conflict. So
+The nodes report *key deltas* and *tallies* (txstore/protocol/undo.py). A delta is *live* while its row has no conflict. So
 after the undo, a value has as many rows as its tally says, plus the live gains, minus the live losses. Where that
 breaks a constraint, the rows that would cause it get a conflict. They then stay as they are, which may break the
 constraints of other values, so this repeats until nothing changes.
@@ -21,7 +21,7 @@ from typing import NamedTuple
 import msgspec
 
 from txstore.errors import TooLarge
-from txstore.protocol.undo import Findings, Role, RowChange
+from txstore.protocol.undo import Findings, KeyKind, RowChange
 
 BATCH_ROWS = 2_000
 BATCH_BYTES = 1 << 20
@@ -30,42 +30,42 @@ BUSY_STEPS = 100_000  # instructions of SQLite between two calls of `on_busy`
 Values = list[str | None] | None
 
 # In `changes`, an image is NULL if there was no row. `before_ts` is the timestamp of the version in `before`. The row
-# of a conflict has either an `obstacle`, or the move that was refused in this `round`. `completed` has the images to
+# of a conflict has either an `obstacle`, or the delta that was refused in this `round`. `completed` has the images to
 # write, if the table has columns that the transaction never saw.
 _CREATE = """
 PRAGMA journal_mode = OFF; PRAGMA synchronous = OFF; PRAGMA cache_size = -32768;
 CREATE TABLE changes (id INTEGER PRIMARY KEY, tbl, key, before, after, before_ts DEFAULT 0, UNIQUE (tbl, key));
 CREATE INDEX changes_by_table ON changes (tbl);
-CREATE TABLE moves (rule, value, role, row INTEGER, is_gain, PRIMARY KEY (row, rule, role, is_gain, value))
+CREATE TABLE deltas (rule, value, kind, row INTEGER, is_gain, PRIMARY KEY (row, rule, kind, is_gain, value))
     WITHOUT ROWID;
-CREATE INDEX moves_by_value ON moves (rule, value);
+CREATE INDEX deltas_by_value ON deltas (rule, value);
 CREATE TABLE tallies (rule, value, is_of_children, count, PRIMARY KEY (rule, value, is_of_children)) WITHOUT ROWID;
 CREATE TABLE completed (row INTEGER PRIMARY KEY, before, after);
-CREATE TABLE conflicts (row INTEGER PRIMARY KEY, round, obstacle, rule, role);
+CREATE TABLE conflicts (row INTEGER PRIMARY KEY, round, obstacle, rule, kind);
 CREATE INDEX conflicts_by_round ON conflicts (round)"""
-_ALL_VALUES = "SELECT DISTINCT rule, value FROM moves"
+_ALL_VALUES = "SELECT DISTINCT rule, value FROM deltas"
 _VALUES_OF_LAST_ROUND = """
-SELECT DISTINCT moves.rule, value FROM conflicts CROSS JOIN moves USING (row) WHERE round = :round - 1"""
+SELECT DISTINCT deltas.rule, value FROM conflicts CROSS JOIN deltas USING (row) WHERE round = :round - 1"""
 _TALLY = """coalesce((SELECT count FROM tallies
     WHERE (rule, value, is_of_children) = (suspects.rule, suspects.value, {is_of_children})), 0)"""
 # `holders` and `children` count the rows that keep the value, and `gains` those that become its holders.
 _REFUSE = f"""
 WITH suspects AS ({{suspects}}), outcomes AS MATERIALIZED (
     SELECT rule, value,
-        {_TALLY.format(is_of_children=0)} - sum(role != {Role.CHILD} AND NOT is_gain) AS holders,
-        {_TALLY.format(is_of_children=1)} - sum(role = {Role.CHILD} AND NOT is_gain) AS children,
-        sum(role != {Role.CHILD} AND is_gain) AS gains
-    FROM suspects CROSS JOIN moves USING (rule, value) WHERE row NOT IN (SELECT row FROM conflicts)
+        {_TALLY.format(is_of_children=0)} - sum(kind != {KeyKind.CHILD} AND NOT is_gain) AS holders,
+        {_TALLY.format(is_of_children=1)} - sum(kind = {KeyKind.CHILD} AND NOT is_gain) AS children,
+        sum(kind != {KeyKind.CHILD} AND is_gain) AS gains
+    FROM suspects CROSS JOIN deltas USING (rule, value) WHERE row NOT IN (SELECT row FROM conflicts)
     GROUP BY rule, value)
 INSERT OR IGNORE INTO conflicts
-SELECT row, :round, NULL, rule, role FROM outcomes CROSS JOIN moves USING (rule, value) WHERE CASE role
-    WHEN {Role.UNIQUE} THEN is_gain AND holders + gains > 1
-    WHEN {Role.RIVAL} THEN is_gain AND holders > 0
-    WHEN {Role.CHILD} THEN is_gain AND holders + gains < 1
-    WHEN {Role.PARENT} THEN NOT is_gain AND gains = 0 AND children > 0 END"""
+SELECT row, :round, NULL, rule, kind FROM outcomes CROSS JOIN deltas USING (rule, value) WHERE CASE kind
+    WHEN {KeyKind.UNIQUE} THEN is_gain AND holders + gains > 1
+    WHEN {KeyKind.RIVAL} THEN is_gain AND holders > 0
+    WHEN {KeyKind.CHILD} THEN is_gain AND holders + gains < 1
+    WHEN {KeyKind.PARENT} THEN NOT is_gain AND gains = 0 AND children > 0 END"""
 
 _HAS_NO_CONFLICT = "id NOT IN (SELECT row FROM conflicts)"
-_GAINS_UNIQUE = f"EXISTS (SELECT 1 FROM moves WHERE row = id AND role = {Role.UNIQUE} AND is_gain)"
+_GAINS_UNIQUE = f"EXISTS (SELECT 1 FROM deltas WHERE row = id AND kind = {KeyKind.UNIQUE} AND is_gain)"
 _WRITABLE = f"""(
 SELECT id, key, coalesce(completed.before, changes.before) AS before, coalesce(completed.after, changes.after) AS after,
     completed.row IS NOT NULL AS is_complete
@@ -89,12 +89,12 @@ class Counts(NamedTuple):
 
 
 class Conflict(NamedTuple):
-    """A change that cannot be undone. It has an `obstacle`, or else its `role` in a `constraint` is the reason."""
+    """A change that cannot be undone. It has an `obstacle`, or else its key of this `kind` breaks a `constraint`."""
 
     change: RowChange
     obstacle: str | None
     constraint: int
-    role: Role
+    kind: KeyKind
 
 
 @contextmanager
@@ -153,7 +153,7 @@ class Worksheet:
             yield batch
 
     def forget_findings(self) -> None:
-        self._db.executescript("DELETE FROM moves; DELETE FROM tallies; DELETE FROM conflicts; DELETE FROM completed")
+        self._db.executescript("DELETE FROM deltas; DELETE FROM tallies; DELETE FROM conflicts; DELETE FROM completed")
 
     def add_findings(self, ids: list[int], answer: list[Findings]) -> None:
         """Takes the answer of one JUDGE_UNDO, which was about the changes with these ids."""
@@ -161,15 +161,17 @@ class Worksheet:
         for findings in answer:
             obstacles = ((ids[number], obstacle) for number, obstacle in findings.obstacles.items())
             self._db.executemany("INSERT INTO conflicts (row, round, obstacle) VALUES (?, 0, ?)", obstacles)
-            moves = ((move.constraint, move.value, move.role, ids[move.row], move.is_gain) for move in findings.moves)
-            self._db.executemany("INSERT INTO moves VALUES (?, ?, ?, ?, ?)", moves)
+            deltas = (
+                (delta.constraint, delta.value, delta.kind, ids[delta.row], delta.is_gain) for delta in findings.deltas
+            )
+            self._db.executemany("INSERT INTO deltas VALUES (?, ?, ?, ?, ?)", deltas)
             completed = (
                 (ids[number], _encoded(change.before), _encoded(change.after))
                 for number, change in findings.completed.items()
             )
             self._db.executemany("INSERT INTO completed VALUES (?, ?, ?)", completed)
             for tally in findings.tallies:
-                counts[tally.constraint, tally.value, tally.role == Role.CHILD] += tally.count
+                counts[tally.constraint, tally.value, tally.kind == KeyKind.CHILD] += tally.count
         tallies = ((*value, count) for value, count in counts.items())
         self._db.executemany("INSERT OR REPLACE INTO tallies VALUES (?, ?, ?, ?)", tallies)
 
@@ -209,10 +211,10 @@ class Worksheet:
     def conflicts(self, table: int, limit: int) -> Iterator[Conflict]:
         """Yields the first conflicts of the table. Those that have caused others come first."""
         query = """
-            SELECT key, before, after, obstacle, coalesce(rule, 0), coalesce(role, 0)
+            SELECT key, before, after, obstacle, coalesce(rule, 0), coalesce(kind, 0)
             FROM conflicts CROSS JOIN changes ON id = row WHERE tbl = ? ORDER BY round, row LIMIT ?"""
-        for key, before, after, obstacle, constraint, role in self._db.execute(query, (table, limit)):
-            yield Conflict(RowChange(key, _decoded(before), _decoded(after)), obstacle, constraint, Role(role))
+        for key, before, after, obstacle, constraint, kind in self._db.execute(query, (table, limit)):
+            yield Conflict(RowChange(key, _decoded(before), _decoded(after)), obstacle, constraint, KeyKind(kind))
 
 
 def _encoded(values: Values) -> bytes | None:
