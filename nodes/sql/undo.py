@@ -92,7 +92,7 @@ class LocateChanged(msgspec.Struct, array_like=True, tag="locate changed"):
 
     def run(self, _: object = None) -> ReadPlan:
         table = self.gathered.plan.tables[0].table
-        keys = [change.key for change in changes_of(table, parameter_of(self.gathered))]
+        keys = [tuple(msgspec.msgpack.decode(change.key)) for change in parameter_of(self.gathered).rows]
         return ReadPlan(self.context, table, reads.by_keys(self.context, table, keys), "by key")
 
 
