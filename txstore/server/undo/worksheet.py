@@ -1,9 +1,9 @@
 """Keeps the rows of an undo in a temporary SQLite file, and works out which of them conflict.
 
-The nodes report *key deltas* and *tallies* (txstore/protocol/undo.py). A delta is *live* while its row has no conflict. So
-after the undo, a value has as many rows as its tally says, plus the live gains, minus the live losses. Where that
-breaks a constraint, the rows that would cause it get a conflict. They then stay as they are, which may break the
-constraints of other values, so this repeats until nothing changes.
+The nodes report *key deltas* and *tallies* (txstore/protocol/undo.py). A delta is *live* while its row has no
+conflict. So after the undo, a value has as many rows as its tally says, plus the live gains, minus the live losses.
+Where that breaks a constraint, the rows that would cause it get a conflict. They then stay as they are, which may break
+the constraints of other values, so this repeats until nothing changes.
 
 *Invariant*: only a batch of rows is in memory.
 """
