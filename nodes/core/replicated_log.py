@@ -288,7 +288,7 @@ class ReplicatedLog(ABC):
 
     @abstractmethod
     def progress(self) -> dict[int, int]:
-        """Maps each member to its last slot known to be durable, for the status page. Only a leader has any."""
+        """Maps each member to its last slot known to be durable. Only a leader has any."""
 
     @abstractmethod
     def needs_drain(self) -> bool:

@@ -111,6 +111,7 @@ from nodes.replicas.rebalance import LeaderRebalancer
 from nodes.replicas.recovery_points import RecoveryPoints
 from nodes.replicas.reporter import Reporter
 from nodes.replicas.router import Router
+from nodes.replicas.slow_disk import SlowDiskDetector
 from nodes.replicas.snapshot_transfer import SnapshotTransfer
 from nodes.replicas.splitter import Splitter
 from nodes.sql.schema import Fragment
@@ -760,6 +761,7 @@ class Driver:
         self.events = EventLog(node, boot, env.monotonic_ms)
         self.clock = SlewingClock(env, self._on_clock_jump)
         self.disk = DiskMonitor(self, self.placement)
+        self._slow_disk = SlowDiskDetector(self)
         self.groups: dict[int, Group] = {}  # the local replicas, by group code
         self._create_queues()
         self._load(records)
@@ -1018,6 +1020,8 @@ class Driver:
         """Acts on the state of the node's disk. The node calls it several times a second."""
         self.disk.update(space, journal_error)
         self.disk.maintain()
+        if not self.disk.write_error:  # a full disk stalls the journal too, and DiskMonitor picks successors with room
+            self._slow_disk.poll()
         if self.is_ready:
             self.catalog.refresh()  # the store of `s0` may have written a schema change that had to wait for room
         if self.disk.refusal is not None:
