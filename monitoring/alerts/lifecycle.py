@@ -18,7 +18,7 @@ from datetime import datetime, timedelta
 from django.db import transaction
 
 from monitoring import shared_log
-from monitoring.checks.rules import ABOUT_OWN_HOST, is_anomaly
+from monitoring.checks.rules import ABOUT_OWN_HOST, SELF_CHECK, is_anomaly
 from monitoring.checks.states import HealthState, SubjectState, is_bad
 from monitoring.models import (
     RELAPSE_WINDOW,
@@ -33,6 +33,7 @@ from monitoring.models import (
 
 RETENTION = timedelta(days=365)
 SWITCHED_OFF = "its check is switched off"
+MANUAL_WARNING = timedelta(minutes=10)
 CONFIRM_INTERVAL = timedelta(minutes=1)
 REPORTER_TIMEOUT = 3 * CONFIRM_INTERVAL
 
@@ -156,10 +157,12 @@ def _take_over(alert: Alert, now: datetime) -> None:
 def resolve_disabled(enabled: Collection[str], now: datetime) -> None:
     """Resolves the alerts of checks that are switched off.
 
-    The alert for an anomaly that a self-check has found stays, because only a clean self-check may end it.
+    The alert for an anomaly that a self-check has found stays, because only a clean self-check may end it. A self-check
+    also runs by hand while its task is off, so its warning stays for MANUAL_WARNING, in which the receivers hear of it.
     """
     for alert in Alert.objects.internal().open().exclude(check_name__in=enabled):
-        if not is_anomaly(alert.check_name, alert.severity):
+        is_recent_self_check = alert.check_name == SELF_CHECK and abs(now - alert.changed_at) < MANUAL_WARNING
+        if not (is_recent_self_check or is_anomaly(alert.check_name, alert.severity)):
             _drop_subject(alert, now)
 
 

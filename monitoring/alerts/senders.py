@@ -1,7 +1,8 @@
 """Decides which host sends a notification, without any message between the hosts.
 
 The hosts stand *in line* by the numbers of their first nodes. Those whose nodes are all dead or cannot write go to the
-end. The first one sends at once. Each other one waits, and sends only if the shared alerts still say that nobody has.
+end, and those with a slow disk just before them, because a host writes to its disk before it sends. The first one sends
+at once. Each other one waits, and sends only if the shared alerts still say that nobody has.
 
 *Invariant*: every host sends in the end, unless it learns that the receiver has accepted the news, or sees that a
 fault which it has found itself is over.
@@ -12,10 +13,12 @@ from datetime import datetime, timedelta
 from django.conf import settings
 
 from monitoring import collect, shared_log
+from monitoring.alerts.catalog import SLOW_DISK
 from monitoring.checks.base import Status, is_slow
 from monitoring.checks.rules import ABOUT_OWN_HOST, CHECKS, LIVE_CHECKS
 from monitoring.checks.states import HealthState
-from monitoring.models import Alert
+from monitoring.models import Alert, AlertState
+from txstore.protocol.ids import node_name
 
 # For each host before it, a host waits for two rounds of "Send alerts".
 WAIT = timedelta(seconds=10)
@@ -30,7 +33,10 @@ def _able_hosts(status: Status) -> list[int]:
     able_nodes = [
         node["node"] for node in status["nodes"] if (node["up"] and not node.get("refusal")) or is_slow(status, node)
     ]
-    return sorted({host_of_node.get(node, node) for node in able_nodes})
+    slow_disks = Alert.objects.internal().filter(check_name=SLOW_DISK, state=AlertState.FIRING)
+    slow_names = set(slow_disks.values_list("subject", flat=True))
+    slow_hosts = {host_of_node.get(node, node) for node in able_nodes if node_name(node) in slow_names}
+    return sorted({host_of_node.get(node, node) for node in able_nodes}, key=lambda host: (host in slow_hosts, host))
 
 
 class Line:

@@ -65,6 +65,14 @@ def test_an_alert_ends_with_its_subject_or_check_but_an_anomaly_stays(harness):
     assert [(each.subject, each.state) for each in Alert.objects.all()] == [("bank", "firing")]
 
 
+def test_the_warning_of_a_self_check_is_told_at_once_although_its_task_is_off(harness, webhook):
+    PeriodicTask.objects.update(enabled=False)
+    harness.record_runs("self_check", bank="warn")
+    assert posts(webhook) == ["self_check bank warn"]
+    harness.wait(lifecycle.MANUAL_WARNING.total_seconds())
+    assert posts(webhook)[1:] == ["self_check bank ok"]
+
+
 @pytest.mark.parametrize("send_alerts", [tasks.send_alerts, watchdog.notify], ids=["worker", "web server"])
 def test_the_webhook_hears_of_an_alert_that_is_switched_off_and_on(harness, webhook, send_alerts):
     harness.record_runs("watch", worker="fail")  # only then does the web server send alerts
@@ -161,8 +169,18 @@ def test_a_program_that_has_hung_delays_no_news_of_the_worker(harness, webhook):
     assert posts(webhook)[1:] == ["watch sql fail", "watch worker fail"]
 
 
-@pytest.mark.parametrize(("dead", "places"), [([], [0, 1, 2]), ([1], [0, 1, 2]), ([1, 2, 3], [2, 0, 1])])
-def test_a_host_with_several_nodes_has_one_place_in_the_line(harness, settings, monkeypatch, dead, places):
+@pytest.mark.parametrize(
+    ("dead", "slow_disks", "places"),
+    [
+        ([], [], [0, 1, 2]),
+        ([1], [], [0, 1, 2]),
+        ([1, 2, 3], [], [2, 0, 1]),
+        ([], ["n2"], [2, 0, 1]),
+        ([], ["n1", "n4", "n5"], [0, 1, 2]),
+    ],
+)
+def test_a_host_with_several_nodes_has_one_place_in_the_line(harness, settings, monkeypatch, dead, slow_disks, places):
+    harness.record_runs("fsync_latency", **{"n3": "ok"} | dict.fromkeys(slow_disks, "warn"))
     hosts = [Host(1, "a", nodes=3), Host(4, "b"), Host(5, "c")]
     status = statuses.status([statuses.node(number, up=number not in dead) for number in range(1, 6)])
     monkeypatch.setattr(collect, "status", lambda: StatusPoll(status, last=status))

@@ -6,7 +6,6 @@ from collections.abc import Iterator
 from typing import Any
 
 import pytest
-from django_celery_beat.models import PeriodicTask
 
 from monitoring import tasks
 from monitoring.checks.rules import SELF_CHECK
@@ -27,8 +26,7 @@ EMPTY = WorkloadResult("bank", "unknown", "no transaction happened")
 
 @pytest.fixture
 def receiver(settings: Any) -> Iterator[WebhookReceiver]:
-    """Runs a webhook receiver, which hears of self-checks only while they are switched on."""
-    PeriodicTask.objects.filter(task=tasks.selfcheck.name).update(enabled=True)
+    """Runs a webhook receiver."""
     with webhook_server() as found:
         settings.NOTIFY_URL = found.url
         yield found
