@@ -25,6 +25,7 @@ from monitoring.checks.metric_rules import MetricFacts
 from monitoring.checks.rules import BackupStatus, CanaryResult, CertificateFacts, ProbeResult
 from monitoring.checks.states import HealthState
 from monitoring.promql import LATEST, Windows
+from nodes.hangs import Hang
 from txstore.atomic.checks import DatabaseHealth
 from txstore.client import Cluster
 from txstore.errors import StoreError
@@ -178,17 +179,20 @@ def servers() -> list[ProbeResult]:
     return probes
 
 
+_hung_programs: CachedCall[dict[str, str]] = CachedCall(lambda: import_string(settings.HUNG_PROGRAMS)())
+
+
 def hangs(poll: StatusPoll) -> dict[str, str]:
     """Describes the processes of this host that have hung lately, by their names.
 
     The function that HUNG_PROGRAMS names knows the programs, and the status has the helper processes of the nodes.
     """
-    messages: dict[str, str] = import_string(settings.HUNG_PROGRAMS)()
+    messages = dict(_hung_programs.get(FRESH_S))
     for node in poll.status["nodes"] if poll.status else ():
         if not settings.HOST or node["node"] in settings.HOST.node_ports:
             for helper, hang in (node.get("hangs") or {}).items():
                 name = f"{helper} of {node['name']}"
-                messages[name] = f"{name} {hang}, so it was restarted"
+                messages[name] = Hang(hang).describe(name)
     return messages
 
 

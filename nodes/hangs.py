@@ -26,6 +26,7 @@ KEEP_HUNG = "TXSTORE_KEEP_HUNG"  # with this variable, no process counts as hung
 HEARTBEAT_INTERVAL_S = 0.25
 STOPPED_S = 4.0
 MAX_STEP_S = 2.0  # a longer time between two polls means that the watcher itself has not run
+STALLING_S = 3.0  # of CPU time, which a busy machine does not prolong; normal steps take milliseconds
 REPORTED_S = 20.0  # a hang is reported for this long, so that the health checks see it after the restart
 
 
@@ -35,13 +36,23 @@ class Hang(StrEnum):
     STOPPED = "was stopped by a signal"
     COMPUTING = "computed without progress"
     WAITING = "waited without progress"
+    STALLING = "computes without progress"  # it is reported, but not killed yet
+
+    def describe(self, process: str) -> str:
+        """Returns the message of an alert about the process with this name."""
+        remedy = "it will be restarted unless that ends" if self is Hang.STALLING else "it was restarted"
+        return f"{process} {self}, so {remedy}"
 
 
 class Patience(NamedTuple):
-    """Says for how many seconds a process may compute, and for how many it may wait, without showing progress."""
+    """Says for how many seconds a process may compute, and for how many it may wait, without showing progress.
+
+    After computing for `stalling_s` it is reported. A loop that shares its CPU would otherwise be named only much later.
+    """
 
     computing_s: float = math.inf
     waiting_s: float = math.inf
+    stalling_s: float = math.inf
 
 
 UNLIMITED = Patience()  # such a process hangs only if it is stopped
@@ -77,6 +88,10 @@ class HangDetector:
         if self._computing_s >= patience.computing_s:
             return Hang.COMPUTING
         return Hang.WAITING if self._waiting_s >= patience.waiting_s else None
+
+    def is_stalling(self, patience: Patience) -> bool:
+        """Returns whether the process, as of the last poll, has computed for long enough to be reported."""
+        return self._computing_s >= patience.stalling_s
 
     def _reset(self) -> None:
         self._cpu_s = None

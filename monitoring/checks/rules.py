@@ -512,7 +512,7 @@ class BackupAge(Check):
 class ProbeResult:
     """Describes one log-in and query at `server`. `error` is "" if the query got its answer.
 
-    `has_hung` says that `up` has just restarted the server because it hung.
+    `has_hung` says that the server stalls, or that `up` has just restarted it because it hung.
     """
 
     server: str
@@ -538,7 +538,9 @@ class ServerAnswers(Check):
 
     def _sample(self, probe: ProbeResult) -> CheckSample:
         if probe.error and probe.has_hung:  # The check `watch` reports that fault.
-            return CheckSample(probe.server, HealthState.UNKNOWN, f"{probe.server} has hung, and is starting again")
+            return CheckSample(
+                probe.server, HealthState.UNKNOWN, f"{probe.server} hangs, or is starting again after a hang"
+            )
         if probe.error:
             return CheckSample(probe.server, HealthState.FAIL, f"{probe.server} does not answer a query: {probe.error}")
         return CheckSample(probe.server, HealthState.OK, f"{probe.server} answers", probe.took_ms)

@@ -17,10 +17,10 @@ from contextlib import suppress
 
 import psutil
 
-from nodes.hangs import REPORTED_S, UNLIMITED, Hang, HangDetector, Patience
+from nodes.hangs import REPORTED_S, STALLING_S, UNLIMITED, Hang, HangDetector, Patience
 from nodes.workers.fork_server import FORK_SERVER_NAME, SUPERVISOR_NAME, WORKER_NAME
 
-STARTER_PATIENCE = Patience(computing_s=5.0)  # starting a process takes milliseconds
+STARTER_PATIENCE = Patience(computing_s=5.0, stalling_s=STALLING_S)  # starting a process takes milliseconds
 # These are the names in a report, by the name of the process. All other helpers belong to PostgreSQL.
 TITLES = {FORK_SERVER_NAME: "fork server", WORKER_NAME: "worker process"}
 
@@ -34,12 +34,12 @@ class HelperWatch:
         self._detectors = {fork_server: HangDetector(psutil.Process(fork_server))}  # by pid
         self._sleeps: dict[int, int] = {}  # how often each helper that starts others had gone to sleep at the last poll
         self._known_pids: set[int] = set()  # of all processes of the machine
-        self._killed: dict[str, tuple[Hang, float]] = {}  # the last hang and its time, by title
+        self._hangs: dict[str, tuple[Hang, float]] = {}  # the last hang and its time, by title
 
     def recent_hangs(self) -> dict[str, str]:
-        """Returns how the helpers hung that were killed in the last REPORTED_S, by their title."""
+        """Returns how the helpers have hung or stalled in the last REPORTED_S, by their title."""
         now = time.monotonic()
-        return {title: hang.value for title, (hang, at) in self._killed.items() if now - at < REPORTED_S}
+        return {title: hang.value for title, (hang, at) in self._hangs.items() if now - at < REPORTED_S}
 
     def poll(self) -> None:
         """Kills each helper that hangs. If the node has no file descriptor left, it does nothing."""
@@ -80,11 +80,13 @@ class HelperWatch:
                 self._sleeps[process.pid] = sleeps
                 patience = STARTER_PATIENCE
             hang = detector.poll(has_slept, patience)
-        if hang is not None and process.status() != psutil.STATUS_ZOMBIE:
-            title = TITLES.get(name, "PostgreSQL")
+        title = TITLES.get(name, "PostgreSQL")
+        if hang is None and detector.is_stalling(patience):
+            self._hangs[title] = (Hang.STALLING, time.monotonic())
+        elif hang is not None and process.status() != psutil.STATUS_ZOMBIE:
             process.kill()
             log.warning("%s: process %d %s, so it was killed", title, process.pid, hang)
-            self._killed[title] = (hang, time.monotonic())
+            self._hangs[title] = (hang, time.monotonic())
 
     def _is_postmaster(self, process: psutil.Process) -> bool:
         """Returns whether this is the main process of PostgreSQL."""

@@ -19,11 +19,11 @@ class Watcher:
     def __init__(self, process: psutil.Process) -> None:
         self.process = process
         self._now = 0.0
-        self._detector = HangDetector(process, lambda: self._now)
+        self.detector = HangDetector(process, lambda: self._now)
 
     def poll(self, patience: Patience = UNLIMITED, after_s: float = 1.0, has_progressed: bool = False) -> Hang | None:
         self._now += after_s
-        return self._detector.poll(has_progressed, patience)
+        return self.detector.poll(has_progressed, patience)
 
     def stop(self) -> None:
         self.process.suspend()
@@ -64,6 +64,16 @@ def test_an_endless_loop_is_charged_only_for_the_cpu_time_that_it_gets(watch):
     eventually(lambda: watcher.process.cpu_times().user > 0.1)
     assert not any(watcher.poll(Patience(computing_s=100, waiting_s=100)) for _ in range(300))
     assert eventually(lambda: watcher.poll(Patience(computing_s=0.2))) is Hang.COMPUTING
+
+
+def test_a_loop_is_reported_before_it_is_killed_but_only_for_its_cpu_time(watch):
+    watcher = watch(LOOPS)
+    patience = Patience(computing_s=10_000, stalling_s=100)
+    assert not any(watcher.poll(patience) or watcher.detector.is_stalling(patience) for _ in range(300))
+    patience = Patience(computing_s=10_000, stalling_s=0.05)
+    assert eventually(lambda: watcher.poll(patience) or watcher.detector.is_stalling(patience)) is True
+    watcher.poll(patience, has_progressed=True)
+    assert not watcher.detector.is_stalling(patience)
 
 
 def test_a_process_that_sleeps_hangs_only_without_progress(watch):

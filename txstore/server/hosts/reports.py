@@ -68,16 +68,14 @@ def local(data_dir: DataDir, program: str = "") -> HostReport:
 
 
 def hung_programs() -> dict[str, str]:
-    """Describes the programs of this host that `up` has lately killed because they hung, by their names.
+    """Describes the programs of this host that stall, or that `up` has lately killed, by their names.
 
     It leaves out the nodes, because all hosts report their silence or their restart, in the check `node_answers`. It
     also lists `up` while that is stopped. Only systemd restarts that, and no transaction needs it.
     """
     where = f" on {settings.HOST.address}" if settings.HOST else ""
     programs = [state for state in _programs(settings.DATA_DIR) if not re.fullmatch(r"n\d+", state.name)]
-    messages = {
-        state.name: f"{state.name}{where} {state.hang}, so it was restarted" for state in programs if state.hang
-    }
+    messages = {state.name: state.hang.describe(f"{state.name}{where}") for state in programs if state.hang}
     if HEARTBEAT_SOCKET in os.environ and (hang := _supervisor().poll()):
         messages["up"] = f"up{where} {hang}, so it restarts no program: continue it with SIGCONT"
     return messages

@@ -90,7 +90,7 @@ class ProgramState:
     """Says since when a program is in its state, and how it has exited.
 
     `exits` counts its exits. `last_exit` describes the last one, and `code` is its status, which is negative for a
-    signal. `hang` says how it hung, for REPORTED_S after it was killed for that.
+    signal. `hang` says how it hung, while it stalls and for REPORTED_S after that or its kill.
     """
 
     name: str
@@ -268,6 +268,9 @@ class _Child:
         is_starting = self._first_heartbeat_at is None
         hang = self._detector.poll(has_progressed, UNLIMITED if is_starting else self._patience)
         if hang is None:
+            if self._detector.is_stalling(self._patience):
+                self._hung_at = now
+                self.state = replace(self.state, hang=Hang.STALLING)
             return
         _kill_with_stopped_descendants(self._detector.process)
         self._detector = None
@@ -276,7 +279,7 @@ class _Child:
         self._report(f"{self.program.name} {hang}, so it is killed")
         if hang is not Hang.STOPPED:
             # If this was a long step and no endless one, a later process gets enough time for it.
-            self._patience = Patience(2 * self._patience.computing_s, 2 * self._patience.waiting_s)
+            self._patience = Patience(*(2 * seconds for seconds in self._patience))
 
     def _on_heartbeat(self, now: float) -> None:
         """Ends a raised patience after lasting progress. Uptime alone would also end it within a very long step."""

@@ -32,7 +32,7 @@ from urllib.request import HTTPSHandler, ProxyHandler, build_opener
 import msgspec
 
 from nodes.constants import read_constants
-from nodes.hangs import Patience
+from nodes.hangs import STALLING_S, Patience
 from txstore.protocol.ids import MAX_NODE
 from txstore.protocol.placement import MAX_INITIAL_SHARDS, MAX_REPLICAS
 from txstore.server.config import environment as secret_files
@@ -60,8 +60,10 @@ MAX_BACKOFF_S = 30.0
 BACKGROUND_PROGRAMS = ("archiver", "worker", "beat")  # no transaction needs them
 # The others work around a silent node within seconds, so it gets much time for a long step.
 NODE_PATIENCE = Patience(computing_s=30.0, waiting_s=30.0)
-SERVER_PATIENCE = Patience(computing_s=8.0, waiting_s=8.0)  # an event loop waits for nothing
-SERVICE_PATIENCE = Patience(computing_s=8.0, waiting_s=120.0)  # these wait for the store, the broker or the archive
+SERVER_PATIENCE = Patience(computing_s=8.0, waiting_s=8.0, stalling_s=STALLING_S)  # an event loop waits for nothing
+SERVICE_PATIENCE = Patience(computing_s=8.0, waiting_s=120.0, stalling_s=STALLING_S)  # they wait for store or broker
+# The steps of the archiver grow with the number of commits, so a long one is no sign of a fault.
+ARCHIVER_PATIENCE = Patience(computing_s=8.0, waiting_s=120.0)
 EXIT_NOT_A_MEMBER = 3  # the exit status of a node that was removed from its cluster, or is unknown to it
 # These variables point a separately started program to its cluster. `up` starts its own cluster and refuses them.
 STANDALONE_VARIABLES = ("TXSTORE_NODES_AT", "TXSTORE_SECRETS")
@@ -355,7 +357,7 @@ def _services(data_dir: DataDir, with_celery: bool) -> list[Program]:
         "web": [sys.executable, "-m", "txstore.server.web"],
         "sql": [sys.executable, "-m", "txstore.server.pgwire"],
     }
-    servers = set(commands)
+    patience = dict.fromkeys(commands, SERVER_PATIENCE) | {"archiver": ARCHIVER_PATIENCE}
     if host := data_dir.host():
         commands = {name: [*command, "--address", host.listen] for name, command in commands.items()}
         commands["agent"] = [sys.executable, "-m", "txstore.server.agent"]
@@ -373,7 +375,7 @@ def _services(data_dir: DataDir, with_celery: bool) -> list[Program]:
             data_dir.log_file(name),
             restart_s=1.0,
             restart_s_max=MAX_BACKOFF_S,
-            patience=SERVER_PATIENCE if name in servers else SERVICE_PATIENCE,
+            patience=patience.get(name, SERVICE_PATIENCE),
         )
         for name, command in commands.items()
     ]

@@ -51,12 +51,13 @@ def test_a_lost_host_knows_no_password_after_the_authority_is_replaced(settings:
     assert not AuthToken.objects.filter(digest=hash_token(known[0])).exists()
 
 
-def test_only_one_check_reports_a_program_that_has_hung(settings: Any, tmp_path: Path) -> None:
+@pytest.mark.parametrize("hang", [Hang.STOPPED, Hang.STALLING])
+def test_only_one_check_reports_a_program_that_has_hung(settings: Any, tmp_path: Path, hang: Hang) -> None:
     settings.DATA_DIR = data_dir = DataDir(tmp_path)
     data_dir.django_secret_file.write_text(settings.SECRET_KEY)
     (port,) = free_ports(1)
     settings.SERVERS = [f"http://127.0.0.1:{port}", f"postgresql://127.0.0.1:{port}"]
-    killed = [ProgramState(name, "", RunState.DOWN, datetime.now(UTC), hang=Hang.STOPPED) for name in ("n1", "sql")]
+    killed = [ProgramState(name, "", RunState.DOWN, datetime.now(UTC), hang=hang) for name in ("n1", "sql")]
     data_dir.programs_file.write_bytes(msgspec.json.encode(killed))
     assert list(reports.hung_programs()) == ["sql"], "node_answers reports the node"
     assert [sample.state for sample in ServerAnswers().evaluate(probes.probe_servers(), {})] == ["fail", "unknown"]
