@@ -331,6 +331,28 @@ groups:
       description: Drop each object, and create it again. Save the rows of a table first, by a backup.
       runbook_url: '{{ $externalLabels.txstore_url }}/docs/monitoring#definitions'
       evidence_url: '{{ $externalLabels.txstore_url }}/admin/cluster/'
+  - alert: TxstoreRedundancy
+    expr: max by (subject) (txstore_health_check_state{check="redundancy"}) == 2
+    labels:
+      check: redundancy
+      subject: '{{ $labels.subject }}'
+      severity: warning
+    annotations:
+      summary: 'Redundancy: {{ $labels.subject }}'
+      description: Add a node, and ask for three replicas with `txstore cluster balancer --replicas 3`.
+      runbook_url: '{{ $externalLabels.txstore_url }}/docs/monitoring#redundancy'
+      evidence_url: '{{ $externalLabels.txstore_url }}/admin/cluster/'
+  - alert: TxstoreRedundancy
+    expr: max by (subject) (txstore_health_check_state{check="redundancy"}) == 3
+    labels:
+      check: redundancy
+      subject: '{{ $labels.subject }}'
+      severity: critical
+    annotations:
+      summary: 'Redundancy: {{ $labels.subject }}'
+      description: Add a node, and ask for three replicas with `txstore cluster balancer --replicas 3`.
+      runbook_url: '{{ $externalLabels.txstore_url }}/docs/monitoring#redundancy'
+      evidence_url: '{{ $externalLabels.txstore_url }}/admin/cluster/'
   - alert: TxstoreLeaderChanges
     expr: max(sum by (group) (increase(txstore_replica_elections_won_total[300s]))) >= 5
     labels:

@@ -157,6 +157,26 @@ class GroupLeader(StatusCheck):
                 yield CheckSample(name, HealthState.OK, f"n{leader} leads {name}")
 
 
+@dataclass(frozen=True, kw_only=True)
+class Redundancy(StatusCheck):
+    """Checks that no group has exactly two voters. It needs both, so it fails more often than a group with one."""
+
+    name = "redundancy"
+    title = "Redundancy"
+    advice = "Add a node, and ask for three replicas with `txstore cluster balancer --replicas 3`."
+    every_s = 10
+
+    def samples(self, status: Status, previous: SubjectStates) -> Iterator[CheckSample]:
+        groups = [group for group in status["groups"] if not group.get("retired")]
+        fragile = [group["group"] for group in groups if len(group["members"]) == 2]
+        if fragile:
+            more = f" and {len(fragile) - 1} more" if len(fragile) > 1 else ""
+            message = f"only two voters in {fragile[0]}{more}: the loss of either stops the group"
+            yield CheckSample(CLUSTER, HealthState.WARN, message, len(fragile))
+        else:
+            yield CheckSample(CLUSTER, HealthState.OK, "no group is left with two voters", 0)
+
+
 def must_keep_up(group: dict[str, Any], replica: dict[str, Any]) -> bool:
     """Returns whether a replica's lag counts. That of a learner does not, nor that of a replica which is still
     `building` its store after a split.
@@ -612,7 +632,7 @@ CHECKS: dict[str, type[Check]] = {
     check.name: check
     for check in (
         NodeAnswers, GroupLeader, ReplicaLag, InDoubtAge, DiskSpace, ClockDifference, CanaryCheck, DatabasesCheck,
-        Invariants, BackupAge, ServerAnswers, Certificates, PostgresBuilds, Definitions, *METRIC_CHECKS,
+        Invariants, BackupAge, ServerAnswers, Certificates, PostgresBuilds, Definitions, Redundancy, *METRIC_CHECKS,
     )
 }  # fmt: skip
 TITLES = {name: check.title for name, check in CHECKS.items()} | {SELF_CHECK: "Self-check", WATCHDOG: "Watch"}

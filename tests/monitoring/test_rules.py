@@ -220,6 +220,15 @@ def test_a_node_with_another_build_of_postgresql_is_noticed(change, state, messa
     assert (sample.state, message in sample.message) == (state, True)
 
 
+@pytest.mark.parametrize(
+    ("nodes", "learners", "state"), [([1], [], "ok"), ([1, 2, 3], [3], "warn"), ([1, 2, 3], [], "ok")]
+)
+def test_a_group_with_two_voters_is_noticed(nodes, learners, state):
+    groups = [group("s0"), group("s1", nodes=nodes, learners=learners)]
+    (sample,) = evaluate("redundancy", StatusPoll(status(groups=groups))).values()
+    assert sample.state == state
+
+
 def test_a_clock_jump_is_reported_for_a_minute_even_if_all_clocks_agree():
     def warnings_after(minutes: float) -> dict[str, str]:
         change = {"at_ms": 60_000, "kind": "clock set", "node": 2, "group": "", "words": "by +7,200.0 s"}
