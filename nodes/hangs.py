@@ -47,7 +47,7 @@ class Hang(StrEnum):
 class Patience(NamedTuple):
     """Says for how many seconds a process may compute, and for how many it may wait, without showing progress.
 
-    After computing for `stalling_s` it is reported. A loop that shares its CPU would otherwise be named only much later.
+    After computing for `stalling_s` it is reported. A loop that shares its CPU would otherwise be named much later.
     """
 
     computing_s: float = math.inf

@@ -9,7 +9,7 @@ from django.core.mail import send_mail
 from monitoring.alerts import news
 from monitoring.alerts.catalog import links
 from monitoring.alerts.muting import Muter
-from monitoring.alerts.news import News, Told
+from monitoring.alerts.news import News, Recipient
 from monitoring.alerts.webhooks import DeliveryError
 from monitoring.models import Alert, AlertState
 
@@ -21,7 +21,7 @@ MAX_LISTED = 50
 
 def unsent(muter: Muter, now: datetime) -> News:
     """Returns the news and the reminders for the next mail, or nothing if it is too early for one."""
-    to_mail = news.for_receiver(Told.MAILED, muter, now)
+    to_mail = news.for_receiver(Recipient.MAIL, muter, now)
     firing = Alert.objects.internal().filter(state=AlertState.FIRING)
     to_mail.urgent += [alert for alert in firing if _needs_reminder(alert, now) and not muter.reason_for(alert)]
     # The mail waits until one of its alerts is GROUP_WAIT old. `abs` keeps a clock that was set back from delaying it.
@@ -50,7 +50,7 @@ def send(alerts: Sequence[Alert], now: datetime) -> None:
         send_mail(subject, body, None, settings.MAIL_TO)
     except OSError as error:  # The errors of smtplib are among them.
         raise DeliveryError(f"{settings.EMAIL_HOST}:{settings.EMAIL_PORT} did not accept the mail: {error}") from error
-    Told.MAILED.record(alerts, now)
+    Recipient.MAIL.record(alerts, now)
 
 
 def _paragraph(alert: Alert) -> str:

@@ -32,11 +32,11 @@ _RANKS: dict[str, int] = {HealthState.WARN: 1, HealthState.FAIL: 2}  # any other
 _CHECK_ORDER = {check: index for index, check in enumerate(TITLES)}
 
 
-class Told(StrEnum):
-    """The field in which an alert has the status that one receiver last heard. It is "" before the first time."""
+class Recipient(StrEnum):
+    """Names a receiver by the field of Alert that has the status which it last heard, or "" before the first time."""
 
-    POSTED = "posted"
-    MAILED = "mailed"
+    WEBHOOK = "posted"
+    MAIL = "mailed"
 
     @property
     def time_field(self) -> str:
@@ -53,7 +53,10 @@ class Told(StrEnum):
 
 @dataclass
 class News:
-    """What one receiver has not heard yet. Without `urgent` alerts, the `others` are sent only if `is_digest_due`."""
+    """Holds the alerts whose status one receiver has not heard yet.
+
+    Without `urgent` alerts, the `others` are sent only if `is_digest_due`.
+    """
 
     urgent: list[Alert] = field(default_factory=list)
     others: list[Alert] = field(default_factory=list)
@@ -65,37 +68,39 @@ class News:
         return self.urgent + self.others if self.is_digest_due else self.urgent
 
 
-def for_receiver(told: Told, muter: Muter, now: datetime) -> News:
+def for_receiver(recipient: Recipient, muter: Muter, now: datetime) -> News:
     """Returns the news for a receiver. It also marks the ends of alerts as told that need no notification."""
     internal = Alert.objects.internal()
     ended = internal.filter(state=AlertState.RESOLVED, changed_at__gt=now - MAX_AGE)
     firing = list(internal.filter(state=AlertState.FIRING))
-    alerts = [*firing, *ended.exclude(**{told.value: AlertState.RESOLVED})]
-    known = [alert for alert in alerts if is_bad(told.status_of(alert))]
+    alerts = [*firing, *ended.exclude(**{recipient.value: AlertState.RESOLVED})]
+    known = [alert for alert in alerts if is_bad(recipient.status_of(alert))]
     is_overloaded = any(_shows_overload(alert, now) for alert in known)
     continued = {alert.topic for alert in firing if not muter.reason_for(alert)}
 
     news = News()
     for alert in alerts:
-        heard = told.status_of(alert)
+        heard = recipient.status_of(alert)
         if heard == alert.status:
             continue
         is_effect = is_overloaded and is_effect_of_overload(alert.check_name, alert.subject)
         if _RANKS.get(alert.status, 0) > _RANKS.get(heard, 0):
             if not muter.reason_for(alert):
-                can_wait = is_effect and not _is_new_kind(alert, known, told) and not _is_lasting_failure(alert, now)
+                can_wait = (
+                    is_effect and not _is_new_kind(alert, known, recipient) and not _is_lasting_failure(alert, now)
+                )
                 (news.others if can_wait else news.urgent).append(alert)
         elif alert.state == AlertState.RESOLVED and (
             alert.topic in continued or (not heard and muter.reason_for(alert))
         ):
             # Either a newer alert has taken its place, or nobody was meant to hear of it.
-            alert.change(**{told.value: AlertState.RESOLVED})
+            alert.change(**{recipient.value: AlertState.RESOLVED})
         else:
             hold = HOLDS[-1] if is_effect else _hold(alert)
             if _age(alert, now) >= hold:
                 (news.urgent if heard and hold < HOLDS[-1] else news.others).append(alert)
 
-    news.is_digest_due = bool(news.others) and _is_digest_due(told, now)
+    news.is_digest_due = bool(news.others) and _is_digest_due(recipient, now)
     return news
 
 
@@ -122,7 +127,7 @@ def _shows_overload(alert: Alert, now: datetime) -> bool:
     return alert.state == AlertState.FIRING or _age(alert, now) < min(_hold(alert), HOLDS[1])
 
 
-def _is_new_kind(alert: Alert, known: Collection[Alert], told: Told) -> bool:
+def _is_new_kind(alert: Alert, known: Collection[Alert], recipient: Recipient) -> bool:
     """Returns whether an effect of overload may be a fault of its own, unlike any that the receiver knows.
 
     That is so for the first failure among the effects that its check reports, and for the first slow disk.
@@ -131,7 +136,7 @@ def _is_new_kind(alert: Alert, known: Collection[Alert], told: Told) -> bool:
         return False
     effects = [other for other in known if is_effect_of_overload(other.check_name, other.subject)]
     return not any(
-        other.check_name == alert.check_name and told.status_of(other) == alert.severity for other in effects
+        other.check_name == alert.check_name and recipient.status_of(other) == alert.severity for other in effects
     )
 
 
@@ -139,6 +144,6 @@ def _is_lasting_failure(alert: Alert, now: datetime) -> bool:
     return alert.severity == HealthState.FAIL and _age(alert, now) >= LASTING
 
 
-def _is_digest_due(told: Told, now: datetime) -> bool:
-    last_at: datetime | None = Alert.objects.aggregate(last=Max(told.time_field))["last"]
+def _is_digest_due(recipient: Recipient, now: datetime) -> bool:
+    last_at: datetime | None = Alert.objects.aggregate(last=Max(recipient.time_field))["last"]
     return last_at is None or abs(now - last_at) >= DIGEST_INTERVAL

@@ -14,7 +14,7 @@ from django.conf import settings
 from monitoring.alerts import news
 from monitoring.alerts.catalog import links
 from monitoring.alerts.muting import Muter
-from monitoring.alerts.news import News, Told
+from monitoring.alerts.news import News, Recipient
 from monitoring.checks.states import HealthState, is_bad
 from monitoring.models import Alert, HealthEvent
 from txstore.http_client import post_json
@@ -29,7 +29,7 @@ class DeliveryError(Exception):
 
 
 def unsent(muter: Muter, now: datetime) -> News:
-    return news.for_receiver(Told.POSTED, muter, now)
+    return news.for_receiver(Recipient.WEBHOOK, muter, now)
 
 
 def send(alerts: Sequence[Alert], now: datetime) -> None:
@@ -38,7 +38,7 @@ def send(alerts: Sequence[Alert], now: datetime) -> None:
     # The id follows from the news alone, so it is the same in a retry and on another host.
     digest = hashlib.sha256(" ".join(sorted(alert.news_key for alert in alerts)).encode()).digest()
     post(settings.NOTIFY_URL, {"id": int.from_bytes(digest[:ID_BYTES]), **first, "related": related})
-    Told.POSTED.record(alerts, now)
+    Recipient.WEBHOOK.record(alerts, now)
     for change in changes:
         events = HealthEvent.objects.filter(check_name=change["check"], subject=change["subject"])
         events.filter(pk__in=events.values("pk")[:1], after=change["after"]).update(notified_at=now)

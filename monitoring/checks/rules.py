@@ -532,13 +532,15 @@ class BackupAge(Check):
 class ProbeResult:
     """Describes one log-in and query at `server`. `error` is "" if the query got its answer.
 
-    `has_hung` says that the server stalls, or that `up` has just restarted it because it hung.
+    `has_hung` says that the server stalls, or that `up` has just restarted it because it hung. `is_user_refused` says
+    that a SQL server has refused the probe's user, as after a change of that user. It may well serve all others.
     """
 
     server: str
     took_ms: int
     error: str = ""
     has_hung: bool = False
+    is_user_refused: bool = False
 
 
 @dataclass(frozen=True, kw_only=True)

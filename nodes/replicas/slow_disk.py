@@ -4,7 +4,7 @@ A leader applies an entry only when its own disk has synced it. So one slow disk
 for as long as it lasts, although the other voters are a majority without it.
 
 The leader times one entry of each group at a time. It gives way only if the others have chosen that entry by the next
-poll, so nothing moves while all disks are slow or all nodes are busy. A successor with a slow disk could not be elected.
+poll, so nothing moves while all disks are slow or all nodes are busy. A successor with a slow disk could not win.
 
 *Left out*: the node keeps no record of it. If a group returns (rebalance.py), it is handed over again.
 """

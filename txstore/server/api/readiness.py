@@ -113,7 +113,7 @@ class SqlPath:
         if peers:
             return True
         result = again.result()
-        if result.error and not probes.is_user_refused(result):
+        if result.error and not result.is_user_refused:
             self._failing_s += max(result.took_ms / 1000, FRESH_S)  # a quick failure stands until the next probe
         else:
             self._failing_s = 0.0

@@ -40,8 +40,8 @@ USER = "txstore-health-check"
 # a SQL server also waits until its node has the current catalog.
 QUERY = "SELECT id FROM txstore_tables WHERE name = '' UNION ALL SELECT generate_series(1, 1)"
 TIMEOUT_S = 5
-# With these words, a SQL server refuses a user. libpq gives no SQLSTATE for a failed log-in.
-REFUSALS = ("password authentication failed", "may not read", "too many wrong passwords", "permission denied for")
+# libpq drops the SQLSTATE of a failed log-in, so only these words tell that a SQL server has refused the user.
+LOGIN_REFUSALS = ("password authentication failed", "may not read the store", "too many wrong passwords")
 
 
 def probe_servers() -> list[ProbeResult]:
@@ -64,9 +64,11 @@ def probe_server(server: str) -> ProbeResult:
     return _probe(server, _credential())
 
 
-def is_user_refused(result: ProbeResult) -> bool:
-    """Returns whether a SQL server has refused USER, as after a change of that user. It may well serve all others."""
-    return any(refusal in result.error for refusal in REFUSALS)
+def _refuses_user(error: psycopg.Error) -> bool:
+    """Returns whether the error is about USER's authorization (SQLSTATE class 28) or privileges."""
+    if error.sqlstate is None:
+        return any(refusal in str(error) for refusal in LOGIN_REFUSALS)
+    return error.sqlstate.startswith("28") or isinstance(error, psycopg.errors.InsufficientPrivilege)
 
 
 def _credential() -> str:
@@ -94,6 +96,7 @@ def _create_user(secret: str, password: str) -> None:
 def _probe(server: str, secret: str) -> ProbeResult:
     start = time.monotonic()
     failure = ""
+    is_user_refused = False
     try:
         if server.startswith("http"):
             _probe_rest(server, secret)
@@ -102,7 +105,8 @@ def _probe(server: str, secret: str) -> ProbeResult:
     except (OSError, psycopg.Error) as error:
         is_late = time.monotonic() - start >= TIMEOUT_S
         failure = f"no answer within {TIMEOUT_S} s" if is_late else str(error).partition("\n")[0]
-    return ProbeResult(server, round((time.monotonic() - start) * 1000), failure)
+        is_user_refused = isinstance(error, psycopg.Error) and _refuses_user(error)
+    return ProbeResult(server, round((time.monotonic() - start) * 1000), failure, is_user_refused=is_user_refused)
 
 
 def _probe_rest(server: str, token: str) -> None:

@@ -8,6 +8,7 @@ from typing import Any
 from urllib.request import build_opener
 
 import msgspec
+import psycopg
 import pytest
 from knox.crypto import hash_token
 from knox.models import AuthToken
@@ -35,6 +36,22 @@ def test_the_token_does_not_go_to_an_outgoing_proxy(settings: Any, monkeypatch: 
         settings.SERVERS = [server.url]
         probes.probe_servers()
     assert (len(proxy.received), len(server.received)) == (0, 1)
+
+
+@pytest.mark.parametrize(
+    ("error", "is_user_refused"),
+    [
+        (psycopg.errors.InsufficientPrivilege("any text"), True),
+        (psycopg.errors.InvalidAuthorizationSpecification("any text"), True),
+        (psycopg.errors.InternalError_("permission denied for a file"), False),
+        (psycopg.OperationalError("FATAL:  password authentication failed"), True),
+        (psycopg.OperationalError("Connection refused"), False),
+    ],
+)
+def test_a_refusal_of_the_user_is_known_by_its_sqlstate_if_it_has_one(
+    error: psycopg.Error, is_user_refused: bool
+) -> None:
+    assert probes._refuses_user(error) is is_user_refused
 
 
 def test_a_lost_host_knows_no_password_after_the_authority_is_replaced(settings: Any, tmp_path: Path) -> None:

@@ -17,7 +17,7 @@ from txstore.server.worker import probes
 
 ANSWERS = ProbeResult("", 20)
 FAILS = ProbeResult("", 20, "the disk is full")
-IS_REFUSED = ProbeResult("", 20, f'FATAL:  password authentication failed for user "{probes.USER}"')
+IS_REFUSED = ProbeResult("", 20, "the password is wrong", is_user_refused=True)
 TIMES_OUT = ProbeResult("", probes.TIMEOUT_S * 1000, "no answer")
 
 
