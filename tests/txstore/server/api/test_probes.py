@@ -8,6 +8,7 @@ from typing import Any
 from urllib.request import build_opener
 
 import msgspec
+import psycopg
 import pytest
 from knox.crypto import hash_token
 from knox.models import AuthToken
@@ -37,6 +38,22 @@ def test_the_token_does_not_go_to_an_outgoing_proxy(settings: Any, monkeypatch: 
     assert (len(proxy.received), len(server.received)) == (0, 1)
 
 
+@pytest.mark.parametrize(
+    ("error", "is_user_refused"),
+    [
+        (psycopg.errors.InsufficientPrivilege("any text"), True),
+        (psycopg.errors.InvalidAuthorizationSpecification("any text"), True),
+        (psycopg.errors.InternalError_("permission denied for a file"), False),
+        (psycopg.OperationalError("FATAL:  password authentication failed"), True),
+        (psycopg.OperationalError("Connection refused"), False),
+    ],
+)
+def test_a_refusal_of_the_user_is_known_by_its_sqlstate_if_it_has_one(
+    error: psycopg.Error, is_user_refused: bool
+) -> None:
+    assert probes._refuses_user(error) is is_user_refused
+
+
 def test_a_lost_host_knows_no_password_after_the_authority_is_replaced(settings: Any, tmp_path: Path) -> None:
     def passwords(authority: str) -> list[str]:
         data_dir.authority_file.write_text(authority)
@@ -51,12 +68,13 @@ def test_a_lost_host_knows_no_password_after_the_authority_is_replaced(settings:
     assert not AuthToken.objects.filter(digest=hash_token(known[0])).exists()
 
 
-def test_only_one_check_reports_a_program_that_has_hung(settings: Any, tmp_path: Path) -> None:
+@pytest.mark.parametrize("hang", [Hang.STOPPED, Hang.STALLING])
+def test_only_one_check_reports_a_program_that_has_hung(settings: Any, tmp_path: Path, hang: Hang) -> None:
     settings.DATA_DIR = data_dir = DataDir(tmp_path)
     data_dir.django_secret_file.write_text(settings.SECRET_KEY)
     (port,) = free_ports(1)
     settings.SERVERS = [f"http://127.0.0.1:{port}", f"postgresql://127.0.0.1:{port}"]
-    killed = [ProgramState(name, "", RunState.DOWN, datetime.now(UTC), hang=Hang.STOPPED) for name in ("n1", "sql")]
+    killed = [ProgramState(name, "", RunState.DOWN, datetime.now(UTC), hang=hang) for name in ("n1", "sql")]
     data_dir.programs_file.write_bytes(msgspec.json.encode(killed))
     assert list(reports.hung_programs()) == ["sql"], "node_answers reports the node"
     assert [sample.state for sample in ServerAnswers().evaluate(probes.probe_servers(), {})] == ["fail", "unknown"]
