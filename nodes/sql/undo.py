@@ -18,7 +18,7 @@ from nodes.sql.gather.rows import PackedRows, Row
 from nodes.sql.plan import GatherStatement, IndexedTable
 from nodes.sql.schema import TableDef
 from txstore.errors import BadRequest
-from txstore.protocol.undo import ChangedRows, Findings, KeyKind, RowChange, Tally
+from txstore.protocol.undo import ChangedRows, Findings, KeyKind, RowChange, ValueCount
 
 
 class Change(NamedTuple):
@@ -96,7 +96,7 @@ class LocateChanged(msgspec.Struct, array_like=True, tag="locate changed"):
         return ReadPlan(self.context, table, reads.by_keys(self.context, table, keys), "by key")
 
 
-class Census(msgspec.Struct, array_like=True, tag="census"):
+class CountQuery(msgspec.Struct, array_like=True, tag="count query"):
     """A task that returns the read of one page of the rows which have some `values` in a constraint.
 
     `columns` are as in `ForeignKeySide`, and `limit` and `after` as in `RowFilter`. For a unique index, the rows are
@@ -125,20 +125,20 @@ class Census(msgspec.Struct, array_like=True, tag="census"):
 
 
 class CountRows(msgspec.Struct, array_like=True, tag="count rows"):
-    """A task that returns the encoded Findings with the tallies of one page of a census."""
+    """A task that returns the encoded Findings with the counts of one page of a CountQuery."""
 
     result_type: ClassVar[Any] = bytes
 
-    census: Census
+    query: CountQuery
     packed: PackedRows
 
     def run(self, _: object = None) -> bytes:
-        census = self.census
-        side = ForeignKeySide(census.stored, census.columns)
-        counts = Counter([side.key_in(row) for row in rows.unpack(census.stored.table, self.packed)])
-        tallies = [
-            Tally(census.constraint, census.kind, versions.identity(list(value)), counts[value])
-            for value in census.wanted()
+        query = self.query
+        side = ForeignKeySide(query.stored, query.columns)
+        counts = Counter([side.key_in(row) for row in rows.unpack(query.stored.table, self.packed)])
+        value_counts = [
+            ValueCount(query.constraint, query.kind, versions.identity(list(value)), counts[value])
+            for value in query.wanted()
             if value in counts
         ]
-        return msgspec.msgpack.encode(Findings(tallies=tallies))
+        return msgspec.msgpack.encode(Findings(value_counts=value_counts))

@@ -53,7 +53,7 @@ from nodes.sql.gather.steps import (
 )
 from nodes.sql.plan import BoundStatement
 from nodes.sql.schema import EntryKind, ShardRows
-from nodes.sql.undo import Census, CountRows, LocateChanged
+from nodes.sql.undo import CountQuery, CountRows, LocateChanged
 from nodes.storage.merge import results_of
 from nodes.storage.sqlite.split import CopySlots
 from nodes.storage.sqlite.view import StoreView
@@ -128,7 +128,7 @@ class WorkerTask(msgspec.Struct, array_like=True, tag="task"):
         | BackfillPage | WarmUp | MergeChanges | EvaluateExternal | WriteTempFile | ReadTempFile | DeleteTempFiles
         | FillCopy | ReadCache | CleanCache | SameRows | NewRows | EvaluateCode | CheckExclusion | InsertRows
         | CopySlots | RestoreRows | SplitQuery | DecodeParameters | EncodeRows | WriteCopyData | ReadCopyData
-        | ParseCopy | WriteWholeCopy | ReadWholeCopy | LocateChanged | JudgeRows | Census | CountRows | FindRivals
+        | ParseCopy | WriteWholeCopy | ReadWholeCopy | LocateChanged | JudgeRows | CountQuery | CountRows | FindRivals
         | UndoRows
     )  # fmt: skip
 

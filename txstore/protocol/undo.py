@@ -66,8 +66,8 @@ class KeyDelta(msgspec.Struct, array_like=True, gc=False):
     is_gain: bool
 
 
-class Tally(msgspec.Struct, array_like=True, gc=False):
-    """Counts the rows that have a `value` at present. The tallies of one statement's result add up."""
+class ValueCount(msgspec.Struct, array_like=True, gc=False):
+    """Counts the rows that have a `value` at present. The counts of one statement's result add up."""
 
     constraint: int
     kind: KeyKind
@@ -79,11 +79,11 @@ class Findings(msgspec.Struct, array_like=True):
     """A part of the answer to JUDGE_UNDO.
 
     `obstacles` says in words why some rows cannot be undone, whatever becomes of the others. For the remaining rows,
-    that follows from the `deltas` and `tallies` of all statements together. If the table has added columns, a
+    that follows from the `deltas` and `value_counts` of all statements together. If the table has added columns, a
     transaction also gets these rows `completed`, as they were judged. It must send them to UNDO_ROWS in that form.
     """
 
     obstacles: dict[int, str] = {}
     deltas: list[KeyDelta] = []
-    tallies: list[Tally] = []
+    value_counts: list[ValueCount] = []
     completed: dict[int, RowChange] = {}

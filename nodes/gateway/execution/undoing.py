@@ -38,11 +38,11 @@ class UndoExecutor(GatherExecutor):
             judgement = await self._in_postgres(task)
         assert isinstance(judgement, Judgement), "the task has got all that it asked for"
         findings = [judgement.findings]
-        for census in judgement.censuses:
-            scan = TableScan(reads, census, self._context.max_rows)
+        for query in judgement.count_queries:
+            scan = TableScan(reads, query, self._context.max_rows)
             while not scan.is_done:
                 if packed := (await scan.next_page()).packed:
-                    findings.append(await reads.compute(CountRows(census, packed)))
+                    findings.append(await reads.compute(CountRows(query, packed)))
         for search in judgement.searches:
             assert search.read.index is not None, "rivals are searched in their index"
             (candidates,) = await reads.fetch([search.read])

@@ -31,10 +31,10 @@ from nodes.sql.gather.reads import ReadContext, ReadPlan
 from nodes.sql.gather.rows import PackedRows, Row, key_of
 from nodes.sql.plan import GatherStatement, IndexedTable
 from nodes.sql.schema import BYTEA, NO_LAYER, ColumnDef, ConstraintTiming, SequenceState, TableDef, literal
-from nodes.sql.undo import Census, Change, as_complete, changes_of, content_of, parameter_of
+from nodes.sql.undo import Change, CountQuery, as_complete, changes_of, content_of, parameter_of
 from nodes.sql.values import types
 from txstore.errors import BadRequest, ConstraintViolation, NotSupported
-from txstore.protocol.undo import ChangedRows, Findings, KeyDelta, KeyKind, RowChange, Tally
+from txstore.protocol.undo import ChangedRows, Findings, KeyDelta, KeyKind, RowChange, ValueCount
 
 Key = tuple[Any, ...]
 
@@ -237,7 +237,7 @@ class Judgement(msgspec.Struct, array_like=True, tag="judgement"):
     """Holds encoded Findings, and the reads from which the remaining ones follow."""
 
     findings: bytes
-    censuses: list[Census]
+    count_queries: list[CountQuery]
     searches: list[RivalSearch]
 
 
@@ -295,7 +295,7 @@ class JudgeRows(msgspec.Struct, array_like=True, tag="judge"):
         findings = Findings(obstacles, finder.deltas)
         if added.positions and not self.is_preview:
             findings.completed = as_complete(table, remaining)
-        return Judgement(msgspec.msgpack.encode(findings), finder.censuses, finder.searches)
+        return Judgement(msgspec.msgpack.encode(findings), finder.count_queries, finder.searches)
 
 
 def _later_changes(
@@ -429,7 +429,7 @@ class _DeltaFinder:
 
     def __init__(self, context: ReadContext, gathered: GatherStatement, numbered: dict[int, Change]) -> None:
         self.deltas: list[KeyDelta] = []
-        self.censuses: list[Census] = []
+        self.count_queries: list[CountQuery] = []
         self.searches: list[RivalSearch] = []
         self._context = context
         self._plan = gathered.plan
@@ -500,7 +500,7 @@ class _DeltaFinder:
     def _count(self, id: int, kind: KeyKind, side: ForeignKeySide, values: list[Key]) -> None:
         if values:
             encoded = msgspec.msgpack.encode(list(dict.fromkeys(values)))
-            self.censuses.append(Census(self._context, side.stored, side.columns, id, kind, encoded))
+            self.count_queries.append(CountQuery(self._context, side.stored, side.columns, id, kind, encoded))
 
 
 def _references(side: ForeignKeySide, numbered: dict[int, Row]) -> dict[int, Key]:
@@ -542,8 +542,10 @@ class FindRivals(msgspec.Struct, array_like=True, tag="rivals"):
         deltas = [
             KeyDelta(numbers[old], id, KeyKind.RIVAL, versions.identity(list(rival)), True) for old, rival in pairs
         ]
-        tallies = [Tally(id, KeyKind.RIVAL, value, 1) for value in dict.fromkeys([delta.value for delta in deltas])]
-        return msgspec.msgpack.encode(Findings(deltas=deltas, tallies=tallies))
+        value_counts = [
+            ValueCount(id, KeyKind.RIVAL, value, 1) for value in dict.fromkeys([delta.value for delta in deltas])
+        ]
+        return msgspec.msgpack.encode(Findings(deltas=deltas, value_counts=value_counts))
 
 
 class UndoRows(msgspec.Struct, array_like=True, tag="undo"):

@@ -1,7 +1,7 @@
 """Keeps the rows of an undo in a temporary SQLite file, and works out which of them conflict.
 
-The nodes report *key deltas* and *tallies* (txstore/protocol/undo.py). A delta is *live* while its row has no
-conflict. So after the undo, a value has as many rows as its tally says, plus the live gains, minus the live losses.
+The nodes report *key deltas* and *counts* (txstore/protocol/undo.py). A delta is *live* while its row has no
+conflict. So after the undo, a value has as many rows as its count says, plus the live gains, minus the live losses.
 Where that breaks a constraint, the rows that would cause it get a conflict. They then stay as they are, which may break
 the constraints of other values, so this repeats until nothing changes.
 
@@ -39,21 +39,21 @@ CREATE INDEX changes_by_table ON changes (tbl);
 CREATE TABLE deltas (rule, value, kind, row INTEGER, is_gain, PRIMARY KEY (row, rule, kind, is_gain, value))
     WITHOUT ROWID;
 CREATE INDEX deltas_by_value ON deltas (rule, value);
-CREATE TABLE tallies (rule, value, is_of_children, count, PRIMARY KEY (rule, value, is_of_children)) WITHOUT ROWID;
+CREATE TABLE value_counts (rule, value, is_of_children, count, PRIMARY KEY (rule, value, is_of_children)) WITHOUT ROWID;
 CREATE TABLE completed (row INTEGER PRIMARY KEY, before, after);
 CREATE TABLE conflicts (row INTEGER PRIMARY KEY, round, obstacle, rule, kind);
 CREATE INDEX conflicts_by_round ON conflicts (round)"""
 _ALL_VALUES = "SELECT DISTINCT rule, value FROM deltas"
 _VALUES_OF_LAST_ROUND = """
 SELECT DISTINCT deltas.rule, value FROM conflicts CROSS JOIN deltas USING (row) WHERE round = :round - 1"""
-_TALLY = """coalesce((SELECT count FROM tallies
+_COUNT = """coalesce((SELECT count FROM value_counts
     WHERE (rule, value, is_of_children) = (suspects.rule, suspects.value, {is_of_children})), 0)"""
 # `holders` and `children` count the rows that keep the value, and `gains` those that become its holders.
 _REFUSE = f"""
 WITH suspects AS ({{suspects}}), outcomes AS MATERIALIZED (
     SELECT rule, value,
-        {_TALLY.format(is_of_children=0)} - sum(kind != {KeyKind.CHILD} AND NOT is_gain) AS holders,
-        {_TALLY.format(is_of_children=1)} - sum(kind = {KeyKind.CHILD} AND NOT is_gain) AS children,
+        {_COUNT.format(is_of_children=0)} - sum(kind != {KeyKind.CHILD} AND NOT is_gain) AS holders,
+        {_COUNT.format(is_of_children=1)} - sum(kind = {KeyKind.CHILD} AND NOT is_gain) AS children,
         sum(kind != {KeyKind.CHILD} AND is_gain) AS gains
     FROM suspects CROSS JOIN deltas USING (rule, value) WHERE row NOT IN (SELECT row FROM conflicts)
     GROUP BY rule, value)
@@ -153,7 +153,9 @@ class Worksheet:
             yield batch
 
     def forget_findings(self) -> None:
-        self._db.executescript("DELETE FROM deltas; DELETE FROM tallies; DELETE FROM conflicts; DELETE FROM completed")
+        self._db.executescript(
+            "DELETE FROM deltas; DELETE FROM value_counts; DELETE FROM conflicts; DELETE FROM completed"
+        )
 
     def add_findings(self, ids: list[int], answer: list[Findings]) -> None:
         """Takes the answer of one JUDGE_UNDO, which was about the changes with these ids."""
@@ -170,10 +172,12 @@ class Worksheet:
                 for number, change in findings.completed.items()
             )
             self._db.executemany("INSERT INTO completed VALUES (?, ?, ?)", completed)
-            for tally in findings.tallies:
-                counts[tally.constraint, tally.value, tally.kind == KeyKind.CHILD] += tally.count
-        tallies = ((*value, count) for value, count in counts.items())
-        self._db.executemany("INSERT OR REPLACE INTO tallies VALUES (?, ?, ?, ?)", tallies)
+            for value_count in findings.value_counts:
+                counts[value_count.constraint, value_count.value, value_count.kind == KeyKind.CHILD] += (
+                    value_count.count
+                )
+        value_counts = ((*value, count) for value, count in counts.items())
+        self._db.executemany("INSERT OR REPLACE INTO value_counts VALUES (?, ?, ?, ?)", value_counts)
 
     def find_conflicts(self) -> None:
         """Adds the conflicts that follow from all findings together."""
