@@ -157,6 +157,26 @@ class GroupLeader(StatusCheck):
                 yield CheckSample(name, HealthState.OK, f"n{leader} leads {name}")
 
 
+@dataclass(frozen=True, kw_only=True)
+class Redundancy(StatusCheck):
+    """Checks that no group has exactly two voters. It needs both, so it fails more often than a group with one."""
+
+    name = "redundancy"
+    title = "Redundancy"
+    advice = "Add a node, and ask for three replicas with `txstore cluster balancer --replicas 3`."
+    every_s = 10
+
+    def samples(self, status: Status, previous: SubjectStates) -> Iterator[CheckSample]:
+        groups = [group for group in status["groups"] if not group.get("retired")]
+        fragile = [group["group"] for group in groups if len(group["members"]) == 2]
+        if fragile:
+            more = f" and {len(fragile) - 1} more" if len(fragile) > 1 else ""
+            message = f"only two voters in {fragile[0]}{more}: the loss of either stops the group"
+            yield CheckSample(CLUSTER, HealthState.WARN, message, len(fragile))
+        else:
+            yield CheckSample(CLUSTER, HealthState.OK, "no group is left with two voters", 0)
+
+
 def must_keep_up(group: dict[str, Any], replica: dict[str, Any]) -> bool:
     """Returns whether a replica's lag counts. That of a learner does not, nor that of a replica which is still
     `building` its store after a split.
@@ -512,13 +532,15 @@ class BackupAge(Check):
 class ProbeResult:
     """Describes one log-in and query at `server`. `error` is "" if the query got its answer.
 
-    `has_hung` says that `up` has just restarted the server because it hung.
+    `has_hung` says that the server stalls, or that `up` has just restarted it because it hung. `is_user_refused` says
+    that a SQL server has refused the probe's user, as after a change of that user. It may well serve all others.
     """
 
     server: str
     took_ms: int
     error: str = ""
     has_hung: bool = False
+    is_user_refused: bool = False
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -538,7 +560,9 @@ class ServerAnswers(Check):
 
     def _sample(self, probe: ProbeResult) -> CheckSample:
         if probe.error and probe.has_hung:  # The check `watch` reports that fault.
-            return CheckSample(probe.server, HealthState.UNKNOWN, f"{probe.server} has hung, and is starting again")
+            return CheckSample(
+                probe.server, HealthState.UNKNOWN, f"{probe.server} hangs, or is starting again after a hang"
+            )
         if probe.error:
             return CheckSample(probe.server, HealthState.FAIL, f"{probe.server} does not answer a query: {probe.error}")
         return CheckSample(probe.server, HealthState.OK, f"{probe.server} answers", probe.took_ms)
@@ -610,7 +634,7 @@ CHECKS: dict[str, type[Check]] = {
     check.name: check
     for check in (
         NodeAnswers, GroupLeader, ReplicaLag, InDoubtAge, DiskSpace, ClockDifference, CanaryCheck, DatabasesCheck,
-        Invariants, BackupAge, ServerAnswers, Certificates, PostgresBuilds, Definitions, *METRIC_CHECKS,
+        Invariants, BackupAge, ServerAnswers, Certificates, PostgresBuilds, Definitions, Redundancy, *METRIC_CHECKS,
     )
 }  # fmt: skip
 TITLES = {name: check.title for name, check in CHECKS.items()} | {SELF_CHECK: "Self-check", WATCHDOG: "Watch"}
