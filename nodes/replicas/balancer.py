@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from nodes.constants import SYSTEM_SHARD
 from nodes.core.balancer.messages import LeaderReport, NodeReport
-from nodes.core.balancer.orders import apply_order, move_to_cancel
+from nodes.core.balancer.orders import apply_order, is_early, move_to_cancel
 from nodes.core.balancer.planner import advance
 from nodes.core.balancer.state import ClusterState, GroupState, NodeState
 from nodes.core.balancer.view import placement_view
@@ -27,10 +27,11 @@ from nodes.replicas.placement import Placement
 from nodes.replicas.reporter import REPORT_TICKS
 from txstore.errors import StoreError
 from txstore.protocol import ids
-from txstore.protocol.placement import CancelMove
+from txstore.protocol.placement import CancelMove, MoveReplica, SplitShard
 
 DOWN_TICKS = 3 * REPORT_TICKS  # a node is down if it is disconnected, or has not reported for this long
 BUSY_ROUND_TICKS = 8  # the time between two rounds of decisions while moves run or nodes leave; else REPORT_TICKS
+EARLY_ORDER_TICKS = 3 * REPORT_TICKS  # an order waits this long for the first reports of its group
 SMOOTHING_TICKS = 10_000 // TICK_MS  # loads are averaged over about this time
 
 
@@ -54,6 +55,7 @@ class Balancer:
         self._loads: dict[str, float] = {}  # each group's smoothed requests per second
         self._hot_since: dict[str, int] = {}  # the tick since which a group's load has been above `split_load`
         self._requests: dict[tuple[int, int], AdminRequest] = {}  # these wait, in the order of their arrival
+        self._arrived_at: dict[tuple[int, int], int] = {}  # the tick of each one's arrival
 
     def on_report(self, sender: int, report: NodeReport) -> None:
         if sender not in self._reports or self._reports[sender].sent_at < report.sent_at:
@@ -63,7 +65,9 @@ class Balancer:
     def on_admin_request(self, group: Replica, message: AdminRequest) -> None:
         """Queues an operator's request for the next tick, or refers its gateway to the leader of `s0`."""
         if group.served_epoch:
-            self._requests.setdefault((message.gateway, message.request_id), message)
+            key = (message.gateway, message.request_id)
+            self._requests.setdefault(key, message)
+            self._arrived_at.setdefault(key, self._driver.now)
         else:
             self._driver.send(message.gateway, GATEWAY, AdminResponse(message.request_id, group.leader))
 
@@ -74,6 +78,7 @@ class Balancer:
         # Only a leader with the newest membership acts. A dropped request is repeated by its gateway.
         if group is None or not group.served_epoch or group.configuration.slot < self._placement.membership_slot:
             self._requests.clear()
+            self._arrived_at.clear()
             return
         if self._epoch != group.served_epoch:
             self._epoch = group.served_epoch
@@ -89,6 +94,7 @@ class Balancer:
         for key, message in list(self._requests.items()):
             if self._placement.is_stable(group) and self._answer(group, message):
                 del self._requests[key]
+                del self._arrived_at[key]
         if is_due and self._placement.is_stable(group):
             self._measure_loads()
             self._round_at = now
@@ -101,10 +107,13 @@ class Balancer:
         False.
 
         The request then stays in the queue, and is answered once those members are chosen. A cancel stays until its
-        move has ended.
+        move has ended, and an order for a new shard until that has reported.
         """
         state = self.state(group)
         command = message.command
+        may_wait = self._driver.now - self._arrived_at[message.gateway, message.request_id] < EARLY_ORDER_TICKS
+        if may_wait and isinstance(command, SplitShard | MoveReplica) and is_early(state, command):
+            return False
         response = AdminResponse(message.request_id, group.leader, True, state.membership)
         try:
             if isinstance(command, CancelMove):

@@ -9,6 +9,7 @@ from unittest.mock import patch
 
 import pytest
 
+from nodes.core.balancer.messages import NodeReport
 from nodes.core.disk_space import DiskSpace
 from nodes.core.membership import MembershipAction, MembershipCommand
 from nodes.core.txn.participant.draining import Drain
@@ -158,3 +159,13 @@ def test_the_answer_to_a_cancel_is_true_at_any_moment(
         operator.settle()
         after = operator.members("s1")
         assert ("too late" in refusal) == ((after.all, after.split) != (before.all, None)), refusal
+
+
+def test_an_order_for_a_new_shard_waits_for_its_first_report() -> None:
+    with with_spare_node() as (cluster, operator):
+        operator.order(SplitShard("s1"))
+        cluster.dropped = (NodeReport,)
+        cluster.run_until(lambda: "s1" not in operator.driver.shards.names)
+        cluster.timeline.at(SECOND, lambda: setattr(cluster, "dropped", ()))
+        operator.order(SplitShard(operator.driver.shards.names[0]))
+        assert [move.state for move in operator.settle().moves] == [MoveState.DONE] * 2

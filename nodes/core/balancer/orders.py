@@ -175,6 +175,19 @@ def _group(state: ClusterState, name: str) -> GroupState:
     return state.groups[name]
 
 
+def is_early(state: ClusterState, order: SplitShard | MoveReplica) -> bool:
+    """Returns whether the order's group has yet to report its leader or a replica, as right after its parent's split.
+
+    The caller should then wait a little before it applies the order, which would be refused now.
+    """
+    constraints = Constraints(state)
+    group = state.groups.get(order.group)
+    if group is None or group.is_retired or group.name in constraints.moves:
+        return False
+    awaits_store = isinstance(order, SplitShard) and any(constraints.is_up(node) for node in group.unavailable)
+    return awaits_store or not group.is_current
+
+
 def _busy_reason(constraints: Constraints, group: GroupState) -> str:
     """Returns why the group cannot take an order at the moment, or ""."""
     if (move := constraints.moves.get(group.name)) is not None:
