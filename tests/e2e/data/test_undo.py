@@ -21,6 +21,7 @@ import pytest
 from tests.support.admin import AdminClient
 from tests.support.backups import start_log
 from tests.support.cluster import ROOT, LocalCluster, drop_everything, running_cluster
+from tests.support.processes import peak_rss_kb
 from tests.support.undo import commit, preview, undo, without_history
 from tests.support.waiting import TIMEOUT_MS, TIMEOUT_S, eventually
 from tests.support.web import WebServer
@@ -740,8 +741,12 @@ def test_a_million_rows(tmp_path: Path) -> None:
         environment = {**os.environ, "TXSTORE_HOME": str(node.directory)}
         start = time.monotonic()
         command = subprocess.Popen([sys.executable, str(ROOT / "manage.py"), "undo", wrong, "--yes"], env=environment)
-        _, status, usage = os.wait4(command.pid, 0)
-        command.returncode = os.waitstatus_to_exitcode(status)
-        print(f"Undid {count:,} rows in {time.monotonic() - start:.0f} s, with {usage.ru_maxrss >> 10} MiB.")
+        # The peak is sampled, because the one that `wait4` reports includes the memory of this process at the fork.
+        peak_kb = 0
+        while command.poll() is None:
+            with suppress(IndexError):  # a process that has just ended reports no memory
+                peak_kb = peak_rss_kb(command.pid)
+            time.sleep(0.05)
+        print(f"Undid {count:,} rows in {time.monotonic() - start:.0f} s, with {peak_kb >> 10} MiB.")
         assert (command.returncode, client.query(checksum, timeout=hour)[:]) == (0, before)
-        assert usage.ru_maxrss < 250 << 10
+        assert 0 < peak_kb < 250 << 10
