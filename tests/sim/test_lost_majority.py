@@ -65,7 +65,10 @@ class Disasters:
         with closing(self.cluster), coverage.counting():
             self.simulation.run()
             self.cluster.run(2 * SECOND)
-            self.at_rest = DiskCopy(self.cluster.nodes[max(self.cluster.members())], self.rng)
+            # Two nodes are lost. The others have each group between them, even if the cluster has grown.
+            members = sorted(self.cluster.members())
+            survivors = members[2:] or members[-1:]
+            self.at_rest = [DiskCopy(self.cluster.nodes[number], self.rng) for number in survivors]
 
     def _lag(self, name: str) -> None:
         """For a while, one follower gets heartbeats but no entries."""
@@ -105,7 +108,7 @@ class Disasters:
 
     def check(self) -> Counter[str]:
         self.check_copies(starts=2)
-        rebuilt = self._rewind(Recovered([self.at_rest]))
+        rebuilt = self._rewind(Recovered(self.at_rest))
         assert not rebuilt.lost
         assert rebuilt.ts >= self.model.max_commit_ts
         self._check_serves(rebuilt)
