@@ -335,6 +335,11 @@ def _kind(syntax: Syntax, tokens: list[Token], is_explained: bool) -> TextKind:
         return TextKind.LOCK_TABLE
     if syntax.is_malformed or (head[0] in ("do", "call") and not is_explained):
         return TextKind.QUERY
+    # Other forms of these two commands work, so their names alone would mislead.
+    if head[0] == "reindex" and not is_explained:
+        raise NotSupported("REINDEX with options, or of more than one table: use REINDEX TABLE or REINDEX INDEX")
+    if head[0] == "alter" and ("all", "in") in pairwise(head[:5]):
+        raise NotSupported("ALL IN TABLESPACE: the store has no tablespaces")
     if command := command_name(head):
         raise _not_supported("EXPLAIN " * is_explained + command)
     return TextKind.QUERY

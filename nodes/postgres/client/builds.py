@@ -14,13 +14,19 @@ UNION ALL SELECT name, coalesce((SELECT pg_collation_actual_version(oid) FROM pg
     ORDER BY collname <> 'sv-x-icu' LIMIT 1), 'none')
 FROM (VALUES ('icu', 'i'), ('libc', 'c')) AS providers (name, code)"""
 
+# These are those of `txstore_extensions` (setup/50-extensions.sql).
+EXTENSIONS = frozenset((
+    "bloom", "btree_gin", "btree_gist", "citext", "fuzzystrmatch", "hstore", "ltree", "pg_trgm", "pgcrypto", "plpgsql",
+    "unaccent", "uuid-ossp",
+))  # fmt: skip
+
 _INSTALL = (
     "Install a complete build on each node, and restart it: txstore installs one unless TXSTORE_POSTGRES is set. See"
     " docs/how-to/install.md"
 )
 _LACKS = re.compile(r'extension ".*" is not available|ICU is not supported in this build')
 _NO_LOCALE = re.compile(r'LC_\w+ "[^"]*"|ICU is not supported')
-_UNTRUSTED = re.compile(r'permission denied to create extension (".*")')
+_NOT_CREATED = re.compile(r'permission denied to create extension "(.*)"|extension "(.*)" is not available')
 _UNDEFINED = ("42883", "42704")  # a function, an operator or a type does not exist
 
 
@@ -39,12 +45,11 @@ def explained(error: StoreError, missing_extensions: list[str]) -> StoreError:
     `missing_extensions` are those that the catalog has, and this build does not.
     """
     info = error.info
-    if (untrusted := _UNTRUSTED.fullmatch(info.message)) and "superuser" in info.detail.get("hint", ""):
-        return NotSupported(f"the extension {untrusted[1]}: pg_available_extensions lists the supported ones")
+    # Neither a privilege nor another build would help with an extension that the store does not support.
+    if (match := _NOT_CREATED.fullmatch(info.message)) and (extension := match[1] or match[2]) not in EXTENSIONS:
+        return NotSupported(f'the extension "{extension}": pg_available_extensions lists the supported ones')
     if _LACKS.fullmatch(info.message):
-        info.message += (
-            f"; nothing happened. If docs/reference/sql.md lists it, this node's PostgreSQL lacks it. {_INSTALL}"
-        )
+        info.message += f"; nothing happened. This node's PostgreSQL lacks it. {_INSTALL}"
     elif missing_extensions and info.sqlstate in _UNDEFINED:
         info.message += f"; this node's PostgreSQL lacks the extension {' and '.join(missing_extensions)}. {_INSTALL}"
     else:

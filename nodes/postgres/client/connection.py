@@ -436,6 +436,8 @@ def missing_function(name: str) -> NotSupported:
     """Returns the error for a built-in function of PostgreSQL that the store does not offer."""
     if name == "pg_stat_get_activity":
         return NotSupported(f"pg_stat_activity and the function {name}: the admin lists the connections")
+    if name == "txstore_real_set_config":  # the view's rule calls it
+        return NotSupported(f"UPDATE of pg_settings, which needs the function {name}: use SET or set_config")
     if name == "pg_export_snapshot":  # the general advice would not help, because pg_dump has written the statement
         return NotSupported(f"the function {name} is not supported: run pg_dump without --jobs")
     return NotSupported(
@@ -468,7 +470,8 @@ def _error_of(result: Result, routines: Container[str] = ()) -> StoreError:
     if sqlstate == "42501" and (denied := _DENIED.fullmatch(message)) and denied[1] not in routines:
         return missing_function(denied[1])
     if sqlstate == "42501" and (denied := _SYSTEM.fullmatch(message)):
-        return NotSupported(f"this use of the system's {denied[1]}: the catalog is read-only, and has no statistics")
+        cause = "has no statistics" if denied[1].startswith("table pg_statistic") else "is read-only"
+        return NotSupported(f"this use of the system's {denied[1]}: the catalog {cause}")
     if message.startswith("permission denied to create temporary tables"):
         return NotSupported("a temporary object at this place: create it by a statement of its own, in an SQL session")
     if message == "must be superuser to create a base type":

@@ -688,7 +688,7 @@ IF kind = 'table' THEN RETURN (
     SELECT json_build_object('sql_name', name, 'file', relfilenode::int8, 'columns', txstore_columns(id),
         'needs', txstore_needs(id),
         'query', CASE relkind WHEN 'm' THEN rtrim(pg_get_viewdef(id), ';') ELSE '' END, 'is_populated', relispopulated,
-        'refused', CASE WHEN relhassubclass OR relispartition OR EXISTS (SELECT FROM pg_inherits WHERE inhrelid = id)
+        'refused', CASE WHEN relispartition THEN 'partitioning' WHEN relhassubclass OR EXISTS (SELECT FROM pg_inherits WHERE inhrelid = id)
             THEN 'inheritance' WHEN relrowsecurity OR relforcerowsecurity THEN 'row security'
             WHEN relkind = 'm' AND EXISTS (SELECT FROM pg_attribute JOIN pg_type AS t ON atttypid IN (t.oid, typarray)
                 JOIN pg_class AS c ON c.oid = typrelid WHERE attrelid = id AND c.relkind <> 'c')
@@ -765,7 +765,7 @@ ELSIF kind = 'trigger' THEN RETURN txstore_describe_trigger(id);
 ELSIF kind ~ '^(extension|collation|text search)' THEN RETURN txstore_describe_auxiliary(id, kind);
 ELSIF kind = 'sequence' THEN RETURN (
     SELECT json_build_object('sql_name', name, 'needs', txstore_needs(id),
-        'refused', CASE WHEN seqcycle THEN 'CYCLE' ELSE '' END,
+        'refused', CASE WHEN seqcycle THEN 'a sequence with CYCLE' ELSE '' END,
         'counter', ARRAY[seqstart, seqincrement, seqmin, seqmax, seqcache],
         'restart', (SELECT last_value FROM pg_get_sequence_data(id) WHERE NOT is_called),
         'script', format(CASE WHEN EXISTS (SELECT FROM pg_depend WHERE classid = 'pg_class'::regclass AND objid = id
@@ -812,5 +812,8 @@ ELSIF kind = 'schema' THEN RETURN json_build_object('sql_name', id::regnamespace
     'CREATE SCHEMA ' || id::regnamespace || txstore_comment('SCHEMA ' || id::regnamespace,
         obj_description(id, 'pg_namespace')));
 END IF;
-RETURN json_build_object('refused', 'partitioning, or a range type of your own');
+RETURN json_build_object('refused', CASE
+    WHEN EXISTS (SELECT FROM pg_class WHERE oid = id AND relkind IN ('p', 'I')) THEN 'partitioning'
+    WHEN EXISTS (SELECT FROM pg_range WHERE id IN (rngtypid, rngmultitypid)) THEN 'a range type of your own'
+    ELSE 'this kind of object' END);
 END $$;

@@ -1,16 +1,20 @@
 -- Extensions, collations, and the configurations and dictionaries of text search (decision 022).
 
--- These extensions only compute: they keep no state, and run no SQL.
+-- These extensions only compute: they keep no state, and run no SQL. client/builds.py has the same list.
 CREATE FUNCTION pg_catalog.txstore_extensions() RETURNS name[] IMMUTABLE LANGUAGE sql
     RETURN '{bloom, btree_gin, btree_gist, citext, fuzzystrmatch, hstore, ltree, pg_trgm, pgcrypto, plpgsql, unaccent,
         uuid-ossp}'::name[];
 
--- Django offers bloom, which PostgreSQL reserves for superusers. server/process.py puts this trusted copy first on the path.
-DO $$ DECLARE source text := (SELECT setting || '/extension' FROM pg_config WHERE name = 'SHAREDIR'); BEGIN
-    IF 'bloom' IN (SELECT name FROM txstore_real_pg_available_extensions()) THEN
-        EXECUTE format('COPY (SELECT WHERE false) TO PROGRAM %L', format('mkdir extension && cp %1$L/bloom--* extension'
-            ' && (cat %1$L/bloom.control && echo trusted = true) > extension/bloom.control', source));
-    END IF;
+-- Makes exactly these extensions trusted. Django offers bloom, which PostgreSQL reserves for superusers. Any other is then
+-- refused by its name, before its script can run into something else. server/process.py puts the copies first on the path.
+DO $$ DECLARE source text := (SELECT setting || '/extension' FROM pg_config WHERE name = 'SHAREDIR'); extension name; BEGIN
+    FOR extension IN SELECT DISTINCT name FROM txstore_real_pg_available_extension_versions()
+        WHERE trusted <> (name = ANY(txstore_extensions()))
+    LOOP
+        EXECUTE format('COPY (SELECT WHERE false) TO PROGRAM %L', format('mkdir -p extension && cp %1$L/%2$L--* extension'
+            ' && (cat %1$L/%2$L.control && echo && echo trusted = %3$s) > extension/%2$L.control',
+            source, extension, (extension = ANY(txstore_extensions()))::text));
+    END LOOP;
 END $$;
 
 -- Until its library is loaded, only a superuser may create or call a function that sets one of its thresholds.

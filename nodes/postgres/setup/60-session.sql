@@ -14,7 +14,8 @@ DECLARE number int := nullif(txstore_real_current_setting('txstore.effects', tru
         PERFORM txstore_real_set_config('txstore.effects', (number + 1)::text, true);
         RAISE INFO SQLSTATE 'TX001' USING MESSAGE = json_build_array(number, ARRAY[kind, name, value]);
     ELSIF txstore_session() IS NOT NULL THEN
-        PERFORM txstore_refuse('pg_notify, set_config or an advisory lock within a schema change, an index or a generated column');
+        PERFORM txstore_refuse(CASE WHEN kind = 'notify' THEN 'pg_notify' WHEN kind LIKE 'set%' THEN 'set_config'
+            ELSE 'an advisory lock' END || ' within a schema change, an index or a generated column');
     END IF;
 END $$;
 

@@ -19,6 +19,7 @@ from psycopg.conninfo import make_conninfo
 from sqlalchemy import orm
 
 from benchmarks.shop import pgbench
+from nodes.postgres.client.builds import EXTENSIONS
 from nodes.postgres.server.installation import installation
 from tests.support.cluster import ROOT
 from tests.support.docs import examples
@@ -112,6 +113,28 @@ def test_what_is_listed_as_unsupported_is_refused(connection: psycopg.Connection
     expected = [(sql, "0A000" if mark else "") for mark, text in blocks for sql in text.splitlines()]
     assert [(sql, found) for sql, state in expected if (found := sqlstate(sql)) != state] == []
     connection.execute("DROP TABLE things CASCADE")
+
+
+CAUSES = {
+    "CREATE EXTENSION cube": 'the extension "cube":',
+    "DO $$ BEGIN CREATE EXTENSION cube; END $$": 'the extension "cube":',
+    "CREATE EXTENSION postgis": 'the extension "postgis":',
+    "CREATE TABLE parts (a int PRIMARY KEY) PARTITION BY RANGE (a)": "partitioning$",
+    "CREATE TYPE span AS RANGE (subtype = int)": "a range type of your own$",
+    "CREATE TABLE noisy AS SELECT 1; ALTER TABLE noisy ADD CHECK (pg_notify('a', 'b') IS NULL)": "pg_notify within",
+    "REINDEX (VERBOSE) TABLE any_table": "REINDEX with options",
+    "ALTER TABLE ALL IN TABLESPACE a SET TABLESPACE b": "ALL IN TABLESPACE",
+    "DELETE FROM pg_class": ".* is read-only$",
+    "UPDATE pg_settings SET setting = 'UTC' WHERE name = 'TimeZone'": "UPDATE of pg_settings",
+}
+
+
+def test_a_refusal_names_its_real_cause(connection: psycopg.Connection) -> None:
+    for sql, cause in CAUSES.items():
+        with pytest.raises(psycopg.errors.FeatureNotSupported) as refusal:
+            connection.execute(sql)
+        assert re.match(cause, refusal.value.diag.message_primary or ""), sql
+    assert {name for (name,) in connection.execute("SELECT name FROM pg_available_extensions")} == EXTENSIONS
 
 
 @pytest.mark.long
