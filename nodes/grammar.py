@@ -11,6 +11,7 @@ from __future__ import annotations
 import ctypes
 import re
 import threading
+from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from functools import cache
 from importlib.util import find_spec
@@ -22,7 +23,7 @@ import msgspec
 from txstore.errors import BadRequest, TooLarge
 from txstore.protocol import temporary
 from txstore.protocol.classifier import SESSION_KEYWORDS, CommandKind, command_name
-from txstore.protocol.lexer import tokenize
+from txstore.protocol.lexer import Token, tokenize
 
 # The parser recurses once for each operator of a chain, and does not check its stack. Measured: 100 bytes a token.
 STACK_BYTES_PER_TOKEN = 256
@@ -68,6 +69,10 @@ _DEFAULT_ACTIONS = ("AT_ColumnDefault", "AT_DropIdentity", "AT_DropExpression")
 _DOMAIN_DEFAULT = "T"  # the subtype of ALTER DOMAIN with SET DEFAULT or DROP DEFAULT
 # This matches a string or a brace, so that braces within strings are passed over.
 _JSON_TOKEN = re.compile(rb'"(?:[^"\\]++|\\.)*"|[{}]')
+
+_MARKER = "txstore_marker_"  # with a number, it takes the place of a word that is to be found in the tree
+# This finds a marker that begins a reference to a column, the target of an assignment, or the name of a setting.
+_MARKED_VALUE = re.compile(rf'(?:"fields":\[{{"String":{{"sval"|"name"):"{_MARKER}([0-9]{{1,9}})'.encode())
 
 
 class Syntax(NamedTuple):
@@ -125,6 +130,23 @@ def syntax_of(sql: str, words: list[str] | None = None) -> Syntax:
     writes = any(f'{{"{name}":'.encode() in tree for name in _DML_TAGS)
     locks_rows = not writes and b'{"LockingClause":' in tree
     return Syntax(CommandKind.WRITE if writes else CommandKind.READ, _DML_TAGS.get(type, "SELECT"), locks_rows)
+
+
+def beginning_object_names(sql: str, first_words: Sequence[Token], token_count: int) -> list[Token]:
+    """Takes the first words of some dotted names in a statement, in their order. Returns those that begin the name of
+    an object, and not that of a column or a setting. Returns [] if the statement is malformed.
+    """
+    pieces = []
+    end = 0
+    for number, word in enumerate(first_words):
+        pieces += [sql[end : word.start], f" {_MARKER}{number}"]
+        end = word.end
+    try:
+        tree = _parse("".join(pieces) + sql[end:], token_count)
+    except BadRequest:
+        return []
+    values = set(map(int, _MARKED_VALUE.findall(tree)))
+    return [word for number, word in enumerate(first_words) if tree and number not in values]
 
 
 def _into_clause(select: Node) -> Node:

@@ -219,6 +219,7 @@ class EmbeddedDatabase:
         """
         self.entries = entries
         self.broken = {}
+        self.connection.store_database = entries.database.short_name
         self._sync_roles()
         if (listing := listing_sql(entries, self.roles)) != self._listing:
             self.connection.run(listing)

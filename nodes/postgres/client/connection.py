@@ -79,6 +79,7 @@ _CLASSES: dict[str, type[StoreError]] = {
 FILE_FUNCTIONS = "pg_(?:read_|ls_|stat_file)|lo_..port"
 _DENIED = re.compile(rf"permission denied for function (?!{FILE_FUNCTIONS})(\w+)")
 _SYSTEM = re.compile(r"permission denied for (table pg_(?!authid)\w+|schema pg_catalog)")
+_CROSS_DATABASE = re.compile(r'cross-database references are not implemented: "?(.*?)"?')
 _NOT_GRANTED = ("01006", "01007")  # the warnings privilege_not_revoked and privilege_not_granted
 _SLOT = re.compile(r"[a-z]+\d+_[0-9a-f]{16}")  # the slots with a suffix (`suffix_of` in catalog/databases.py)
 
@@ -135,6 +136,7 @@ class PostgresConnection:
         self.effects: list[bytes] = []  # the encoded reports for session/effects.py
         self.missing_extensions: list[str] = []  # see builds.py
         self.routines: Container[str] = ()  # the names of the users' own routines
+        self.store_database = ""  # the name by which the users know this database
         self.warnings: list[dict[str, str]] = []  # each tells that a GRANT or a REVOKE has not done all that it says
         begun = time.monotonic()
         while True:
@@ -358,7 +360,9 @@ class PostgresConnection:
             raise _lost() from error
         self._mark(_SlotState.USED)
         if failure is not None:
-            raise explained(_error_of(failure, self.routines), self.missing_extensions) if self.is_open else _lost()
+            if not self.is_open:
+                raise _lost()
+            raise explained(_error_of(failure, self.routines, self.store_database), self.missing_extensions)
 
     def _next_result(self) -> Result | None:
         """Waits for the next result, and checks the sandbox and the disk space meanwhile. Returns None after the last
@@ -446,9 +450,10 @@ def missing_function(name: str) -> NotSupported:
     )
 
 
-def _error_of(result: Result, routines: Container[str] = ()) -> StoreError:
+def _error_of(result: Result, routines: Container[str] = (), store_database: str = "") -> StoreError:
     """Returns our error for one of PostgreSQL. Where it comes from a restriction of the embedded server, the error
-    names the unsupported feature instead. `routines` are the names of the users' own.
+    names the unsupported feature instead. `routines` are the names of the users' own, and `store_database` is
+    that of the current database.
     """
     field = partial(_field, result)
     sqlstate = field(DiagnosticField.SQLSTATE)
@@ -465,6 +470,8 @@ def _error_of(result: Result, routines: Container[str] = ()) -> StoreError:
         return BadRequest(message, sqlstate=sqlstate, detail=detail)
     if message in ("permission denied for language c", "permission denied for language internal"):
         return NotSupported("a function in another language than SQL or PL/pgSQL")
+    if (crossing := _CROSS_DATABASE.fullmatch(message)) and crossing[1].startswith(f"{store_database}."):
+        return NotSupported(f"the current database in front of a name in code or in a value ({crossing[1]}): omit it")
     if message == "invalid transaction termination":
         return NotSupported("COMMIT or ROLLBACK in a procedure or a DO block: end the transaction in the client")
     if sqlstate == "42501" and (denied := _DENIED.fullmatch(message)) and denied[1] not in routines:

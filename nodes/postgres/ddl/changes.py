@@ -46,6 +46,7 @@ from nodes.postgres.session.context import enter, enter_sql, leave, set_role_sql
 from nodes.postgres.worker import process, with_database
 from nodes.sql import text
 from nodes.sql.catalog import Catalog, closure
+from nodes.sql.database_prefixes import without_database
 from nodes.sql.databases import DEFAULT_LOCALE
 from nodes.sql.ddl.databases import DatabasePlanner
 from nodes.sql.ddl.diff import DryRun, NeedsForeignKeys
@@ -388,7 +389,8 @@ def run_ddl(database: EmbeddedDatabase, number: int, sql: str, times: TimeSettin
     Raises StoreError, with `number` as the position of the statement in its request.
     """
     try:
-        stmt = with_temp_schema(text.read(sql, ParameterStyle.NUMBERED), database.context)
+        stmt = without_database(text.read(sql, ParameterStyle.NUMBERED), database.entries.database.short_name)
+        stmt = with_temp_schema(stmt, database.context)
         creation = read_creation(with_calls(database.connection, stmt))
         stmt, is_temporary = placed(database, creation)
         if is_temporary:

@@ -41,6 +41,7 @@ from nodes.postgres.session.context import enter_sql, set_role_sql
 from nodes.sql import routines, text, tree
 from nodes.sql.bound.planner import BoundPlanner, IndexedColumns
 from nodes.sql.catalog import Catalog, closure
+from nodes.sql.database_prefixes import without_database
 from nodes.sql.gather.planner import GatherPlanner, certain_draws, uses_index, without_ddl
 from nodes.sql.gather.scans import scan_by_keys
 from nodes.sql.normalize import normalized
@@ -104,7 +105,8 @@ def analyse(database: EmbeddedDatabase, key: PlanKey, now_us: int = 0) -> Plan:
 
 def _analyse(database: EmbeddedDatabase, sql: str, style: ParameterStyle, in_pages: bool, now_us: int) -> Plan:
     """Does the work of `analyse`, once the database has the statement's settings."""
-    stmt = with_temp_schema(with_type_names(database.entries, text.read(sql, style)), database.context)
+    stmt = without_database(text.read(sql, style), database.entries.database.short_name)
+    stmt = with_temp_schema(with_type_names(database.entries, stmt), database.context)
     # DDL is planned when it runs. Only the query of a CREATE TABLE AS may have parameters, whose types the client
     # needs.
     if stmt.kind == TextKind.DDL and (creation := read_creation(stmt)).parameter_count:

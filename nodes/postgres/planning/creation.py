@@ -19,6 +19,7 @@ from nodes.grammar import syntax_of
 from nodes.postgres.catalog.database import EmbeddedDatabase
 from nodes.postgres.client.connection import quote_literal
 from nodes.postgres.session.context import enter_sql
+from nodes.sql.database_prefixes import TAKE_NAMES
 from nodes.sql.ddl.introspection import PgObject
 from nodes.sql.ddl.planner import Fill
 from nodes.sql.schema import OnCommit, TableDef, quote
@@ -42,8 +43,6 @@ _CREATE = re.compile(rf"create (?:or replace )?(?P<temp>{_TEMP})?(?P<kind>{_KIND
 _REFRESH = re.compile(rf"refresh materialized view (?P<concurrently>concurrently )?{_NAME}")
 _INTO = re.compile(rf"into (?:(?P<temp>{_TEMP})(?!from |\. )|unlogged (?!from |\. ))?(?:table )?{_NAME}")
 _ON_COMMIT = {"drop": OnCommit.DROP, "delete rows": OnCommit.DELETE_ROWS, "preserve rows": OnCommit.PRESERVE_ROWS}
-# These functions take the name of a relation as a string.
-_TAKE_NAMES = ("to_regclass", "nextval", "currval", "setval", "pg_get_serial_sequence")
 _HIDDEN = "table being filled"  # begins the name that a new table has while its query runs; see `fill_of`
 
 
@@ -171,7 +170,7 @@ def with_temp_schema(stmt: StatementText, context: StatementContext) -> Statemen
             raise _of_other_session()
         if own and word.strip('"') == temporary.ALIAS and words[at + 1 : at + 2] == ["."]:
             edits.append((tokens[at], own))
-        is_name = words[at + 1 : at + 3] == ["::", "regclass"] or words[max(0, at - 2)] in _TAKE_NAMES
+        is_name = words[at + 1 : at + 3] == ["::", "regclass"] or words[max(0, at - 2)] in TAKE_NAMES
         if own and is_name and word.startswith(f"'{temporary.ALIAS}."):
             edits.append((tokens[at], word.replace(temporary.ALIAS, own, 1)))
     return stmt.edited(edits) if edits else stmt

@@ -29,6 +29,7 @@ from nodes.postgres.catalog.database import EmbeddedDatabase
 from nodes.postgres.catalog.rewriting import with_calls, with_type_names
 from nodes.postgres.planning.analysis import analyse, describe
 from nodes.sql import text, tree
+from nodes.sql.database_prefixes import without_database
 from nodes.sql.gather.indexes import detail_of
 from nodes.sql.literals import INET, INTERVAL, STRING, SplitText, has_plain_form
 from nodes.sql.plan import Plan, PlanKind, Scan, SearchPlan, Template
@@ -92,7 +93,7 @@ def make_template(database: EmbeddedDatabase, key: PlanKey, own: Plan) -> Plan |
 
 def _read(database: EmbeddedDatabase, key: PlanKey) -> tuple[SplitText, Node]:
     """Returns the text as PostgreSQL gets it, split at its literals, and its typed tree."""
-    stmt = text.read(key[0], ParameterStyle(key[1]))
+    stmt = without_database(text.read(key[0], ParameterStyle(key[1])), database.entries.database.short_name)
     sql = with_calls(database.connection, with_type_names(database.entries, stmt)).sql
     database.load(database.referenced(text.identifiers_in(sql)))
     return SplitText(sql), _typed_tree(database, key, sql)

@@ -9,12 +9,12 @@ import psycopg
 from tests.support.sql_server import SqlServer
 
 
-def differences(server: SqlServer, database: str, script: str) -> str:
+def differences(server: SqlServer, database: str, script: str, dbname: str = "txstore") -> str:
     """A statement fails if and only if its line ends with `-- fails`. Only the store gets one that is `-- refused`."""
     found = []
     with (
-        server.connect() as a,
-        server.connect() as b,
+        server.connect(dbname=dbname) as a,
+        server.connect(dbname=dbname) as b,
         psycopg.connect(database, autocommit=True) as their_a,
         psycopg.connect(database, autocommit=True) as their_b,
     ):

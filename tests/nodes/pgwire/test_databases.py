@@ -94,6 +94,45 @@ def test_sessions_answer_as_in_postgresql(server: SqlServer, database: str, scri
     assert not (found := differences(server, database, script)), found
 
 
+# The schema is named like the database, so a name of three parts may be a table or a column.
+PREFIXED = """
+CREATE SCHEMA protocol; CREATE TYPE protocol.protocol.pair AS (a int)
+CREATE TABLE "protocol"."protocol"."t" (id serial PRIMARY KEY, p protocol.protocol.pair)
+INSERT INTO protocol.protocol.t VALUES (pg_catalog.nextval('protocol.protocol.t_id_seq')), (2)
+SELECT protocol.t.id, PROTOCOL.protocol.t.id, 'protocol.protocol.t' FROM protocol . protocol.t WHERE id = 1
+SELECT protocol.t.id, PROTOCOL.protocol.t.id, 'protocol.protocol.t' FROM protocol . protocol.t WHERE id = 2
+CREATE TABLE protocol.public.t AS (SELECT protocol.pg_catalog.abs(-id) AS id FROM protocol.protocol.t)
+SELECT protocol.t.*, public.t.id FROM protocol.t JOIN protocol.public.t ON protocol.t.id < public.t.id
+COMMENT ON COLUMN protocol.t.id IS 'one'; COMMENT ON COLUMN protocol.public.t.id IS 'other'
+SELECT col_description('protocol.protocol.t'::regclass, 1), col_description(to_regclass('protocol.public.t'), 1)
+CREATE VIEW protocol.public.v AS TABLE protocol.public.t; ALTER TABLE protocol.public.v RENAME TO w
+CREATE INDEX ON protocol.public.t (id); GRANT SELECT ON protocol.public.w TO PUBLIC; ANALYZE protocol.public.t
+BEGIN; LOCK protocol.public.t; DELETE FROM protocol.public.t WHERE id = 1; TRUNCATE protocol.protocol.t; COMMIT
+TABLE protocol.public.w
+TABLE txstore.public.t -- fails
+DROP TABLE txstore.public.t -- fails
+DROP TABLE IF EXISTS protocol.public.t, protocol.protocol.t CASCADE
+"""
+
+
+def test_a_name_may_have_the_current_database_in_front(
+    server: SqlServer, connection: psycopg.Connection[Any], database: str
+) -> None:
+    connection.execute("CREATE DATABASE protocol")
+    assert not (mismatches := differences(server, database, PREFIXED, dbname="protocol")), mismatches
+    with server.connect(dbname="protocol") as session, psycopg.connect(database, autocommit=True) as theirs:
+        theirs.execute("DROP SCHEMA protocol CASCADE")
+        session.execute("CREATE TABLE t (id int)")
+        with session.cursor().copy("COPY protocol.public.t FROM STDIN") as copy:
+            copy.write_row([7])
+        assert session.execute("TABLE protocol.public.t").fetchall() == [(7,)]
+        with pytest.raises(errors.FeatureNotSupported, match="the current database in front of a name in code"):
+            session.execute("DO $$ BEGIN DELETE FROM protocol.public.t; END $$")
+    with pytest.raises(errors.FeatureNotSupported, match="cross-database references"):
+        connection.execute("TABLE protocol.public.t")
+    connection.execute("DROP DATABASE protocol (FORCE)")
+
+
 def test_a_copy_has_the_rows_and_sequences_of_its_template(
     server: SqlServer, connection: psycopg.Connection[Any]
 ) -> None:
