@@ -45,7 +45,7 @@ _OBJECTS = {
     "CreateSeqStmt": "SEQUENCE", "AlterSeqStmt": "SEQUENCE", "RefreshMatViewStmt": "MATVIEW",
     "CreateFunctionStmt": "FUNCTION", "CreateTrigStmt": "TRIGGER", "CreateExtensionStmt": "EXTENSION",
     "CreateSchemaStmt": "SCHEMA", "CreateDomainStmt": "DOMAIN", "AlterDomainStmt": "DOMAIN",
-    "AlterTSConfigurationStmt": "TSCONFIGURATION",
+    "AlterTSConfigurationStmt": "TSCONFIGURATION", "CreateStatsStmt": "STATISTICS", "AlterStatsStmt": "STATISTICS",
     **dict.fromkeys(("CompositeTypeStmt", "CreateEnumStmt", "CreateRangeStmt", "AlterEnumStmt"), "TYPE"),
     **dict.fromkeys(("CreatedbStmt", "DropdbStmt", "AlterDatabaseStmt", "AlterDatabaseSetStmt"), "DATABASE"),
     **dict.fromkeys(_ROLE_NODES, "ROLE"),
@@ -56,11 +56,12 @@ _RELATION_FIELDS = ("rel", "relation", "view", "sequence", "typevar")
 _IN_TAGS = {
     "MATVIEW": "MATERIALIZED VIEW", "TSCONFIGURATION": "TEXT SEARCH CONFIGURATION",
     "TSDICTIONARY": "TEXT SEARCH DICTIONARY", "TABCONSTRAINT": "TABLE", "DOMCONSTRAINT": "DOMAIN", "ATTRIBUTE": "TYPE",
+    "STATISTIC_EXT": "STATISTICS",
 }  # fmt: skip
 # The store supports ALTER for these kinds of objects, and its other DDL for those in _CREATABLE.
 _ALTERABLE = (
     "TABLE", "VIEW", "INDEX", "SEQUENCE", "MATERIALIZED VIEW", "FUNCTION", "PROCEDURE", "ROUTINE", "AGGREGATE",
-    "TRIGGER", "DOMAIN", "TYPE", "SCHEMA", "DATABASE",
+    "TRIGGER", "DOMAIN", "TYPE", "SCHEMA", "DATABASE", "STATISTICS",
 )  # fmt: skip
 _CREATABLE = (*_ALTERABLE, "EXTENSION", "COLLATION", "TEXT SEARCH CONFIGURATION", "TEXT SEARCH DICTIONARY")
 # These actions of ALTER TABLE compute a column's values anew, or change what new rows get in it.

@@ -139,7 +139,7 @@ def copy_in(
     printed = [_printed(table.columns[position].type, [row[position] for row in rows]) for position in names]
     data = "\n".join(map("\t".join, zip(*printed, strict=True))) + "\n" if names else "\n" * len(rows)
     column_list = f" ({', '.join(map(quote, names.values()))})" if names else ""
-    analyze = f"; ANALYZE {sql_name}" if len(rows) > ANALYSED_ROWS else ""
+    analyze = f"; {analyze_sql(sql_name)}" if len(rows) > ANALYSED_ROWS else ""
     script = f"COPY {sql_name}{column_list} FROM STDIN"
     if enter_sql:
         script = f"{enter_sql}; {script}; SET LOCAL ROLE NONE; SET LOCAL search_path TO DEFAULT"
@@ -151,6 +151,14 @@ def copy_in(
         toggle = f"CALL txstore_toggle_generated({quote_literal(sql_name)}, ARRAY[{', '.join(generated)}])"
         script = f"{toggle}; {script}; {toggle}"
     return script + analyze, data.encode()
+
+
+def analyze_sql(sql_name: str) -> str:
+    """Returns the statements that analyse a table's columns, but not its objects of CREATE STATISTICS. They must run
+    in one transaction.
+    """
+    toggle = f"CALL txstore_toggle_statistics({quote_literal(sql_name)})"
+    return f"{toggle}; ANALYZE {sql_name}; {toggle}"
 
 
 def act_as_owner_sql(sql_name: str) -> str:

@@ -12,7 +12,7 @@ from collections.abc import Callable, Collection, Iterable
 from itertools import product
 
 from nodes.sql.databases import database_def, require_database
-from nodes.sql.schema import IMPLICIT_KINDS, ROUTINES, SHARED_KINDS, EntryKind, ForeignKeyDef, TableDef
+from nodes.sql.schema import IMPLICIT_KINDS, ROUTINES, SHARED_KINDS, SUFFIXED_KINDS, EntryKind, ForeignKeyDef, TableDef
 from txstore.protocol.namespaces import BUILT_IN, marker_name, namespace_of, overload_marker_name
 from txstore.protocol.requests import DEFAULT_CONTEXT
 
@@ -230,7 +230,7 @@ def name_in_catalog(kind: EntryKind, schema_name: str, short_name: str) -> str:
 
     Examples are `t` for the table public.t, `s.t` for the table s.t, `s.` for the schema s, and `s.c (collation)`.
     """
-    if kind in (*IMPLICIT_KINDS, EntryKind.COLLATION):  # each has a name space of its own
+    if kind in SUFFIXED_KINDS:
         return f"{short_name} ({kind})" if kind == EntryKind.EXTENSION else f"{schema_name}.{short_name} ({kind})"
     if kind == EntryKind.SCHEMA:
         return f"{short_name}."

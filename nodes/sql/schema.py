@@ -62,6 +62,7 @@ class EntryKind(StrEnum):
     COLLATION = "collation"
     SEARCH_CONFIGURATION = "text search configuration"
     SEARCH_DICTIONARY = "text search dictionary"
+    STATISTICS = "statistics"  # of CREATE STATISTICS; only the definition is kept
     DATABASE = "database"
     ROLE = "role"
     OTHER = "other"  # an object of PostgreSQL that the store refuses, such as a range type
@@ -70,8 +71,9 @@ class EntryKind(StrEnum):
 ROUTINES = (EntryKind.FUNCTION, EntryKind.PROCEDURE, EntryKind.AGGREGATE)
 # A statement can use these without naming them, such as the operators of an extension.
 IMPLICIT_KINDS = (EntryKind.EXTENSION, EntryKind.SEARCH_CONFIGURATION, EntryKind.SEARCH_DICTIONARY)
-# See `catalog.name_in_catalog`.
-_KIND_SUFFIXES = tuple([f" ({kind})" for kind in (*IMPLICIT_KINDS, EntryKind.COLLATION)])
+# Each of these has a name space of its own. See `catalog.name_in_catalog`.
+SUFFIXED_KINDS = (*IMPLICIT_KINDS, EntryKind.COLLATION, EntryKind.STATISTICS)
+_KIND_SUFFIXES = tuple([f" ({kind})" for kind in SUFFIXED_KINDS])
 SHARED_KINDS = (EntryKind.DATABASE, EntryKind.ROLE)  # these belong to the cluster, and every database sees them
 OBJECT_ID_TYPES = "reg(class|type|namespace|collation|config|dictionary|proc|procedure)"  # their values name entries
 

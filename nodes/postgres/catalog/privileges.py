@@ -27,6 +27,7 @@ OWNED_KINDS = {
     EntryKind.COLLATION: ("{}::regcollation", "", 0),
     EntryKind.SEARCH_CONFIGURATION: ("{}::regconfig", "", 0),
     EntryKind.SEARCH_DICTIONARY: ("{}::regdictionary", "", 0),
+    EntryKind.STATISTICS: ("pg_catalog.txstore_statistics_id({})", "", 0),
     EntryKind.EXTENSION: ("pg_catalog.txstore_extension_id({})", "", 0),
 }
 

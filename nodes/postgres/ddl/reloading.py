@@ -101,6 +101,8 @@ def _trial_of(obj: PgObject, objects: dict[str, PgObject]) -> _Trial | None:
         return _Trial(f"CREATE INDEX ON {table.sql_name} {obj.using}", "(SELECT max(indexrelid) FROM pg_index)")
     if obj.kind == EntryKind.TRIGGER:
         return _Trial(f"DROP TRIGGER {obj.sql_name}; {obj.script}", "(SELECT max(oid) FROM pg_trigger)")
+    if obj.kind == EntryKind.STATISTICS:
+        return _Trial(f"DROP STATISTICS {obj.sql_name}; {obj.script}", f"txstore_statistics_id({name})")
     if obj.kind == EntryKind.DOMAIN:
         return _Trial(f"DROP DOMAIN {obj.sql_name} CASCADE; {obj.script}", f"{name}::regtype")
     if obj.kind in ROUTINES:

@@ -113,7 +113,7 @@ class ExternalEvaluation(Evaluation):
                 script.append(f"CALL txstore_allow_nulls({name}, ARRAY{numbers}::int2[])")
                 is_small = len(self._task.files[at]) <= SMALL_FILES
                 skipped_indexes.append(f"txstore_other_indexes({name}, ARRAY{numbers}::int2[], {is_small})")
-            script += [loader.copy_in(table, [])[0], f"ANALYZE {table.sql_name}"]
+            script += [loader.copy_in(table, [])[0], loader.analyze_sql(table.sql_name)]
         script.append(self._resume_sql(" || ".join(skipped_indexes)))
         for at, stored in enumerate(self._written):
             script.append(

@@ -208,7 +208,7 @@ class CleanCache(msgspec.Struct, array_like=True, tag="clean cache"):
 
 def _vacuum(cache: LockedCache, name: str) -> None:
     cache.connection.run(f"VACUUM (TRUNCATE false) {name}")
-    cache.connection.commit(f"ANALYZE {name}")
+    cache.connection.commit(loader.analyze_sql(name))
 
 
 class ReadCache(msgspec.Struct, array_like=True, tag="read cache"):

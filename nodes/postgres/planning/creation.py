@@ -35,7 +35,7 @@ Edits = list[tuple[Token, str]]  # tokens, each with its replacement
 _TEMP = r"(?:(?:global |local )?temp(?:orary)? )"
 _KINDS = (
     r"table|(?:recursive |materialized )?view|sequence|type|domain|function|procedure|aggregate|collation"
-    r"|text search \w+"
+    r"|text search \w+|statistics(?! on )"
 )
 # These match the tokens with a space after each, and with `"` in place of a quoted one.
 _NAME = r"(?P<name>(?:[^ (]+ \. ){0,2}[^ (]+ )"

@@ -570,6 +570,7 @@ CREATE VIEW pg_catalog.txstore_objects (id, kind, schema, word, owner) AS
             ELSE 'other' END, typnamespace, typname, 0
         FROM pg_type WHERE oid >= 16384 AND typcategory <> 'A' AND typrelid = 0 OR oid >= 16384 AND typtype = 'd'
             OR oid >= 16384 AND typrelid <> 0 AND (SELECT relkind FROM pg_class WHERE oid = typrelid) = 'c'
+        UNION ALL SELECT oid, 'statistics', stxnamespace, stxname, 0 FROM pg_statistic_ext
         UNION ALL SELECT oid, 'schema', oid, nspname, 0 FROM pg_namespace WHERE oid >= 16384
     ) AS o (id, kind, namespace, word, owner) JOIN pg_namespace ON pg_namespace.oid = namespace
     WHERE nspname !~ '^pg_(catalog|toast)';
@@ -763,6 +764,7 @@ ELSIF kind = 'foreign key' THEN RETURN (
 ELSIF kind IN ('function', 'procedure', 'aggregate') THEN RETURN txstore_describe_routine(id, kind);
 ELSIF kind = 'trigger' THEN RETURN txstore_describe_trigger(id);
 ELSIF kind ~ '^(extension|collation|text search)' THEN RETURN txstore_describe_auxiliary(id, kind);
+ELSIF kind = 'statistics' THEN RETURN txstore_describe_statistics(id);
 ELSIF kind = 'sequence' THEN RETURN (
     SELECT json_build_object('sql_name', name, 'needs', txstore_needs(id),
         'refused', CASE WHEN seqcycle THEN 'a sequence with CYCLE' ELSE '' END,

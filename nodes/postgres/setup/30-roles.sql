@@ -70,6 +70,7 @@ CREATE FUNCTION pg_catalog.txstore_class(kind text, OUT class regclass, OUT pref
     WHEN kind = 'collation' THEN class := 3456; prefix := 'coll';
     WHEN kind = 'text search configuration' THEN class := 3602; prefix := 'cfg';
     WHEN kind = 'text search dictionary' THEN class := 3600; prefix := 'dict';
+    WHEN kind = 'statistics' THEN class := 3381; prefix := 'stx';
     WHEN kind = 'extension' THEN class := 3079; prefix := 'ext';
     WHEN kind = 'database' THEN class := 1262; prefix := 'dat';
     END CASE;
@@ -158,7 +159,8 @@ DECLARE place record := txstore_class(kind); owner oid := wanted ->> 0; object r
         CALL txstore_depend(here, place.class, id, 0, owner, wanted -> 1);
     ELSE
         object := pg_identify_object(place.class, id, 0);
-        EXECUTE format('ALTER %s %s OWNER TO %s', replace(object.type, 'aggregate', 'routine'), object.identity, owner::regrole);
+        EXECUTE format('ALTER %s %s OWNER TO %s', CASE object.type WHEN 'aggregate' THEN 'routine'
+            WHEN 'statistics object' THEN 'statistics' ELSE object.type END, object.identity, owner::regrole);
     END IF;
     IF txstore_privileges(id, kind) = wanted THEN RETURN; END IF;
     EXECUTE format('UPDATE %s SET %sacl = $1 WHERE oid = $2', place.class, place.prefix)

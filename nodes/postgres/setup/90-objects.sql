@@ -47,6 +47,7 @@ CREATE FUNCTION pg_catalog.txstore_bindings(id oid, OUT operators oid[], OUT fun
             UNION ALL SELECT conbin::text FROM pg_constraint WHERE conrelid = id OR contypid = id
             UNION ALL SELECT concat(indexprs, indpred) FROM pg_index WHERE indexrelid = id
             UNION ALL SELECT ev_action::text FROM pg_rewrite WHERE ev_class = id
+            UNION ALL SELECT stxexprs::text FROM pg_statistic_ext WHERE oid = id
             UNION ALL SELECT tgqual::text FROM pg_trigger WHERE oid = id
             UNION ALL SELECT concat(proargdefaults, prosqlbody) FROM pg_proc WHERE oid = id
             UNION ALL SELECT concat_ws(' ', ' :funcid', aggtransfn::oid, aggfinalfn::oid, aggcombinefn::oid,

@@ -43,6 +43,7 @@ NEVER_COMPUTED_WITH = (
     EntryKind.SEQUENCE,
     EntryKind.FOREIGN_KEY,
     EntryKind.TRIGGER,
+    EntryKind.STATISTICS,
 )
 # With these, a function that claims to be IMMUTABLE depends on something that its body does not name.
 _READS_LABELS = {"enum_first", "enum_last", "enum_range"}
@@ -565,7 +566,8 @@ def _refuse_mixed_lifetimes(before: Objects, after: Objects) -> None:
             kind = "temporary" if own_schema else "permanent"
             raise BadRequest(f"constraints on {kind} tables may reference only {kind} tables", sqlstate="42P16")
         if needed_schemas - {"", own_schema}:
-            raise NotSupported(f'"{obj.short_name}" needs a temporary object, but is not temporary: write CREATE TEMP')
+            advice = "put it into pg_temp" if obj.kind == EntryKind.STATISTICS else "write CREATE TEMP"
+            raise NotSupported(f'"{obj.short_name}" needs a temporary object, but is not temporary: {advice}')
         # The commit would delete the parents, and keep their children.
         if obj.kind == EntryKind.FOREIGN_KEY and emptied == [False, True]:
             raise NotSupported("unsupported ON COMMIT and foreign key combination")

@@ -63,6 +63,8 @@ SCHEMA = [
     "ALTER TYPE shop.mood ADD VALUE 'calm' AFTER 'fine'",
     """ALTER TABLE people ADD CHECK (age < 200) NOT VALID, ADD FOREIGN KEY (boss) REFERENCES people NOT VALID,
         CLUSTER ON people_pkey, ALTER age SET STATISTICS 5""",
+    "CREATE STATISTICS shop.mails ON (upper(mail)), age FROM people",
+    "ALTER STATISTICS shop.mails SET STATISTICS 1500",
     "COMMENT ON COLUMN people.mail IS 'private; really'",
     "CREATE TABLE txstore_selfcheck_1 (id serial PRIMARY KEY)",
     f"INSERT INTO accounts (balance) SELECT 100 FROM generate_series(1, {ACCOUNTS})",

@@ -144,6 +144,15 @@ def test_a_dump_leaves_the_privileges_of_built_in_objects_alone(server: SqlServe
 
 
 @pytest.mark.long
+def test_a_dump_has_the_statistics_of_a_session_with_temporary_objects(server: SqlServer, connection) -> None:
+    connection.execute("CREATE TEMP TABLE scratch (); CREATE TABLE topics (subject text)")
+    connection.execute("CREATE STATISTICS subjects ON (upper(subject)) FROM topics")
+    dump = run("pg_dump", "--schema-only", env=server.environment())
+    connection.execute("DROP TABLE topics")
+    assert "CREATE STATISTICS public.subjects ON upper(subject) FROM public.topics;" in dump
+
+
+@pytest.mark.long
 def test_tools_show_temporary_objects_only_to_their_session(server: SqlServer, connection) -> None:
     connection.execute("CREATE TEMP TABLE fleeting (id serial PRIMARY KEY); CREATE TEMP VIEW fleeting2 AS SELECT 1")
     assert "fleeting" not in run("pg_dump", env=server.environment())
