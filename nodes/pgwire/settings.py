@@ -7,17 +7,19 @@ which is PostgreSQL's word for a setting. docs/how-to/connecting.md lists the se
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import lru_cache
 
 import msgspec
 
-from nodes.pgwire import encodings
+from nodes.pgwire import encodings, tuning
 from nodes.pgwire.errors import sql_error
+from nodes.pgwire.tuning import BOOLEANS, Validator, boolean, one_of
 from txstore.errors import NotSupported, TooLarge
 from txstore.protocol import ids, temporary, zones
 from txstore.protocol.database_commands import resolve_search_path, schemas_in
+from txstore.protocol.limits import MAX_SQL_CONNECTIONS
 from txstore.protocol.requests import (
     MAX_STALENESS_MS,
     MAX_TIMEOUT_MS,
@@ -59,10 +61,6 @@ REPORTED = (
 
 # `_timeout` relies on the order, from the largest unit to the smallest.
 _UNITS_MS = {"d": 86_400_000, "h": 3_600_000, "min": 60_000, "s": 1_000, "ms": 1, "": 1, "us": 0.001}
-_BOOLEANS = {
-    **dict.fromkeys(("on", "true", "t", "yes", "y", "1"), "on"),
-    **dict.fromkeys(("off", "false", "f", "no", "n", "0"), "off"),
-}
 _TIMEOUTS = (LOCK_TIMEOUT, TRANSACTION_TIMEOUT, IDLE_IN_TRANSACTION, IDLE_SESSION)
 # A custom setting has a dot in its name, and a prefix that belongs neither to txstore nor to an extension.
 _CUSTOM = re.compile(r"(?!(txstore|plpgsql|auto_explain|pg_trgm|pgcrypto)\.)[a-z_][a-z0-9_$]*(\.[a-z_][a-z0-9_$]*)+")
@@ -76,12 +74,6 @@ _DATE_ORDERS = {
     **dict.fromkeys(("mdy", "us", "noneuro", "noneuropean"), "MDY"),
 }  # fmt: skip
 
-Validator = Callable[[str], str]
-"""Takes the text that a client has given for a setting, and returns the value to keep.
-
-Raises ValueError or KeyError for an invalid text, and NotSupported for one that only PostgreSQL would accept.
-"""
-
 
 def _fixed_value(value: str, pattern: str) -> tuple[str, Validator]:
     """Returns the default and the validator of a setting that is always `value`. `pattern` matches its spellings."""
@@ -94,15 +86,11 @@ def _fixed_value(value: str, pattern: str) -> tuple[str, Validator]:
     return value, check
 
 
-def _boolean(text: str) -> str:
-    return _BOOLEANS[text.lower()]
-
-
 def is_on(name: str, text: str) -> bool:
     """Returns the Boolean value that `text` means. Raises BadRequest, which mentions the setting `name`."""
-    if text.lower() not in _BOOLEANS:
+    if text.lower() not in BOOLEANS:
         raise sql_error("22023", f'parameter "{name}" requires a Boolean value')
-    return _boolean(text) == "on"
+    return boolean(text) == "on"
 
 
 @lru_cache(maxsize=100)
@@ -150,10 +138,6 @@ def _date_style(text: str, current: str) -> str:
     return f"{min(forms, default=form)}, {min(orders, default='DMY' if 'german' in keywords else order)}"
 
 
-def _one_of(values: tuple[str, ...]) -> Validator:
-    return lambda text: values[values.index(text.lower())]
-
-
 def _idempotency_key(text: str) -> str:
     if text:
         ids.key_of(text)  # raises an error for an invalid key
@@ -172,9 +156,9 @@ _schemas = lru_cache(maxsize=1_000)(resolve_search_path)
 _FIXED = {
     "server_version": f"18.0 (txstore {VERSION})", "server_version_num": "180000", "server_encoding": "UTF8",
     "integer_datetimes": "on", "in_hot_standby": "off", "is_superuser": "off", "max_identifier_length": "63",
+    "max_connections": str(MAX_SQL_CONNECTIONS), "reserved_connections": "0", "superuser_reserved_connections": "0",
+    "fsync": "on",
 }  # fmt: skip
-# These take any value, and have no effect.
-_TUNING_SETTINGS = {"jit": "off", "synchronize_seqscans": "on", "work_mem": "32MB", "synchronous_commit": "on"}
 # These take "on" or "off". Only check_function_bodies has an effect: it travels in `StatementContext`. The others have
 # nothing to act on, because the store has no row policies, only standard strings, and read-only transactions that never
 # fail for a conflict.
@@ -184,11 +168,11 @@ _NO_OP_SETTINGS = {
 }  # fmt: skip
 # This has the default and the validator of each setting that a client can set. The validator `str` accepts any text.
 _SETTABLE: dict[str, tuple[str, Validator]] = {
-    **{name: (value, str) for name, value in _TUNING_SETTINGS.items()},
-    **{name: (value, _boolean) for name, value in _NO_OP_SETTINGS.items()},
+    **tuning.SETTINGS,
+    **{name: (value, boolean) for name, value in _NO_OP_SETTINGS.items()},
     **{name: (value, _fraction) for name, value in TRIGRAM_THRESHOLDS.items()},
     **dict.fromkeys(_TIMEOUTS, ("0", _timeout)),
-    "client_min_messages": ("notice", _one_of(_LEVELS)),
+    "client_min_messages": ("notice", one_of(_LEVELS)),
     "default_table_access_method": _fixed_value("heap", "heap"),
     "default_tablespace": _fixed_value("", "|pg_default"),
     "extra_float_digits": ("1", _float_digits),
@@ -198,19 +182,23 @@ _SETTABLE: dict[str, tuple[str, Validator]] = {
     "bytea_output": _fixed_value("hex", "hex"),
     "client_encoding": ("UTF8", encodings.canonical),
     "datestyle": ("ISO, MDY", str),
-    **dict.fromkeys((ISOLATION, DEFAULT_ISOLATION), ("serializable", _one_of(tuple(ISOLATION_LEVELS)))),
-    "intervalstyle": ("postgres", _one_of(_INTERVAL_STYLES)),
+    **dict.fromkeys((ISOLATION, DEFAULT_ISOLATION), ("serializable", one_of(tuple(ISOLATION_LEVELS)))),
+    "intervalstyle": ("postgres", one_of(_INTERVAL_STYLES)),
     "standard_conforming_strings": _fixed_value("on", "on|true"),
     "timezone": ("UTC", zones.canonical),
     "search_path": ('"$user", public', _search_path),
     "statement_timeout": ("1min", _timeout),
-    READ_ONLY: ("off", _boolean),
+    # This has no effect, because every commit waits for the disks of a majority.
+    "synchronous_commit": ("on", one_of(("local", "remote_write", "remote_apply"), BOOLEANS)),
+    READ_ONLY: ("off", boolean),
     AS_OF: ("", str),
     SHARD: ("", str),
     STALENESS: ("0", lambda text: str(min(_milliseconds(text), MAX_STALENESS_MS))),
     IDEMPOTENCY_KEY: ("", _idempotency_key),
 }
 _DEFAULTS = {name: default for name, (default, _) in _SETTABLE.items()} | _FIXED
+# The embedded PostgreSQL knows the defaults of the tuning settings, so statements need not carry them.
+_SENT_DEFAULTS = {name: default for name, default in _DEFAULTS.items() if name not in tuning.SETTINGS}
 
 _DEFAULT_DATABASE = DatabaseInfo()
 
@@ -243,7 +231,7 @@ class SessionSettings:
         self._local: dict[str, str] = {}
         self._reported: dict[str, str] = {}  # what the client was last told
         self._temp_schema = ""
-        self._defaults = _DEFAULTS  # a custom setting stays once it was set, as in PostgreSQL
+        self._defaults = _SENT_DEFAULTS  # a custom setting stays once it was set, as in PostgreSQL
         self._is_default_timeout_lifted = False
         self._on_change()
 
@@ -265,7 +253,7 @@ class SessionSettings:
             search_path=temporary.on_path(self._temp_schema, _schemas(self["search_path"], self.current_user)),
             temp_schema=self._temp_schema,
         )
-        if new_custom_names := self._values.keys() - self._defaults.keys():
+        if new_custom_names := self._values.keys() - self._defaults.keys() - tuning.SETTINGS.keys():
             self._defaults = self._defaults | dict.fromkeys(new_custom_names, "")
         self.reads_past = bool(self[AS_OF]) or self[STALENESS] != "0"
         self.reads_all_latest = not (self.reads_past or self[SHARD])
@@ -302,12 +290,14 @@ class SessionSettings:
             self._compute_timeouts()
 
     def __contains__(self, name: str) -> bool:
-        return name in self._defaults or name in self.server_values
+        return name in self._defaults or name in self.server_values or name in tuning.SETTINGS
 
     def __getitem__(self, name: str) -> str:
         if name in self._values:
             return self._values[name]
-        return self.server_values[name] if name in self.server_values else self._defaults[name]
+        if name in self._defaults:
+            return self._defaults[name]
+        return self.server_values[name] if name in self.server_values else _DEFAULTS[name]
 
     def facts(self, is_read_only: bool, isolation: str) -> dict[str, object]:
         """Returns the settings' part of `Statement.session`, from which the embedded PostgreSQL learns of the session.

@@ -1,4 +1,7 @@
-"""Defines the largest row, from which the limits of all paths that carry rows follow (docs/architecture/8-sql.md)."""
+"""Defines the largest row, from which the limits of all paths that carry rows follow (docs/architecture/8-sql.md).
+
+It also has the limit on connections, which both the SQL server and the nodes need.
+"""
 
 MAX_ROW_BYTES = 16 << 20
 
@@ -8,3 +11,5 @@ MAX_MESSAGE_BYTES = 2 * MAX_ROW_BYTES + (1 << 20)
 hex digits and escapes take two bytes for one, or as its image together with the result of RETURNING."""
 
 NUMBER_BYTES = 32  # a number counts this much in a result, because many small values cost more than one long one
+
+MAX_SQL_CONNECTIONS = 4_000  # to one SQL server; its sessions show this as max_connections

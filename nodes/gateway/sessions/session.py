@@ -86,15 +86,15 @@ class SqlSession:
     def start(self, database: DatabaseInfo, settings: dict[str, str]) -> None:
         """Applies the defaults of the database and of the user, and then the client's `settings`.
 
-        As in PostgreSQL, a default of the database that is not valid only causes a warning.
+        As in PostgreSQL, a stored default that is not valid only causes a warning.
         """
         account = self.user.account
-        for name, value in database.settings.items():
+        for name, value in [*database.settings.items(), *account.settings]:
             try:
                 self.settings.set_initial(name, value)
             except StoreError as error:
                 self.warn("WARNING", error.info.sqlstate, str(error))
-        for name, value in [*account.settings, *settings.items()]:
+        for name, value in settings.items():
             self.settings.set_initial(name, value)
         # The check is skipped for a user who may write by Django's permissions alone, and has set no role.
         if account.granted or not account.may_write or self.settings.context.role:

@@ -16,6 +16,7 @@ from typing import Any
 
 import msgspec
 
+from nodes.pgwire import tuning
 from nodes.postgres.client.connection import PostgresConnection
 from nodes.sql.catalog import Catalog
 from nodes.sql.interruptions import MissingLock
@@ -33,8 +34,8 @@ FUNCTIONS = re.compile(r"pg_notify|set_config|pg_trgm[.]set_limit|pg_(try_)?advi
 _SHAPE_PLANS = ("timezone", "datestyle", "intervalstyle", "search_path")
 # These are the settings that a statement may change in its session.
 _SETTINGS = re.compile(
-    r"(?!txstore\.)[\w$]+(\.[\w$]+)+|\w+_timeout|default_transaction_\w+|application_name|client_min_messages|work_mem"
-    f"|jit|synchronous_commit|{'|'.join(_SHAPE_PLANS)}"
+    r"(?!txstore\.)[\w$]+(\.[\w$]+)+|\w+_timeout|default_transaction_\w+|application_name|client_min_messages"
+    f"|synchronous_commit|{'|'.join([*_SHAPE_PLANS, *tuning.SETTINGS])}"
 )
 _KEY = re.compile(r"[-,0-9]{0,25}")  # of an advisory lock
 _LOCK_REQUESTS = (EffectKind.WAIT_FOR_LOCK, EffectKind.TRY_LOCK)

@@ -49,9 +49,16 @@ DO $$ DECLARE each regprocedure; BEGIN
     LOOP EXECUTE format('REVOKE EXECUTE ON FUNCTION %s FROM PUBLIC', each); END LOOP;
 END $$;
 
+-- Returns whether a setting is one of nodes/pgwire/tuning.py.
+CREATE FUNCTION pg_catalog.txstore_is_tuning(name text) RETURNS bool IMMUTABLE LANGUAGE sql
+    RETURN name ~* ('^(enable_\w+|(seq_page|random_page|cpu_\w+|parallel_\w+|jit_\w+)_cost|constraint_exclusion|jit'
+        '|cursor_tuple_fraction|default_statistics_target|effective_cache_size|(effective|maintenance)_io_concurrency'
+        '|(from|join)_collapse_limit|geqo(_threshold)?|hash_mem_multiplier|(maintenance_)?work_mem|m(ax|in)_parallel_(?!apply)\w+'
+        '|parallel_leader_participation|plan_cache_mode|synchronize_seqscans|temp_buffers)$');
+
 -- Returns whether a setting of this server holds for the store too.
 CREATE FUNCTION pg_catalog.txstore_shares_setting(name text) RETURNS bool IMMUTABLE LANGUAGE sql
-    RETURN name ~* ('^(server_.*|max_(function_args|identifier_length|index_keys|prepared_transactions)|block_size'
+    RETURN txstore_is_tuning(name) OR name ~* ('^(server_.*|max_(function_args|identifier_length|index_keys|prepared_transactions)|block_size'
         '|integer_datetimes|in_hot_standby|is_superuser|lc_.*|timezone.*|(date|interval)style|search_path|bytea_output'
         '|default_text_search_config|standard_conforming_strings|backslash_quote|array_nulls|transform_null_equals'
         '|quote_all_identifiers|xml.*|password_encryption|session_replication_role)$');
@@ -112,11 +119,17 @@ CREATE FUNCTION pg_catalog.txstore_all_settings(callers_path text) RETURNS SETOF
         SELECT ROW(s.*)::pg_settings AS s, own FROM txstore_real_pg_show_all_settings() AS s,
             jsonb_object_field_text((SELECT txstore_session()::jsonb -> 'settings'), lower(s.name COLLATE "C")) AS own
         WHERE own IS NOT NULL OR txstore_shares_setting(s.name))
-    SELECT shown.* FROM known, json_populate_record(s, json_build_object('setting', CASE
+    SELECT shown.* FROM known, coalesce(CASE
             WHEN own ~ '^\d+ *[a-z]+$' AND (s).unit = 'ms' THEN (extract(epoch FROM own::interval) * 1000)::int8::text
             WHEN own ~ '^\d+ *.B$' AND (s).unit = 'kB' THEN (pg_size_bytes(own) / 1024)::text
+            WHEN own ~ '^\d+ *.B$' AND (s).unit = '8kB' THEN (pg_size_bytes(own) / 8192)::text
             WHEN own IS NULL AND (s).name = 'search_path' THEN callers_path
-            ELSE coalesce(own, (s).setting) END)) AS shown;
+            END, own, (s).setting) AS value,
+        -- This server's own value must not show as that after a RESET, where the store has another.
+        json_populate_record(s, json_build_object('setting', value, 'reset_val', CASE
+            WHEN (s).context NOT IN ('user', 'superuser') THEN value
+            WHEN (s).name = 'synchronous_commit' THEN coalesce(txstore_session() -> 'initial' ->> (s).name, 'on')
+            ELSE (s).reset_val END)) AS shown;
 END $$;
 
 DO $$ DECLARE name text; each record; BEGIN

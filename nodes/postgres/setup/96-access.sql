@@ -7,8 +7,8 @@ REVOKE EXECUTE ON FUNCTION plpgsql_validator, fmgr_sql_validator, fmgr_c_validat
 DO $$ DECLARE routine regprocedure; BEGIN
     FOR routine IN SELECT oid FROM pg_proc WHERE proname ~ '^txstore_(?!real_)' AND substr(proname, length('txstore_') + 1) NOT IN (
         -- The replaced built-in functions, casts and views call these.
-        'acl_from_json', 'all_settings', 'datemultirange', 'extensions', 'fact', 'has_database_privilege', 'is_custom', 'refuse',
-        'session', 'setting', 'shares_setting', 'shown_schemas', 'time_words', 'tsmultirange', 'tstzmultirange', 'write_out',
+        'acl_from_json', 'all_settings', 'datemultirange', 'extensions', 'fact', 'has_database_privilege', 'is_custom', 'is_tuning',
+        'refuse', 'session', 'setting', 'shares_setting', 'shown_schemas', 'time_words', 'tsmultirange', 'tstzmultirange', 'write_out',
         'write_out_built_in', 'keyed_hash', 'random_block', 'random_bytes', 'repeatable_sample', 'repeatable_uuid', 'with_own_clock',
         -- We add calls of these to the statements, the code and the tables of users.
         'check_concurrent_refresh', 'fingerprint', 'mark', 'planner', 'record', 'refuse_code', 'styles', 'version', 'without_set',

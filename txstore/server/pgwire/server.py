@@ -24,6 +24,7 @@ from nodes.pgwire import messages
 from nodes.pgwire.errors import ClientDisconnected, FatalError
 from txstore.errors import StoreError
 from txstore.protocol import relay
+from txstore.protocol.limits import MAX_SQL_CONNECTIONS
 from txstore.protocol.relay import Account
 from txstore.server.accounts.lockout import normalize_address
 from txstore.server.config.data_dir import DataDirError
@@ -36,7 +37,6 @@ from txstore.server.pgwire.links import Links
 from txstore.server.pgwire.relay import Relay
 from txstore.server.state import follower
 
-MAX_CONNECTIONS = 4_000
 MAX_UNAUTHENTICATED = 256
 LOGIN_TIMEOUT_S = 10.0
 DISCOVERY_BEATS = 10  # it reads the addresses of the nodes again after this many heartbeats
@@ -171,8 +171,8 @@ class PgwireServer:
         sessions = self._links.relays()
         if sum(session.account.id == account.id for session in sessions) >= users.MAX_CONNECTIONS:
             raise FatalError(f'the user "{account.name}" already has {users.MAX_CONNECTIONS} connections', "53300")
-        if len(sessions) >= MAX_CONNECTIONS:
-            raise FatalError(f"the server already has {MAX_CONNECTIONS} connections", "53300")
+        if len(sessions) >= MAX_SQL_CONNECTIONS:
+            raise FatalError(f"the server already has {MAX_SQL_CONNECTIONS} connections", "53300")
 
     async def _answer(self, question: relay.Question) -> object:
         """Returns the value of a session's call. txstore/protocol/relay.py describes each question."""

@@ -1,0 +1,67 @@
+"""Sends what tools and drivers ask of a session to the store and to PostgreSQL, which must answer alike."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any
+
+import psycopg
+import pytest
+
+from nodes.pgwire import tuning
+from txstore.protocol.limits import MAX_SQL_CONNECTIONS
+
+Connection = psycopg.Connection[Any]
+
+
+@pytest.fixture
+def reference(database: str) -> Iterator[Connection]:
+    with psycopg.connect(database, autocommit=True) as connected:
+        yield connected
+
+
+def answer(connection: Connection, sql: str) -> object:
+    """Returns the rows, the tag of a command, or the sqlstate of an error."""
+    try:
+        cursor = connection.execute(sql)
+    except psycopg.Error as error:
+        return error.sqlstate
+    return cursor.fetchall() if cursor.description else cursor.statusmessage
+
+
+def test_tuning_settings_take_and_show_the_values_that_postgresql_does(reference: Connection) -> None:
+    texts = ["-2", "-1", "0", "1", "2.5", "63", "100", "1001", "1025", "10001", "1e6", "715827883", "1073741824", "3e9"]
+    texts += ["1024MB", "1.5 GB", "100000B", "1mb", "1s", "", "ON", "no", "partition", "Force_Custom_Plan", "nan"]
+    for name, (_, validate) in tuning.SETTINGS.items():
+        for text in texts:
+            try:
+                shown: object = [(validate(text),)]
+            except (ValueError, KeyError):
+                shown = "22023"
+            assert shown == answer(reference, f"SELECT set_config('{name}', '{text}', true)"), (name, text)
+
+
+def test_a_session_keeps_its_tuning_settings(connection: Connection, reference: Connection) -> None:
+    names = "'maintenance_work_mem', 'effective_cache_size', 'enable_seqscan', 'random_page_cost'"
+    shown = (
+        f"SELECT name, setting, reset_val, current_setting(name) FROM pg_settings WHERE name IN ({names}) ORDER BY 1"
+    )
+    script = [
+        "SET maintenance_work_mem = '1024MB'", "SHOW maintenance_work_mem", "SET effective_cache_size = 1000", "BEGIN",
+        "SET LOCAL enable_seqscan = false", "SELECT 1, set_config('random_page_cost', '1.10', false)", shown, "COMMIT",
+        shown, "SET work_mem = 'much'", "SET max_connections = 5", "RESET maintenance_work_mem", shown,
+        "RESET ALL", shown,
+    ]  # fmt: skip
+    for sql in script:
+        assert answer(connection, sql) == answer(reference, sql), sql
+
+
+def test_show_and_the_catalog_agree_on_every_setting(connection: Connection) -> None:
+    rows = connection.execute("SELECT name, current_setting(name) FROM pg_settings").fetchall()
+    assert tuning.SETTINGS.keys() <= dict(rows).keys()
+    assert rows == [(name, *connection.execute(f'SHOW "{name}"').fetchall()[0]) for name, _ in rows]
+    limit = str(MAX_SQL_CONNECTIONS)
+    facts = (
+        "SELECT setting, reset_val FROM pg_settings WHERE name ~ '^(fsync|max_conn|synchronous_commit)' ORDER BY name"
+    )
+    assert answer(connection, facts) == [("on", "on"), (limit, limit), ("on", "on")]
