@@ -406,7 +406,10 @@ class InsertBinder:
             raise TooLarge(f"an INSERT of more than {MAX_PARAMETERS} values on one shard: split it")
         sql = self._head + placeholders(width, len(rows) // width, returning.values) + returning.current
         params = values[: returning.values] + rows
-        return Fragment(statement, sql, params, self._tables, locks, writes=True, point=True, keeps_rows=True)
+        fragment = Fragment(statement, sql, params, self._tables, locks, writes=True, point=True, keeps_rows=True)
+        if self._insert.shows_key:
+            fragment.shows_rows_from = returning.values
+        return fragment
 
 
 def insert_head(table: TableDef) -> str:

@@ -16,7 +16,7 @@ from itertools import product
 
 from msgspec.structs import replace
 
-from nodes.sql.schema import ALL_APPLICATIONS, BIGINT, ROUTINES, ColumnDef, EntryKind, RolesDef, TableDef
+from nodes.sql.schema import ALL_APPLICATIONS, BIGINT, ROUTINES, ColumnDef, EntryKind, IndexDef, RolesDef, TableDef
 from txstore.errors import BadRequest
 from txstore.protocol.namespaces import namespace_of
 from txstore.protocol.requests import StatementContext
@@ -146,6 +146,17 @@ class Roles:
             for privileges in column_privileges
         )
         return has_columns or self.holds(role, "SELECT", table, database)
+
+    def may_see_key(self, role: int, table: TableDef, index: TableDef | None, database: TableDef) -> bool:
+        """Returns whether the error of a duplicate may show the role the key of this index, or else the primary key.
+
+        PostgreSQL asks for SELECT on the key's columns, and on the whole table if the key has an expression.
+        """
+        if index is None or not isinstance(index.detail, IndexDef):
+            return self.may_select(role, table, table.primary_key, database)
+        if all(key.column >= 0 for key in index.detail.keys):
+            return self.may_select(role, table, tuple([key.column for key in index.detail.keys]), database)
+        return self.holds(role, "SELECT", table, database)
 
     def may_write(self, role: int, privileges: tuple[str, ...], table: TableDef, database: TableDef) -> bool:
         """Returns whether the role has one of these privileges on the table, or on any of its columns."""

@@ -689,6 +689,8 @@ class Fragment(msgspec.Struct, array_like=True):
     batch: list[list[Any]] = []  # a write by key runs once with each of these, in place of `params`
     is_ready: bool = False  # the `batch` has the new rows as they are stored, and the `locks` have X on their keys
     keeps_rows: bool = False  # it deletes no row, and changes no key
+    # If the error of a duplicate may show its key, an INSERT's rows begin here in `params`, or in each item of `batch`.
+    shows_rows_from: int = -1
 
     @property
     def is_insert(self) -> bool:

@@ -13,7 +13,7 @@ A result that is too large for one answer is *spooled*: its later pages go to te
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import nullcontext, suppress
 from itertools import chain
 from typing import Any, ClassVar
@@ -309,7 +309,7 @@ class Evaluation:
         changed = self._changes(before)
         outcome.dependent_reads = changes.dependent_reads(context, self._plan, changed)
         outcome.checks = changes.checks(context, self._plan, changed)
-        outcome.steps = encoded_steps(context, list(changed.values()))
+        outcome.steps = encoded_steps(context, list(changed.values()), self._plan.shown_keys)
 
     def _unlocked(self) -> list[Result]:
         """Returns the rows that nothing has locked or changed, for each scan with SKIP LOCKED."""
@@ -677,12 +677,12 @@ def as_changes(stored: IndexedTable, removed: list[loader.FetchedRow], added: li
     return deltas
 
 
-def encoded_steps(context: ReadContext, changed: list[TableDelta]) -> list[msgspec.Raw]:
+def encoded_steps(context: ReadContext, changed: list[TableDelta], shown_keys: Sequence[int] = ()) -> list[msgspec.Raw]:
     """Returns the steps that write these changes. Raises TooLarge if they have too many bytes.
 
     Each is encoded by itself, so that the gateway can decode one at a time, and its event loop is never busy for long.
     """
-    steps = [msgspec.msgpack.encode(step) for step in changes.steps(context, changed)]
+    steps = [msgspec.msgpack.encode(step) for step in changes.steps(context, changed, shown_keys=shown_keys)]
     if sum(map(len, steps)) > MAX_CHANGED_BYTES:
         raise _too_many_changes()
     return [msgspec.Raw(step) for step in steps]

@@ -229,7 +229,8 @@ class ExternalEvaluation(Evaluation):
         if self._changed_rows > BATCH_ROWS:
             outcome.needed_tables |= {read.table.id for read in outcome.dependent_reads}
             outcome.dependent_reads = []
-        first, last = (encoded_steps(context, list(half)) for half in zip(*map(_split, deltas.values()), strict=True))
+        halves = zip(*map(_split, deltas.values()), strict=True)
+        first, last = (encoded_steps(context, list(half), self._plan.shown_keys) for half in halves)
         for names, part, kind in (
             (
                 outcome.change_files,

@@ -47,6 +47,7 @@ from nodes.sql.normalize import normalized
 from nodes.sql.outline import outline
 from nodes.sql.plan import ForeignKeyRef, GatherPlan, IndexedTable, InsertPlan, Plan, PlanKind, SearchPlan
 from nodes.sql.prepare import PlanKey
+from nodes.sql.privileges import ROLES_ENTRY, Roles
 from nodes.sql.pushdown.expressions import Scope, Untranslatable
 from nodes.sql.pushdown.planner import KINDS, is_checked_by_postgres, may_exceed_page, plan_pushdown
 from nodes.sql.schema import BYTEA, CATALOG_TABLE, EntryKind, ForeignKeyDef, IndexDef, MaterializedViewDef, TableDef
@@ -442,6 +443,11 @@ def _plan_pushdown(database: EmbeddedDatabase, plan: Plan, query: Node) -> Table
         plan.pushdown = None
     if plan.pushdown is not None and table is not None:
         plan.pushdown.table = without_ddl(table)
+        if isinstance(plan.pushdown, InsertPlan):
+            roles = Roles(database.entries.table(ROLES_ENTRY))
+            plan.pushdown.shows_key = roles.may_see_key(
+                database.context.role_id, table, None, database.entries.database
+            )
         plan.entries = [(table.name, table.id, table.version)]
         plan.changed = [table.name] if changes else []
     return table

@@ -151,7 +151,7 @@ class InsertRun(PlanRun):
                 self.buffered += [(writers[delta.table.id], entry) for entry in delta.added]
             else:
                 written_now.append(delta)
-        return changes.steps(self.context, written_now, writers)
+        return changes.steps(self.context, written_now, writers, self.gathered.plan.shown_keys)
 
     def _valid_rows(self) -> list[Row]:
         """Computes the new rows, each followed by its RETURNING. Raises NeedsPostgres if one violates a constraint."""
@@ -261,7 +261,7 @@ class ChangeRun(PlanRun):
             self.result = evaluation.select(plan, returning, search.values, returned)
         deltas = [change, *operators.index_deltas(change)]
         self.checks = operators.checks(self.context, plan, change)
-        for step in changes.steps(self.context, deltas, operators.writers):  # noqa: UP028
+        for step in changes.steps(self.context, deltas, operators.writers, plan.shown_keys):  # noqa: UP028
             yield step
         yield {}
 
@@ -298,7 +298,8 @@ class UpdateRun(PlanRun):
             raise BudgetExceeded
         self.row_count = len(change.added)
         self.checks = operators.checks(self.context, self.gathered.plan, change)
-        for step in changes.steps(self.context, operators.index_deltas(change), operators.writers):  # noqa: UP028
+        deltas = operators.index_deltas(change)
+        for step in changes.steps(self.context, deltas, operators.writers, self.gathered.plan.shown_keys):  # noqa: UP028
             yield step
         yield {}
 

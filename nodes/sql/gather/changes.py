@@ -113,10 +113,13 @@ class TableWriter:
 
 
 def steps(
-    context: ReadContext, changes: Sequence[TableDelta], writers: dict[int, TableWriter] | None = None
+    context: ReadContext,
+    changes: Sequence[TableDelta],
+    writers: dict[int, TableWriter] | None = None,
+    shown_keys: Sequence[int] = (),
 ) -> list[FragmentsByShard]:
     """Returns the steps that write the changes. Each one is small enough for a shard. `writers` has that of each
-    table by its id, if the caller keeps them."""
+    table by its id, if the caller keeps them. `shown_keys` is that of `GatherPlan`."""
     deletions: list[Piece] = []
     insertions: list[Piece] = []
     for delta in changes:
@@ -126,7 +129,11 @@ def steps(
         mode = LockMode.NX if (delta.added and delta.removed) or delta.may_exist else LockMode.X
         if delta.removed:
             deletions += writer.pieces(context, delta.removed, False, mode)
-        insertions += writer.pieces(context, delta.added, True, mode)
+        added = writer.pieces(context, delta.added, True, mode)
+        if delta.table.id in shown_keys:
+            for piece in added:
+                piece.fragment.shows_rows_from = 0
+        insertions += added
     # Each shard's pieces fill its steps in order. The n-th steps of all shards make one round.
     rounds: list[FragmentsByShard] = []
     loads: dict[str, tuple[int, int, int]] = {}  # the number, the rows and the bytes of each shard's last step
@@ -227,6 +234,7 @@ def checks(context: ReadContext, plan: GatherPlan, changes: Deltas) -> list[Cons
         for index in stored.indexes:
             if indexes.detail_of(index).timing != ConstraintTiming.IMMEDIATE and not index.job_id:
                 check = ConstraintCheck(context, index, stored, stored, b"", database=plan.context.database)
+                check.shows_key = index.id in plan.shown_keys
                 needed += check.with_keys(_unique_keys(changes[index.id]))
     for reference in plan.references:
         key, child, parent = _parts_of(plan, reference)

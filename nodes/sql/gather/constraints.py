@@ -15,6 +15,7 @@ from typing import Any, ClassVar, NamedTuple
 
 import msgspec
 
+from nodes.sql import duplicates
 from nodes.sql.gather import indexes, reads, rows
 from nodes.sql.gather.reads import ReadContext, ReadPlan, RowFilter, Tuples
 from nodes.sql.gather.rows import PackedRows, Row
@@ -60,7 +61,7 @@ class ConstraintCheck(msgspec.Struct, array_like=True, tag="check"):
     read_rows: PackedRows = []
     is_recheck: bool = False
     database: str = ""
-    shows_key: bool = True  # see `ForeignKeyRef`
+    shows_key: bool = True  # see `ForeignKeyRef`, and `GatherPlan.shown_keys`
 
     @property
     def needs_postgres(self) -> bool:
@@ -150,9 +151,11 @@ class ConstraintCheck(msgspec.Struct, array_like=True, tag="check"):
         if self.step == 0:
             return self._next(keys, ReadPlan(self.context, index, reads.by_keys(self.context, index, keys), "by key"))
         width = len(indexes.detail_of(index).keys)
-        if max(Counter(tuple(entry[:width]) for entry in rows.unpack(index, self.read_rows)).values(), default=0) > 1:
-            message = f'duplicate key value violates unique constraint "{index.short_name}"'
-            raise ConstraintViolation(message, sqlstate="23505", detail=self._detail(self.child.table))
+        for key, count in Counter(tuple(entry[:width]) for entry in rows.unpack(index, self.read_rows)).items():
+            if count > 1:
+                message = f'duplicate key value violates unique constraint "{index.short_name}"'
+                shown = duplicates.detail_of(index, key) if self.shows_key else {}
+                raise ConstraintViolation(message, sqlstate="23505", detail=self._detail(self.child.table) | shown)
         return None
 
     def violation(self, values: Sequence[Value]) -> ConstraintViolation:

@@ -152,6 +152,13 @@ class GatherPlanner:
             plan.references.append(ForeignKeyRef(without_ddl(key), child, parent, key.may_have_orphans))
         if plan.references and plan.context.role_id != ADMIN:
             self._hide_unreadable_keys()
+        roles = Roles(entries.table(ROLES_ENTRY))
+        plan.shown_keys = [
+            (index or table).id
+            for table in tables
+            for index in [None, *entries.indexes(table)]
+            if roles.may_see_key(plan.context.role_id, table, index, entries.database)
+        ]
 
     def _hide_unreadable_keys(self) -> None:
         """Keeps the error of a foreign key from showing values that the role may not read."""

@@ -22,6 +22,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -47,7 +48,7 @@ from nodes.sql.time_budget import BudgetExceeded
 from nodes.storage.sqlite import spills
 from nodes.storage.sqlite.connection import NO_TABLES, STEPS_PER_ROW, SqliteConnection
 from nodes.storage.sqlite.digest import digest_at
-from nodes.storage.sqlite.errors import STATEMENT_ERRORS, STORAGE_ERRORS, describe, storage_error
+from nodes.storage.sqlite.errors import STATEMENT_ERRORS, STORAGE_ERRORS, describe, storage_error, with_duplicate_key
 from nodes.storage.sqlite.feed import ChangeScanner
 from nodes.storage.sqlite.images import PreUpdate, install, net_images, stage
 from nodes.storage.sqlite.layout import COMMITTED
@@ -406,16 +407,25 @@ class SqliteEngine(SqliteStore):
                 try_definition(self.table(table.id), table)
         if not fragment.sql:
             return ShardRows([], 0)
-        if fragment.batch:
-            changes_before = self._main.db.total_changes()
-            rows = self._main.run(fragment.sql, fragment.batch, fragment.tables, is_batch=True)
-            count = self._main.db.total_changes() - changes_before
-        elif fragment.writes:
-            rows = self._main.run(fragment.sql, fragment.params, fragment.tables)
-            count = self._main.db.changes()
-        else:
-            rows = self._select(fragment, budget_ms)
-            count = len(rows)
+        changes_before = self._main.db.total_changes() if fragment.batch else 0
+        try:
+            if fragment.batch:
+                rows = self._main.run(fragment.sql, fragment.batch, fragment.tables, is_batch=True)
+                count = self._main.db.total_changes() - changes_before
+            elif fragment.writes:
+                rows = self._main.run(fragment.sql, fragment.params, fragment.tables)
+                count = self._main.db.changes()
+            else:
+                rows = self._select(fragment, budget_ms)
+                count = len(rows)
+        except apsw.ConstraintError as error:
+            if fragment.shows_rows_from < 0:
+                raise
+            # Each item of a batch before the failed one has inserted its row.
+            inserted = self._main.db.total_changes() - changes_before
+            params = fragment.batch[inserted] if fragment.batch else fragment.params[fragment.shows_rows_from :]
+            query = partial(self._main.run, writable=NO_TABLES)
+            raise with_duplicate_key(error, self._tables.layouts[fragment.tables[0][0]], params, query) from error
         check_counts(fragment, count, self._changes)
         if self._main.budget.is_exhausted():
             raise BudgetExceeded

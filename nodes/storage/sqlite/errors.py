@@ -7,12 +7,14 @@ table's `Layout` (layout.py) translates them back into the user's names.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
+from typing import Any
 
 import apsw
 
 from nodes.core.engine import StoreBlocked
+from nodes.sql import duplicates
 from nodes.sql.schema import BIGINT, INT, EntryKind, TableDef
 from nodes.sql.values.types import display_name
 from nodes.storage.sqlite.layout import CheckKind, Layout
@@ -28,6 +30,7 @@ from txstore.errors import (
 )
 from txstore.protocol.limits import MAX_ROW_BYTES
 from txstore.protocol.namespaces import local_name
+from txstore.protocol.requests import Value
 
 # SQL that a client sent can raise these: SQLite's errors, our functions' StoreErrors, and values that do not bind.
 STATEMENT_ERRORS = (apsw.Error, StoreError, ValueError, TypeError, OverflowError)
@@ -88,6 +91,29 @@ def describe(error: Exception, layouts: Mapping[str, Layout], statement: int) ->
     info = _translate(error, layouts).info
     info.statement = statement
     return info
+
+
+def with_duplicate_key(
+    error: apsw.ConstraintError, layout: Layout, params: Sequence[Value], query: Callable[[str, Any], object]
+) -> StoreError:
+    """Returns the error of a failed INSERT of the rows whose values are in `params`, with the key of a duplicate.
+
+    SQLite does not say which row it has refused. That is the first one whose key is stored, or is that of an earlier
+    row. `query` runs SQL with its parameters, and returns its rows.
+    """
+    table = layout.table
+    violation = _constraint(error, {table.physical: layout})
+    if violation.info.sqlstate != "23505":
+        return violation
+    condition = " AND ".join([f"{table.columns[position].sql} = ?" for position in table.primary_key])
+    earlier_keys = set()
+    for start in range(0, len(params), len(table.columns)):
+        key = tuple([params[start + position] for position in table.primary_key])
+        if key in earlier_keys or query(f"SELECT 1 FROM {table.physical} WHERE {condition}", key):
+            violation.info.detail |= duplicates.detail_of(table, key)
+            break
+        earlier_keys.add(key)
+    return violation
 
 
 def _translate(error: Exception, layouts: Mapping[str, Layout]) -> StoreError:

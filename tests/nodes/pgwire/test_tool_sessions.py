@@ -65,3 +65,57 @@ def test_show_and_the_catalog_agree_on_every_setting(connection: Connection) -> 
         "SELECT setting, reset_val FROM pg_settings WHERE name ~ '^(fsync|max_conn|synchronous_commit)' ORDER BY name"
     )
     assert answer(connection, facts) == [("on", "on"), (limit, limit), ("on", "on")]
+
+
+KEYS = """
+CREATE TYPE size AS ENUM ('s', 'm');
+CREATE TABLE plain (id int, "user" text, note text, PRIMARY KEY (id, "user"));
+CREATE TABLE keyed (
+    id int PRIMARY KEY, "eMail" varchar(9) UNIQUE, nick text, size size, day date, flag bool,
+    place int UNIQUE DEFERRABLE, UNIQUE NULLS NOT DISTINCT (size, day, flag)
+);
+CREATE UNIQUE INDEX ON keyed (lower(nick));
+INSERT INTO plain VALUES (1, 'a');
+INSERT INTO keyed VALUES (1, 'a', 'A', 's', '2020-01-02', true, 1), (2, 'b', 'B', 'm', NULL, false, 2)
+"""
+DUPLICATES = [
+    "INSERT INTO plain VALUES (1, 'a')",
+    f"INSERT INTO plain VALUES {', '.join(f'({id}, chr(97))' for id in range(20, 0, -1))} RETURNING 7",
+    "INSERT INTO plain VALUES (5, 'x'), (6, 'x'), (5, 'x')",
+    "INSERT INTO plain SELECT n, 'a' FROM generate_series(30, 1, -1) AS n",
+    "INSERT INTO plain VALUES (1, 'a', repeat('x', 2000000))",
+    "INSERT INTO keyed (id) VALUES (1)",
+    """INSERT INTO keyed (id, "eMail") VALUES (3, 'a')""",
+    "INSERT INTO keyed (id, nick) VALUES (3, 'a')",
+    "INSERT INTO keyed (id, size, day, flag) VALUES (3, 's', '2020-01-02', true)",
+    "INSERT INTO keyed (id, size, flag) VALUES (3, 'm', false)",
+    "INSERT INTO keyed (id, place) VALUES (3, 1)",
+    """UPDATE keyed SET "eMail" = 'a' WHERE id = 2""",
+    "UPDATE keyed SET id = 1 WHERE id = 2",
+    """DO $$ BEGIN INSERT INTO keyed (id, "eMail") VALUES (3, 'b'); END $$""",
+]
+
+
+def test_a_duplicate_shows_its_key_to_the_roles_that_may_read_it(connection: Connection, reference: Connection) -> None:
+    def details(connection: Connection) -> list[str | None]:
+        shown = []
+        for sql in DUPLICATES:
+            with pytest.raises(psycopg.errors.UniqueViolation) as caught:
+                connection.execute(sql)
+            shown.append(caught.value.diag.message_detail)
+        return shown
+
+    def details_by_grant(connection: Connection) -> list[list[str | None]]:
+        connection.execute(KEYS)
+        connection.execute("CREATE ROLE key_writer")
+        shown = [details(connection)]
+        for grant in ("INSERT, UPDATE, SELECT (id) ON plain, keyed", 'SELECT ("eMail", nick) ON keyed'):
+            connection.execute(f"GRANT {grant} TO key_writer")
+            connection.execute("SET ROLE key_writer")
+            shown.append(details(connection))
+            connection.execute("RESET ROLE")
+        connection.execute("DROP TABLE plain, keyed")
+        connection.execute("DROP ROLE key_writer")
+        return shown
+
+    assert details_by_grant(connection) == details_by_grant(reference)
