@@ -119,3 +119,21 @@ def test_a_duplicate_shows_its_key_to_the_roles_that_may_read_it(connection: Con
         return shown
 
     assert details_by_grant(connection) == details_by_grant(reference)
+
+
+def test_pgadmin_opens_a_session(connection: Connection, reference: Connection) -> None:
+    """The statements have the forms of those that pgAdmin 9 sends while it connects."""
+    script = [
+        "SET DateStyle=ISO; SET client_min_messages=notice; SELECT set_config('bytea_output','hex',false)"
+        " FROM pg_show_all_settings() WHERE name = 'bytea_output'; SET client_encoding='utf-8';",
+        "SELECT datallowconn, has_database_privilege(oid, 'CREATE'), datistemplate FROM pg_catalog.pg_database"
+        " WHERE datname = current_database()",
+        "SELECT CASE WHEN usesuper AND pg_is_in_recovery() THEN pg_is_wal_replay_paused() ELSE false END"
+        " FROM pg_catalog.pg_user WHERE usename = current_user",
+        "SELECT count(*) FROM pg_catalog.pg_replication_slots",
+        "SELECT set_config(name, setting, false) FROM pg_settings"
+        " WHERE name ~ '^(bytea_output|default_table|standard_conforming|xmloption)' ORDER BY name",
+    ]
+    for sql in script:
+        assert answer(connection, sql) == answer(reference, sql), sql
+    assert answer(connection, "SELECT 1, set_config('bytea_output', 'escape', false)") == "0A000"
