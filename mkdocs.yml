@@ -173,3 +173,4 @@ nav:
           - decisions/033-hangs-and-readiness.md
           - decisions/034-survivors-are-gathered-on-one-host.md
           - decisions/035-hosts-share-a-log.md
+          - decisions/036-statements-ask-for-statistics.md

@@ -7,10 +7,10 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from functools import partial
-from itertools import islice
+from itertools import chain, islice
 
 from nodes.constants import ORACLE_GROUP
-from nodes.core.locks import Resource
+from nodes.core.locks import Mode, Resource
 from nodes.core.replicated_log import TICK_MS
 from nodes.core.txn.gateway.attempt import AttemptState
 from nodes.core.txn.participant.execution import Participant
@@ -19,18 +19,22 @@ from nodes.gateway.base.ownership import SYSTEM_USER
 from nodes.gateway.base.snapshots import SnapshotUsage
 from nodes.gateway.interactive import InteractiveTxn
 from nodes.gateway.one_shot import OneShotRequest
+from nodes.postgres.catalog.database import table_oid
 from nodes.recorders.activity import RequestKind
 from nodes.recorders.lock_waits import participant_of
 from nodes.replicas.driver import Driver, Group
+from nodes.sql.schema import EntryKind
 from nodes.workers.tasks import MeasureTables
 from txstore.errors import StoreError, TransactionAborted
 from txstore.protocol import ids
 from txstore.protocol.messages import ActivityRequest, CancelRequest, StatisticsRequest, WorkloadRequest
+from txstore.protocol.namespaces import namespace_of
 from txstore.protocol.requests import Statement
-from txstore.protocol.workload import ActiveRequest, RequestState, TableSize, TxnLocks, Workload
+from txstore.protocol.workload import ActiveRequest, RequestState, TableLock, TableSize, TxnLocks, Workload
 
 MAX_LISTED = 100  # each of requests, open transactions and snapshots
 MAX_LISTED_PER_SHARD = 50
+MAX_TABLE_LOCKS = 2_000  # a shard reports this many transactions, tables and blockers for pg_locks
 LOCKS_SHOWN = 4
 STATEMENTS_SHOWN = 3
 CHARACTERS_SHOWN = 500
@@ -54,7 +58,7 @@ class WorkloadReport:
     def respond(self, driver: Driver, query: WorkloadRequest) -> Workload:
         """Returns this node's part of the answer."""
         if isinstance(query, ActivityRequest):
-            return _running(driver)
+            return _table_locks(driver) if query.table_locks else _running(driver)
         if isinstance(query, CancelRequest):
             return _cancel(driver, query)
         if isinstance(query, StatisticsRequest):
@@ -85,6 +89,7 @@ def merged(responses: Iterable[Workload], unreachable: list[int]) -> Workload:
         total.periods += response.periods
         total.sizes += response.sizes
         total.omitted += response.omitted
+        total.omitted_locks += response.omitted_locks
     return total
 
 
@@ -228,6 +233,58 @@ def _locks(group: Group, participant: Participant) -> list[TxnLocks]:
             locks.waited_ms = now_ms - group.lock_waits.waiters[txn]
         reports.append(locks)
     return reports
+
+
+def _table_locks(driver: Driver) -> Workload:
+    """Lists the locks at the shards that this node leads, by table. At each shard, the waiters come first."""
+    workload = Workload()
+    for group in driver.groups.values():
+        if (participant := participant_of(group.machine)) is None:
+            continue
+        state = participant.state
+        room = MAX_TABLE_LOCKS
+        seen = set[bytes]()
+        for txn in chain(participant.locks.waiting(), participant.active, state.prepared, state.spilled):
+            if txn in seen:
+                continue
+            seen.add(txn)
+            locks = _table_locks_of(group, participant, txn)
+            room -= 1 + len(locks.tables) + len(locks.blockers)
+            if room < 0:
+                workload.omitted_locks += 1
+                break
+            if locks.count or locks.blocker:
+                workload.locks.append(locks)
+    return workload
+
+
+def _table_locks_of(group: Group, participant: Participant, txn: bytes) -> TxnLocks:
+    lock_table = participant.locks
+    held = lock_table.held_by(txn)
+    locks = TxnLocks(ids.to_text(txn), group.group, len(held), [])
+    for table_id in lock_table.counts_of(txn):
+        if (table_lock := _table_lock(participant, table_id, held.get((table_id, b""), Mode.IS))) is not None:
+            locks.tables.append(table_lock)
+    if (wait := lock_table.blocker_of(txn)) is None:
+        return locks
+    blocker, resource = wait
+    locks.blocker = ids.to_text(blocker)
+    locks.blockers = [ids.to_text(other) for other in dict.fromkeys([blocker, *lock_table.holders_against(txn)])]
+    table_id, key = resource
+    if not key:
+        locks.wanted_table = _table_lock(participant, table_id, dict(lock_table.requested_by(txn))[resource])
+    if (since_ms := group.lock_waits.waiters.get(txn)) is not None:
+        locks.waited_ms = group.driver.env.monotonic_ms() - since_ms
+        locks.wait_start_ms = group.driver.gateway.host.clock_ms() - locks.waited_ms
+    return locks
+
+
+def _table_lock(participant: Participant, table_id: int, mode: Mode) -> TableLock | None:
+    """Describes the lock on a table. Returns None for an index, whose id differs in each embedded database."""
+    table = participant.state.engine.table(table_id)
+    if table is None or table.kind != EntryKind.TABLE:
+        return None
+    return TableLock(table_oid(table), namespace_of(table.name), mode.name)
 
 
 def _describe(participant: Participant, resource: Resource) -> str:

@@ -173,6 +173,8 @@ def _restricted(statement: Statement, application: Certificate) -> Statement:
         raise Forbidden("an application may not mark its own statements as internal or restored; nothing happened")
     if statement.now_us or statement.statement_us or statement.drawn or statement.session or statement.fires_triggers:
         raise Forbidden("an application may not choose the time, values of sequences or its session; nothing happened")
+    if statement.cluster_rows is not None:
+        raise Forbidden("an application may not choose the rows of statistics views; nothing happened")
     _require(application, READ)
     statement.random_seed = statement.random_seed.without_secrets()  # or it could repeat the UUIDs of a statement
     statement.lacks = tuple([right for right in (WRITE, SCHEMA) if right not in application.rights])

@@ -9,7 +9,7 @@ from __future__ import annotations
 import msgspec
 
 from txstore.errors import BadRequest, ErrorInfo, NotSupported
-from txstore.protocol.effects import Effect
+from txstore.protocol.effects import Effect, EffectKind
 from txstore.protocol.requests import NO_SEED, RandomSeed
 
 MISSING_LOCK = "missing_lock"  # an error carries it from the worker to the session, within one node
@@ -30,7 +30,8 @@ class SelectLocks(SelectWrites):
 class MissingLock(msgspec.Struct, array_like=True):
     """Describes a statement that has stopped at an advisory lock, and is undone.
 
-    `request` asks for that lock. The next run gets the values that this one has `drawn` from sequences
+    `request` asks for that lock, or for the rows of a statistics view, at which a statement stops in the same way.
+    The next run gets the values that this one has `drawn` from sequences
     (`Statement.drawn`), and the same random `seed`.
     """
 
@@ -40,9 +41,10 @@ class MissingLock(msgspec.Struct, array_like=True):
 
     def as_error(self) -> NotSupported:
         """Returns the error that carries this record. Its message is for a client whose statement cannot run again."""
-        return NotSupported(
-            "an advisory lock at this place: take it in an earlier statement", detail={MISSING_LOCK: self}
-        )
+        message = "an advisory lock at this place: take it in an earlier statement"
+        if self.request.kind == EffectKind.NEEDS_ROWS:
+            message = "a statistics view at this place: read it in a plain query"
+        return NotSupported(message, detail={MISSING_LOCK: self})
 
 
 def missing_lock(error: ErrorInfo | None) -> MissingLock | None:

@@ -486,6 +486,7 @@ class GatherStatement(msgspec.Struct, array_like=True):
     unused: dict[int, tuple[int, bool, int]] | None = None  # values of sequences from an undone run (`Statement.drawn`)
     grants: list[tuple[str, int, int]] = []  # see `Fragment`
     copy_part: CopyPart | None = None
+    cluster_rows: dict[str, str] | None = None
 
 
 class BoundStatement(msgspec.Struct, array_like=True):

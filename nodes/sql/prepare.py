@@ -281,6 +281,7 @@ def _bind(number: int, statement: Statement, binder: Binder, shards: ShardMap, n
     if bound.gathered is not None:
         bound.gathered.statement_us = statement.statement_us
         bound.gathered.session = statement.session
+        bound.gathered.cluster_rows = statement.cluster_rows
         bound.gathered.lock_timeout_ms = statement.lock_timeout_ms
         bound.gathered.random_seed = statement.random_seed
         if statement.writes and bound.gathered.plan.runs_code and not bound.is_explained:

@@ -343,13 +343,13 @@ class BaseCluster(BulkMixin, FeedMixin, LockMixin):
         """
         return (await self._call(lambda n, ms: messages.MetricsRequest(n), messages.MetricsResponse, timeout)).samples
 
-    async def running(self, timeout: float | None = None) -> Workload:
+    async def running(self, timeout: float | None = None, *, table_locks: bool = False) -> Workload:
         """Returns a `Workload` with each node's oldest requests and open transactions in `running`, and their `locks`.
 
         Its `omitted` counts the younger ones that are not listed, and `unreachable` lists the nodes that did not
-        answer.
+        answer. With `table_locks`, it has only `locks`, as `pg_locks` needs them: by table, and of more transactions.
         """
-        return await self._workload(lambda n, ms: messages.ActivityRequest(n), timeout)
+        return await self._workload(lambda n, ms: messages.ActivityRequest(n, table_locks), timeout)
 
     async def cancel(self, id: str, timeout: float | None = None) -> bool:
         """Ends the transaction or read that `running` lists under `id`, and returns True.

@@ -43,6 +43,7 @@ class EffectKind(StrEnum):
     # A statement stops at an advisory lock that its session lacks. It then asks for the lock with one of these kinds.
     WAIT_FOR_LOCK = "wait"
     TRY_LOCK = "try"
+    NEEDS_ROWS = "needs rows"  # it stops in the same way at a statistics view, and names a `RowSet` (decision 036)
 
 
 class AdvisoryMode(StrEnum):

@@ -453,9 +453,13 @@ class PlacementResponse(msgspec.Struct, array_like=True, tag=247):
 
 
 class ActivityRequest(ClientMessage, array_like=True, tag=140):
-    """Asks for the running requests and the open transactions, with their locks. The answer is WorkloadResponse."""
+    """Asks for the running requests and the open transactions, with their locks. The answer is WorkloadResponse.
+
+    With `table_locks`, it asks only for the locks, of many more transactions, and by table instead of by key.
+    """
 
     request_id: int
+    table_locks: bool = False
 
 
 class StatisticsRequest(ClientMessage, array_like=True, tag=141):

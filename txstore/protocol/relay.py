@@ -17,6 +17,7 @@ import msgspec
 
 from txstore.errors import ErrorInfo
 from txstore.protocol.requests import Request
+from txstore.protocol.statistics_views import RowSet
 
 WINDOW_BYTES = 256 << 10
 ACKNOWLEDGE_BYTES = WINDOW_BYTES // 4  # this much is acknowledged even if there is no data to send with it
@@ -171,6 +172,14 @@ class Output(Item, gc=False):
     is_last_attempt: bool = False
 
 
+class AdvisoryLock(msgspec.Struct, array_like=True, frozen=True):
+    """An advisory lock that a session holds or awaits. `key` is one number, or two with a comma between them."""
+
+    key: str
+    is_shared: bool
+    is_granted: bool
+
+
 class SessionState(msgspec.Struct, array_like=True, frozen=True):
     """A report of a session's activity, for the admin. `Connection` in txstore/server/pgwire/admin_client.py explains
     the fields.
@@ -181,6 +190,11 @@ class SessionState(msgspec.Struct, array_like=True, frozen=True):
     application: str = ""
     statement: str = ""
     transaction: str = ""
+    last_statement: str = ""
+    transaction_start_ms: int = 0
+    statement_start_ms: int = 0
+    state_change_ms: int = 0
+    advisory_locks: list[AdvisoryLock] = []
 
 
 class SessionList(Item):
@@ -243,7 +257,17 @@ class ReadCatalogs(Item):
     request: Request
 
 
-Question = ReadCatalogs | CheckAccount | EditRoles | SignalBackend | FindSessions
+class ReadClusterRows(Item):
+    """Asks for the rows of a statistics view. The answer's value is ClusterRows, with the `wanted` set among others.
+
+    It has the details only of the `visible_roles`, or of all if that is None.
+    """
+
+    wanted: RowSet
+    visible_roles: list[int] | None
+
+
+Question = ReadClusterRows | ReadCatalogs | CheckAccount | EditRoles | SignalBackend | FindSessions
 
 
 class Call(Item):

@@ -58,10 +58,21 @@ class ActiveRequest(msgspec.Struct, array_like=True):
     plans: list[str] = []  # the outlines for `statements`, while these run (nodes/sql/outline.py)
 
 
+class TableLock(msgspec.Struct, array_like=True, frozen=True):
+    """A lock on a table in the database with this `namespace`. `oid` is as in pg_class, and `mode` is such as IX."""
+
+    oid: int
+    namespace: str
+    mode: str
+
+
 class TxnLocks(msgspec.Struct, array_like=True):
     """Describes the locks of the transaction `id` on one `shard`. It holds `count`, and `held` describes the first few.
 
     If it has a `blocker`, it has waited `waited_ms` for that transaction to release `wanted`.
+
+    A request for `table_locks` gets the last four fields in place of `held` and `wanted`. They have no keys.
+    `wanted_table` is None if it waits for rows, and `wait_start_ms` counts from 1970.
     """
 
     id: str
@@ -71,6 +82,10 @@ class TxnLocks(msgspec.Struct, array_like=True):
     blocker: str = ""
     wanted: str = ""
     waited_ms: int = 0
+    tables: list[TableLock] = []
+    blockers: list[str] = []
+    wanted_table: TableLock | None = None
+    wait_start_ms: int = 0
 
 
 class StatementCounts(msgspec.Struct, array_like=True):
@@ -133,6 +148,7 @@ class Workload(msgspec.Struct, array_like=True):
     sizes: list[TableSize] = []
     omitted: int = 0
     unreachable: list[int] = []
+    omitted_locks: int = 0  # counts the shards whose `table_locks` are incomplete
 
 
 class TxnSearch(msgspec.Struct, array_like=True, frozen=True):

@@ -85,6 +85,15 @@ class Authorizer:
             lowest_level = min(lowest_level, level)
         return lowest_level
 
+    def visible_roles(self, user: int, context: StatementContext) -> list[int] | None:
+        """Returns the roles whose privileges the context's current role has, or None if it has those of all.
+
+        The statistics views show it the details of these roles' sessions. Raises BadRequest.
+        """
+        self._follow()
+        roles = self._roles.of(self._resolve(user, context)[0].role_id)
+        return None if ADMIN in roles else sorted(roles)
+
     def _resolve(self, user: int, context: StatementContext) -> tuple[StatementContext, AccessLevel]:
         """Returns the context with the ids of its current role and its login role, and the former's access level."""
         roles = self._roles

@@ -80,6 +80,7 @@ class SqlSession:
         self._message_bytes = 0  # reserved for the message that is being handled
         self._changed_at_ms = user.tasks.scheduler.now_ms  # when it last became active or idle
         self._is_active = False
+        self._statement_at_ms: int | None = None  # when its last statement began
         self._current_sql = ""
         self._drain_reason = ""  # see `terminate_when_idle`
 
@@ -119,6 +120,7 @@ class SqlSession:
             self.channel.announce("")
         self._is_active = True
         self._changed_at_ms = self.user.tasks.scheduler.now_ms
+        self._statement_at_ms = self._changed_at_ms
         self._current_sql = sql[:SHOWN_CHARACTERS]
 
     def mark_idle(self) -> None:
@@ -128,22 +130,30 @@ class SqlSession:
         self.runner.has_used_key = False
         self._changed_at_ms = self.user.tasks.scheduler.now_ms
         self.channel.mark_idle("" if block is None or block.txn is None else block.txn.id)
-        if block is None:
-            self._current_sql = ""
 
     def state(self) -> SessionState:
-        """Describes the session for the admin's list of connections."""
+        """Describes the session for the admin's list of connections, and for pg_stat_activity."""
         block = self.transactions.block
         if block is None:
             idle = "idle"
         else:
             idle = "idle in transaction (aborted)" if block.is_failed else "idle in transaction"
+        now_ms = self.user.tasks.env.monotonic_ms()
+        epoch_offset_ms = self.gateway.host.clock_ms() - now_ms
+        statement_start_ms = 0 if self._statement_at_ms is None else epoch_offset_ms + self._statement_at_ms
+        is_working = self._is_active or block is not None
+        transaction_start_ms = statement_start_ms if block is None else block.now_us // 1000
         return SessionState(
             state="active" if self._is_active else idle,
-            state_ms=self.user.tasks.env.monotonic_ms() - self._changed_at_ms,
+            state_ms=now_ms - self._changed_at_ms,
             application=self.settings["application_name"][:64],
-            statement=self._current_sql,
-            transaction=block.txn.id if block and block.txn else self.channel.txn,
+            statement=self._current_sql if is_working else "",
+            transaction=block.txn.id if block and block.txn else self.channel.running_txn,
+            last_statement="" if is_working else self._current_sql,
+            transaction_start_ms=transaction_start_ms if is_working else 0,
+            statement_start_ms=statement_start_ms,
+            state_change_ms=epoch_offset_ms + self._changed_at_ms,
+            advisory_locks=self.transactions.locks.listed(),
         )
 
     async def close(self) -> None:

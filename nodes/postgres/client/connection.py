@@ -434,8 +434,6 @@ def _field(result: Result, name: DiagnosticField) -> str:
 
 def missing_function(name: str) -> NotSupported:
     """Returns the error for a built-in function of PostgreSQL that the store does not offer."""
-    if name == "pg_stat_get_activity":
-        return NotSupported(f"pg_stat_activity and the function {name}: the admin lists the connections")
     if name == "pg_export_snapshot":  # the general advice would not help, because pg_dump has written the statement
         return NotSupported(f"the function {name} is not supported: run pg_dump without --jobs")
     return NotSupported(

@@ -437,7 +437,7 @@ class Evaluation:
         session = effects.session_after(work.gathered.session, work.earlier_effects, self._database.entries)
         now_us = work.gathered.values[-1]  # the transaction's time follows the parameters
         script = [loader.set_clock_sql(now_us, session, work.gathered.statement_us)]
-        script += [effects.begin_sql(work.is_dry_run)]
+        script += [effects.begin_sql(work.is_dry_run), *effects.cluster_rows_sql(plan, work.gathered.cluster_rows)]
         script += [self._random_sql(), self._bodies_sql(), self._time_input_sql()]
         # The sizes in pg_class would reveal the loaded rows. `database` is "" for a worker's ordinary database.
         if not self._database.connection.database and self._may_read_catalogs():

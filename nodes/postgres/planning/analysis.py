@@ -647,6 +647,9 @@ def refuse_physical(database: EmbeddedDatabase, query: Node) -> None:
     # This concerns only users' tables ("r") and materialized views ("m"), and not PostgreSQL's catalogs.
     if columns and any(node.get("relkind") in ("r", "m") and int(node["relid"]) >= FIRST_USER_ID for node in nodes):
         allowed = {id(column) for column in _allowed_uses(database, query, nodes)}
+        # The system's views, such as our pg_database, read only the catalogs.
+        for view in [node for node in nodes if node.get("relkind") == "v" and int(node["relid"]) < FIRST_USER_ID]:
+            allowed.update([id(node) for node in tree.walk(view)])
         for name in [_system_column(column) for column in columns if id(column) not in allowed]:
             raise NotSupported(f"the system column {name}: use the primary key, or a column of your own")
 

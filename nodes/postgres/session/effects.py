@@ -16,7 +16,7 @@ from typing import Any
 
 import msgspec
 
-from nodes.postgres.client.connection import PostgresConnection
+from nodes.postgres.client.connection import PostgresConnection, quote_literal
 from nodes.sql.catalog import Catalog
 from nodes.sql.interruptions import MissingLock
 from nodes.sql.plan import GatherPlan
@@ -24,10 +24,14 @@ from nodes.sql.schema import SequenceState
 from txstore.errors import NotSupported, TooLarge
 from txstore.protocol import effects, notifications
 from txstore.protocol.effects import Effect, EffectKind
+from txstore.protocol.statistics_views import RowSet
 
 MAX_LOCK_CALLS = 10_000  # a failed statement passes on at most this many calls on advisory locks
-# These functions have effects.
-FUNCTIONS = re.compile(r"pg_notify|set_config|pg_trgm[.]set_limit|pg_(try_)?advisory_\w+")
+# These functions have effects, or may stop the statement to ask its session for the rows of a statistics view.
+FUNCTIONS = re.compile(
+    r"pg_notify|set_config|pg_trgm[.]set_limit|pg_(try_)?advisory_\w+"
+    r"|pg_stat_get_activity|pg_lock_status|pg_blocking_pids|txstore_cluster_rows"
+)
 
 # These settings shape a statement's plan, and how its values are printed.
 _SHAPE_PLANS = ("timezone", "datestyle", "intervalstyle", "search_path")
@@ -37,7 +41,7 @@ _SETTINGS = re.compile(
     f"|jit|synchronous_commit|{'|'.join(_SHAPE_PLANS)}"
 )
 _KEY = re.compile(r"[-,0-9]{0,25}")  # of an advisory lock
-_LOCK_REQUESTS = (EffectKind.WAIT_FOR_LOCK, EffectKind.TRY_LOCK)
+_STOPS = (EffectKind.WAIT_FOR_LOCK, EffectKind.TRY_LOCK, EffectKind.NEEDS_ROWS)
 # A user's code can forge a report, so an unknown kind must be ignored, and must not fail the decoding.
 _decode_report = msgspec.json.Decoder(tuple[int, tuple[str, str, str | None]]).decode
 _KINDS = {kind.value: kind for kind in EffectKind}
@@ -46,6 +50,18 @@ _KINDS = {kind.value: kind for kind in EffectKind}
 def begin_sql(is_dry_run: bool) -> str:
     """Returns the statements that begin the counting of effects. In a dry run, every advisory lock counts as free."""
     return f"SET LOCAL txstore.effects = 0; DISCARD SEQUENCES{'; SET LOCAL txstore.dry_run = on' * is_dry_run}"
+
+
+def cluster_rows_sql(plan: GatherPlan, sets: dict[str, str] | None) -> list[str]:
+    """Returns the statements that give the statistics views their rows (setup/63-statistics.sql).
+
+    The rows are those that the session's role may see. A user's code and a materialized view may run as another role,
+    so such a statement gets none.
+    """
+    if not plan.has_effects or plan.runs_code or plan.context.refilled:
+        return []
+    settings = [f"SET LOCAL txstore.rows_{RowSet(name)} = {quote_literal(rows)}" for name, rows in (sets or {}).items()]
+    return ["SET LOCAL txstore.may_read_rows = on", *settings]
 
 
 def session_after(session: str, earlier: Sequence[Effect], entries: Catalog) -> str:
@@ -88,7 +104,7 @@ def reported(connection: PostgresConnection, plan: GatherPlan) -> list[Effect]:
     for number, effect in reversed(reports):
         is_undone = number >= count
         count = min(number, count)
-        if effect.kind in _LOCK_REQUESTS:
+        if effect.kind in _STOPS:
             raise MissingLock(effect).as_error()
         if is_undone and unlocks_later and effect.kind in (EffectKind.LOCK, EffectKind.UNLOCK):
             raise NotSupported("pg_advisory_unlock after an exception has ended a block that locked or unlocked")
@@ -122,7 +138,7 @@ def of_failure(connection: PostgresConnection) -> tuple[list[Effect], NotSupport
     """
     lock_calls = list[Effect]()
     for _, effect in _reports(connection):
-        if effect.kind in _LOCK_REQUESTS:
+        if effect.kind in _STOPS:
             return list(dict.fromkeys(lock_calls))[:MAX_LOCK_CALLS], MissingLock(effect).as_error()
         if effect.kind in (EffectKind.LOCK, EffectKind.XACT_LOCK, EffectKind.UNLOCK):
             lock_calls.append(effect)
@@ -168,11 +184,13 @@ def _reports(connection: PostgresConnection) -> list[tuple[int, Effect]]:
 
 def _is_valid(effect: Effect) -> bool:
     """Returns whether a reported effect is well-formed and allowed."""
+    if effect.kind == EffectKind.NEEDS_ROWS:
+        return effect.name in list(RowSet)
     if effect.kind == EffectKind.NOTIFY:
         return effect.value is not None and "\0" not in effect.value and len(effect.value) < 8_000
     if effect.kind in (EffectKind.SET, EffectKind.SET_LOCAL):
         return _SETTINGS.fullmatch(effect.name) is not None and "\0" not in (effect.value or "")
     return (
-        effect.kind in (EffectKind.LOCK, EffectKind.XACT_LOCK, EffectKind.UNLOCK, *_LOCK_REQUESTS)
+        effect.kind in (EffectKind.LOCK, EffectKind.XACT_LOCK, EffectKind.UNLOCK, *_STOPS)
         and _KEY.fullmatch(effect.name) is not None
     )

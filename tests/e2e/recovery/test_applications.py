@@ -86,6 +86,7 @@ REFUSED: dict[str, Callable[[Cluster], object]] = {
     ),
     "too many fences": lambda app: app.execute("SELECT 1", fence=("0" * 32 + "YQ",) * (rights.MAX_FENCES + 1)),
     "time": lambda app: app.submit(Request([Statement("SELECT now()", now_us=1)])),
+    "statistics": lambda app: app.submit(Request([Statement("TABLE pg_locks", cluster_rows={"locks": "[]"})])),
     "sequences": lambda app: app.submit(Request([Statement("INSERT INTO items VALUES (9)", drawn={1: (7, True, 5)})])),
     "restore": lambda app: app.submit(Request([Statement("INSERT INTO items VALUES (9)", is_restore=True)])),
     "system table": lambda app: app.query("SELECT * FROM txstore_system_credentials"),

@@ -100,7 +100,9 @@ def _listed(request: HttpRequest) -> dict[str, Any]:
     except StoreError as error:
         return {"server": server, "connections": [], "failure": str(error)}
     if not may_read(request):
-        connections = [replace(connection, statement="", transaction="") for connection in connections]
+        connections = [
+            replace(connection, statement="", last_statement="", transaction="") for connection in connections
+        ]
     return {"server": server, "connections": connections}
 
 

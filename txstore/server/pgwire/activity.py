@@ -16,13 +16,14 @@ from nodes.pgwire.encodings import UTF8
 from nodes.pgwire.errors import FatalError
 from txstore.protocol.relay import SessionState
 from txstore.protocol.requests import Column
+from txstore.protocol.roles import FIRST_USER
 from txstore.server.pgwire.admin_client import ANY_USER, AdminCommand, Connection
 from txstore.server.pgwire.channel import FrontendChannel
 from txstore.server.pgwire.links import Links
 from txstore.server.pgwire.relay import Relay
 
 MAX_COMMAND_BYTES = 100
-_UNKNOWN = SessionState("unknown")  # its node has not answered
+UNKNOWN = SessionState("unknown")  # its node has not answered
 _READY = messages.framed(b"Z", b"I")  # ReadyForQuery
 
 
@@ -50,14 +51,19 @@ async def _run(command: str, links: Links) -> list[Connection]:
         for session in links.relays()
         if action == AdminCommand.LIST or id in (_id_of(session), f"{ANY_USER}-{session.pid}")
     ]
-    states = await links.states_of(chosen)
-    connections = [_describe(session, states.get(session.pid, _UNKNOWN)) for session in chosen]
+    connections = await describe(chosen, links)
     for session in chosen:
         if action == AdminCommand.CANCEL:
             session.cancel()
         elif action == AdminCommand.END:
             session.terminate()
     return connections
+
+
+async def describe(sessions: list[Relay], links: Links) -> list[Connection]:
+    """Asks the nodes of these sessions for their states, and returns their connections."""
+    states = await links.states_of(sessions)
+    return [_describe(session, states.get(session.pid, UNKNOWN)) for session in sessions]
 
 
 def _id_of(session: Relay) -> str:
@@ -70,6 +76,9 @@ def _describe(session: Relay, state: SessionState) -> Connection:
         id=_id_of(session),
         pid=session.pid,
         user=session.account.name,
+        role_id=FIRST_USER + session.account.id,
+        port=session.port,
+        connected_ms=session.connected_ms,
         database=session.database,
         node=session.link.node.node,
         address=session.address,

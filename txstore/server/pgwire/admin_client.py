@@ -19,6 +19,7 @@ from django.utils.crypto import salted_hmac
 
 from txstore.errors import OutcomeUnknown, Unavailable
 from txstore.http_client import shut_down_after
+from txstore.protocol.relay import AdvisoryLock
 from txstore.server import store
 from txstore.server.config import tls
 
@@ -50,6 +51,9 @@ class Connection(msgspec.Struct, frozen=True):
     `id` is "USER-PID", with the id of its user. The client has been connected for `age_ms`, and in its `state` for
     `state_ms`. `statement` is the start of the one that runs, or of the last one in an open transaction. `transaction`
     is the id of that transaction, or "" unless it takes locks.
+
+    The last fields serve pg_stat_activity. Outside a transaction, an idle session has its `last_statement`. The times
+    are in milliseconds since 1970, or 0 if there is none.
     """
 
     id: str
@@ -65,6 +69,14 @@ class Connection(msgspec.Struct, frozen=True):
     transaction: str
     database: str = ""
     node: int = 0  # the number of the node that holds its session
+    role_id: int = 0
+    port: int = 0  # of the client
+    last_statement: str = ""
+    connected_ms: int = 0
+    transaction_start_ms: int = 0
+    statement_start_ms: int = 0
+    state_change_ms: int = 0
+    advisory_locks: list[AdvisoryLock] = []
 
 
 def admin_password() -> str:

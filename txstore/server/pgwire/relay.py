@@ -47,8 +47,10 @@ class Relay(asyncio.Protocol):
         self.database = request.database
         self.namespace: str | None = None  # of its database, once the node has opened the session
         self.address = channel.address
+        self.port = 0  # of the client, once this has its connection
         self.is_encrypted = channel.is_encrypted
         self.connected_at = time.monotonic()
+        self.connected_ms = round(time.time() * 1_000)
         self.is_answered: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
         self._channel = channel
         self._transport: Any = None
@@ -138,6 +140,7 @@ class Relay(asyncio.Protocol):
 
     def connection_made(self, transport: Any) -> None:
         self._transport = transport
+        self.port = (transport.get_extra_info("peername") or ("", 0))[1]
 
     def data_received(self, data: bytes) -> None:
         if not self._is_full:

@@ -34,6 +34,7 @@ from txstore.server.pgwire.admin_client import ADMIN_USER
 from txstore.server.pgwire.channel import FrontendChannel
 from txstore.server.pgwire.links import Links
 from txstore.server.pgwire.relay import Relay
+from txstore.server.pgwire.statistics_views import StatisticsViews
 from txstore.server.state import follower
 
 MAX_CONNECTIONS = 4_000
@@ -58,6 +59,7 @@ class PgwireServer:
         self._unauthenticated: dict[FrontendChannel, str] = {}
         self._cancelling = WeakValueDictionary[str, asyncio.Lock]()  # by address
         self._links = Links(self._answer)
+        self._statistics_views = StatisticsViews(self._links)
 
     async def serve(self, address: str, port: int) -> None:
         """Runs until SIGTERM or SIGINT. It then closes its links, upon which the nodes roll back the
@@ -179,6 +181,8 @@ class PgwireServer:
         match question:
             case relay.ReadCatalogs(user, request):
                 return await self._links.client.on_behalf_of(user).submit(request, in_order=True)
+            case relay.ReadClusterRows():
+                return await self._statistics_views.answer(question)
             case relay.CheckAccount(account):
                 return await users.recheck(account)
             case relay.EditRoles(account):

@@ -41,6 +41,7 @@ class Channel:
         self.on_drained: Callable[[], None] | None = None
         self.is_closed = False
         self.txn = ""  # the id of the transaction that may commit next; see `Output` for this and `_is_last_attempt`
+        self.running_txn = ""  # the last id that was given to `announce`, even if the SQL server was not told
         self.has_committed = False  # a transaction has committed since the last `mark_idle`
         self._is_last_attempt = False
         self._is_idle = False
@@ -197,6 +198,7 @@ class Channel:
         self._is_idle = True
         self.has_committed = False
         self.txn = txn
+        self.running_txn = txn
         self._is_last_attempt = True
 
     def announce(self, txn: str) -> None:
@@ -206,6 +208,7 @@ class Channel:
         such as `INSERT …; COMMIT; INSERT …`, no single id tells what has happened. So after the first commit, "" is
         announced instead.
         """
+        self.running_txn = txn
         txn = "" if self.has_committed else txn
         if txn != self.txn:
             self.txn = txn

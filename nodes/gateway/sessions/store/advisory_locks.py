@@ -34,6 +34,7 @@ from txstore.protocol.effects import AdvisoryMode, Effect, EffectKind
 from txstore.protocol.leases import AsyncLock
 from txstore.protocol.lock_table import claim_of, conditions_of
 from txstore.protocol.messages import TxnOp, TxnRequest
+from txstore.protocol.relay import AdvisoryLock
 from txstore.protocol.requests import DEFAULT_DATABASE, NamedLockWait, Statement
 
 TTL_S = 10.0  # of a lease
@@ -75,6 +76,7 @@ class AdvisoryLocks:
         self._on_lost = on_lost
         self._settings = settings
         self._held: dict[str, _HeldLock] = {}  # by key; a reserved one has no uses
+        self._awaited: AdvisoryLock | None = None
         # These are the locks, as "key mode", that the running statement has tried in vain. In its next run, this many
         # calls of pg_try_advisory_lock return false at once, and only a further one stops the statement again.
         self.busy = Counter[str]()
@@ -98,6 +100,11 @@ class AdvisoryLocks:
     def outlast_transaction(self) -> bool:
         """Returns whether the session holds a lock that the end of its transaction does not release."""
         return any(count and not use.is_xact for held in self._held.values() for use, count in held.uses.items())
+
+    def listed(self) -> list[AdvisoryLock]:
+        """Returns the locks that the session holds or awaits, for pg_locks."""
+        locks = [AdvisoryLock(key, held.is_shared, is_granted=True) for key, held in self._held.items()]
+        return locks if self._awaited is None else [*locks, self._awaited]
 
     def facts(self) -> dict[str, object]:
         """Returns the locks' part of `Statement.session` (nodes/postgres/setup/60-session.sql).
@@ -190,10 +197,12 @@ class AdvisoryLocks:
         wait = _LockWait(self._requester, self._interrupts, name, is_shared, self.claims, txn)
         lock.on_poll = wait.on_poll
         user.advisory_locks += 1
+        self._awaited = AdvisoryLock(key, is_shared, is_granted=False) if seconds else None
         try:
             if await lock.acquire(timeout=seconds):
                 self._held[key] = _HeldLock(lock, is_shared)
         finally:
+            self._awaited = None
             user.advisory_locks -= key not in self._held
             wait.end()
         return key in self._held

@@ -24,6 +24,7 @@ import weakref
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import nullcontext, suppress
 from functools import partial
+from sys import getsizeof
 
 import msgspec
 from msgspec.structs import replace
@@ -42,6 +43,7 @@ from txstore.errors import BadRequest, KeyReused, NotFound, NotSupported, Result
 from txstore.protocol import effects
 from txstore.protocol.classifier import CommandKind
 from txstore.protocol.effects import Effect, EffectKind
+from txstore.protocol.relay import ReadClusterRows
 from txstore.protocol.requests import (
     END_OF_SHARD,
     LEFT_OUT,
@@ -58,6 +60,7 @@ from txstore.protocol.requests import (
     Statement,
     TxnState,
 )
+from txstore.protocol.statistics_views import ClusterRows, RowSet
 
 MAX_SEQUENCES = 1_000  # a session knows the `currval` of this many
 MAX_WASTED_RUNS = 100  # of a statement that asks for other advisory locks each time
@@ -97,6 +100,7 @@ class SessionRunner:
         self._sequences: dict[str, str | None] = {}  # see `effects.record_sequence`
         self._facts = ""  # the last `Statement.session`, unless it is outdated
         self._facts_key = (0, False, "")  # what `_facts` depends on
+        self._rows_memory: list[object] = []  # counts the present statement's `cluster_rows` for the user
         self._wasted_runs = 0  # the runs of the present statement that did not use a lock that was reserved for them
 
     async def run(
@@ -410,6 +414,8 @@ class SessionRunner:
             self._send_notices(failure.info.detail.get(NOTICES, []))
             lasting = [effect for effect in _effects_before(failure) if effect.kind in _LASTING]
             await self._apply_effects(command, lasting)
+        if self._rows_memory:
+            self._rows_memory = []
         if self._locks.is_in_use:
             self._locks.busy.clear()
             await self._locks.release_unused()
@@ -425,7 +431,7 @@ class SessionRunner:
         """Returns whether the statements should run again, and makes them ready for that.
 
         They run again as writes if a SELECT has turned out to write, or after the advisory lock at which one has
-        stopped was reserved.
+        stopped was reserved, or with the rows of the statistics view at which one has stopped.
         """
         first = statements[0]
         if isinstance(failure, SelectWrites) and not (first.writes or first.page or self._transactions.is_read_only):
@@ -433,12 +439,14 @@ class SessionRunner:
             return True
         if not isinstance(failure, StoreError) or (missing := missing_lock(failure.info)) is None:
             return False
-        # A lock that was reserved for this run, and that the run has not asked for again, was taken in vain.
-        if await self._locks.release_unused(spared={effect.name for effect in _effects_before(failure)}):
-            self._wasted_runs += 1
-        if self._wasted_runs >= MAX_WASTED_RUNS:
-            raise NotSupported("an advisory lock whose key differs in each run, as with the clock: compute it first")
-        await self._transactions.reserve_lock(missing.request)
+        if missing.request.kind == EffectKind.NEEDS_ROWS:
+            # A query of the catalogs may have had a checksum before it, which is not among the `statements`.
+            stopped = statements[min(max(0, failure.info.statement), len(statements) - 1)]
+            if missing.request.name in (stopped.cluster_rows or {}):  # a user's code has forged the request
+                return False
+            await self._add_cluster_rows(stopped, RowSet(missing.request.name))
+        else:
+            await self._reserve_lock(missing.request, failure)
         for index, statement in enumerate(statements):
             statement.session = self._session_facts()
             # The next run must get the same values of sequences and the same random ones, so that it asks for the same
@@ -447,6 +455,29 @@ class SessionRunner:
                 statement.drawn = missing.drawn
                 statement.random_seed = missing.seed
         return True
+
+    async def _reserve_lock(self, request: Effect, failure: StoreError) -> None:
+        """Takes the advisory lock at which a run has stopped with this `failure`."""
+        # A lock that was reserved for this run, and that the run has not asked for again, was taken in vain.
+        if await self._locks.release_unused(spared={effect.name for effect in _effects_before(failure)}):
+            self._wasted_runs += 1
+        if self._wasted_runs >= MAX_WASTED_RUNS:
+            raise NotSupported("an advisory lock whose key differs in each run, as with the clock: compute it first")
+        await self._transactions.reserve_lock(request)
+
+    async def _add_cluster_rows(self, statement: Statement, wanted: RowSet) -> None:
+        """Gives a statement the rows of a statistics view that the session's role may see (decision 036)."""
+        await self._transactions.current_catalog()  # a membership may just have been revoked
+        roles = self._gateway.statements.authorizer.visible_roles(self._user.account.id, self._settings.context)
+        interrupts = self._transactions.interrupts
+        interrupts.begin_request()
+        answer = self._user.link.call(ReadClusterRows(wanted, roles))
+        rows = msgspec.convert(await interrupts.wait(answer, answer.cancel), ClusterRows)
+        self._rows_memory.append(self._user.hold_while_referenced(sum(map(getsizeof, rows.sets.values()))))
+        self._user.check_memory_limit()
+        statement.cluster_rows = (statement.cluster_rows or {}) | rows.sets
+        for gap in rows.gaps:
+            self._warn("WARNING", "01000", f"the statistics views are incomplete: {gap}")
 
     def _send_notices(self, notices: list[dict[str, str]]) -> None:
         left_out = [notice for notice in notices if notice.get("sqlstate") == LEFT_OUT]

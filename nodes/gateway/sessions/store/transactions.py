@@ -565,6 +565,8 @@ def _check_size(statements: list[Statement]) -> None:
     characters = 0
     for statement in statements:
         characters += len(statement.sql) + len(statement.session) + length_of(statement.params)
+        if statement.cluster_rows:
+            characters += sum(map(len, statement.cluster_rows.values()))
     # A character has at most four bytes, so most requests need not be encoded to know that they fit.
     if characters > MAX_CLIENT_BYTES // 4 and (size := len(msgspec.msgpack.encode(statements))) > MAX_CLIENT_BYTES:
         raise TooLarge(f"the request has {size} bytes; at most {MAX_CLIENT_BYTES} are allowed")
