@@ -271,8 +271,8 @@ def _table_locks_of(group: Group, participant: Participant, txn: bytes) -> TxnLo
     locks.blocker = ids.to_text(blocker)
     locks.blockers = [ids.to_text(other) for other in dict.fromkeys([blocker, *lock_table.holders_against(txn)])]
     table_id, key = resource
-    if not key:
-        locks.wanted_table = _table_lock(participant, table_id, dict(lock_table.requested_by(txn))[resource])
+    if not key and (mode := dict(lock_table.requested_by(txn)).get(resource)) is not None:
+        locks.wanted_table = _table_lock(participant, table_id, mode)
     if (since_ms := group.lock_waits.waiters.get(txn)) is not None:
         locks.waited_ms = group.driver.env.monotonic_ms() - since_ms
         locks.wait_start_ms = group.driver.gateway.host.clock_ms() - locks.waited_ms

@@ -7,6 +7,7 @@ The sources are those of the admin: the connections of each SQL server, and the 
 
 import asyncio
 import ipaddress
+import re
 import zlib
 from collections import defaultdict
 from collections.abc import Iterator
@@ -39,6 +40,7 @@ _MODES = {
     "SIX": "ShareRowExclusiveLock",
     "X": "ExclusiveLock",
 }
+_ADVISORY_KEY = re.compile(r"-?[0-9]+(,-?[0-9]+)?")
 # A server that hangs occupies one thread, and must not delay the signals of admin_client.py.
 _THREADS = ThreadPoolExecutor(16, "lists of connections")
 
@@ -143,7 +145,7 @@ def _public_columns(connection: Connection) -> Row:
         "datname": connection.database,
         "pid": connection.pid,
         "usesysid": connection.role_id,
-        "application_name": connection.application,
+        "application_name": connection.application.replace("\0", ""),  # jsonb would refuse the whole set
         "query": "<insufficient privilege>",
     }
 
@@ -212,6 +214,8 @@ def _table_lock(table: TableLock, databases: dict[str, str]) -> Row:
 def _advisory_locks(connections: list[Connection]) -> Iterator[Row]:
     for connection in connections:
         for lock in connection.advisory_locks:
+            if not _ADVISORY_KEY.fullmatch(lock.key):  # a user's code has forged it, and must not break the view
+                continue
             numbers = [int(number) for number in lock.key.split(",")]
             high, low = numbers if len(numbers) == 2 else divmod(numbers[0], 2**32)
             yield {
@@ -241,10 +245,11 @@ def _waits(cluster: ClusterActivity, pids: dict[str, int]) -> Iterator[tuple[int
         holders = [(pid, lock) for pid, lock in rivals if lock.is_granted]
         waiters = [(pid, lock) for pid, lock in rivals if not lock.is_granted]
         for pid, wanted in waiters:
-            blockers = [holder for holder, held in holders if not (held.is_shared and wanted.is_shared)]
+            blocking = [holder for holder, held in holders if not (held.is_shared and wanted.is_shared)]
             # A waiter that could share the lock with its holders stands behind one that cannot.
-            for blocker in blockers or [waiter for waiter, lock in waiters if wanted.is_shared and not lock.is_shared]:
-                yield pid, blocker
+            if not blocking and wanted.is_shared:
+                blocking = [waiter for waiter, lock in waiters if not lock.is_shared]
+            yield from [(pid, other) for other in blocking]
 
 
 def _time(epoch_ms: int) -> datetime | None:
