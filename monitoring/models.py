@@ -600,11 +600,18 @@ class UsageRow(models.Model):
 
 
 class StatementUsage(UsageRow):
-    """Counts the calls of one SQL text in a period, with their rows, aborts and times."""
+    """Counts the calls of one SQL text by one sender in a period, with their rows, aborts and times.
 
-    KEY_FIELDS = ("text",)
+    JSON has turned the bins of `latencies` into strings, and each of the `slow_calls` into a list.
+    """
+
+    KEY_FIELDS = ("text", "database", "application", "role", "is_own")
 
     text = models.TextField()
+    database = models.TextField(default="")
+    application = models.TextField(default="")
+    role = models.TextField(default="")
+    is_own = models.BooleanField(default=False)
     calls = models.BigIntegerField(default=0)
     rows = models.BigIntegerField(default=0)
     aborts = models.BigIntegerField(default=0)
@@ -612,6 +619,9 @@ class StatementUsage(UsageRow):
     longest_s = models.FloatField(default=0)
     lock_wait_s = models.FloatField(default=0)
     plan = models.TextField(default="")
+    rows_read = models.BigIntegerField(default=0)
+    latencies = models.JSONField(default=dict)
+    slow_calls = models.JSONField(default=list)
 
 
 class ShardUsage(UsageRow):

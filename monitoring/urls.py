@@ -3,7 +3,7 @@
 from django.urls import path
 from django.views.generic import RedirectView
 
-from monitoring.pages import history, views, workload
+from monitoring.pages import history, statements, views, workload
 
 app_name = "monitoring"
 urlpatterns = [
@@ -16,7 +16,8 @@ urlpatterns = [
     path("history/minute/", history.minute_page, name="minute"),
     path("running/", workload.running_page, name="running"),
     path("running/live/", workload.running_live, name="running-live"),
-    path("statements/", workload.statements, name="statements"),
+    path("statements/", statements.statements_page, name="statements"),
+    path("statements/<str:id>/", statements.statement_page, name="statement"),
     path("transactions/", views.transactions, name="transactions"),
     path("transactions/live/", views.transactions_live, name="transactions-live"),
     path("transactions/<str:id>/", views.transaction, name="transaction"),

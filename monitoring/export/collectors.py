@@ -22,7 +22,7 @@ from monitoring.checks.rules import must_keep_up
 from monitoring.checks.states import SEVERITY
 from monitoring.health import overall
 from monitoring.models import MINUTE, Alert, AlertState, Heartbeat
-from monitoring.workload import usage
+from monitoring.workload import statements, usage
 from monitoring.workload.usage import start_of
 from txstore.protocol.ids import node_name
 from txstore.protocol.samples import Sample, sample
@@ -30,7 +30,7 @@ from txstore.protocol.samples import Sample, sample
 TOP_N = 20
 # A minute counts as complete this long after its end, because the nodes' statistics are copied periodically.
 COPY_DELAY = timedelta(seconds=25)
-# Each metric is a field of `usage.statements`, divided by the seconds of a minute.
+# Each metric is a field of `statements.totals`, divided by the seconds of a minute.
 STATEMENT_METRICS = {
     "txstore_statement_calls_per_second": "calls",
     "txstore_statement_rows_per_second": "rows",
@@ -116,8 +116,9 @@ def workload_samples(now: datetime) -> Iterator[Sample]:
     """Yields the samples of the TOP_N statements with the highest total time, and of the TOP_N busiest tables."""
     until = start_of(now - COPY_DELAY, MINUTE)
     minute = usage.Interval(until - timedelta(seconds=MINUTE), until, MINUTE)
+    busiest = statements.ranked(statements.totals(statements.Selection(minute), by=("text",)), "total_s")[:TOP_N]
     # The dictionary keeps one statement for each fingerprint, because two texts can have the same short hash.
-    for row in {statement["fingerprint"]: statement for statement in usage.statements(minute, limit=TOP_N)}.values():
+    for row in {statement["fingerprint"]: statement for statement in busiest}.values():
         for name, field in STATEMENT_METRICS.items():
             yield sample(name, row[field] / MINUTE, fingerprint=row["fingerprint"])
     for table in usage.tables(minute, sizes=[])[:TOP_N]:

@@ -1,4 +1,4 @@
-"""The pages of running work and statements. Their templates show texts and keys only to users who may read."""
+"""The page of running work, which shows texts and keys only to users who may read, and the choice of a period."""
 
 from datetime import UTC, datetime, timedelta
 from typing import Any
@@ -18,7 +18,7 @@ DATE_LIMITS = [MinValueValidator(datetime(2000, 1, 1, tzinfo=UTC)), MaxValueVali
 
 
 class PeriodForm(forms.Form):
-    """Chooses the period of the statistics, and the column by which they are ordered."""
+    """Chooses the period of the statistics."""
 
     minutes = forms.IntegerField(
         label="Period",
@@ -30,7 +30,6 @@ class PeriodForm(forms.Form):
     until = forms.DateTimeField(
         label="until (UTC)", required=False, validators=DATE_LIMITS, widget=forms.TextInput({"type": "datetime-local"})
     )
-    order = forms.ChoiceField(required=False, choices=usage.ORDERS, widget=forms.HiddenInput)
 
 
 @staff_page
@@ -44,16 +43,6 @@ def running_live(request: HttpRequest) -> HttpResponse:
     return render(request, "monitoring/_running.html", _running())
 
 
-@staff_page
-def statements(request: HttpRequest) -> HttpResponse:
-    """Ranks the statements of a period, each with its last plan."""
-    chosen = period_context(request)
-    rows = usage.statements(chosen["interval"], chosen["order"])
-    plans = usage.plans(chosen["interval"], [row["text"] for row in rows])
-    context = {"statements": [row | {"plan": plans.get(row["text"], "")} for row in rows], "orders": usage.ORDERS}
-    return render_page(request, "monitoring/statements", "Statements", chosen | context)
-
-
 def _running() -> dict[str, Any]:
     try:
         trees, response = running.wait_trees()
@@ -64,13 +53,13 @@ def _running() -> dict[str, Any]:
     return {"trees": [tree for tree in trees if len(tree) > 1], "others": others, "answer": response}
 
 
-def period_context(request: HttpRequest) -> dict[str, Any]:
-    """Returns the `form`, and the `interval` and `order` that the URL chooses.
+def period_context(request: HttpRequest, form_class: type[PeriodForm] = PeriodForm) -> dict[str, Any]:
+    """Returns the `form`, and the `interval` that the URL chooses.
 
     A wrong field takes its default, and the form shows the error.
     """
-    form = PeriodForm({"minutes": 60, **request.GET.dict()}, label_suffix="")
+    form = form_class({"minutes": 60, **request.GET.dict()}, label_suffix="")
     form.is_valid()  # This fills `cleaned_data` with the valid fields.
     until = form.cleaned_data.get("until") or timezone.now()
     interval = usage.Interval.covering(until - timedelta(minutes=form.cleaned_data.get("minutes") or 60), until)
-    return {"form": form, "interval": interval, "order": form.cleaned_data.get("order") or "total_s"}
+    return {"form": form, "interval": interval}

@@ -1,10 +1,14 @@
 """Template filters that write durations and ids as the other pages do."""
 
+import re
+
 from django import template
 
 from monitoring.pages import charts
 from monitoring.pages.transactions import short_id
 from txstore.protocol.workload import is_transaction
+
+_COLUMNS = re.compile(r"^SELECT (?:(?! FROM ).){30,} FROM ", re.IGNORECASE)
 
 register = template.Library()
 register.filter("age", charts.format_age)
@@ -14,8 +18,16 @@ register.filter("is_transaction", is_transaction)
 
 
 @register.filter
-def duration(seconds: float) -> str:
-    """Formats seconds like `4.2 ms`."""
+def brief_sql(text: str) -> str:
+    """Leaves out a query's long list of columns, which would hide its table and its conditions."""
+    return _COLUMNS.sub("SELECT … FROM ", text, count=1)
+
+
+@register.filter
+def duration(seconds: float | None) -> str:
+    """Formats seconds like `4.2 ms`. None means that they are unknown."""
+    if seconds is None:
+        return "\N{EN DASH}"
     return charts.format_duration(round(seconds * 1e6)) if seconds else "0"
 
 

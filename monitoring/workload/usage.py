@@ -1,6 +1,7 @@
-"""Copies the nodes' statistics into Django's database, and ranks statements, tables and keys for a period.
+"""Copies the nodes' statistics into Django's database, and ranks tables and keys for a period.
 
 Each node counts in short, numbered periods. The worker adds each of these to the *buckets* of its minute and its hour.
+statements.py reads the buckets of statements.
 
 *Invariants*: each period counts once, however many workers copy it. A bucket has at most MAX_ROWS rows in a table.
 """
@@ -8,21 +9,19 @@ Each node counts in short, numbered periods. The worker adds each of these to th
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from datetime import UTC, datetime, timedelta
-from hashlib import blake2b
 from operator import add
 from typing import Any, NamedTuple
 
 from django.db import transaction
-from django.db.models import F, Max, QuerySet, Sum
-from django.db.models.functions import Greatest
+from django.db.models import QuerySet, Sum
 from django.utils import timezone
-from msgspec.structs import asdict
+from msgspec.structs import asdict, astuple
 
 from monitoring.models import HOUR, MINUTE, USAGE_RETENTION, KeyUsage, ShardUsage, StatementUsage, UsageCursor
 from txstore.client import Cluster
-from txstore.protocol.workload import OTHER_STATEMENTS, StatisticsPeriod, TableSize
+from txstore.protocol.workload import OTHER_STATEMENTS, SlowCall, StatisticsPeriod, TableSize
 
 MAX_ROWS = 500
 UsageModel = type[StatementUsage | ShardUsage | KeyUsage]
@@ -35,14 +34,30 @@ WEIGHTS: dict[UsageModel, Callable[[Any], float]] = {
     KeyUsage: lambda row: row.calls,
 }
 BY_MINUTE = timedelta(hours=3)  # longer periods are read by the hour
-ORDERS = {
-    "total_s": "Total time", "calls": "Calls", "rows": "Rows", "mean_s": "Mean",
-    "longest_s": "Longest", "aborts": "Aborts", "lock_wait_s": "Lock waits",
-}  # fmt: skip
-STATEMENTS = 100  # the default length of the ranking
+SLOW_CALLS = 3  # that a bucket keeps of each row
 KEYS = 5  # the hottest keys that are listed for each table
+
+
+def merged_latencies(*histograms: Mapping[Any, int]) -> Counter[int]:
+    """Adds up latency histograms. The bins of a stored one are strings."""
+    total = Counter[int]()
+    for histogram in histograms:
+        for number, calls in histogram.items():
+            total[int(number)] += calls
+    return total
+
+
+def _slowest(stored: list[list[Any]], new: list[SlowCall]) -> list[list[Any]]:
+    return sorted(stored + [list(astuple(call)) for call in new], reverse=True)[:SLOW_CALLS]
+
+
 # The fields that are not listed add up.
-MERGES: dict[str, Callable[[Any, Any], Any]] = {"longest_s": max, "plan": lambda before, after: after or before}
+MERGES: dict[str, Callable[[Any, Any], Any]] = {
+    "longest_s": max,
+    "plan": lambda before, after: after or before,
+    "latencies": merged_latencies,
+    "slow_calls": _slowest,
+}
 
 
 def copy(cluster: Cluster, now: datetime) -> None:
@@ -120,20 +135,6 @@ class Interval(NamedTuple):
         rows = model.objects.filter(span_s=self.span_s, at__gte=self.since, at__lt=self.until)
         grouped: QuerySet[Any, dict[str, Any]] = rows.values(*model.KEY_FIELDS)
         return grouped
-
-
-def statements(interval: Interval, order: str = "total_s", limit: int = STATEMENTS) -> list[dict[str, Any]]:
-    """Returns `text`, its `fingerprint` and the figures in ORDERS, for the statements with the highest `order`."""
-    sums = {field: Sum(field) for field in ("total_s", "calls", "rows", "aborts", "lock_wait_s")}
-    rows = interval.of(StatementUsage).annotate(**sums, longest_s=Max("longest_s"))
-    rows = rows.annotate(mean_s=F("total_s") / Greatest("calls", 1)).order_by(f"-{order}", "text")[:limit]
-    return [row | {"fingerprint": blake2b(row["text"].encode(), digest_size=4).hexdigest()} for row in rows]
-
-
-def plans(interval: Interval, texts: list[str]) -> dict[str, str]:
-    """Returns the last plan that each of these statements had in the interval."""
-    rows = interval.of(StatementUsage).filter(text__in=texts).exclude(plan="").values("text", "plan")
-    return {row["text"]: row["plan"] for row in rows.annotate(last=Max("at")).order_by("last")}
 
 
 def shard_loads(interval: Interval) -> list[dict[str, Any]]:

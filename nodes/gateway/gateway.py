@@ -201,7 +201,9 @@ class Gateway(Services):
         if isinstance(result, Reply) or not (is_restarted or missing_lock(result.info)):
             if one_shot.kind != RequestKind.READ or not one_shot.is_on_system_table():
                 self.host.counts.finished(one_shot.kind, outcome, seconds)
-            self.statistics.record_run(one_shot.bounds, one_shot.user, seconds, isinstance(result, StoreError))
+            self.statistics.record_run(
+                one_shot.bounds, one_shot.user, one_shot.id, seconds, isinstance(result, StoreError)
+            )
         if (on_end := self.requests.pop(one_shot, None)) is not None:
             self._in_flight[one_shot.user] -= 1
             on_end(result)

@@ -366,7 +366,7 @@ class InteractiveTxn:
         if isinstance(results, StoreError) and missing_lock(results.info) is not None and not self.is_done:
             self._respond(results)  # the statement is undone; its session takes the advisory lock, and sends it again
             return
-        statistics.record_run(bounds, self.user, seconds, is_failed=isinstance(results, StoreError))
+        statistics.record_run(bounds, self.user, self.id, seconds, is_failed=isinstance(results, StoreError))
         if isinstance(results, StoreError):
             statistics.record_abort(bounds, self.user)
         if self.is_done:

@@ -27,6 +27,7 @@ from txstore.protocol.requests import (
     StatementContext,
     TimeSettings,
 )
+from txstore.protocol.roles import NAME_BYTES
 from txstore.version import VERSION
 
 MAX_DURATION_MS = 2**31 - 1
@@ -267,6 +268,7 @@ class SessionSettings:
         )
         if new_custom_names := self._values.keys() - self._defaults.keys():
             self._defaults = self._defaults | dict.fromkeys(new_custom_names, "")
+        self.application = self["application_name"][:NAME_BYTES]
         self.reads_past = bool(self[AS_OF]) or self[STALENESS] != "0"
         self.reads_all_latest = not (self.reads_past or self[SHARD])
         # Sessions with the same scope share their known statements (nodes/gateway/sessions/short_path.py).

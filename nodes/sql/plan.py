@@ -507,6 +507,7 @@ class BoundStatement(msgspec.Struct, array_like=True):
     reserved_table: str = ""
     text: str = ""  # normalized, for the statistics
     row_count: int = 0  # known after the merge
+    rows_read: int = 0  # likewise; see `StatementCounts`
     gathered: GatherStatement | None = None
     is_explained: bool = False
     catalog: int = -1  # if this is not -1, no shard checks the plan, and `s0` must confirm this catalog version
@@ -521,6 +522,12 @@ class BoundStatement(msgspec.Struct, array_like=True):
     drawn: dict[int, tuple[int, bool, int]] | None = None  # known after its code has run; see `Statement.drawn`
     effects: list[Effect] = []  # known before its rows are written
     grants: list[tuple[str, int, int]] = []  # those of its plan, if a shard can confirm them before they matter
+    # The statistics count it under these four. They are those of its `Statement`.
+    database: str = ""
+    role_id: int = 0
+    application: str = ""
+    is_internal: bool = False
+    is_further_part: bool = False  # it is one more page or batch of a call, which the statistics count only once
 
     def have_shards_check_grants(self) -> None:
         """Sends the `grants` along to the shards, which then confirm that the role's privileges are unchanged."""

@@ -21,7 +21,7 @@ from txstore.protocol.requests import Result, Value
 
 
 def results_of(bounds: Sequence[BoundStatement], rows: dict[str, list[ShardRows]]) -> list[Result]:
-    """Returns each statement's result from the shards' rows.
+    """Returns each statement's result from the shards' rows, and sets its `rows_read`.
 
     `rows` maps a shard's name, such as `s1`, to the results of its fragments, in the order of the statements. Raises
     StoreError for the first statement that fails or misses its `expect_rows`, and BudgetExceeded if merging takes too
@@ -31,8 +31,11 @@ def results_of(bounds: Sequence[BoundStatement], rows: dict[str, list[ShardRows]
     remaining = {shard: iter(shard_rows) for shard, shard_rows in rows.items()}
     results = []
     for number, bound in enumerate(bounds):
+        bound.rows_read = 0
         for shard in bound.fragments:
-            rows_by_statement[number][shard] = next(remaining[f"s{shard}"])
+            answer = next(remaining[f"s{shard}"])
+            rows_by_statement[number][shard] = answer
+            bound.rows_read += max(answer.scanned, answer.row_count)
         try:
             results.append(check_row_count(bound, merge(bound, rows_by_statement[number])))
         except StoreError as error:

@@ -73,20 +73,20 @@ class MergeRows(msgspec.Struct, array_like=True, tag="merge"):
     This `Work` needs no store. The node forwards the results to the client without decoding them.
     """
 
-    result_type: ClassVar[Any] = tuple[msgspec.Raw, list[int]]  # results and row counts
+    result_type: ClassVar[Any] = tuple[msgspec.Raw, list[tuple[int, int]]]  # results and counts
 
     bounds: list[BoundStatement]
     rows: dict[str, msgspec.Raw]
 
-    def run(self, evaluator: Evaluator | None) -> tuple[list[Result] | msgspec.Raw, list[int]]:
-        """Returns the results and their row counts.
+    def run(self, evaluator: Evaluator | None) -> tuple[list[Result] | msgspec.Raw, list[tuple[int, int]]]:
+        """Returns the results, and each statement's `row_count` and `rows_read`.
 
         The results are one encoded list. If the client uses JSON, they are a list of Results instead, in which the
         large ones are already JSON text.
         """
         results = results_of(self.bounds, {shard: decode_rows(rows) for shard, rows in self.rows.items()})
         encoded = msgspec.msgpack.encode(results)
-        counts = [result.row_count for result in results]
+        counts = [(result.row_count, self.bounds[number].rows_read) for number, result in enumerate(results)]
         if len(encoded) > MAX_BYTES:
             raise results_too_large()
         if not any(bound.from_json for bound in self.bounds):

@@ -12,16 +12,18 @@ from django.test import Client
 from django.utils import timezone
 
 from monitoring.models import KeyUsage, StatementUsage
-from monitoring.workload import running, usage
+from monitoring.workload import running, statements, usage
 from txstore.protocol import ids
 from txstore.protocol.workload import (
     ActiveRequest,
     KeyCounts,
     ShardCounts,
+    SlowCall,
     StatementCounts,
     StatisticsPeriod,
     TxnLocks,
     Workload,
+    latency_bin,
 )
 
 pytestmark = pytest.mark.django_db
@@ -34,13 +36,14 @@ def waits(*pairs: tuple[str, str]) -> Workload:
     return Workload(listed, [TxnLocks(id, "s1", 1, ["secret"], blocker, "secret") for id, blocker in pairs])
 
 
-def cluster_with(*statements: StatementCounts, keys: tuple[KeyCounts, ...] = ()) -> Any:
-    period = StatisticsPeriod(1, 1, list(statements), [ShardCounts("accounts", "s1", 1, 2)], list(keys))
+def cluster_with(*counts: StatementCounts, keys: tuple[KeyCounts, ...] = ()) -> Any:
+    period = StatisticsPeriod(1, 1, list(counts), [ShardCounts("accounts", "s1", 1, 2)], list(keys))
     return SimpleNamespace(statistics=lambda after: Workload(periods=[period]))
 
 
 def ranked(length: timedelta, order: str = "total_s") -> list[dict[str, Any]]:
-    return usage.statements(usage.Interval.covering(timezone.now() - length, timezone.now()), order)
+    selection = statements.Selection(usage.Interval.covering(timezone.now() - length, timezone.now()))
+    return statements.ranked(statements.totals(selection), order)
 
 
 def test_the_root_cause_comes_first_even_if_its_gateway_is_gone() -> None:
@@ -71,8 +74,54 @@ def test_a_statement_is_shown_with_its_last_plan(admin_client: Client) -> None:
     now = timezone.now()
     for plan, at in (("scan of old", now - DAY / 48), ("scan of now", now), ("by index", now), ("", now)):
         usage.copy(cluster_with(StatementCounts("text", plan=plan)), at)
-    page = admin_client.get("/admin/statements/").text
+    page = admin_client.get(f"/admin/statements/{statements.statement_id('', 'text')}/").text
     assert ("by index" in page, "scan of" in page) == (True, False)
+
+
+def test_the_list_is_searched_filtered_sorted_and_paged(admin_client: Client) -> None:
+    many = [StatementCounts(f"q{n}", calls=1, total_s=n, database="shop", application="web") for n in range(30)]
+    job = StatementCounts("Job", calls=1, longest_s=9, latencies={latency_bin(9): 1}, database="bi", application="cron")
+    usage.copy(cluster_with(*many, job, StatementCounts("canary", total_s=99, is_own=True)), timezone.now())
+
+    def listed(query: str) -> list[str]:
+        return [row["text"] for row in admin_client.get(f"/admin/statements/?{query}").context["page"]]
+
+    assert listed("") == [f"q{n}" for n in range(29, 4, -1)]
+    assert listed("page=2&database=shop") == ["q4", "q3", "q2", "q1", "q0"]
+    assert (listed("own=on")[0], listed("order=p99_s")[0]) == ("canary", "Job")
+    for query in ("q=jO", "database=bi", "application=cron", f"q={statements.fingerprint('Job')}"):
+        assert listed(query) == ["Job"]
+    assert listed("until=2020-01-01") == []
+
+
+def test_a_statement_merges_the_latencies_and_examples_of_all_periods(admin_client: Client) -> None:
+    now = timezone.now()
+    for calls, seconds, at in ((90, 0.001, now), (8, 0.1, now), (2, 3.0, now - DAY / 48)):
+        counts = StatementCounts("text", calls, longest_s=seconds, latencies={latency_bin(seconds): calls})
+        counts.slow_calls = [SlowCall(seconds, 0, A)]
+        usage.copy(cluster_with(counts), at)
+    page = admin_client.get(f"/admin/statements/{statements.statement_id('', 'text')}/")
+    percentiles = [page.context["statement"][name] for name in statements.PERCENTILES]
+    assert percentiles == pytest.approx([0.001, 0.1, 3.0], rel=0.1)
+    assert [example["seconds"] for example in page.context["examples"]] == [3.0, 0.1, 0.001]
+    assert [bar["label"] for bar in page.context["charts"][0]["bars"]] == ["2", "98"]
+    assert f"/admin/transactions/{A}/" in page.text
+    assert admin_client.get("/admin/statements/unknown/").status_code == 404
+
+
+def test_the_read_of_a_join_stands_above_the_read_that_feeds_it() -> None:
+    lines = ["Read a, scan", "Read b, scan", "Read c, by key (id), for the rows of a", "The gateway evaluates"]
+    (root,) = statements.plan_tree("\n".join(lines))
+    assert [(step.text, len(step.inputs)) for step in root.inputs] == [(lines[1], 0), (lines[2], 1)]
+
+
+def test_other_staff_cannot_guess_texts_or_names_by_searching(client: Client) -> None:
+    usage.copy(cluster_with(StatementCounts("secret", database="secret", application="secret")), timezone.now())
+    client.force_login(User.objects.create(username="staff", is_staff=True))
+    queries = ("q=secret", "q=wrong", "database=secret", "database=wrong")
+    assert [len(client.get(f"/admin/statements/?{query}").context["page"]) for query in queries] == [0, 0, 1, 1]
+    assert "secret" not in client.get("/admin/statements/").text
+    assert client.get(f"/admin/statements/{statements.statement_id('secret', 'secret')}/").status_code == 403
 
 
 def test_a_period_that_two_workers_fetch_counts_once() -> None:

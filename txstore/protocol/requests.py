@@ -223,6 +223,7 @@ class Statement(msgspec.Struct, array_like=True):
     random_seed: RandomSeed = NO_SEED  # a statement that runs again draws the same values
     copy_part: CopyPart | None = None
     is_copy: bool = False  # it is a COPY of `load` or `unload` (nodes/gateway/copy_requests.py)
+    application: str = ""  # the application_name of its SQL session, for the statistics
 
 
 class Request(msgspec.Struct, array_like=True):

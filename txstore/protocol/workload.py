@@ -6,7 +6,9 @@ nodes/reports/workload.py fills them in, and a `Workload` holds the answers of a
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from enum import StrEnum
+from math import log2
 
 import msgspec
 
@@ -19,6 +21,7 @@ SYSTEM_PREFIX = "txstore_system_"
 CANARY_TABLE = "txstore_canary"  # the monitoring tries out real transactions on it (monitoring/checks/canary.py)
 CREATE_CANARY = f"CREATE TABLE {CANARY_TABLE} (id BIGINT PRIMARY KEY, turns BIGINT NOT NULL)"
 OTHER_STATEMENTS = "(other statements)"  # the statistics count under this text what a period has no room for
+BINS_PER_DOUBLING = 4  # of a latency histogram; the middle of a bin is then at most 9 % off
 
 
 class RequestState(StrEnum):
@@ -73,8 +76,19 @@ class TxnLocks(msgspec.Struct, array_like=True):
     waited_ms: int = 0
 
 
+class SlowCall(msgspec.Struct, array_like=True, frozen=True):
+    """An example of a slow call, without its values. It ended `at_ms` since 1970, by its gateway's clock."""
+
+    seconds: float
+    at_ms: int
+    txn: str = ""  # a read outside a transaction has no id
+
+
 class StatementCounts(msgspec.Struct, array_like=True):
-    """Totals of one normalized text. Statements of one request run together, so they share its time equally."""
+    """Totals of one normalized text, as one `role` and `application` have run it in one `database`.
+
+    It `is_own` if txstore itself has sent it. Statements of one request run together, so they share its time equally.
+    """
 
     text: str
     calls: int = 0
@@ -84,6 +98,13 @@ class StatementCounts(msgspec.Struct, array_like=True):
     longest_s: float = 0.0  # of a whole request with this statement
     lock_wait_s: float = 0.0
     plan: str = ""  # the outline of its last plan (nodes/sql/outline.py)
+    database: str = ""
+    application: str = ""
+    role: str = ""
+    is_own: bool = False
+    rows_read: int = 0  # an estimate of the rows and index entries that the shards have looked at
+    latencies: dict[int, int] = {}  # see `latency_bin`
+    slow_calls: list[SlowCall] = []  # a period has only that of `longest_s`
 
 
 class ShardCounts(msgspec.Struct, array_like=True):
@@ -144,6 +165,25 @@ class TxnSearch(msgspec.Struct, array_like=True, frozen=True):
     statement: str = ""
     table: str = ""
     key: str = ""
+
+
+def latency_bin(seconds: float) -> int:
+    """Returns the bin of a latency histogram that counts this duration. Bin 0 begins at one microsecond.
+
+    A *latency histogram* maps bins to counts. All have the same bins, so two are merged by adding their counts.
+    """
+    return int(BINS_PER_DOUBLING * log2(max(seconds * 1e6, 1.0)))
+
+
+def percentile(latencies: Mapping[int, int], percent: int) -> float | None:
+    """Returns the seconds within which this share of a histogram's calls have ended, or None if it has no calls."""
+    total = sum(latencies.values())
+    counted = 0
+    for number, calls in sorted(latencies.items()):
+        counted += calls
+        if 100 * counted >= percent * total:
+            return float(2 ** ((number + 0.5) / BINS_PER_DOUBLING)) / 1e6
+    return None
 
 
 def is_transaction(id: str) -> bool:

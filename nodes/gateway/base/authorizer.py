@@ -85,6 +85,12 @@ class Authorizer:
             lowest_level = min(lowest_level, level)
         return lowest_level
 
+    def role_name(self, id: int) -> str:
+        """Returns the name of a role, or "" if it has been dropped."""
+        self._follow()
+        role = self._roles.by_id.get(id)
+        return "" if role is None else role.name
+
     def _resolve(self, user: int, context: StatementContext) -> tuple[StatementContext, AccessLevel]:
         """Returns the context with the ids of its current role and its login role, and the former's access level."""
         roles = self._roles

@@ -1,16 +1,17 @@
-"""Counts a gateway's statements by normalized text, by table and shard, and by key, for the reports on the workload.
+"""Counts a gateway's statements by text and sender, by table and shard, and by key, for the reports on the workload.
 
 The counts of ten seconds form a *period*. The gateway keeps the last MAX_PERIODS closed periods, so that the Celery
 worker has time to copy them. A text is *normalized* if its literals are replaced with placeholders.
 
-*Invariants*: a period has a bounded size. No user but user 0 can add more than MAX_TEXTS_PER_USER texts to it. No text
-contains a literal.
+*Invariants*: a period has a bounded size. No user but user 0 can add more than MAX_TEXTS_PER_USER texts to it, where a
+text counts once for each database, application and role. No text contains a literal. Nothing that a user can choose
+makes its statement one of txstore's own.
 """
 
 from __future__ import annotations
 
 from collections import Counter, deque
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 
 from msgspec.structs import replace
 
@@ -18,7 +19,8 @@ from nodes.core.locks import Resource
 from nodes.core.replicated_log import TICK_MS
 from nodes.gateway.base.errors import TableOf, key_values
 from nodes.messages import LockWaited
-from nodes.sql.plan import BoundStatement
+from nodes.sql.plan import BoundStatement, PlanKind
+from nodes.sql.prepare import RESERVED_PREFIX
 from nodes.sql.schema import INTENTION_MODES, Fragment, TableDef
 from txstore.protocol import ids
 from txstore.protocol.workload import (
@@ -26,8 +28,10 @@ from txstore.protocol.workload import (
     SYSTEM_PREFIX,
     KeyCounts,
     ShardCounts,
+    SlowCall,
     StatementCounts,
     StatisticsPeriod,
+    latency_bin,
 )
 
 PERIOD_TICKS = 200
@@ -41,6 +45,9 @@ KEYS_REPORTED = 20
 KEY_BYTES = 200  # longer keys are not counted
 MAX_SAMPLED_LOCKS = 8  # only the keys of a fragment's first locks are counted
 
+StatementKey = tuple[str, str, str, int, bool]  # the text, database, application, id of the role, and `is_own`
+_OTHERS: StatementKey = (OTHER_STATEMENTS, "", "", 0, False)
+
 
 class StatementStatistics:
     """Collects the counts of the open period, and keeps the closed periods.
@@ -48,31 +55,46 @@ class StatementStatistics:
     `current` maps each transaction to the statements that it runs now, so that lock waits find their text.
     """
 
-    def __init__(self, node: int, boot: int, table_of: TableOf) -> None:
+    def __init__(
+        self, node: int, boot: int, table_of: TableOf, role_name: Callable[[int], str], clock_ms: Callable[[], int]
+    ) -> None:
         self.current: dict[bytes, list[BoundStatement]] = {}
         self._node = node
         self._period_id = boot << 32  # of the last closed period; the numbers keep rising after a restart
         self._table_of = table_of
+        self._role_name = role_name
+        self._clock_ms = clock_ms
         # Each closed period is paired with the tick at which it ended.
         self._closed: deque[tuple[int, StatisticsPeriod]] = deque(maxlen=MAX_PERIODS)
-        self._statements: dict[str, StatementCounts] = {}
+        self._statements: dict[StatementKey, StatementCounts] = {}
         self._texts_of_user: Counter[int] = Counter()
         self._shards: dict[tuple[int, int], list[int]] = {}  # [reads, writes], by table id and shard number
         self._keys: dict[Resource, int] = {}
 
-    def record_run(self, bounds: list[BoundStatement], user: int, seconds: float, is_failed: bool) -> None:
-        """Counts the statements of a finished request, except those on system tables."""
+    def record_run(self, bounds: list[BoundStatement], user: int, txn: str, seconds: float, is_failed: bool) -> None:
+        """Counts the statements of a finished request. `txn` is the id of its transaction, or ""."""
         for bound in bounds:
-            if bound.reserved_table.startswith(SYSTEM_PREFIX):
+            counts = self._counts(bound, user)
+            if counts is None:
                 continue
-            counts = self._counts(bound.text, user)
-            counts.calls += 1
+            share_s = max(seconds, 0.0) / len(bounds)
+            counts.total_s += share_s
+            if not bound.is_further_part:
+                counts.calls += 1
+                number = latency_bin(share_s)
+                counts.latencies[number] = counts.latencies.get(number, 0) + 1
             if bound.outline and counts.text != OTHER_STATEMENTS:
                 counts.plan = bound.outline
-            counts.rows += 0 if is_failed else bound.row_count
-            counts.total_s += max(seconds, 0.0) / len(bounds)
+            if not is_failed:
+                counts.rows += bound.row_count
+                # The shards do not measure short searches, which read about the rows that they find.
+                if bound.kind != PlanKind.INSERT:
+                    counts.rows_read += max(bound.rows_read, bound.row_count)
+                elif bound.gathered is not None:
+                    counts.rows_read += bound.rows_read
             if seconds > counts.longest_s:
                 counts.longest_s = seconds
+                counts.slow_calls = [SlowCall(seconds, self._clock_ms(), txn)]
             # A gathered statement reports the fragments that it has really sent (`ShardReads.accesses`).
             if bound.gathered is None:
                 self.record_access(bound.fragments.items())
@@ -80,13 +102,16 @@ class StatementStatistics:
     def record_abort(self, bounds: list[BoundStatement], user: int) -> None:
         """Counts an abort for each of the statements."""
         for bound in bounds:
-            self._counts(bound.text, user).aborts += 1
+            if (counts := self._counts(bound, user)) is not None:
+                counts.aborts += 1
 
     def record_wait(self, wait: LockWaited) -> None:
         """Adds a wait for a lock, which a shard has reported, to the statement that waited."""
         bounds = self.current.get(wait.txn, [])
         if 0 <= wait.statement < len(bounds):
-            self._counts(bounds[wait.statement].text, ids.owner_of(wait.txn)).lock_wait_s += wait.waited_ms / 1_000
+            counts = self._counts(bounds[wait.statement], ids.owner_of(wait.txn))
+            if counts is not None:
+                counts.lock_wait_s += wait.waited_ms / 1_000
 
     def tick(self, now: int) -> None:
         """Closes the period when its time is up, unless it is empty."""
@@ -108,16 +133,27 @@ class StatementStatistics:
         newer = [replace(period, age_ms=(now - end) * TICK_MS) for end, period in self._closed if period.number > after]
         return newer[:PERIODS_PER_RESPONSE]
 
-    def _counts(self, text: str, user: int) -> StatementCounts:
-        """Returns the counters of this text, or those of OTHER_STATEMENTS if the period or the user's share of it is
+    def _counts(self, bound: BoundStatement, user: int) -> StatementCounts | None:
+        """Returns the counters of a statement, or those of OTHER_STATEMENTS if the period or the user's share of it is
         full.
+
+        Returns None for a statement that is only described, or that uses a system table.
         """
-        counts = self._statements.get(text)
-        if counts is None:
-            self._texts_of_user[user] += 1
-            if len(self._statements) >= MAX_TEXTS or (user and self._texts_of_user[user] > MAX_TEXTS_PER_USER):
-                text = OTHER_STATEMENTS
-            counts = self._statements.setdefault(text, StatementCounts(text))
+        if bound.description is not None or bound.reserved_table.startswith(SYSTEM_PREFIX):
+            return None
+        # The monitoring checks the invariants as MAX_USER.
+        is_own = bound.is_internal or user == ids.MAX_USER or (user == 0 and _is_housekeeping(bound))
+        key = (bound.text, bound.database, bound.application, bound.role_id, is_own)
+        counts = self._statements.get(key)
+        if counts is not None:
+            return counts
+        self._texts_of_user[user] += 1
+        if len(self._statements) >= MAX_TEXTS or (user and self._texts_of_user[user] > MAX_TEXTS_PER_USER):
+            return self._statements.setdefault(_OTHERS, StatementCounts(OTHER_STATEMENTS))
+        application = bound.application.replace("\0", "")  # Django's database may refuse this character
+        role = self._role_name(bound.role_id)
+        counts = StatementCounts(bound.text, database=bound.database, application=application, role=role, is_own=is_own)
+        self._statements[key] = counts
         return counts
 
     def record_access(self, fragments: Iterable[tuple[int, Fragment]]) -> None:
@@ -161,3 +197,14 @@ class StatementStatistics:
             if table is not None and calls > 1:
                 hot_keys.append(KeyCounts(table.name, ", ".join(map(str, key_values(table, key))), calls))
         return hot_keys
+
+
+def _is_housekeeping(bound: BoundStatement) -> bool:
+    """Returns whether a statement of user 0 is txstore's own: it names a reserved table, or reads no table of users.
+
+    An operator's script with the cluster secret is user 0 too, and its work on the tables of users must be seen.
+    """
+    if RESERVED_PREFIX in bound.text:
+        return True
+    reads_catalogs = bound.gathered is not None and bound.gathered.plan.reads_catalogs
+    return bound.kind == PlanKind.SELECT and (reads_catalogs or not bound.entry_ids)

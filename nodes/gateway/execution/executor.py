@@ -174,6 +174,7 @@ class Executor:
             with suppress(IndexUnusable):
                 result = await self._gathered(reads, number, bound, gathered)
                 self._gateway.statistics.record_access(reads.accesses())
+                bound.rows_read = reads.row_count
                 return [explain.gathered(reads, bound, result) if bound.is_explained else result]
             self._gateway.statistics.record_access(bound.fragments.items())
         if bound.is_explained:

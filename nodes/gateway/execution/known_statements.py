@@ -39,7 +39,7 @@ from nodes.sql.values.text_format import writers_for, written_rows
 from nodes.storage.merge import results_of
 from nodes.workers.tasks import decode_rows
 from txstore.errors import StoreError
-from txstore.protocol.requests import Isolation, Statement, TxnState, Value
+from txstore.protocol.requests import Isolation, Statement, StatementContext, TxnState, Value
 
 MAX_KNOWN = 1_000
 BEGINNING = len("SELECT")  # so many characters of a text show whether it may be known
@@ -54,7 +54,9 @@ class KnownStatement:
     of its columns into text, and `description` is its RowDescription message.
     """
 
-    def __init__(self, binder: Binder, sample: SplitText, needs_grants: bool, is_read: bool) -> None:
+    def __init__(
+        self, binder: Binder, sample: SplitText, context: StatementContext, needs_grants: bool, is_read: bool
+    ) -> None:
         plan = binder.plan
         self.is_read = is_read  # it takes no locks
         self.columns = list(plan.columns)
@@ -63,6 +65,7 @@ class KnownStatement:
         self.declined = 0  # how many of its latest runs in a row have declined
         self._binder = binder
         self._sample = sample
+        self._context = context
         self._needs_grants = needs_grants
         # These are the positions of the literals that the template takes as its last parameters. The others are fixed.
         self._variable = [] if plan.template is None else list(plan.template.literals)
@@ -94,6 +97,8 @@ class KnownStatement:
             return None
         finally:
             LOOP_BUDGET.end()
+        bound.database = self._context.database
+        bound.role_id = self._context.role_id
         if self._needs_grants:
             bound.have_shards_check_grants()
         return bound
@@ -187,7 +192,7 @@ class KnownStatements:
         if bound.reads_only:
             self._read_beginnings.add(sql[:BEGINNING])
         key = sql if binder.plan.template is None else _shape_of(text)
-        self._known[scope, key] = KnownStatement(binder, text, needs_grants, bound.reads_only)
+        self._known[scope, key] = KnownStatement(binder, text, statement.context, needs_grants, bound.reads_only)
 
     def _planned(self, statement: Statement) -> tuple[Binder, BoundStatement] | None:
         """Returns the statement's plan, and that plan bound.
@@ -250,13 +255,17 @@ def is_single_write(bound: BoundStatement) -> bool:
 
 
 class ReadRun:
-    """Runs a known read once, without locks. Call `start`, await its future, and then call `finish`."""
+    """Runs a known read once, without locks. Call `start`, await its future, and then call `finish`.
 
-    def __init__(self, gateway: Services, user: int, known: KnownStatement, bound: BoundStatement) -> None:
+    `txn` is the id of the transaction beside which it runs, or "".
+    """
+
+    def __init__(self, gateway: Services, user: int, known: KnownStatement, bound: BoundStatement, txn: str) -> None:
         self.known = known
         self.bound = bound
         self._gateway = gateway
         self._user = user
+        self._txn = txn
         self._begun_us = gateway.host.env.clock_us()
         self._done: Future[None] = Future()
         self._by_shard: Rows | None = None  # the shards' answers, if they have run the statement themselves
@@ -289,6 +298,7 @@ class ReadRun:
             if selected is not None and reads.row_count < gateway.host.constants.table_cache_rows:
                 await reads.validate_plan()
                 gateway.statistics.record_access(reads.accesses())
+                self.bound.rows_read = reads.row_count
                 self._selected = selected
         except (StoreError, StalePlan):
             return
@@ -305,7 +315,7 @@ class ReadRun:
             seconds = (host.env.clock_us() - self._begun_us) / 1e6
             self.known.declined = 0
             self.bound.row_count = len(rows)
-            self._gateway.statistics.record_run([self.bound], self._user, seconds, False)
+            self._gateway.statistics.record_run([self.bound], self._user, self._txn, seconds, is_failed=False)
             host.counts.add(Tally.READ)
             host.counts.finished(RequestKind.READ, TxnState.COMMITTED, seconds)
         return rows
@@ -318,7 +328,9 @@ class ReadRun:
         if by_shard is None or sum([len(encoded) for encoded in by_shard.values()]) > MAX_MERGED_BYTES:
             return None
         if len(by_shard) == 1:
-            return written_rows(decode_rows(by_shard.popitem()[1])[0].rows, self.known.writers)
+            answer = decode_rows(by_shard.popitem()[1])[0]
+            self.bound.rows_read = answer.scanned
+            return written_rows(answer.rows, self.known.writers)
         self.bound.as_text = True
         with LOOP_BUDGET.limited_to(TIME_BUDGET_MS):
             return results_of([self.bound], {shard: decode_rows(rows) for shard, rows in by_shard.items()})[0].rows

@@ -66,6 +66,7 @@ class StepRun:
         else:
             result = await self._run_bound_plan(access, bound.gathered, deadline)
         bound.row_count = result.row_count
+        bound.rows_read = result.scanned
         self.rows = try_inline(bytes_of(result), partial(written_rows, result.rows, self.known.writers))
         if self.rows is None:
             raise NeedsPostgres("the event loop cannot encode its rows")
@@ -85,7 +86,7 @@ class StepRun:
         if run.checks and (due := access.defer(run.checks, gathered)):
             await reads.check(due)
         gateway.statistics.record_access(reads.accesses())
-        return ShardRows(run.result, run.row_count)
+        return ShardRows(run.result, run.row_count, reads.row_count)
 
     async def _give_back(self, gathered: GatherStatement) -> None:
         """Returns the values that the run has drawn to their sequences.

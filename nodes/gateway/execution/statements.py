@@ -77,8 +77,10 @@ class StatementProcessor:
         deadlines: Deadlines,
     ) -> None:
         self.plans = PlanCache()
-        self.statistics = StatementStatistics(host.node, host.boot, catalog.table_of)
         self.authorizer = Authorizer(catalog)
+        self.statistics = StatementStatistics(
+            host.node, host.boot, catalog.table_of, self.authorizer.role_name, host.clock_ms
+        )
         self._host = host
         self._catalog = catalog
         self._rpc = rpc
@@ -269,10 +271,11 @@ class StatementProcessor:
                 raise results_too_large()  # this saves the event loop from copying them for a worker
             encoded = {shard: part if isinstance(part, Raw) else Raw(_encode(part)) for shard, part in rows.items()}
             results, counts = await self.in_worker(MergeRows(bounds, encoded), user, deadline)
+            for number, bound in enumerate(bounds):
+                bound.row_count, bound.rows_read = counts[number]
         else:
-            counts = [result.row_count for result in results]
-        for number, bound in enumerate(bounds):
-            bound.row_count = counts[number]
+            for number, bound in enumerate(bounds):
+                bound.row_count = results[number].row_count
         return results
 
     def refresh_catalog(self, deadline: int) -> Future[None]:

@@ -146,11 +146,12 @@ class ShortPath:
         if match is None:
             return None
         known, bound = match
+        bound.application = session.settings.application
         self._sql = sql
         txn = None if block is None else block.txn
         # A read runs outside the transaction if it cannot meet any row that the transaction has written.
         if known.is_read and (block is None or (txn is not None and txn.may_read_beside(bound))):
-            return ReadRun(session.gateway, session.user.account.id, known, bound)
+            return ReadRun(session.gateway, session.user.account.id, known, bound, "" if txn is None else txn.id)
         is_step = txn is not None if known.is_read else is_single_write(bound)
         if is_step and takes_steps and (txn is None or txn.may_run_known(bound)):
             return StepRun(session.gateway, session.user.account.id, known, bound, sql)

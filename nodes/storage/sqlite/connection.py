@@ -228,6 +228,10 @@ class SqliteConnection:
             self.limit(apsw.SQLITE_LIMIT_LENGTH, _INTERNAL_VALUE_BYTES)
             self.sandbox.closed = False
 
+    def scanned_rows(self) -> int:
+        """Estimates from SQLite's steps how many rows the last `run` has looked at. A short run gives 0."""
+        return max(0, self.sandbox.steps) // STEPS_PER_ROW
+
     def close(self) -> None:
         self.db.close(True)
 

@@ -45,7 +45,7 @@ from nodes.sql.schema import (
 )
 from nodes.sql.time_budget import BudgetExceeded
 from nodes.storage.sqlite import spills
-from nodes.storage.sqlite.connection import NO_TABLES, STEPS_PER_ROW, SqliteConnection
+from nodes.storage.sqlite.connection import NO_TABLES, SqliteConnection
 from nodes.storage.sqlite.digest import digest_at
 from nodes.storage.sqlite.errors import STATEMENT_ERRORS, STORAGE_ERRORS, describe, storage_error
 from nodes.storage.sqlite.feed import ChangeScanner
@@ -406,6 +406,7 @@ class SqliteEngine(SqliteStore):
                 try_definition(self.table(table.id), table)
         if not fragment.sql:
             return ShardRows([], 0)
+        scanned = 0
         if fragment.batch:
             changes_before = self._main.db.total_changes()
             rows = self._main.run(fragment.sql, fragment.batch, fragment.tables, is_batch=True)
@@ -413,22 +414,27 @@ class SqliteEngine(SqliteStore):
         elif fragment.writes:
             rows = self._main.run(fragment.sql, fragment.params, fragment.tables)
             count = self._main.db.changes()
+            scanned = 0 if fragment.point else self._main.scanned_rows()
         else:
-            rows = self._select(fragment, budget_ms)
+            rows, scanned = self._select(fragment, budget_ms)
             count = len(rows)
         check_counts(fragment, count, self._changes)
         if self._main.budget.is_exhausted():
             raise BudgetExceeded
-        return ShardRows(rows, count)
+        return ShardRows(rows, count, scanned)
 
-    def _select(self, fragment: Fragment, budget_ms: float) -> list[list[Any]]:
-        """Runs a fragment that only reads, on an empty table in memory if its own is not materialized."""
+    def _select(self, fragment: Fragment, budget_ms: float) -> tuple[list[list[Any]], int]:
+        """Runs a fragment that only reads, on an empty table in memory if its own is not materialized.
+
+        Returns its rows, and about how many it has scanned.
+        """
         # `_materialize` has already created the tables that are read by a key or a key prefix.
         source = self._main if fragment.point or fragment.is_narrow else connection_for(fragment, self._main)
         if source is self._main:
-            return source.run(fragment.sql, fragment.params, NO_TABLES)
+            rows = source.run(fragment.sql, fragment.params, NO_TABLES)
+            return rows, 0 if fragment.point else source.scanned_rows()
         with source.budget.limited_to(budget_ms):
-            return source.run(fragment.sql, fragment.params, NO_TABLES)
+            return source.run(fragment.sql, fragment.params, NO_TABLES), 0
 
     # -- read
     def read(self, fragment: Fragment, ts: int, budget_ms: float = 0) -> ShardRows:
@@ -509,7 +515,7 @@ def _read_rows(connection: SqliteConnection, fragment: Fragment, params: list[An
     """Runs a fragment's snapshot query, and estimates from SQLite's steps how many rows it has scanned."""
     with connection.budget.limited_to(budget_ms):
         rows = connection.run(fragment.snapshot_sql, params, NO_TABLES)
-    return ShardRows(rows, len(rows), max(0, connection.sandbox.steps) // STEPS_PER_ROW)
+    return ShardRows(rows, len(rows), connection.scanned_rows())
 
 
 def _changes_at(

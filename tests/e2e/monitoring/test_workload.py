@@ -72,12 +72,16 @@ def test_an_operator_ends_the_root_cause_and_the_statistics_name_its_victim(
 
     def max_waiting() -> str:
         window.open("/admin/statements/?order=lock_wait_s")
-        return " ".join(page.locator("ol.tx-card li").first.inner_text().split())
+        return " ".join(" ".join(page.locator("tbody tr").all_inner_texts()[:1]).split())
 
-    wanted = r"UPDATE accounts SET balance = balance \+ \? WHERE id = \? .* Calls 13 Rows 13 .* Lock waits [\d.]+ m?s"
+    # The columns are the total time, the calls, three more times, the rows read and returned, and the lock waits.
+    wanted = r"UPDATE accounts SET balance = balance \+ \? WHERE id = \? .*s 13 .*s 13 13 [\d.]+ m?s"
     eventually(lambda: re.match(wanted, max_waiting()))
-    assert "Read accounts, by key (id)" in max_waiting()
+    expect(page.locator("tbody")).not_to_contain_text("txstore_")
     check_page(window, "statements")
+    page.locator("tbody a").first.click()
+    expect(page.locator(".tx-tree li li")).to_contain_text("Read accounts, by key (id)")
+    check_page(window, "statement")
     window.open("/admin/tables/")
     page.get_by_role("link", name="accounts").click()
     table = page.locator("section", has=page.get_by_role("heading", name="accounts"))

@@ -3,27 +3,53 @@
 from __future__ import annotations
 
 import re
+from typing import Any
 
 from nodes.gateway.base.statistics import MAX_TEXTS_PER_USER, PERIOD_TICKS, StatementStatistics
 from nodes.recorders.trace import CHARACTERS_SEARCHED, AttemptRecord
 from nodes.sql import keys
 from nodes.sql.plan import BoundStatement, MergePlan, PlanKind
 from nodes.sql.schema import BIGINT, ColumnDef, Fragment, Lock, TableDef
+from txstore.protocol.ids import MAX_USER
 from txstore.protocol.requests import Statement
-from txstore.protocol.workload import OTHER_STATEMENTS
+from txstore.protocol.workload import OTHER_STATEMENTS, SlowCall
 
 TABLE = TableDef(7, "accounts", 1, 1, (ColumnDef("id", BIGINT),), (0,), (0,))
 
 
-def update(statistics: StatementStatistics, text: str, key: int = 1, user: int = 1) -> None:
+def new_statistics() -> StatementStatistics:
+    return StatementStatistics(1, 1, {7: TABLE}.get, str, lambda: 1_000)
+
+
+def update(statistics: StatementStatistics, text: str, key: int = 1, user: int = 1, **fields: Any) -> None:
     fragment = Fragment(0, "", [], [(7, 1)], [Lock(7, b"", "IX"), Lock(7, keys.encode([BIGINT], [key]), "X")], True)
-    statistics.record_run(
-        [BoundStatement(PlanKind.UPDATE, {2: fragment}, MergePlan(), (), -1, text=text)], user, 0.5, is_failed=False
-    )
+    bound = BoundStatement(PlanKind.UPDATE, {2: fragment}, MergePlan(), (), -1, text=text, **fields)
+    statistics.record_run([bound], user, "t1", 0.5, is_failed=False)
+
+
+def test_only_the_sender_makes_a_statement_our_own() -> None:
+    statistics = new_statistics()
+    update(statistics, "UPDATE txstore_canary", user=0)
+    update(statistics, "a lease", is_internal=True)
+    update(statistics, "an invariant", user=MAX_USER)
+    update(statistics, "UPDATE txstore_canary", application="txstore")
+    update(statistics, "UPDATE accounts", user=0)
+    statistics.tick(PERIOD_TICKS)
+    counted = statistics.periods(0, 0)[0].statements
+    assert [counts.is_own for counts in counted] == [True, True, True, False, False]
+    assert counted[0].slow_calls == [SlowCall(0.5, 1_000, "t1")]
+
+
+def test_a_flood_of_application_names_is_bounded() -> None:
+    statistics = new_statistics()
+    for number in range(1_000):
+        update(statistics, "text", application=str(number))
+    statistics.tick(PERIOD_TICKS)
+    assert len(statistics.periods(0, 0)[0].statements) == MAX_TEXTS_PER_USER + 1
 
 
 def test_a_flood_of_texts_leaves_room_for_other_users() -> None:
-    statistics = StatementStatistics(1, 1, {7: TABLE}.get)
+    statistics = new_statistics()
     for number in range(1_000):
         update(statistics, f"text {number}")
     update(statistics, "mine", user=2)
@@ -37,7 +63,7 @@ def test_a_flood_of_texts_leaves_room_for_other_users() -> None:
 
 
 def test_a_key_with_one_percent_of_the_load_is_found_among_many() -> None:
-    statistics = StatementStatistics(1, 1, {7: TABLE}.get)
+    statistics = new_statistics()
     for number in range(20_000):
         update(statistics, "text", key=number if number % 100 else -5)
     statistics.tick(PERIOD_TICKS)
@@ -47,7 +73,7 @@ def test_a_key_with_one_percent_of_the_load_is_found_among_many() -> None:
 
 
 def test_periods_follow_the_cursor_unless_it_comes_from_another_cluster() -> None:
-    statistics = StatementStatistics(1, 1, {7: TABLE}.get)
+    statistics = new_statistics()
     for number in (1, 2):
         update(statistics, "text")
         statistics.tick(number * PERIOD_TICKS)

@@ -327,6 +327,7 @@ class SessionRunner:
         block = self._transactions.block
         statement = Statement(command.sql, [*params, *command.literals], as_text=True, times=settings.times)
         statement.context = settings.context
+        statement.application = settings.application
         statement.may_spool = True
         statement.lock_timeout_ms = settings.timeouts_ms[guc.LOCK_TIMEOUT]
         statement.session = self._session_facts()

@@ -1,0 +1,86 @@
+"""Every way to run a statement counts it once, under its sender, and with the rows that it has read."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import pytest
+
+from nodes.gateway.base.statistics import PERIOD_TICKS
+from tests.nodes.pgwire.raw import SYNC, bind, describe, execute, parse
+from tests.sim.lockstep import lockstep, roles_sql
+from tests.sim.small_shop import ROWS, SCHEMA
+from tests.sim.sql_sessions import SimServer
+from txstore.protocol.workload import StatementCounts
+
+EVENTS = 6_000
+SETUP = (
+    "CREATE TABLE events (id int PRIMARY KEY, kind int, seen int)",
+    f"INSERT INTO events SELECT n, n, 0 FROM generate_series(1, {EVENTS}) n",
+    roles_sql(),
+    "GRANT ALL ON customers, orders, lines, events TO app",
+)
+STATEMENTS = (
+    "SELECT name FROM customers WHERE id = {}",
+    "SELECT c.name FROM orders o JOIN customers c ON o.customer_id = c.id WHERE o.id = {}",
+    "UPDATE orders SET total = total + total WHERE id = {}",
+    "SELECT total FROM orders WHERE id = {}",
+    "SELECT code FROM orders WHERE id = {} FOR UPDATE",
+    "INSERT INTO lines (order_id) VALUES ({}) RETURNING id",
+)
+
+
+@pytest.fixture(scope="module")
+def server() -> Iterator[SimServer]:
+    with lockstep(*SCHEMA, *SETUP, shards=2) as cluster:
+        yield SimServer(cluster)
+
+
+def counted(server: SimServer, application: str) -> list[StatementCounts]:
+    statistics = server.driver.gateway.statistics
+    statistics.tick(PERIOD_TICKS)
+    everything = [counts for _, period in statistics._closed for counts in period.statements]
+    return [counts for counts in everything if counts.application == application]
+
+
+@pytest.mark.parametrize("way", ["alone", "block", "prepared"])
+def test_each_call_counts_once_under_its_sender(server: SimServer, way: str) -> None:
+    session = server.connect(application_name=way)
+    for row in ROWS[:3]:  # the first run takes the general way, and the later ones the short path
+        if way == "block":
+            session.run("BEGIN")
+        for sql in STATEMENTS:
+            if way == "prepared":
+                session.run(parse(sql.format("$1")), describe("S"), SYNC)
+                session.run(bind(str(row).encode()), describe("P"), execute(), SYNC)
+            else:
+                session.run(sql.format(row))
+        if way == "block":
+            session.run("COMMIT")
+    rows = counted(server, way)
+    assert {(counts.database, counts.role, counts.is_own) for counts in rows} == {("txstore", "app", False)}
+    for sql in STATEMENTS:
+        own_rows = [counts for counts in rows if counts.text == sql.format("?")]
+        figures = [(counts.calls, counts.rows, sum(counts.latencies.values())) for counts in own_rows]
+        assert [sum(column) for column in zip(*figures, strict=True)] == [3, 3, 3], sql
+    assert sum(counts.calls for counts in counted(server, "") if counts.role != "postgres") == 0
+
+
+@pytest.mark.parametrize("isolation", ["read committed", "serializable"])
+@pytest.mark.parametrize("sql", ["SELECT id FROM events WHERE kind = 7", "UPDATE events SET seen = 1 WHERE kind = 7"])
+def test_a_scan_reads_far_more_rows_than_it_returns(server: SimServer, sql: str, isolation: str) -> None:
+    application = f"{sql[:6]} {isolation}"
+    session = server.connect(application_name=application, default_transaction_isolation=isolation)
+    for _ in range(2):
+        session.run(sql)
+        counts = counted(server, application)[-1]
+        assert (counts.calls, counts.rows) == (1, 1)
+        assert EVENTS / 4 < counts.rows_read < EVENTS * 4
+
+
+def test_a_result_in_pages_is_one_call(server: SimServer) -> None:
+    session = server.connect(application_name="pages")
+    for sql in ("BEGIN READ ONLY", "DECLARE c CURSOR FOR SELECT id FROM events", "FETCH 10", "FETCH ALL", "COMMIT"):
+        session.run(sql)
+    rows = counted(server, "pages")
+    assert (sum(counts.calls for counts in rows), sum(counts.rows for counts in rows)) == (1, EVENTS)
