@@ -224,6 +224,7 @@ class Statement(msgspec.Struct, array_like=True):
     copy_part: CopyPart | None = None
     is_copy: bool = False  # it is a COPY of `load` or `unload` (nodes/gateway/copy_requests.py)
     cluster_rows: dict[str, str] | None = None  # the rows of statistics views, as `ClusterRows.sets`
+    application: str = ""  # the application_name of its SQL session, for the statistics
 
 
 class Request(msgspec.Struct, array_like=True):
