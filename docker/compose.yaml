@@ -57,6 +57,7 @@ x-front: &front
     TXSTORE_BACKUPS: ${TXSTORE_BACKUPS:-}
     TXSTORE_NODES_AT: *nodes-at
     TXSTORE_PUBLIC_URL: ${TXSTORE_PUBLIC_URL:-}
+    TXSTORE_TRACE_URL: ${TXSTORE_TRACE_URL:-}
     TXSTORE_HOME: /var/lib/txstore-django
     TXSTORE_BROKER_URL_FILE: /run/secrets/broker-url
 

@@ -34,6 +34,7 @@ DEBUG = False
 PROXIES = environment.proxies(os.environ)
 SQL_PROXIES = environment.sql_proxies(os.environ)
 PUBLIC_URL = environment.public_url(ENVIRONMENT, HOST)
+TRACE_URL = environment.trace_url(ENVIRONMENT)
 globals().update(environment.origins(ENVIRONMENT, HOST))
 # Nothing grants access by the scheme, so a caller who forges this header only gets Secure cookies.
 SECURE_PROXY_SSL_HEADER = ("HTTP_X_FORWARDED_PROTO", "https")

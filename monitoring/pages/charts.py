@@ -45,6 +45,8 @@ _PHASE_FROM = {
     "unprepared": Phase.RUN,
     "in doubt": Phase.WAIT,
 }
+# A shard takes these steps when it applies an entry of its log. Before any other, it has only waited for the gateway.
+_LOGGED_STEPS = ("prepared", "unprepared", "committed", "aborted", "ended")
 
 
 def columns(per_second: list[list[int]]) -> list[list[int]]:
@@ -103,11 +105,14 @@ def node_label(node: int) -> str:
     return node_name(node) if node else ""
 
 
-def timeline(steps: list[TraceStep]) -> dict[str, Any]:
+def timeline(steps: list[TraceStep], commit_us: int | None = None) -> dict[str, Any]:
     """Returns lanes with their points and spans on a common axis, or {} if there are no steps.
 
     A lane is the gateway, a group on a node, or a program's database. Lanes are ordered by their first step. A decision
     is drawn only where it was first applied, because nothing waits for the commit group's other replicas.
+
+    `commit_us` is how long the commit of an interactive transaction took. Its shards log nothing before that, so they
+    cannot have waited longer for their logs. It is a duration, because each lane has the clock of its own node.
     """
     steps = _without_followers(steps)
     if not steps:
@@ -117,17 +122,24 @@ def timeline(steps: list[TraceStep]) -> dict[str, Any]:
     lanes: dict[tuple[int, str], list[TraceStep]] = {}
     for step in sorted(steps, key=lambda step: step.at_us):
         lanes.setdefault((step.node, step.group), []).append(step)
-    drawn = [_lane(node, group, lane_steps, start_us, total_us) for (node, group), lane_steps in lanes.items()]
+    drawn = [
+        _lane(node, group, lane_steps, start_us, total_us, commit_us) for (node, group), lane_steps in lanes.items()
+    ]
     used = {span["phase"] for lane in drawn for span in lane["spans"]}
     return {
         "lanes": drawn,
-        "ticks": [
-            {"left": _percent(tick, TICKS - 1), "text": format_duration(total_us * tick // (TICKS - 1))}
-            for tick in range(TICKS)
-        ],
+        "ticks": ticks(total_us),
         "phases": [{"phase": phase, "message": message} for phase, message in PHASES.items() if phase in used],
         "total": format_duration(total_us),
     }
+
+
+def ticks(total_us: int) -> list[dict[str, str]]:
+    """Returns the labels of a time axis."""
+    return [
+        {"left": percent(tick, TICKS - 1), "text": format_duration(total_us * tick // (TICKS - 1))}
+        for tick in range(TICKS)
+    ]
 
 
 def _without_followers(steps: list[TraceStep]) -> list[TraceStep]:
@@ -137,26 +149,32 @@ def _without_followers(steps: list[TraceStep]) -> list[TraceStep]:
     return [step for step in steps if step.step != "decision applied" or step is first]
 
 
-def _lane(node: int, group: str, steps: list[TraceStep], start_us: int, total_us: int) -> dict[str, Any]:
+def _lane(
+    node: int, group: str, steps: list[TraceStep], start_us: int, total_us: int, commit_us: int | None
+) -> dict[str, Any]:
     """Returns a point for each of the lane's steps, and a span for each phase between two of them."""
     spans = []
     for step, following in itertools.pairwise(steps):
         phase = _PHASE_FROM.get(step.step)
-        if phase is not None:
-            left = step.at_us - start_us
-            width = following.at_us - step.at_us
+        from_us = step.at_us
+        if phase == Phase.LOG and commit_us is not None:
+            from_us = max(from_us, following.at_us - commit_us)
+        was_idle = phase == Phase.LOG and (following.step not in _LOGGED_STEPS or commit_us == 0)
+        if phase is not None and not was_idle:
+            left = from_us - start_us
+            width = following.at_us - from_us
             message = f"{PHASES[phase]}: {format_duration(width)}"
             spans.append(
                 {
                     "phase": phase,
-                    "left": _percent(left, total_us),
-                    "width": _percent(width, total_us),
+                    "left": percent(left, total_us),
+                    "width": percent(width, total_us),
                     "message": message,
                 }
             )
     points = [
         {
-            "left": _percent(step.at_us - start_us, total_us),
+            "left": percent(step.at_us - start_us, total_us),
             "message": f"{step.step}, at {format_duration(step.at_us - start_us)}",
         }
         for step in steps
@@ -165,5 +183,5 @@ def _lane(node: int, group: str, steps: list[TraceStep], start_us: int, total_us
     return {"name": name, "node": node_label(node), "points": points, "spans": spans}
 
 
-def _percent(part: int, whole: int) -> str:
+def percent(part: int, whole: int) -> str:
     return f"{100 * part / whole:.2f}"

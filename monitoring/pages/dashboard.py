@@ -16,6 +16,7 @@ from datetime import UTC, datetime
 from typing import Any
 from urllib.parse import urlencode
 
+from django.conf import settings
 from django.utils import timezone
 
 from monitoring import collect, scrapes
@@ -135,7 +136,7 @@ def transaction(id: str) -> dict[str, Any]:
         return {"found": False, "id": id[:80], "error": str(error)}
     except StoreError as error:
         return {"found": True, "id": id, "error": str(error)}
-    return {"found": True, "id": id, **detail_context(trace)}
+    return {"found": True, "id": id, **detail_context(trace, settings.TRACE_URL)}
 
 
 def format_status(status: dict[str, Any] | None, now_ms: int) -> dict[str, Any]:

@@ -7,13 +7,25 @@ that takes part, and its `group` names that database.
 Times come from each node's or program's own clock, so a step may seem to precede its cause.
 """
 
+import re
 from datetime import UTC, datetime
 from typing import Any
 from urllib.parse import urlencode
 
 from monitoring.pages import charts
+from monitoring.pages.waterfall import waterfall
 from txstore.protocol.ids import node_name
-from txstore.protocol.requests import FILTERS, Trace, TraceStep, TxnState, TxnStatus, TxnSummary, TxnSummaryPage
+from txstore.protocol.requests import (
+    FILTERS,
+    TimingKind,
+    Trace,
+    TraceStep,
+    TxnState,
+    TxnStatus,
+    TxnSummary,
+    TxnSummaryPage,
+)
+from txstore.protocol.sqlcommenter import tags_of
 
 CSS_CLASSES = {
     TxnState.COMMITTED: "good",
@@ -31,6 +43,9 @@ FILTER_LABELS = {
 }
 MAX_SQL_LENGTH = 90
 NOT_KNOWN = "not known yet"
+# The tags of a comment that the page shows, with their labels.
+ORIGIN_TAGS = {"controller": "View", "action": "Action", "route": "Route", "job": "Job", "traceparent": "traceparent"}
+TRACEPARENT = re.compile("[0-9a-f]{2}-(?P<trace_id>[0-9a-f]{32})-(?P<span_id>[0-9a-f]{16})-[0-9a-f]{2}")
 
 
 def list_context(page: TxnSummaryPage, filter_name: str, now_us: int) -> dict[str, Any]:
@@ -70,8 +85,8 @@ def _row(transaction: TxnSummary, now_us: int) -> dict[str, Any]:
     }
 
 
-def detail_context(trace: Trace) -> dict[str, Any]:
-    """Returns everything that the page of one transaction shows."""
+def detail_context(trace: Trace, trace_url: str = "") -> dict[str, Any]:
+    """Returns everything that the page of one transaction shows. `trace_url` is the setting TXSTORE_TRACE_URL."""
     transaction = trace.transaction
     node_steps = [step for step in trace.steps if step.node]
     state = _state(trace.status, transaction)
@@ -97,12 +112,37 @@ def detail_context(trace: Trace) -> dict[str, Any]:
             for statement in (transaction.statements if transaction else [])
         ],
         "left_out": transaction.omitted if transaction else 0,
-        "timeline": charts.timeline(trace.steps),
+        "origin": _origin(transaction.comment if transaction else "", trace_url),
+        "waterfall": waterfall(transaction),
+        "timeline": charts.timeline(trace.steps, _commit_us(transaction)),
         "steps": _steps(trace.steps, start_us),
         "retried_as": transaction.retried_as if transaction else "",
         "since": _time(max(trace.since_us.values(), default=0)),
         "silent": [node_name(node) for node in trace.unreachable],
     }
+
+
+def _origin(comment: str, trace_url: str) -> list[dict[str, str]]:
+    """Returns what a statement's comment says about the application, with a link to the application's trace.
+
+    Any client can write any comment. So only the hexadecimal ids of a valid traceparent get into the link.
+    """
+    tags = tags_of(comment)
+    link = ""
+    if parent := TRACEPARENT.fullmatch(tags.get("traceparent", "")):
+        link = trace_url.replace("{trace_id}", parent["trace_id"]).replace("{span_id}", parent["span_id"])
+    return [
+        {"label": label, "text": tags[key], "link": link if key == "traceparent" else ""}
+        for key, label in ORIGIN_TAGS.items()
+        if tags.get(key)
+    ]
+
+
+def _commit_us(transaction: TxnSummary | None) -> int | None:
+    """Returns how long an interactive transaction has spent on its commit, or None if it is not known to be one."""
+    if transaction is None or not transaction.timings or transaction.timings[0].kind == TimingKind.ONE_SHOT:
+        return None
+    return sum(timing.busy_us for timing in transaction.timings if timing.kind == TimingKind.COMMIT)
 
 
 def _state(status: TxnStatus | None, transaction: TxnSummary | None) -> TxnState:

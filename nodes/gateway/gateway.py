@@ -115,7 +115,7 @@ class Gateway(Services):
             StepResponse: self._on_step_response,
             ForwardRequest: lambda sender, message: self.interactive.forwarder.on_request(message),
             ForwardResponse: lambda sender, message: self.interactive.forwarder.on_response(message),
-            LockWaited: lambda sender, message: self.statistics.record_wait(message),
+            LockWaited: self._on_lock_waited,
             SpoolRequest: self.spool.on_request,
             SchemaChangeHeartbeat: lambda sender, message: self._sweeper.on_heartbeat(message.job_ids),
             Deadlock: self._deadlocks.on_deadlock,
@@ -248,6 +248,10 @@ class Gateway(Services):
     def _on_step_response(self, sender: int, message: StepResponse) -> None:
         if (session := self.interactive.session_of(message.txn)) is not None:
             session.on_step_response(sender, message)
+
+    def _on_lock_waited(self, sender: int, message: LockWaited) -> None:
+        self.statistics.record_wait(message)
+        self.host.trace.add_lock_wait(message.txn, message.waited_ms)
 
     def _on_in_doubt(self, sender: int, message: InDoubt) -> None:
         """Answers a prepared shard that has not heard the outcome.

@@ -43,7 +43,7 @@ from nodes.gateway.execution.services import Services
 from nodes.gateway.execution.transactional_ddl import TransactionalDdl
 from nodes.messages import CHANGED_NOTHING, GatewayStatusResponse
 from nodes.recorders.activity import RequestKind, Tally
-from nodes.recorders.trace import STATEMENT_CHARACTERS, STATEMENTS_KEPT
+from nodes.recorders.trace import STATEMENT_CHARACTERS, STATEMENTS_KEPT, text_of
 from nodes.sql.interruptions import missing_lock
 from nodes.sql.plan import BoundStatement, PlanKind
 from nodes.sql.prepare import refuse_locks_on_system_tables
@@ -73,6 +73,7 @@ from txstore.protocol.requests import (
     Results,
     Statement,
     StatementContext,
+    TimingKind,
     TxnState,
     TxnStatus,
 )
@@ -119,6 +120,7 @@ class InteractiveTxn:
         self.only_waits = False  # it exists only to report such a wait, so the user's limit does not count it
         self.may_idle = False  # `interactive_idle_ms` does not apply, because its SQL session has its own timeouts
         self.outcome: Reply | StoreError | None = None
+        self._is_remote = False  # its calls come as messages, and not from an SQL session
         self._is_failed = False  # a statement has failed, so only a rollback may follow
         self._is_numbered = False  # the running call has a number, so its answer is kept
         self._now_us = host.clock_ms() * 1000  # now() is the same in all its statements, as in PostgreSQL
@@ -159,6 +161,8 @@ class InteractiveTxn:
         if self.is_busy:  # the client rolls back because a statement takes too long
             self._respond(TransactionAborted("it was rolled back meanwhile", sqlstate="25P01"))
         self.is_busy = True
+        if self._is_remote:
+            self.record.waterfall.resume(self._host.env.clock_us())
         self._is_numbered = message.seq > 0
         self._waiting = [callback]
         if message.seq:
@@ -169,6 +173,12 @@ class InteractiveTxn:
             self._dispatch(message, deadline_after(self._host.now, message.timeout_ms))
         except StoreError as error:
             self._respond(error)
+
+    def serve_remote_client(self) -> None:
+        """Makes the time between its calls count as the client's pauses. An SQL session notes those itself."""
+        if not self._is_remote:
+            self._is_remote = True
+            self.record.waterfall.pause(self.record.begun_us)
 
     def repeat_call(self, callback: Respond) -> None:
         """Answers a repeat of the last numbered call, without running it again."""
@@ -199,6 +209,7 @@ class InteractiveTxn:
                 Statement(statement.sql[:STATEMENT_CHARACTERS]) for statement in message.statements[:STATEMENTS_KEPT]
             ]
             begun_us = self._host.env.clock_us()
+            self.record.waterfall.begin(TimingKind.STATEMENT, self.last[0].sql, begun_us)
             for statement in message.statements:
                 # This is rounded down to whole milliseconds, like now(). Otherwise the now() of a later transaction
                 # could lie before it.
@@ -206,9 +217,10 @@ class InteractiveTxn:
                 if not statement.is_internal:
                     self._context = statement.context
             on_executed = partial(self._on_executed, begun_us)
-            self._task = Task(self._run(message.statements, deadline), on_executed)
+            self._task = Task(self._run(message.statements, begun_us, deadline), on_executed)
         elif message.op == TxnOp.COMMIT:
             self.session.lock_timeout_ms = message.lock_timeout_ms
+            self.record.waterfall.begin(TimingKind.COMMIT, "", self._host.env.clock_us())
             self._check_and_commit(message.statements, deadline)
         elif message.op == TxnOp.ROLLBACK:
             self._roll_back(TransactionAborted("it was rolled back"), GatewayCause.ROLLED_BACK, response=[])
@@ -237,6 +249,8 @@ class InteractiveTxn:
             self._last_response = response
             self._is_numbered = False
         self.used_at = self._host.now
+        if self._is_remote and not self.is_done:
+            self.record.waterfall.pause(self._host.env.clock_us())
         waiting = self._waiting
         self._waiting = []
         for callback in waiting:
@@ -255,6 +269,9 @@ class InteractiveTxn:
         self.last = [Statement(sql[:STATEMENT_CHARACTERS])]
         self.record.add_statements(self.last)
         self.record.add_plans([query])
+        waterfall = self.record.waterfall
+        waterfall.begin(TimingKind.STATEMENT, query.text, waterfall.resumed_us)
+        waterfall.end(self._host.env.clock_us())
 
     def may_run_known(self, bound: BoundStatement) -> bool:
         """Returns whether `run_known` takes this statement under READ COMMITTED.
@@ -286,20 +303,23 @@ class InteractiveTxn:
         self._context = context
         self.record.add_statements(self.last)
         self._on_planned([step.bound])
-        on_done = partial(self._on_known_done, step, self._host.env.clock_us())
+        begun_us = self._host.env.clock_us()
+        self.record.waterfall.begin(TimingKind.STATEMENT, step.bound.text, begun_us)
+        on_done = partial(self._on_known_done, step, begun_us)
         self._task = Task(step.run(self._access, deadline_after(self._host.now, timeout_ms)), on_done)
 
     def _on_known_done(self, step: StepRun, begun_us: int, error: StoreError | None) -> None:
         # The step has declined. The session runs the statement again in the general way, which records it.
-        if step.rows is None and error is None:
+        has_declined = step.rows is None and error is None
+        if has_declined:
             self._registry.gateway.statistics.current.pop(self.txn, None)
             self.record.remove_last_statement()
-        self._on_executed(begun_us, error or [])
+        self._on_executed(begun_us, error or [], has_declined)
 
     def _execution(self, deadline: int) -> Executor:
         return Executor(self._registry.gateway, self._access, self.user, deadline)
 
-    async def _run(self, statements: list[Statement], deadline: int) -> Results:
+    async def _run(self, statements: list[Statement], begun_us: int, deadline: int) -> Results:
         """Plans and runs the statements of one call. Under REPEATABLE READ, they get the transaction's snapshot."""
         gateway = self._registry.gateway
         if statements[0].is_copy:
@@ -308,6 +328,7 @@ class InteractiveTxn:
         bounds = await gateway.statements.plan(
             statements, self._now_us, self.user, deadline, 0, self._access.catalog, reads_latest
         )
+        self.record.waterfall.on_planned(text_of(bounds), self._host.env.clock_us() - begun_us)
         if reads_latest:
             return await self._run_planned(statements, bounds, deadline)
         if not self._repeatable_ts:
@@ -354,7 +375,7 @@ class InteractiveTxn:
         self._registry.gateway.statistics.current[self.txn] = bounds
         self.record.add_plans(bounds)
 
-    def _on_executed(self, begun_us: int, results: Results | StoreError) -> None:
+    def _on_executed(self, begun_us: int, results: Results | StoreError, has_declined: bool = False) -> None:
         """Counts the statements of a call, and answers it.
 
         An error marks the transaction as failed, so that only a rollback may follow. A missing advisory lock does not.
@@ -362,10 +383,14 @@ class InteractiveTxn:
         self.session.abort_if_split(self._host.shards.retired)  # the node may have learnt of it meanwhile
         statistics = self._registry.gateway.statistics
         bounds = statistics.current.pop(self.txn, [])
-        seconds = (self._host.env.clock_us() - begun_us) / 1e6
+        now_us = self._host.env.clock_us()
+        seconds = (now_us - begun_us) / 1e6
         if isinstance(results, StoreError) and missing_lock(results.info) is not None and not self.is_done:
+            self.record.waterfall.wait_for_advisory_lock(now_us)
             self._respond(results)  # the statement is undone; its session takes the advisory lock, and sends it again
             return
+        if not has_declined:
+            self.record.waterfall.end(now_us)
         statistics.record_run(bounds, self.user, seconds, is_failed=isinstance(results, StoreError))
         if isinstance(results, StoreError):
             statistics.record_abort(bounds, self.user)
@@ -639,6 +664,7 @@ class InteractiveTxns:
         elif ids.node_of(txn) != host.node:
             self.forwarder.forward(ids.node_of(txn), message, callback)
         elif txn in self.open:
+            self.open[txn].serve_remote_client()
             self.call(self.open[txn], message, callback)
         else:
             callback(self._late_response(txn, self._outcomes.get(txn), message.op))

@@ -49,7 +49,7 @@ from nodes.gateway.execution.statements import Rows, parts_of
 from nodes.gateway.execution.transactional_ddl import TransactionalDdl
 from nodes.messages import CHANGED_NOTHING
 from nodes.recorders.activity import RequestKind, Tally
-from nodes.recorders.trace import AttemptRecord
+from nodes.recorders.trace import AttemptRecord, text_of
 from nodes.sql.interruptions import SelectLocks, SelectWrites, missing_lock
 from nodes.sql.plan import BoundStatement, PlanKind
 from nodes.sql.prepare import refuse_locks_on_system_tables
@@ -76,6 +76,7 @@ from txstore.protocol.requests import (
     Reply,
     Request,
     Results,
+    TimingKind,
     TxnState,
 )
 from txstore.protocol.workload import CANARY_TABLE, CREATE_CANARY, SYSTEM_PREFIX
@@ -102,6 +103,7 @@ class OneShotRequest:
         self.id = ""  # the id of the newest attempt
         self.kind = RequestKind.WRITE  # becomes READ if it reads a snapshot
         self.begun_us = gateway.host.env.clock_us()
+        self.comment = ""  # of an SQL client, for the trace
         self.read_id = ""  # its id in the list of running work, if it has no attempt
         self.begun_at = gateway.host.now  # in ticks
         self.bounds: list[BoundStatement] = []  # its planned statements
@@ -610,6 +612,11 @@ class OneShotRequest:
         )
         self._gateway.statistics.current[txn] = self.bounds
         self._record.add_plans(self.bounds)
+        self._record.comment = self.comment
+        # The request was planned before its first attempt.
+        begun_us = self.begun_us if number == 1 else self._record.begun_us
+        self._record.waterfall.begin(TimingKind.ONE_SHOT, "", begun_us)
+        self._record.waterfall.on_planned(text_of(self.bounds), self._record.begun_us - begun_us)
         return self._record
 
     def _on_votes(self, rows: Rows, callback: Callable[[Any], None]) -> None:

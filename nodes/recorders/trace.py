@@ -23,6 +23,7 @@ from nodes.core import trace_events
 from nodes.core.paxos.ballots import node_of
 from nodes.core.trace_events import TraceEvent
 from nodes.core.txn.messages import RefusalCause
+from nodes.recorders.waterfall import Waterfall
 from nodes.sql.plan import BoundStatement
 from nodes.sql.schema import Fragment
 from txstore.protocol import ids
@@ -80,7 +81,7 @@ class AttemptRecord:
 
     __slots__ = (
         "attempt", "begun_us", "cause", "code", "commit_ts", "ended_us", "remote_steps", "omitted", "retried_as",
-        "locks", "plans", "search_text", "shards", "state", "statements", "steps", "txn",
+        "locks", "plans", "search_text", "shards", "state", "statements", "steps", "txn", "comment", "waterfall",
     )  # fmt: skip
 
     def __init__(self, txn: bytes, attempt: int, shards: list[str], begun_us: int) -> None:
@@ -91,6 +92,8 @@ class AttemptRecord:
         self.ended_us = self.commit_ts = self.omitted = 0
         self.state = TxnState.ACTIVE
         self.code = self.cause = ""
+        self.comment = ""
+        self.waterfall = Waterfall(begun_us)
         self.retried_as = b""
         self.statements: list[tuple[str, tuple[type, ...]]] = []
         self.plans: dict[int, str] = {}  # the plans as short texts, by the position in `statements`
@@ -187,6 +190,12 @@ class TraceRecorder:
         if record is not None and len(record.steps) < STEPS_KEPT:
             record.steps.append((self._clock_us(), step, txn, group, detail))
 
+    def add_lock_wait(self, txn: bytes, waited_ms: int) -> None:
+        """Records a wait that a shard has reported for an attempt of this node's gateway."""
+        record = self._records.get(txn)
+        if record is not None:
+            record.waterfall.add_lock_wait(waited_ms * 1_000)
+
     def annotate(self, batch: Iterable[tuple[bytes, TraceStep]]) -> None:
         """Records the annotations of a program."""
         self._annotations.extend(batch)
@@ -231,6 +240,7 @@ class TraceRecorder:
     def end(self, record: AttemptRecord, state: TxnState, commit_ts: int = 0, code: str = "", cause: str = "") -> None:
         """Closes the record, before the client is answered or a retry begins. See `TxnSummary` for `state`."""
         now = record.ended_us = self._clock_us()
+        record.waterfall.end(now)
         record.state = state
         record.commit_ts = commit_ts
         record.code = code
@@ -303,7 +313,12 @@ class TraceRecorder:
         gateway_steps = [self._to_step(event, "") for event in (record.steps if record else [])]
         steps = gateway_steps + [self._to_step(event, event[3]) for event in events]
         steps += [step for annotated, step in self._annotations if annotated == txn]
-        return record.summary() if record else None, steps + (record.remote_steps if record else [])
+        if record is None:
+            return None, steps
+        summary = record.summary()
+        summary.timings = record.waterfall.report(record.ended_us or self._clock_us())
+        summary.comment = record.comment
+        return summary, steps + record.remote_steps
 
     def _to_step(self, event: Event, role: str) -> TraceStep:
         """Converts an event for a report, and names its details. `role` is the group that took the step, or "" for the
@@ -318,6 +333,11 @@ class TraceRecorder:
             epoch = fields.pop("epoch")
             fields = {"ballot": ballot_text(epoch)} | fields if role[0] == "c" else {"term": epoch} | fields
         return TraceStep(at_us, self.node, role, step, {name: _plain(name, value) for name, value in fields.items()})
+
+
+def text_of(bounds: list[BoundStatement]) -> str:
+    """Returns the text that stands for the statements of one request or call, which run together."""
+    return bounds[0].text if len(bounds) == 1 else f"{bounds[0].text} -- and {len(bounds) - 1} more"
 
 
 def ballot_text(ballot: int) -> str:

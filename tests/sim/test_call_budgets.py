@@ -45,7 +45,7 @@ BUDGETS = {
     "save()": (1_290, [SAVE]),
     "insert": (4_050, [INSERT]),
     "transfer on one shard": (2_500, [UPDATE, "UPDATE customers SET name = 'Bob' WHERE id = {0}"]),
-    "transaction of three": (6_100, [BY_KEY, UPDATE, INSERT]),
+    "transaction of three": (6_120, [BY_KEY, UPDATE, INSERT]),
 }
 
 

@@ -483,6 +483,43 @@ class StatementText(msgspec.Struct, array_like=True):
     plan: str = ""  # see nodes/sql/outline.py
 
 
+class TimingKind(StrEnum):
+    """Says what a `StatementTiming` has measured."""
+
+    STATEMENT = "statement"  # of an interactive transaction
+    ONE_SHOT = "one-shot"  # a request, which runs and commits in one go
+    REMAINING = "remaining"  # all statements for whose texts there was no room
+    COMMIT = "commit"
+    IDLE = "idle"  # a pause of the client that no statement has followed
+
+
+class StatementTiming(msgspec.Struct, array_like=True, gc=False):
+    """Says where the time of `count` runs of a statement went, in microseconds on its gateway's clock.
+
+    The first run began at `begun_us`. The last ended at `ended_us`, which is 0 while it runs. The other times are sums:
+    the client was idle for `idle_us` before the runs, and they took `busy_us`, which includes `planning_us` and
+    `lock_us`. Waits on several shards at once are added up, so `lock_us` can exceed `busy_us`.
+    """
+
+    kind: TimingKind
+    sql: str
+    begun_us: int
+    ended_us: int = 0
+    count: int = 1
+    idle_us: int = 0
+    busy_us: int = 0
+    planning_us: int = 0
+    lock_us: int = 0
+
+    def add(self, later: StatementTiming) -> None:
+        self.ended_us = max(self.ended_us, later.ended_us)
+        self.count += later.count
+        self.idle_us += later.idle_us
+        self.busy_us += later.busy_us
+        self.planning_us += later.planning_us
+        self.lock_us += later.lock_us
+
+
 class TableLockCount(msgspec.Struct, array_like=True, frozen=True):
     """Counts the `keys` or prefixes of a table that are locked in one `mode` (nodes/core/locks.py).
 
@@ -534,6 +571,8 @@ class TxnSummary(msgspec.Struct, array_like=True):
     (txstore.errors) explain an abort, and `retried_as` is the next attempt's id. `omitted` counts the statements that
     were not kept. `in_doubt` maps each shard that awaits the outcome to the milliseconds since it prepared. The filter
     in_doubt fills only the id, gateway, times, known `shards`, `in_doubt`, `prepared` and the `decision`.
+
+    Only a `Trace` has the `timings`, and the `comment` of the first statement that had one (sqlcommenter.py).
     """
 
     id: str
@@ -552,6 +591,8 @@ class TxnSummary(msgspec.Struct, array_like=True):
     in_doubt: dict[str, int] = {}
     prepared: list[InDoubtParticipant] = []
     decision: DecisionInfo | None = None
+    timings: list[StatementTiming] = []
+    comment: str = ""
 
     @property
     def duration_us(self) -> int:

@@ -32,6 +32,7 @@ from nodes.pgwire.messages import BIND, CLOSE, DESCRIBE, EXECUTE, FLUSH, PARSE, 
 from txstore.errors import ResultsLost, StoreError, TxnOutcome
 from txstore.protocol.classifier import CommandKind
 from txstore.protocol.requests import Column
+from txstore.protocol.sqlcommenter import split_comment
 
 MAX_BATCH_STATEMENTS = 1_000  # of one query that are sent to the store as one request
 
@@ -174,7 +175,8 @@ class ProtocolHandler:
     # -- the simple protocol
 
     async def _on_query(self, fields: MessageReader) -> None:
-        text = fields.string()
+        text, comment = split_comment(fields.string())
+        self._session.transactions.requester.comment = comment
         parsed = await self._session.split(text)
         fields.end()
         self._session.statements.drop("")  # as in PostgreSQL, a Query destroys the unnamed prepared statement
@@ -290,7 +292,8 @@ class ProtocolHandler:
         name = fields.string()
         if not name:
             session.statements.drop(name)
-        parsed = await self._session.split(fields.string())
+        text, comment = split_comment(fields.string())
+        parsed = await self._session.split(text)
         oids = fields.numbers("I")
         fields.end()
         if len(parsed) > 1:
@@ -298,6 +301,7 @@ class ProtocolHandler:
         if name and session.statements.get(name) is not None:
             raise sql_error("42P05", f'prepared statement "{name:.80}" already exists')
         statement = PreparedStatement(None, [0 if oid == _UNKNOWN else oid for oid in oids])
+        statement.comment = comment
         for command in parsed:  # there is one, unless the text is empty
             session.check_not_failed(command)
             with session.user.reserving(_metered_size(parsed)):
@@ -386,6 +390,7 @@ class ProtocolHandler:
         if (command := portal.statement.command) is None:
             self._channel.send(messages.EMPTY_QUERY)
             return
+        self._session.transactions.requester.comment = portal.statement.comment
         self._session.mark_active(_shown(command))
         self._session.check_not_failed(command)
         retries = self._session.retries

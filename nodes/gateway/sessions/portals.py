@@ -38,6 +38,7 @@ class PreparedStatement:
         self.oids = oids
         self.is_from_sql = is_from_sql  # PREPARE has made it
         self.source = source  # the text of the PREPARE or DECLARE that has made it
+        self.comment = ""  # see txstore/protocol/sqlcommenter.py
         self.is_described = False
         self.columns: list[Column] | None = None
         self.memory: object = None  # while this object exists, the columns count against the user's memory
@@ -59,7 +60,8 @@ class PreparedStatement:
     @property
     def size(self) -> int:
         """Returns its memory in bytes, roughly."""
-        return (0 if self.command is None else self.command.size) + 40 * len(self.oids) + len(self.source)
+        command_bytes = 0 if self.command is None else self.command.size
+        return command_bytes + 40 * len(self.oids) + len(self.source) + len(self.comment)
 
 
 class Portal:

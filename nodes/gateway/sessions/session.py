@@ -130,6 +130,10 @@ class SqlSession:
         self.channel.mark_idle("" if block is None or block.txn is None else block.txn.id)
         if block is None:
             self._current_sql = ""
+        elif block.txn is not None and not block.txn.is_done:
+            record = block.txn.record
+            record.waterfall.pause(self.user.tasks.env.clock_us())
+            record.comment = record.comment or self.transactions.requester.comment
 
     def state(self) -> SessionState:
         """Describes the session for the admin's list of connections."""
@@ -176,7 +180,10 @@ class SqlSession:
             self.set(effect.name, effect.value, effect.kind == EffectKind.SET_LOCAL)
 
     def begin_statement(self) -> None:
-        """Starts the timeouts of a statement."""
+        """Starts the timeouts of a statement, and ends the client's pause in the trace."""
+        block = self.transactions.block
+        if block is not None and block.txn is not None and not block.txn.is_done:
+            block.txn.record.waterfall.resume(self.user.tasks.env.clock_us())
         self.runner.has_used_key = False
         self.timeouts.on_statement()
         self.transactions.interrupts.start_clock()

@@ -34,6 +34,7 @@ from nodes.sql.time_budget import length_of
 from txstore.errors import StoreError, TooManyRequests
 from txstore.protocol.classifier import CommandKind
 from txstore.protocol.requests import FIRST_TYPE_ID, Result, Statement
+from txstore.protocol.sqlcommenter import split_comment
 
 # A read that takes longer declines, because only the general way can be cancelled, is listed as running work, and is
 # known to the deadlock detector.
@@ -108,7 +109,8 @@ class ShortPath:
     def _find_query(self, fields: MessageReader) -> ReadRun | StepRun | None:
         self._statement = None
         self._describes = True
-        sql = fields.string()
+        sql, comment = split_comment(fields.string())
+        self._session.transactions.requester.comment = comment
         fields.end()
         return self._find(sql, [])
 
@@ -120,6 +122,7 @@ class ShortPath:
         self._length += len(_DESCRIBE_AND_EXECUTE if self._describes else _EXECUTE)
         bind = messages.Bind(fields)
         statement = self._statement = self._session.statement(bind.statement)
+        self._session.transactions.requester.comment = statement.comment
         command = statement.command
         if command is None or command.kind != CommandKind.READ or len(command.sql) > CACHED_CHARACTERS:
             return None

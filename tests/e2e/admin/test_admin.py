@@ -129,6 +129,7 @@ def test_every_page_fits_its_window_has_content_and_loads_nothing_from_other_hos
         if name == "cluster":
             expect(window.page.locator(".tx-chart .u-over")).to_be_visible()
         if name == "transaction" and width == 390:
+            window.page.click("text=Protocol steps")
             assert set(window.page.locator(".tx-steps li > span:last-child").evaluate_all(LEFT_OFFSETS)) == {0}
         window.check_layout(name, widths=[width])
     assert (window.errors, window.external_urls) == ([], [])
@@ -190,6 +191,7 @@ def test_a_transaction_shows_its_statements_votes_decision_and_steps(window: Win
     def is_complete() -> bool:
         """The shards commit after the answer, and the page leaves out slow nodes."""
         window.page.reload()
+        window.page.locator("details").evaluate_all("folds => folds.forEach(fold => fold.open = true)")
         text = window.page.inner_text("#content")
         return all(each in text for each in messages) and window.page.locator(".tx-lane .tx-point").count() >= 10
 

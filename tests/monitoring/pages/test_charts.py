@@ -75,6 +75,12 @@ def test_a_timeline_has_a_lane_for_each_group_and_node_in_order_of_their_first_s
     assert {one["phase"] for one in timeline["phases"]} == {charts.Phase.RUN, charts.Phase.LOG}
 
 
+def test_a_shard_waits_for_its_log_only_during_the_commit() -> None:
+    steps = [TraceStep(at_us, 3, "s2", "evaluated") for at_us in (0, 400)] + [TraceStep(1_000, 3, "s2", "committed")]
+    (lane,) = charts.timeline(steps, commit_us=100)["lanes"]
+    assert [(span["phase"], span["left"], span["width"]) for span in lane["spans"]] == [("log", "90.00", "10.00")]
+
+
 def test_only_the_first_replica_to_apply_a_decision_extends_the_timeline() -> None:
     applied = [
         TraceStep(at_us, node, "c1", "decision applied") for at_us, node in ((90_000, 3), (1_500, 1), (80_000, 2))

@@ -157,6 +157,14 @@ def public_url(environment: Mapping[str, str], host: Host | None = None) -> str:
     return _http_url("TXSTORE_PUBLIC_URL", environment.get("TXSTORE_PUBLIC_URL") or "").rstrip("/") or local
 
 
+def trace_url(environment: Mapping[str, str]) -> str:
+    """Returns the address of a trace in the applications' tracing system, with `{trace_id}` in it, or ""."""
+    url = _http_url("TXSTORE_TRACE_URL", environment.get("TXSTORE_TRACE_URL") or "")
+    if url and ("{trace_id}" not in url or "{" in urlsplit(url).netloc):
+        raise ImproperlyConfigured("TXSTORE_TRACE_URL needs {trace_id} after its host: https://HOST/trace/{trace_id}.")
+    return url
+
+
 def origins(environment: Mapping[str, str], host: Host | None = None) -> dict[str, list[str]]:
     """Returns Django's settings ALLOWED_HOSTS and CSRF_TRUSTED_ORIGINS.
 

@@ -6,6 +6,7 @@ from txstore.server.config.data_dir import DataDir
 
 SHARED = (
     "TXSTORE_PUBLIC_URL",
+    "TXSTORE_TRACE_URL",
     "TXSTORE_PROXIES",
     "TXSTORE_SQL_PROXIES",
     "TXSTORE_NOTIFY_URL",

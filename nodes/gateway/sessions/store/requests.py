@@ -52,6 +52,7 @@ class Requester:
         self.tasks = tasks
         self.user = user
         self.interrupts = interrupts
+        self.comment = ""  # that of the session's present statement, for its trace (txstore/protocol/sqlcommenter.py)
 
     async def submit(self, request: Request, on_attempt: OnAttempt | None = None, may_commit: bool = True) -> Reply:
         """Runs a one-shot request, and tries it again after transient errors. The reply's results are decoded.
@@ -66,6 +67,7 @@ class Requester:
         one_shot = OneShotRequest(self.gateway, request, self.user, tries.priority, None)
         one_shot.on_attempt = on_attempt
         one_shot.may_commit = may_commit
+        one_shot.comment = self.comment
         finished: Future[Reply] = Future()
         self.gateway.start(one_shot, finished.resolve)
         try:
@@ -155,6 +157,7 @@ class Requester:
         txn = self.gateway.interactive.open[ids.from_text(info.id)]
         if begun.is_done:  # the statement was cancelled
             self.roll_back(txn)
+        txn.record.comment = self.comment
         begun.resolve(txn)
 
     def call(self, txn: InteractiveTxn, message: TxnRequest) -> Future[Any]:

@@ -1,0 +1,99 @@
+"""A trace says where a transaction's time went, on every path of a statement, and comments do not change that path."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import pytest
+
+from monitoring.pages.transactions import detail_context
+from tests.nodes.pgwire.raw import SYNC, bind, execute, parse
+from tests.sim.env.timeline import SECOND
+from tests.sim.lockstep import lockstep
+from tests.sim.sql_sessions import SimServer, SimSession
+from tests.sim.test_known_steps import ADD, READ, SCHEMA, on_short_path
+from txstore.protocol import ids
+from txstore.protocol.requests import TimingKind, Trace, TxnSummary
+
+PAUSE_US = 300_000
+
+
+@pytest.fixture(scope="module")
+def server() -> Iterator[SimServer]:
+    with lockstep(*SCHEMA) as cluster:
+        yield SimServer(cluster, 3)
+
+
+def commented(sql: str, number: int) -> str:
+    return f"{sql} /*controller='view{number}',traceparent='00-{number:032x}-{number:016x}-01'*/"
+
+
+def trace_of(server: SimServer, txn_id: str) -> Trace:
+    answers = [driver.trace.find(ids.from_text(txn_id)) for driver in server.cluster.drivers()]
+    steps = sorted((step for _, steps in answers for step in steps), key=lambda step: step.at_us)
+    return Trace(txn_id, None, answers[2][0], steps, {})
+
+
+def newest(server: SimServer) -> TxnSummary:
+    (listed,) = server.driver.trace.transactions("newest", 1, (1 << 62, b""))
+    assert not listed.timings, "lists stay small"
+    summary, _ = server.driver.trace.find(ids.from_text(listed.id))
+    assert summary is not None
+    return summary
+
+
+def pause(session: SimSession) -> None:
+    session.server.cluster.run(SECOND * PAUSE_US // 1_000_000)
+
+
+def test_statements_with_ever_new_comments_take_the_short_path_and_a_loop_is_one_row(server: SimServer) -> None:
+    session = server.connect()
+    session.run("BEGIN", commented(ADD.format(1, 1), 1), commented(READ.format(2), 2))
+    for number in range(3, 202):
+        assert on_short_path(session, commented(READ.format(2 + number % 5), number))[1] == "SELECT 1"
+    assert on_short_path(session, commented(ADD.format(2, 1), 202) + ";") == ["UPDATE 1"]
+    session.run("COMMIT")
+    page = detail_context(trace_of(server, newest(server).id), "https://traces/{trace_id}")
+    assert [(row["title"] or row["sql"], row["count"]) for row in page["waterfall"]["rows"]] == [
+        (ADD.format("?", "?"), 2),
+        (READ.format("?"), 200),
+        ("COMMIT", 1),
+    ]
+    assert [(tag["text"][:5], tag["link"]) for tag in page["origin"]] == [
+        ("view1", ""),
+        ("00-00", f"https://traces/{1:032x}"),
+    ]
+
+
+def test_a_pause_of_the_holder_is_idle_time_and_a_wait_for_a_lock_of_the_other(server: SimServer) -> None:
+    holder = server.connect()
+    waiter = server.connect()
+    holder.run("BEGIN", ADD.format(1, 1))
+    holder_id = newest(server).id
+    waiter.run("BEGIN")
+    waiter.send(ADD.format(1, 1))
+    pause(holder)
+    assert [(timing.kind, timing.ended_us) for timing in newest(server).timings] == [(TimingKind.STATEMENT, 0)]
+    assert trace_of(server, holder_id).transaction.timings[-1].kind == TimingKind.IDLE
+    holder.run("COMMIT")
+    waiter.answers()
+    waiter.run("COMMIT")
+
+    update, _ = newest(server).timings
+    assert update.lock_us > PAUSE_US / 2 > update.idle_us
+    trace = trace_of(server, holder_id)
+    _, commit = trace.transaction.timings
+    assert commit.idle_us >= PAUSE_US > commit.busy_us
+    lanes = detail_context(trace)["timeline"]["lanes"]
+    log_widths = [float(span["width"]) for lane in lanes for span in lane["spans"] if span["phase"] == "log"]
+    assert sum(log_widths) < 1, "the shard was only idle"
+
+
+def test_a_prepared_statement_outside_a_block_has_its_timing_and_its_comment(server: SimServer) -> None:
+    session = server.connect()
+    session.run(parse(commented(ADD.format(3, 1), 7)), bind(), execute(), SYNC)
+    summary = newest(server)
+    assert [(timing.kind, timing.sql) for timing in summary.timings] == [(TimingKind.ONE_SHOT, ADD.format("?", "?"))]
+    assert "view7" in summary.comment
+    session.run(ADD.format(3, 1))
+    assert newest(server).comment == ""
