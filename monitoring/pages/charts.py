@@ -160,7 +160,9 @@ def _lane(
         if phase == Phase.LOG and commit_us is not None:
             from_us = max(from_us, following.at_us - commit_us)
         was_idle = phase == Phase.LOG and (following.step not in _LOGGED_STEPS or commit_us == 0)
-        if phase is not None and not was_idle:
+        # Until it first sends a step, the gateway of an interactive transaction may have waited for its client.
+        may_be_idle = step.step == "begun" and commit_us is not None
+        if phase is not None and not was_idle and not may_be_idle:
             left = from_us - start_us
             width = following.at_us - from_us
             message = f"{PHASES[phase]}: {format_duration(width)}"

@@ -172,6 +172,7 @@ class TraceRecorder:
         self._records: dict[bytes, AttemptRecord] = {}  # those in `_newest` and `_routine`, by id
         self._newest: deque[AttemptRecord] = deque()
         self._routine: deque[AttemptRecord] = deque()  # canaries and leases would displace the newest attempts
+        self._unfinished: dict[bytes, AttemptRecord] = {}  # those that newer ones have displaced while they still ran
         self._aborted: deque[AttemptRecord] = deque(maxlen=ABORTED_KEPT)
         self._last_by_sql: dict[tuple[str, ...], AttemptRecord] = {}
         self._decision_inserts: deque[AttemptRecord] = deque(maxlen=NEWEST_KEPT)
@@ -192,7 +193,7 @@ class TraceRecorder:
 
     def add_lock_wait(self, txn: bytes, waited_ms: int) -> None:
         """Records a wait that a shard has reported for an attempt of this node's gateway."""
-        record = self._records.get(txn)
+        record = self._records.get(txn) or self._unfinished.get(txn)
         if record is not None:
             record.waterfall.add_lock_wait(waited_ms * 1_000)
 
@@ -228,6 +229,11 @@ class TraceRecorder:
         record even when load has displaced it from the newest.
         """
         del self._records[record.txn]
+        # Under load, this happens within a second or so, and thus to just those attempts whose waits matter most.
+        if not record.ended_us:
+            self._unfinished[record.txn] = record
+            if len(self._unfinished) > NEWEST_KEPT:
+                del self._unfinished[next(iter(self._unfinished))]
         if record.commit_ts:
             texts = tuple([statement[0] for statement in record.statements])
             if texts and texts[-1].startswith(DECISION_INSERT):
@@ -241,6 +247,7 @@ class TraceRecorder:
         """Closes the record, before the client is answered or a retry begins. See `TxnSummary` for `state`."""
         now = record.ended_us = self._clock_us()
         record.waterfall.end(now)
+        self._unfinished.pop(record.txn, None)
         record.state = state
         record.commit_ts = commit_ts
         record.code = code
@@ -305,7 +312,7 @@ class TraceRecorder:
 
     def find(self, txn: bytes) -> tuple[TxnSummary | None, list[TraceStep]]:
         """Returns the attempt if it ran at this gateway, and all its steps that this node knows."""
-        record = self._records.get(txn)
+        record = self._records.get(txn) or self._unfinished.get(txn)
         if record is None:
             retained = [*self._aborted, *self._slow.records(), *self._last_by_sql.values(), *self._decision_inserts]
             record = next((candidate for candidate in retained if candidate.txn == txn), None)

@@ -14,7 +14,7 @@ from nodes.recorders import trace as traces
 from nodes.recorders.trace import AttemptRecord, TraceRecorder
 from nodes.reports.transactions import FIRST_PAGE, rank
 from txstore.protocol import ids
-from txstore.protocol.requests import Statement, TraceStep, TxnFilter, TxnState, TxnSummary
+from txstore.protocol.requests import Statement, TimingKind, TraceStep, TxnFilter, TxnState, TxnSummary
 
 NODE = 2
 SECRET = "Grace Hopper"
@@ -89,6 +89,17 @@ def test_a_large_request_keeps_its_first_statements_and_counts_the_rest(node: No
     assert (len(reported.statements), reported.omitted) == (traces.STATEMENTS_KEPT, 1_000 - traces.STATEMENTS_KEPT)
     assert len(reported.statements[0].sql) == traces.STATEMENT_CHARACTERS
     assert len(reported.statements[0].params) == traces.PARAMS_KEPT
+
+
+def test_an_attempt_that_still_runs_keeps_its_waits_when_newer_ones_displace_it() -> None:
+    recorder = traces.TraceRecorder(NODE, lambda: 1)
+    recorder.begin(txn_of(0), 1, [], [], None).waterfall.begin(TimingKind.STATEMENT, "UPDATE", 1)
+    for number in range(traces.NEWEST_KEPT):
+        recorder.begin(txn_of(1 + number), 1, [], [], None)
+    recorder.add_lock_wait(txn_of(0), 5)
+    summary, _ = recorder.find(txn_of(0))
+    assert summary is not None
+    assert [timing.lock_us for timing in summary.timings] == [5_000]
 
 
 def test_statements_that_come_one_by_one_are_added(node: Node) -> None:
