@@ -9,6 +9,7 @@ A Window compares the metrics of now with those of an earlier moment:
 
 Each method returns a number for every combination of the labels in `by`. Samples that differ in other labels only are
 added up, or the largest one is taken. `where` selects by label: {"kind": "read"}, or {"kind": "!read"} for all others.
+{"kind": "read|write"} selects either value.
 
 txstore can evaluate an Expression on such windows, and can also write it as PromQL. So a health check has one
 definition, which serves with and without Prometheus:
@@ -131,7 +132,8 @@ def _select(labels: Labels, names: Sequence[str]) -> Labels:
 def _matches(labels: Labels, where: Mapping[str, str] | None) -> bool:
     """Returns whether the labels have each value in `where`, and none of those that begin with "!"."""
     return not where or all(
-        (dict(labels).get(name) == text.removeprefix("!")) != text.startswith("!") for name, text in where.items()
+        (dict(labels).get(name) in text.removeprefix("!").split("|")) != text.startswith("!")
+        for name, text in where.items()
     )
 
 
@@ -224,9 +226,18 @@ def quantile(q: float, name: str, by: str = "", **where: str) -> Expression:
 
 
 def _rate(name: str, seconds: int, where: dict[str, str]) -> str:
-    tests = [f'{label}!="{text[1:]}"' if text[0] == "!" else f'{label}="{text}"' for label, text in where.items()]
+    tests = [_matcher(label, text) for label, text in where.items()]
     series = f"{name}{{{', '.join(tests)}}}" if tests else name
     return f"irate({series}[1m])" if seconds == LATEST else f"rate({series}[{seconds}s])"
+
+
+def _matcher(label: str, text: str) -> str:
+    """Writes one entry of `where` in PromQL."""
+    if text.startswith("!"):
+        sign = "!~" if "|" in text else "!="
+    else:
+        sign = "=~" if "|" in text else "="
+    return f'{label}{sign}"{text.removeprefix("!")}"'
 
 
 def _by(*labels: str) -> str:

@@ -34,13 +34,13 @@ inhibit_rules:
 - source_matchers:
   - check = node_answers
   target_matchers:
-  - check =~ "leader_changes|commit_latency|aborts|reads_refused"
+  - check =~ "leader_changes|commit_latency|aborts|reads_refused|transactions_failed"
   equal:
   - txstore_url
 - source_matchers:
   - check = group_leader
   target_matchers:
-  - check =~ "canary|server_answers|leader_changes|lock_blocking|commit_latency|aborts|reads_refused"
+  - check =~ "canary|server_answers|leader_changes|lock_blocking|commit_latency|aborts|reads_refused|transactions_failed"
   equal:
   - txstore_url
 - source_matchers:
@@ -52,13 +52,13 @@ inhibit_rules:
 - source_matchers:
   - check = in_doubt_age
   target_matchers:
-  - check =~ "lock_blocking|commit_latency|aborts|reads_refused"
+  - check =~ "lock_blocking|commit_latency|aborts|reads_refused|transactions_failed"
   equal:
   - txstore_url
 - source_matchers:
   - check = lock_blocking
   target_matchers:
-  - check =~ "commit_latency|aborts"
+  - check =~ "commit_latency|aborts|transactions_failed"
   equal:
   - txstore_url
 - source_matchers:
@@ -71,6 +71,6 @@ inhibit_rules:
 - source_matchers:
   - check = fsync_latency
   target_matchers:
-  - check =~ "commit_latency|aborts"
+  - check =~ "commit_latency|aborts|transactions_failed"
   equal:
   - txstore_url

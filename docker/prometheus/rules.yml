@@ -399,8 +399,9 @@ groups:
     for: 5s
     keep_firing_for: 5s
   - alert: TxstoreCommitLatency
-    expr: (histogram_quantile(0.99, sum by (le) (irate(txstore_transaction_duration_seconds_bucket{kind="write"}[1m])))
-      >= 1.0) and (sum(irate(txstore_transactions_total{kind="write", outcome="committed"}[1m])) >= 2)
+    expr: max(((histogram_quantile(0.99, sum by (kind, le) (irate(txstore_transaction_duration_seconds_bucket[1m])))
+      >= 1.0) and ((sum by (kind) (irate(txstore_transaction_duration_seconds_count[1m])) >= 2) or (sum by (kind)
+      (irate(txstore_transaction_duration_seconds_sum[1m])) >= 2))))
     labels:
       check: commit_latency
       subject: cluster
@@ -453,6 +454,22 @@ groups:
       description: Look for a group without a leader, and for long reads that keep the worker processes busy.
       runbook_url: '{{ $externalLabels.txstore_url }}/docs/monitoring#reads_refused'
       evidence_url: '{{ $externalLabels.txstore_url }}/admin/running/'
+    for: 5s
+    keep_firing_for: 5s
+  - alert: TxstoreFailedTransactions
+    expr: ((sum(irate(txstore_transactions_total{kind!="read", outcome=~"unavailable|outcome_unknown|internal"}[1m]))
+      / sum(irate(txstore_transactions_total{kind!="read"}[1m]))) >= 0.05) and (sum(irate(txstore_transactions_total{kind!="read",
+      outcome=~"unavailable|outcome_unknown|internal"}[1m])) >= 0.5)
+    labels:
+      check: transactions_failed
+      subject: cluster
+      severity: warning
+    annotations:
+      summary: Failed transactions
+      description: The aborted transactions show their errors. Look for a group without a leader, and for overloaded
+        nodes.
+      runbook_url: '{{ $externalLabels.txstore_url }}/docs/monitoring#transactions_failed'
+      evidence_url: '{{ $externalLabels.txstore_url }}/admin/transactions/?filter=aborted'
     for: 5s
     keep_firing_for: 5s
   - alert: TxstoreSelfCheck

@@ -17,6 +17,7 @@ EVIDENCE = {
     "lock_blocking": "/admin/running/",
     "reads_refused": "/admin/running/",
     "aborts": "/admin/transactions/?filter=aborted",
+    "transactions_failed": "/admin/transactions/?filter=aborted",
     "commit_latency": "/admin/transactions/?filter=slow",
     "fsync_latency": "/admin/history/",
     "canary": "/admin/monitoring/checkresult/?check_name=canary",
@@ -38,16 +39,16 @@ class Inhibition(NamedTuple):
     same_subject: bool = False
 
 
-_SLOW = ("commit_latency", "aborts", "reads_refused")
+_SLOW = ("commit_latency", "aborts", "reads_refused", "transactions_failed")
 INHIBITIONS = (
     Inhibition("node_answers", ("replica_lag", "fsync_latency", "clock_difference"), same_subject=True),
     Inhibition("node_answers", ("leader_changes", *_SLOW)),
     Inhibition("group_leader", ("canary", "server_answers", "leader_changes", "lock_blocking", *_SLOW)),
     Inhibition("group_leader", ("in_doubt_age", "backup_age")),
     Inhibition("in_doubt_age", ("lock_blocking", *_SLOW)),
-    Inhibition("lock_blocking", ("commit_latency", "aborts")),
+    Inhibition("lock_blocking", ("commit_latency", "aborts", "transactions_failed")),
     Inhibition("fsync_latency", ("replica_lag", "journal_size"), same_subject=True),
-    Inhibition("fsync_latency", ("commit_latency", "aborts")),
+    Inhibition("fsync_latency", ("commit_latency", "aborts", "transactions_failed")),
 )
 
 # Overload has no check of its own that could inhibit the others. It shows in any of the signs, in any order, and makes
@@ -56,7 +57,7 @@ SLOW_DISK = "fsync_latency"
 SIGNS_OF_OVERLOAD = ("canary", "commit_latency", "reads_refused", "leader_changes", "group_leader")
 EFFECTS_OF_OVERLOAD = (
     *SIGNS_OF_OVERLOAD, SLOW_DISK, "aborts", "lock_blocking", "in_doubt_age", "replica_lag", "journal_size",
-    "clock_difference", "backup_age", "server_answers",
+    "clock_difference", "backup_age", "server_answers", "transactions_failed",
 )  # fmt: skip
 
 

@@ -25,8 +25,13 @@ SCRAPE_AGE_MAX_S = 60
 NEWEST_SCRAPE_S = 1  # A window this short begins at the newest scrape, however old that is.
 ELECTIONS_S = 300  # the window in which elections are counted
 ABORT_BASELINE_S = 600  # the window that gives the usual share of aborts
+MIN_WAITING = 2  # more clients than a single slow job accounts for
 FINISHED = "txstore_transactions_total"
 ABORTS = "txstore_aborts_total"
+DURATION = "txstore_transaction_duration_seconds"
+# These errors are the store's fault. A full disk and conflicts have their own checks.
+STORE_FAULTS = "unavailable|outcome_unknown|internal"
+KIND_NAMES = {"read": "reads", "write": "one-shot writes", "interactive": "interactive transactions"}
 
 
 @dataclass(frozen=True)
@@ -61,8 +66,9 @@ class MetricCheck(Check):
         raise NotImplementedError
 
     def promql(self) -> dict[HealthState, str]:
-        # The slice removes the expression's outer parentheses.
-        return {HealthState.WARN: self.condition(1).promql[1:-1]}
+        text = self.condition(1).promql
+        # The slice removes the outer parentheses of an operator's expression.
+        return {HealthState.WARN: text[1:-1] if text.startswith("(") else text}
 
     def evaluate(self, facts: MetricFacts, previous: SubjectStates) -> list[CheckSample]:
         status = facts.poll.status
@@ -170,8 +176,11 @@ class Aborts(MetricCheck):
 
 @dataclass(frozen=True, kw_only=True)
 class CommitLatency(MetricCheck):
-    """Checks that one-shot writes commit quickly. Interactive transactions do not count, because they wait for their
-    clients.
+    """Checks that reads, one-shot writes and interactive transactions are quick.
+
+    Each kind is judged alone, so that many quick reads cannot hide slow transactions. The nodes leave out the pauses of
+    clients, and bulk work. A kind counts if it has `min_per_s` commits a second. Slow transactions lower that rate, so
+    it also counts if MIN_WAITING clients wait for it on average.
     """
 
     name = "commit_latency"
@@ -184,11 +193,18 @@ class CommitLatency(MetricCheck):
     min_per_s: float = 2
 
     def condition(self, scale: float) -> Expression:
-        is_slow = quantile(0.99, "txstore_transaction_duration_seconds", kind="write") >= self.warn_ms * scale / 1_000
-        return is_slow & (rate(FINISHED, kind="write", outcome="committed") >= self.min_per_s * scale)
+        return self._slow_kinds(scale).maximum()
 
     def describe(self, subject: str, value: float, windows: Windows) -> str:
-        return f"the 99th percentile of commit latency is {value * 1_000:,.0f} ms"
+        kind = KIND_NAMES[_largest(self._slow_kinds(RECOVERY) >= value, windows)]
+        return f"the 99th percentile of the latency of {kind} is {value * 1_000:,.0f} ms"
+
+    def _slow_kinds(self, scale: float) -> Expression:
+        is_slow = quantile(0.99, DURATION, "kind") >= self.warn_ms * scale / 1_000
+        is_frequent = rate(f"{DURATION}_count", by="kind") >= self.min_per_s * scale
+        # The seconds waited per second are the average number of clients that wait (Little's law).
+        is_awaited = rate(f"{DURATION}_sum", by="kind") >= MIN_WAITING * scale
+        return is_slow & (is_frequent | is_awaited)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -252,6 +268,30 @@ class ReadsRefused(MetricCheck):
         return f"{value:.0%} of the reads are refused as unavailable"
 
 
+@dataclass(frozen=True, kw_only=True)
+class TransactionsFailed(MetricCheck):
+    """Checks that one-shot writes and interactive transactions do not fail through the store's fault.
+
+    An application's own errors, such as a violated constraint, do not count.
+    """
+
+    name = "transactions_failed"
+    title = "Failed transactions"
+    advice = "The aborted transactions show their errors. Look for a group without a leader, and for overloaded nodes."
+    healthy = "the store fails no transactions"
+
+    warn_share: float = 0.05
+    min_per_s: float = 0.5
+
+    def condition(self, scale: float) -> Expression:
+        failed = rate(FINISHED, kind="!read", outcome=STORE_FAULTS)
+        return (failed / rate(FINISHED, kind="!read") >= self.warn_share * scale) & (failed >= self.min_per_s * scale)
+
+    def describe(self, subject: str, value: float, windows: Windows) -> str:
+        code = _largest(rate(FINISHED, by="outcome", kind="!read", outcome=STORE_FAULTS), windows)
+        return f"{value:.0%} of the transactions fail; the main error is {code}"
+
+
 def _abort_share(seconds: int) -> Expression:
     """Returns aborts / (aborts + committed writes), in a window of `seconds`.
 
@@ -267,4 +307,13 @@ def _largest(expression: Expression, windows: Windows) -> str:
     return max(values, key=values.__getitem__, default="")
 
 
-METRIC_CHECKS = (LeaderChanges, LockBlocking, Aborts, CommitLatency, FsyncLatency, JournalSize, ReadsRefused)
+METRIC_CHECKS = (
+    LeaderChanges,
+    LockBlocking,
+    Aborts,
+    CommitLatency,
+    FsyncLatency,
+    JournalSize,
+    ReadsRefused,
+    TransactionsFailed,
+)

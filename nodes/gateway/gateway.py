@@ -200,7 +200,7 @@ class Gateway(Services):
         is_restarted = isinstance(result, SelectWrites) and not one_shot.request.read_only
         if isinstance(result, Reply) or not (is_restarted or missing_lock(result.info)):
             if one_shot.kind != RequestKind.READ or not one_shot.is_on_system_table():
-                self.host.counts.finished(one_shot.kind, outcome, seconds)
+                self.host.counts.finished(one_shot.kind, outcome, seconds, one_shot.is_bulk())
             self.statistics.record_run(one_shot.bounds, one_shot.user, seconds, isinstance(result, StoreError))
         if (on_end := self.requests.pop(one_shot, None)) is not None:
             self._in_flight[one_shot.user] -= 1

@@ -42,7 +42,7 @@ from nodes.gateway.execution.replay import replay
 from nodes.gateway.execution.services import Services
 from nodes.gateway.execution.transactional_ddl import TransactionalDdl
 from nodes.messages import CHANGED_NOTHING, GatewayStatusResponse
-from nodes.recorders.activity import RequestKind, Tally
+from nodes.recorders.activity import BULK_ROWS, RequestKind, Tally
 from nodes.recorders.trace import STATEMENT_CHARACTERS, STATEMENTS_KEPT
 from nodes.sql.interruptions import missing_lock
 from nodes.sql.plan import BoundStatement, PlanKind
@@ -51,6 +51,7 @@ from nodes.sql.schema import CATALOG_TABLE
 from txstore.errors import (
     BadRequest,
     Conflict,
+    ErrorInfo,
     NotFound,
     NotSupported,
     SnapshotTooOld,
@@ -120,6 +121,9 @@ class InteractiveTxn:
         self.may_idle = False  # `interactive_idle_ms` does not apply, because its SQL session has its own timeouts
         self.outcome: Reply | StoreError | None = None
         self._is_failed = False  # a statement has failed, so only a rollback may follow
+        self._last_failure: ErrorInfo | None = None  # of a statement; a rollback to a savepoint keeps it
+        self._statements_s = 0.0  # the time that its statements took, without the client's pauses between them
+        self._commit_begun_us = 0
         self._is_numbered = False  # the running call has a number, so its answer is kept
         self._now_us = host.clock_ms() * 1000  # now() is the same in all its statements, as in PostgreSQL
         self._context: StatementContext | None = None  # of the client's last statement
@@ -208,6 +212,7 @@ class InteractiveTxn:
             on_executed = partial(self._on_executed, begun_us)
             self._task = Task(self._run(message.statements, deadline), on_executed)
         elif message.op == TxnOp.COMMIT:
+            self._commit_begun_us = self._host.env.clock_us()
             self.session.lock_timeout_ms = message.lock_timeout_ms
             self._check_and_commit(message.statements, deadline)
         elif message.op == TxnOp.ROLLBACK:
@@ -363,6 +368,7 @@ class InteractiveTxn:
         statistics = self._registry.gateway.statistics
         bounds = statistics.current.pop(self.txn, [])
         seconds = (self._host.env.clock_us() - begun_us) / 1e6
+        self._statements_s += seconds
         if isinstance(results, StoreError) and missing_lock(results.info) is not None and not self.is_done:
             self._respond(results)  # the statement is undone; its session takes the advisory lock, and sends it again
             return
@@ -373,6 +379,7 @@ class InteractiveTxn:
             return
         if isinstance(results, StoreError):
             self._is_failed = True
+            self._last_failure = results.info
             results.info.retryable = False  # repeating the call cannot help a failed transaction
         self._respond(results)
 
@@ -530,10 +537,7 @@ class InteractiveTxn:
             # has the SQLSTATE CANCELLED (`run_internal_txn`).
             if self._task is not None:
                 self._task.cancel(Unavailable("the transaction has ended", sqlstate=CANCELLED))
-        if cause:
-            self._host.counts.abort(cause)
-        seconds = (self.record.ended_us - self.record.begun_us) / 1e6
-        self._host.counts.finished(RequestKind.INTERACTIVE, self.record.code or TxnState.COMMITTED, seconds)
+        self._count_end(cause)
         self._registry.on_ended(self.txn, result)
         # After a schema change, the answer waits until this node's catalog has it, for the client's next statement.
         if isinstance(result, Reply) and self._access.catalog is not None:
@@ -541,6 +545,21 @@ class InteractiveTxn:
             Task(waiting, lambda _: self._respond(result))
         else:
             self._respond(result if response is None else response)
+
+    def _count_end(self, cause: str) -> None:
+        """Counts the ended transaction for the metrics. An abort has a `cause`."""
+        outcome = self.record.code or TxnState.COMMITTED
+        failure = self._last_failure
+        # A client must roll back after a statement has failed, so that failure is what has ended the transaction.
+        if failure is not None and cause == GatewayCause.ROLLED_BACK and outcome == TransactionAborted.code:
+            outcome = failure.code
+            if failure.code == Conflict.code:
+                cause = (failure.conflict.cause if failure.conflict else "") or failure.code
+        if cause:
+            self._host.counts.abort(cause)
+        commit_s = (self.record.ended_us - self._commit_begun_us) / 1e6 if self._commit_begun_us else 0.0
+        is_bulk = self._ddl is not None or self._access.rows_written >= BULK_ROWS
+        self._host.counts.finished(RequestKind.INTERACTIVE, outcome, self._statements_s + commit_s, is_bulk)
 
 
 def _allows_buffering(statements: list[Statement], first: BoundStatement) -> bool:

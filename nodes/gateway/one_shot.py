@@ -48,7 +48,7 @@ from nodes.gateway.execution.single_round import SingleRound, single_round
 from nodes.gateway.execution.statements import Rows, parts_of
 from nodes.gateway.execution.transactional_ddl import TransactionalDdl
 from nodes.messages import CHANGED_NOTHING
-from nodes.recorders.activity import RequestKind, Tally
+from nodes.recorders.activity import BULK_ROWS, RequestKind, Tally
 from nodes.recorders.trace import AttemptRecord
 from nodes.sql.interruptions import SelectLocks, SelectWrites, missing_lock
 from nodes.sql.plan import BoundStatement, PlanKind
@@ -125,6 +125,21 @@ class OneShotRequest:
         self._results: Results | None = None  # merged before the commit was proposed
         self._cancelled: StoreError | None = None  # the error of `cancel`
         self._round: SingleRound | None = None  # what the newest attempt runs, if that is a bound write
+
+    def is_bulk(self) -> bool:
+        """Returns whether it changes the schema, writes many rows, or is part of a load, a dump or a paged read."""
+        if self.ddl is not None or self._as_of is not None or self.request.load_ts:
+            return True
+        rows_written = 0
+        for statement in self.request.statements:
+            if statement.is_copy or statement.page is not None:
+                return True
+        if self.kind == RequestKind.WRITE:
+            for bound in self.bounds:
+                if bound.kind == PlanKind.DDL:
+                    return True
+                rows_written += bound.row_count
+        return rows_written >= BULK_ROWS
 
     @property
     def snapshot_ts(self) -> int:

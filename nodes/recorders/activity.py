@@ -19,6 +19,7 @@ from txstore.protocol.samples import Histogram
 SECONDS_KEPT = 180
 EVENTS_KEPT = 100
 SAME_EVENT_MS = 10_000  # equal events that different nodes saw within this time count as one
+BULK_ROWS = 1_000  # a transaction that writes this many rows is bulk work
 
 
 class Tally(IntEnum):
@@ -69,11 +70,15 @@ class RequestCounters:
         self.durations = {kind: Histogram() for kind in RequestKind}
         self.lock_waits = Histogram()
 
-    def finished(self, kind: RequestKind, outcome: str, seconds: float) -> None:
-        """Counts a request for the metrics. `outcome` is "committed" or an error's code."""
+    def finished(self, kind: RequestKind, outcome: str, seconds: float, is_bulk: bool = False) -> None:
+        """Counts a request for the metrics. `outcome` is "committed" or an error's code.
+
+        `seconds` is how long its client has waited for the store. That is left out for *bulk work*, such as a
+        migration, a dump or a load, which takes long on a healthy cluster too.
+        """
         outcomes = self.outcomes[kind]
         outcomes[outcome] = outcomes.get(outcome, 0) + 1
-        if outcome == "committed" and seconds >= 0:  # The clock may have been set back.
+        if outcome == "committed" and not is_bulk and seconds >= 0:  # The clock may have been set back.
             self.durations[kind].observe(seconds)
 
     def add(self, kind: Tally) -> None:

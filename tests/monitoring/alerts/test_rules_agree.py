@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import subprocess
 from collections import defaultdict
 from dataclasses import dataclass, replace
@@ -47,6 +48,9 @@ class Scenario:
     aborts: float = 20
     rollbacks: float = 0
     commit_s: float = 0.01
+    kind: str = "write"  # of these commits, and of the failures
+    failures: float = 0
+    error: str = "unavailable"
     sync_s: float = 0.001
     sync_running_s: float = 0
     journal_mib: int = 20
@@ -78,13 +82,16 @@ class Scenario:
             sample("txstore_replica_elections_won_total", self.elections, group="s1"),
             sample("txstore_aborts_total", self.aborts, cause="wounded"),
             sample("txstore_aborts_total", self.rollbacks, cause="rolled_back"),
-            sample("txstore_transactions_total", self.commits, kind="write", outcome="committed"),
+            sample("txstore_transactions_total", self.commits, kind=self.kind, outcome="committed"),
+            sample("txstore_transactions_total", self.failures, kind=self.kind, outcome=self.error),
+            sample("txstore_transaction_duration_seconds_count", self.commits, kind=self.kind),
+            sample("txstore_transaction_duration_seconds_sum", self.commits * self.commit_s, kind=self.kind),
             sample("txstore_transactions_total", 100, kind="read", outcome="committed"),
             sample("txstore_transactions_total", self.refused, kind="read", outcome="unavailable"),
         ]
         for le in [*map(str, BUCKETS), "+Inf"]:
             commits = self.commits * (self.commit_s <= float(le))
-            found.append(sample("txstore_transaction_duration_seconds_bucket", commits, kind="write", le=le))
+            found.append(sample("txstore_transaction_duration_seconds_bucket", commits, kind=self.kind, le=le))
             found.append(sample("txstore_journal_sync_duration_seconds_bucket", self.sync_s <= float(le), le=le))
         return found
 
@@ -92,7 +99,8 @@ class Scenario:
         """Returns the scrapes of a healthy cluster that turns into this scenario."""
         totals = defaultdict[Any, float](float)
         found = []
-        for scenario in [Scenario()] * (STEPS - FAULTY_STEPS) + [self] * FAULTY_STEPS:
+        healthy = Scenario(kind=self.kind, error=self.error)
+        for scenario in [healthy] * (STEPS - FAULTY_STEPS) + [self] * FAULTY_STEPS:
             for name, labels, rate in scenario.rates():
                 totals[name, labels] += rate * STEP_S
             samples = [*scenario.gauges(), *(Sample(*series, total) for series, total in totals.items())]
@@ -116,7 +124,9 @@ SCENARIOS = [
     (Scenario(), ""),
     (replace(BELOW_THRESHOLDS, commit_s=1, sync_s=0.25, elections=0.03, rollbacks=900), ""),
     (Scenario(commits=0, aborts=0), ""),
-    (Scenario(commits=1, aborts=1, commit_s=9), ""),
+    (Scenario(commits=0.2, aborts=1, commit_s=9), ""),
+    (Scenario(kind="interactive", failures=200, error="constraint"), ""),
+    (Scenario(kind="interactive", failures=15), ""),
     (Scenario(up=False), "node_answers n2 fail"),
     (Scenario(leader=None), "group_leader s1 fail"),
     (Scenario(lag=1_000), "replica_lag n2 warn"),
@@ -135,6 +145,11 @@ SCENARIOS = [
     (Scenario(aborts=50), "aborts cluster warn"),
     (Scenario(aborts=3, commits=2), "aborts cluster warn"),
     (Scenario(commit_s=2), "commit_latency cluster warn"),
+    (Scenario(kind="interactive", commit_s=2), "commit_latency cluster warn"),
+    (Scenario(kind="interactive", commits=1, aborts=0, commit_s=9), "commit_latency cluster warn"),
+    (Scenario(kind="read", aborts=0, commit_s=2), "commit_latency cluster warn"),
+    (Scenario(kind="interactive", failures=16), "transactions_failed cluster warn"),
+    (Scenario(failures=16, error="outcome_unknown"), "transactions_failed cluster warn"),
     (Scenario(sync_s=0.3), "fsync_latency n2 warn"),
     (Scenario(sync_running_s=30), "fsync_latency n2 warn"),
     (Scenario(journal_mib=256), "journal_size n2 warn"),
@@ -154,7 +169,7 @@ def promtool_case(scrapes: list[list[Sample]], alert: str) -> dict[str, Any]:
     series = defaultdict[str, list[str]](list)
     expected = []
     for name, labels, value in (each for scrape in scrapes for each in scrape):
-        assert name.removesuffix("_bucket") in METRICS
+        assert re.sub("_(bucket|count|sum)$", "", name) in METRICS
         series[name + "{" + ",".join(f'{label}="{text}"' for label, text in labels) + "}"].append(str(value))
     if alert:
         check, subject, state = alert.split()

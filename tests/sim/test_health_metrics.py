@@ -1,0 +1,80 @@
+"""Tests what the transactions of SQL sessions add to the metrics that the health checks judge."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import pytest
+
+from nodes.recorders.activity import BULK_ROWS, RequestKind
+from tests.sim.env.timeline import SECOND
+from tests.sim.lockstep import lockstep, roles_sql
+from tests.sim.sql_sessions import SimServer, SimSession
+
+UPDATE = "UPDATE accounts SET balance = balance + 1 WHERE id = 1"
+
+
+@pytest.fixture(scope="module")
+def server() -> Iterator[SimServer]:
+    table = "CREATE TABLE accounts (id int PRIMARY KEY, balance int)"
+    grants = ("GRANT ALL ON accounts TO app", "GRANT CREATE ON SCHEMA public TO app")
+    with lockstep(table, "INSERT INTO accounts VALUES (1, 0)", roles_sql(), *grants) as cluster:
+        yield SimServer(cluster)
+
+
+def run(session: SimSession, *texts: str) -> list[object]:
+    return [answer for text in texts for answer in session.run(text)]
+
+
+def measured(server: SimServer, kind: RequestKind, suffix: str) -> float:
+    """Returns the `_sum` or the `_count` of the latencies so far."""
+    return next(sample.value for sample in server.driver.counts.durations[kind].samples("") if sample.name == suffix)
+
+
+def test_latency_has_the_wait_for_a_lock_but_not_the_pause_of_a_client(server: SimServer) -> None:
+    holder = server.connect()
+    waiter = server.connect()
+    before_s = measured(server, RequestKind.INTERACTIVE, "_sum")
+    run(holder, "BEGIN", UPDATE)
+    run(waiter, "BEGIN")
+    waiter.send(UPDATE)
+    server.cluster.run(2 * SECOND)
+    run(holder, "COMMIT")
+    assert round(measured(server, RequestKind.INTERACTIVE, "_sum") - before_s) == 0
+    assert [*waiter.answers(), *run(waiter, "COMMIT")] == ["UPDATE 1", "COMMIT"]
+    assert round(measured(server, RequestKind.INTERACTIVE, "_sum") - before_s) == 2
+
+
+@pytest.mark.parametrize(
+    ("texts", "is_measured"),
+    [
+        ([UPDATE], True),
+        (["SELECT balance FROM accounts WHERE id = 1"], True),
+        (["SELECT sum(balance) FROM accounts"], True),
+        (["BEGIN", "CREATE TABLE migrated (id int PRIMARY KEY)", "COMMIT"], False),
+        ([f"INSERT INTO accounts SELECT n + 1, 0 FROM generate_series(1, {BULK_ROWS}) n"], False),
+        (["BEGIN", "UPDATE accounts SET balance = 0", "COMMIT"], False),
+        # Of a dump, only the query that chooses the snapshot counts.
+        (["BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY", *["SELECT count(*) FROM accounts"] * 3, "COMMIT"], True),
+    ],
+)
+def test_bulk_work_has_no_latency(server: SimServer, texts: list[str], is_measured: bool) -> None:
+    session = server.connect()
+    before = sum(measured(server, kind, "_count") for kind in RequestKind)
+    answers = run(session, *texts)
+    assert not str(answers[-1])[0].isdigit(), "a sqlstate"
+    assert answers[-1] != "ROLLBACK"
+    assert sum(measured(server, kind, "_count") for kind in RequestKind) - before == is_measured
+
+
+def test_a_rollback_counts_under_the_error_that_forced_it(server: SimServer) -> None:
+    counts = server.driver.counts
+    session = server.connect()
+    assert "23505" in run(session, "BEGIN", UPDATE, "INSERT INTO accounts VALUES (1, 0)", "ROLLBACK")
+    assert counts.outcomes[RequestKind.INTERACTIVE]["constraint"] == 1
+    assert set(counts.causes) == {"rolled_back"}
+    run(session, "BEGIN ISOLATION LEVEL REPEATABLE READ", "SELECT balance FROM accounts WHERE id = 1")
+    run(server.connect(), UPDATE)
+    assert "40001" in run(session, UPDATE, "ROLLBACK")
+    assert counts.outcomes[RequestKind.INTERACTIVE]["conflict"] == 1
+    assert counts.causes["conflict"] == 1
