@@ -22,7 +22,7 @@ from monitoring import collect, scrapes
 from monitoring.checks.states import HealthState
 from monitoring.health import overall
 from monitoring.health.diagnosis import HealthVerdict
-from monitoring.history import series
+from monitoring.history import series, store
 from monitoring.pages import charts
 from monitoring.pages.redaction import redact
 from monitoring.pages.transactions import detail_context, list_context
@@ -34,6 +34,7 @@ from txstore.protocol.workload import TxnSearch
 STATUS_TIMEOUT_S = 3.0
 CSS_CLASSES = {HealthState.OK: "good", HealthState.UNKNOWN: "none", HealthState.WARN: "busy", HealthState.FAIL: "bad"}
 LOAD_S = 60  # the window over which a node's latency and CPU are shown
+LATENCY_S = 300  # the period of the chart of latency
 PAGE_SIZE = 25
 LAG_HIGHLIGHTED = 100  # log entries
 CHANGES_SHOWN = 14
@@ -62,6 +63,21 @@ def cluster() -> dict[str, Any]:
     for node in context["nodes"]:
         node["load"] = load.get(node["name"], [])
     return context | {"verdict": verdict(overall.verdict(poll)), "is_old": poll.status is None}
+
+
+def latency(now_s: int) -> list[list[float | None]]:
+    """Returns the lists [seconds, p50, p99] for the chart of latency, from the steps of the history.
+
+    Each percentile is in milliseconds, and is the highest of any node. It is None for a step without a commit.
+    """
+    steps = store.read(store.STEP, now_s - LATENCY_S, now_s + 1)
+    percentiles = [[_highest_ms(chart, step.values) for step in steps.values()] for chart in ("p50", "p99")]
+    return [list(steps), *percentiles]
+
+
+def _highest_ms(chart: str, values: series.Values) -> float | None:
+    of_nodes = [round(seconds * 1_000, 1) for name, seconds in values.items() if name.startswith(f"{chart}:")]
+    return max(of_nodes, default=None)
 
 
 def load_of(nodes: list[str]) -> dict[str, list[tuple[str, str]]]:

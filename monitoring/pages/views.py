@@ -8,6 +8,7 @@ htmx to redirect to the login, so that no login form appears inside a page.
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable
 from functools import wraps
 from typing import Any
@@ -66,12 +67,17 @@ def banner(request: HttpRequest) -> HttpResponse:
 
 @staff_page
 def cluster(request: HttpRequest) -> HttpResponse:
-    return render_page(request, "monitoring/cluster", "Cluster", {"cluster": dashboard.cluster()})
+    return render_page(request, "monitoring/cluster", "Cluster", _cluster_context())
 
 
 @staff_fragment
 def cluster_live(request: HttpRequest) -> HttpResponse:
-    return render(request, "monitoring/_cluster.html", {"cluster": dashboard.cluster()})
+    return render(request, "monitoring/_cluster.html", _cluster_context())
+
+
+def _cluster_context() -> dict[str, Any]:
+    """Returns the cluster page with the parts that the history keeps no copy of."""
+    return {"cluster": dashboard.cluster(), "latency": dashboard.latency(int(time.time()))}
 
 
 @staff_page

@@ -50,6 +50,7 @@ class WorkloadReport:
     def __init__(self) -> None:
         self._sizes: dict[str, list[TableSize]] = {}
         self._measure_at: dict[str, int] = {}
+        self._measuring: set[str] = set()
 
     def respond(self, driver: Driver, query: WorkloadRequest) -> Workload:
         """Returns this node's part of the answer."""
@@ -66,12 +67,15 @@ class WorkloadReport:
         for group in led:
             if driver.now >= self._measure_at.get(group.group, 0):
                 self._measure_at[group.group] = driver.now + MEASURE_MS // TICK_MS
+                self._measuring.add(group.group)
                 callback = partial(self._measured, group, driver.now)
                 group.work(MeasureTables(group.group), SYSTEM_USER, MEASURE_MS, callback)
-        return Workload(sizes=[size for group in led for size in self._sizes.get(group.group, [])])
+        sizes = [size for group in led for size in self._sizes.get(group.group, [])]
+        return Workload(sizes=sizes, measuring=sum(group.group in self._measuring for group in led))
 
     def _measured(self, group: Group, begun_at: int, sizes: list[TableSize] | None, error: StoreError | None) -> None:
         self._measure_at[group.group] = group.now + MEASURE_AGAIN_TICKS + MEASURE_PAUSE * (group.now - begun_at)
+        self._measuring.discard(group.group)
         if sizes is not None:
             self._sizes[group.group] = sizes
 
@@ -84,6 +88,7 @@ def merged(responses: Iterable[Workload], unreachable: list[int]) -> Workload:
         total.locks += response.locks
         total.periods += response.periods
         total.sizes += response.sizes
+        total.measuring += response.measuring
         total.omitted += response.omitted
     return total
 

@@ -388,7 +388,7 @@ class BaseCluster(BulkMixin, FeedMixin, LockMixin):
         """Returns a `Workload` with the last measured `sizes` of the tables, and starts a new measurement if one is
         due.
 
-        The call does not wait for that measurement, so the first call finds no sizes.
+        The call does not wait for that measurement, so the first call finds no sizes. Ask again until `measuring` is 0.
         """
         return await self._workload(lambda n, ms: messages.TableSizesRequest(n), timeout)
 

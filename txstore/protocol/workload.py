@@ -125,7 +125,10 @@ class TableSize(msgspec.Struct, array_like=True):
 
 
 class Workload(msgspec.Struct, array_like=True):
-    """The answers of all nodes to one request. `omitted` counts younger requests that `running` does not list."""
+    """The answers of all nodes to one request. `omitted` counts younger requests that `running` does not list.
+
+    `measuring` counts the shards that are measuring new `sizes` now.
+    """
 
     running: list[ActiveRequest] = []
     locks: list[TxnLocks] = []
@@ -133,6 +136,7 @@ class Workload(msgspec.Struct, array_like=True):
     sizes: list[TableSize] = []
     omitted: int = 0
     unreachable: list[int] = []
+    measuring: int = 0
 
 
 class TxnSearch(msgspec.Struct, array_like=True, frozen=True):

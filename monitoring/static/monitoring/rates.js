@@ -1,7 +1,12 @@
-// Draws the cluster page's live chart with uPlot, from the JSON in each refresh.
+// Draws the cluster page's live charts with uPlot, from the JSON in each refresh.
 (function () {
   "use strict";
-  let plot = null;
+  // The label and the colour of each line, by the id of the chart's element.
+  const LINES = {
+    rates: [["Committed", "--tx-committed"], ["Reads", "--tx-read"], ["Aborted", "--tx-aborted"]],
+    latency: [["p50", "--tx-committed"], ["p99", "--tx-aborted"]],
+  };
+  const plots = new Map();
 
   function colour(name) {
     return getComputedStyle(document.querySelector(".tx")).getPropertyValue(name).trim();
@@ -27,25 +32,23 @@
     };
   }
 
-  function options(width) {
+  function options(width, lines) {
     return {
       width: width,
       height: 220,
       cursor: { y: false, drag: { x: false, y: false } },
       scales: { y: { range: (_, least, most) => [0, Math.max(5, Math.ceil(most * 1.15))] } },
-      axes: [axis({ size: 32, space: 80, values: (_, splits) => splits.map(clock) }), axis({ size: 44 })],
+      axes: [axis({ size: 32, space: 80, values: (_, splits) => splits.map(clock) }), axis({ size: 52 })],
       series: [
         { value: (_, at) => (at ? clock(at) : "–"), label: "At" },
-        series("Committed", "--tx-committed"),
-        series("Reads", "--tx-read"),
-        series("Aborted", "--tx-aborted"),
+        ...lines.map(([label, name]) => series(label, name)),
       ],
     };
   }
 
-  function draw() {
-    const place = document.getElementById("rates");
-    const data = document.getElementById("rates-data");
+  function drawChart(id) {
+    const place = document.getElementById(id);
+    const data = document.getElementById(id + "-data");
     if (!place || !data || typeof uPlot === "undefined") {
       return;
     }
@@ -53,22 +56,29 @@
     if (!columns[0].length) {
       return;
     }
-    if (plot === null || !place.contains(plot.root)) {
+    const plot = plots.get(id);
+    if (!plot || !place.contains(plot.root)) {
       place.replaceChildren();
-      plot = new uPlot(options(place.clientWidth), columns, place);
+      plots.set(id, new uPlot(options(place.clientWidth, LINES[id]), columns, place));
     } else {
       plot.setData(columns);
     }
   }
 
+  function draw() {
+    Object.keys(LINES).forEach(drawChart);
+  }
+
   document.addEventListener("DOMContentLoaded", draw);
   document.addEventListener("htmx:afterSettle", draw);
   window.addEventListener("resize", function () {
-    const place = document.getElementById("rates");
-    if (plot !== null && place) {
-      plot.setSize({ width: place.clientWidth, height: 220 });
-    }
+    plots.forEach(function (plot, id) {
+      const place = document.getElementById(id);
+      if (place) {
+        plot.setSize({ width: place.clientWidth, height: 220 });
+      }
+    });
   });
   // The theme switch changes a class on the root element, and a redraw picks up the new colours.
-  new MutationObserver(() => plot && plot.redraw()).observe(document.documentElement, { attributeFilter: ["class"] });
+  new MutationObserver(() => plots.forEach((plot) => plot.redraw())).observe(document.documentElement, { attributeFilter: ["class"] });
 })();

@@ -107,7 +107,7 @@ def test_every_page_fits_its_window_has_content_and_loads_nothing_from_other_hos
     window.page.goto("/")
     window.screenshot("login")
     window.log_in(web.password)
-    expect(window.page.locator(".tx-chart .u-over")).to_be_visible()
+    expect(window.page.locator("#rates .u-over")).to_be_visible()
     pages = {
         "cluster": "/admin/cluster/",
         "newest": "/admin/transactions/",
@@ -127,7 +127,7 @@ def test_every_page_fits_its_window_has_content_and_loads_nothing_from_other_hos
     for name, path in pages.items():
         window.open(path)
         if name == "cluster":
-            expect(window.page.locator(".tx-chart .u-over")).to_be_visible()
+            expect(window.page.locator("#rates .u-over")).to_be_visible()
         if name == "transaction" and width == 390:
             assert set(window.page.locator(".tx-steps li > span:last-child").evaluate_all(LEFT_OFFSETS)) == {0}
         window.check_layout(name, widths=[width])

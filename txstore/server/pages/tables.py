@@ -4,6 +4,7 @@ All staff see names and figures. Definitions, keys and rows need the permission 
 measure them in the background.
 """
 
+import time
 from collections import Counter, defaultdict
 from dataclasses import dataclass
 from typing import Any
@@ -21,11 +22,14 @@ from monitoring.workload import usage
 from txstore.errors import StoreError
 from txstore.protocol.namespaces import local_name, namespace_of
 from txstore.protocol.requests import SchemaObject, TableInfo
+from txstore.protocol.workload import Workload
 from txstore.server import store
 from txstore.server.accounts.callers import logged_in_user
 from txstore.server.pages import console
 
 TIMEOUT_S = 5
+MEASURE_WAIT_S = 3
+MEASURE_POLL_S = 0.1
 PAGE_SIZE = 100
 FIRST_ROWS = 20
 ORDERS = {
@@ -37,7 +41,20 @@ ORDERS = {
     "writes": "Writes",
 }
 
-_sizes = CachedCall(lambda: store.cluster().table_sizes(TIMEOUT_S))
+
+def _measure() -> Workload:
+    """Returns the sizes of the tables. It waits a little for the measurement that it starts, because the first view
+    would otherwise have no sizes, or those of the last visit.
+    """
+    deadline = time.monotonic() + MEASURE_WAIT_S
+    answer = store.cluster().table_sizes(TIMEOUT_S)
+    while answer.measuring and time.monotonic() < deadline:
+        time.sleep(MEASURE_POLL_S)
+        answer = store.cluster().table_sizes(TIMEOUT_S)
+    return answer
+
+
+_sizes = CachedCall(_measure)
 
 
 @dataclass
