@@ -21,6 +21,7 @@ from django.views.decorators.cache import never_cache
 from django.views.decorators.http import require_safe
 
 from monitoring import collect
+from monitoring.advice.rules import current_advice
 from monitoring.health.availability import availability
 from monitoring.pages import dashboard
 
@@ -67,17 +68,21 @@ def banner(request: HttpRequest) -> HttpResponse:
 
 @staff_page
 def cluster(request: HttpRequest) -> HttpResponse:
-    return render_page(request, "monitoring/cluster", "Cluster", _cluster_context())
+    return render_page(request, "monitoring/cluster", "Cluster", _cluster_context(request))
 
 
 @staff_fragment
 def cluster_live(request: HttpRequest) -> HttpResponse:
-    return render(request, "monitoring/_cluster.html", _cluster_context())
+    return render(request, "monitoring/_cluster.html", _cluster_context(request))
 
 
-def _cluster_context() -> dict[str, Any]:
+def _cluster_context(request: HttpRequest) -> dict[str, Any]:
     """Returns the cluster page with the parts that the history keeps no copy of."""
-    return {"cluster": dashboard.cluster(), "latency": dashboard.latency(int(time.time()))}
+    return {
+        "cluster": dashboard.cluster(),
+        "latency": dashboard.latency(int(time.time())),
+        "advice": current_advice(may_read(request)),
+    }
 
 
 @staff_page

@@ -39,6 +39,7 @@ class WaitNode:
     bytes_read: int = 0
     rows_written: int = 0
     plans: list[str] = field(default_factory=list)
+    idle_ms: int = 0
 
     @property
     def planned(self) -> list[tuple[str, str]]:
@@ -105,6 +106,7 @@ def _wait_nodes(response: Workload) -> dict[str, WaitNode]:
             request.id, WaitNode(request.id, node, request.state, statements=request.statements, plans=request.plans)
         )
         work.age_ms = max(work.age_ms or 0, request.age_ms)
+        work.idle_ms = request.idle_ms
         work.rows_read += request.rows_read
         work.bytes_read += request.bytes_read
         work.rows_written += request.rows_written

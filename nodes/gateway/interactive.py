@@ -108,6 +108,7 @@ class InteractiveTxn:
         self.record = host.trace.begin(txn, attempt=1, shards=[], statements=[], before=None)
         self._access = LockingAccess(host, self.session, self.record)
         self.begun_at = self.used_at = host.now  # the ticks of its begin and of its last answer
+        self.answered_at = host.now  # like `used_at`, but `may_idle` does not advance it
         self.last: list[Statement] = []  # the texts of its current or last statements, cut short, for reports
         # These two describe the last call that the client numbered.
         self.seq = 0
@@ -241,7 +242,7 @@ class InteractiveTxn:
         if self._is_numbered:
             self._last_response = response
             self._is_numbered = False
-        self.used_at = self._host.now
+        self.used_at = self.answered_at = self._host.now
         waiting = self._waiting
         self._waiting = []
         for callback in waiting:
@@ -257,6 +258,7 @@ class InteractiveTxn:
 
     def note_query(self, sql: str, query: BoundStatement) -> None:
         """Records a query that has run beside the transaction, for the trace and the list of running work."""
+        self.answered_at = self._host.now
         self.last = [Statement(sql[:STATEMENT_CHARACTERS])]
         self.record.add_statements(self.last)
         self.record.add_plans([query])

@@ -198,6 +198,8 @@ def _transaction(driver: Driver, txn: InteractiveTxn) -> ActiveRequest:
     listed = ActiveRequest(
         txn.id, driver.node, txn.user, state, age_ms, _texts(txn.last), rows_written=txn.rows_written
     )
+    if state == RequestState.IDLE:
+        listed.idle_ms = (driver.now - txn.answered_at) * TICK_MS
     listed.plans = [bound.outline for bound in driver.gateway.statistics.current.get(txn.txn, [])[:STATEMENTS_SHOWN]]
     return listed
 
@@ -230,6 +232,9 @@ def _locks(group: Group, participant: Participant) -> list[TxnLocks]:
         if wait := waits.get(txn):
             locks.blocker = ids.to_text(wait[0])
             locks.wanted = _describe(participant, wait[1])
+            table_id, key = wait[1]
+            table = participant.state.engine.table(table_id)
+            locks.row_table = table.name if table is not None and key else ""
             locks.waited_ms = now_ms - group.lock_waits.waiters[txn]
         reports.append(locks)
     return reports

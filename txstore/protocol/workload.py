@@ -56,6 +56,7 @@ class ActiveRequest(msgspec.Struct, array_like=True):
     bytes_read: int = 0
     rows_written: int = 0
     plans: list[str] = []  # the outlines for `statements`, while these run (nodes/sql/outline.py)
+    idle_ms: int = 0  # for how long it has been in the state IDLE
 
 
 class TxnLocks(msgspec.Struct, array_like=True):
@@ -71,6 +72,7 @@ class TxnLocks(msgspec.Struct, array_like=True):
     blocker: str = ""
     wanted: str = ""
     waited_ms: int = 0
+    row_table: str = ""  # the table or index of `wanted`, unless the lock is on all of it
 
 
 class StatementCounts(msgspec.Struct, array_like=True):
