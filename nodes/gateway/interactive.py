@@ -116,6 +116,7 @@ class InteractiveTxn:
         self.held_locks: list[str] = []  # its client's claims of named locks, as of the last call
         self.lock_wait: NamedLockWait | None = None  # the named lock that its client waits for, likewise
         self.is_busy = False  # a call is running
+        self.is_reading_beside = False  # its SQL session runs a query outside it, so its client is not idle
         self.is_done = False
         self.skips_queue = False  # the deadlock detector lets its client pass the other waiters of that lock
         self.only_waits = False  # it exists only to report such a wait, so the user's limit does not count it
@@ -242,7 +243,8 @@ class InteractiveTxn:
         if self._is_numbered:
             self._last_response = response
             self._is_numbered = False
-        self.used_at = self.answered_at = self._host.now
+        self.used_at = self._host.now
+        self.answered_at = self._host.now
         waiting = self._waiting
         self._waiting = []
         for callback in waiting:
@@ -262,6 +264,11 @@ class InteractiveTxn:
         self.last = [Statement(sql[:STATEMENT_CHARACTERS])]
         self.record.add_statements(self.last)
         self.record.add_plans([query])
+
+    def end_read_beside(self) -> None:
+        """Notes that its client has got the answer to a query that ran outside it."""
+        self.is_reading_beside = False
+        self.answered_at = self._host.now
 
     def may_run_known(self, bound: BoundStatement) -> bool:
         """Returns whether `run_known` takes this statement under READ COMMITTED.

@@ -193,7 +193,7 @@ def _transaction(driver: Driver, txn: InteractiveTxn) -> ActiveRequest:
     if txn.txn in driver.gateway.attempts.running:
         state = RequestState.COMMITTING
     else:
-        state = RequestState.EXECUTING if txn.is_busy else RequestState.IDLE
+        state = RequestState.EXECUTING if txn.is_busy or txn.is_reading_beside else RequestState.IDLE
     age_ms = (driver.now - txn.begun_at) * TICK_MS
     listed = ActiveRequest(
         txn.id, driver.node, txn.user, state, age_ms, _texts(txn.last), rows_written=txn.rows_written

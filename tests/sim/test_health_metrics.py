@@ -1,4 +1,4 @@
-"""Tests what the transactions of SQL sessions add to the metrics that the health checks judge."""
+"""Tests what the transactions of SQL sessions add to the facts that health checks and advice judge."""
 
 from __future__ import annotations
 
@@ -7,9 +7,11 @@ from collections.abc import Iterator
 import pytest
 
 from nodes.recorders.activity import BULK_ROWS, RequestKind
+from nodes.reports.workload import WorkloadReport
 from tests.sim.env.timeline import SECOND
 from tests.sim.lockstep import lockstep, roles_sql
 from tests.sim.sql_sessions import SimServer, SimSession
+from txstore.protocol.messages import ActivityRequest
 
 UPDATE = "UPDATE accounts SET balance = balance + 1 WHERE id = 1"
 
@@ -17,8 +19,9 @@ UPDATE = "UPDATE accounts SET balance = balance + 1 WHERE id = 1"
 @pytest.fixture(scope="module")
 def server() -> Iterator[SimServer]:
     table = "CREATE TABLE accounts (id int PRIMARY KEY, balance int)"
-    grants = ("GRANT ALL ON accounts TO app", "GRANT CREATE ON SCHEMA public TO app")
-    with lockstep(table, "INSERT INTO accounts VALUES (1, 0)", roles_sql(), *grants) as cluster:
+    other = "CREATE TABLE other (id int PRIMARY KEY)"
+    grants = ("GRANT ALL ON accounts, other TO app", "GRANT CREATE ON SCHEMA public TO app")
+    with lockstep(table, other, "INSERT INTO accounts VALUES (1, 0)", roles_sql(), *grants) as cluster:
         yield SimServer(cluster)
 
 
@@ -78,3 +81,18 @@ def test_a_rollback_counts_under_the_error_that_forced_it(server: SimServer) -> 
     assert "40001" in run(session, UPDATE, "ROLLBACK")
     assert counts.outcomes[RequestKind.INTERACTIVE]["conflict"] == 1
     assert counts.causes["conflict"] == 1
+
+
+def test_every_statement_ends_the_idle_time_of_its_transaction(server: SimServer) -> None:
+    def idle_s() -> int:
+        (listed,) = WorkloadReport().respond(server.driver, ActivityRequest(0)).running
+        return round(listed.idle_ms / 1_000)
+
+    session = server.connect()
+    run(session, "BEGIN", UPDATE)
+    for text in (UPDATE, "SELECT balance FROM accounts WHERE id = 2", "SELECT count(*) FROM other"):
+        server.cluster.run(SECOND)
+        assert idle_s() == 1
+        run(session, text)
+        assert idle_s() == 0, text
+    run(session, "ROLLBACK")

@@ -25,14 +25,14 @@
     }, more);
   }
 
-  function series(label, name) {
+  function series(label, name, hasPoints) {
     return {
-      label: label, stroke: () => colour(name), width: 2, points: { show: false },
+      label: label, stroke: () => colour(name), width: 2, points: { show: hasPoints, size: 4 },
       value: (_, value) => (value === null || value === undefined ? "–" : String(value)),
     };
   }
 
-  function options(width, lines) {
+  function options(width, id) {
     return {
       width: width,
       height: 220,
@@ -41,7 +41,8 @@
       axes: [axis({ size: 32, space: 80, values: (_, splits) => splits.map(clock) }), axis({ size: 52 })],
       series: [
         { value: (_, at) => (at ? clock(at) : "–"), label: "At" },
-        ...lines.map(([label, name]) => series(label, name)),
+        // Latency has gaps, and a value between two gaps makes no line.
+        ...LINES[id].map(([label, name]) => series(label, name, id === "latency")),
       ],
     };
   }
@@ -53,13 +54,13 @@
       return;
     }
     const columns = JSON.parse(data.textContent);
-    if (!columns[0].length) {
+    if (columns[0].length < 2) {  // one point gives no time axis
       return;
     }
     const plot = plots.get(id);
     if (!plot || !place.contains(plot.root)) {
       place.replaceChildren();
-      plots.set(id, new uPlot(options(place.clientWidth, LINES[id]), columns, place));
+      plots.set(id, new uPlot(options(place.clientWidth, id), columns, place));
     } else {
       plot.setData(columns);
     }
