@@ -42,7 +42,7 @@ from nodes.gateway.execution.replay import replay
 from nodes.gateway.execution.services import Services
 from nodes.gateway.execution.transactional_ddl import TransactionalDdl
 from nodes.messages import CHANGED_NOTHING, GatewayStatusResponse
-from nodes.recorders.activity import RequestKind, Tally
+from nodes.recorders.activity import BULK_ROWS, RequestKind, Tally
 from nodes.recorders.trace import STATEMENT_CHARACTERS, STATEMENTS_KEPT, text_of
 from nodes.sql.interruptions import missing_lock
 from nodes.sql.plan import BoundStatement, PlanKind
@@ -51,6 +51,7 @@ from nodes.sql.schema import CATALOG_TABLE
 from txstore.errors import (
     BadRequest,
     Conflict,
+    ErrorInfo,
     NotFound,
     NotSupported,
     SnapshotTooOld,
@@ -108,6 +109,7 @@ class InteractiveTxn:
         self.record = host.trace.begin(txn, attempt=1, shards=[], statements=[], before=None)
         self._access = LockingAccess(host, self.session, self.record)
         self.begun_at = self.used_at = host.now  # the ticks of its begin and of its last answer
+        self.answered_at = host.now  # like `used_at`, but `may_idle` does not advance it
         self.last: list[Statement] = []  # the texts of its current or last statements, cut short, for reports
         # These two describe the last call that the client numbered.
         self.seq = 0
@@ -115,6 +117,7 @@ class InteractiveTxn:
         self.held_locks: list[str] = []  # its client's claims of named locks, as of the last call
         self.lock_wait: NamedLockWait | None = None  # the named lock that its client waits for, likewise
         self.is_busy = False  # a call is running
+        self.is_reading_beside = False  # its SQL session runs a query outside it, so its client is not idle
         self.is_done = False
         self.skips_queue = False  # the deadlock detector lets its client pass the other waiters of that lock
         self.only_waits = False  # it exists only to report such a wait, so the user's limit does not count it
@@ -122,6 +125,9 @@ class InteractiveTxn:
         self.outcome: Reply | StoreError | None = None
         self._is_remote = False  # its calls come as messages, and not from an SQL session
         self._is_failed = False  # a statement has failed, so only a rollback may follow
+        self._last_failure: ErrorInfo | None = None  # of a statement; a rollback to a savepoint keeps it
+        self._statements_s = 0.0  # the time that its statements took, without the client's pauses between them
+        self._commit_begun_us = 0
         self._is_numbered = False  # the running call has a number, so its answer is kept
         self._now_us = host.clock_ms() * 1000  # now() is the same in all its statements, as in PostgreSQL
         self._context: StatementContext | None = None  # of the client's last statement
@@ -219,6 +225,7 @@ class InteractiveTxn:
             on_executed = partial(self._on_executed, begun_us)
             self._task = Task(self._run(message.statements, begun_us, deadline), on_executed)
         elif message.op == TxnOp.COMMIT:
+            self._commit_begun_us = self._host.env.clock_us()
             self.session.lock_timeout_ms = message.lock_timeout_ms
             self.record.waterfall.begin(TimingKind.COMMIT, "", self._host.env.clock_us())
             self._check_and_commit(message.statements, deadline)
@@ -251,6 +258,7 @@ class InteractiveTxn:
         self.used_at = self._host.now
         if self._is_remote and not self.is_done:
             self.record.waterfall.pause(self._host.env.clock_us())
+        self.answered_at = self._host.now
         waiting = self._waiting
         self._waiting = []
         for callback in waiting:
@@ -266,12 +274,18 @@ class InteractiveTxn:
 
     def note_query(self, sql: str, query: BoundStatement) -> None:
         """Records a query that has run beside the transaction, for the trace and the list of running work."""
+        self.answered_at = self._host.now
         self.last = [Statement(sql[:STATEMENT_CHARACTERS])]
         self.record.add_statements(self.last)
         self.record.add_plans([query])
         waterfall = self.record.waterfall
         waterfall.begin(TimingKind.STATEMENT, query.text, waterfall.resumed_us)
         waterfall.end(self._host.env.clock_us())
+
+    def end_read_beside(self) -> None:
+        """Notes that its client has got the answer to a query that ran outside it."""
+        self.is_reading_beside = False
+        self.answered_at = self._host.now
 
     def may_run_known(self, bound: BoundStatement) -> bool:
         """Returns whether `run_known` takes this statement under READ COMMITTED.
@@ -385,6 +399,7 @@ class InteractiveTxn:
         bounds = statistics.current.pop(self.txn, [])
         now_us = self._host.env.clock_us()
         seconds = (now_us - begun_us) / 1e6
+        self._statements_s += seconds
         if isinstance(results, StoreError) and missing_lock(results.info) is not None and not self.is_done:
             self.record.waterfall.wait_for_advisory_lock(now_us)
             self._respond(results)  # the statement is undone; its session takes the advisory lock, and sends it again
@@ -398,6 +413,7 @@ class InteractiveTxn:
             return
         if isinstance(results, StoreError):
             self._is_failed = True
+            self._last_failure = results.info
             results.info.retryable = False  # repeating the call cannot help a failed transaction
         self._respond(results)
 
@@ -555,10 +571,7 @@ class InteractiveTxn:
             # has the SQLSTATE CANCELLED (`run_internal_txn`).
             if self._task is not None:
                 self._task.cancel(Unavailable("the transaction has ended", sqlstate=CANCELLED))
-        if cause:
-            self._host.counts.abort(cause)
-        seconds = (self.record.ended_us - self.record.begun_us) / 1e6
-        self._host.counts.finished(RequestKind.INTERACTIVE, self.record.code or TxnState.COMMITTED, seconds)
+        self._count_end(cause)
         self._registry.on_ended(self.txn, result)
         # After a schema change, the answer waits until this node's catalog has it, for the client's next statement.
         if isinstance(result, Reply) and self._access.catalog is not None:
@@ -566,6 +579,21 @@ class InteractiveTxn:
             Task(waiting, lambda _: self._respond(result))
         else:
             self._respond(result if response is None else response)
+
+    def _count_end(self, cause: str) -> None:
+        """Counts the ended transaction for the metrics. An abort has a `cause`."""
+        outcome = self.record.code or TxnState.COMMITTED
+        failure = self._last_failure
+        # A client must roll back after a statement has failed, so that failure is what has ended the transaction.
+        if failure is not None and cause == GatewayCause.ROLLED_BACK and outcome == TransactionAborted.code:
+            outcome = failure.code
+            if failure.code == Conflict.code:
+                cause = (failure.conflict.cause if failure.conflict else "") or failure.code
+        if cause:
+            self._host.counts.abort(cause)
+        commit_s = (self.record.ended_us - self._commit_begun_us) / 1e6 if self._commit_begun_us else 0.0
+        is_bulk = self._ddl is not None or self._access.rows_written >= BULK_ROWS
+        self._host.counts.finished(RequestKind.INTERACTIVE, outcome, self._statements_s + commit_s, is_bulk)
 
 
 def _allows_buffering(statements: list[Statement], first: BoundStatement) -> bool:

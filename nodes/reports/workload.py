@@ -54,6 +54,7 @@ class WorkloadReport:
     def __init__(self) -> None:
         self._sizes: dict[str, list[TableSize]] = {}
         self._measure_at: dict[str, int] = {}
+        self._measuring: set[str] = set()
 
     def respond(self, driver: Driver, query: WorkloadRequest) -> Workload:
         """Returns this node's part of the answer."""
@@ -70,12 +71,15 @@ class WorkloadReport:
         for group in led:
             if driver.now >= self._measure_at.get(group.group, 0):
                 self._measure_at[group.group] = driver.now + MEASURE_MS // TICK_MS
+                self._measuring.add(group.group)
                 callback = partial(self._measured, group, driver.now)
                 group.work(MeasureTables(group.group), SYSTEM_USER, MEASURE_MS, callback)
-        return Workload(sizes=[size for group in led for size in self._sizes.get(group.group, [])])
+        sizes = [size for group in led for size in self._sizes.get(group.group, [])]
+        return Workload(sizes=sizes, measuring=sum(group.group in self._measuring for group in led))
 
     def _measured(self, group: Group, begun_at: int, sizes: list[TableSize] | None, error: StoreError | None) -> None:
         self._measure_at[group.group] = group.now + MEASURE_AGAIN_TICKS + MEASURE_PAUSE * (group.now - begun_at)
+        self._measuring.discard(group.group)
         if sizes is not None:
             self._sizes[group.group] = sizes
 
@@ -88,6 +92,7 @@ def merged(responses: Iterable[Workload], unreachable: list[int]) -> Workload:
         total.locks += response.locks
         total.periods += response.periods
         total.sizes += response.sizes
+        total.measuring += response.measuring
         total.omitted += response.omitted
         total.omitted_locks += response.omitted_locks
     return total
@@ -193,11 +198,13 @@ def _transaction(driver: Driver, txn: InteractiveTxn) -> ActiveRequest:
     if txn.txn in driver.gateway.attempts.running:
         state = RequestState.COMMITTING
     else:
-        state = RequestState.EXECUTING if txn.is_busy else RequestState.IDLE
+        state = RequestState.EXECUTING if txn.is_busy or txn.is_reading_beside else RequestState.IDLE
     age_ms = (driver.now - txn.begun_at) * TICK_MS
     listed = ActiveRequest(
         txn.id, driver.node, txn.user, state, age_ms, _texts(txn.last), rows_written=txn.rows_written
     )
+    if state == RequestState.IDLE:
+        listed.idle_ms = (driver.now - txn.answered_at) * TICK_MS
     listed.plans = [bound.outline for bound in driver.gateway.statistics.current.get(txn.txn, [])[:STATEMENTS_SHOWN]]
     return listed
 
@@ -230,6 +237,9 @@ def _locks(group: Group, participant: Participant) -> list[TxnLocks]:
         if wait := waits.get(txn):
             locks.blocker = ids.to_text(wait[0])
             locks.wanted = _describe(participant, wait[1])
+            table_id, key = wait[1]
+            table = participant.state.engine.table(table_id)
+            locks.row_table = table.name if table is not None and key else ""
             locks.waited_ms = now_ms - group.lock_waits.waiters[txn]
         reports.append(locks)
     return reports

@@ -59,6 +59,7 @@ class ActiveRequest(msgspec.Struct, array_like=True):
     bytes_read: int = 0
     rows_written: int = 0
     plans: list[str] = []  # the outlines for `statements`, while these run (nodes/sql/outline.py)
+    idle_ms: int = 0  # for how long it has been in the state IDLE
 
 
 class TableLock(msgspec.Struct, array_like=True, frozen=True):
@@ -85,6 +86,7 @@ class TxnLocks(msgspec.Struct, array_like=True):
     blocker: str = ""
     wanted: str = ""
     waited_ms: int = 0
+    row_table: str = ""  # the table or index of `wanted`, unless the lock is on all of it
     tables: list[TableLock] = []
     blockers: list[str] = []
     wanted_table: TableLock | None = None
@@ -161,7 +163,10 @@ class TableSize(msgspec.Struct, array_like=True):
 
 
 class Workload(msgspec.Struct, array_like=True):
-    """The answers of all nodes to one request. `omitted` counts younger requests that `running` does not list."""
+    """The answers of all nodes to one request. `omitted` counts younger requests that `running` does not list.
+
+    `measuring` counts the shards that are measuring new `sizes` now.
+    """
 
     running: list[ActiveRequest] = []
     locks: list[TxnLocks] = []
@@ -170,6 +175,7 @@ class Workload(msgspec.Struct, array_like=True):
     omitted: int = 0
     unreachable: list[int] = []
     omitted_locks: int = 0  # counts the shards whose `table_locks` are incomplete
+    measuring: int = 0
 
 
 class TxnSearch(msgspec.Struct, array_like=True, frozen=True):
