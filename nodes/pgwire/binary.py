@@ -7,7 +7,8 @@ form, and to *unpack* is the reverse. An `oid` is the object id of a type, as in
 The layouts are those of PostgreSQL's `send` and `recv` functions. psycopg has such converters, but they trust their
 input, and their Python values lose months and infinities.
 
-*Left out*: geometric types, bit strings, anonymous records, and the types of full-text search.
+*Left out*: geometric types, bit strings, the types of full-text search, and anonymous records in parameters. Those
+in results need their `Column.fields`.
 """
 
 from __future__ import annotations
@@ -483,13 +484,19 @@ class BinaryCodecs:
     def _codec(self, oid: int, depth: int = 0) -> BinaryCodec:
         """Returns the codec of a type that is nested in `depth` others."""
         if oid not in self._user_types or depth >= types.MAX_DEPTH:
-            return _built_in(oid, self.encoding)
+            return _built_in(self._sent_oid(oid), self.encoding)
         if (oid, depth) not in self._cache:
             self._cache[oid, depth] = self._user_codec(self._user_types[oid], depth)
         return self._cache[oid, depth]
 
+    def _sent_oid(self, oid: int) -> int:
+        """Returns the oid that a client knows, which differs for an anonymous record (`types.layout_id_of`)."""
+        if oid >= 0:
+            return oid
+        return types.RECORDS if self._user_types[oid].kind == TypeKind.ARRAY else types.RECORD
+
     def _user_codec(self, type: UserType, depth: int) -> BinaryCodec:
-        parts = [(part, self._codec(part, depth + 1)) for part in type.parts]
+        parts = [(self._sent_oid(part), self._codec(part, depth + 1)) for part in type.parts]
         if type.kind == TypeKind.COMPOSITE:
             return BinaryCodec(partial(_pack_record, parts), partial(_unpack_record, parts))
         if type.kind == TypeKind.BASE:

@@ -15,6 +15,8 @@ from txstore.protocol.requests import Column, Result
 TEXT = 25
 TEXTS = 1009  # text[]
 VOID = 2278
+RECORD = 2249
+RECORDS = 2287  # record[]
 MAX_DEPTH = 8  # of types within types, for the binary format
 # This has the size in bytes of the built-in types with a fixed length, by oid, as RowDescription reports it.
 SIZES = {
@@ -57,6 +59,22 @@ class UserType(NamedTuple):
 
 def oid_of(column: Column) -> int:
     return column.type_id or _oid_by_name(column.type)
+
+
+def layout_id_of(column: Column, records: dict[int, UserType]) -> int:
+    """Returns the id under which the binary format finds the layout of a column's values.
+
+    That is the column's oid, except for anonymous records, which all share one. So each gets a negative id, under
+    which this adds its definition to `records`.
+    """
+    if not column.fields:
+        return oid_of(column)
+    parts = [layout_id_of(field, records) for field in column.fields]
+    records[-len(records) - 1] = UserType("record", TypeKind.COMPOSITE, parts, may_change=False)
+    if column.type.endswith("[]"):
+        element = -len(records)
+        records[element - 1] = UserType("record[]", TypeKind.ARRAY, [element], may_change=False)
+    return -len(records)
 
 
 def of_parameters(described: Result) -> list[int]:

@@ -63,6 +63,7 @@ class RTEKind(StrEnum):
     RTE_JOIN = "2"
     RTE_FUNCTION = "3"
     RTE_VALUES = "5"
+    RTE_CTE = "6"
     RTE_GROUP = "9"
 
 

@@ -271,12 +271,14 @@ class OpenTxnInfo(msgspec.Struct, array_like=True, frozen=True):
 class Column(msgspec.Struct, array_like=True, frozen=True):
     """Describes a result column. `type` is an SQL type, named as in docs/reference/sql.md. An enum, a composite type, a
     row type or a domain, and an array of one, also have PostgreSQL's `type_id`. That of a user's type is at least
-    FIRST_TYPE_ID. `modifier` is PostgreSQL's code for a length or a precision."""
+    FIRST_TYPE_ID. `modifier` is PostgreSQL's code for a length or a precision. An anonymous record, and an array of
+    such, has its `fields` if the statement shows their types."""
 
     name: str
     type: str
     type_id: int = 0
     modifier: int = -1
+    fields: tuple[Column, ...] = ()
 
 
 class Description(msgspec.Struct, array_like=True, frozen=True):

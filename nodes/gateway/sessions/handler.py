@@ -23,7 +23,7 @@ from nodes.gateway.sessions.session import SqlSession
 from nodes.gateway.sessions.short_path import ShortPath
 from nodes.gateway.sessions.statements import cursors, utility
 from nodes.gateway.sessions.store.result_sets import BATCH_ROWS, CELL_BYTES, ResultSet, size_of
-from nodes.pgwire import messages, types
+from nodes.pgwire import messages
 from nodes.pgwire import settings as guc
 from nodes.pgwire.commands import SqlCommand
 from nodes.pgwire.conversions import CELL_WORK, DecodeParameters, EncodeRows, ValueTypes
@@ -255,7 +255,7 @@ class ProtocolHandler:
         formats = formats_for(codes or [], len(columns))
         binary_types: ValueTypes | None = None
         if FormatCode.BINARY in formats:
-            binary_types = await session.value_types(oids_in(formats, [types.oid_of(column) for column in columns]))
+            binary_types = await session.result_types(columns, formats)
             EncodeRows(binary_types, [], 0).run()  # refuses a type without a binary format
         if codes is None:
             self._send_columns(columns, [])

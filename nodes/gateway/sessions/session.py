@@ -7,7 +7,7 @@ notifications and timeouts. handler.py calls it for each message. It passes most
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Any
@@ -18,7 +18,7 @@ from nodes.gateway.sessions import databases, session_functions, session_views
 from nodes.gateway.sessions.base.channel import HEADER_BYTES, Channel
 from nodes.gateway.sessions.base.users import SMALL_BYTES, MeteredDict, UserState
 from nodes.gateway.sessions.notifications import NotificationHub, SessionNotifications
-from nodes.gateway.sessions.portals import Portal, PreparedStatement
+from nodes.gateway.sessions.portals import Portal, PreparedStatement, oids_in
 from nodes.gateway.sessions.retries import AutoRetry, RecordedMessages
 from nodes.gateway.sessions.session_functions import FunctionCall
 from nodes.gateway.sessions.store.result_sets import ResultSet, size_of_columns
@@ -282,6 +282,15 @@ class SqlSession:
         """Returns what converts the values of these types from and to the binary format."""
         is_built_in = not oids or max(oids) < FIRST_TYPE_ID
         return ValueTypes(oids, self.settings.encoding, {} if is_built_in else await self.user_types.with_parts(oids))
+
+    async def result_types(self, columns: Sequence[Column], formats: list[int]) -> ValueTypes:
+        """Returns what converts the values of these result columns to their formats."""
+        records: dict[int, types.UserType] = {}
+        oids = oids_in(formats, [types.layout_id_of(column, records) for column in columns])
+        if not records:
+            return await self.value_types(oids)
+        field_oids = [oid for record in records.values() for oid in record.parts]
+        return ValueTypes(oids, self.settings.encoding, records | await self.user_types.with_parts(oids + field_oids))
 
     async def convert(self, work: Any) -> Any:
         """Runs a job of nodes/pgwire/conversions.py, in a worker if it is large, and returns its result."""

@@ -34,7 +34,7 @@ from nodes.postgres.catalog.rewriting import (
 )
 from nodes.postgres.client.connection import FIRST_USER_ID, Result, quote_literal
 from nodes.postgres.loader import set_clock_sql, time_settings_sql
-from nodes.postgres.planning import permission_checks
+from nodes.postgres.planning import permission_checks, records
 from nodes.postgres.planning.creation import context_of_block, read_creation, refuse_other_sessions, with_temp_schema
 from nodes.postgres.session import effects
 from nodes.postgres.session.context import enter_sql, set_role_sql
@@ -408,7 +408,9 @@ def describe(database: EmbeddedDatabase, sql: str) -> tuple[Plan, Node]:
         return _typed(database, kind, described), queries[0]
     if len(queries) != 1 or queries[0]["commandType"] not in KINDS:
         raise NotSupported("SELECT INTO within parentheses or under EXPLAIN")
-    return _typed(database, KINDS[queries[0]["commandType"]], described), queries[0]
+    plan = _typed(database, KINDS[queries[0]["commandType"]], described)
+    plan.columns = records.with_fields(database, plan.columns, queries[0])
+    return plan, queries[0]
 
 
 def _typed(database: EmbeddedDatabase, kind: PlanKind, described: Result) -> Plan:

@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Iterator
 from typing import Any
 
+import asyncpg
 import psycopg
 import pytest
 
 from nodes.pgwire import tuning
+from tests.support.sql_server import SqlServer
 from txstore.protocol.limits import MAX_SQL_CONNECTIONS
 
 Connection = psycopg.Connection[Any]
@@ -137,3 +140,49 @@ def test_pgadmin_opens_a_session(connection: Connection, reference: Connection) 
     for sql in script:
         assert answer(connection, sql) == answer(reference, sql), sql
     assert answer(connection, "SELECT 1, set_config('bytea_output', 'escape', false)") == "0A000"
+
+
+PETS = """
+CREATE TYPE kind AS ENUM ('cat', 'dog');
+CREATE TABLE pets (id int PRIMARY KEY, name varchar(20), kind kind, born date, tags text[]);
+INSERT INTO pets VALUES (1, 'a "b", (c) \\', 'cat', '2020-01-02', '{x,NULL}'), (2, '', NULL, NULL, '{}')
+"""
+RECORDS = [
+    "SELECT ROW(1, 'a'::text, NULL::int, 2.50, 5000000000)",
+    "SELECT (id, name, born, tags, id > 1, name IS NULL) FROM pets ORDER BY id",
+    "SELECT (id, name) FROM pets WHERE id = 1",
+    "SELECT array_agg((id, (name, ARRAY[(born, 1)])) ORDER BY id) FROM pets",
+    "SELECT ARRAY(SELECT (p.id, q.name, ARRAY(SELECT 1), (SELECT 1.5)) FROM pets AS q ORDER BY id)"
+    " FROM pets AS p ORDER BY id",
+    "SELECT s, array_agg(s) OVER (ORDER BY id) FROM (SELECT id, born FROM pets) AS s ORDER BY id",
+    "WITH w AS (SELECT id, (id, name) AS r FROM pets) SELECT (SELECT r FROM w WHERE id = 1), r"
+    " FROM w JOIN pets USING (id) GROUP BY w.r ORDER BY 2",
+    "SELECT CASE WHEN id = 1 THEN (id, born) END FROM pets UNION ALL SELECT (3, NULL::date) ORDER BY 1",
+    "VALUES ((1, true)), ((2, false))",
+    "UPDATE pets SET name = name WHERE id = 2 RETURNING (id, name)",
+]
+
+
+def test_anonymous_records_have_postgresqls_binary_form(
+    server: SqlServer, connection: Connection, reference: Connection
+) -> None:
+    def cells(connection: Connection, sql: str) -> list[bytes | None]:
+        result = connection.pgconn.exec_params(sql.encode(), [], result_format=1)
+        assert result.ntuples, result.error_message
+        return [result.get_value(row, column) for row in range(result.ntuples) for column in range(result.nfields)]
+
+    async def read_with_asyncpg() -> object:
+        options = server.options()
+        driver = await asyncpg.connect(database=options.pop("dbname"), **options)
+        await driver.fetch("SELECT kind FROM pets")  # asyncpg can decode only the types that it has looked up
+        value = await driver.fetchval("SELECT array_agg((id, 'a', $1::int, kind) ORDER BY id) FROM pets", 7)
+        await driver.close()
+        return value
+
+    connection.execute(PETS)
+    reference.execute(PETS)
+    for sql in RECORDS:
+        assert cells(connection, sql) == cells(reference, sql), sql
+    assert asyncio.run(read_with_asyncpg()) == [(1, "a", 7, "cat"), (2, "a", 7, None)]
+    with pytest.raises(psycopg.errors.FeatureNotSupported, match="binary format of the type record"):
+        connection.execute("SELECT (1, 2) UNION ALL SELECT (1, true)", binary=True)

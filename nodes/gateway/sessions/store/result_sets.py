@@ -7,7 +7,7 @@ too (statements/cursors.py).
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from sys import getsizeof
 from typing import NamedTuple
@@ -271,8 +271,12 @@ def size_of(rows: list[Row], cell_bytes: int = CELL_BYTES) -> int:
     return size
 
 
-def size_of_columns(columns: list[Column]) -> int:
-    return COLUMN_BYTES * len(columns)
+def size_of_columns(columns: Sequence[Column]) -> int:
+    size = COLUMN_BYTES * len(columns)
+    for column in columns:
+        if column.fields:
+            size += size_of_columns(column.fields)
+    return size
 
 
 def results_of(reply: Reply) -> list[Result]:
