@@ -101,7 +101,7 @@ class InsertPlan(msgspec.Struct, array_like=True, tag="insert"):
     constants: list[Any]
     computed: list[ShardSql]
     returning: ShardSql
-    shows_key: bool = False  # the error of a duplicate may show its key (duplicates.py)
+    shows_key: bool = False  # the error of a duplicate may show its key (gather/duplicates.py)
 
 
 # -- gathered statements
@@ -326,7 +326,7 @@ class GatherPlan(msgspec.Struct, array_like=True):
     runs_code: bool = False  # it may run users' functions, so only runs show its scans (gather/nested.py)
     own_scan: Scan | None = None  # the rows that a statement with code changes, if it names their keys
     draws_per_row: list[int] = []  # the values that one row takes from each of the `sequences`; see `sequences_for`
-    shown_keys: list[int] = []  # the ids of the tables and indexes whose duplicates may show their keys (duplicates.py)
+    shown_keys: list[int] = []  # ids of the tables and indexes whose keys an error may show (gather/duplicates.py)
 
     def sequences_for(self, row_count: int, is_bound: bool = False) -> list[tuple[TableDef, int]]:
         """Returns `sequences` with their numbers of values, for an INSERT of `row_count` rows from a function such as

@@ -15,8 +15,7 @@ from typing import Any, ClassVar, NamedTuple
 
 import msgspec
 
-from nodes.sql import duplicates
-from nodes.sql.gather import indexes, reads, rows
+from nodes.sql.gather import duplicates, indexes, reads, rows
 from nodes.sql.gather.reads import ReadContext, ReadPlan, RowFilter, Tuples
 from nodes.sql.gather.rows import PackedRows, Row
 from nodes.sql.keys import encoder

@@ -14,7 +14,7 @@ from typing import Any
 import apsw
 
 from nodes.core.engine import StoreBlocked
-from nodes.sql import duplicates
+from nodes.sql.gather import duplicates
 from nodes.sql.schema import BIGINT, INT, EntryKind, TableDef
 from nodes.sql.values.types import display_name
 from nodes.storage.sqlite.layout import CheckKind, Layout
