@@ -134,6 +134,8 @@ def test_pgadmin_opens_a_session(connection: Connection, reference: Connection) 
         "SELECT CASE WHEN usesuper AND pg_is_in_recovery() THEN pg_is_wal_replay_paused() ELSE false END"
         " FROM pg_catalog.pg_user WHERE usename = current_user",
         "SELECT count(*) FROM pg_catalog.pg_replication_slots",
+        "SELECT gss_authenticated, encrypted FROM pg_catalog.pg_stat_gssapi WHERE pid = pg_backend_pid()",
+        "SELECT state FROM pg_stat_activity WHERE pid = pg_backend_pid()",
         "SELECT set_config(name, setting, false) FROM pg_settings"
         " WHERE name ~ '^(bytea_output|default_table|standard_conforming|xmloption)' ORDER BY name",
     ]
