@@ -43,7 +43,7 @@ class FilterForm(RankingForm):
 
 
 class StatementForm(PeriodForm):
-    """Chooses the period on the page of a statement, and keeps the filters of the list."""
+    """Chooses the period on the page of a statement, and keeps the application that the list was filtered by."""
 
     application = forms.CharField(required=False, strip=False, widget=forms.HiddenInput)
 
@@ -77,7 +77,7 @@ def statements_page(request: HttpRequest) -> HttpResponse:
         statements.add_percentiles(list(page), selection)
     for row in page:
         row["id"] = statements.statement_id(row["database"], row["text"])
-    hint = "Part of a statement, or a fingerprint" if is_reader else "A fingerprint"
+    hint = "Text or fingerprint" if is_reader else "Fingerprint"
     content = {"page": page, "order": order, "orders": ORDERS, "search": hint}
     return render_page(request, "monitoring/statements", "Statements", period | content)
 

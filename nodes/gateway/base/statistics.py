@@ -23,8 +23,10 @@ from nodes.sql.plan import BoundStatement, PlanKind
 from nodes.sql.prepare import RESERVED_PREFIX
 from nodes.sql.schema import INTENTION_MODES, Fragment, TableDef
 from txstore.protocol import ids
+from txstore.protocol.roles import FIRST_USER, SET_PRIVILEGES, SET_ROLES
 from txstore.protocol.workload import (
     OTHER_STATEMENTS,
+    PROBE_USER,
     SYSTEM_PREFIX,
     KeyCounts,
     ShardCounts,
@@ -45,8 +47,8 @@ KEYS_REPORTED = 20
 KEY_BYTES = 200  # longer keys are not counted
 MAX_SAMPLED_LOCKS = 8  # only the keys of a fragment's first locks are counted
 
-StatementKey = tuple[str, str, str, int, bool]  # the text, database, application, id of the role, and `is_own`
-_OTHERS: StatementKey = (OTHER_STATEMENTS, "", "", 0, False)
+StatementKey = tuple[str, str, str, int, int, bool]  # text, database, application, role id, user, `is_internal`
+_OTHERS: StatementKey = (OTHER_STATEMENTS, "", "", 0, 0, False)
 
 
 class StatementStatistics:
@@ -141,9 +143,7 @@ class StatementStatistics:
         """
         if bound.description is not None or bound.reserved_table.startswith(SYSTEM_PREFIX):
             return None
-        # The monitoring checks the invariants as MAX_USER.
-        is_own = bound.is_internal or user == ids.MAX_USER or (user == 0 and _is_housekeeping(bound))
-        key = (bound.text, bound.database, bound.application, bound.role_id, is_own)
+        key = (bound.text, bound.database, bound.application, bound.role_id, user, bound.is_internal)
         counts = self._statements.get(key)
         if counts is not None:
             return counts
@@ -152,9 +152,19 @@ class StatementStatistics:
             return self._statements.setdefault(_OTHERS, StatementCounts(OTHER_STATEMENTS))
         application = bound.application.replace("\0", "")  # Django's database may refuse this character
         role = self._role_name(bound.role_id)
+        is_own = self._is_own(bound, user)
         counts = StatementCounts(bound.text, database=bound.database, application=application, role=role, is_own=is_own)
         self._statements[key] = counts
         return counts
+
+    def _is_own(self, bound: BoundStatement, user: int) -> bool:
+        """Returns whether txstore itself has sent the statement."""
+        if bound.is_internal or user == ids.MAX_USER:  # the monitoring checks the invariants as that user
+            return True
+        if user == 0:
+            return _is_housekeeping(bound)
+        # This is the role that has logged in, so SET ROLE does not change it.
+        return self._role_name(FIRST_USER + user) == PROBE_USER
 
     def record_access(self, fragments: Iterable[tuple[int, Fragment]]) -> None:
         """Counts one statement for the table and the keys of each fragment, on the shard with that number."""
@@ -200,11 +210,12 @@ class StatementStatistics:
 
 
 def _is_housekeeping(bound: BoundStatement) -> bool:
-    """Returns whether a statement of user 0 is txstore's own: it names a reserved table, or reads no table of users.
+    """Returns whether a statement of user 0 is txstore's own: it names a reserved table, copies the roles, or reads
+    no table of users.
 
     An operator's script with the cluster secret is user 0 too, and its work on the tables of users must be seen.
     """
-    if RESERVED_PREFIX in bound.text:
+    if RESERVED_PREFIX in bound.text or bound.text.startswith((SET_ROLES, SET_PRIVILEGES)):
         return True
     reads_catalogs = bound.gathered is not None and bound.gathered.plan.reads_catalogs
     return bound.kind == PlanKind.SELECT and (reads_catalogs or not bound.entry_ids)

@@ -228,6 +228,10 @@ class SqliteConnection:
             self.limit(apsw.SQLITE_LIMIT_LENGTH, _INTERNAL_VALUE_BYTES)
             self.sandbox.closed = False
 
+    def restart_scan_count(self) -> None:
+        """Lets `scanned_rows` count the engine's own statements from here on."""
+        self.sandbox.steps = -PROGRESS_STEPS
+
     def scanned_rows(self) -> int:
         """Estimates from SQLite's steps how many rows the last `run` has looked at. A short run gives 0."""
         return max(0, self.sandbox.steps) // STEPS_PER_ROW

@@ -151,12 +151,17 @@ class StoreView:
             singles = [msgspec.structs.replace(fragment, params=params, batch=[]) for params in fragment.batch]
             return ShardRows([], sum([self._run(single).row_count for single in singles]))
         rows = self._search(fragment)
+        scanned = 0
         if rows is None:
+            self._connection.restart_scan_count()
             self._fetch_for(fragment)
+            scanned = self._connection.scanned_rows()
             rows = self._change(fragment) if fragment.writes else self._select(fragment)
+        # A write searches the store when it fetches, and then runs only on the rows that it has fetched.
+        scanned = 0 if fragment.point else max(scanned, self._connection.scanned_rows())
         count = self._connection.db.changes() if fragment.writes else len(rows)
         check_counts(fragment, count, self._changes)
-        return ShardRows(rows, count)
+        return ShardRows(rows, count, scanned)
 
     def _is_empty(self, table: int) -> bool:
         """Returns whether the table certainly has no rows. One with an overlay counts as not empty."""

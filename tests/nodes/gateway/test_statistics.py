@@ -12,13 +12,16 @@ from nodes.sql.plan import BoundStatement, MergePlan, PlanKind
 from nodes.sql.schema import BIGINT, ColumnDef, Fragment, Lock, TableDef
 from txstore.protocol.ids import MAX_USER
 from txstore.protocol.requests import Statement
-from txstore.protocol.workload import OTHER_STATEMENTS, SlowCall
+from txstore.protocol.roles import FIRST_USER
+from txstore.protocol.workload import OTHER_STATEMENTS, PROBE_USER, SlowCall
 
 TABLE = TableDef(7, "accounts", 1, 1, (ColumnDef("id", BIGINT),), (0,), (0,))
 
 
 def new_statistics() -> StatementStatistics:
-    return StatementStatistics(1, 1, {7: TABLE}.get, str, lambda: 1_000)
+    return StatementStatistics(
+        1, 1, {7: TABLE}.get, lambda id: PROBE_USER if id == FIRST_USER + 9 else "app", lambda: 1_000
+    )
 
 
 def update(statistics: StatementStatistics, text: str, key: int = 1, user: int = 1, **fields: Any) -> None:
@@ -30,13 +33,16 @@ def update(statistics: StatementStatistics, text: str, key: int = 1, user: int =
 def test_only_the_sender_makes_a_statement_our_own() -> None:
     statistics = new_statistics()
     update(statistics, "UPDATE txstore_canary", user=0)
+    update(statistics, "ALTER SYSTEM ROLES ?", user=0)
+    update(statistics, "a probe", user=9, role_id=FIRST_USER + 9)
     update(statistics, "a lease", is_internal=True)
     update(statistics, "an invariant", user=MAX_USER)
     update(statistics, "UPDATE txstore_canary", application="txstore")
     update(statistics, "UPDATE accounts", user=0)
+    update(statistics, "a probe", role_id=FIRST_USER + 9)
     statistics.tick(PERIOD_TICKS)
     counted = statistics.periods(0, 0)[0].statements
-    assert [counts.is_own for counts in counted] == [True, True, True, False, False]
+    assert [counts.is_own for counts in counted] == [True] * 5 + [False] * 3
     assert counted[0].slow_calls == [SlowCall(0.5, 1_000, "t1")]
 
 

@@ -55,7 +55,8 @@ def summary(found: Evaluation) -> str:
     if found.error is not None:
         return repr(found.error)
     images = sorted(found.images, key=lambda image: repr((image.old_key, image.row)))
-    return repr((found.rows, images))
+    # `scanned` is left out, because it estimates the work, and the two work differently.
+    return repr(([(answer.rows, answer.row_count) for answer in found.rows], images))
 
 
 @pytest.mark.fuzz
@@ -146,6 +147,19 @@ def test_a_search_with_a_limit_stops_early_although_the_table_has_earlier_images
     page = reads("SELECT max(id), sum(balance) FROM (SELECT * FROM t2_1 WHERE id > ?1 ORDER BY id LIMIT 500)", 0)
     assert view.evaluate([page], pending).rows[0].rows == [[700, 500]]
     assert len(hundreds_of_steps) < 500
+    view.close()
+    engine.close()
+
+
+def test_both_estimate_the_rows_that_a_write_has_scanned(tmp_path: Path) -> None:
+    engine = with_accounts(SqliteEngine(tmp_path / "s1.db"), *[(account, account) for account in range(3_000)])
+    view = StoreView(tmp_path / "s1.db")
+    delete = writes("DELETE FROM t2_1 WHERE balance = 7")
+    delete.condition = (delete.sql.index(" WHERE"), len(delete.sql))  # as in a planned statement
+    for evaluator in (engine, view):
+        (answer,) = evaluator.evaluate([delete]).rows
+        assert answer.row_count == 1
+        assert 3_000 / 4 < answer.scanned < 3_000 * 4
     view.close()
     engine.close()
 

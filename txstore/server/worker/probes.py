@@ -31,11 +31,12 @@ from knox.settings import CONSTANTS
 from monitoring.checks.rules import ProbeResult
 from txstore.errors import StoreError
 from txstore.http_client import post_json, shut_down_after
+from txstore.protocol.workload import PROBE_USER
 from txstore.server.config import tls
 from txstore.server.hosts.reports import hung_programs
 from txstore.server.state import follower
 
-USER = "txstore-health-check"
+USER = PROBE_USER
 # The shard of the catalog answers the first part, and only the embedded PostgreSQL can evaluate the second. A log-in at
 # a SQL server also waits until its node has the current catalog.
 QUERY = "SELECT id FROM txstore_tables WHERE name = '' UNION ALL SELECT generate_series(1, 1)"
