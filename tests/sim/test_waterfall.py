@@ -3,18 +3,27 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from unittest.mock import patch
 
 import pytest
 
 from monitoring.pages.transactions import detail_context
+from nodes.gateway.sessions.store.runner import SessionRunner
 from tests.nodes.pgwire.raw import SYNC, bind, execute, parse
 from tests.sim.env.timeline import SECOND
-from tests.sim.lockstep import lockstep
+from tests.sim.lockstep import lockstep, roles_sql
 from tests.sim.sql_sessions import SimServer, SimSession
-from tests.sim.test_known_steps import ADD, READ, SCHEMA, on_short_path
 from txstore.protocol import ids
 from txstore.protocol.requests import TimingKind, Trace, TxnSummary
 
+SCHEMA = (
+    roles_sql(),
+    "CREATE TABLE t (id int PRIMARY KEY, n int)",
+    "INSERT INTO t SELECT id, 0 FROM generate_series(1, 8) id",
+    "GRANT ALL ON t TO staff",
+)
+ADD = "UPDATE t SET n = n + {1} WHERE id = {0}"
+READ = "SELECT n FROM t WHERE id = {}"
 PAUSE_US = 300_000
 
 
@@ -49,9 +58,10 @@ def pause(session: SimSession) -> None:
 def test_statements_with_ever_new_comments_take_the_short_path_and_a_loop_is_one_row(server: SimServer) -> None:
     session = server.connect()
     session.run("BEGIN", commented(ADD.format(1, 1), 1), commented(READ.format(2), 2))
-    for number in range(3, 202):
-        assert on_short_path(session, commented(READ.format(2 + number % 5), number))[1] == "SELECT 1"
-    assert on_short_path(session, commented(ADD.format(2, 1), 202) + ";") == ["UPDATE 1"]
+    with patch.object(SessionRunner, "run", side_effect=AssertionError("it took the general way")):
+        for number in range(3, 202):
+            assert session.run(commented(READ.format(2 + number % 5), number))[1] == "SELECT 1"
+        assert session.run(commented(ADD.format(2, 1), 202) + ";") == ["UPDATE 1"]
     session.run("COMMIT")
     page = detail_context(trace_of(server, newest(server).id), "https://traces/{trace_id}")
     assert [(row["title"] or row["sql"], row["count"]) for row in page["waterfall"]["rows"]] == [
