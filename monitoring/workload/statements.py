@@ -22,6 +22,7 @@ STATEMENT = ("database", "text")
 SUMS = ("total_s", "calls", "rows", "rows_read", "aborts", "lock_wait_s")
 PERCENTILES = {"p50_s": 50, "p95_s": 95, "p99_s": 99}
 MAX_NAMED_TEXTS = 100  # a query for more texts reads all rows of its interval instead
+MAX_NAMES = 100  # that a filter offers; a client can take a new application_name for each statement
 EXAMPLES = 10
 
 
@@ -43,8 +44,9 @@ class Selection:
         return rows if self.with_own else rows.filter(is_own=False)
 
     def names(self, column: str) -> list[str]:
-        """Returns the databases or applications that occur."""
-        return sorted(self.rows().exclude(**{column: ""}).values_list(column, flat=True).distinct())
+        """Returns the MAX_NAMES databases or applications with the highest total time."""
+        groups = self.rows().exclude(**{column: ""}).values(column).annotate(spent_s=Sum("total_s"))
+        return [group[column] for group in groups.order_by("-spent_s", column)[:MAX_NAMES]]
 
     def of_statement(self, id: str) -> Selection | None:
         """Narrows the selection to the statement with this id. Returns None if it does not occur."""

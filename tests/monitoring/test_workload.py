@@ -94,6 +94,15 @@ def test_the_list_is_searched_filtered_sorted_and_paged(admin_client: Client) ->
     assert listed("until=2020-01-01") == []
 
 
+def test_a_filter_offers_only_the_busiest_applications(admin_client: Client) -> None:
+    count = statements.MAX_NAMES + 1
+    usage.copy(
+        cluster_with(*[StatementCounts("q", total_s=n, application=f"w{n}") for n in range(count)]), timezone.now()
+    )
+    page = admin_client.get("/admin/statements/").text
+    assert ('value="w0"' in page, 'value="w1"' in page) == (False, True)
+
+
 def test_a_statement_merges_the_latencies_and_examples_of_all_periods(admin_client: Client) -> None:
     now = timezone.now()
     for calls, seconds, at in ((90, 0.001, now), (8, 0.1, now), (2, 3.0, now - DAY / 48)):
