@@ -26,7 +26,8 @@ def outline(plan: Plan) -> str:
     elif isinstance(pushdown, SearchPlan) and pushdown.table is not None and pushdown.route is not None:
         path = _key_path(pushdown.table, pushdown.route.depth, set(pushdown.route.key_columns))
         lines = [f"Read {pushdown.table.local_name}, {path}", f"The shards run the {plan.kind.upper()}"]
-    text = "\n".join(lines)
+    # A name may contain line breaks, and each line becomes a level of the admin's tree.
+    text = "\n".join([" ".join(line.splitlines()) for line in lines])
     return text if len(text) <= MAX_CHARACTERS else f"{text[: MAX_CHARACTERS - 1]}…"
 
 

@@ -14,11 +14,13 @@ from tests.sim.sql_sessions import SimServer
 from txstore.protocol.workload import StatementCounts
 
 EVENTS = 6_000
+BROKEN_NAME = '"a\nb\rc"'
 SETUP = (
+    f"CREATE TABLE {BROKEN_NAME} (id int PRIMARY KEY)",
     "CREATE TABLE events (id int PRIMARY KEY, kind int, seen int)",
     f"INSERT INTO events SELECT n, n, 0 FROM generate_series(1, {EVENTS}) n",
     roles_sql(),
-    "GRANT ALL ON customers, orders, lines, events TO app",
+    f"GRANT ALL ON customers, orders, lines, events, {BROKEN_NAME} TO app",
 )
 STATEMENTS = (
     "SELECT name FROM customers WHERE id = {}",
@@ -84,3 +86,10 @@ def test_a_result_in_pages_is_one_call(server: SimServer) -> None:
         session.run(sql)
     rows = counted(server, "pages")
     assert (sum(counts.calls for counts in rows), sum(counts.rows for counts in rows)) == (1, EVENTS)
+
+
+def test_a_name_with_line_breaks_adds_no_steps_to_a_plan(server: SimServer) -> None:
+    session = server.connect(application_name="breaks")
+    session.run(f"SELECT id FROM {BROKEN_NAME}")
+    (counts,) = counted(server, "breaks")
+    assert counts.plan.splitlines()[0].startswith("Read a b c, scan")
