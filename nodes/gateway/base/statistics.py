@@ -4,8 +4,8 @@ The counts of ten seconds form a *period*. The gateway keeps the last MAX_PERIOD
 worker has time to copy them. A text is *normalized* if its literals are replaced with placeholders.
 
 *Invariants*: a period has a bounded size. No user but user 0 can add more than MAX_TEXTS_PER_USER texts to it, where a
-text counts once for each database, application and role. No text contains a literal. Nothing that a user can choose
-makes its statement one of txstore's own.
+text counts once for each database and role. The names of applications never displace a text. No text contains a
+literal. Nothing that a user can choose makes its statement one of txstore's own.
 """
 
 from __future__ import annotations
@@ -39,6 +39,8 @@ MAX_PERIODS = 30
 PERIODS_PER_RESPONSE = 6
 MAX_TEXTS = 300  # in one period; further texts are counted together as OTHER_STATEMENTS
 MAX_TEXTS_PER_USER = 100
+MAX_FURTHER_SENDERS = 100  # in one period, for the second and further applications that send a text
+SEVERAL_APPLICATIONS = "(several applications)"
 MAX_SHARD_COUNTERS = 1_000  # pairs of a table and a shard, in one period
 MAX_TRACKED_KEYS = 512
 KEYS_REPORTED = 20
@@ -46,6 +48,7 @@ KEY_BYTES = 200  # longer keys are not counted
 MAX_SAMPLED_LOCKS = 8  # only the keys of a fragment's first locks are counted
 
 StatementKey = tuple[str, str, str, int, bool]  # the text, database, application, id of the role, and `is_own`
+TextKey = tuple[str, str, int, bool]  # the same without the application
 _OTHERS: StatementKey = (OTHER_STATEMENTS, "", "", 0, False)
 
 
@@ -67,6 +70,7 @@ class StatementStatistics:
         # Each closed period is paired with the tick at which it ended.
         self._closed: deque[tuple[int, StatisticsPeriod]] = deque(maxlen=MAX_PERIODS)
         self._statements: dict[StatementKey, StatementCounts] = {}
+        self._first_of_text: dict[TextKey, StatementCounts] = {}  # the counters of each text's first application
         self._texts_of_user: Counter[int] = Counter()
         self._shards: dict[tuple[int, int], list[int]] = {}  # [reads, writes], by table id and shard number
         self._keys: dict[Resource, int] = {}
@@ -121,6 +125,7 @@ class StatementStatistics:
             period = StatisticsPeriod(self._node, self._period_id, statements, self._loads(), self._hot_keys())
             self._closed.append((now, period))
             self._statements = {}
+            self._first_of_text = {}
             self._shards = {}
             self._keys = {}
             self._texts_of_user.clear()
@@ -147,13 +152,22 @@ class StatementStatistics:
         counts = self._statements.get(key)
         if counts is not None:
             return counts
-        self._texts_of_user[user] += 1
-        if len(self._statements) >= MAX_TEXTS or (user and self._texts_of_user[user] > MAX_TEXTS_PER_USER):
-            return self._statements.setdefault(_OTHERS, StatementCounts(OTHER_STATEMENTS))
+        text_key = (bound.text, bound.database, bound.role_id, is_own)
+        first = self._first_of_text.get(text_key)
+        if first is None:
+            self._texts_of_user[user] += 1
+            if len(self._first_of_text) >= MAX_TEXTS or (user and self._texts_of_user[user] > MAX_TEXTS_PER_USER):
+                return self._statements.setdefault(_OTHERS, StatementCounts(OTHER_STATEMENTS))
+        elif len(self._statements) - len(self._first_of_text) >= MAX_FURTHER_SENDERS:
+            # Many programs put their process id into their name. The text's figures matter more than its senders.
+            first.application = SEVERAL_APPLICATIONS
+            return first
         application = bound.application.replace("\0", "")  # Django's database may refuse this character
         role = self._role_name(bound.role_id)
         counts = StatementCounts(bound.text, database=bound.database, application=application, role=role, is_own=is_own)
         self._statements[key] = counts
+        if first is None:
+            self._first_of_text[text_key] = counts
         return counts
 
     def record_access(self, fragments: Iterable[tuple[int, Fragment]]) -> None:

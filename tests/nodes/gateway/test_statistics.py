@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from typing import Any
 
-from nodes.gateway.base.statistics import MAX_TEXTS_PER_USER, PERIOD_TICKS, StatementStatistics
+from nodes.gateway.base.statistics import MAX_FURTHER_SENDERS, MAX_TEXTS_PER_USER, PERIOD_TICKS, StatementStatistics
 from nodes.recorders.trace import CHARACTERS_SEARCHED, AttemptRecord
 from nodes.sql import keys
 from nodes.sql.plan import BoundStatement, MergePlan, PlanKind
@@ -40,12 +40,17 @@ def test_only_the_sender_makes_a_statement_our_own() -> None:
     assert counted[0].slow_calls == [SlowCall(0.5, 1_000, "t1")]
 
 
-def test_a_flood_of_application_names_is_bounded() -> None:
+def test_a_flood_of_application_names_is_bounded_and_displaces_no_text() -> None:
     statistics = new_statistics()
     for number in range(1_000):
         update(statistics, "text", application=str(number))
+    update(statistics, "later", application="web")
     statistics.tick(PERIOD_TICKS)
-    assert len(statistics.periods(0, 0)[0].statements) == MAX_TEXTS_PER_USER + 1
+    *flood, later = statistics.periods(0, 0)[0].statements
+    assert len(flood) == MAX_FURTHER_SENDERS + 1
+    assert sum(counts.calls for counts in flood if counts.text == "text") == 1_000
+    assert flood[0].application == "(several applications)"
+    assert (later.text, later.application) == ("later", "web")
 
 
 def test_a_flood_of_texts_leaves_room_for_other_users() -> None:
