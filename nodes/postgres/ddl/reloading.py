@@ -102,12 +102,25 @@ def _trial_of(obj: PgObject, objects: dict[str, PgObject]) -> _Trial | None:
     if obj.kind == EntryKind.TRIGGER:
         return _Trial(f"DROP TRIGGER {obj.sql_name}; {obj.script}", "(SELECT max(oid) FROM pg_trigger)")
     if obj.kind == EntryKind.STATISTICS:
-        return _Trial(f"DROP STATISTICS {obj.sql_name}; {obj.script}", f"txstore_statistics_id({name})")
+        return _trial_of_statistics(obj, objects)
     if obj.kind == EntryKind.DOMAIN:
         return _Trial(f"DROP DOMAIN {obj.sql_name} CASCADE; {obj.script}", f"{name}::regtype")
     if obj.kind in ROUTINES:
         return _Trial(f"DROP {drop_keyword(obj.kind)} {obj.sql_name} CASCADE; {obj.script}", f"{name}::regprocedure")
     return None
+
+
+def _trial_of_statistics(statistics: PgObject, objects: dict[str, PgObject]) -> _Trial:
+    """Returns the trial for a statistics object, which also plans a query of its table.
+
+    The planner computes the constant parts of its expressions. If one fails, such as 1 / 0, so would each query of the
+    table, but only in those workers that happen to have loaded the object.
+    """
+    needed = [objects[name] for name in statistics.dependency_names if name in objects]
+    tables = ", ".join([obj.sql_name for obj in needed if obj.kind == EntryKind.TABLE])
+    planning = f"DECLARE trial CURSOR FOR SELECT FROM {tables} WHERE false; CLOSE trial"
+    script = f"DROP STATISTICS {statistics.sql_name}; {statistics.script}; {planning}"
+    return _Trial(script, f"txstore_statistics_id({quote_literal(statistics.sql_name)})")
 
 
 def _trial_of_table(table: PgObject) -> _Trial | None:

@@ -22,6 +22,7 @@ TRUNCATE v
 SELECT pg_get_statisticsobjdef(oid), stxstattarget, obj_description(oid, 'pg_statistic_ext') FROM pg_statistic_ext ORDER BY 1
 CREATE FUNCTION own(int) RETURNS int IMMUTABLE RETURN $1
 CREATE STATISTICS coded ON (own(id)) FROM v -- refused
+CREATE STATISTICS failing ON (id + 1 / 0) FROM v -- refused
 DROP STATISTICS s."Risky"
 DROP STATISTICS s."Risky" -- fails
 ALTER TABLE v DROP a
