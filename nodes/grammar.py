@@ -13,6 +13,7 @@ import re
 import threading
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
+from enum import Enum, auto
 from functools import cache
 from importlib.util import find_spec
 from pathlib import Path
@@ -72,8 +73,17 @@ _DOMAIN_DEFAULT = "T"  # the subtype of ALTER DOMAIN with SET DEFAULT or DROP DE
 _JSON_TOKEN = re.compile(rb'"(?:[^"\\]++|\\.)*"|[{}]')
 
 _MARKER = "txstore_marker_"  # with a number, it takes the place of a word that is to be found in the tree
-# This finds a marker that begins a reference to a column, the target of an assignment, or the name of a setting.
-_MARKED_VALUE = re.compile(rf'(?:"fields":\[{{"String":{{"sval"|"name"):"{_MARKER}([0-9]{{1,9}})'.encode())
+# These find a marker that begins a reference to a column, and one that begins the name of what is assigned or set.
+_MARKED_COLUMN = re.compile(rf'"fields":\[{{"String":{{"sval":"{_MARKER}([0-9]{{1,9}})'.encode())
+_MARKED_TARGET = re.compile(rf'"name":"{_MARKER}([0-9]{{1,9}})'.encode())
+
+
+class NameUse(Enum):
+    """What a dotted name stands for."""
+
+    OBJECT = auto()
+    COLUMN = auto()
+    TARGET = auto()  # a field that is assigned, or a setting
 
 
 class Syntax(NamedTuple):
@@ -133,9 +143,9 @@ def syntax_of(sql: str, words: list[str] | None = None) -> Syntax:
     return Syntax(CommandKind.WRITE if writes else CommandKind.READ, _DML_TAGS.get(type, "SELECT"), locks_rows)
 
 
-def beginning_object_names(sql: str, first_words: Sequence[Token], token_count: int) -> list[Token]:
-    """Takes the first words of some dotted names in a statement, in their order. Returns those that begin the name of
-    an object, and not that of a column or a setting. Returns [] if the statement is malformed.
+def uses_of_names(sql: str, first_words: Sequence[Token], token_count: int) -> list[NameUse]:
+    """Takes the first words of some dotted names in a statement, in their order. Returns what each name stands for, or
+    [] if the statement is malformed.
     """
     pieces = []
     end = 0
@@ -146,8 +156,9 @@ def beginning_object_names(sql: str, first_words: Sequence[Token], token_count: 
         tree = _parse("".join(pieces) + sql[end:], token_count)
     except BadRequest:
         return []
-    values = set(map(int, _MARKED_VALUE.findall(tree)))
-    return [word for number, word in enumerate(first_words) if tree and number not in values]
+    uses = dict.fromkeys(map(int, _MARKED_COLUMN.findall(tree)), NameUse.COLUMN)
+    uses |= dict.fromkeys(map(int, _MARKED_TARGET.findall(tree)), NameUse.TARGET)
+    return [uses.get(number, NameUse.OBJECT) for number in range(len(first_words))] if tree else []
 
 
 def _into_clause(select: Node) -> Node:

@@ -4,11 +4,12 @@ PostgreSQL accepts only the name of its own database there, and the embedded one
 other database stays in the text, and so gets PostgreSQL's error. The bodies of functions are left as they are.
 
 A schema may be named like its database. So `shop.orders.id` can also be a column, which only the grammar can tell.
+So may a column, and `SET shop.a.b.c = 1` then assigns one of its fields.
 """
 
 from __future__ import annotations
 
-from nodes.grammar import beginning_object_names
+from nodes.grammar import NameUse, uses_of_names
 from nodes.sql.text import StatementText
 from txstore.protocol.lexer import Token, name, tokenize
 
@@ -24,7 +25,6 @@ def without_database(stmt: StatementText, database: str) -> StatementText:
         return stmt
     tokens = tokenize(stmt.sql)
     words = [token.text for token in tokens]
-    prefixes = []
     doubtful = []
     edits = []
     for at, token in enumerate(tokens):
@@ -33,14 +33,12 @@ def without_database(stmt: StatementText, database: str) -> StatementText:
         elif words[at + 1 : at + 2] == ["."] and words[at - 1] != "." and name(token.text) == database:
             prefix = Token("", token.start, tokens[at + 1].end)
             parts = _count_parts(words, at)
-            if parts == _COLUMN_PARTS:
-                prefixes.append(prefix)
-            elif parts == _OBJECT_PARTS and not _is_column_in_ddl(words, at):
-                doubtful.append((token, prefix))
-    if doubtful:
-        confirmed = set(beginning_object_names(stmt.sql, [word for word, _ in doubtful], len(tokens)))
-        prefixes += [prefix for word, prefix in doubtful if word in confirmed]
-    edits += [(prefix, " " * (prefix.end - prefix.start)) for prefix in prefixes]
+            if parts == _COLUMN_PARTS or (parts == _OBJECT_PARTS and not _is_column_in_ddl(words, at)):
+                doubtful.append((token, prefix, parts))
+    uses = uses_of_names(stmt.sql, [word for word, _, _ in doubtful], len(tokens)) if doubtful else []
+    for (_, prefix, parts), use in zip(doubtful, uses, strict=False):
+        if use == NameUse.OBJECT or (use == NameUse.COLUMN and parts == _COLUMN_PARTS):
+            edits.append((prefix, " " * (prefix.end - prefix.start)))
     return stmt.edited(edits) if edits else stmt
 
 

@@ -109,6 +109,9 @@ CREATE VIEW protocol.public.v AS TABLE protocol.public.t; ALTER TABLE protocol.p
 CREATE INDEX ON protocol.public.t (id); GRANT SELECT ON protocol.public.w TO PUBLIC; ANALYZE protocol.public.t
 BEGIN; LOCK protocol.public.t; DELETE FROM protocol.public.t WHERE id = 1; TRUNCATE protocol.protocol.t; COMMIT
 TABLE protocol.public.w
+CREATE TYPE protocol.mid AS (p protocol.pair); CREATE TYPE protocol.top AS (m protocol.mid)
+ALTER TABLE protocol.t ADD protocol protocol.top, ADD m protocol.mid
+INSERT INTO protocol.t (protocol.m.p.a) VALUES (5) RETURNING protocol::text, m::text
 TABLE txstore.public.t -- fails
 DROP TABLE txstore.public.t -- fails
 DROP TABLE IF EXISTS protocol.public.t, protocol.protocol.t CASCADE
