@@ -27,6 +27,8 @@ DROP STATISTICS s."Risky"
 DROP STATISTICS s."Risky" -- fails
 ALTER TABLE v DROP a
 DROP TABLE u
+CREATE MATERIALIZED VIEW unfilled AS SELECT id FROM v WITH NO DATA
+CREATE STATISTICS ON (id + 1) FROM unfilled
 SELECT pg_get_statisticsobjdef(oid), stxstattarget, obj_description(oid, 'pg_statistic_ext') FROM pg_statistic_ext ORDER BY 1
 DROP SCHEMA s CASCADE
 SELECT pg_get_statisticsobjdef(oid), stxstattarget, obj_description(oid, 'pg_statistic_ext') FROM pg_statistic_ext ORDER BY 1
