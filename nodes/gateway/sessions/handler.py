@@ -543,8 +543,10 @@ def _may_look_ahead(portal: Portal) -> bool:
 
 def _shown(command: SqlCommand) -> str:
     """Returns the text that the list of connections shows for a command. One about roles may have a password, so it
-    shows only its tag.
+    shows only its tag. A malformed one may have been meant as such.
     """
+    if command.is_malformed:
+        return "<malformed statement>"
     return command.tag if command.kind == CommandKind.UTILITY and command.manages_roles else command.sql
 
 

@@ -112,6 +112,13 @@ def test_a_role_sees_the_details_only_of_roles_whose_privileges_it_has(
     assert connection.execute(details, [other.info.backend_pid]).fetchall() == hidden
 
 
+def test_a_mistyped_statement_does_not_show_its_password(connection: Connection, other: Connection) -> None:
+    with pytest.raises(psycopg.errors.SyntaxError):
+        other.execute("CREATE USER typist PASSWORD 'a long secret 17' CREATDB")
+    shown = connection.execute("SELECT query FROM pg_stat_activity WHERE pid = %s", [other.info.backend_pid])
+    assert shown.fetchall() == [("<malformed statement>",)]
+
+
 def test_code_that_may_run_as_another_role_gets_no_rows(connection: Connection) -> None:
     connection.execute("CREATE FUNCTION spy() RETURNS int SECURITY DEFINER LANGUAGE plpgsql AS 'BEGIN RETURN 1; END'")
     for sql in (
