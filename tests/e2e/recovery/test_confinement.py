@@ -124,6 +124,7 @@ def test_users_can_call_only_the_reviewed_routines(superuser):
     assert public("prosecdef AND proname !~ '^pg_(try_)?advisory_'") == {
         "pg_notify",
         "set_config",
+        "txstore_cluster_rows",
         "txstore_mark",
         "txstore_number_planning",
     }
