@@ -31,22 +31,24 @@ MEMBER = "value"  # the key of an enum's member begins with this word
 KEYS = {"INT": 7, "BIGINT": -(2**40), "TEXT": "é", "BOOLEAN": True, "BYTEA": b"\xff"}
 
 
-def shape(kind: Any) -> dict[str, Any]:
+def shape(kind: Any, outer: tuple[type, ...] = ()) -> dict[str, Any]:
     """Maps each alternative of a type to its name and its parts. A part is [name, is required, shape].
 
-    Each member of an enum is an alternative.
+    Each member of an enum is an alternative. `outer` has the enclosing structs; one that contains itself has no parts
+    the second time.
     """
     info = kind if isinstance(kind, inspect.Type) else inspect.type_info(kind)
     if isinstance(info, inspect.EnumType):  # a member is stored as its value
         return {f"{MEMBER} {member.value!r}": [f"{info.cls.__name__}.{member.name}", []] for member in info.cls}
     if isinstance(info, inspect.UnionType):
-        return {key: each for member in info.types for key, each in shape(member).items()}
+        return {key: each for member in info.types for key, each in shape(member, outer).items()}
     if isinstance(info, inspect.StructType | inspect.NamedTupleType):
-        parts = [[field.name, field.required, shape(field.type)] for field in info.fields]
+        fields = () if info.cls in outer else info.fields
+        parts = [[field.name, field.required, shape(field.type, (*outer, info.cls))] for field in fields]
         form = "array" if getattr(info, "array_like", True) else f"map of {sorted(part[0] for part in parts)}"
         return {f"{form} {getattr(info, 'tag', None)}": [info.cls.__name__, parts]}
     inner = [getattr(info, name) for name in ("item_type", "key_type", "value_type") if hasattr(info, name)]
-    parts = [[str(at), True, shape(each)] for at, each in enumerate(getattr(info, "item_types", inner))]
+    parts = [[str(at), True, shape(each, outer)] for at, each in enumerate(getattr(info, "item_types", inner))]
     return {f"{type(info).__name__}{getattr(info, 'values', '')}": [type(info).__name__, parts]}
 
 

@@ -64,8 +64,8 @@ DECLARE shown text := coalesce(value, txstore_session() -> 'initial' ->> name, '
             shown := txstore_real_set_config(name, nullif(shown, ''), true);
         END IF;
     ELSIF name IN ('bytea_output', 'default_table_access_method', 'default_tablespace', 'standard_conforming_strings', 'xmloption')
-        AND lower(value) = txstore_real_current_setting(name) THEN
-        RETURN lower(value);  -- these have only one value in the store, so nothing changes
+        AND value ILIKE txstore_real_current_setting(name) THEN
+        RETURN txstore_real_current_setting(name);  -- these have only one value in the store, so nothing changes
     ELSIF value IS NOT NULL AND txstore_fact('pid', 'set_config of ' || name) IS NOT NULL AND (txstore_is_tuning(name) OR name ~ ('^(timezone'
         '|(date|interval)style|search_path|application_name|client_min_messages|synchronous_commit'
         '|(statement|lock|idle_session|idle_in_transaction_session)_timeout|default_transaction_.*)$')) THEN

@@ -27,6 +27,7 @@ def new_gateway() -> Gateway:
         node=1,
         now=0,
         boot=1,
+        clock_ms=int,
         constants=Constants(),
         env=SimpleNamespace(clock_us=int),
         counts=RequestCounters(),
