@@ -54,7 +54,7 @@ from nodes.messages import (
     SpoolRequest,
 )
 from nodes.recorders.activity import RequestKind
-from nodes.sql.interruptions import SelectWrites, missing_lock
+from nodes.sql.interruptions import SelectWrites, stopped_statement
 from txstore.errors import (
     BadRequest,
     StoreError,
@@ -196,9 +196,9 @@ class Gateway(Services):
         """Counts a finished request, and answers its client if that still waits."""
         seconds = (self.host.env.clock_us() - one_shot.begun_us) / 1e6
         outcome = result.info.code if isinstance(result, StoreError) else result.state
-        # A request is not counted if its session will send it again: as a write, or after taking an advisory lock.
+        # A request is not counted if its session will send it again: as a write, or with what it has stopped for.
         is_restarted = isinstance(result, SelectWrites) and not one_shot.request.read_only
-        if isinstance(result, Reply) or not (is_restarted or missing_lock(result.info)):
+        if isinstance(result, Reply) or not (is_restarted or stopped_statement(result.info)):
             if one_shot.kind != RequestKind.READ or not one_shot.is_on_system_table():
                 self.host.counts.finished(one_shot.kind, outcome, seconds, one_shot.is_bulk())
             self.statistics.record_run(

@@ -44,7 +44,7 @@ from nodes.gateway.execution.transactional_ddl import TransactionalDdl
 from nodes.messages import CHANGED_NOTHING, GatewayStatusResponse
 from nodes.recorders.activity import BULK_ROWS, RequestKind, Tally
 from nodes.recorders.trace import STATEMENT_CHARACTERS, STATEMENTS_KEPT, text_of
-from nodes.sql.interruptions import missing_lock
+from nodes.sql.interruptions import stopped_statement
 from nodes.sql.plan import BoundStatement, PlanKind
 from nodes.sql.prepare import refuse_locks_on_system_tables
 from nodes.sql.schema import CATALOG_TABLE
@@ -392,7 +392,7 @@ class InteractiveTxn:
     def _on_executed(self, begun_us: int, results: Results | StoreError, has_declined: bool = False) -> None:
         """Counts the statements of a call, and answers it.
 
-        An error marks the transaction as failed, so that only a rollback may follow. A missing advisory lock does not.
+        An error marks the transaction as failed, so that only a rollback may follow. A `StoppedStatement` does not.
         """
         self.session.abort_if_split(self._host.shards.retired)  # the node may have learnt of it meanwhile
         statistics = self._registry.gateway.statistics
@@ -400,9 +400,11 @@ class InteractiveTxn:
         now_us = self._host.env.clock_us()
         seconds = (now_us - begun_us) / 1e6
         self._statements_s += seconds
-        if isinstance(results, StoreError) and missing_lock(results.info) is not None and not self.is_done:
-            self.record.waterfall.wait_for_advisory_lock(now_us)
-            self._respond(results)  # the statement is undone; its session takes the advisory lock, and sends it again
+        stopped = stopped_statement(results.info) if isinstance(results, StoreError) else None
+        if stopped is not None and not self.is_done:
+            if stopped.needs_lock:
+                self.record.waterfall.wait_for_advisory_lock(now_us)
+            self._respond(results)  # the statement is undone; its session provides what it lacks, and sends it again
             return
         if not has_declined:
             self.record.waterfall.end(now_us)

@@ -50,7 +50,7 @@ from nodes.gateway.execution.transactional_ddl import TransactionalDdl
 from nodes.messages import CHANGED_NOTHING
 from nodes.recorders.activity import BULK_ROWS, RequestKind, Tally
 from nodes.recorders.trace import AttemptRecord, text_of
-from nodes.sql.interruptions import SelectLocks, SelectWrites, missing_lock
+from nodes.sql.interruptions import SelectLocks, SelectWrites, stopped_statement
 from nodes.sql.plan import BoundStatement, PlanKind
 from nodes.sql.prepare import refuse_locks_on_system_tables
 from nodes.sql.privileges import DENIED_WRITE
@@ -499,9 +499,9 @@ class OneShotRequest:
         except NotSupported as error:
             # If a deferred trigger needs an advisory lock, the whole request comes again. The lock's key may be a new
             # id, so the next run gets the same values from its sequences.
-            if (missing := missing_lock(error.info)) is not None:
+            if (stopped := stopped_statement(error.info)) is not None:
                 error.info.statement = 0
-                missing.drawn = self.bounds[0].drawn
+                stopped.drawn = self.bounds[0].drawn
             raise
         if self.ddl is not None:
             await self.ddl.before_commit(self._deadline)

@@ -26,6 +26,7 @@ class SimServer:
         self.connection = object()
         self.heartbeat = relay.Heartbeat(str(next(_pids)).encode())
         self.sessions: dict[int, SimSession] = {}
+        self.unanswered: list[relay.Call] = []  # the questions for the rows of statistics views
         self.send(self.heartbeat)
 
     def connect(self, account: relay.Account = ACCOUNT, **settings: str) -> SimSession:
@@ -45,6 +46,8 @@ class SimServer:
             if isinstance(item, relay.Output):
                 self.sessions[item.pid].outputs.append(item)
                 self.sessions[item.pid].received += item.data
+            elif isinstance(item, relay.Call) and isinstance(item.question, relay.ReadClusterRows):
+                self.unanswered.append(item)
             elif isinstance(item, relay.Call):
                 answer = relay.Answer(item.number, item.question.account)
                 self.driver.env.call_soon(lambda answer=answer: self.send(answer))

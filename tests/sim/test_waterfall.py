@@ -13,7 +13,7 @@ from tests.nodes.pgwire.raw import SYNC, bind, execute, parse
 from tests.sim.env.timeline import SECOND
 from tests.sim.lockstep import lockstep, roles_sql
 from tests.sim.sql_sessions import SimServer, SimSession
-from txstore.protocol import ids
+from txstore.protocol import ids, relay
 from txstore.protocol.requests import TimingKind, Trace, TxnSummary
 
 SCHEMA = (
@@ -97,6 +97,18 @@ def test_a_pause_of_the_holder_is_idle_time_and_a_wait_for_a_lock_of_the_other(s
     lanes = detail_context(trace)["timeline"]["lanes"]
     log_widths = [float(span["width"]) for lane in lanes for span in lane["spans"] if span["phase"] == "log"]
     assert sum(log_widths) < 1, "the shard was only idle"
+
+
+def test_a_wait_for_the_rows_of_a_statistics_view_is_no_wait_for_a_lock(server: SimServer) -> None:
+    session = server.connect()
+    session.run("BEGIN")
+    session.send("UPDATE t SET n = cardinality(pg_blocking_pids(1)) WHERE id = 8")
+    pause(session)
+    server.send(relay.Answer(server.unanswered.pop().number, [{"blockers": "[]"}, []]))
+    assert [*session.answers(), *session.run("COMMIT")] == ["UPDATE 1", "COMMIT"]
+    update, _ = newest(server).timings
+    assert (update.count, update.lock_us) == (1, 0)
+    assert update.busy_us >= PAUSE_US
 
 
 def test_a_prepared_statement_outside_a_block_has_its_timing_and_its_comment(server: SimServer) -> None:

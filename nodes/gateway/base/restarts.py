@@ -17,7 +17,7 @@ from msgspec.structs import replace
 
 from nodes.core.txn.messages import is_concurrent_update
 from nodes.gateway.base.errors import StalePlan
-from nodes.sql.interruptions import SelectLocks, SelectWrites, missing_lock
+from nodes.sql.interruptions import SelectLocks, SelectWrites, stopped_statement
 from txstore.errors import DiskFull, SnapshotTooOld, StoreError, TooLarge, TooManyRequests, TxnOutcome
 from txstore.protocol.requests import Statement
 
@@ -37,7 +37,7 @@ class Reason(Enum):
     SEARCH_ABANDONED = auto()  # its way to find rows has failed: release its locks, try the next (isolation.py)
     ROW_CHANGED = auto()  # a row is newer than its snapshot: keep its locks, and take a new snapshot
     SNAPSHOT_TOO_OLD = auto()  # a stale read does not fit its plan: take a fresh snapshot
-    MISSING_LOCK = auto()  # it has stopped at an advisory lock: take that first
+    STOPPED = auto()  # it lacks an advisory lock, or the rows of a statistics view: provide that first
     TRANSIENT_ERROR = auto()  # such as a shard without a leader: pause
 
 
@@ -85,8 +85,8 @@ def _reason_of_error(error: StoreError) -> Reason | None:
         return _REASONS[type(error)]
     if is_concurrent_update(error.info):
         return Reason.ROW_CHANGED
-    if missing_lock(error.info) is not None:
-        return Reason.MISSING_LOCK
+    if stopped_statement(error.info) is not None:
+        return Reason.STOPPED
     return Reason.TRANSIENT_ERROR if error.info.retryable or error.info.sqlstate in _RETRYABLE else None
 
 

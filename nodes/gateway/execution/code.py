@@ -41,7 +41,7 @@ from nodes.postgres.routines.replay import Replayed
 from nodes.sql.gather.planner import without_ddl
 from nodes.sql.gather.reads import ReadPlan
 from nodes.sql.gather.steps import NewRows
-from nodes.sql.interruptions import SelectWrites, missing_lock
+from nodes.sql.interruptions import SelectWrites, stopped_statement
 from nodes.sql.plan import PlanKind, TriggerEvent
 from nodes.sql.schema import RowLocks, WaitPolicy
 from txstore.errors import LockNotAvailable, TooLarge
@@ -322,8 +322,8 @@ class CodeExecutor(ExternalExecutor):
             outcome.error.detail[NOTICES] = run.notices
         with self._inherit_priority():
             ranges = await self._sequence_ranges()
-            # A statement that has stopped at an advisory lock keeps its values, for the run after it has that lock.
-            if self._has_guessed and missing_lock(outcome.error) is None:
+            # A statement that has only stopped keeps its values for its next run.
+            if self._has_guessed and stopped_statement(outcome.error) is None:
                 await ranges.give_back_unused(outcome.seq_states)
             self._bound.drawn = ranges.blocks()
             await self._conclude(outcome, ranges)

@@ -49,7 +49,7 @@ from nodes.gateway.execution.shard_reads import OUT_OF_MEMORY, IndexUnusable, Sh
 from nodes.gateway.execution.statements import Rows, parts_of
 from nodes.gateway.execution.undoing import UndoExecutor
 from nodes.postgres.routines.replay import Replayed
-from nodes.sql.interruptions import SelectWrites, missing_lock
+from nodes.sql.interruptions import SelectWrites, stopped_statement
 from nodes.sql.plan import CLOCKS, BoundStatement, GatherPlan, GatherStatement, MergePlan, PlanKind
 from nodes.workers.tasks import results_too_large
 from txstore.errors import Conflict, LockLost, NotSupported, StoreError, TooLarge
@@ -275,8 +275,8 @@ class Executor:
                 effects = await replay(statements[0], self._recorded, now_us, self._deadline)
                 return [extended(results[0], [], effects if statements[0].session else [])]
             return results
-        # The session will now wait for an advisory lock. Its holder may need the rows that this statement has locked.
-        if missing_lock(failure.info) is not None:
+        # The session may now wait for an advisory lock, whose holder may need the rows that this statement has locked.
+        if stopped_statement(failure.info) is not None:
             await access.release_statement(self._deadline)
         raise failure
 

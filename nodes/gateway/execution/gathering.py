@@ -63,7 +63,7 @@ from nodes.sql.gather.pages import NextRows, PageCursor, SpoolCursor, read_curso
 from nodes.sql.gather.reads import LIMIT_GROWTH, ReadContext, ReadPlan
 from nodes.sql.gather.rows import PackedRows
 from nodes.sql.gather.steps import ComputeValues, PlanRead, RereadRows, SameRows
-from nodes.sql.interruptions import missing_lock
+from nodes.sql.interruptions import stopped_statement
 from nodes.sql.plan import CLOCKS, BoundStatement, GatherStatement, IndexedTable, Scan, TopN
 from nodes.sql.schema import LockMode, WaitPolicy
 from txstore.errors import BadRequest, ConstraintViolation, ExpectationFailed, StoreError, TooLarge
@@ -452,7 +452,7 @@ class GatherExecutor:
         say which row that is.
         """
         plan = self._plan
-        if self._reads.searches is None or missing_lock(outcome.error) is not None:
+        if self._reads.searches is None or stopped_statement(outcome.error) is not None:
             return
         if plan.sets_sequences and (plan.written or self._row_marks) and self._searched_tables():
             raise Restart(Reason.SEARCH_ABANDONED)  # a run in a new snapshot would repeat the setval
@@ -503,11 +503,11 @@ class GatherExecutor:
         self._bound.effects = self._page_effects + outcome.effects
         if outcome.error is not None and self._gathered.session and not self._bound.is_explained:
             outcome.error.detail[EFFECTS] = earlier_effects(self._reads.access) + self._page_effects + outcome.effects
-        if (missing := missing_lock(outcome.error)) is not None:
-            missing.drawn = ranges.blocks()
+        if (stopped := stopped_statement(outcome.error)) is not None:
+            stopped.drawn = ranges.blocks()
             # The next run repeats random(), but gets new secrets, such as UUIDs. Code could otherwise learn them in
             # advance, by passing them out in the key of the lock.
-            missing.seed = self._gathered.random_seed.without_secrets()
+            stopped.seed = self._gathered.random_seed.without_secrets()
         else:
             await ranges.store_setval(outcome.seq_states)
         if outcome.error is not None:

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from nodes.gateway.execution.executor import Executor
 from nodes.gateway.execution.transactional_ddl import TransactionalDdl
 from nodes.postgres.routines.replay import Replayed
-from nodes.sql.interruptions import MISSING_LOCK
+from nodes.sql.interruptions import STOPPED
 from nodes.sql.plan import PlanKind
 from nodes.sql.prepare import refuse_locks_on_system_tables
 from txstore.errors import BadRequest, ConstraintViolation, NotSupported
@@ -22,7 +22,7 @@ from txstore.protocol.requests import NO_SEED, Isolation, Statement
 
 MAX_GRANTS = 100  # so many GRANT statements share one schema change
 # These details of an error refer to the replayed statement, and would be wrong for the one that the client sent.
-_OF_OWN_TEXT = ("position", MISSING_LOCK)
+_OF_OWN_TEXT = ("position", STOPPED)
 
 
 async def replay(

@@ -19,7 +19,7 @@ import msgspec
 from nodes.pgwire import tuning
 from nodes.postgres.client.connection import PostgresConnection, quote_literal
 from nodes.sql.catalog import Catalog
-from nodes.sql.interruptions import MissingLock
+from nodes.sql.interruptions import StoppedStatement
 from nodes.sql.plan import GatherPlan
 from nodes.sql.schema import SequenceState
 from txstore.errors import NotSupported, TooLarge
@@ -93,7 +93,7 @@ def session_after(session: str, earlier: Sequence[Effect], entries: Catalog) -> 
 def reported(connection: PostgresConnection, plan: GatherPlan) -> list[Effect]:
     """Returns the effects of the statement that has just succeeded, in their order and without those that were undone.
 
-    Raises NotSupported or TooLarge, or the error of `MissingLock` if the session must first take an advisory lock.
+    Raises NotSupported or TooLarge, or the error of `StoppedStatement` if the session must first provide something.
     """
     if not connection.effects:
         return []
@@ -106,7 +106,7 @@ def reported(connection: PostgresConnection, plan: GatherPlan) -> list[Effect]:
         is_undone = number >= count
         count = min(number, count)
         if effect.kind in _STOPS:
-            raise MissingLock(effect).as_error()
+            raise StoppedStatement(effect).as_error()
         if is_undone and unlocks_later and effect.kind in (EffectKind.LOCK, EffectKind.UNLOCK):
             raise NotSupported("pg_advisory_unlock after an exception has ended a block that locked or unlocked")
         # A materialized view is filled as its owner, who must not change another role's session.
@@ -134,13 +134,13 @@ def reported(connection: PostgresConnection, plan: GatherPlan) -> list[Effect]:
 
 
 def of_failure(connection: PostgresConnection) -> tuple[list[Effect], NotSupported | None]:
-    """Returns the calls on advisory locks before a statement's error. If it has only stopped because it needs another
-    lock, the second result is the error that says so, and otherwise None.
+    """Returns the calls on advisory locks before a statement's error. If it has only stopped for a lock or for
+    rows, the second result is the error that says so, and otherwise None.
     """
     lock_calls = list[Effect]()
     for _, effect in _reports(connection):
         if effect.kind in _STOPS:
-            return list(dict.fromkeys(lock_calls))[:MAX_LOCK_CALLS], MissingLock(effect).as_error()
+            return list(dict.fromkeys(lock_calls))[:MAX_LOCK_CALLS], StoppedStatement(effect).as_error()
         if effect.kind in (EffectKind.LOCK, EffectKind.XACT_LOCK, EffectKind.UNLOCK):
             lock_calls.append(effect)
     return effects.compacted(lock_calls)[:MAX_LOCK_CALLS], None

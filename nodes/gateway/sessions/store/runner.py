@@ -15,7 +15,7 @@ There are three exceptions:
 
 A *block* is the session's transaction (transactions.py), and requests.py explains the two kinds of requests. Whichever
 way is chosen becomes a `Fetch`, which runs the statement once. `_run_with_effects` calls that again while the statement
-lacks an advisory lock, and then applies its *effects* on the session (txstore/protocol/effects.py).
+stops (nodes/sql/interruptions.py), and then applies its *effects* on the session (txstore/protocol/effects.py).
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ from nodes.gateway.sessions.store.transactions import COMMIT_COMMAND, ReadScope,
 from nodes.pgwire import settings as guc
 from nodes.pgwire.commands import SqlCommand, split
 from nodes.pgwire.errors import not_in_block, sql_error
-from nodes.sql.interruptions import SelectLocks, SelectWrites, missing_lock
+from nodes.sql.interruptions import SelectLocks, SelectWrites, stopped_statement
 from txstore.errors import BadRequest, KeyReused, NotFound, NotSupported, ResultsLost, StoreError
 from txstore.protocol import effects
 from txstore.protocol.classifier import CommandKind
@@ -438,23 +438,23 @@ class SessionRunner:
         if isinstance(failure, SelectWrites) and not (first.writes or first.page or self._transactions.is_read_only):
             mark_as_writes(statements, failure)
             return True
-        if not isinstance(failure, StoreError) or (missing := missing_lock(failure.info)) is None:
+        if not isinstance(failure, StoreError) or (stopped := stopped_statement(failure.info)) is None:
             return False
-        if missing.request.kind == EffectKind.NEEDS_ROWS:
-            # A query of the catalogs may have had a checksum before it, which is not among the `statements`.
-            stopped = statements[min(max(0, failure.info.statement), len(statements) - 1)]
-            if missing.request.name in (stopped.cluster_rows or {}):  # a user's code has forged the request
-                return False
-            await self._add_cluster_rows(stopped, RowSet(missing.request.name))
+        if stopped.needs_lock:
+            await self._reserve_lock(stopped.request, failure)
         else:
-            await self._reserve_lock(missing.request, failure)
+            # A query of the catalogs may have had a checksum before it, which is not among the `statements`.
+            reader = statements[min(max(0, failure.info.statement), len(statements) - 1)]
+            if stopped.request.name in (reader.cluster_rows or {}):  # a user's code has forged the request
+                return False
+            await self._add_cluster_rows(reader, RowSet(stopped.request.name))
         for index, statement in enumerate(statements):
             statement.session = self._session_facts()
             # The next run must get the same values of sequences and the same random ones, so that it asks for the same
             # lock.
             if index == failure.info.statement:
-                statement.drawn = missing.drawn
-                statement.random_seed = missing.seed
+                statement.drawn = stopped.drawn
+                statement.random_seed = stopped.seed
         return True
 
     async def _reserve_lock(self, request: Effect, failure: StoreError) -> None:
