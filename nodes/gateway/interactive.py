@@ -95,7 +95,7 @@ class InteractiveTxn:
     it `is_done`, `outcome` has the reply to its commit, or the error that ended it.
     """
 
-    def __init__(self, registry: InteractiveTxns, txn: bytes, priority: bytes) -> None:
+    def __init__(self, registry: InteractiveTxns, txn: bytes, priority: bytes, is_remote: bool) -> None:
         self._registry = registry
         self._host = host = registry.host
         self.txn = txn
@@ -107,27 +107,25 @@ class InteractiveTxn:
         )
         self.session.is_interactive = True
         self.record = host.trace.begin(txn, attempt=1, shards=[], statements=[], before=None)
+        if is_remote:
+            self.record.waterfall.pause(self.record.begun_us)
         self._access = LockingAccess(host, self.session, self.record)
         self.begun_at = self.used_at = host.now  # the ticks of its begin and of its last answer
-        self.answered_at = host.now  # like `used_at`, but `may_idle` does not advance it
-        self.last: list[Statement] = []  # the texts of its current or last statements, cut short, for reports
+        self.last: list[str] = []  # the texts of its current or last statements, cut short, for reports
         # These two describe the last call that the client numbered.
         self.seq = 0
         self.op: int = TxnOp.RUN
         self.held_locks: list[str] = []  # its client's claims of named locks, as of the last call
         self.lock_wait: NamedLockWait | None = None  # the named lock that its client waits for, likewise
         self.is_busy = False  # a call is running
-        self.is_reading_beside = False  # its SQL session runs a query outside it, so its client is not idle
         self.is_done = False
         self.skips_queue = False  # the deadlock detector lets its client pass the other waiters of that lock
         self.only_waits = False  # it exists only to report such a wait, so the user's limit does not count it
         self.may_idle = False  # `interactive_idle_ms` does not apply, because its SQL session has its own timeouts
         self.outcome: Reply | StoreError | None = None
-        self._is_remote = False  # its calls come as messages, and not from an SQL session
+        self._is_remote = is_remote  # its calls come as messages; an SQL session notes the client's pauses itself
         self._is_failed = False  # a statement has failed, so only a rollback may follow
         self._last_failure: ErrorInfo | None = None  # of a statement; a rollback to a savepoint keeps it
-        self._statements_s = 0.0  # the time that its statements took, without the client's pauses between them
-        self._commit_begun_us = 0
         self._is_numbered = False  # the running call has a number, so its answer is kept
         self._now_us = host.clock_ms() * 1000  # now() is the same in all its statements, as in PostgreSQL
         self._context: StatementContext | None = None  # of the client's last statement
@@ -180,12 +178,6 @@ class InteractiveTxn:
         except StoreError as error:
             self._respond(error)
 
-    def serve_remote_client(self) -> None:
-        """Makes the time between its calls count as the client's pauses. An SQL session notes those itself."""
-        if not self._is_remote:
-            self._is_remote = True
-            self.record.waterfall.pause(self.record.begun_us)
-
     def repeat_call(self, callback: Respond) -> None:
         """Answers a repeat of the last numbered call, without running it again."""
         if self._last_response is not None:
@@ -211,11 +203,9 @@ class InteractiveTxn:
                 return
             self._registry.gateway.admit(Request(message.statements, message.timeout_ms))
             self.record.add_statements(message.statements)
-            self.last = [
-                Statement(statement.sql[:STATEMENT_CHARACTERS]) for statement in message.statements[:STATEMENTS_KEPT]
-            ]
+            self.last = [statement.sql[:STATEMENT_CHARACTERS] for statement in message.statements[:STATEMENTS_KEPT]]
             begun_us = self._host.env.clock_us()
-            self.record.waterfall.begin(TimingKind.STATEMENT, self.last[0].sql, begun_us)
+            self.record.waterfall.begin(TimingKind.STATEMENT, self.last[0], begun_us)
             for statement in message.statements:
                 # This is rounded down to whole milliseconds, like now(). Otherwise the now() of a later transaction
                 # could lie before it.
@@ -225,7 +215,6 @@ class InteractiveTxn:
             on_executed = partial(self._on_executed, begun_us)
             self._task = Task(self._run(message.statements, begun_us, deadline), on_executed)
         elif message.op == TxnOp.COMMIT:
-            self._commit_begun_us = self._host.env.clock_us()
             self.session.lock_timeout_ms = message.lock_timeout_ms
             self.record.waterfall.begin(TimingKind.COMMIT, "", self._host.env.clock_us())
             self._check_and_commit(message.statements, deadline)
@@ -258,7 +247,6 @@ class InteractiveTxn:
         self.used_at = self._host.now
         if self._is_remote and not self.is_done:
             self.record.waterfall.pause(self._host.env.clock_us())
-        self.answered_at = self._host.now
         waiting = self._waiting
         self._waiting = []
         for callback in waiting:
@@ -272,20 +260,12 @@ class InteractiveTxn:
         """
         return not (self.is_done or self.is_busy or self._is_failed or self._access.has_written_for(query))
 
-    def note_query(self, sql: str, query: BoundStatement) -> None:
+    def note_query(self, sql: str, query: BoundStatement, begun_us: int) -> None:
         """Records a query that has run beside the transaction, for the trace and the list of running work."""
-        self.answered_at = self._host.now
-        self.last = [Statement(sql[:STATEMENT_CHARACTERS])]
-        self.record.add_statements(self.last)
+        self.last = [sql[:STATEMENT_CHARACTERS]]
+        self.record.add_statement(self.last[0])
         self.record.add_plans([query])
-        waterfall = self.record.waterfall
-        waterfall.begin(TimingKind.STATEMENT, query.text, waterfall.resumed_us)
-        waterfall.end(self._host.env.clock_us())
-
-    def end_read_beside(self) -> None:
-        """Notes that its client has got the answer to a query that ran outside it."""
-        self.is_reading_beside = False
-        self.answered_at = self._host.now
+        self.record.waterfall.add_read_beside(query.text, begun_us, self._host.env.clock_us())
 
     def may_run_known(self, bound: BoundStatement) -> bool:
         """Returns whether `run_known` takes this statement under READ COMMITTED.
@@ -312,10 +292,10 @@ class InteractiveTxn:
         self.may_idle = True
         self.held_locks = []
         self.lock_wait = None
-        self.last = [Statement(step.sql[:STATEMENT_CHARACTERS])]
+        self.last = [step.sql[:STATEMENT_CHARACTERS]]
         self._waiting = [callback]
         self._context = context
-        self.record.add_statements(self.last)
+        self.record.add_statement(self.last[0])
         self._on_planned([step.bound])
         begun_us = self._host.env.clock_us()
         self.record.waterfall.begin(TimingKind.STATEMENT, step.bound.text, begun_us)
@@ -398,8 +378,6 @@ class InteractiveTxn:
         statistics = self._registry.gateway.statistics
         bounds = statistics.current.pop(self.txn, [])
         now_us = self._host.env.clock_us()
-        seconds = (now_us - begun_us) / 1e6
-        self._statements_s += seconds
         stopped = stopped_statement(results.info) if isinstance(results, StoreError) else None
         if stopped is not None and not self.is_done:
             if stopped.needs_lock:
@@ -408,6 +386,7 @@ class InteractiveTxn:
             return
         if not has_declined:
             self.record.waterfall.end(now_us)
+        seconds = (now_us - begun_us) / 1e6
         statistics.record_run(bounds, self.user, self.id, seconds, is_failed=isinstance(results, StoreError))
         if isinstance(results, StoreError):
             statistics.record_abort(bounds, self.user)
@@ -593,9 +572,9 @@ class InteractiveTxn:
                 cause = (failure.conflict.cause if failure.conflict else "") or failure.code
         if cause:
             self._host.counts.abort(cause)
-        commit_s = (self.record.ended_us - self._commit_begun_us) / 1e6 if self._commit_begun_us else 0.0
+        seconds = self.record.waterfall.latency_us / 1e6
         is_bulk = self._ddl is not None or self._access.rows_written >= BULK_ROWS
-        self._host.counts.finished(RequestKind.INTERACTIVE, outcome, self._statements_s + commit_s, is_bulk)
+        self._host.counts.finished(RequestKind.INTERACTIVE, outcome, seconds, is_bulk)
 
 
 def _allows_buffering(statements: list[Statement], first: BoundStatement) -> bool:
@@ -648,15 +627,17 @@ class InteractiveTxns:
         callback: Callable[[OpenTxnInfo | StoreError], None],
         only_waits: bool = False,
         anchor: int = 0,
+        is_remote: bool = True,
     ) -> None:
         """Opens a transaction, and calls `callback` with its id and its time limits, or with an error.
 
         `priority` is that of an earlier try, or b"". A transaction that `only_waits` serves to report a wait for a
-        named lock. `anchor` is the number of the shard that the transaction is expected to stay on, or 0.
+        named lock. `anchor` is the number of the shard that the transaction is expected to stay on, or 0. Every client
+        but an SQL session `is_remote`.
         """
-        Task(self._begin(user, priority, only_waits, anchor), callback)
+        Task(self._begin(user, priority, only_waits, anchor, is_remote), callback)
 
-    async def _begin(self, user: int, priority: bytes, only_waits: bool, anchor: int) -> OpenTxnInfo:
+    async def _begin(self, user: int, priority: bytes, only_waits: bool, anchor: int, is_remote: bool) -> OpenTxnInfo:
         """Fetches a timestamp for the new id, checks the limits, and opens the transaction."""
         node = ids.node_name(self.host.node)
         constants = self.host.constants
@@ -672,7 +653,7 @@ class InteractiveTxns:
             reason = f"this user has {limit} transactions open at {node}, which is the limit: end one of them"
             raise TooManyRequests(f"{reason}; nothing happened", constants.interactive_idle_ms // 1000)
         txn = self.attempts.new_txn_id(self.attempts.choose_coordinator(), user, anchor)
-        self.open[txn] = InteractiveTxn(self, txn, priority or ids.priority_of(txn))
+        self.open[txn] = InteractiveTxn(self, txn, priority or ids.priority_of(txn), is_remote)
         self.open[txn].only_waits = only_waits
         return OpenTxnInfo(ids.to_text(txn), constants.interactive_idle_ms, constants.txn_timeout_ms)
 
@@ -694,7 +675,6 @@ class InteractiveTxns:
         elif ids.node_of(txn) != host.node:
             self.forwarder.forward(ids.node_of(txn), message, callback)
         elif txn in self.open:
-            self.open[txn].serve_remote_client()
             self.call(self.open[txn], message, callback)
         else:
             callback(self._late_response(txn, self._outcomes.get(txn), message.op))

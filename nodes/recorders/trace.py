@@ -16,6 +16,7 @@ import heapq
 import re
 from collections import deque
 from collections.abc import Callable, Iterable
+from itertools import islice
 from operator import itemgetter
 from typing import Any
 
@@ -93,7 +94,7 @@ class AttemptRecord:
         self.state = TxnState.ACTIVE
         self.code = self.cause = ""
         self.comment = ""
-        self.waterfall = Waterfall(begun_us)
+        self.waterfall = Waterfall()
         self.retried_as = b""
         self.statements: list[tuple[str, tuple[type, ...]]] = []
         self.plans: dict[int, str] = {}  # the plans as short texts, by the position in `statements`
@@ -119,17 +120,19 @@ class AttemptRecord:
         return pattern.search(self.search_text) is not None
 
     def add_statements(self, statements: Iterable[Statement]) -> None:
-        """Records the statements' texts and the types of their parameters. Beyond STATEMENTS_KEPT, it only counts them
-        in `omitted`. An interactive transaction calls it for each request.
-        """
-        self.search_text = ""
+        """Records the statements' texts and the types of their parameters."""
         for statement in statements:
-            if len(self.statements) >= STATEMENTS_KEPT:
-                self.omitted += 1
-                continue
             params = statement.params
             values = params.values() if isinstance(params, dict) else params
-            self.statements.append((statement.sql[:STATEMENT_CHARACTERS], tuple(map(type, values))[:PARAMS_KEPT]))
+            self.add_statement(statement.sql[:STATEMENT_CHARACTERS], tuple(map(type, islice(values, PARAMS_KEPT))))
+
+    def add_statement(self, text: str, types: tuple[type, ...] = ()) -> None:
+        """Records one text that is fit to be kept. Beyond STATEMENTS_KEPT, it only counts it in `omitted`."""
+        self.search_text = ""
+        if len(self.statements) < STATEMENTS_KEPT:
+            self.statements.append((text, types))
+        else:
+            self.omitted += 1
 
     def remove_last_statement(self) -> None:
         if self.omitted:

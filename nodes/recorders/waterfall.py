@@ -19,16 +19,21 @@ MAX_TIMINGS = 40
 
 
 class Waterfall:
-    """Collects the timings of one attempt. `resumed_us` is when its client last ended a pause."""
+    """Collects the timings of one attempt.
 
-    __slots__ = ("_idle_us", "_interrupted_us", "_latest", "_paused_us", "_running", "_timings", "resumed_us")
+    `paused_us` is since when the attempt waits for its client, or 0. `latency_us` is the time of its finished
+    statements and its commit. That leaves out the reads beside it, which count as reads, and the waits for advisory
+    locks, which are the application's choice.
+    """
 
-    def __init__(self, begun_us: int) -> None:
-        self.resumed_us = begun_us
+    __slots__ = ("_idle_us", "_interrupted_us", "_latest", "_running", "_timings", "latency_us", "paused_us")
+
+    def __init__(self) -> None:
+        self.paused_us = 0
+        self.latency_us = 0
         self._timings: list[StatementTiming] = []
         self._running: StatementTiming | None = None
         self._latest: StatementTiming | None = None  # the timing that has the last finished statement
-        self._paused_us = 0  # since when the attempt waits for its client, or 0
         self._idle_us = 0  # the client's finished pauses since the last statement
         self._interrupted_us = 0  # since when the running statement waits for an advisory lock, or 0
 
@@ -36,14 +41,13 @@ class Waterfall:
         """Notes that the client has all its answers."""
         if self._running is not None:
             self.end(now_us)
-        self._paused_us = self._paused_us or now_us
+        self.paused_us = self.paused_us or now_us
 
     def resume(self, now_us: int) -> None:
         """Notes that the client has sent something."""
-        if self._paused_us:
-            self._idle_us += max(0, now_us - self._paused_us)
-            self._paused_us = 0
-            self.resumed_us = now_us
+        if self.paused_us:
+            self._idle_us += max(0, now_us - self.paused_us)
+            self.paused_us = 0
 
     def begin(self, kind: TimingKind, sql: str, now_us: int) -> None:
         """Starts a timing. If the last statement has not ended, this is its next try, and its timing goes on."""
@@ -51,8 +55,14 @@ class Waterfall:
             self._running = StatementTiming(kind, sql, now_us, idle_us=self._idle_us)
             self._idle_us = 0
         elif self._interrupted_us:
-            self._running.lock_us += now_us - self._interrupted_us
-            self._interrupted_us = 0
+            self._end_interruption(self._running, now_us)
+
+    def add_read_beside(self, sql: str, begun_us: int, now_us: int) -> None:
+        """Takes a finished query that has run outside the attempt."""
+        latency_us = self.latency_us
+        self.begin(TimingKind.STATEMENT, sql, begun_us)
+        self.end(now_us)
+        self.latency_us = latency_us
 
     def on_planned(self, sql: str, planning_us: int) -> None:
         """Takes the running statement's text without its values, by which repeats are recognized."""
@@ -63,6 +73,12 @@ class Waterfall:
     def wait_for_advisory_lock(self, now_us: int) -> None:
         """Counts the time until the next try of the running statement as a wait for a lock."""
         self._interrupted_us = now_us
+
+    def _end_interruption(self, timing: StatementTiming, now_us: int) -> None:
+        waited_us = now_us - self._interrupted_us
+        timing.lock_us += waited_us
+        self.latency_us -= waited_us
+        self._interrupted_us = 0
 
     def add_lock_wait(self, waited_us: int) -> None:
         """Takes a shard's report. That of a wait which has failed can arrive after the statement's end."""
@@ -76,11 +92,11 @@ class Waterfall:
         if timing is None:
             return
         if self._interrupted_us:
-            timing.lock_us += now_us - self._interrupted_us
-            self._interrupted_us = 0
+            self._end_interruption(timing, now_us)
         self._running = None
         timing.ended_us = now_us
         timing.busy_us = max(0, now_us - timing.begun_us)
+        self.latency_us += timing.busy_us
         is_separate = len(self._timings) < SEPARATE_TIMINGS or timing.kind != TimingKind.STATEMENT
         earlier = None if is_separate else self._timing_for(timing)
         if earlier is None:
@@ -103,7 +119,7 @@ class Waterfall:
     def report(self, until_us: int) -> list[StatementTiming]:
         """Returns the timings up to the attempt's end or the present, with what is unfinished then."""
         timings = [replace(timing) for timing in self._timings]
-        idle_us = self._idle_us + (max(0, until_us - self._paused_us) if self._paused_us else 0)
+        idle_us = self._idle_us + (max(0, until_us - self.paused_us) if self.paused_us else 0)
         if (running := self._running) is not None:
             timings.append(replace(running, busy_us=max(0, until_us - running.begun_us)))
         elif idle_us:

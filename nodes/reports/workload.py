@@ -29,7 +29,6 @@ from txstore.errors import StoreError, TransactionAborted
 from txstore.protocol import ids
 from txstore.protocol.messages import ActivityRequest, CancelRequest, StatisticsRequest, WorkloadRequest
 from txstore.protocol.namespaces import namespace_of
-from txstore.protocol.requests import Statement
 from txstore.protocol.workload import ActiveRequest, RequestState, TableLock, TableSize, TxnLocks, Workload
 
 MAX_LISTED = 100  # each of requests, open transactions and snapshots
@@ -185,7 +184,7 @@ def _request(driver: Driver, request: OneShotRequest) -> ActiveRequest:
     elif not request.read_id:
         request.read_id = f"r{ids.to_text(attempts.new_txn_id(ORACLE_GROUP, request.user))[1:]}"
     age_ms = (driver.now - request.begun_at) * TICK_MS
-    texts = _texts(request.request.statements)
+    texts = _texts([statement.sql for statement in request.request.statements[:STATEMENTS_SHOWN]])
     listed = ActiveRequest(request.id or request.read_id, driver.node, request.user, state, age_ms, texts)
     listed.plans = [bound.outline for bound in request.bounds[:STATEMENTS_SHOWN]]
     listed.rows_read = request.ddl.rows_read if request.ddl else 0
@@ -195,22 +194,23 @@ def _request(driver: Driver, request: OneShotRequest) -> ActiveRequest:
 
 
 def _transaction(driver: Driver, txn: InteractiveTxn) -> ActiveRequest:
+    paused_us = txn.record.waterfall.paused_us
     if txn.txn in driver.gateway.attempts.running:
         state = RequestState.COMMITTING
     else:
-        state = RequestState.EXECUTING if txn.is_busy or txn.is_reading_beside else RequestState.IDLE
+        state = RequestState.EXECUTING if txn.is_busy or not paused_us else RequestState.IDLE
     age_ms = (driver.now - txn.begun_at) * TICK_MS
     listed = ActiveRequest(
         txn.id, driver.node, txn.user, state, age_ms, _texts(txn.last), rows_written=txn.rows_written
     )
     if state == RequestState.IDLE:
-        listed.idle_ms = (driver.now - txn.answered_at) * TICK_MS
+        listed.idle_ms = max(0, driver.env.clock_us() - paused_us) // 1_000
     listed.plans = [bound.outline for bound in driver.gateway.statistics.current.get(txn.txn, [])[:STATEMENTS_SHOWN]]
     return listed
 
 
-def _texts(statements: list[Statement]) -> list[str]:
-    return [statement.sql[:CHARACTERS_SHOWN] for statement in statements[:STATEMENTS_SHOWN]]
+def _texts(statements: list[str]) -> list[str]:
+    return [sql[:CHARACTERS_SHOWN] for sql in statements[:STATEMENTS_SHOWN]]
 
 
 def _locks(group: Group, participant: Participant) -> list[TxnLocks]:

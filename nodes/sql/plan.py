@@ -31,6 +31,7 @@ from txstore.protocol.requests import (
     StatementContext,
     TimeSettings,
 )
+from txstore.protocol.roles import NAME_BYTES
 
 CLOCKS = 2  # the time of the statement, and then that of its transaction
 
@@ -531,6 +532,12 @@ class BoundStatement(msgspec.Struct, array_like=True):
     application: str = ""
     is_internal: bool = False
     is_further_part: bool = False  # it is one more page or batch of a call, which the statistics count only once
+
+    def set_sender(self, context: StatementContext, application: str) -> None:
+        """Notes under whom the statistics count it."""
+        self.database = context.database
+        self.role_id = context.role_id
+        self.application = application[:NAME_BYTES]
 
     def have_shards_check_grants(self) -> None:
         """Sends the `grants` along to the shards, which then confirm that the role's privileges are unchanged."""

@@ -25,7 +25,6 @@ from nodes.sql.time_budget import BudgetExceeded, length_of
 from txstore.errors import BadRequest, NotSupported, StoreError, internal_error
 from txstore.protocol import notifications
 from txstore.protocol.requests import Statement, StatementContext, TimeSettings
-from txstore.protocol.roles import NAME_BYTES
 from txstore.protocol.workload import COORDINATION_TABLES, SYSTEM_PREFIX
 
 RESERVED_PREFIX = "txstore_"
@@ -295,9 +294,7 @@ def _bind(number: int, statement: Statement, binder: Binder, shards: ShardMap, n
             bound.reads_only = False  # the gateway writes the notifications
         bound.gathered.may_spool = statement.may_spool or statement.page is not None
     bound.as_text = statement.as_text
-    bound.database = statement.context.database
-    bound.role_id = statement.context.role_id
-    bound.application = statement.application[:NAME_BYTES]
+    bound.set_sender(statement.context, statement.application)
     bound.is_internal = statement.is_internal or statement.is_restore
     is_later_page = statement.page is not None and bool(statement.page.after)
     bound.is_further_part = is_later_page or (statement.copy_part is not None and not statement.copy_part.is_last)

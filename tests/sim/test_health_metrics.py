@@ -48,6 +48,17 @@ def test_latency_has_the_wait_for_a_lock_but_not_the_pause_of_a_client(server: S
     assert round(measured(server, RequestKind.INTERACTIVE, "_sum") - before_s) == 2
 
 
+def test_a_read_beside_a_transaction_counts_only_as_a_read(server: SimServer) -> None:
+    session = server.connect()
+    run(session, "BEGIN", UPDATE, "SELECT id FROM other WHERE id = 1")
+    (txn,) = server.driver.gateway.interactive.open.values()
+    latency_us = txn.record.waterfall.latency_us
+    reads = measured(server, RequestKind.READ, "_count")
+    run(session, "SELECT id FROM other WHERE id = 2")
+    assert (txn.record.waterfall.latency_us, measured(server, RequestKind.READ, "_count")) == (latency_us, reads + 1)
+    run(session, "ROLLBACK")
+
+
 @pytest.mark.parametrize(
     ("texts", "is_measured"),
     [

@@ -64,20 +64,26 @@ class KnownStatement:
         self.description = messages.row_description(self.columns, [0] * len(self.columns), UTF8)
         self.declined = 0  # how many of its latest runs in a row have declined
         self._binder = binder
-        self._sample = sample
         self._context = context
         self._needs_grants = needs_grants
         # These are the positions of the literals that the template takes as its last parameters. The others are fixed.
         self._variable = [] if plan.template is None else list(plan.template.literals)
         self._variable_types = plan.parameters[len(plan.parameters) - len(self._variable) :]
         self._fixed = [position for position in range(len(sample.literals)) if position not in self._variable]
+        self._fixed_literals = [sample.literals[position] for position in self._fixed]
 
     def fits(self, text: SplitText) -> bool:
         """Returns whether a text with the shape of the sample also has its fixed literals."""
-        return all(text.literals[position] == self._sample.literals[position] for position in self._fixed)
+        return [text.literals[position] for position in self._fixed] == self._fixed_literals
 
     def bind(
-        self, gateway: Services, text: SplitText | None, params: list[Any], now_us: int, statement_us: int
+        self,
+        gateway: Services,
+        text: SplitText | None,
+        params: list[Any],
+        now_us: int,
+        statement_us: int,
+        application: str,
     ) -> BoundStatement | None:
         """Binds the plan to `params`, and to the literals of `text` if it is a template. Returns None if that fails.
 
@@ -97,8 +103,7 @@ class KnownStatement:
             return None
         finally:
             LOOP_BUDGET.end()
-        bound.database = self._context.database
-        bound.role_id = self._context.role_id
+        bound.set_sender(self._context, application)
         if self._needs_grants:
             bound.have_shards_check_grants()
         return bound
@@ -119,7 +124,14 @@ class KnownStatements:
         self._known: dict[object, KnownStatement] = {}  # by scope, and by the text or its shape
 
     def find(
-        self, scope: bytes, sql: str, params: list[Any], now_us: int, statement_us: int, only_reads: bool
+        self,
+        scope: bytes,
+        sql: str,
+        params: list[Any],
+        now_us: int,
+        statement_us: int,
+        application: str,
+        only_reads: bool,
     ) -> tuple[KnownStatement, BoundStatement] | None:
         """Returns the known statement for a text, and its plan bound to the text's values.
 
@@ -137,7 +149,7 @@ class KnownStatements:
         if known.declined >= MAX_FALLBACKS and known.declined % RETRY_EVERY:
             known.declined += 1
             return None
-        bound = known.bind(gateway, text, params, now_us, statement_us)
+        bound = known.bind(gateway, text, params, now_us, statement_us, application)
         return None if bound is None else (known, bound)
 
     def _look_up(self, scope: bytes, sql: str) -> tuple[KnownStatement | None, SplitText | None]:
@@ -266,7 +278,7 @@ class ReadRun:
         self._gateway = gateway
         self._user = user
         self._txn = txn
-        self._begun_us = gateway.host.env.clock_us()
+        self.begun_us = gateway.host.env.clock_us()
         self._done: Future[None] = Future()
         self._by_shard: Rows | None = None  # the shards' answers, if they have run the statement themselves
         self._selected: list[list[Value]] | None = None  # the rows of a bound plan
@@ -312,7 +324,7 @@ class ReadRun:
         self.known.declined += 1
         if rows is not None:
             host = self._gateway.host
-            seconds = (host.env.clock_us() - self._begun_us) / 1e6
+            seconds = (host.env.clock_us() - self.begun_us) / 1e6
             self.known.declined = 0
             self.bound.row_count = len(rows)
             self._gateway.statistics.record_run([self.bound], self._user, self._txn, seconds, is_failed=False)

@@ -176,7 +176,6 @@ class ProtocolHandler:
 
     async def _on_query(self, fields: MessageReader) -> None:
         text, comment = split_comment(fields.string())
-        self._session.transactions.requester.comment = comment
         parsed = await self._session.split(text)
         fields.end()
         self._session.statements.drop("")  # as in PostgreSQL, a Query destroys the unnamed prepared statement
@@ -184,20 +183,20 @@ class ProtocolHandler:
             self._channel.send(messages.EMPTY_QUERY)
         with self._session.user.reserving(_metered_size(parsed)):
             if self._begins_transaction() and (len(parsed) == 1 or all(map(_is_undone_by_rollback, parsed))):
-                await self._session.retries.run(partial(self._run_all, parsed))
+                await self._session.retries.run(partial(self._run_all, parsed, comment))
             else:
-                await self._run_all(parsed)
+                await self._run_all(parsed, comment)
         if len(parsed) == 1:
             self._short_path.learn(text, parsed[0], [])
 
-    async def _run_all(self, parsed: tuple[SqlCommand, ...]) -> None:
+    async def _run_all(self, parsed: tuple[SqlCommand, ...], comment: str) -> None:
         """Runs the commands of a Query and sends their results. The last ones go as one request if `_can_batch` allows
         it.
         """
         session = self._session
         tail_start = _start_of_tail(parsed)
         for index, command in enumerate(parsed):
-            session.mark_active(_shown(command))
+            session.mark_active(_shown(command), comment)
             if index:
                 session.begin_statement()
             if index == tail_start and self._can_batch(parsed[index:]):
@@ -390,8 +389,7 @@ class ProtocolHandler:
         if (command := portal.statement.command) is None:
             self._channel.send(messages.EMPTY_QUERY)
             return
-        self._session.transactions.requester.comment = portal.statement.comment
-        self._session.mark_active(_shown(command))
+        self._session.mark_active(_shown(command), portal.statement.comment)
         self._session.check_not_failed(command)
         retries = self._session.retries
         execute = partial(self._execute, name, portal, portal.rows is None, undescribed is portal, max_rows)

@@ -113,8 +113,9 @@ class SqlSession:
         statement = Statement("", context=self.settings.context)
         self.gateway.statements.authorizer.assign_roles([statement], self.user.account.id)
 
-    def mark_active(self, sql: str) -> None:
-        """Notes that the statement `sql` begins."""
+    def mark_active(self, sql: str, comment: str) -> None:
+        """Notes that the statement `sql` begins. Its `comment` from sqlcommenter goes into its trace."""
+        self.transactions.requester.comment = comment
         # The id of an earlier commit in this query does not tell the outcome of this statement.
         if self.channel.has_committed:
             self.channel.announce("")

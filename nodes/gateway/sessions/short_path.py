@@ -56,6 +56,7 @@ class ShortPath:
         self._known = session.gateway.known_statements
         self._length = 0  # of all these messages, in bytes
         self._sql = ""
+        self._comment = ""
         self._statement: PreparedStatement | None = None  # None for a Query
         self._describes = False  # the client expects RowDescription
 
@@ -110,9 +111,8 @@ class ShortPath:
         self._statement = None
         self._describes = True
         sql, comment = split_comment(fields.string())
-        self._session.transactions.requester.comment = comment
         fields.end()
-        return self._find(sql, [])
+        return self._find(sql, comment, [])
 
     def _find_prepared(self, fields: MessageReader, following: bytes) -> ReadRun | StepRun | None:
         """Takes the fields of a Bind, and the bytes `following` it, which must be [Describe,] Execute and Sync."""
@@ -122,18 +122,18 @@ class ShortPath:
         self._length += len(_DESCRIBE_AND_EXECUTE if self._describes else _EXECUTE)
         bind = messages.Bind(fields)
         statement = self._statement = self._session.statement(bind.statement)
-        self._session.transactions.requester.comment = statement.comment
         command = statement.command
         if command is None or command.kind != CommandKind.READ or len(command.sql) > CACHED_CHARACTERS:
             return None
         # Only the unnamed portal with rows in the text format is served here.
         if bind.portal or bind.result_formats not in ([], [FormatCode.TEXT]) or len(bind.cells) != len(statement.oids):
             return None
-        if (params := _parameters(bind, statement)) is None or (read := self._find(command.sql, params)) is None:
+        params = _parameters(bind, statement)
+        if params is None or (read := self._find(command.sql, statement.comment, params)) is None:
             return None
         return None if statement.is_described and statement.columns != read.known.columns else read
 
-    def _find(self, sql: str, params: Row) -> ReadRun | StepRun | None:
+    def _find(self, sql: str, comment: str, params: Row) -> ReadRun | StepRun | None:
         """Looks up the text among the known statements, and returns the kind of run that fits the session's
         transaction.
         """
@@ -145,12 +145,15 @@ class ShortPath:
         now_us = statement_us if block is None else block.now_us
         session.user.check_memory_limit()
         takes_steps = self._statement is None and session.transactions.takes_known_steps
-        match = self._known.find(session.settings.plan_scope, sql, params, now_us, statement_us, not takes_steps)
+        settings = session.settings
+        match = self._known.find(
+            settings.plan_scope, sql, params, now_us, statement_us, settings.application, not takes_steps
+        )
         if match is None:
             return None
         known, bound = match
-        bound.application = session.settings.application
         self._sql = sql
+        self._comment = comment
         txn = None if block is None else block.txn
         # A read runs outside the transaction if it cannot meet any row that the transaction has written.
         if known.is_read and (block is None or (txn is not None and txn.may_read_beside(bound))):
@@ -163,7 +166,7 @@ class ShortPath:
     async def answer_step(self, step: StepRun) -> bool:
         """Works like `answer`, for a step of the transaction. If it raises StoreError, the message counts as read."""
         session = self._session
-        session.mark_active(self._sql)
+        session.mark_active(self._sql, self._comment)
         session.statements.drop("")
         try:
             await session.transactions.run_known(step)
@@ -185,7 +188,7 @@ class ShortPath:
     async def answer(self, read: ReadRun) -> bool:
         """Runs a read and sends its answer, except for ReadyForQuery. Returns False if the read declines."""
         session = self._session
-        session.mark_active(self._sql)
+        session.mark_active(self._sql, self._comment)
         await read.start(
             session.gateway.host.now + 1 + min(MAX_WAIT_MS, session.settings.request_timeout_ms) // TICK_MS
         )
@@ -213,7 +216,7 @@ class ShortPath:
             session.timeouts.stop()
             return
         block.has_queried = True
-        block.txn.note_query(self._sql, read.bound)
+        block.txn.note_query(self._sql, read.bound, read.begun_us)
         if self._statement is not None:
             # Within a block, the unnamed portal outlives the Sync. So it stays, without any rows left.
             portal = Portal(self._statement, [])

@@ -16,7 +16,7 @@ TRACEPARENT = f"00-{'a' * 32}-{'b' * 16}-01"
 
 
 def test_any_number_of_statements_is_counted_in_a_bounded_number_of_rows() -> None:
-    recorder = Waterfall(BEGUN_US)
+    recorder = Waterfall()
     for number in range(1_000):
         now_us = BEGUN_US + 100 * number
         recorder.pause(now_us)

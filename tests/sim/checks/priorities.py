@@ -34,7 +34,11 @@ class PriorityMonitor:
         begin = interactive.begin
 
         def watched(
-            user: int, priority: bytes, callback: Callable[[OpenTxnInfo | StoreError], None], *options: int
+            user: int,
+            priority: bytes,
+            callback: Callable[[OpenTxnInfo | StoreError], None],
+            *options: int,
+            **named: bool,
         ) -> None:
             sent_at = cluster.timeline.now
 
@@ -45,7 +49,7 @@ class PriorityMonitor:
                     self._answered[txn] = cluster.timeline.now
                 callback(end)
 
-            begin(user, priority, answered, *options)
+            begin(user, priority, answered, *options, **named)
 
         interactive.begin = watched  # type: ignore[method-assign]
 

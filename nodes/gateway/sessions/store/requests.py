@@ -146,7 +146,8 @@ class Requester:
 
     async def _begin(self, priority: bytes, only_waits: bool, anchor: int) -> InteractiveTxn:
         begun: Future[InteractiveTxn] = Future()
-        self.gateway.interactive.begin(self.user, priority, partial(self._on_begun, begun), only_waits, anchor)
+        on_begun = partial(self._on_begun, begun)
+        self.gateway.interactive.begin(self.user, priority, on_begun, only_waits, anchor, is_remote=False)
         txn: InteractiveTxn = await self.wait(begun)
         return txn
 

@@ -163,13 +163,10 @@ class Transactions:
         _check_size(request.statements)
         request.held_locks = self.locks.claims
         self.interrupts.begin_request()
-        txn = None if self.block is None else self.block.txn
         # A session that holds locks needs no permit, because the requests that have the permits may be waiting for it.
-        needs_permit = not request.held_locks and txn is None
+        needs_permit = not request.held_locks and (self.block is None or self.block.txn is None)
         if needs_permit and not (permit := self.user.requests.acquire()).is_done:
             await self.interrupts.wait(permit)
-        if txn is not None:
-            txn.is_reading_beside = True
         try:
             if needs_permit:
                 self.interrupts.check_request()
@@ -183,8 +180,6 @@ class Transactions:
             failed_index = max(0, min(error.info.statement, len(commands) - 1))
             raise commands[failed_index].locate_error(error) from None
         finally:
-            if txn is not None:
-                txn.end_read_beside()
             if needs_permit:
                 self.user.requests.release()
 
