@@ -443,8 +443,9 @@ groups:
     for: 10s
     keep_firing_for: 10s
   - alert: TxstoreRefusedReads
-    expr: ((sum(irate(txstore_transactions_total{kind="read", outcome="unavailable"}[1m])) / sum(irate(txstore_transactions_total{kind="read"}[1m])))
-      >= 0.05) and (sum(irate(txstore_transactions_total{kind="read", outcome="unavailable"}[1m])) >= 0.5)
+    expr: ((sum(irate(txstore_transactions_total{kind="read", outcome=~"unavailable|outcome_unknown|internal|timed_out"}[1m]))
+      / sum(irate(txstore_transactions_total{kind="read"}[1m]))) >= 0.05) and (sum(irate(txstore_transactions_total{kind="read",
+      outcome=~"unavailable|outcome_unknown|internal|timed_out"}[1m])) >= 0.5)
     labels:
       check: reads_refused
       subject: cluster
@@ -457,9 +458,9 @@ groups:
     for: 5s
     keep_firing_for: 5s
   - alert: TxstoreFailedTransactions
-    expr: ((sum(irate(txstore_transactions_total{kind!="read", outcome=~"unavailable|outcome_unknown|internal"}[1m]))
+    expr: ((sum(irate(txstore_transactions_total{kind!="read", outcome=~"unavailable|outcome_unknown|internal|timed_out"}[1m]))
       / sum(irate(txstore_transactions_total{kind!="read"}[1m]))) >= 0.05) and (sum(irate(txstore_transactions_total{kind!="read",
-      outcome=~"unavailable|outcome_unknown|internal"}[1m])) >= 0.5)
+      outcome=~"unavailable|outcome_unknown|internal|timed_out"}[1m])) >= 0.5)
     labels:
       check: transactions_failed
       subject: cluster

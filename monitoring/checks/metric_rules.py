@@ -29,8 +29,8 @@ MIN_WAITING = 2  # more clients than a single slow job accounts for
 FINISHED = "txstore_transactions_total"
 ABORTS = "txstore_aborts_total"
 DURATION = "txstore_transaction_duration_seconds"
-# These errors are the store's fault. A full disk and conflicts have their own checks.
-STORE_FAULTS = "unavailable|outcome_unknown|internal"
+# These errors are the store's fault, or show that it is too slow. A full disk and conflicts have their own checks.
+STORE_FAULTS = "unavailable|outcome_unknown|internal|timed_out"
 KIND_NAMES = {"read": "reads", "write": "one-shot writes", "interactive": "interactive transactions"}
 
 
@@ -249,47 +249,50 @@ class JournalSize(MetricCheck):
 
 
 @dataclass(frozen=True, kw_only=True)
-class ReadsRefused(MetricCheck):
-    """Checks that the nodes answer snapshot reads. A user who exceeds a personal limit does not count."""
+class FailureShare(MetricCheck):
+    """The base class of the checks that few requests of the `kinds` fail through the store's fault, or time out.
+
+    An application's own errors, such as a violated constraint or an exceeded personal limit, do not count.
+    """
+
+    kinds = ""  # selects values of the label `kind`
+    noun = ""  # for these requests
+
+    warn_share: float = 0.05
+    min_per_s: float = 0.5
+
+    def condition(self, scale: float) -> Expression:
+        failed = rate(FINISHED, kind=self.kinds, outcome=STORE_FAULTS)
+        share = failed / rate(FINISHED, kind=self.kinds)
+        return (share >= self.warn_share * scale) & (failed >= self.min_per_s * scale)
+
+    def describe(self, subject: str, value: float, windows: Windows) -> str:
+        code = _largest(rate(FINISHED, by="outcome", kind=self.kinds, outcome=STORE_FAULTS), windows)
+        return f"{value:.0%} of the {self.noun} fail; the main error is {code}"
+
+
+@dataclass(frozen=True, kw_only=True)
+class ReadsRefused(FailureShare):
+    """Checks that the nodes answer snapshot reads."""
 
     name = "reads_refused"
     title = "Refused reads"
     advice = "Look for a group without a leader, and for long reads that keep the worker processes busy."
     healthy = "reads are answered"
-
-    warn_share: float = 0.05
-    min_per_s: float = 0.5
-
-    def condition(self, scale: float) -> Expression:
-        refused = rate(FINISHED, kind="read", outcome="unavailable")
-        return (refused / rate(FINISHED, kind="read") >= self.warn_share * scale) & (refused >= self.min_per_s * scale)
-
-    def describe(self, subject: str, value: float, windows: Windows) -> str:
-        return f"{value:.0%} of the reads are refused as unavailable"
+    kinds = "read"
+    noun = "reads"
 
 
 @dataclass(frozen=True, kw_only=True)
-class TransactionsFailed(MetricCheck):
-    """Checks that one-shot writes and interactive transactions do not fail through the store's fault.
-
-    An application's own errors, such as a violated constraint, do not count.
-    """
+class TransactionsFailed(FailureShare):
+    """Checks that one-shot writes and interactive transactions succeed."""
 
     name = "transactions_failed"
     title = "Failed transactions"
     advice = "The aborted transactions show their errors. Look for a group without a leader, and for overloaded nodes."
     healthy = "the store fails no transactions"
-
-    warn_share: float = 0.05
-    min_per_s: float = 0.5
-
-    def condition(self, scale: float) -> Expression:
-        failed = rate(FINISHED, kind="!read", outcome=STORE_FAULTS)
-        return (failed / rate(FINISHED, kind="!read") >= self.warn_share * scale) & (failed >= self.min_per_s * scale)
-
-    def describe(self, subject: str, value: float, windows: Windows) -> str:
-        code = _largest(rate(FINISHED, by="outcome", kind="!read", outcome=STORE_FAULTS), windows)
-        return f"{value:.0%} of the transactions fail; the main error is {code}"
+    kinds = "!read"
+    noun = "transactions"
 
 
 def _abort_share(seconds: int) -> Expression:

@@ -53,7 +53,7 @@ from nodes.messages import (
     LockWaited,
     SpoolRequest,
 )
-from nodes.recorders.activity import RequestKind
+from nodes.recorders.activity import RequestKind, outcome_of
 from nodes.sql.interruptions import SelectWrites, stopped_statement
 from txstore.errors import (
     BadRequest,
@@ -195,12 +195,13 @@ class Gateway(Services):
     def _respond(self, one_shot: OneShotRequest, result: Reply | StoreError) -> None:
         """Counts a finished request, and answers its client if that still waits."""
         seconds = (self.host.env.clock_us() - one_shot.begun_us) / 1e6
-        outcome = result.info.code if isinstance(result, StoreError) else result.state
+        outcome = outcome_of(result.info) if isinstance(result, StoreError) else result.state
         # A request is not counted if its session will send it again: as a write, or with what it has stopped for.
         is_restarted = isinstance(result, SelectWrites) and not one_shot.request.read_only
         if isinstance(result, Reply) or not (is_restarted or stopped_statement(result.info)):
             if one_shot.kind != RequestKind.READ or not one_shot.is_on_system_table():
-                self.host.counts.finished(one_shot.kind, outcome, seconds, one_shot.is_bulk())
+                rows_read = sum([bound.rows_read for bound in one_shot.bounds])
+                self.host.counts.finished(one_shot.kind, outcome, seconds, one_shot.is_bulk(), rows_read)
             self.statistics.record_run(
                 one_shot.bounds, one_shot.user, one_shot.id, seconds, isinstance(result, StoreError)
             )
@@ -208,11 +209,11 @@ class Gateway(Services):
             self._in_flight[one_shot.user] -= 1
             on_end(result)
 
-    def abandon(self, one_shot: OneShotRequest) -> None:
-        """Stops a request whose answer nobody wants any more."""
+    def abandon(self, one_shot: OneShotRequest, error: StoreError | None = None) -> None:
+        """Stops a request whose answer nobody wants any more: because of an `error`, or else as its client has gone."""
         if self.requests.pop(one_shot, None) is not None:
             self._in_flight[one_shot.user] -= 1
-            one_shot.cancel(TransactionAborted(CLIENT_DISCONNECTED, sqlstate="57014"), is_awaited=False)
+            one_shot.cancel(error or TransactionAborted(CLIENT_DISCONNECTED, sqlstate="57014"), is_awaited=False)
 
     def _next_request_id(self) -> int:
         """Returns an id for a request or a read. It is unique across restarts of this node."""

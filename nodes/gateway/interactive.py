@@ -42,7 +42,7 @@ from nodes.gateway.execution.replay import replay
 from nodes.gateway.execution.services import Services
 from nodes.gateway.execution.transactional_ddl import TransactionalDdl
 from nodes.messages import CHANGED_NOTHING, GatewayStatusResponse
-from nodes.recorders.activity import BULK_ROWS, RequestKind, Tally
+from nodes.recorders.activity import BULK_ROWS, TIMED_OUT, RequestKind, Tally, outcome_of
 from nodes.recorders.trace import STATEMENT_CHARACTERS, STATEMENTS_KEPT, text_of
 from nodes.sql.interruptions import stopped_statement
 from nodes.sql.plan import BoundStatement, PlanKind
@@ -119,6 +119,7 @@ class InteractiveTxn:
         self.lock_wait: NamedLockWait | None = None  # the named lock that its client waits for, likewise
         self.is_busy = False  # a call is running
         self.is_done = False
+        self.has_timed_out = False  # its SQL session has given up a statement at `statement_timeout`
         self.skips_queue = False  # the deadlock detector lets its client pass the other waiters of that lock
         self.only_waits = False  # it exists only to report such a wait, so the user's limit does not count it
         self.may_idle = False  # `interactive_idle_ms` does not apply, because its SQL session has its own timeouts
@@ -126,6 +127,7 @@ class InteractiveTxn:
         self._is_remote = is_remote  # its calls come as messages; an SQL session notes the client's pauses itself
         self._is_failed = False  # a statement has failed, so only a rollback may follow
         self._last_failure: ErrorInfo | None = None  # of a statement; a rollback to a savepoint keeps it
+        self._rows_read = 0  # by its statements so far
         self._is_numbered = False  # the running call has a number, so its answer is kept
         self._now_us = host.clock_ms() * 1000  # now() is the same in all its statements, as in PostgreSQL
         self._context: StatementContext | None = None  # of the client's last statement
@@ -387,6 +389,7 @@ class InteractiveTxn:
         if not has_declined:
             self.record.waterfall.end(now_us)
         seconds = (now_us - begun_us) / 1e6
+        self._rows_read += sum([bound.rows_read for bound in bounds])
         statistics.record_run(bounds, self.user, self.id, seconds, is_failed=isinstance(results, StoreError))
         if isinstance(results, StoreError):
             statistics.record_abort(bounds, self.user)
@@ -566,15 +569,18 @@ class InteractiveTxn:
         outcome = self.record.code or TxnState.COMMITTED
         failure = self._last_failure
         # A client must roll back after a statement has failed, so that failure is what has ended the transaction.
-        if failure is not None and cause == GatewayCause.ROLLED_BACK and outcome == TransactionAborted.code:
-            outcome = failure.code
+        is_rolled_back = cause == GatewayCause.ROLLED_BACK and outcome == TransactionAborted.code
+        if is_rolled_back and self.has_timed_out:
+            outcome = TIMED_OUT
+        elif is_rolled_back and failure is not None:
+            outcome = outcome_of(failure)
             if failure.code == Conflict.code:
                 cause = (failure.conflict.cause if failure.conflict else "") or failure.code
         if cause:
             self._host.counts.abort(cause)
         seconds = self.record.waterfall.latency_us / 1e6
         is_bulk = self._ddl is not None or self._access.rows_written >= BULK_ROWS
-        self._host.counts.finished(RequestKind.INTERACTIVE, outcome, seconds, is_bulk)
+        self._host.counts.finished(RequestKind.INTERACTIVE, outcome, seconds, is_bulk, self._rows_read)
 
 
 def _allows_buffering(statements: list[Statement], first: BoundStatement) -> bool:

@@ -44,11 +44,11 @@ class Metric(NamedTuple):
 # fmt: off
 TRANSACTIONS = (
     Metric("txstore_transactions_total", MetricKind.COUNTER, labels=("kind", "outcome"), is_essential=True,
-           help="Finished requests of the kinds read, write and interactive. The outcome is committed or an error"
-                " code. The rate of the committed ones is the throughput."),
+           help="Finished requests of the kinds read, write and interactive. The outcome is committed, timed_out or"
+                " an error code. The rate of the committed ones is the throughput."),
     Metric("txstore_transaction_duration_seconds", MetricKind.HISTOGRAM, labels=("kind",), is_essential=True,
-           help="Time that a committed request or transaction took, without its client's pauses. Migrations, dumps"
-                " and loads are left out. Compare the 99th percentile with last week."),
+           help="Time that a committed request or transaction took, without its client's pauses. Migrations, dumps,"
+                " loads and reports are left out. Compare the 99th percentile with last week."),
     Metric("txstore_aborts_total", MetricKind.COUNTER, labels=("cause",), is_essential=True,
            help="Aborted attempts by cause. Many with the cause wounded or timed_out mean that transactions compete"
                 " for the same rows."),

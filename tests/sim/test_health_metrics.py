@@ -2,10 +2,17 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterator
+from typing import Any
+from unittest.mock import patch
 
 import pytest
 
+from nodes.core.replicated_log import TICK_MS
+from nodes.gateway.base.tasks import Future
+from nodes.gateway.execution.known_statements import ReadRun
+from nodes.recorders import activity
 from nodes.recorders.activity import BULK_ROWS, RequestKind
 from nodes.reports.workload import WorkloadReport
 from tests.sim.env.timeline import SECOND
@@ -81,6 +88,23 @@ def test_bulk_work_has_no_latency(server: SimServer, texts: list[str], is_measur
     assert sum(measured(server, kind, "_count") for kind in RequestKind) - before == is_measured
 
 
+@pytest.mark.parametrize(
+    "texts",
+    [
+        ["SELECT count(*) FROM accounts WHERE balance >= 0"],
+        ["SELECT count(*) FROM accounts a JOIN accounts b ON a.balance + 1 = b.id WHERE b.balance >= 0"],
+        ["BEGIN ISOLATION LEVEL REPEATABLE READ", "SELECT count(*) FROM accounts WHERE balance >= 0", "COMMIT"],
+    ],
+)
+def test_a_report_has_no_latency(server: SimServer, monkeypatch: pytest.MonkeyPatch, texts: list[str]) -> None:
+    monkeypatch.setattr(activity, "REPORT_ROWS", BULK_ROWS)
+    session = server.connect()
+    run(session, f"INSERT INTO accounts SELECT n, 0 FROM generate_series(1, {BULK_ROWS}) n ON CONFLICT DO NOTHING")
+    before = sum(measured(server, kind, "_count") for kind in RequestKind)
+    assert "SELECT 1" in run(session, *texts, *texts)
+    assert sum(measured(server, kind, "_count") for kind in RequestKind) == before
+
+
 def test_a_rollback_counts_under_the_error_that_forced_it(server: SimServer) -> None:
     counts = server.driver.counts
     session = server.connect()
@@ -107,3 +131,39 @@ def test_every_statement_ends_the_idle_time_of_its_transaction(server: SimServer
         run(session, text)
         assert idle_s() == 0, text
     run(session, "ROLLBACK")
+
+
+@pytest.mark.parametrize(
+    ("texts", "kind"),
+    [
+        ([UPDATE], RequestKind.WRITE),
+        (["BEGIN", UPDATE, "ROLLBACK"], RequestKind.INTERACTIVE),
+        (["BEGIN", "SAVEPOINT s", UPDATE, "ROLLBACK TO s", "ROLLBACK"], RequestKind.INTERACTIVE),
+    ],
+)
+def test_a_statement_timeout_is_counted_as_such(server: SimServer, texts: list[str], kind: RequestKind) -> None:
+    holder = server.connect()
+    run(holder, "BEGIN", UPDATE)
+    before = Counter(server.driver.counts.outcomes[kind])
+    assert "57014" in run(server.connect(statement_timeout="100"), *texts)
+    assert Counter(server.driver.counts.outcomes[kind]) - before == {"timed_out": 1}
+    run(holder, "ROLLBACK")
+
+
+@pytest.mark.parametrize("timeout_ms", ["100", "700"], ids=["on the short path", "in the general way"])
+def test_a_read_that_times_out_is_counted_once(server: SimServer, timeout_ms: str) -> None:
+    def wait_until(read: ReadRun, deadline: int) -> Future[None]:
+        ended = Future[None]()
+        server.driver.env.call_later((deadline - server.driver.now) * TICK_MS, ended.resolve)
+        return ended
+
+    def never_answer(parts: Any, deadline: int, as_of: Any, on_done: Any, add_canceller: Any, *options: Any) -> None:
+        add_canceller(lambda: None)
+
+    session = server.connect(statement_timeout=timeout_ms)
+    query = "SELECT balance FROM accounts WHERE id = 1"
+    run(session, query)
+    before = Counter(server.driver.counts.outcomes[RequestKind.READ])
+    with patch.object(ReadRun, "start", wait_until), patch.object(server.driver.gateway.reads, "begin", never_answer):
+        assert run(session, query) == ["57014"]
+    assert Counter(server.driver.counts.outcomes[RequestKind.READ]) - before == {"timed_out": 1}

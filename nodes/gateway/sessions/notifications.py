@@ -412,7 +412,8 @@ class SessionNotifications:
     def set_idle(self, is_idle: bool) -> None:
         """Says whether the session is between transactions, and waits for its client."""
         self._is_idle = is_idle
-        self._send_queued()
+        if self._queue:
+            self._send_queued()
 
     def deliver(self, batch: list[EncodedNotification]) -> None:
         """Queues the notifications of a batch that are for this session, and sends them if it is idle."""

@@ -29,6 +29,7 @@ from nodes.pgwire.commands import CACHED_CHARACTERS, SqlCommand
 from nodes.pgwire.conversions import DecodeParameters, ValueTypes
 from nodes.pgwire.encodings import UTF8
 from nodes.pgwire.messages import BIND, DESCRIBE, EXECUTE, QUERY, SYNC, MessageReader, Row, framed
+from nodes.recorders.activity import TIMED_OUT, RequestKind
 from nodes.sql.plan import PlanKind
 from nodes.sql.time_budget import length_of
 from txstore.errors import StoreError, TooManyRequests
@@ -193,6 +194,9 @@ class ShortPath:
             session.gateway.host.now + 1 + min(MAX_WAIT_MS, session.settings.request_timeout_ms) // TICK_MS
         )
         if (rows := read.finish()) is None:
+            # The general way then reports the timeout without a request or a transaction that would count it.
+            if session.transactions.block is None and session.transactions.interrupts.is_overdue:
+                session.gateway.host.counts.finished(RequestKind.READ, TIMED_OUT, 0)
             return False
         channel = session.channel
         channel.skip(self._length)

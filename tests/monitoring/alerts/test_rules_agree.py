@@ -150,6 +150,7 @@ SCENARIOS = [
     (Scenario(kind="read", aborts=0, commit_s=2), "commit_latency cluster warn"),
     (Scenario(kind="interactive", failures=16), "transactions_failed cluster warn"),
     (Scenario(failures=16, error="outcome_unknown"), "transactions_failed cluster warn"),
+    (Scenario(failures=16, error="timed_out"), "transactions_failed cluster warn"),
     (Scenario(sync_s=0.3), "fsync_latency n2 warn"),
     (Scenario(sync_running_s=30), "fsync_latency n2 warn"),
     (Scenario(journal_mib=256), "journal_size n2 warn"),

@@ -65,6 +65,11 @@ class Interrupts:
         self._statement_deadline = self._scheduler.now_ms + timeout_ms if timeout_ms else NEVER
         self.has_timed_out = False
 
+    @property
+    def is_overdue(self) -> bool:
+        """Returns whether the time of the statement is up, so that its next request will fail."""
+        return self._scheduler.now_ms >= self._statement_deadline
+
     def begin_request(self) -> None:
         """Sets the deadline of a new request to the store, which limits the following waits. Raises the error of an
         interrupt.

@@ -91,7 +91,7 @@ class Requester:
         if finished.is_done:
             return
         if not one_shot.id and not one_shot.request.key:  # there is no attempt that could commit
-            self.gateway.abandon(one_shot)
+            self.gateway.abandon(one_shot, error)
             finished.resolve(error)
             return
         one_shot.cancel(error, is_awaited=True)

@@ -271,6 +271,8 @@ class Transactions:
         """
         self._priority = priority_in(error) or self._priority
         is_still_running = error.info.sqlstate == QUERY_CANCELED and isinstance(error, BadRequest)
+        if is_still_running and self.interrupts.has_timed_out and block.txn is not None:
+            block.txn.has_timed_out = True
         if is_still_running and not (block.savepoints and self.interrupts.has_timed_out):
             self._end(block)
             reason = "the transaction was rolled back, because its statement was cancelled"
