@@ -79,7 +79,7 @@ _MARKED_TARGET = re.compile(rf'"name":"{_MARKER}([0-9]{{1,9}})'.encode())
 
 
 class NameUse(Enum):
-    """What a dotted name stands for."""
+    """A use says what a dotted name stands for."""
 
     OBJECT = auto()
     COLUMN = auto()

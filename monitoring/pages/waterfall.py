@@ -16,7 +16,7 @@ FOLDED_FROM = 3
 
 
 class Part(StrEnum):
-    """What a transaction spends time on. The values select CSS classes."""
+    """A part names what a transaction spends time on. The values select CSS classes."""
 
     IDLE = "wait"
     PLANNING = "planning"

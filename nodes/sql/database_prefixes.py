@@ -29,7 +29,7 @@ def without_database(stmt: StatementText, database: str) -> StatementText:
     edits = []
     for at, token in enumerate(tokens):
         if _is_name_in_string(words, at):
-            edits.append((token, f"'{local_name(token.text[1:-1], database)}'"))
+            edits.append((token, f"'{unprefixed_relation(token.text[1:-1], database)}'"))
         elif words[at + 1 : at + 2] == ["."] and words[at - 1] != "." and name(token.text) == database:
             prefix = Token("", token.start, tokens[at + 1].end)
             parts = _count_parts(words, at)
@@ -42,7 +42,7 @@ def without_database(stmt: StatementText, database: str) -> StatementText:
     return stmt.edited(edits) if edits else stmt
 
 
-def local_name(relation: str, database: str) -> str:
+def unprefixed_relation(relation: str, database: str) -> str:
     """Returns the name of a relation, as it is written in SQL, without the `database` in front."""
     tokens = tokenize(relation) if relation.count(".") >= _OBJECT_PARTS - 1 else []
     words = [token.text for token in tokens]

@@ -36,7 +36,6 @@ from txstore.server.config import tls
 from txstore.server.hosts.reports import hung_programs
 from txstore.server.state import follower
 
-USER = PROBE_USER
 # The shard of the catalog answers the first part, and only the embedded PostgreSQL can evaluate the second. A log-in at
 # a SQL server also waits until its node has the current catalog.
 QUERY = "SELECT id FROM txstore_tables WHERE name = '' UNION ALL SELECT generate_series(1, 1)"
@@ -66,16 +65,16 @@ def probe_server(server: str) -> ProbeResult:
 
 
 def _refuses_user(error: psycopg.Error) -> bool:
-    """Returns whether the error is about USER's authorization (SQLSTATE class 28) or privileges."""
+    """Returns whether the error is about PROBE_USER's authorization (SQLSTATE class 28) or privileges."""
     if error.sqlstate is None:
         return any(refusal in str(error) for refusal in LOGIN_REFUSALS)
     return error.sqlstate.startswith("28") or isinstance(error, psycopg.errors.InsufficientPrivilege)
 
 
 def _credential() -> str:
-    """Returns the text that is both the password and the token of USER, and creates these if they are missing."""
+    """Returns the text that is both the password and the token of PROBE_USER, and creates these if they are missing."""
     secret: str = salted_hmac(
-        "txstore.worker.probes", USER, settings.DATA_DIR.hosts_key(), algorithm="sha256"
+        "txstore.worker.probes", PROBE_USER, settings.DATA_DIR.hosts_key(), algorithm="sha256"
     ).hexdigest()
     if not AuthToken.objects.filter(digest=hash_token(secret)).exists():
         password = make_password(secret)  # this is slow, so it comes before the locks
@@ -85,10 +84,10 @@ def _credential() -> str:
 
 
 def _create_user(secret: str, password: str) -> None:
-    """Creates or resets USER, with the hashed `password` and with `secret` as its only token."""
+    """Creates or resets PROBE_USER, with the hashed `password` and with `secret` as its only token."""
     if AuthToken.objects.filter(digest=hash_token(secret)).exists():
         return  # another host was faster
-    user, _ = User.objects.update_or_create(username=USER, defaults={"password": password})
+    user, _ = User.objects.update_or_create(username=PROBE_USER, defaults={"password": password})
     user.groups.set(Group.objects.filter(name="readers"))
     AuthToken.objects.filter(user=user).delete()
     AuthToken(digest=hash_token(secret), token_key=secret[: CONSTANTS.TOKEN_KEY_LENGTH], user=user).save()
@@ -128,7 +127,13 @@ def _probe_rest(server: str, token: str) -> None:
 def _probe_sql(server: str, password: str) -> None:
     options: dict[str, Any] = tls.libpq_options(settings.DATA_DIR, os.environ)
     connection = psycopg.connect(
-        server, dbname="txstore", user=USER, password=password, connect_timeout=TIMEOUT_S, autocommit=True, **options
+        server,
+        dbname="txstore",
+        user=PROBE_USER,
+        password=password,
+        connect_timeout=TIMEOUT_S,
+        autocommit=True,
+        **options,
     )
     # psycopg has no timeout for a query, so a duplicate of its socket is shut down when the time is up.
     with connection, socket.socket(fileno=os.dup(connection.fileno())) as sock, shut_down_after(TIMEOUT_S, sock):

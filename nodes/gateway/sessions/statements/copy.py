@@ -33,7 +33,7 @@ from nodes.pgwire.copy_statement import COLUMNS, CopyColumn, converted, insert_h
 from nodes.pgwire.errors import FatalError, sql_error
 from nodes.pgwire.messages import Row
 from nodes.pgwire.tokens import TokenStream
-from nodes.sql.database_prefixes import local_name
+from nodes.sql.database_prefixes import unprefixed_relation
 from txstore.errors import NotSupported, StoreError
 from txstore.protocol.classifier import CommandKind
 from txstore.protocol.limits import MAX_MESSAGE_BYTES
@@ -56,7 +56,7 @@ async def copy(session: SqlSession, tokens: TokenStream, is_autocommit: bool) ->
     if query_tokens is not None:
         query = await session.query_within(tokens, query_tokens[0], query_tokens[1])
         return await _copy_out(session, query, options, is_autocommit)
-    table = local_name(table, session.settings.context.database)
+    table = unprefixed_relation(table, session.settings.context.database)
     if not reads_rows and is_autocommit and not session.transactions.has_begun:
         session.transactions.set_read_only(True)  # the columns and the rows come from one snapshot
     described = await session.runner.run((await session.split(COLUMNS))[0], [table], is_autocommit=True)
