@@ -36,6 +36,7 @@ if TYPE_CHECKING:
     RecentTxnState = str
     TxnState = str
     TxnFilter = str
+    TimingKind = str
     FileFormat = str
     NodeState = str
     HealthState = str
@@ -51,6 +52,7 @@ else:
     RecentTxnState = _values_of(state for state in requests.TxnState if state != requests.TxnState.EXPIRED)
     TxnState = _values_of(requests.TxnState)
     TxnFilter = _values_of(requests.TxnFilter)
+    TimingKind = _values_of(requests.TimingKind)
     FileFormat = _values_of(layout.FileFormat)
     NodeState = _values_of(members.Membership)
     HealthState = _values_of(states.HealthState)

@@ -12,7 +12,9 @@ from txstore.protocol.requests import (
     DecisionInfo,
     InDoubtParticipant,
     StatementText,
+    StatementTiming,
     TableLockCount,
+    TimingKind,
     Trace,
     TraceStep,
     TxnState,
@@ -38,6 +40,7 @@ SUMMARY = TxnSummary(
     in_doubt={"s4": 700},
     prepared=[InDoubtParticipant("s4", 2, 700, [TableLockCount("accounts", "X", 2)], [TXN], 3)],
     decision=DecisionInfo("c1", True, 5 << 16, "", "3.n2", 41, [1, 3], [1, 2, 3]),
+    timings=[StatementTiming(TimingKind.COMMIT, "", 1_700_000_000_123_456, idle_us=1_500, busy_us=250)],
 )
 
 
@@ -137,6 +140,14 @@ def test_a_trace_has_the_ordered_steps_the_status_and_the_statements(api: Any, c
         "known_since": None,
     }
     assert body["transaction"]["statements"] == [{"sql": "UPDATE t SET x = $1", "params": ["integer"]}]
+    (timing,) = body["timings"]
+    assert [timing[name] for name in ("kind", "sql", "ended_at", "idle_ms", "busy_ms")] == [
+        "commit",
+        None,
+        None,
+        1.5,
+        0.25,
+    ]
     assert body["steps"] == [
         {
             "at": "2023-11-14T22:13:20.000001Z",

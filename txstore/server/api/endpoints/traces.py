@@ -156,12 +156,40 @@ class Step(Struct):
         return fields.copy_fields(step, cls, at=_time(step.at_us), node=node, detail=detail)
 
 
+class Timing(Struct):
+    """Where the time of `count` runs of a statement went, or that of the commit. The durations are sums."""
+
+    kind: choices.TimingKind
+    sql: str | None
+    count: Count
+    begun_at: Time | None
+    ended_at: Time | None
+    idle_ms: Annotated[float, doc("The client's pauses before the runs.")]
+    busy_ms: Annotated[float, doc("The time of the runs, with planning and waits for locks.")]
+    planning_ms: float
+    lock_ms: Annotated[float, doc("Waits on several shards at once are added up.")]
+
+    @classmethod
+    def of(cls, timing: requests.StatementTiming) -> Self:
+        return fields.copy_fields(
+            timing,
+            cls,
+            begun_at=_time(timing.begun_us),
+            ended_at=_time(timing.ended_us),
+            idle_ms=timing.idle_us / 1_000,
+            busy_ms=timing.busy_us / 1_000,
+            planning_ms=timing.planning_us / 1_000,
+            lock_ms=timing.lock_us / 1_000,
+        )
+
+
 class Trace(Struct):
     """The steps of a transaction, sorted by the nodes' clocks. `fate` is null if its commit group did not answer."""
 
     id: TransactionId
     status: TxnStatusReply | None = field(name="fate")
     transaction: RecentTransaction | None
+    timings: list[Timing]
     steps: list[Step]
     known_since: KnownSince
     silent: UnreachableNodes
@@ -176,7 +204,8 @@ class TraceView(StoreView):
         status = TxnStatusReply.of(trace.status) if trace.status else None
         steps = [Step.of(step) for step in trace.steps]
         transaction = RecentTransaction.of(trace.transaction) if trace.transaction else None
-        return Trace(trace.id, status, transaction, steps, **_coverage(trace))
+        timings = [Timing.of(timing) for timing in trace.transaction.timings] if trace.transaction else []
+        return Trace(trace.id, status, transaction, timings, steps, **_coverage(trace))
 
 
 def _coverage(answer: requests.Trace | requests.TxnSummaryPage) -> dict[str, Any]:
