@@ -24,6 +24,7 @@ from nodes.core import trace_events
 from nodes.core.paxos.ballots import node_of
 from nodes.core.trace_events import TraceEvent
 from nodes.core.txn.messages import RefusalCause
+from nodes.recorders.passwords import CUT, without_password
 from nodes.recorders.waterfall import Waterfall
 from nodes.sql.plan import BoundStatement
 from nodes.sql.schema import Fragment
@@ -124,10 +125,11 @@ class AttemptRecord:
         for statement in statements:
             params = statement.params
             values = params.values() if isinstance(params, dict) else params
-            self.add_statement(statement.sql[:STATEMENT_CHARACTERS], tuple(map(type, islice(values, PARAMS_KEPT))))
+            text = without_password(statement.sql[:STATEMENT_CHARACTERS])
+            self.add_statement(text, tuple(map(type, islice(values, PARAMS_KEPT))))
 
     def add_statement(self, text: str, types: tuple[type, ...] = ()) -> None:
-        """Records one text that is fit to be kept. Beyond STATEMENTS_KEPT, it only counts it in `omitted`."""
+        """Records one text that has no password. Beyond STATEMENTS_KEPT, it only counts it in `omitted`."""
         self.search_text = ""
         if len(self.statements) < STATEMENTS_KEPT:
             self.statements.append((text, types))
@@ -254,7 +256,8 @@ class TraceRecorder:
         record.state = state
         record.commit_ts = commit_ts
         record.code = code
-        record.cause = cause
+        # The message of an error may quote the statement.
+        record.cause = code if cause and any(text.endswith(CUT) for text, _ in record.statements) else cause
         record.steps.append((now, TraceEvent.ANSWERED, record.txn, "", state))
         # The store's own periodic work competes for the list of slow attempts only if it took a second or more.
         is_routine = now - record.begun_us < NOTABLE_AFTER_US and record in self._routine

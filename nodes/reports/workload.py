@@ -22,6 +22,7 @@ from nodes.gateway.one_shot import OneShotRequest
 from nodes.postgres.catalog.database import table_oid
 from nodes.recorders.activity import RequestKind
 from nodes.recorders.lock_waits import participant_of
+from nodes.recorders.passwords import without_password
 from nodes.replicas.driver import Driver, Group
 from nodes.sql.schema import EntryKind
 from nodes.workers.tasks import MeasureTables
@@ -184,7 +185,10 @@ def _request(driver: Driver, request: OneShotRequest) -> ActiveRequest:
     elif not request.read_id:
         request.read_id = f"r{ids.to_text(attempts.new_txn_id(ORACLE_GROUP, request.user))[1:]}"
     age_ms = (driver.now - request.begun_at) * TICK_MS
-    texts = _texts([statement.sql for statement in request.request.statements[:STATEMENTS_SHOWN]])
+    texts = [
+        without_password(statement.sql[:CHARACTERS_SHOWN])
+        for statement in request.request.statements[:STATEMENTS_SHOWN]
+    ]
     listed = ActiveRequest(request.id or request.read_id, driver.node, request.user, state, age_ms, texts)
     listed.plans = [bound.outline for bound in request.bounds[:STATEMENTS_SHOWN]]
     listed.rows_read = request.ddl.rows_read if request.ddl else 0
@@ -200,17 +204,12 @@ def _transaction(driver: Driver, txn: InteractiveTxn) -> ActiveRequest:
     else:
         state = RequestState.EXECUTING if txn.is_busy or not paused_us else RequestState.IDLE
     age_ms = (driver.now - txn.begun_at) * TICK_MS
-    listed = ActiveRequest(
-        txn.id, driver.node, txn.user, state, age_ms, _texts(txn.last), rows_written=txn.rows_written
-    )
+    texts = [sql[:CHARACTERS_SHOWN] for sql in txn.last[:STATEMENTS_SHOWN]]
+    listed = ActiveRequest(txn.id, driver.node, txn.user, state, age_ms, texts, rows_written=txn.rows_written)
     if state == RequestState.IDLE:
         listed.idle_ms = max(0, driver.env.clock_us() - paused_us) // 1_000
     listed.plans = [bound.outline for bound in driver.gateway.statistics.current.get(txn.txn, [])[:STATEMENTS_SHOWN]]
     return listed
-
-
-def _texts(statements: list[str]) -> list[str]:
-    return [sql[:CHARACTERS_SHOWN] for sql in statements[:STATEMENTS_SHOWN]]
 
 
 def _locks(group: Group, participant: Participant) -> list[TxnLocks]:

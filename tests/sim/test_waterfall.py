@@ -3,18 +3,21 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from typing import Any
 from unittest.mock import patch
 
 import pytest
 
 from monitoring.pages.transactions import detail_context
 from nodes.gateway.sessions.store.runner import SessionRunner
+from nodes.reports.workload import WorkloadReport
 from tests.nodes.pgwire.raw import SYNC, bind, execute, parse
 from tests.sim.env.timeline import SECOND
 from tests.sim.lockstep import lockstep, roles_sql
 from tests.sim.sql_sessions import SimServer, SimSession
 from txstore.protocol import ids, relay
-from txstore.protocol.requests import TimingKind, Trace, TxnSummary
+from txstore.protocol.messages import ActivityRequest, TxnOp, TxnRequest
+from txstore.protocol.requests import Statement, TimingKind, Trace, TxnSummary
 
 SCHEMA = (
     roles_sql(),
@@ -109,6 +112,35 @@ def test_a_wait_for_the_rows_of_a_statistics_view_is_no_wait_for_a_lock(server: 
     update, _ = newest(server).timings
     assert (update.count, update.lock_us) == (1, 0)
     assert update.busy_us >= PAUSE_US
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "ALTER USER app PASSWORD 'hunter2' CREATDB",
+        "ALTER USER app PASWORD 'hunter2'",
+        'ALTER USER app PASSWORD "hunter2"',
+        "ALTR USER app PASSWORD 'hunter2'",
+        "SELECT 'İİİİİİİİİİİİ' alter\nrole app password $$hunter2$$",
+        "DO $$ BEGIN ALTER USER app PASSWORD 'hunter2'; END $$",
+    ],
+)
+def test_no_record_has_the_password_of_a_failed_statement(server: SimServer, text: str) -> None:
+    gateway = server.driver.gateway
+    session = server.connect()
+    assert session.run(text)[-1] in ("42601", "0A000")
+    session.run("BEGIN", ADD.format(4, 1))
+    session.run(text)
+    # A client of the REST API sends any text to the node.
+    gateway.interactive.begin(0, b"", (replies := list[Any]()).append)
+    server.cluster.run_until(lambda: len(replies) == 1)
+    gateway.interactive.handle(TxnRequest(0, replies[0].id, TxnOp.RUN, 0, [Statement(text)]), replies.append)
+    server.cluster.run_until(lambda: len(replies) == 2)
+    records = [WorkloadReport().respond(server.driver, ActivityRequest(0)), vars(gateway.statistics)]
+    gateway.interactive.handle(TxnRequest(0, replies[0].id, TxnOp.ROLLBACK), replies.append)
+    session.run("ROLLBACK")
+    records += [trace_of(server, listed.id) for listed in server.driver.trace.transactions("newest", 3, (1 << 62, b""))]
+    assert "hunter2" not in repr(records)
 
 
 def test_a_prepared_statement_outside_a_block_has_its_timing_and_its_comment(server: SimServer) -> None:

@@ -19,7 +19,7 @@ from functools import partial
 from nodes.gateway.execution.known_steps import StepRun
 from nodes.gateway.sessions.base.channel import HEADER_BYTES, Channel
 from nodes.gateway.sessions.portals import FormatCode, Portal, PreparedStatement, formats_for, oids_in
-from nodes.gateway.sessions.session import SqlSession
+from nodes.gateway.sessions.session import SHOWN_CHARACTERS, SqlSession
 from nodes.gateway.sessions.short_path import ShortPath
 from nodes.gateway.sessions.statements import cursors, utility
 from nodes.gateway.sessions.store.result_sets import BATCH_ROWS, CELL_BYTES, ResultSet, size_of
@@ -29,6 +29,7 @@ from nodes.pgwire.commands import SqlCommand
 from nodes.pgwire.conversions import CELL_WORK, DecodeParameters, EncodeRows, ValueTypes
 from nodes.pgwire.errors import FatalError, error_fields, not_in_block, sql_error
 from nodes.pgwire.messages import BIND, CLOSE, DESCRIBE, EXECUTE, FLUSH, PARSE, QUERY, SYNC, TERMINATE, MessageReader
+from nodes.recorders.passwords import without_password
 from txstore.errors import ResultsLost, StoreError, TxnOutcome
 from txstore.protocol.classifier import CommandKind
 from txstore.protocol.requests import Column
@@ -545,7 +546,9 @@ def _shown(command: SqlCommand) -> str:
     """
     if command.is_malformed:
         return "<malformed statement>"
-    return command.tag if command.kind == CommandKind.UTILITY and command.manages_roles else command.sql
+    if command.kind == CommandKind.UTILITY and command.manages_roles:
+        return command.tag
+    return without_password(command.sql[:SHOWN_CHARACTERS])
 
 
 def _metered_size(parsed: tuple[SqlCommand, ...]) -> int:
