@@ -200,8 +200,7 @@ class Gateway(Services):
         is_restarted = isinstance(result, SelectWrites) and not one_shot.request.read_only
         if isinstance(result, Reply) or not (is_restarted or stopped_statement(result.info)):
             if one_shot.kind != RequestKind.READ or not one_shot.is_on_system_table():
-                rows_read = sum([bound.rows_read for bound in one_shot.bounds])
-                self.host.counts.finished(one_shot.kind, outcome, seconds, one_shot.is_bulk(), rows_read)
+                self.host.counts.finished(one_shot.kind, outcome, seconds, one_shot.is_bulk())
             self.statistics.record_run(
                 one_shot.bounds, one_shot.user, one_shot.id, seconds, isinstance(result, StoreError)
             )

@@ -128,7 +128,6 @@ class InteractiveTxn:
         self._is_remote = is_remote  # its calls come as messages; an SQL session notes the client's pauses itself
         self._is_failed = False  # a statement has failed, so only a rollback may follow
         self._last_failure: ErrorInfo | None = None  # of a statement; a rollback to a savepoint keeps it
-        self._rows_read = 0  # by its statements so far
         self._is_numbered = False  # the running call has a number, so its answer is kept
         self._now_us = host.clock_ms() * 1000  # now() is the same in all its statements, as in PostgreSQL
         self._context: StatementContext | None = None  # of the client's last statement
@@ -393,7 +392,6 @@ class InteractiveTxn:
         if not has_declined:
             self.record.waterfall.end(now_us)
         seconds = (now_us - begun_us) / 1e6
-        self._rows_read += sum([bound.rows_read for bound in bounds])
         statistics.record_run(bounds, self.user, self.id, seconds, is_failed=isinstance(results, StoreError))
         if isinstance(results, StoreError):
             statistics.record_abort(bounds, self.user)
@@ -584,7 +582,7 @@ class InteractiveTxn:
             self._host.counts.abort(cause)
         seconds = self.record.waterfall.latency_us / 1e6
         is_bulk = self._ddl is not None or self._access.rows_written >= BULK_ROWS
-        self._host.counts.finished(RequestKind.INTERACTIVE, outcome, seconds, is_bulk, self._rows_read)
+        self._host.counts.finished(RequestKind.INTERACTIVE, outcome, seconds, is_bulk)
 
 
 def _allows_buffering(statements: list[Statement], first: BoundStatement) -> bool:

@@ -21,7 +21,6 @@ SECONDS_KEPT = 180
 EVENTS_KEPT = 100
 SAME_EVENT_MS = 10_000  # equal events that different nodes saw within this time count as one
 BULK_ROWS = 1_000  # a transaction that writes this many rows is bulk work
-REPORT_ROWS = 10_000  # so is one that reads this many
 TIMED_OUT = "timed_out"  # the outcome after `statement_timeout`, whose errors have the codes of other causes
 
 
@@ -78,17 +77,14 @@ class RequestCounters:
         self.durations = {kind: Histogram() for kind in RequestKind}
         self.lock_waits = Histogram()
 
-    def finished(
-        self, kind: RequestKind, outcome: str, seconds: float, is_bulk: bool = False, rows_read: int = 0
-    ) -> None:
+    def finished(self, kind: RequestKind, outcome: str, seconds: float, is_bulk: bool = False) -> None:
         """Counts a request for the metrics. `outcome` is "committed" or comes from `outcome_of`.
 
         `seconds` is how long its client has waited for the store. That is left out for *bulk work*, such as a
-        migration, a dump, a load or a report, which takes long on a healthy cluster too.
+        migration, a dump or a load, which takes long on a healthy cluster too.
         """
         outcomes = self.outcomes[kind]
         outcomes[outcome] = outcomes.get(outcome, 0) + 1
-        is_bulk = is_bulk or rows_read >= REPORT_ROWS
         if outcome == "committed" and not is_bulk and seconds >= 0:  # The clock may have been set back.
             self.durations[kind].observe(seconds)
 

@@ -12,7 +12,6 @@ import pytest
 from nodes.core.replicated_log import TICK_MS
 from nodes.gateway.base.tasks import Future
 from nodes.gateway.execution.known_statements import ReadRun
-from nodes.recorders import activity
 from nodes.recorders.activity import BULK_ROWS, RequestKind
 from nodes.reports.workload import WorkloadReport
 from tests.sim.env.timeline import SECOND
@@ -86,23 +85,6 @@ def test_bulk_work_has_no_latency(server: SimServer, texts: list[str], is_measur
     assert not str(answers[-1])[0].isdigit(), "a sqlstate"
     assert answers[-1] != "ROLLBACK"
     assert sum(measured(server, kind, "_count") for kind in RequestKind) - before == is_measured
-
-
-@pytest.mark.parametrize(
-    "texts",
-    [
-        ["SELECT count(*) FROM accounts WHERE balance >= 0"],
-        ["SELECT count(*) FROM accounts a JOIN accounts b ON a.balance + 1 = b.id WHERE b.balance >= 0"],
-        ["BEGIN ISOLATION LEVEL REPEATABLE READ", "SELECT count(*) FROM accounts WHERE balance >= 0", "COMMIT"],
-    ],
-)
-def test_a_report_has_no_latency(server: SimServer, monkeypatch: pytest.MonkeyPatch, texts: list[str]) -> None:
-    monkeypatch.setattr(activity, "REPORT_ROWS", BULK_ROWS)
-    session = server.connect()
-    run(session, f"INSERT INTO accounts SELECT n, 0 FROM generate_series(1, {BULK_ROWS}) n ON CONFLICT DO NOTHING")
-    before = sum(measured(server, kind, "_count") for kind in RequestKind)
-    assert "SELECT 1" in run(session, *texts, *texts)
-    assert sum(measured(server, kind, "_count") for kind in RequestKind) == before
 
 
 def test_a_rollback_counts_under_the_error_that_forced_it(server: SimServer) -> None:
