@@ -7,8 +7,8 @@ form, and to *unpack* is the reverse. An `oid` is the object id of a type, as in
 The layouts are those of PostgreSQL's `send` and `recv` functions. psycopg has such converters, but they trust their
 input, and their Python values lose months and infinities.
 
-*Left out*: geometric types, bit strings, the types of full-text search, and anonymous records in parameters. Those
-in results need their `Column.fields`.
+*Left out*: the types of full-text search, those such as regclass, whose text does not have their number, arrays of
+boxes, and anonymous records in parameters. Those in results need their `Column.fields`.
 """
 
 from __future__ import annotations
@@ -57,10 +57,14 @@ _RANGES = {3904: 23, 3906: 1700, 3908: 1114, 3910: 1184, 3912: 1082, 3926: 20}
 _MULTIRANGES = {4451: 3904, 4532: 3906, 4533: 3908, 4534: 3910, 4535: 3912, 4536: 3926}
 _RANGE = re.compile(r"[\[(][^\])]*+.")  # one range in the text of a multirange
 _FIELD = re.compile(r'((?>"[^"]*+")++|[^,)]*+)[,)]')  # one field in the text of a record
+_COORDINATE = re.compile(r"[^()\[\]{}<>,]+")
 _DOUBLED = re.compile(r'(["\\])\1')
 # The binary form of these types is their text: "char", name, text, json, xml, bpchar, varchar and void.
 _TEXTS = (18, 19, 25, 114, 142, 1042, 1043, types.VOID)
 _JSONB = 3802
+_JSONPATH = 4072
+_BOX = 603
+_VECTORS = {22: 21, 30: 26}  # int2vector and oidvector, with the oids of their elements
 # These types of extensions have the binary layout of a built-in type.
 _SAME_LAYOUTS = {"citext": types.TEXT, **dict.fromkeys(("ltree", "lquery", "ltxtquery"), _JSONB)}
 _HSTORE_PART = re.compile(r'"((?:[^"\\]|\\.)*+)"|NULL', re.S)
@@ -208,6 +212,61 @@ def _pack_address(is_network: bool, text: str) -> bytes:
     address = ipaddress.ip_interface(text)
     family = 2 if address.version == 4 else 3  # PGSQL_AF_INET and PGSQL_AF_INET6
     return bytes([family, address.network.prefixlen, is_network, len(address.packed)]) + address.packed
+
+
+def _coordinates(text: str) -> list[float]:
+    """Returns the numbers in the text of a geometric value."""
+    return [float(match[0]) for match in _COORDINATE.finditer(text)]
+
+
+def _shape_codec(template: str) -> BinaryCodec:
+    """Returns the codec of a geometric type that has one number for each %s in the `template` of its text."""
+    form = struct.Struct(f">{template.count('%s')}d")
+    return BinaryCodec(lambda text: form.pack(*_coordinates(text)), lambda data: template % form.unpack(data))
+
+
+def _pack_points(text: str) -> bytes:
+    """Packs a POLYGON: the number of its points, and then their coordinates."""
+    numbers = _coordinates(text)
+    return struct.pack(f">i{len(numbers)}d", len(numbers) // 2, *numbers)
+
+
+def _unpack_points(data: bytes, brackets: str = "()") -> str:
+    (count,) = struct.unpack(">i", data[:4])
+    if len(data) != 4 + 16 * count:
+        raise ValueError("the number of points is wrong")
+    points = _join_limited((f"({x},{y})" for x, y in struct.iter_unpack(">dd", data[4:])), data)
+    return f"{brackets[0]}{points}{brackets[1]}"
+
+
+def _pack_bits(text: str) -> bytes:
+    """Packs the number of bits, and then the bits, which are padded with zeros to whole bytes."""
+    padded = text + "0" * (-len(text) % 8)
+    return struct.pack(">i", len(text)) + int(padded or "0", 2).to_bytes(len(padded) // 8, "big")
+
+
+def _unpack_bits(data: bytes) -> str:
+    (count,) = struct.unpack(">i", data[:4])
+    if count < 0 or len(data) != 4 + (count + 7) // 8:
+        raise ValueError("the number of bits is wrong")
+    if count > _MAX_CHARACTERS:
+        raise _too_long()
+    return f"{int.from_bytes(data[4:], 'big'):0{8 * (len(data) - 4)}b}"[:count]
+
+
+def _pack_tid(text: str) -> bytes:
+    block, offset = text[1:-1].split(",")
+    return struct.pack(">IH", int(block), int(offset))
+
+
+def _pack_lsn(text: str) -> bytes:
+    high, low = text.split("/")
+    return struct.pack(">II", int(high, 16), int(low, 16))
+
+
+def _pack_money(text: str) -> bytes:
+    """Packs the number of cents. The embedded PostgreSQL always writes amounts as in -$1,234.50."""
+    return struct.pack(">q", int(re.sub("[$,.]", "", text)))
 
 
 def _unpack_jsonb(encoding: Encoding, data: bytes) -> str:
@@ -376,10 +435,30 @@ _CODECS = {
         oid: BinaryCodec(partial(_pack_address, oid == 650), lambda data: f"{ipaddress.ip_address(data[4:])}/{data[1]}")
         for oid in (650, 869)
     },
-    # float4, float8 and macaddr
+    # tid, pg_lsn and xid8
+    27: BinaryCodec(_pack_tid, lambda data: "({},{})".format(*struct.unpack(">IH", data))),
+    3220: BinaryCodec(_pack_lsn, lambda data: "{:X}/{:X}".format(*struct.unpack(">II", data))),
+    5069: _number_codec("Q", int),
+    # point, lseg, path, box, polygon, line and circle; the first byte of a path says whether it is closed
+    600: _shape_codec("(%s,%s)"),
+    601: _shape_codec("[(%s,%s),(%s,%s)]"),
+    602: BinaryCodec(
+        lambda text: bytes([text[0] == "("]) + _pack_points(text),
+        lambda data: _unpack_points(data[1:], "()" if data[0] else "[]"),
+    ),
+    _BOX: _shape_codec("(%s,%s),(%s,%s)"),
+    604: BinaryCodec(_pack_points, _unpack_points),
+    628: _shape_codec("{%s,%s,%s}"),
+    718: _shape_codec("<(%s,%s),%s>"),
+    # money, bit and varbit
+    790: BinaryCodec(_pack_money, lambda data: str(Decimal(struct.unpack(">q", data)[0]).scaleb(-2))),
+    **dict.fromkeys((1560, 1562), BinaryCodec(_pack_bits, _unpack_bits)),
+    # float4, float8, macaddr8 and macaddr
     700: _number_codec("f", float),
     701: _number_codec("d", float),
-    829: BinaryCodec(lambda text: bytes.fromhex(text.replace(":", "")), lambda data: data.hex(":")),
+    **dict.fromkeys(
+        (774, 829), BinaryCodec(lambda text: bytes.fromhex(text.replace(":", "")), lambda data: data.hex(":"))
+    ),
     # date, time, timestamp, timestamptz, interval and timetz
     1082: _datetime_codec("i", _DAY),
     1083: BinaryCodec(lambda text: struct.pack(">q", _micros(*text.split(":"))), _unpack_time),
@@ -393,6 +472,21 @@ _CODECS = {
 }
 
 
+def _vector(oid: int) -> BinaryCodec:
+    """Returns the codec of an int2vector or an oidvector, which is an array of the type `oid` that begins at 0."""
+    element = _CODECS[oid]
+
+    def pack(text: str) -> bytes:
+        values = [element.pack(number) for number in text.split()]
+        return struct.pack(">iiIii", 1, 0, oid, len(values), 0) + messages.cells(values)
+
+    def unpack(data: bytes) -> str:
+        elements = _unpack_array(oid, element, data).rpartition("=")[2]
+        return elements[1:-1].replace('"', "").replace(",", " ")
+
+    return BinaryCodec(pack, unpack)
+
+
 def _array(oid: int, element: BinaryCodec) -> BinaryCodec:
     """Returns the codec of an array whose elements have the type `oid`."""
     return BinaryCodec(partial(_pack_array, oid, element), partial(_unpack_array, oid, element))
@@ -403,7 +497,9 @@ def _built_in(oid: int, encoding: Encoding) -> BinaryCodec:
     """Returns the codec of a built-in type. Raises NotSupported if it has none."""
     if oid in _TEXTS:
         return BinaryCodec(encoding.encode, encoding.decode)
-    if oid == _JSONB:
+    if oid in _VECTORS:
+        return _vector(_VECTORS[oid])
+    if oid in (_JSONB, _JSONPATH):
         return BinaryCodec(lambda text: b"\1" + encoding.encode(text), partial(_unpack_jsonb, encoding))
     if oid in _RANGES:
         element = _built_in(_RANGES[oid], encoding)
@@ -411,10 +507,11 @@ def _built_in(oid: int, encoding: Encoding) -> BinaryCodec:
     if oid in _MULTIRANGES:
         element = _built_in(_MULTIRANGES[oid], encoding)
         return BinaryCodec(partial(_pack_multirange, element), partial(_unpack_multirange, element))
-    if oid in types.ELEMENTS:
+    if oid in types.ELEMENTS and types.ELEMENTS[oid] != _BOX:  # semicolons separate the boxes of an array
         return _array(types.ELEMENTS[oid], _built_in(types.ELEMENTS[oid], encoding))
     if oid not in _CODECS:
-        raise NotSupported(f"the binary format of the type {types.NAMES.get(oid, oid)}: cast the value to text")
+        name = types.cast_to(oid).replace('"', "") or oid
+        raise NotSupported(f"the binary format of the type {name}: cast the value to text")
     return _CODECS[oid]
 
 

@@ -15,12 +15,23 @@ from txstore.protocol.lexer import Token, name, tokenize
 
 # These functions take the name of a relation as a string.
 TAKE_NAMES = ("to_regclass", "nextval", "currval", "setval", "pg_get_serial_sequence")
+# TypeORM puts the name of a table together from information_schema. This has that text, and one that means the same,
+# but leaves out the current database.
+_COMPUTED_NAME = (
+    "(quote_ident(table_catalog) || '.' || quote_ident(table_schema) || '.' || quote_ident(table_name))::regclass"
+)
+_COMPUTED_LOCAL_NAME = _COMPUTED_NAME.replace(
+    "quote_ident(table_catalog) || '.'",
+    "CASE table_catalog WHEN pg_catalog.current_database() THEN '' ELSE quote_ident(table_catalog) || '.' END",
+)
 _OBJECT_PARTS = 3  # database.schema.object
 _COLUMN_PARTS = 4  # database.schema.table.column
 
 
 def without_database(stmt: StatementText, database: str) -> StatementText:
     """Returns the statement with spaces in place of the `database` and its dot, so that errors keep their positions."""
+    if _COMPUTED_NAME in stmt.sql:
+        stmt = _with_local_computed_names(stmt)
     if database.replace('"', '""').casefold() not in stmt.sql.casefold():
         return stmt
     tokens = tokenize(stmt.sql)
@@ -40,6 +51,12 @@ def without_database(stmt: StatementText, database: str) -> StatementText:
         if use == NameUse.OBJECT or (use == NameUse.COLUMN and parts == _COLUMN_PARTS):
             edits.append((prefix, " " * (prefix.end - prefix.start)))
     return stmt.edited(edits) if edits else stmt
+
+
+def _with_local_computed_names(stmt: StatementText) -> StatementText:
+    # Within a string or a comment, no token begins at that text.
+    starts = [token.start for token in tokenize(stmt.sql) if stmt.sql.startswith(_COMPUTED_NAME, token.start)]
+    return stmt.edited([(Token("", start, start + len(_COMPUTED_NAME)), _COMPUTED_LOCAL_NAME) for start in starts])
 
 
 def local_name(relation: str, database: str) -> str:

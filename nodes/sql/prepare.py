@@ -364,7 +364,10 @@ def check_reserved_table(reserved_table: str, user: int) -> None:
     cluster secret, which may use such tables.
     """
     if reserved_table and user:
-        raise BadRequest(f"permission denied for table {reserved_table}", sqlstate="42501")
+        message = f"permission denied for table {reserved_table}"
+        if reserved_table.startswith(RESERVED_PREFIX):
+            message += f": names that begin with {RESERVED_PREFIX} are reserved for the store's own tables"
+        raise BadRequest(message, sqlstate="42501")
 
 
 def refuse_locks_on_system_tables(bounds: list[BoundStatement], user: int) -> None:

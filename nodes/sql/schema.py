@@ -198,7 +198,8 @@ class ForeignKeyDef(msgspec.Struct, array_like=True, frozen=True, tag="foreign k
     """Describes a foreign key. The `depends_on` of its entry has the child table first, and then the parent table.
 
     `columns` and `parent_columns` are positions in these tables. The key `has_action` if deleting or changing a parent
-    does anything but NO ACTION.
+    does anything but NO ACTION. DISABLE TRIGGER ALL on one of the tables disables that side: its writes are not
+    checked, and cause no action.
     """
 
     columns: tuple[int, ...]
@@ -207,6 +208,8 @@ class ForeignKeyDef(msgspec.Struct, array_like=True, frozen=True, tag="foreign k
     has_action: bool
     timing: ConstraintTiming
     compared_as: tuple[str, ...] = ()  # each column's `parent` for values/foreign_keys.py; older entries lack them
+    is_child_disabled: bool = False
+    is_parent_disabled: bool = False
 
 
 class SequenceDef(msgspec.Struct, array_like=True, frozen=True, tag="sequence"):
@@ -693,6 +696,8 @@ class Fragment(msgspec.Struct, array_like=True):
     keeps_rows: bool = False  # it deletes no row, and changes no key
     # If the error of a duplicate may show its key, an INSERT's rows begin here in `params`, or in each item of `batch`.
     shows_rows_from: int = -1
+    # If the entries of an index do not keep their values, this has the texts for such an error (gather/duplicates.py).
+    shown_values: dict[bytes, str] | None = None
 
     @property
     def is_insert(self) -> bool:

@@ -39,7 +39,7 @@ from nodes.sql.catalog import Catalog, closure, name_in_catalog
 from nodes.sql.ddl.introspection import PgObject, refresh_sql
 from nodes.sql.prepare import RESERVED_PREFIX
 from nodes.sql.privileges import PUBLIC_DROPPED, ROLES_ENTRY, Roles, public_schema
-from nodes.sql.schema import ROUTINES, SHARED_KINDS, EntryKind, TableDef
+from nodes.sql.schema import ROUTINES, SHARED_KINDS, EntryKind, ForeignKeyDef, TableDef
 from nodes.sql.text import identifiers_in
 from nodes.sql.values import collations, types
 from txstore.errors import BadRequest, ConstraintViolation, NotSupported, StoreError, TooLarge
@@ -574,6 +574,16 @@ class EmbeddedDatabase:
         table = self.entries.by_name[key.depends_on[0]]
         return f"CALL txstore_order_actions({_list([table.sql_name, key.short_name])}, {key.id})"
 
+    def _disabled_sides_sql(self, key: TableDef, detail: ForeignKeyDef) -> str:
+        """Returns the statements that follow a foreign key's script if DISABLE TRIGGER ALL has disabled its sides."""
+        if not detail.is_child_disabled and not detail.is_parent_disabled:
+            return ""
+        names = _list([self.entries.by_name[key.depends_on[0]].sql_name, key.short_name])
+        return (
+            f"; CALL txstore_switch_key({names}, true, {detail.is_child_disabled})"
+            f"; CALL txstore_switch_key({names}, false, {detail.is_parent_disabled})"
+        )
+
     def _adapted(self, script: str) -> str:
         """Returns a script with keywords such as CURRENT_DATE in the form that this database needs (rewriting.py)."""
         return script_with_keywords(script) if self._is_for_tools else script_with_calls(script)
@@ -592,6 +602,8 @@ class EmbeddedDatabase:
             if self.connection.database.startswith(CACHE_DATABASE):
                 script += f"; CALL txstore_disable_routine({quote_literal(entry.sql_name)})"
             return f"SET LOCAL check_function_bodies = off; {script}"
+        if isinstance(entry.detail, ForeignKeyDef):
+            return entry.script + self._disabled_sides_sql(entry, entry.detail)
         if entry.kind == EntryKind.EXTENSION:
             return f"CALL txstore_load_extension({_list([entry.short_name, entry.script])})"
         if entry.kind == EntryKind.SCHEMA and temporary.schema_of(entry.name):

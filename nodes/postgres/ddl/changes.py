@@ -29,6 +29,7 @@ from nodes.postgres.client.connection import quote_literal
 from nodes.postgres.client.sandbox import LoadingSandbox, Sandbox
 from nodes.postgres.ddl import grants, overloads
 from nodes.postgres.ddl.descriptions import describe_after, describe_before
+from nodes.postgres.ddl.key_triggers import read_switch, refuse_skipped_checks
 from nodes.postgres.ddl.reloading import reading_printed_texts, refuse_unloadable
 from nodes.postgres.execution.evaluation import GatherResult, encoded_steps, read_sequences, set_sequences_sql
 from nodes.postgres.loader import report_damage, set_clock_sql, suspend_rules_sql
@@ -129,8 +130,12 @@ class PlanDdl(msgspec.Struct, array_like=True, tag="change"):
             return self._plan_in_postgres(database, identifiers)
 
     def _plan_in_postgres(self, database: EmbeddedDatabase, identifiers: set[str]) -> DdlPlan:
-        """Plans by a dry run, which first leaves out the foreign keys. A TRUNCATE may become a deletion of rows."""
-        if not any(map(is_truncate, self.request.statements)):
+        """Plans by a dry run, which first leaves out the foreign keys, unless the change switches their triggers. A
+        TRUNCATE may become a deletion of rows.
+        """
+        if any(map(read_switch, self.request.statements)):
+            refuse_skipped_checks(self.request.statements)
+        elif not any(map(is_truncate, self.request.statements)):
             # Most changes leave the foreign keys alone, which may lead to hundreds of other tables.
             try:
                 with suppress(NeedsForeignKeys):
@@ -395,7 +400,9 @@ def run_ddl(database: EmbeddedDatabase, number: int, sql: str, times: TimeSettin
         stmt, is_temporary = placed(database, creation)
         if is_temporary:
             database.connection.run(f"CALL txstore_create_temp_schema({quote_literal(database.context.temp_schema)})")
-        _refuse_disabled_keys(database.entries, stmt.sql)
+        switch = read_switch(stmt.sql) if database.is_admin else None
+        if switch is not None:
+            stmt = stmt.edited(switch.edits)
         grants.prepare(database, stmt.sql)
         enter(database, times)
         if syntax_of(sql).keeps_search_path:
@@ -405,7 +412,10 @@ def run_ddl(database: EmbeddedDatabase, number: int, sql: str, times: TimeSettin
         stmt = stmt.edited(ddl_time_literals(database.connection, stmt.sql))
         with client_error_positions(stmt):
             database.connection.execute(stmt.sql, [None] * creation.parameter_count)
+        switched_table = switch and switch.table_id(database.connection)
         leave(database, times)
+        if switch and switched_table:
+            database.connection.run(f"CALL txstore_switch_keys({switched_table}, {switch.disables})")
         refuse_physical_conversion(stmt.sql)
         if database.connection.is_watched:
             database.connection.run("CALL txstore_refuse_overloads()")
@@ -427,16 +437,6 @@ def _use_written_path(database: EmbeddedDatabase) -> None:
     resolved = database_commands.resolve_search_path(path, role)
     if "$user" in written and resolved == context.search_path:  # code may have another path than its session
         database.connection.run(f"SET LOCAL search_path = {', '.join(map(quote, written))}")
-
-
-def _refuse_disabled_keys(entries: Catalog, ddl: str) -> None:
-    """Raises NotSupported for DISABLE TRIGGER ALL on a table with foreign keys. The store checks these without
-    PostgreSQL's triggers, so it would go on doing that.
-    """
-    words = [token.text for token in tokenize(ddl)] if "disable" in ddl.lower() else []
-    disables_all = any(words[at : at + 3] == ["disable", "trigger", "all"] for at in range(len(words)))
-    if disables_all and any(map(entries.foreign_keys, entries.mentioned(text.identifiers_in(ddl)))):
-        raise NotSupported("DISABLE TRIGGER ALL on a table with foreign keys: use DISABLE TRIGGER USER")
 
 
 class BackfillPage(msgspec.Struct, array_like=True, tag="convert"):

@@ -6,7 +6,8 @@ to the place where it is built.
 
 *Invariant*: a column has `fields` only if all of its records have them. Otherwise it has no binary format.
 
-*Left out*: records from functions, from recursive queries, and those without a field.
+*Left out*: records from functions without OUT parameters of fixed types, from recursive queries, and those
+without a field.
 """
 
 from __future__ import annotations
@@ -34,6 +35,11 @@ _TYPE_FIELDS = (
 )  # fmt: skip
 # These functions return the records of their first argument: array_agg of values and of arrays, and unnest.
 _PASSING_FUNCTIONS = ("2335", "4053", "2331")
+# This finds the id and the kind of the type of each output of a function.
+_OUTPUTS = """SELECT pg_type.oid, typtype FROM pg_catalog.pg_proc, pg_catalog.pg_type,
+    pg_catalog.generate_subscripts(proargmodes, 1) AS place
+WHERE pg_proc.oid = {} AND proargmodes[place] IN ('o', 'b', 't') AND pg_type.oid = proallargtypes[place]
+ORDER BY place"""
 
 Fields = tuple[Column, ...]
 Scopes = tuple[Node, ...]  # a query, after those that enclose it
@@ -119,6 +125,8 @@ class _FieldSearch:
             sources = [node["args"][0]["expr"]]
         elif node.get("winfnoid", node.get("funcid")) in _PASSING_FUNCTIONS:
             sources = node["args"][:1]
+        elif kind == "FUNCEXPR":
+            return self._of_function(node["funcid"])
         else:
             raise _UnknownFields
         return _agreed([self._of_expression(scopes, source, depth + 1) for source in sources])
@@ -133,10 +141,21 @@ class _FieldSearch:
             if position < 0:
                 return self._described(inner, _outputs(inner[-1]), depth)
             return self.of_output(inner, position, depth + 1)
+        if position < 0 and entry["rtekind"] == RTEKind.RTE_FUNCTION and entry["funcordinality"] == "false":
+            calls = [function["funcexpr"] for function in entry["functions"]]
+            if len(calls) == 1 and calls[0][""] == "FUNCEXPR":
+                return self._of_function(calls[0]["funcid"])
         rows: list[Any] = entry.get("values_lists") or [entry.get("joinaliasvars") or entry.get("groupexprs")]
         if position < 0 or not rows[0]:
             raise _UnknownFields
         return _agreed([self._of_expression(scopes, row[position], depth + 1) for row in rows])
+
+    def _of_function(self, id: str) -> Fields:
+        """Returns the fields of the records of a function with several OUT parameters."""
+        outputs = self._database.connection.rows(_OUTPUTS.format(int(id)))
+        if len(outputs) < 2 or any(kind == "p" for _, kind in outputs):  # a pseudo-type depends on the call
+            raise _UnknownFields
+        return tuple([Column("", *self._database.result_type(type_id)) for type_id, _ in outputs])
 
     def _described(self, scopes: Scopes, expressions: list[Node], depth: int) -> Fields:
         """Returns the fields of a record that consists of these expressions."""

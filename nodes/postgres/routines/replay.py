@@ -25,6 +25,7 @@ from nodes.postgres.catalog.bodies import SCHEMA_CHANGES
 from nodes.postgres.catalog.database import EmbeddedDatabase
 from nodes.postgres.client.sandbox import is_raised_by, relations_in, routines_in, user_frames, utility_of
 from nodes.postgres.ddl.grants import is_on_database
+from nodes.postgres.ddl.key_triggers import switches_keys
 from nodes.postgres.routines.recorder import Recorder, functions_in, has_scan
 from nodes.postgres.session.context import set_role_sql
 from nodes.sql.schema import ROUTINES
@@ -203,6 +204,8 @@ class ReplayRecorder(Recorder):
             return super()._on_utility(utility, stack)
         if is_on_database(record.sql):
             return "privileges ON DATABASE in a function or a DO block: send the statement by itself"
+        if self._database.is_admin and switches_keys(self._database.entries, record.sql):
+            return "DISABLE or ENABLE TRIGGER ALL in code, on a table with foreign keys: send the statement by itself"
         temp_schema = self._database.context.temp_schema
         is_misplaced = self._database.entries.schema(temp_schema) and record.search_path.startswith(temp_schema)
         if is_misplaced and any(tokens[0].text == "create" for tokens in split_statements(record.sql)):

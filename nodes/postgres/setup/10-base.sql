@@ -327,6 +327,28 @@ DECLARE each record; BEGIN
     LOOP EXECUTE format('ALTER TABLE %s DISABLE TRIGGER %I', each.tgrelid, each.tgname); END LOOP;
 END $$;
 
+-- Disables or enables the triggers of one key on one of its sides (ddl/key_triggers.py). `tgenabled` cannot tell who has
+-- disabled a trigger, so `tgargs` does. PostgreSQL does not read that for a trigger without arguments.
+CREATE PROCEDURE pg_catalog.txstore_switch_key(child regclass, key name, is_child_side bool, disables bool)
+    SECURITY DEFINER LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
+DECLARE id oid := (SELECT oid FROM pg_constraint WHERE conrelid = child AND conname = key); BEGIN
+    WITH changed AS (
+        UPDATE pg_trigger SET tgenabled = CASE WHEN disables THEN 'D' ELSE 'O' END,
+            tgargs = CASE WHEN disables THEN 'disabled' ELSE '' END::bytea
+        WHERE tgconstraint = id AND (tgargs = 'disabled') <> disables
+            AND starts_with(tgname, 'RI_ConstraintTrigger_c_') = is_child_side RETURNING tgrelid)
+    UPDATE pg_class SET relchecks = relchecks WHERE oid = ANY(ARRAY(TABLE changed));
+    UPDATE pg_constraint SET convalidated = false WHERE oid = id AND convalidated AND disables;
+END $$;
+
+CREATE PROCEDURE pg_catalog.txstore_switch_keys(target oid, disables bool) LANGUAGE plpgsql
+    SET search_path = pg_catalog, pg_temp AS $$ DECLARE key pg_constraint; BEGIN
+    FOR key IN SELECT * FROM pg_constraint WHERE contype = 'f' AND target IN (conrelid, confrelid) LOOP
+        IF key.conrelid = target THEN CALL txstore_switch_key(key.conrelid, key.conname, true, disables); END IF;
+        IF key.confrelid = target THEN CALL txstore_switch_key(key.conrelid, key.conname, false, disables); END IF;
+    END LOOP;
+END $$;
+
 -- Foreign keys act in the order of their triggers' names. That must follow their `entry` ids, not the order of loading.
 CREATE PROCEDURE pg_catalog.txstore_order_actions(child regclass, key name, entry int8) SECURITY DEFINER LANGUAGE plpgsql
     SET search_path = pg_catalog, pg_temp AS $$
@@ -769,12 +791,21 @@ ELSIF kind = 'index' THEN RETURN (
 ELSIF kind = 'foreign key' THEN RETURN (
     SELECT json_build_object('tables', ARRAY[conrelid::int8, confrelid::int8], 'numbers', conkey,
         'is_validated', convalidated, 'comparisons', txstore_comparisons(pg_constraint),
-        'refused', CASE WHEN conperiod THEN 'a foreign key with PERIOD' ELSE '' END,
+        'refused', CASE WHEN conperiod THEN 'a foreign key with PERIOD'
+            WHEN convalidated AND (is_child_disabled OR is_parent_disabled)
+                THEN 'VALIDATE CONSTRAINT of a foreign key whose triggers are disabled: use ENABLE TRIGGER ALL first'
+            ELSE '' END,
+        'is_child_disabled', is_child_disabled, 'is_parent_disabled', is_parent_disabled,
         'parent_numbers', confkey, 'is_match_full', confmatchtype = 'f', 'sql_name', quote_ident(conname),
         'acts', confupdtype <> 'a' OR confdeltype <> 'a', 'timing', condeferrable::int + condeferred::int,
         'script', format('ALTER TABLE %s ADD CONSTRAINT %I %s', conrelid::regclass, conname,
             pg_get_constraintdef(id)) || txstore_constraint_comment(pg_constraint))
-    FROM pg_constraint WHERE oid = id);
+    FROM pg_constraint, (SELECT
+        EXISTS (SELECT FROM pg_trigger WHERE tgconstraint = id AND tgargs = 'disabled'
+            AND tgname LIKE 'RI_ConstraintTrigger_c%') AS is_child_disabled,
+        EXISTS (SELECT FROM pg_trigger WHERE tgconstraint = id AND tgargs = 'disabled'
+            AND tgname LIKE 'RI_ConstraintTrigger_a%') AS is_parent_disabled) AS sides
+    WHERE oid = id);
 ELSIF kind IN ('function', 'procedure', 'aggregate') THEN RETURN txstore_describe_routine(id, kind);
 ELSIF kind = 'trigger' THEN RETURN txstore_describe_trigger(id);
 ELSIF kind ~ '^(extension|collation|text search)' THEN RETURN txstore_describe_auxiliary(id, kind);

@@ -152,7 +152,7 @@ CREATE PROCEDURE pg_catalog.txstore_make_immediate(ids oid[]) SECURITY DEFINER L
         CALL txstore_spare_orphans(key);
     END LOOP;
     WITH changed AS (UPDATE pg_trigger SET tgdeferrable = false, tginitdeferred = false,
-        tgenabled = CASE WHEN tgisinternal THEN 'O' ELSE tgenabled END
+        tgenabled = CASE WHEN tgisinternal AND tgargs <> 'disabled' THEN 'O' ELSE tgenabled END
         WHERE oid = ANY(ids) OR tgconstraint = ANY(ids) OR tgconstrindid = ANY(ids) RETURNING tgrelid)
     UPDATE pg_class SET relchecks = relchecks WHERE oid = ANY(ARRAY(TABLE changed));
 END $$;

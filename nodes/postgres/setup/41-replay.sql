@@ -47,12 +47,21 @@ END $$;
 CREATE FUNCTION pg_catalog.txstore_without_concurrently(statement text) RETURNS text IMMUTABLE LANGUAGE sql
     RETURN regexp_replace(statement COLLATE "C", '^(\s*refresh\s+materialized\s+view\s+)concurrently\M', '\1', 'i');
 
+-- Rails checks its fixtures by marking each foreign key as NOT VALID in the catalog, and validating it in the same text.
+-- This leaves out the first half, which nobody may run. It is needless, because a valid key has no orphans here.
+CREATE FUNCTION pg_catalog.txstore_without_invalidation(statement text) RETURNS text IMMUTABLE LANGUAGE sql
+    RETURN regexp_replace(statement COLLATE "C", $r$(?x)
+        ^UPDATE\ (?:pg_catalog\.)?pg_constraint\ SET\ convalidated=false\ WHERE\ conname\ =\ '[^']+'
+        (?:\ AND\ (?:connamespace::regnamespace|conrelid::regclass)\ =\ '[^']+'::reg(?:namespace|class))+
+        ;\ (?=ALTER\ TABLE\ [^;]+\ VALIDATE\ CONSTRAINT\ [^;]+;$)$r$, '');
+
 -- Gets a statement before it runs, and returns what to run. It has the role and the search path of its caller.
 CREATE FUNCTION pg_catalog.txstore_record(statement text) RETURNS text STABLE STRICT LANGUAGE plpgsql AS $$
-DECLARE executed pg_catalog.text := pg_catalog.txstore_without_concurrently(
-    pg_catalog.txstore_without_lock(pg_catalog.txstore_without_set(statement))); BEGIN
+DECLARE recorded pg_catalog.text := pg_catalog.txstore_without_invalidation(statement);
+    executed pg_catalog.text := pg_catalog.txstore_without_concurrently(
+        pg_catalog.txstore_without_lock(pg_catalog.txstore_without_set(recorded))); BEGIN
     IF pg_catalog.txstore_mark() THEN
-        RAISE LOG SQLSTATE 'TX003' USING MESSAGE = pg_catalog.json_build_array(statement, executed,
+        RAISE LOG SQLSTATE 'TX003' USING MESSAGE = pg_catalog.json_build_array(recorded, executed,
             CURRENT_USER, pg_catalog.txstore_real_current_setting('search_path'), pg_catalog.txstore_styles());
     END IF;
     RETURN executed;

@@ -155,6 +155,8 @@ class PgObject(msgspec.Struct):
     is_match_full: bool = False
     is_validated: bool = True
     has_action: bool = msgspec.field(default=False, name="acts")
+    is_child_disabled: bool = False
+    is_parent_disabled: bool = False
     # For functions; see `txstore_describe_routine`.
     body: str = ""
     overloads: bool = False  # a built-in function or one of an extension has its name
@@ -468,7 +470,16 @@ def foreign_key(obj: PgObject, child: MappedTable, parent: MappedTable, names: T
         )
         for child_column, parent_column, comparison in zip(columns, parents, obj.comparisons, strict=True)
     )
-    detail = schema.ForeignKeyDef(columns, parents, obj.is_match_full, obj.has_action, obj.timing, compared_as)
+    detail = schema.ForeignKeyDef(
+        columns,
+        parents,
+        obj.is_match_full,
+        obj.has_action and not obj.is_parent_disabled,
+        obj.timing,
+        compared_as,
+        obj.is_child_disabled,
+        obj.is_parent_disabled,
+    )
     return entry(obj, detail)
 
 

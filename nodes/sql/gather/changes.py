@@ -14,7 +14,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 
 from nodes.sql.binding import KeyLocator, insert_head, placeholders
-from nodes.sql.gather import indexes, reads
+from nodes.sql.gather import duplicates, indexes, reads
 from nodes.sql.gather.constraints import CheckReason, ConstraintCheck, ForeignKeySide, sides_of
 from nodes.sql.gather.reads import FragmentsByShard, ReadContext, ReadPlan, Tuples
 from nodes.sql.gather.rows import Row, key_of
@@ -133,6 +133,8 @@ def steps(
         if delta.table.id in shown_keys:
             for piece in added:
                 piece.fragment.shows_rows_from = 0
+            if added and delta.table.detail is not None and duplicates.loses_values(delta.table):
+                _add_shown_values(delta.table, added, changes)
         insertions += added
     # Each shard's pieces fill its steps in order. The n-th steps of all shards make one round.
     rounds: list[FragmentsByShard] = []
@@ -149,6 +151,15 @@ def steps(
             rounds.append({})
         rounds[number].setdefault(piece.shard, []).append(piece.fragment)
     return rounds
+
+
+def _add_shown_values(index: TableDef, pieces: list[Piece], changes: Sequence[TableDelta]) -> None:
+    """Gives the pieces that insert an index's entries the values of their rows, for the error of a duplicate."""
+    for delta in changes:
+        if delta.table.name == index.depends_on[0]:
+            by_key = {key_of(delta.table, row): row for row in delta.added}
+            for piece in pieces:
+                piece.fragment.shown_values = duplicates.shown_values(index, piece.fragment.batch, delta.table, by_key)
 
 
 def dependent_reads(context: ReadContext, plan: GatherPlan, changes: Deltas) -> list[ReadPlan]:
@@ -238,10 +249,10 @@ def checks(context: ReadContext, plan: GatherPlan, changes: Deltas) -> list[Cons
                 needed += check.with_keys(_unique_keys(changes[index.id]))
     for reference in plan.references:
         key, child, parent = _parts_of(plan, reference)
-        if (children := changes.get(child.table.id)) is not None:
+        if (children := changes.get(child.table.id)) is not None and not key.is_child_disabled:
             check = ConstraintCheck(context, reference.key, child, parent, b"", shows_key=reference.shows_child_key)
             needed += new_children(check, children, reference.may_have_orphans)
-        if (parents := changes.get(parent.table.id)) is not None:
+        if (parents := changes.get(parent.table.id)) is not None and not key.is_parent_disabled:
             lost = _only_in(sides_of(key, child, parent)[1], parents.removed, parents.added)
             check = ConstraintCheck(context, reference.key, child, parent, b"", CheckReason.REMOVED_PARENTS)
             check.shows_key = reference.shows_parent_key

@@ -427,7 +427,8 @@ class SqliteEngine(SqliteStore):
             inserted = self._main.db.total_changes() - changes_before
             params = fragment.batch[inserted] if fragment.batch else fragment.params[fragment.shows_rows_from :]
             query = partial(self._main.run, writable=NO_TABLES)
-            raise with_duplicate_key(error, self._tables.layouts[fragment.tables[0][0]], params, query) from error
+            layout = self._tables.layouts[fragment.tables[0][0]]
+            raise with_duplicate_key(error, layout, params, query, fragment.shown_values) from error
         check_counts(fragment, count, self._changes)
         if self._main.budget.is_exhausted():
             raise BudgetExceeded

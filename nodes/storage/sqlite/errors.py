@@ -94,12 +94,16 @@ def describe(error: Exception, layouts: Mapping[str, Layout], statement: int) ->
 
 
 def with_duplicate_key(
-    error: apsw.ConstraintError, layout: Layout, params: Sequence[Value], query: Callable[[str, Any], object]
+    error: apsw.ConstraintError,
+    layout: Layout,
+    params: Sequence[Value],
+    query: Callable[[str, Any], object],
+    shown_values: dict[bytes, str] | None,
 ) -> StoreError:
     """Returns the error of a failed INSERT of the rows whose values are in `params`, with the key of a duplicate.
 
     SQLite does not say which row it has refused. That is the first one whose key is stored, or is that of an earlier
-    row. `query` runs SQL with its parameters, and returns its rows.
+    row. `query` runs SQL with its parameters, and returns its rows. `shown_values` is that of the `Fragment`.
     """
     table = layout.table
     violation = _constraint(error, {table.physical: layout})
@@ -110,7 +114,7 @@ def with_duplicate_key(
     for start in range(0, len(params), len(table.columns)):
         key = tuple([params[start + position] for position in table.primary_key])
         if key in earlier_keys or query(f"SELECT 1 FROM {table.physical} WHERE {condition}", key):
-            violation.info.detail |= duplicates.detail_of(table, key)
+            violation.info.detail |= duplicates.detail_of(table, key, shown_values)
             break
         earlier_keys.add(key)
     return violation

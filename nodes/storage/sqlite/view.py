@@ -223,7 +223,8 @@ class StoreView:
             if not collisions and isinstance(error, apsw.ConstraintError) and fragment.shows_rows_from >= 0:
                 params = fragment.params[fragment.shows_rows_from :]
                 query = partial(connection.run, writable=())
-                raise with_duplicate_key(error, self._fetched[fragment.tables[0][0]], params, query) from error
+                layout = self._fetched[fragment.tables[0][0]]
+                raise with_duplicate_key(error, layout, params, query, fragment.shown_values) from error
             if not collisions and error is not None:
                 raise error
             if not collisions:

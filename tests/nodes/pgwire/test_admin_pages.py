@@ -80,7 +80,7 @@ def test_the_console_has_only_the_rights_of_its_user(cluster: Cluster) -> None:
     assert write in writer.get("/admin/console/", {"sql": write}).text
     for sql in (write, f"WITH d AS ({write}) SELECT 1", "DROP TABLE pets", "SELECT 1 FROM pets FOR UPDATE"):
         assert "did not happen. the user may-read may not write" in text_of(run(staff("read"), sql))
-    assert "permission denied" in text_of(run(writer, "CREATE TABLE txstore_mine (id INT)"))
+    assert "are reserved for the store" in text_of(run(writer, "CREATE TABLE txstore_mine (id INT)"))
     assert text_of(run(staff("read"), "SELECT current_user, count(*) FROM owners")).count("may-read 500") == 1
 
 

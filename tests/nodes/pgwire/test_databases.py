@@ -112,6 +112,9 @@ TABLE protocol.public.w
 CREATE TYPE protocol.mid AS (p protocol.pair); CREATE TYPE protocol.top AS (m protocol.mid)
 ALTER TABLE protocol.t ADD protocol protocol.top, ADD m protocol.mid
 INSERT INTO protocol.t (protocol.m.p.a) VALUES (5) RETURNING protocol::text, m::text
+SELECT (quote_ident(table_catalog) || '.' || quote_ident(table_schema) || '.' \
+|| quote_ident(table_name))::regclass::text \
+FROM information_schema.tables WHERE table_schema = 'protocol' ORDER BY 1
 TABLE txstore.public.t -- fails
 DROP TABLE txstore.public.t -- fails
 DROP TABLE IF EXISTS protocol.public.t, protocol.protocol.t CASCADE

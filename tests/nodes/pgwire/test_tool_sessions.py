@@ -78,6 +78,9 @@ CREATE TABLE keyed (
     place int UNIQUE DEFERRABLE, UNIQUE NULLS NOT DISTINCT (size, day, flag)
 );
 CREATE UNIQUE INDEX ON keyed (lower(nick));
+CREATE EXTENSION citext;
+CREATE TABLE folded (id int, "eMail" citext PRIMARY KEY, price numeric(5, 2), UNIQUE (id, price));
+INSERT INTO folded VALUES (1, 'Ann', 1.5), (1, 'Bob', 2);
 INSERT INTO plain VALUES (1, 'a');
 INSERT INTO keyed VALUES (1, 'a', 'A', 's', '2020-01-02', true, 1), (2, 'b', 'B', 'm', NULL, false, 2)
 """
@@ -95,6 +98,10 @@ DUPLICATES = [
     "INSERT INTO keyed (id, place) VALUES (3, 1)",
     """UPDATE keyed SET "eMail" = 'a' WHERE id = 2""",
     "UPDATE keyed SET id = 1 WHERE id = 2",
+    "INSERT INTO folded VALUES (2, 'aNN')",
+    "INSERT INTO folded VALUES (2, 'Cy'), (3, 'Di'), (4, 'CY')",
+    "INSERT INTO folded VALUES (1, 'Cy', 1.5)",
+    "UPDATE folded SET price = 2",
     """DO $$ BEGIN INSERT INTO keyed (id, "eMail") VALUES (3, 'b'); END $$""",
 ]
 
@@ -112,12 +119,13 @@ def test_a_duplicate_shows_its_key_to_the_roles_that_may_read_it(connection: Con
         connection.execute(KEYS)
         connection.execute("CREATE ROLE key_writer")
         shown = [details(connection)]
-        for grant in ("INSERT, UPDATE, SELECT (id) ON plain, keyed", 'SELECT ("eMail", nick) ON keyed'):
+        for grant in ("INSERT, UPDATE, SELECT (id) ON plain, keyed, folded", 'SELECT ("eMail", nick) ON keyed'):
             connection.execute(f"GRANT {grant} TO key_writer")
             connection.execute("SET ROLE key_writer")
             shown.append(details(connection))
             connection.execute("RESET ROLE")
-        connection.execute("DROP TABLE plain, keyed")
+        connection.execute("DROP TABLE plain, keyed, folded")
+        connection.execute("DROP EXTENSION citext")
         connection.execute("DROP ROLE key_writer")
         return shown
 
@@ -147,6 +155,7 @@ def test_pgadmin_opens_a_session(connection: Connection, reference: Connection) 
 PETS = """
 CREATE TYPE kind AS ENUM ('cat', 'dog');
 CREATE TABLE pets (id int PRIMARY KEY, name varchar(20), kind kind, born date, tags text[]);
+CREATE FUNCTION age_of(INOUT born date, OUT days int) LANGUAGE sql AS 'SELECT $1, 7';
 INSERT INTO pets VALUES (1, 'a "b", (c) \\', 'cat', '2020-01-02', '{x,NULL}'), (2, '', NULL, NULL, '{}')
 """
 RECORDS = [
@@ -161,6 +170,8 @@ RECORDS = [
     " FROM w JOIN pets USING (id) GROUP BY w.r ORDER BY 2",
     "SELECT CASE WHEN id = 1 THEN (id, born) END FROM pets UNION ALL SELECT (3, NULL::date) ORDER BY 1",
     "VALUES ((1, true)), ((2, false))",
+    """SELECT json_each('{"a": [1]}'), pair FROM jsonb_each_text('{"b": null}') AS pair""",
+    "SELECT age_of(born), (id, point(id, 0.5)) FROM pets ORDER BY id",
     "UPDATE pets SET name = name WHERE id = 2 RETURNING (id, name)",
 ]
 
@@ -188,3 +199,28 @@ def test_anonymous_records_have_postgresqls_binary_form(
     assert asyncio.run(read_with_asyncpg()) == [(1, "a", 7, "cat"), (2, "a", 7, None)]
     with pytest.raises(psycopg.errors.FeatureNotSupported, match="binary format of the type record"):
         connection.execute("SELECT (1, 2) UNION ALL SELECT (1, true)", binary=True)
+
+
+RARE_VALUES = {
+    "point": ["(1.5,-2e+300)", "(NaN,-Infinity)"], "lseg": ["[(1,2),(3,4)]"], "box": ["(3,4),(1,2)"],
+    "path": ["[(1,2),(3,4)]", "((1,2))"], "polygon": ["((0,0),(1,1),(2,0))"], "line": ["{1,-1,0}"],
+    "circle": ["<(1,2),3>"], "point[]": ['{"(1,2)",NULL}'], "varbit": ["", "00000001", "010000001"], "bit(3)": ["011"],
+    "tid": ["(4294967295,7)"], "pg_lsn": ["16/B374D848"], "xid8": ["5000000000"], "money": ["-1234.05"],
+    "macaddr8": ["08:00:2b:01:02:03:04:05"], "jsonpath": ["$.a"], "int2vector": ["1 -2"], "oidvector": ["23 25"],
+}  # fmt: skip
+
+
+def test_rare_types_have_postgresqls_binary_form(connection: Connection, reference: Connection) -> None:
+    values = [(type, text.encode()) for type, texts in RARE_VALUES.items() for text in texts]
+    sql = "SELECT " + ", ".join([f"${number}::{type}" for number, (type, _) in enumerate(values, 1)])
+
+    def converted(connection: Connection, params: list[Any], is_binary: bool) -> list[Any]:
+        formats = [int(is_binary)] * len(params)
+        result = connection.pgconn.exec_params(sql.encode(), params, None, formats, result_format=int(not is_binary))
+        assert result.ntuples, result.error_message
+        return [result.get_value(0, column) for column in range(result.nfields)]
+
+    texts = [text for _, text in values]
+    packed = converted(reference, texts, is_binary=False)
+    assert converted(connection, texts, is_binary=False) == packed
+    assert converted(connection, packed, is_binary=True) == converted(reference, packed, is_binary=True)

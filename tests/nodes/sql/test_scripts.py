@@ -30,6 +30,7 @@ LONG_SCRIPTS = (
     "rare_types",
     "embedded_postgres",
     "not_valid",
+    "disabled_keys",
     "extensions",
     "hidden_dependencies",
 )

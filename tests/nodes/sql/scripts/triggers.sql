@@ -13,7 +13,6 @@ CREATE VIEW rich AS SELECT id, balance, route(id) FROM account WHERE balance > 0
 CREATE FUNCTION pay() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN INSERT INTO leg (account, amount) VALUES (OLD.id, NEW.balance - OLD.balance); RETURN NEW; END $$
 CREATE TRIGGER pay INSTEAD OF UPDATE ON rich FOR EACH ROW EXECUTE FUNCTION pay()
 UPDATE rich SET balance = 20 RETURNING *
-ALTER TABLE leg DISABLE TRIGGER ALL -- refused
 ALTER TABLE leg DISABLE TRIGGER book
 INSERT INTO leg (account, amount) VALUES (1, 1)
 TABLE account

@@ -1,0 +1,77 @@
+"""Carries out DISABLE TRIGGER ALL and ENABLE TRIGGER ALL for the foreign keys of a table (docs/reference/sql.md).
+
+PostgreSQL enforces a foreign key by triggers on both of its tables, and only a superuser may switch these. No client is
+a superuser of the embedded server. So a member of `postgres`, who could also drop any key, runs the statement with USER
+in place of ALL, and a procedure then switches the triggers of the keys. Any other role runs it as it is, and gets
+PostgreSQL's own error.
+
+*Invariant*: a key with a disabled side is NOT VALID. So a valid key never has orphans, and no other part of the store
+needs to know that a key was once disabled.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from nodes.postgres.client.connection import PostgresConnection, quote_literal
+from nodes.sql.catalog import Catalog
+from nodes.sql.text import identifiers_in
+from txstore.errors import NotSupported
+from txstore.protocol.lexer import Token, split_statements, tokenize, words_of
+
+
+class TriggerSwitch(NamedTuple):
+    """Describes an ALTER TABLE that enables or disables all triggers.
+
+    `table` is the name as the statement has it. `edits` replace each ALL by USER.
+    """
+
+    table: str
+    disables: bool
+    edits: list[tuple[Token, str]]
+
+    def table_id(self, connection: PostgresConnection) -> str | None:
+        """Returns the embedded database's id of the table, or None if there is none. It needs the client's path."""
+        query = f"SELECT pg_catalog.to_regclass({quote_literal(self.table)})::pg_catalog.oid"
+        id: str | None = connection.rows(query)[0][0]
+        return id
+
+
+def read_switch(sql: str) -> TriggerSwitch | None:
+    """Returns what a statement does to all triggers of a table, or None if it leaves them alone."""
+    tokens = tokenize(sql) if "trigger" in sql.lower() else []
+    words = [token.text for token in tokens]
+    # ALL is a reserved word, so it cannot be the name of a trigger.
+    places = [at for at in range(4, len(words)) if words[at - 1 : at + 1] == ["trigger", "all"]]
+    if words[:2] != ["alter", "table"] or not places:
+        return None
+    first = 4 if words[2:4] == ["if", "exists"] else 2
+    while words[first] in ("only", "("):
+        first += 1
+    last = first
+    while words[last + 1 : last + 2] == ["."] and last + 2 < len(words):
+        last += 2
+    table = "".join([sql[token.start : token.end] for token in tokens[first : last + 1]])
+    return TriggerSwitch(table, words[places[-1] - 2] == "disable", [(tokens[at], "USER") for at in places])
+
+
+def switches_keys(entries: Catalog, script: str) -> bool:
+    """Returns whether one of these statements may switch the triggers of a foreign key."""
+    switches = [read_switch(script[tokens[0].start : tokens[-1].end]) for tokens in split_statements(script)]
+    tables = [table for switch in switches if switch for table in entries.mentioned(identifiers_in(switch.table))]
+    return any(map(entries.foreign_keys, tables))
+
+
+def refuse_skipped_checks(statements: Sequence[str]) -> None:
+    """Raises NotSupported if one change disables triggers, and may also check the rows against a foreign key.
+
+    The store checks rows only against the keys that are valid at the end of a change, so it would skip that.
+    """
+    if not any(switch and switch.disables for switch in map(read_switch, statements)):
+        return
+    for words in map(words_of, statements):
+        if words.startswith("alter table ") and (" references " in words or " validate constraint " in words):
+            raise NotSupported(
+                "DISABLE TRIGGER ALL together with a new foreign key or VALIDATE CONSTRAINT: use separate statements"
+            )
