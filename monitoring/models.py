@@ -645,6 +645,36 @@ class KeyUsage(UsageRow):
     calls = models.BigIntegerField(default=0)
 
 
+class ScanUsage(UsageRow):
+    """Counts the calls in a period in which a statement has read many rows of a table that lacks an index."""
+
+    KEY_FIELDS = ("text", "database", "table", "version", "columns", "ddl")
+
+    text = models.TextField()
+    database = models.TextField()
+    table = models.TextField()
+    version = models.BigIntegerField()
+    columns = models.TextField()
+    ddl = models.TextField()
+    calls = models.BigIntegerField(default=0)
+    rows = models.BigIntegerField(default=0)
+    rows_read = models.BigIntegerField(default=0)
+
+
+class LoopUsage(UsageRow):
+    """Counts the N+1 loops of one statement in a period."""
+
+    KEY_FIELDS = ("text", "database", "before", "view")
+
+    text = models.TextField()
+    database = models.TextField()
+    before = models.TextField()
+    view = models.TextField()
+    loops = models.BigIntegerField(default=0)
+    calls = models.BigIntegerField(default=0)
+    total_s = models.FloatField(default=0)
+
+
 class UsageCursor(models.Model):
     """Remembers how far the nodes' statistics have been copied (workload/usage.py).
 

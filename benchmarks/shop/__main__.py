@@ -25,7 +25,7 @@ REPORTS = 15
 def configure(dsns: list[str]) -> None:
     databases = {
         db: {"ENGINE": ENGINE} | {key.upper().removeprefix("DB"): value for key, value in conninfo_to_dict(dsn).items()}
-        for db, dsn in zip(SIDES, dsns, strict=True)
+        for db, dsn in zip(SIDES, dsns, strict=False)  # visit.py has only the first
     }
     auto_field = "django.db.models.BigAutoField"
     settings.configure(

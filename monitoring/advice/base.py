@@ -7,6 +7,7 @@ from dataclasses import dataclass
 class Advice:
     """One cause of slowness, the `evidence` for it, and its `remedy`, in words. `link` leads to a page with details.
 
+    `statements` has pairs of a caption and a statement that is part of the evidence. `ddl` carries out the remedy.
     A rule puts keys and statements into these texts only for a user who may read the store.
     """
 
@@ -14,3 +15,5 @@ class Advice:
     evidence: str
     remedy: str
     link: str
+    statements: tuple[tuple[str, str], ...] = ()
+    ddl: str = ""

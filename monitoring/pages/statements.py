@@ -12,6 +12,7 @@ from django import forms
 from django.core.paginator import Paginator
 from django.http import HttpRequest, HttpResponse
 
+from monitoring.advice.rules import advice_on_statements
 from monitoring.pages.charts import format_duration
 from monitoring.pages.views import may_read, render_page, staff_page
 from monitoring.pages.workload import PeriodForm, period_context
@@ -100,6 +101,7 @@ def statement_page(request: HttpRequest, id: str) -> HttpResponse:
     content = {
         "statement": totals[0],
         "application": application,
+        "advice": advice_on_statements(selection, may_read=True),
         "reads_per_row": round(totals[0]["rows_read"] / totals[0]["rows"]) if totals[0]["rows"] else None,
         "senders": sorted(senders, key=lambda sender: -sender["total_s"])[:PAGE_SIZE],
         "charts": [_chart(points, figure, title) for figure, title in TRENDS.items()],

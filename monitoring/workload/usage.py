@@ -19,19 +19,37 @@ from django.db.models import QuerySet, Sum
 from django.utils import timezone
 from msgspec.structs import asdict, astuple
 
-from monitoring.models import HOUR, MINUTE, USAGE_RETENTION, KeyUsage, ShardUsage, StatementUsage, UsageCursor
+from monitoring.models import (
+    HOUR,
+    MINUTE,
+    USAGE_RETENTION,
+    KeyUsage,
+    LoopUsage,
+    ScanUsage,
+    ShardUsage,
+    StatementUsage,
+    UsageCursor,
+)
 from txstore.client import Cluster
 from txstore.protocol.workload import OTHER_STATEMENTS, SlowCall, StatisticsPeriod, TableSize
 
 MAX_ROWS = 500
-UsageModel = type[StatementUsage | ShardUsage | KeyUsage]
+UsageModel = type[StatementUsage | ShardUsage | KeyUsage | ScanUsage | LoopUsage]
 # The field of a StatisticsPeriod that fills each table.
-PARTS: dict[UsageModel, str] = {StatementUsage: "statements", ShardUsage: "shards", KeyUsage: "keys"}
+PARTS: dict[UsageModel, str] = {
+    StatementUsage: "statements",
+    ShardUsage: "shards",
+    KeyUsage: "keys",
+    ScanUsage: "scans",
+    LoopUsage: "loops",
+}
 # A full bucket keeps the rows with the highest weights. The row that sums up the other statements always stays.
 WEIGHTS: dict[UsageModel, Callable[[Any], float]] = {
     StatementUsage: lambda row: float("inf") if row.text == OTHER_STATEMENTS else row.total_s,
     ShardUsage: lambda row: row.reads + row.writes,
     KeyUsage: lambda row: row.calls,
+    ScanUsage: lambda row: row.rows_read,
+    LoopUsage: lambda row: row.total_s,
 }
 BY_MINUTE = timedelta(hours=3)  # longer periods are read by the hour
 SLOW_CALLS = 3  # that a bucket keeps of each row

@@ -202,7 +202,7 @@ class Gateway(Services):
             if one_shot.kind != RequestKind.READ or not one_shot.is_on_system_table():
                 self.host.counts.finished(one_shot.kind, outcome, seconds, one_shot.is_bulk())
             self.statistics.record_run(
-                one_shot.bounds, one_shot.user, one_shot.id, seconds, isinstance(result, StoreError)
+                one_shot.bounds, one_shot.user, one_shot.id, seconds, isinstance(result, StoreError), one_shot.loops
             )
         if (on_end := self.requests.pop(one_shot, None)) is not None:
             self._in_flight[one_shot.user] -= 1

@@ -28,6 +28,7 @@ from nodes.core.txn.entries import FENCED
 from nodes.core.txn.gateway.attempt import Aborted, Attempt, Committed, Unknown, Unreachable
 from nodes.core.txn.gateway.session import SessionState, TxnSession
 from nodes.gateway.base.errors import GatewayCause, txn_timed_out
+from nodes.gateway.base.loops import LoopFinder
 from nodes.gateway.base.ownership import ownership_error
 from nodes.gateway.base.tasks import Future, Task, deadline_after
 from nodes.gateway.copy_requests import with_insert
@@ -107,6 +108,7 @@ class InteractiveTxn:
         )
         self.session.is_interactive = True
         self.record = host.trace.begin(txn, attempt=1, shards=[], statements=[], before=None)
+        self.loops: LoopFinder | None = None  # of its SQL session
         self._access = LockingAccess(host, self.session, self.record)
         self.begun_at = self.used_at = host.now  # the ticks of its begin and of its last answer
         self.answered_at = host.now  # like `used_at`, but `may_idle` does not advance it
@@ -406,7 +408,7 @@ class InteractiveTxn:
             return
         if not has_declined:
             self.record.waterfall.end(now_us)
-        statistics.record_run(bounds, self.user, self.id, seconds, is_failed=isinstance(results, StoreError))
+        statistics.record_run(bounds, self.user, self.id, seconds, isinstance(results, StoreError), self.loops)
         if isinstance(results, StoreError):
             statistics.record_abort(bounds, self.user)
         if self.is_done:

@@ -28,6 +28,7 @@ from nodes.core.txn import priorities
 from nodes.core.txn.gateway.attempt import Aborted, Attempt, Committed, KeyConflict, Unknown, Unreachable
 from nodes.core.txn.messages import KeyBinding, KeyRecord, KeyStatusResponse, RefusalCause, Refused
 from nodes.gateway.base.errors import GatewayCause, StalePlan, is_fenced
+from nodes.gateway.base.loops import LoopFinder
 from nodes.gateway.base.restarts import Reason, Restart, as_writes, in_pages, with_restarts
 from nodes.gateway.base.tasks import Future, Task, deadline_after
 from nodes.gateway.copy_requests import with_insert
@@ -104,6 +105,7 @@ class OneShotRequest:
         self.kind = RequestKind.WRITE  # becomes READ if it reads a snapshot
         self.begun_us = gateway.host.env.clock_us()
         self.comment = ""  # of an SQL client, for the trace
+        self.loops: LoopFinder | None = None  # of its SQL session
         self.read_id = ""  # its id in the list of running work, if it has no attempt
         self.begun_at = gateway.host.now  # in ticks
         self.bounds: list[BoundStatement] = []  # its planned statements

@@ -525,6 +525,7 @@ class Binder:
         bound.grants = self._grants
         bound.zone = plan.times.zone
         bound.outline = plan.outline
+        bound.wanted_indexes = plan.wanted_indexes
         if plan.is_explained:
             bound.explain_format = plan.explain_format
         return bound

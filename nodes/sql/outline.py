@@ -7,7 +7,7 @@ a scan instead of an index that finds too many rows. EXPLAIN shows that.
 from __future__ import annotations
 
 from nodes.sql.gather.reads import RowFilter, best_index
-from nodes.sql.plan import GatherPlan, InsertPlan, Plan, SearchPlan
+from nodes.sql.plan import EqualityFilter, GatherPlan, InsertPlan, Plan, Scan, SearchPlan
 from nodes.sql.schema import CATALOG_TABLE, TableDef, WaitPolicy
 
 MAX_CHARACTERS = 1_000
@@ -48,17 +48,10 @@ def _read(plan: GatherPlan, scan_number: int, earlier: set[int]) -> str:
     It chooses as `reads.find` does, for one value of each parameter and one row of each `earlier` scan.
     """
     scan = plan.scans[scan_number]
-    top_n = plan.top_n
     stored = plan.tables[scan.table]
     table = stored.table
-    equal = [equality for equality in scan.equal if equality.source is None or equality.source[0] in earlier]
-    # Each equality gets one placeholder value, because the choice of an index does not depend on the values.
-    row_filter = RowFilter([([equality.compared], [(None,)]) for equality in equal], scan.conjuncts)
-    row_filter.ranges = [(bound.compared, bound.operator, None) for bound in scan.ranges]
-    order = top_n.order if top_n is not None and top_n.scan == scan_number else scan.first_by
-    if order is not None:
-        row_filter.order = order
-        row_filter.limit = 1
+    equal = usable_equalities(scan, earlier)
+    row_filter = generic_filter(plan, scan_number, earlier)
     index = None if scan.wait == WaitPolicy.SKIP_LOCKED else best_index(stored, row_filter)
     depth = len(row_filter.keys([table.columns[column].sql for column in table.primary_key])[0])
     path = _key_path(table, depth, set(table.primary_key[:depth])) if index is None else f"by index {index.local_name}"
@@ -68,7 +61,26 @@ def _read(plan: GatherPlan, scan_number: int, earlier: set[int]) -> str:
         if equality.source is not None
     }
     joined = f", for the rows of {' and '.join(sorted(sources))}" if sources else ""
-    return f"Read {table.local_name}, {path}{joined}{'' if order is None else ', first rows only'}"
+    return f"Read {table.local_name}, {path}{joined}{', first rows only' if row_filter.limit else ''}"
+
+
+def usable_equalities(scan: Scan, earlier: set[int]) -> list[EqualityFilter]:
+    """Returns the equalities whose values are known once the `earlier` scans have their rows."""
+    return [equality for equality in scan.equal if equality.source is None or equality.source[0] in earlier]
+
+
+def generic_filter(plan: GatherPlan, scan_number: int, earlier: set[int]) -> RowFilter:
+    """Returns the filter of a scan with placeholder values. The choice of an index does not depend on the values."""
+    scan = plan.scans[scan_number]
+    top_n = plan.top_n
+    equal = usable_equalities(scan, earlier)
+    row_filter = RowFilter([([equality.compared], [(None,)]) for equality in equal], scan.conjuncts)
+    row_filter.ranges = [(bound.compared, bound.operator, None) for bound in scan.ranges]
+    order = top_n.order if top_n is not None and top_n.scan == scan_number else scan.first_by
+    if order is not None:
+        row_filter.order = order
+        row_filter.limit = 1
+    return row_filter
 
 
 def _key_path(table: TableDef, depth: int, known: set[int]) -> str:

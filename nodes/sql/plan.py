@@ -407,6 +407,19 @@ class Template(msgspec.Struct, array_like=True):
     has_lists: bool = False  # its IN lists have become arrays (`SplitText.with_lists_as_arrays`)
 
 
+class WantedIndex(msgspec.Struct, array_like=True, frozen=True):
+    """Describes an index that a plan would use if it existed (index_advice.py).
+
+    `table` is the table's name within its database, and `version` its version. `columns` lists names, for a reader.
+    """
+
+    table_id: int
+    table: str
+    version: int
+    columns: str
+    ddl: str
+
+
 class Plan(msgspec.Struct, array_like=True):
     """Describes one statement.
 
@@ -440,6 +453,7 @@ class Plan(msgspec.Struct, array_like=True):
     explain_format: ExplainFormat = ExplainFormat.TEXT
     grants: list[tuple[str, int, int]] = []  # see `Fragment`
     denial: ErrorInfo | None = None  # its role lacks a privilege, so it can be described, but running it raises this
+    wanted_indexes: tuple[WantedIndex, ...] = ()
 
 
 # -- bound statements
@@ -531,6 +545,8 @@ class BoundStatement(msgspec.Struct, array_like=True):
     application: str = ""
     is_internal: bool = False
     is_further_part: bool = False  # it is one more page or batch of a call, which the statistics count only once
+    wanted_indexes: tuple[WantedIndex, ...] = ()  # see `Plan`
+    rows_by_table: dict[int, int] | None = None  # what a gathered run has scanned of the tables of these, by id
 
     def have_shards_check_grants(self) -> None:
         """Sends the `grants` along to the shards, which then confirm that the role's privileges are unchanged."""

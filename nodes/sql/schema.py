@@ -728,7 +728,7 @@ class Image(msgspec.Struct, array_like=True, gc=False, omit_defaults=True):
 
 class ShardRows(msgspec.Struct, array_like=True):
     """Holds a fragment's rows (from SELECT or RETURNING), and the number of rows that it changed or returned. A
-    search also estimates how many rows it has `scanned`."""
+    search also says how many rows it has `scanned`."""
 
     rows: list[list[Any]]
     row_count: int

@@ -36,8 +36,8 @@ INSERT = "INSERT INTO lines (order_id) VALUES ({0}) RETURNING id"
 
 # Several statements are a transaction block. An INSERT takes 120 calls less if its sequence has a lucky shard.
 BUDGETS = {
-    "read by key": (310, [BY_KEY]),
-    "prepared read by key": (320, [PREPARED]),
+    "read by key": (315, [BY_KEY]),
+    "prepared read by key": (325, [PREPARED]),
     "read by a unique column": (1_040, [BY_UNIQUE]),
     "join by keys": (1_260, [JOIN]),
     "first rows of an index": (1_850, [NEWEST]),

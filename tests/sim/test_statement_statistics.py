@@ -77,7 +77,7 @@ def test_a_scan_reads_far_more_rows_than_it_returns(server: SimServer, sql: str,
         session.run(sql)
         counts = counted(server, application)[-1]
         assert (counts.calls, counts.rows) == (1, 1)
-        assert EVENTS / 4 < counts.rows_read < EVENTS * 4
+        assert EVENTS <= counts.rows_read <= EVENTS + 1  # a write may read its row again, to lock it
 
 
 def test_a_result_in_pages_is_one_call(server: SimServer) -> None:

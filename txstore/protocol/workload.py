@@ -120,7 +120,7 @@ class StatementCounts(msgspec.Struct, array_like=True):
     application: str = ""
     role: str = ""
     is_own: bool = False
-    rows_read: int = 0  # an estimate of the rows and index entries that the shards have looked at
+    rows_read: int = 0  # the rows and index entries that it has looked at
     latencies: dict[int, int] = {}  # see `latency_bin`
     slow_calls: list[SlowCall] = []  # a period has only that of `longest_s`
 
@@ -142,6 +142,39 @@ class KeyCounts(msgspec.Struct, array_like=True):
     calls: int
 
 
+class ScanCounts(msgspec.Struct, array_like=True):
+    """Counts the successful `calls` of a statement whose plan would use an index on these `columns` of `table`.
+
+    They have read `rows_read` of the table, and returned or changed `rows`. The table had this `version`, which grows
+    when it gets an index. `ddl` creates the index.
+    """
+
+    text: str
+    database: str
+    table: str
+    version: int
+    columns: str
+    ddl: str
+    calls: int = 0
+    rows: int = 0
+    rows_read: int = 0
+
+
+class LoopCounts(msgspec.Struct, array_like=True):
+    """Counts the `loops` in which SQL sessions have repeated `text` after the statement `before`.
+
+    They have made `calls` in all, which took `total_s`. `view` is from a comment of sqlcommenter, or "".
+    """
+
+    text: str
+    database: str
+    before: str
+    view: str
+    loops: int = 0
+    calls: int = 0
+    total_s: float = 0.0
+
+
 class StatisticsPeriod(msgspec.Struct, array_like=True):
     """The statistics of the gateway `node` for about ten seconds. `number` grows, also across restarts."""
 
@@ -151,6 +184,8 @@ class StatisticsPeriod(msgspec.Struct, array_like=True):
     shards: list[ShardCounts]
     keys: list[KeyCounts]
     age_ms: int = 0  # since its end
+    scans: list[ScanCounts] = []
+    loops: list[LoopCounts] = []
 
 
 class TableSize(msgspec.Struct, array_like=True):

@@ -5,7 +5,8 @@ worker has time to copy them. A text is *normalized* if its literals are replace
 
 *Invariants*: a period has a bounded size. No user but user 0 can add more than MAX_TEXTS_PER_USER texts to it, where a
 text counts once for each database and role. The names of applications never displace a text. No text contains a
-literal. Nothing that a user can choose makes its statement one of txstore's own.
+literal. Scans and loops, which advice is made from, have limits of their own.
+Nothing that a user can choose makes its statement one of txstore's own.
 """
 
 from __future__ import annotations
@@ -18,6 +19,7 @@ from msgspec.structs import replace
 from nodes.core.locks import Resource
 from nodes.core.replicated_log import TICK_MS
 from nodes.gateway.base.errors import TableOf, key_values
+from nodes.gateway.base.loops import LoopFinder
 from nodes.messages import LockWaited
 from nodes.sql.plan import BoundStatement, PlanKind
 from nodes.sql.prepare import RESERVED_PREFIX
@@ -29,6 +31,8 @@ from txstore.protocol.workload import (
     PROBE_USER,
     SYSTEM_PREFIX,
     KeyCounts,
+    LoopCounts,
+    ScanCounts,
     ShardCounts,
     SlowCall,
     StatementCounts,
@@ -44,6 +48,9 @@ MAX_TEXTS_PER_USER = 100
 MAX_FURTHER_SENDERS = 100  # in one period, for the second and further applications that send a text
 SEVERAL_APPLICATIONS = "(several applications)"
 MAX_SHARD_COUNTERS = 1_000  # pairs of a table and a shard, in one period
+MAX_SUSPECTS = 100  # scans and loops, in one period
+MAX_SUSPECTS_PER_USER = 30
+MIN_SCANNED_ROWS = 1_000  # a call that reads fewer rows of a table needs no index
 MAX_TRACKED_KEYS = 512
 KEYS_REPORTED = 20
 KEY_BYTES = 200  # longer keys are not counted
@@ -76,9 +83,22 @@ class StatementStatistics:
         self._texts_of_user: Counter[int] = Counter()
         self._shards: dict[tuple[int, int], list[int]] = {}  # [reads, writes], by table id and shard number
         self._keys: dict[Resource, int] = {}
+        self._scans: dict[tuple[str, str, str, int], ScanCounts] = {}  # by text, database, DDL and version
+        self._loops: dict[tuple[str, str, str, str], LoopCounts] = {}  # by text, database, parent and view
+        self._suspects_of_user: Counter[int] = Counter()
 
-    def record_run(self, bounds: list[BoundStatement], user: int, txn: str, seconds: float, is_failed: bool) -> None:
-        """Counts the statements of a finished request. `txn` is the id of its transaction, or ""."""
+    def record_run(
+        self,
+        bounds: list[BoundStatement],
+        user: int,
+        txn: str,
+        seconds: float,
+        is_failed: bool,
+        loops: LoopFinder | None,
+    ) -> None:
+        """Counts the statements of a finished request. `txn` is the id of its transaction, or "". `loops` belongs to
+        its SQL session, if it has one.
+        """
         for bound in bounds:
             counts = self._counts(bound, user)
             if counts is None:
@@ -98,12 +118,51 @@ class StatementStatistics:
                     counts.rows_read += max(bound.rows_read, bound.row_count)
                 elif bound.gathered is not None:
                     counts.rows_read += bound.rows_read
+                # Only an application's own calls on its tables can get advice.
+                if bound.outline and not (counts.is_own or bound.is_further_part or bound.is_explained):
+                    if bound.wanted_indexes:
+                        self._record_scans(bound, user)
+                    if loops is not None and len(bounds) == 1:
+                        loops.on_call(bound, txn, share_s)
             if seconds > counts.longest_s:
                 counts.longest_s = seconds
                 counts.slow_calls = [SlowCall(seconds, self._clock_ms(), txn)]
             # A gathered statement reports the fragments that it has really sent (`ShardReads.accesses`).
             if bound.gathered is None:
                 self.record_access(bound.fragments.items())
+
+    def _record_scans(self, bound: BoundStatement, user: int) -> None:
+        """Counts a call for each index that its plan lacks, unless it has read little of that table."""
+        for wanted in bound.wanted_indexes:
+            rows_read = bound.rows_read if bound.rows_by_table is None else bound.rows_by_table[wanted.table_id]
+            if rows_read < MIN_SCANNED_ROWS or wanted.table.startswith(RESERVED_PREFIX):
+                continue
+            key = (bound.text, bound.database, wanted.ddl, wanted.version)
+            if key not in self._scans and self._admit_suspect(user):
+                self._scans[key] = ScanCounts(
+                    bound.text, bound.database, wanted.table, wanted.version, wanted.columns, wanted.ddl
+                )
+            if (counts := self._scans.get(key)) is not None:
+                counts.calls += 1
+                counts.rows += bound.row_count
+                counts.rows_read += rows_read
+
+    def record_loop(self, user: int, loop: LoopCounts) -> None:
+        """Counts a loop that a session of this user has ended."""
+        key = (loop.text, loop.database, loop.before, loop.view)
+        if (counts := self._loops.get(key)) is not None:
+            counts.loops += loop.loops
+            counts.calls += loop.calls
+            counts.total_s += loop.total_s
+        elif self._admit_suspect(user):
+            self._loops[key] = loop
+
+    def _admit_suspect(self, user: int) -> bool:
+        """Takes room in the period for a further scan or loop of this user. Returns False if there is none."""
+        if len(self._scans) + len(self._loops) >= MAX_SUSPECTS or self._suspects_of_user[user] >= MAX_SUSPECTS_PER_USER:
+            return False
+        self._suspects_of_user[user] += 1
+        return True
 
     def record_abort(self, bounds: list[BoundStatement], user: int) -> None:
         """Counts an abort for each of the statements."""
@@ -121,16 +180,21 @@ class StatementStatistics:
 
     def tick(self, now: int) -> None:
         """Closes the period when its time is up, unless it is empty."""
-        if now % PERIOD_TICKS == 0 and self._statements:
+        if now % PERIOD_TICKS == 0 and (self._statements or self._loops):
             self._period_id += 1
             statements = list(self._statements.values())
             period = StatisticsPeriod(self._node, self._period_id, statements, self._loads(), self._hot_keys())
+            period.scans = list(self._scans.values())
+            period.loops = list(self._loops.values())
             self._closed.append((now, period))
             self._statements = {}
             self._first_of_text = {}
             self._shards = {}
             self._keys = {}
+            self._scans = {}
+            self._loops = {}
             self._texts_of_user.clear()
+            self._suspects_of_user.clear()
 
     def periods(self, after: int, now: int) -> list[StatisticsPeriod]:
         """Returns the oldest closed periods whose number is above `after`, at most PERIODS_PER_RESPONSE. `now` is a

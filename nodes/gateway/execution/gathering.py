@@ -248,6 +248,10 @@ class GatherExecutor:
         if outcome.is_stale:
             raise StalePlan(0)
         reads.source = "this node's cached tables"
+        for stored, row_count in zip(self._plan.tables, outcome.cached_rows_read, strict=False):
+            reads.row_count += row_count
+            if stored.table.id in reads.rows_by_table:
+                reads.rows_by_table[stored.table.id] += row_count
         return outcome
 
     def _inherit_priority(self) -> AbstractContextManager[None]:

@@ -17,6 +17,7 @@ from typing import Any
 
 from nodes.core.limits import may_run_inline
 from nodes.gateway.base.errors import StalePlan
+from nodes.gateway.base.loops import LoopFinder
 from nodes.gateway.base.tasks import Future, Task
 from nodes.gateway.dispatch.reads import ReadMode, Rows
 from nodes.gateway.execution import isolation
@@ -303,8 +304,8 @@ class ReadRun:
         except (StoreError, StalePlan):
             return
 
-    def finish(self) -> list[list[Value]] | None:
-        """Returns the rows as texts, and counts the run. Returns None if it declines."""
+    def finish(self, loops: LoopFinder | None) -> list[list[Value]] | None:
+        """Returns the rows as texts, and counts the run, also in its session's `loops`. Returns None if it declines."""
         try:
             rows = self._rows()
         except (StoreError, BudgetExceeded):
@@ -315,7 +316,9 @@ class ReadRun:
             seconds = (host.env.clock_us() - self._begun_us) / 1e6
             self.known.declined = 0
             self.bound.row_count = len(rows)
-            self._gateway.statistics.record_run([self.bound], self._user, self._txn, seconds, is_failed=False)
+            self._gateway.statistics.record_run(
+                [self.bound], self._user, self._txn, seconds, is_failed=False, loops=loops
+            )
             host.counts.add(Tally.READ)
             host.counts.finished(RequestKind.READ, TxnState.COMMITTED, seconds)
         return rows

@@ -142,6 +142,7 @@ class ShardReads:
         self.log: list[tuple[ReadPlan, list[RowBatch], int]] | None = None
         self.searches: ShardAccess | None = None  # serves the plans that are `at_snapshot`
         self.row_count = 0  # how many rows the shards have scanned or returned
+        self.rows_by_table: dict[int, int] = {}  # is shared with `BoundStatement.rows_by_table`
         self.absent: tuple[str, ...] = ()  # names that no entry may have; they are part of the plan check
         self.grants: list[tuple[str, int, int]] = []  # the entries that give the role its privileges, until confirmed
         self._written: set[int] = set()  # see `will_write`
@@ -164,6 +165,9 @@ class ShardReads:
     def rely_on_plan(self, bound: BoundStatement) -> None:
         """Has the next round check all that the statement was planned with."""
         self.absent = bound.absent
+        if bound.wanted_indexes:
+            self.rows_by_table = {wanted.table_id: 0 for wanted in bound.wanted_indexes}
+            bound.rows_by_table = self.rows_by_table
         if (gathered := bound.gathered) is not None:
             self.grants = gathered.grants
             self.rely_on([(id, version) for _, id, version in gathered.entries if id != CATALOG_TABLE])
@@ -223,7 +227,12 @@ class ShardReads:
         answers = await access.run(with_grants(parts, self.grants), self.deadline)
         if any(parts.values()):
             self.grants = []
-        return {shard: decoded(encoded) for shard, encoded in answers.items()}
+        by_shard = {shard: decoded(encoded) for shard, encoded in answers.items()}
+        for shard, fragments in parts.items() if self.rows_by_table else ():
+            for fragment, answer in zip(fragments, by_shard[shard], strict=False):
+                if fragment.tables and fragment.tables[0][0] in self.rows_by_table:
+                    self.rows_by_table[fragment.tables[0][0]] += answer.scanned
+        return by_shard
 
     async def write(self, steps: list[msgspec.Raw]) -> None:
         """Runs the encoded steps of an evaluation, one after the other."""

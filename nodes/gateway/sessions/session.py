@@ -164,6 +164,8 @@ class SqlSession:
         """Rolls back, and frees all that the session holds: memory, timers, advisory locks and temporary tables."""
         self.transactions.roll_back()
         self.transactions.interrupts.stop_timer()
+        if (loops := self.transactions.requester.loops) is not None:
+            loops.close()
         self.release_message()
         self.retries.release()
         self.timeouts.stop()

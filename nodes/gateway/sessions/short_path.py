@@ -189,7 +189,7 @@ class ShortPath:
         await read.start(
             session.gateway.host.now + 1 + min(MAX_WAIT_MS, session.settings.request_timeout_ms) // TICK_MS
         )
-        if (rows := read.finish()) is None:
+        if (rows := read.finish(session.transactions.requester.loops)) is None:
             return False
         channel = session.channel
         channel.skip(self._length)

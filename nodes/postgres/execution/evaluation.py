@@ -108,6 +108,7 @@ class GatherResult(msgspec.Struct, array_like=True):
     # The packed rows that it has changed or locked, by table position. If a table is missing here, all its rows count.
     touched: dict[int, bytes] = {}
     effects: list[Effect] = []
+    cached_rows_read: list[int] = []  # from each table of the plan, if it has run on their copies (table_cache.py)
 
 
 class EvaluateGathered(msgspec.Struct, array_like=True, tag="gathered"):

@@ -24,6 +24,7 @@ from nodes.postgres.catalog.databases import suffix_of
 from nodes.postgres.client.connection import Result, drop_database, quote_literal
 from nodes.postgres.client.temp_files import CACHE_DATABASE, space
 from nodes.postgres.execution.evaluation import EvaluateGathered, Evaluation, GatherResult
+from nodes.postgres.session.context import leave_sql
 from nodes.postgres.worker import process
 from nodes.sql.databases import database_def
 from nodes.sql.gather import rows
@@ -275,6 +276,7 @@ class _CachedEvaluation(Evaluation):
         cache.database.context = work.gathered.plan.context
         cache.database.entries.search_path = cache.database.context.search_path
         self._unlock = cache.unlock
+        self._read_before: list[int] = []
 
     def _load(self, entries: list[TableDef]) -> None:
         # Foreign keys are left out, because each copy advances by itself, and a change of one must not act on another.
@@ -284,12 +286,29 @@ class _CachedEvaluation(Evaluation):
         return ""  # that statement would change the catalogs, and this transaction is read-only
 
     def _fill(self) -> list[Result]:
-        """Takes a snapshot of the copies, and then releases the cache's lock. The empty SELECT fixes the snapshot."""
+        """Takes a snapshot of the copies, and then releases the cache's lock. The first SELECT fixes the snapshot."""
         names = ", ".join([stored.table.sql_name for stored in self._plan.tables])
-        begin = f"BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY; LOCK {names} IN ACCESS SHARE MODE; SELECT"
-        self._database.connection.run(f"{begin}; SET LOCAL lock_timeout = 0; {self._session_sql()}")
+        begin = f"BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY; LOCK {names} IN ACCESS SHARE MODE"
+        self._read_before = self._rows_read(begin)
+        self._database.connection.run(f"SET LOCAL lock_timeout = 0; {self._session_sql()}")
         self._unlock()
         return []
+
+    def _execute(self, before: list[Result]) -> GatherResult:
+        outcome = super()._execute(before)
+        read_after = self._rows_read(leave_sql(self._database, self._plan.times))
+        outcome.cached_rows_read = [now - earlier for now, earlier in zip(read_after, self._read_before, strict=True)]
+        return outcome
+
+    def _rows_read(self, script: str) -> list[int]:
+        """Runs the script, and returns how many rows and index entries this backend has read of each table.
+
+        These counters may still include earlier transactions, so only a difference within one has a meaning.
+        """
+        names = [quote_literal(stored.table.sql_name) for stored in self._plan.tables]
+        counters = [f"pg_catalog.txstore_rows_read({name})" for name in names]
+        result = self._database.connection.run(f"{script}; SELECT {', '.join(counters)}")[-1]
+        return [int(result.get_value(0, column) or 0) for column in range(len(counters))]
 
     def _roll_back(self, filled: dict[str, int]) -> None:
         self._database.roll_back({})

@@ -44,6 +44,7 @@ from nodes.sql.catalog import Catalog, closure
 from nodes.sql.database_prefixes import without_database
 from nodes.sql.gather.planner import GatherPlanner, certain_draws, uses_index, without_ddl
 from nodes.sql.gather.scans import scan_by_keys
+from nodes.sql.index_advice import wanted_indexes
 from nodes.sql.normalize import normalized
 from nodes.sql.outline import outline
 from nodes.sql.plan import ForeignKeyRef, GatherPlan, IndexedTable, InsertPlan, Plan, PlanKind, SearchPlan
@@ -157,8 +158,12 @@ def _analyse(database: EmbeddedDatabase, sql: str, style: ParameterStyle, in_pag
         or (in_pages and plan.kind == PlanKind.SELECT)
         or _may_use_index(database, plan, table, query)
     ):
-        _plan_gathered(database, plan, stmt.sql, referenced, in_pages)
+        searches = _plan_gathered(database, plan, stmt.sql, referenced, in_pages)
         plan.entries += [(entry.name, entry.id, entry.version) for entry in auxiliary]
+    else:
+        searches = _searches_of_pushdown(database, plan, stmt.sql, referenced, query)
+    if searches is not None and not stmt.is_explained:
+        plan.wanted_indexes = wanted_indexes(searches, query)
     if stmt.is_explained:
         if plan.changed and text.asks_to_analyze(sql):
             raise NotSupported(_ANALYZED_WRITE)
@@ -489,6 +494,27 @@ def _may_use_index(database: EmbeddedDatabase, plan: Plan, table: TableDef | Non
     return pushdown.route.depth < len(table.primary_key) and not pushdown.skips_locked
 
 
+def _searches_of_pushdown(
+    database: EmbeddedDatabase, plan: Plan, sql: str, loaded: list[TableDef], query: Node
+) -> GatherPlan | None:
+    """Returns how a pushdown would be gathered, which tells what index its table lacks. Returns None if no index could
+    serve it.
+    """
+    pushdown = plan.pushdown
+    if not isinstance(pushdown, SearchPlan) or pushdown.table is None or pushdown.route is None:
+        return None
+    is_search = query["jointree"]["quals"] or (query["sortClause"] and query["limitCount"])
+    if not is_search or pushdown.route.depth == len(pushdown.table.primary_key):
+        return None
+    searches = GatherPlan(sql, plan.parameters, times=plan.times, context=database.context)
+    planner = GatherPlanner(searches, database.entries, database.entry_of, database)
+    try:
+        planner.read(_generic_plan(database, sql, loaded), loaded, in_pages=False)
+    except (BadRequest, NotSupported, TooLarge):  # the shards can run it all the same
+        return None
+    return searches
+
+
 def _generic_plan(database: EmbeddedDatabase, sql: str, loaded: list[TableDef]) -> Node:
     """Returns the tree of PostgreSQL's generic plan, which holds for all values of the parameters.
 
@@ -519,9 +545,11 @@ def _explain(database: EmbeddedDatabase, sql: str, ddl: str = "") -> Node:
     return statement
 
 
-def _plan_gathered(database: EmbeddedDatabase, plan: Plan, sql: str, loaded: list[TableDef], in_pages: bool) -> None:
+def _plan_gathered(
+    database: EmbeddedDatabase, plan: Plan, sql: str, loaded: list[TableDef], in_pages: bool
+) -> GatherPlan:
     """Sets `plan.gathered`, and the entries that it relies on. A plan with pushdown stays as it is, unless gathering
-    uses an index or the statement runs `in_pages`.
+    uses an index or the statement runs `in_pages`. It returns the gathered plan in either case.
     """
     statement = _generic_plan(database, sql, loaded)
     gather_plan = GatherPlan(sql, plan.parameters, times=plan.times, context=database.context)
@@ -532,7 +560,7 @@ def _plan_gathered(database: EmbeddedDatabase, plan: Plan, sql: str, loaded: lis
     planner.read(statement, loaded, in_pages and not plan.changed and not plan.is_explained)
     gathered = planner.plan
     if plan.pushdown is not None and not in_pages and not uses_index(gathered):
-        return
+        return gathered
     relations = [database.entry_of(str(id)) for id in tree.numbers(statement["relationOids"])]
     used = [
         *filter(None, relations),
@@ -554,6 +582,7 @@ def _plan_gathered(database: EmbeddedDatabase, plan: Plan, sql: str, loaded: lis
         # The embedded database for tools has keywords in its views, which would show its own session and clock.
         has_keywords = any(mentions_keywords(entry.script) for entry in used if entry.kind == EntryKind.VIEW)
         gathered.reads_catalogs = not gathered.tables and not plan.changed and not has_keywords
+    return gathered
 
 
 def _bind_in_advance(

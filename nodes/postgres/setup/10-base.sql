@@ -305,6 +305,14 @@ CREATE TABLE pg_catalog.txstore_cached (
     relation regclass, id int8 PRIMARY KEY, version int8, changed_ts int8, ts int8, pages int8, changes int8);
 ALTER TABLE pg_catalog.txstore_cached OWNER TO txstore;
 
+-- Returns how many rows and index entries of a cached table this backend has read, and counts until the transaction ends.
+CREATE FUNCTION pg_catalog.txstore_rows_read(cached regclass) RETURNS int8 SECURITY DEFINER LANGUAGE plpgsql
+    SET search_path = pg_catalog, pg_temp AS $$ BEGIN
+    SET LOCAL track_counts = on;
+    RETURN (SELECT sum(pg_stat_get_xact_tuples_returned(id) + pg_stat_get_xact_tuples_fetched(id))
+        FROM (SELECT cached::oid UNION ALL SELECT indexrelid FROM pg_index WHERE indrelid = cached) AS relations (id));
+END $$;
+
 -- Takes over a database, unless the session of a worker that was killed is still working in it.
 -- Every routine with SECURITY DEFINER fixes its search path, because a user's type could take the place of a function.
 CREATE PROCEDURE pg_catalog.txstore_claim(OUT is_claimed bool) SECURITY DEFINER LANGUAGE plpgsql

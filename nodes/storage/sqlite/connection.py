@@ -42,7 +42,7 @@ USER_READ = USER_WRITE | apsw.SQLITE_PREPARE_NORMALIZE  # this flag has no effec
 # The budget is checked after this many steps of SQLite's virtual machine, which runs several million per second.
 PROGRESS_STEPS = 500
 
-STEPS_PER_ROW = 10  # in a typical scan
+STEPS_PER_ROW = 10  # in a typical search of a range of keys
 
 NO_TABLES: Sequence[tuple[int, int]] = ()  # the writable tables of a statement that only reads
 
@@ -124,6 +124,7 @@ _VALUE_BYTES = MAX_MESSAGE_BYTES  # a user's statement must not build values tha
 _SHORT_VALUE_BYTES = 64 << 10  # applies under a time budget, because copying or comparing a value cannot be interrupted
 _INTERNAL_VALUE_BYTES = 256 << 20  # the engine itself must handle log entries of any length
 _CHECKSUM_BYTES = 8
+_SCAN_TRACE = "scans"  # tells our tracer from others
 
 apsw.sqlite_extra.load(apsw.Connection(":memory:"), "cksumvfs")  # applies to every file that this process opens later
 
@@ -136,7 +137,9 @@ class SqliteConnection:
     passed them.
     """
 
-    __slots__ = ("counted_bytes", "cursor", "db", "execute", "skips_checks", "limit", "budget", "sandbox")
+    __slots__ = (
+        "_full_scan_rows", "counted_bytes", "cursor", "db", "execute", "skips_checks", "limit", "budget", "sandbox",
+    )  # fmt: skip
 
     def __init__(self, db: apsw.Connection, clock: Callable[[], float]) -> None:
         db.set_busy_timeout(BUSY_MS)
@@ -151,6 +154,7 @@ class SqliteConnection:
         db.limit(apsw.SQLITE_LIMIT_LENGTH, _INTERNAL_VALUE_BYTES)
         self.db = db
         self.skips_checks = False
+        self._full_scan_rows = 0  # since `count_scans`
         self.budget = TimeBudget(clock)
         functions.register(db, self.budget, lambda: self.skips_checks)
         self.counted_bytes = 0  # what `_count_bytes` has added up for the current statement
@@ -228,13 +232,41 @@ class SqliteConnection:
             self.limit(apsw.SQLITE_LIMIT_LENGTH, _INTERNAL_VALUE_BYTES)
             self.sandbox.closed = False
 
-    def restart_scan_count(self) -> None:
-        """Lets `scanned_rows` count the engine's own statements from here on."""
+    def count_scans(self) -> None:
+        """Counts the rows of full scans until `scanned_rows` is called. This costs a call for each statement, so reads
+        by key go without it."""
         self.sandbox.steps = -PROGRESS_STEPS
+        self._full_scan_rows = 0
+        self.db.trace_v2(apsw.SQLITE_TRACE_PROFILE, self._on_finished, id=_SCAN_TRACE)
 
-    def scanned_rows(self) -> int:
-        """Estimates from SQLite's steps how many rows the last `run` has looked at. A short run gives 0."""
+    def _on_finished(self, event: dict[str, Any]) -> None:
+        # SQLite counts the steps from one row to the next, which are one fewer than the rows.
+        if steps := event["stmt_status"]["SQLITE_STMTSTATUS_FULLSCAN_STEP"]:
+            self._full_scan_rows += steps + 1
+
+    def scanned_rows(self, is_counted: bool) -> int:
+        """Returns how many rows the last `run`, or all statements since `count_scans`, have looked at.
+
+        The caller says whether it `is_counted` by that method. SQLite counts only full scans. The rows in a range of
+        keys are estimated from its steps, and a short search gives 0.
+        """
+        if is_counted:
+            self.db.trace_v2(0, None, id=_SCAN_TRACE)
+            if self._full_scan_rows:
+                return self._full_scan_rows
         return max(0, self.sandbox.steps) // STEPS_PER_ROW
+
+    def search(
+        self, sql: str, params: Any, writable: Sequence[tuple[int, int]], may_scan: bool
+    ) -> tuple[list[list[Any]], int]:
+        """Works like `run`, and also returns the `scanned_rows`. Unless it `may_scan`, the statement names its keys."""
+        if may_scan:
+            self.count_scans()
+        try:
+            rows = self.run(sql, params, writable)
+        finally:
+            scanned = self.scanned_rows(may_scan)
+        return rows, scanned
 
     def close(self) -> None:
         self.db.close(True)

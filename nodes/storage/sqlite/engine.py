@@ -414,9 +414,11 @@ class SqliteEngine(SqliteStore):
                 rows = self._main.run(fragment.sql, fragment.batch, fragment.tables, is_batch=True)
                 count = self._main.db.total_changes() - changes_before
             elif fragment.writes:
-                rows = self._main.run(fragment.sql, fragment.params, fragment.tables)
+                if fragment.point:
+                    rows = self._main.run(fragment.sql, fragment.params, fragment.tables)
+                else:
+                    rows, scanned = self._main.search(fragment.sql, fragment.params, fragment.tables, may_scan=True)
                 count = self._main.db.changes()
-                scanned = 0 if fragment.point else self._main.scanned_rows()
             else:
                 rows, scanned = self._select(fragment, budget_ms)
                 count = len(rows)
@@ -436,13 +438,14 @@ class SqliteEngine(SqliteStore):
     def _select(self, fragment: Fragment, budget_ms: float) -> tuple[list[list[Any]], int]:
         """Runs a fragment that only reads, on an empty table in memory if its own is not materialized.
 
-        Returns its rows, and about how many it has scanned.
+        Returns its rows, and how many it has scanned.
         """
         # `_materialize` has already created the tables that are read by a key or a key prefix.
         source = self._main if fragment.point or fragment.is_narrow else connection_for(fragment, self._main)
         if source is self._main:
-            rows = source.run(fragment.sql, fragment.params, NO_TABLES)
-            return rows, 0 if fragment.point else source.scanned_rows()
+            if fragment.point:
+                return source.run(fragment.sql, fragment.params, NO_TABLES), 0
+            return source.search(fragment.sql, fragment.params, NO_TABLES, not fragment.is_narrow)
         with source.budget.limited_to(budget_ms):
             return source.run(fragment.sql, fragment.params, NO_TABLES), 0
 
@@ -522,10 +525,11 @@ def read_at(
 
 
 def _read_rows(connection: SqliteConnection, fragment: Fragment, params: list[Any], budget_ms: float) -> ShardRows:
-    """Runs a fragment's snapshot query, and estimates from SQLite's steps how many rows it has scanned."""
+    """Runs a fragment's snapshot query, and counts the rows that it has scanned."""
+    may_scan = not (fragment.point or fragment.is_narrow)
     with connection.budget.limited_to(budget_ms):
-        rows = connection.run(fragment.snapshot_sql, params, NO_TABLES)
-    return ShardRows(rows, len(rows), connection.scanned_rows())
+        rows, scanned = connection.search(fragment.snapshot_sql, params, NO_TABLES, may_scan)
+    return ShardRows(rows, len(rows), scanned)
 
 
 def _changes_at(

@@ -151,15 +151,19 @@ class StoreView:
         if fragment.batch:  # rare here: only large rows or slow checks make a batch exceed the event loop's budget
             singles = [msgspec.structs.replace(fragment, params=params, batch=[]) for params in fragment.batch]
             return ShardRows([], sum([self._run(single).row_count for single in singles]))
-        rows = self._search(fragment)
-        scanned = 0
+        if not fragment.point:
+            self._connection.count_scans()
+        try:
+            rows = self._search(fragment)
+            if rows is None:
+                self._fetch_for(fragment)
+            if rows is None and not fragment.writes:
+                rows = self._select(fragment)
+        finally:
+            scanned = 0 if fragment.point else self._connection.scanned_rows(is_counted=True)
+        # A write has searched the store when it fetched, and now runs only on the rows that it has fetched.
         if rows is None:
-            self._connection.restart_scan_count()
-            self._fetch_for(fragment)
-            scanned = self._connection.scanned_rows()
-            rows = self._change(fragment) if fragment.writes else self._select(fragment)
-        # A write searches the store when it fetches, and then runs only on the rows that it has fetched.
-        scanned = 0 if fragment.point else max(scanned, self._connection.scanned_rows())
+            rows = self._change(fragment)
         count = self._connection.db.changes() if fragment.writes else len(rows)
         check_counts(fragment, count, self._changes)
         return ShardRows(rows, count, scanned)

@@ -151,7 +151,7 @@ def test_a_search_with_a_limit_stops_early_although_the_table_has_earlier_images
     engine.close()
 
 
-def test_both_estimate_the_rows_that_a_write_has_scanned(tmp_path: Path) -> None:
+def test_both_count_the_rows_that_a_write_has_scanned(tmp_path: Path) -> None:
     engine = with_accounts(SqliteEngine(tmp_path / "s1.db"), *[(account, account) for account in range(3_000)])
     view = StoreView(tmp_path / "s1.db")
     delete = writes("DELETE FROM t2_1 WHERE balance = 7")
@@ -159,7 +159,7 @@ def test_both_estimate_the_rows_that_a_write_has_scanned(tmp_path: Path) -> None
     for evaluator in (engine, view):
         (answer,) = evaluator.evaluate([delete]).rows
         assert answer.row_count == 1
-        assert 3_000 / 4 < answer.scanned < 3_000 * 4
+        assert answer.scanned == 3_000
     view.close()
     engine.close()
 

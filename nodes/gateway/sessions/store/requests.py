@@ -15,6 +15,7 @@ import msgspec
 
 from nodes.core.oracle import at_ms
 from nodes.core.replicated_log import TICK_MS
+from nodes.gateway.base.loops import LoopFinder
 from nodes.gateway.base.restarts import Reason, with_restarts
 from nodes.gateway.base.tasks import Future, deadline_after
 from nodes.gateway.gateway import Gateway
@@ -53,6 +54,9 @@ class Requester:
         self.user = user
         self.interrupts = interrupts
         self.comment = ""  # that of the session's present statement, for its trace (txstore/protocol/sqlcommenter.py)
+        self.loops: LoopFinder | None = None
+        if interrupts is not None:
+            self.loops = LoopFinder(partial(gateway.statistics.record_loop, user), lambda: self.comment)
 
     async def submit(self, request: Request, on_attempt: OnAttempt | None = None, may_commit: bool = True) -> Reply:
         """Runs a one-shot request, and tries it again after transient errors. The reply's results are decoded.
@@ -68,6 +72,7 @@ class Requester:
         one_shot.on_attempt = on_attempt
         one_shot.may_commit = may_commit
         one_shot.comment = self.comment
+        one_shot.loops = self.loops
         finished: Future[Reply] = Future()
         self.gateway.start(one_shot, finished.resolve)
         try:
@@ -158,6 +163,7 @@ class Requester:
         if begun.is_done:  # the statement was cancelled
             self.roll_back(txn)
         txn.record.comment = self.comment
+        txn.loops = self.loops
         begun.resolve(txn)
 
     def call(self, txn: InteractiveTxn, message: TxnRequest) -> Future[Any]:

@@ -1,0 +1,138 @@
+"""Finds N+1 loops: a session sends one statement for each item, where one for all items would do.
+
+Django's usual loop runs in autocommit, so no transaction shows where it begins or ends. A *series* is the calls of one
+text that follow each other closely. A worker makes series too, so a series is a loop only if its *parent*, the
+statement before it, explains it:
+
+- the parent has returned many rows, and there is a call for each of them, or
+- the parent and all calls belong to one transaction, or
+- the parent has inserted a row, and the calls insert one each, as for the lines of an order.
+
+A series is judged when it ends, because a worker's count also passes every number on its way.
+
+*Invariant*: a session keeps at most MAX_SERIES series, and none of their values.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from nodes.sql.plan import BoundStatement, PlanKind
+from txstore.protocol.sqlcommenter import tags_of
+from txstore.protocol.workload import LoopCounts
+
+MIN_CALLS = 10
+MAX_GAP = 8  # the body of a loop has at most this many statements
+MAX_SERIES = 2 * MAX_GAP
+MAX_CALLS_PER_ROW = 3  # a row may have several foreign keys to one table
+MAX_CHILD_ROWS = 1_000  # a session that inserts more without a transaction is a worker
+BATCH_ROWS = 50  # calls that return or change this many rows each are batches already
+VIEW_CHARACTERS = 100
+
+
+class Series:
+    """The calls of one text in a session. `position` numbers the last of them among the session's statements.
+
+    `last_rows` and `txn` also describe the last call. The attributes `parent_*` keep those of the `parent` text.
+    """
+
+    __slots__ = (
+        "calls", "comment", "database", "gap", "is_in_parent_txn", "is_insert", "is_regular", "last_rows", "parent",
+        "parent_is_insert", "parent_rows", "position", "rows", "text", "total_s", "txn",
+    )  # fmt: skip
+
+    def __init__(self, bound: BoundStatement, txn: str, parent: Series | None) -> None:
+        self.text = bound.text
+        self.database = bound.database
+        self.is_insert = bound.kind == PlanKind.INSERT
+        self.txn = txn
+        self.parent: str = "" if parent is None else parent.text
+        self.parent_rows: int = 0 if parent is None else parent.last_rows
+        self.parent_is_insert: bool = parent is not None and parent.is_insert
+        self.is_in_parent_txn: bool = parent is not None and txn != "" and parent.txn == txn
+        self.is_regular = True  # all calls have had the same `gap`
+        self.gap = 0
+        self.position = 0
+        self.calls = 0
+        self.rows = 0
+        self.last_rows = 0
+        self.total_s = 0.0
+        self.comment = ""
+
+    def is_loop(self) -> bool:
+        """Returns whether the parent explains this series, which has ended after MIN_CALLS or more."""
+        if not self.parent or self.rows > self.calls * (1 if self.is_insert else BATCH_ROWS):
+            return False
+        if self.is_in_parent_txn or self.calls == self.parent_rows:
+            return True
+        # Unrelated requests on one connection also repeat a frequent statement, but at random distances.
+        if not self.is_regular:
+            return False
+        if self.is_insert and self.parent_is_insert:
+            return self.calls <= MAX_CHILD_ROWS
+        return self.parent_rows / 2 <= self.calls <= MAX_CALLS_PER_ROW * self.parent_rows
+
+
+class LoopFinder:
+    """Watches the statements of one SQL session, and passes each loop to `on_loop`.
+
+    `comment` returns the comment of the session's present statement (txstore/protocol/sqlcommenter.py).
+    """
+
+    def __init__(self, on_loop: Callable[[LoopCounts], None], comment: Callable[[], str]) -> None:
+        self._on_loop = on_loop
+        self._comment = comment
+        self._series: dict[str, Series] = {}  # by text, the least recently called first
+        self._position = 0
+        self._previous: Series | None = None
+        self._many_rows: Series | None = None  # the last one whose call has returned enough rows for a loop
+        self._many_rows_position = 0
+
+    def on_call(self, bound: BoundStatement, txn: str, seconds: float) -> None:
+        """Takes a successful statement. `txn` is the id of its transaction, or ""."""
+        self._position += 1
+        series = self._series.pop(bound.text, None)
+        if series is not None:
+            gap = self._position - series.position
+            parent = self._series.get(series.parent)
+            has_new_parent = parent is not None and parent.position > series.position
+            if gap > MAX_GAP or has_new_parent or self._many_rows_position > series.position:
+                if series.calls >= MIN_CALLS:
+                    self._end(series)
+                series = None
+            else:
+                series.is_regular = series.is_regular and series.gap in (0, gap)
+                series.is_in_parent_txn = series.is_in_parent_txn and series.txn == txn
+                series.gap = gap
+        if series is None:
+            follows_many_rows = self._many_rows is not None and self._position - self._many_rows_position <= MAX_GAP
+            series = Series(bound, txn, self._many_rows if follows_many_rows else self._previous)
+            if len(self._series) >= MAX_SERIES:
+                self._end(self._series.pop(next(iter(self._series))))
+        self._series[bound.text] = series
+        self._previous = series
+        series.position = self._position
+        series.txn = txn
+        series.calls += 1
+        series.rows += bound.row_count
+        series.last_rows = bound.row_count
+        series.total_s += seconds
+        if series.calls == MIN_CALLS:
+            series.comment = self._comment()
+        if bound.row_count >= MIN_CALLS and bound.kind == PlanKind.SELECT:
+            self._many_rows = series
+            self._many_rows_position = self._position
+
+    def close(self) -> None:
+        """Ends all series. By default, Django closes its connection after each request."""
+        for series in self._series.values():
+            self._end(series)
+        self._series.clear()
+
+    def _end(self, series: Series) -> None:
+        if series.calls >= MIN_CALLS and series.is_loop():
+            tags = tags_of(series.comment)
+            view = (tags.get("controller") or tags.get("route", "")).replace("\0", "")[:VIEW_CHARACTERS]
+            self._on_loop(
+                LoopCounts(series.text, series.database, series.parent, view, 1, series.calls, series.total_s)
+            )
