@@ -36,8 +36,8 @@ INSERT = "INSERT INTO lines (order_id) VALUES ({0}) RETURNING id"
 
 # Several statements are a transaction block. An INSERT takes 120 calls less if its sequence has a lucky shard.
 BUDGETS = {
-    "read by key": (307, [BY_KEY]),
-    "prepared read by key": (317, [PREPARED]),
+    "read by key": (312, [BY_KEY]),
+    "prepared read by key": (322, [PREPARED]),
     "read by a unique column": (990, [BY_UNIQUE]),
     "join by keys": (1_210, [JOIN]),
     "first rows of an index": (1_820, [NEWEST]),

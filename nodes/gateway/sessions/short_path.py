@@ -193,7 +193,7 @@ class ShortPath:
         await read.start(
             session.gateway.host.now + 1 + min(MAX_WAIT_MS, session.settings.request_timeout_ms) // TICK_MS
         )
-        if (rows := read.finish()) is None:
+        if (rows := read.finish(session.transactions.requester.loops)) is None:
             # The general way then reports the timeout without a request or a transaction that would count it.
             if session.transactions.block is None and session.transactions.interrupts.is_overdue:
                 session.gateway.host.counts.finished(RequestKind.READ, TIMED_OUT, 0)
