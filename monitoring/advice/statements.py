@@ -6,6 +6,7 @@ matter, from the stored statistics of a `Selection`. Each yields its costliest a
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Iterator
 
 from django.db.models import F, QuerySet, Sum
@@ -32,6 +33,10 @@ _LOOP_REMEDIES = {
     "UPDATE": "Change all rows with one statement. In Django, use update() on a QuerySet, or bulk_update().",
     "DELETE": "Delete all rows with one statement. In Django, call delete() on a QuerySet.",
 }
+_AGGREGATE = re.compile(r"SELECT (count|sum|avg|min|max) ?\(", re.IGNORECASE)
+_AGGREGATE_REMEDY = (
+    "Compute all values with one statement. In Django, add annotate() to the first query, for example with Count()."
+)
 _READ_REMEDY = (
     "Read all rows at once. In Django, add select_related() to the first query if the loop follows a foreign key, or"
     " prefetch_related() if it reads a set of related objects. For a list of keys, use in_bulk()."
@@ -59,7 +64,7 @@ def _missing_index(scan: Figures, may_read: bool) -> Advice:
     cause = f"The table {scan['table']} lacks an index"
     returned = f"{scan['rows'] / calls:,.1f}".removesuffix(".0")
     evidence = (
-        f"A statement has read {scan['rows_read'] // calls:,} of its rows to return or change {returned}, on average"
+        f"A statement has read {scan['rows_read'] // calls:,} of its rows to find {returned}, on average"
         f" over {calls:,} calls."
     )
     if not may_read:
@@ -93,7 +98,9 @@ def _loop(loop: Figures, may_read: bool) -> Advice:
         f"The loop has run {count:,} times. Its calls took {1_000 * loop['total_s'] / count:,.0f} ms each time, not"
         " counting the network and the application."
     )
-    remedy = _LOOP_REMEDIES.get(loop["text"].partition(" ")[0].upper(), _READ_REMEDY)
+    read_remedy = _AGGREGATE_REMEDY if _AGGREGATE.match(loop["text"]) else _READ_REMEDY
+    remedy = _LOOP_REMEDIES.get(loop["text"].partition(" ")[0].upper(), read_remedy)
+    before = [("Before the loop", loop["before"])] if loop["before"] else []
     if not may_read:
         return Advice(cause, evidence, remedy, _list_link())
     return Advice(
@@ -101,7 +108,7 @@ def _loop(loop: Figures, may_read: bool) -> Advice:
         evidence=evidence,
         remedy=remedy,
         link=_link(loop),
-        statements=(("Before the loop", loop["before"]), ("Repeated", loop["text"])),
+        statements=(*before, ("Repeated", loop["text"])),
     )
 
 

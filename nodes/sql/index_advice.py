@@ -1,27 +1,40 @@
 """Finds the indexes that a plan would use if they existed, and writes their DDL.
 
 Whether one is worth having depends on the data. So the statistics count the rows that the statement reads of that
-table, and monitoring/advice/statements.py compares these with the rows that it returns.
+table, and monitoring/advice/statements.py compares these with the rows that match.
 
-*Invariant*: an index is wanted only if `best_index` prefers it to the primary key and to all existing indexes.
-*Left out*: indexes on expressions, and reads whose result does not show how many rows have matched, such as those
-below an aggregate. An index on a condition that most rows meet would not help them.
+*Invariants*: an index is wanted only if `best_index` prefers it to the primary key and to all existing indexes. Its DDL
+has only printable characters, because a terminal into which it is pasted may obey the others.
+*Left out*: indexes on other expressions than `upper` and `lower` of a column, and searches with LIKE. That may be what
+makes their rows few, and an index on a condition that most rows meet would not help.
 """
 
 from __future__ import annotations
+
+from typing import NamedTuple
 
 from msgspec.structs import replace
 
 from nodes.sql import tree
 from nodes.sql.gather.reads import RowFilter, best_index, compared_of, index_search
 from nodes.sql.outline import generic_filter, usable_equalities
-from nodes.sql.plan import EqualityFilter, GatherPlan, IndexedTable, WantedIndex
-from nodes.sql.schema import CATALOG_TABLE, EntryKind, IndexDef, IndexKey, TableDef, WaitPolicy, quote
+from nodes.sql.plan import EqualityFilter, GatherPlan, IndexedTable, Scan, WantedIndex
+from nodes.sql.pushdown.operators import case_template
+from nodes.sql.schema import CATALOG_TABLE, TEXT, EntryKind, IndexDef, IndexKey, TableDef, WaitPolicy, quote
 from nodes.sql.tree import Node
+from nodes.sql.values.collations import Casing
 from txstore.protocol import temporary
 
 MAX_INDEXES = 3  # for one plan
 MAX_COLUMNS = 6
+
+
+class _Key(NamedTuple):
+    """Names a key of a wanted index: the column at `position`, or its `function`. The engine calls it `compared`."""
+
+    position: int
+    compared: str
+    function: str = ""
 
 
 def wanted_indexes(plan: GatherPlan, query: Node) -> tuple[WantedIndex, ...]:
@@ -41,13 +54,17 @@ def wanted_indexes(plan: GatherPlan, query: Node) -> tuple[WantedIndex, ...]:
             equal = usable_equalities(scan, narrowed & earlier)
             if equal or scan.ranges or row_filter.limit:
                 narrowed.add(number)
+            keys = _keys(stored.table, equal, row_filter) if _may_get_advice(stored.table, scan) else []
+            index = _index_on(stored.table, keys)
+            if not keys or best_index(IndexedTable(stored.table, [*stored.indexes, index]), row_filter) is not index:
+                continue
             # The first rows of an order are few, however many match. Only an index with that order is sure to help.
+            gives_order = bool(index_search(index, stored.table, row_filter)[1].order)
             is_joined = any(equality.source is not None for equality in equal)
-            needs_order = is_summary or (is_cut and not is_joined)
-            if scan.wait != WaitPolicy.SKIP_LOCKED and _may_get_advice(stored.table):
-                columns = _columns(stored.table, equal, row_filter)
-                if columns and _would_be_used(stored, columns, row_filter, needs_order):
-                    wanted.setdefault(stored.table.id, _describe(stored.table, columns))
+            if gives_order or is_summary or is_joined or not is_cut:
+                described = _describe(stored.table, keys, is_summary and not gives_order)
+                if described.ddl.isprintable():
+                    wanted.setdefault(stored.table.id, described)
         earlier.update(numbers)
     return tuple(list(wanted.values())[:MAX_INDEXES])
 
@@ -57,41 +74,60 @@ def _summarizes(query: Node) -> bool:
     return query["hasAggs"] == "true" or bool(query["groupClause"] or query["distinctClause"])
 
 
-def _may_get_advice(table: TableDef) -> bool:
-    return table.id != CATALOG_TABLE and not temporary.schema_of(table.name)
+def _may_get_advice(table: TableDef, scan: Scan) -> bool:
+    if table.id == CATALOG_TABLE or temporary.schema_of(table.name) or scan.wait == WaitPolicy.SKIP_LOCKED:
+        return False
+    # NOT LIKE keeps most rows, like the other conditions that no index serves.
+    return not any("pg_like(" in conjunct and not conjunct.startswith("(NOT ") for conjunct in scan.conjuncts)
 
 
-def _columns(table: TableDef, equal: list[EqualityFilter], row_filter: RowFilter) -> list[int]:
-    """Returns the positions of the index's columns: those with equalities, and then those of the order or one range.
+def _keys(table: TableDef, equal: list[EqualityFilter], row_filter: RowFilter) -> list[_Key]:
+    """Returns the keys of the index: those with equalities, and then those of the order or one range.
 
     A search uses nothing after a range. The columns of a join come first, so that the order of the reads stays.
     """
-    positions = {compared_of(table, position): position for position in table.visible}
+    possible = {key.compared: key for position in table.visible for key in _keys_on(table, position)}
     joined_first = sorted(equal, key=lambda equality: equality.source is None)
-    fixed = [positions[equality.compared] for equality in joined_first if equality.compared in positions]
-    ranged = [positions[compared] for compared, _, _ in row_filter.ranges if compared in positions]
-    ordered = [sort_key.column for sort_key in row_filter.order]
+    fixed = [possible[equality.compared] for equality in joined_first if equality.compared in possible]
+    ranged = [possible[compared] for compared, _, _ in row_filter.ranges if compared in possible]
+    ordered = [_Key(sort_key.column, compared_of(table, sort_key.column)) for sort_key in row_filter.order]
     # Along an order, the search for the few rows in a range of another column could take longer than a scan.
     if ordered and (fixed or not ranged or ordered[0] in ranged):
         following = ordered
     else:
-        following = [position for position in ranged if position not in fixed][:1]
+        following = [key for key in ranged if key not in fixed][:1]
     return list(dict.fromkeys(fixed + following))[:MAX_COLUMNS]
 
 
-def _would_be_used(stored: IndexedTable, columns: list[int], row_filter: RowFilter, needs_order: bool) -> bool:
-    """Returns whether a search would choose an index on these columns, and get its order from it if it must."""
-    table = stored.table
-    keys = [IndexKey("", table.columns[position].type, compared_of(table, position), position) for position in columns]
-    index = replace(table, kind=EntryKind.INDEX, detail=IndexDef(tuple(keys)))
-    if needs_order and not index_search(index, table, row_filter)[1].order:
-        return False
-    return best_index(IndexedTable(table, [*stored.indexes, index]), row_filter) is index
+def _keys_on(table: TableDef, position: int) -> list[_Key]:
+    """Returns the keys that an index could make of a column. Django's `iexact` compares by `upper`."""
+    compared = compared_of(table, position)
+    keys = [_Key(position, compared)]
+    for function in ("upper", "lower"):
+        templates = [case_template(function, casing) for casing in Casing]
+        keys += [_Key(position, template.format(compared), function) for template in templates if template]
+    return keys
 
 
-def _describe(table: TableDef, columns: list[int]) -> WantedIndex:
-    names = [table.columns[position].name for position in columns]
+def _index_on(table: TableDef, keys: list[_Key]) -> TableDef:
+    """Returns as much of an index's entry as the choice of a search needs."""
+    index_keys = [
+        IndexKey("", TEXT, key.compared)
+        if key.function
+        else IndexKey("", table.columns[key.position].type, key.compared, key.position)
+        for key in keys
+    ]
+    return replace(table, kind=EntryKind.INDEX, detail=IndexDef(tuple(index_keys)))
+
+
+def _describe(table: TableDef, keys: list[_Key], is_summarized: bool) -> WantedIndex:
+    shown = []
+    written = []
+    for key in keys:
+        name = table.columns[key.position].name
+        shown.append(f"{key.function}({name})" if key.function else name)
+        # Every name is quoted, because it might be a keyword. Without its schema, a function might be a user's.
+        written.append(f"pg_catalog.{key.function}({quote(name)})" if key.function else quote(name))
     schema = table.local_name.removesuffix(table.short_name).removesuffix(".") or "public"
-    # Every name is quoted, because it might be a keyword.
-    ddl = f"CREATE INDEX CONCURRENTLY ON {quote(schema)}.{quote(table.short_name)} ({', '.join(map(quote, names))});"
-    return WantedIndex(table.id, table.local_name, table.version, ", ".join(names), ddl)
+    ddl = f"CREATE INDEX CONCURRENTLY ON {quote(schema)}.{quote(table.short_name)} ({', '.join(written)});"
+    return WantedIndex(table.id, table.local_name, table.version, ", ".join(shown), ddl, is_summarized)

@@ -68,6 +68,9 @@ class ShardSql(msgspec.Struct, array_like=True):
     values: int = 0
 
 
+MATCHES = "matches"  # the last of the `names` of a partial group, which counts its rows
+
+
 class SearchPlan(msgspec.Struct, array_like=True, tag="search"):
     """Plans a SELECT, UPDATE or DELETE.
 
@@ -412,6 +415,7 @@ class WantedIndex(msgspec.Struct, array_like=True, frozen=True):
     """Describes an index that a plan would use if it existed (index_advice.py).
 
     `table` is the table's name within its database, and `version` its version. `columns` lists names, for a reader.
+    If the table `is_summarized`, as by an aggregate, the statement's result does not show how many rows have matched.
     """
 
     table_id: int
@@ -419,6 +423,7 @@ class WantedIndex(msgspec.Struct, array_like=True, frozen=True):
     version: int
     columns: str
     ddl: str
+    is_summarized: bool
 
 
 class Plan(msgspec.Struct, array_like=True):
@@ -548,6 +553,7 @@ class BoundStatement(msgspec.Struct, array_like=True):
     is_further_part: bool = False  # it is one more page or batch of a call, which the statistics count only once
     wanted_indexes: tuple[WantedIndex, ...] = ()  # see `Plan`
     rows_by_table: dict[int, int] | None = None  # what a gathered run has scanned of the tables of these, by id
+    matches_by_table: dict[int, int] | None = None  # how many of their rows have matched, if the shards have told
 
     def set_sender(self, context: StatementContext, application: str) -> None:
         """Notes under whom the statistics count it."""

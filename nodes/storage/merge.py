@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from nodes.sql.plan import BoundStatement, MergePlan
+from nodes.sql.plan import MATCHES, BoundStatement, MergePlan
 from nodes.sql.schema import ShardRows, quote
 from nodes.sql.time_budget import BudgetExceeded
 from nodes.sql.values.functions import scratch_connection
@@ -68,6 +68,9 @@ def merge(bound: BoundStatement, rows: dict[int, ShardRows]) -> Result:
     elif plan.sql:
         merged = _query(plan, rows)
         count = len(merged)
+        if bound.wanted_indexes and plan.names[-1] == MATCHES:
+            matches = sum([row[-1] for response in rows.values() for row in response.rows])
+            bound.matches_by_table = {bound.wanted_indexes[0].table_id: matches}
     else:
         merged = _concatenate(plan, rows)
         count = sum(response.row_count for response in rows.values())

@@ -35,7 +35,7 @@ def advise(scan: ScanCounts, loop: LoopCounts, may_read: bool = True, **selected
 @pytest.mark.parametrize("may_read", [False, True])
 def test_only_readers_learn_statements_columns_and_views(may_read: bool) -> None:
     index, loop = advise(SCAN, LOOP, may_read)
-    assert "read 5,000 of its rows to return or change 3," in index.evidence
+    assert "read 5,000 of its rows to find 3," in index.evidence
     assert ("25 times" in loop.cause, "bulk_create" in loop.remedy) == (True, True)
     assert ["secret" in repr(advice) for advice in (index, loop)] == [may_read, may_read]
 
@@ -50,6 +50,12 @@ def test_only_readers_learn_statements_columns_and_views(may_read: bool) -> None
 )
 def test_harmless_suspects_get_no_advice(scan: dict[str, int], loop: dict[str, int]) -> None:
     assert advise(replace(SCAN, **scan), replace(LOOP, **loop)) == []
+
+
+def test_a_loop_of_counts_needs_an_annotation(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(LOOP, "text", "SELECT COUNT(*) FROM lines")
+    _, loop = advise(SCAN, replace(LOOP, before=""))
+    assert ("annotate()" in loop.remedy, loop.statements) == (True, (("Repeated", LOOP.text),))
 
 
 def test_a_statement_gets_only_its_own_advice() -> None:

@@ -8,7 +8,7 @@ from unittest.mock import patch
 
 import pytest
 
-from nodes.gateway.base.loops import LoopFinder
+from nodes.gateway.base.loops import QUIET_TICKS, LoopFinder
 from nodes.gateway.base.statistics import PERIOD_TICKS
 from nodes.sql.plan import BoundStatement, MergePlan, PlanKind
 from tests.sim.lockstep import Client, lockstep, roles_sql
@@ -25,12 +25,21 @@ SETUP = (
     f"INSERT INTO events SELECT n, n, n, n, n FROM generate_series(1, {ROWS}) n",
     "CREATE TABLE owners (id int PRIMARY KEY, name text)",
     "INSERT INTO owners SELECT n, n FROM generate_series(1, 12) n",
+    'CREATE TABLE people (id int PRIMARY KEY, email varchar(99), team int, level int, note text, "\x15x" int)',
+    f"INSERT INTO people SELECT n, 'p' || n, n, n, n, n FROM generate_series(1, {ROWS}) n",
+    "CREATE FUNCTION keep() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN RETURN NEW; END $$",
+    "CREATE TRIGGER keep BEFORE UPDATE ON people FOR EACH ROW EXECUTE FUNCTION keep()",
     roles_sql(),
     'GRANT USAGE ON SCHEMA "my.shop" TO app',
-    f"GRANT ALL ON events, owners, {ODD} TO app",
+    f"GRANT ALL ON events, owners, people, {ODD} TO app",
 )
 ON_EVENTS = 'CREATE INDEX CONCURRENTLY ON "public"."events" ({});'
+ON_PEOPLE = ON_EVENTS.replace("events", "people")
 LACKS = {
+    "SELECT id FROM people WHERE UPPER(email::text) = UPPER('P7') LIMIT 21": (
+        ON_PEOPLE.format('pg_catalog.upper("email")')
+    ),
+    "SELECT count(*) FROM people WHERE team = 7": ON_PEOPLE.format('"team"'),
     "SELECT id FROM events WHERE at > 3 AND kind = 7": ON_EVENTS.format('"kind", "at"'),
     "SELECT id FROM events ORDER BY at DESC LIMIT 3": ON_EVENTS.format('"at"'),
     "SELECT e.id FROM owners o JOIN events e ON e.owner = o.id WHERE o.name = '7'": ON_EVENTS.format('"owner"'),
@@ -62,7 +71,9 @@ def period_of(session: SimSession, *statements: str) -> StatisticsPeriod:
         pytest.param("SELECT id FROM events WHERE code = 7 AND kind = 7", id="an index exists"),
         pytest.param("SELECT id FROM owners WHERE name = '7'", id="a small table"),
         pytest.param("SELECT id FROM events WHERE kind + 1 = 7", id="an expression"),
-        pytest.param("SELECT count(*) FROM events WHERE kind > 0", id="an aggregate"),
+        pytest.param("SELECT DISTINCT owner / 999 FROM events WHERE kind > 0", id="the matches are unknown"),
+        pytest.param("SELECT id FROM people WHERE level > 0 AND note ILIKE '%777%'", id="LIKE may be what selects"),
+        pytest.param('SELECT id FROM people WHERE "\x15x" = 7', id="a name that would clear a terminal's line"),
         pytest.param("SELECT id FROM events WHERE kind > 0 ORDER BY at + 1 LIMIT 1", id="the first of many"),
         pytest.param("SELECT o.id FROM events o LEFT JOIN events e ON e.owner = o.id WHERE e.id IS NULL", id="all"),
     ],
@@ -71,6 +82,31 @@ def test_no_index_is_wanted_that_might_not_help(server: SimServer, sql: str) -> 
     period = period_of(server.connect(), sql)
     assert period.statements[-1].plan
     assert period.scans == []
+
+
+@pytest.mark.parametrize(
+    "sql",
+    [
+        "SELECT sum(at) FROM events WHERE kind <= {}",
+        "SELECT owner % 2, count(*) FROM events WHERE kind <= {} GROUP BY 1 ORDER BY 2 LIMIT 1",
+        "SELECT count(*) FROM events e JOIN owners o ON o.id = e.owner WHERE e.kind <= {}",
+        "SELECT stddev(at) FROM events WHERE kind <= {}",
+    ],
+)
+def test_the_rows_below_an_aggregate_are_counted(server: SimServer, sql: str) -> None:
+    for matches in (3, ROWS):
+        (scan,) = period_of(server.connect(), *[sql.format(matches)] * 2).scans
+        assert scan.rows / scan.rows_read == pytest.approx(matches / ROWS, rel=0.2)
+
+
+def test_a_write_with_a_trigger_wants_an_index(server: SimServer) -> None:
+    session = server.connect()
+    sql = "UPDATE people SET note = 'x' WHERE level = 7"
+    (scan,) = period_of(session, sql).scans
+    assert (scan.ddl, scan.rows) == (ON_PEOPLE.format('"level"'), 1)
+    Client(server.cluster, 1).rounds(scan.ddl)
+    period = period_of(session, sql)
+    assert (period.scans, period.statements[-1].rows_read < 50) == ([], True)
 
 
 @pytest.mark.parametrize("sql", LACKS)
@@ -85,14 +121,14 @@ def test_the_wanted_index_ends_the_scan(server: SimServer, sql: str) -> None:
     assert server.driver.gateway.catalog.table(scan.table).version != scan.version
 
 
-@pytest.mark.parametrize("result", ["id", "md5(kind::text)"], ids=["pushdown", "gathered"])
+@pytest.mark.parametrize("result", ["id", "md5(kind::text)", "count(*)"], ids=["pushdown", "gathered", "count"])
 def test_a_scan_of_a_cached_table_counts_all_its_rows(result: str) -> None:
     with lockstep(*SETUP[3:5], roles_sql(), "GRANT ALL ON events TO app", table_cache_rows=ROWS) as cluster:
         session = SimServer(cluster).connect()
         cache = session.server.driver.gateway.table_cache
-        period_of(session, "SELECT sum(at) FROM events", "SELECT sum(kind) FROM events")
-        cluster.run_until(lambda: any(copy.ts for copy in cache._copies.values()))
         sql = f"SELECT {result} FROM events WHERE kind = 7"
+        period_of(session, sql, "SELECT sum(at) FROM events", "SELECT sum(kind) FROM events")
+        cluster.run_until(lambda: any(copy.ts for copy in cache._copies.values()))
         with patch.object(cache, "read", wraps=cache.read) as read:
             period = period_of(session, *[sql] * 3)
         assert read.called
@@ -111,14 +147,26 @@ def test_a_loop_has_its_parent_and_its_view(server: SimServer, in_block: bool) -
     assert (loop.view, loop.loops, loop.calls) == ("owner list", 2, 24)
 
 
-def loops_in(texts: list[str], txn: str = "") -> list[tuple[str, str, int]]:
+@pytest.mark.parametrize("is_cursor", [False, True])
+def test_a_loop_ends_when_its_connection_is_left_idle(server: SimServer, is_cursor: bool) -> None:
+    listing = ["SELECT id FROM events WHERE id <= 6"]
+    listing = [f"DECLARE c CURSOR WITH HOLD FOR {listing[0]}", "FETCH 2000 FROM c"] if is_cursor else listing
+    assert period_of(server.connect(), *listing, *["SELECT name FROM owners WHERE id = 1"] * 6).loops == []
+    statistics = server.driver.gateway.statistics
+    statistics.tick(2 * PERIOD_TICKS)
+    assert [loop.calls for loop in statistics._closed[-1][1].loops] == [6]
+    assert not statistics._looping
+
+
+def loops_in(texts: list[str], txn: str = "", pause: int = 0) -> list[tuple[str, str, int]]:
     """A text that ends with a number returns that many rows, and any other one row."""
     loops: list[LoopCounts] = []
     finder = LoopFinder(loops.append, lambda: "")
-    for text in texts:
+    for number, text in enumerate(texts):
         kind = PlanKind.INSERT if text.startswith("add") else PlanKind.SELECT
-        row_count = int(text.partition(" ")[2] or 1)
-        finder.on_call(BoundStatement(kind, {}, MergePlan(), (), -1, text=text, row_count=row_count), txn, 0.0)
+        row_count = int(text.partition(" ")[2].removesuffix(" LIMIT ?") or 1)
+        bound = BoundStatement(kind, {}, MergePlan(), (), -1, text=text, row_count=row_count)
+        finder.on_call(bound, txn, 0.0, number * pause)
     finder.close()
     return [(loop.before, loop.text, loop.calls) for loop in loops]
 
@@ -135,6 +183,24 @@ def test_only_a_parent_makes_a_series_a_loop() -> None:
     assert loops_in(["cart", *["add 500"] * 30], txn="t1") == []
 
 
+def test_a_loop_may_be_short_or_have_lists_in_its_body() -> None:
+    assert loops_in(["list 5", *["user"] * 5]) == [("list 5", "user", 5)]
+    assert loops_in(["list 5", *["add"] * 5], txn="t1") == loops_in(["list 6", *["user"] * 5]) == []
+    assert ("list 20", "tags 7", 20) in loops_in(["list 20", *["tags 7", "lines 12"] * 20])
+    assert ("list 20", "user", 20) in loops_in(["list 20", *["user", "lines 12"] * 20])
+    assert ("list 20", "lines 4", 20) in loops_in(["list 20", *["lines 4", *["item", "maker"] * 4] * 20])
+
+
+def test_a_burst_of_gets_is_a_loop_without_a_parent() -> None:
+    get = "get 1 LIMIT ?"
+    assert loops_in([get] * 50) == [("", get, 50)]
+    assert loops_in([get] * 50, pause=QUIET_TICKS // 10) == []
+    for others in ([get] * 2_000, ["get 0 LIMIT ?"] * 50, ["pgbench"] * 50, [get, "add"] * 50):
+        assert loops_in(others) == []
+
+
 def test_unrelated_requests_seldom_look_like_a_loop() -> None:
-    texts = Random(1).choices(["get", "list 10", "list 25", *"abcde"], [25, 15, 5, *[11] * 5], k=20_000)
-    assert sum(calls for _, _, calls in loops_in(texts)) < 0.02 * texts.count("get")
+    texts = Random(1).choices(
+        ["get 1 LIMIT ?", "list 10", "list 25", "lines 5", *"abcd"], [25, 15, 5, *[11] * 5], k=20_000
+    )
+    assert sum(calls for _, _, calls in loops_in(texts)) < 0.02 * texts.count("get 1 LIMIT ?")

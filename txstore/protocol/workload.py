@@ -145,7 +145,7 @@ class KeyCounts(msgspec.Struct, array_like=True):
 class ScanCounts(msgspec.Struct, array_like=True):
     """Counts the successful `calls` of a statement whose plan would use an index on these `columns` of `table`.
 
-    They have read `rows_read` of the table, and returned or changed `rows`. The table had this `version`, which grows
+    They have read `rows_read` of the table, of which they needed `rows`. The table had this `version`, which grows
     when it gets an index. `ddl` creates the index.
     """
 
@@ -161,7 +161,7 @@ class ScanCounts(msgspec.Struct, array_like=True):
 
 
 class LoopCounts(msgspec.Struct, array_like=True):
-    """Counts the `loops` in which SQL sessions have repeated `text` after the statement `before`.
+    """Counts the `loops` in which SQL sessions have repeated `text` after the statement `before`, or "".
 
     They have made `calls` in all, which took `total_s`. `view` is from a comment of sqlcommenter, or "".
     """

@@ -19,9 +19,9 @@ from msgspec.structs import replace
 from nodes.core.locks import Resource
 from nodes.core.replicated_log import TICK_MS
 from nodes.gateway.base.errors import TableOf, key_values
-from nodes.gateway.base.loops import LoopFinder
+from nodes.gateway.base.loops import QUIET_TICKS, LoopFinder
 from nodes.messages import LockWaited
-from nodes.sql.plan import BoundStatement, PlanKind
+from nodes.sql.plan import BoundStatement, PlanKind, WantedIndex
 from nodes.sql.prepare import RESERVED_PREFIX
 from nodes.sql.schema import INTENTION_MODES, Fragment, TableDef
 from txstore.protocol import ids
@@ -50,6 +50,7 @@ SEVERAL_APPLICATIONS = "(several applications)"
 MAX_SHARD_COUNTERS = 1_000  # pairs of a table and a shard, in one period
 MAX_SUSPECTS = 100  # scans and loops, in one period
 MAX_SUSPECTS_PER_USER = 30
+MAX_KNOWN_MATCHES = 500
 MIN_SCANNED_ROWS = 1_000  # a call that reads fewer rows of a table needs no index
 MAX_TRACKED_KEYS = 512
 KEYS_REPORTED = 20
@@ -86,6 +87,9 @@ class StatementStatistics:
         self._scans: dict[tuple[str, str, str, int], ScanCounts] = {}  # by text, database, DDL and version
         self._loops: dict[tuple[str, str, str, str], LoopCounts] = {}  # by text, database, parent and view
         self._suspects_of_user: Counter[int] = Counter()
+        self._known_matches: dict[tuple[str, int], int] = {}  # of the last call that told, by text and table id
+        self._now = 0  # the last tick
+        self._looping: dict[LoopFinder, None] = {}  # an ordered set of those that may be in a loop
 
     def record_run(
         self,
@@ -119,11 +123,11 @@ class StatementStatistics:
                 elif bound.gathered is not None:
                     counts.rows_read += bound.rows_read
                 # Only an application's own calls on its tables can get advice.
-                if bound.outline and not (counts.is_own or bound.is_further_part or bound.is_explained):
-                    if bound.wanted_indexes:
+                if bound.outline and not (counts.is_own or bound.is_explained):
+                    if bound.wanted_indexes and not bound.is_further_part:
                         self._record_scans(bound, user)
-                    if loops is not None and len(bounds) == 1:
-                        loops.on_call(bound, txn, share_s)
+                    if loops is not None and len(bounds) == 1 and loops.on_call(bound, txn, share_s, self._now):
+                        self._looping[loops] = None
             if seconds > counts.longest_s:
                 counts.longest_s = seconds
                 counts.slow_calls = [SlowCall(seconds, self._clock_ms(), txn)]
@@ -137,6 +141,8 @@ class StatementStatistics:
             rows_read = bound.rows_read if bound.rows_by_table is None else bound.rows_by_table[wanted.table_id]
             if rows_read < MIN_SCANNED_ROWS or wanted.table.startswith(RESERVED_PREFIX):
                 continue
+            if (matches := self._matches(bound, wanted)) is None:
+                continue
             key = (bound.text, bound.database, wanted.ddl, wanted.version)
             if key not in self._scans and self._admit_suspect(user):
                 self._scans[key] = ScanCounts(
@@ -144,8 +150,23 @@ class StatementStatistics:
                 )
             if (counts := self._scans.get(key)) is not None:
                 counts.calls += 1
-                counts.rows += bound.row_count
+                counts.rows += matches
                 counts.rows_read += rows_read
+
+    def _matches(self, bound: BoundStatement, wanted: WantedIndex) -> int | None:
+        """Returns how many rows a call has needed of the table that lacks an index, or None if that is unknown.
+
+        A run on cached tables does not tell. But the statement has run on the shards before, so that number serves.
+        """
+        if not wanted.is_summarized:
+            return bound.row_count
+        key = (bound.text, wanted.table_id)
+        matches = (bound.matches_by_table or {}).get(wanted.table_id, self._known_matches.pop(key, None))
+        if matches is not None:
+            self._known_matches[key] = matches
+            if len(self._known_matches) > MAX_KNOWN_MATCHES:
+                del self._known_matches[next(iter(self._known_matches))]
+        return matches
 
     def record_loop(self, user: int, loop: LoopCounts) -> None:
         """Counts a loop that a session of this user has ended."""
@@ -179,7 +200,10 @@ class StatementStatistics:
                 counts.lock_wait_s += wait.waited_ms / 1_000
 
     def tick(self, now: int) -> None:
-        """Closes the period when its time is up, unless it is empty."""
+        """Closes the period when its time is up, unless it is empty. It also ends the loops of idle sessions."""
+        self._now = now
+        if now % QUIET_TICKS == 0:
+            self._looping = {finder: None for finder in self._looping if finder.end_quiet(now)}
         if now % PERIOD_TICKS == 0 and (self._statements or self._loops):
             self._period_id += 1
             statements = list(self._statements.values())

@@ -153,6 +153,10 @@ async def _try_run(reads: ShardReads, run: PlanRun) -> PlanRun | None:
             # The generator yields {} when it is finished, and `try_inline` returns None if it fails.
             while parts:
                 answers = await reads.run(parts, run.is_searching and run.context.at_snapshot)
+                for shard, fragments in parts.items() if reads.rows_by_table else ():
+                    for fragment, answer in zip(fragments, answers[shard], strict=False):
+                        if fragment.tables:
+                            reads.count_matches(fragment.tables[0][0], len(answer.rows))
                 parts = try_inline(0, partial(rounds.send, answers))
             if parts is None:
                 raise NeedsPostgres("the event loop cannot evaluate it")

@@ -178,6 +178,7 @@ class Executor:
                 return [explain.gathered(reads, bound, result) if bound.is_explained else result]
             self._gateway.statistics.record_access(bound.fragments.items())
         bound.rows_by_table = None  # the shards run it, so all rows are of its only table
+        bound.matches_by_table = None
         if bound.is_explained:
             return [await explain.direct(reads, bound, self._on_shards)]
         return await self._direct([bound]) if bound.fragments else [Result()]

@@ -248,6 +248,7 @@ class GatherExecutor:
         if outcome.is_stale:
             raise StalePlan(0)
         reads.source = "this node's cached tables"
+        reads.matches_by_table.clear()  # a try on the shards may have stopped early
         for stored, row_count in zip(self._plan.tables, outcome.cached_rows_read, strict=False):
             reads.row_count += row_count
             if stored.table.id in reads.rows_by_table:

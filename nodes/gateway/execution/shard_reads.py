@@ -143,6 +143,7 @@ class ShardReads:
         self.searches: ShardAccess | None = None  # serves the plans that are `at_snapshot`
         self.row_count = 0  # how many rows the shards have scanned or returned
         self.rows_by_table: dict[int, int] = {}  # is shared with `BoundStatement.rows_by_table`
+        self.matches_by_table: dict[int, int] = {}  # likewise
         self.absent: tuple[str, ...] = ()  # names that no entry may have; they are part of the plan check
         self.grants: list[tuple[str, int, int]] = []  # the entries that give the role its privileges, until confirmed
         self._written: set[int] = set()  # see `will_write`
@@ -168,9 +169,14 @@ class ShardReads:
         if bound.wanted_indexes:
             self.rows_by_table = {wanted.table_id: 0 for wanted in bound.wanted_indexes}
             bound.rows_by_table = self.rows_by_table
+            bound.matches_by_table = self.matches_by_table
         if (gathered := bound.gathered) is not None:
             self.grants = gathered.grants
             self.rely_on([(id, version) for _, id, version in gathered.entries if id != CATALOG_TABLE])
+
+    def count_matches(self, table_id: int, row_count: int) -> None:
+        """Notes that a search has found so many rows of a table. Only the advice on indexes needs that."""
+        self.matches_by_table[table_id] = self.matches_by_table.get(table_id, 0) + row_count
 
     def accesses(self) -> list[tuple[int, Fragment]]:
         """Returns `touched` with the numbers of the shards."""
@@ -310,6 +316,8 @@ class ShardReads:
             batches = [RowBatch(shard, *row[:3]) for shard, response in answered for row in response.rows]
             counts = [batch.row_count for batch in batches]
             self.row_count += max(sum(counts), sum([response.scanned for _, response in answered]))
+            if self.rows_by_table and plan.index is None:
+                self.count_matches(plan.table.id, sum(counts))
             # A fragment without a limit stops after `max_rows` + 1 rows, so it may have left some out.
             if not plan.limit and 0 < plan.context.max_rows < max(counts, default=0):
                 raise too_many_rows([plan.table])

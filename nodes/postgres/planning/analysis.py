@@ -43,7 +43,7 @@ from nodes.sql.bound.planner import BoundPlanner, IndexedColumns
 from nodes.sql.catalog import Catalog, closure
 from nodes.sql.database_prefixes import without_database
 from nodes.sql.gather.planner import GatherPlanner, certain_draws, uses_index, without_ddl
-from nodes.sql.gather.scans import scan_by_keys
+from nodes.sql.gather.scans import scan_by_keys, scan_of_write
 from nodes.sql.index_advice import wanted_indexes
 from nodes.sql.normalize import normalized
 from nodes.sql.outline import outline
@@ -277,6 +277,8 @@ def _plan_code(database: EmbeddedDatabase, plan: Plan, sql: str, query: Node) ->
     if len(targets) == 1 and targets[0].kind == EntryKind.TABLE and not plan.is_explained:
         scope = Scope(database, targets[0], len(plan.parameters))
         gathered.own_scan = scan_by_keys(query, targets[0], gathered.written[0], scope)
+        if (search := scan_of_write(query, gathered.written[0], scope)) is not None:
+            plan.wanted_indexes = wanted_indexes(GatherPlan(sql, [], gathered.tables, [search], [[0]]), query)
     ids = {node[name] for node in tree.walk(query) for name in ("relid", "funcid") if name in node}
     used = [*filter(None, map(database.entry_of, sorted(ids))), *[stored.table for stored in gathered.tables]]
     used += [sequence for sequence, _ in gathered.sequences]

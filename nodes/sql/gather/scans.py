@@ -236,7 +236,7 @@ class ScanCollector:
             with suppress(expressions.Untranslatable):
                 self._add_parameter(scan, scope, part, params)
             with suppress(expressions.Untranslatable):
-                self._add_filter(scan, scope, part)
+                _add_filter(scan, scope, part)
             with suppress(expressions.Untranslatable):
                 self._add_folded(node, scope, part, params)
 
@@ -257,26 +257,6 @@ class ScanCollector:
                     self._link(scan, item, params.get(operand["paramid"]))
             elif operand[""] == "PARAM" and operand["paramkind"] == ParamKind.PARAM_EXEC and part[""] == "OPEXPR":
                 self._link(scan, scope.translate(row_side), params.get(operand["paramid"]))
-
-    def _add_filter(self, scan: Scan, scope: expressions.Scope, part: Node) -> None:
-        """Adds one conjunct of a scan's filter, and also records it as an equality or a range if it is one.
-
-        A condition that can fail for some rows, such as `1 / x > 0`, stays with PostgreSQL. It may never evaluate that
-        for these rows, so the shards must not report the error.
-        """
-        item = scope.translate(part)
-        equality = scope.equality(part)  # `_add_parameter` takes a list in a parameter
-        if equality and not equality[0].may_fail and not any(value.is_list for value in equality[1]):
-            scan.equal.append(_equality_filter(*equality))
-        if part[""] == "OPEXPR" and (operator := self.names.operator(part["opno"])) in _COMMUTED:
-            left, right = map(scope.translate, part["args"])
-            if left.uses_row != right.uses_row:
-                operand, bound, operator = (
-                    (left, right, operator) if left.uses_row else (right, left, _COMMUTED[operator])
-                )
-                scan.ranges.append(RangeFilter(operand.compared, operator, expressions.shard_sql(bound.compared)))
-        if not item.may_fail or _fails_for_all_rows(scope, part):
-            scan.conjuncts.append(item.sql)
 
     def add_whole_filter(self, node: Node) -> None:
         """Gives the shards the whole filter of `node`, which is the input of a write.
@@ -632,6 +612,41 @@ def scan_by_keys(query: Node, table: TableDef, position: int, scope: expressions
         return None
     names_keys = sorted([equal.column for equal in scan.equal]) == sorted(table.primary_key)
     return scan if names_keys and len(scan.equal) == len(equalities) else None
+
+
+def scan_of_write(query: Node, position: int, scope: expressions.Scope) -> Scan | None:
+    """Returns the search of an UPDATE or a DELETE of a single table, for the advice on indexes, or else None.
+
+    Like `scan_by_keys`, it works from the typed tree. It returns None unless it understands the whole WHERE.
+    """
+    if KINDS.get(query["commandType"]) not in (PlanKind.UPDATE, PlanKind.DELETE) or len(query["rtable"]) > 1:
+        return None
+    scan = Scan(position, writes=True)
+    try:
+        for part in expressions.conjuncts(query["jointree"]["quals"]):
+            _add_filter(scan, scope, part)
+    except expressions.Untranslatable:
+        return None
+    return scan
+
+
+def _add_filter(scan: Scan, scope: expressions.Scope, part: Node) -> None:
+    """Adds one conjunct of a scan's filter, and also records it as an equality or a range if it is one.
+
+    A condition that can fail for some rows, such as `1 / x > 0`, stays with PostgreSQL. It may never evaluate that
+    for these rows, so the shards must not report the error.
+    """
+    item = scope.translate(part)
+    equality = scope.equality(part)  # `_add_parameter` takes a list in a parameter
+    if equality and not equality[0].may_fail and not any(value.is_list for value in equality[1]):
+        scan.equal.append(_equality_filter(*equality))
+    if part[""] == "OPEXPR" and (operator := scope.names.operator(part["opno"])) in _COMMUTED:
+        left, right = map(scope.translate, part["args"])
+        if left.uses_row != right.uses_row:
+            operand, bound, operator = (left, right, operator) if left.uses_row else (right, left, _COMMUTED[operator])
+            scan.ranges.append(RangeFilter(operand.compared, operator, expressions.shard_sql(bound.compared)))
+    if not item.may_fail or _fails_for_all_rows(scope, part):
+        scan.conjuncts.append(item.sql)
 
 
 def _equality_filter(operand: expressions.TypedExpr, values: list[expressions.TypedExpr]) -> EqualityFilter:

@@ -20,7 +20,7 @@ from math import prod
 from nodes.sql import schema
 from nodes.sql.binding import MAX_KEY_BYTES, MAX_KEY_COMBINATIONS, MAX_LOCKED_KEYS, snapshot_of
 from nodes.sql.catalog import Catalog
-from nodes.sql.plan import CLOCKS, InsertPlan, KeyRoute, PlanKind, SearchPlan, ShardSql
+from nodes.sql.plan import CLOCKS, MATCHES, InsertPlan, KeyRoute, PlanKind, SearchPlan, ShardSql
 from nodes.sql.pushdown import operators
 from nodes.sql.pushdown.expressions import (
     MAX_SQL_LENGTH,
@@ -347,12 +347,12 @@ def _merge_groups(plan: SearchPlan, table: schema.TableDef, merged: Select, cond
 
     The shards also group by the arguments of DISTINCT aggregates, so that the gateway gets each of their values.
     """
-    partials = merged.partials or ["count(*)"]
+    partials = merged.partials
     distinct = [f"coalesce({argument}, NULL)" for argument in merged.distinct]
-    head = "SELECT " + ", ".join([*(key.sql for key in merged.keys), *distinct, *partials])
+    head = "SELECT " + ", ".join([*(key.sql for key in merged.keys), *distinct, *partials, "count(*)"])
     tail = condition + _clause(" GROUP BY ", [*map(_as_key, merged.keys), *distinct])
     plan.partial = _table_query(table, head, tail, condition)
-    plan.names = (*_names("k", len(merged.keys)), *_names("d", len(distinct)), *_names("c", len(partials)))
+    plan.names = (*_names("k", len(merged.keys)), *_names("d", len(distinct)), *_names("c", len(partials)), MATCHES)
     plan.merged = shard_sql(f"{merged.select_list()} FROM {GATHERED}{merged.groups()}{merged.sorts()}{limits}")
 
 
