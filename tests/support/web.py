@@ -5,9 +5,11 @@ from __future__ import annotations
 import contextlib
 import functools
 import os
+import sqlite3
 import subprocess
 import sys
 import tempfile
+from contextlib import closing
 from pathlib import Path
 
 import httpx
@@ -89,6 +91,13 @@ class WebServer:
             self._worker = subprocess.Popen(command, cwd=ROOT, env=self._environment, stdout=log, stderr=log)
         return self._worker
 
+    def hurry(self, task: str) -> None:
+        """Has beat send a periodic task every second. Call it before `start_beat`."""
+        with closing(sqlite3.connect(self._data_dir.database_file, timeout=TIMEOUT_S)) as database, database:
+            interval = "INSERT INTO django_celery_beat_intervalschedule (every, period) VALUES (1, 'seconds')"
+            change = "UPDATE django_celery_beat_periodictask SET interval_id = ? WHERE task = ?"
+            assert database.execute(change, (database.execute(interval).lastrowid, task)).rowcount
+
     def start_beat(self) -> None:
         """Starts Celery beat, which sends the periodic tasks to the worker."""
         with self.log.with_name("beat").open("ab") as log:
@@ -116,8 +125,10 @@ class WebServer:
         return False
 
     def stop(self) -> None:
-        for process in filter(None, (self._beat, self._process, self._worker)):
+        processes = list(filter(None, (self._beat, self._process, self._worker)))
+        for process in processes:
             process.terminate()
+        for process in processes:
             try:
                 process.wait(15)
             except subprocess.TimeoutExpired:

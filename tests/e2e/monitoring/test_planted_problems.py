@@ -29,7 +29,7 @@ CAUSES = [
 
 @pytest.fixture(scope="module")
 def sql(local_cluster: LocalCluster, web: WebServer) -> Iterator[SqlServer]:
-    local_cluster.is_dirty = True  # its statistics would give advice to the next file for five minutes
+    web.hurry("monitoring.copy_statistics")
     web.start_worker()
     web.start_beat()
     with SqlServer(local_cluster) as server:
