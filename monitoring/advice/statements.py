@@ -51,7 +51,10 @@ def missing_indexes(selection: Selection, version_of: TableVersion, may_read: bo
         calls__gte=MIN_SCANS, rows_read__gte=READS_PER_ROW * F("rows"), rows__lte=MAX_RETURNED_ROWS * F("calls")
     )
     advised = set[tuple[str, str]]()
-    for scan in wasteful.order_by("-rows_read", "text")[:MAX_SUSPECTS]:
+    suspects = list(wasteful.order_by("-rows_read", "text")[:MAX_SUSPECTS])
+    for scan in suspects:
+        if any(_extends(other, scan) for other in suspects):
+            continue
         index = (scan["database"], scan["ddl"])
         # A table that has changed may have got the index. If not, its statement soon has scans of the new version.
         if index not in advised and version_of(scan["database"], scan["table"]) == scan["version"]:
@@ -59,13 +62,18 @@ def missing_indexes(selection: Selection, version_of: TableVersion, may_read: bo
             yield _missing_index(scan, may_read)
 
 
+def _extends(longer: Figures, scan: Figures) -> bool:
+    """Returns whether one index serves both, as for the count and the page of a paginator."""
+    is_same_table = all(longer[name] == scan[name] for name in ("database", "table", "version"))
+    return is_same_table and bool(longer["ddl"].startswith(f"{scan['ddl'].removesuffix(');')}, "))
+
+
 def _missing_index(scan: Figures, may_read: bool) -> Advice:
     calls = scan["calls"]
     cause = f"The table {scan['table']} lacks an index"
     returned = f"{scan['rows'] / calls:,.1f}".removesuffix(".0")
     evidence = (
-        f"A statement has read {scan['rows_read'] // calls:,} of its rows to find {returned}, on average"
-        f" over {calls:,} calls."
+        f"A statement has read {scan['rows_read'] // calls:,} rows to find {returned}, on average over {calls:,} calls."
     )
     if not may_read:
         return Advice(cause, evidence, "A user who may read the store sees the index here.", _list_link())

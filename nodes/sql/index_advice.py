@@ -18,7 +18,7 @@ from msgspec.structs import replace
 from nodes.sql import tree
 from nodes.sql.gather.reads import RowFilter, best_index, compared_of, index_search
 from nodes.sql.outline import generic_filter, usable_equalities
-from nodes.sql.plan import EqualityFilter, GatherPlan, IndexedTable, Scan, WantedIndex
+from nodes.sql.plan import EqualityFilter, GatherPlan, IndexedTable, IndexGain, Scan, WantedIndex
 from nodes.sql.pushdown.operators import case_template
 from nodes.sql.schema import CATALOG_TABLE, TEXT, EntryKind, IndexDef, IndexKey, TableDef, WaitPolicy, quote
 from nodes.sql.tree import Node
@@ -54,19 +54,48 @@ def wanted_indexes(plan: GatherPlan, query: Node) -> tuple[WantedIndex, ...]:
             equal = usable_equalities(scan, narrowed & earlier)
             if equal or scan.ranges or row_filter.limit:
                 narrowed.add(number)
-            keys = _keys(stored.table, equal, row_filter) if _may_get_advice(stored.table, scan) else []
-            index = _index_on(stored.table, keys)
-            if not keys or best_index(IndexedTable(stored.table, [*stored.indexes, index]), row_filter) is not index:
+            if not (keys := _missing_keys(stored, scan, equal, row_filter)):
                 continue
             # The first rows of an order are few, however many match. Only an index with that order is sure to help.
-            gives_order = bool(index_search(index, stored.table, row_filter)[1].order)
+            gives_order = bool(index_search(_index_on(stored.table, keys), stored.table, row_filter)[1].order)
             is_joined = any(equality.source is not None for equality in equal)
             if gives_order or is_summary or is_joined or not is_cut:
-                described = _describe(stored.table, keys, is_summary and not gives_order)
-                if described.ddl.isprintable():
-                    wanted.setdefault(stored.table.id, described)
+                gain = IndexGain.SUMMARIZED if is_summary and not gives_order else IndexGain.RETURNED
+                wanted.setdefault(stored.table.id, _describe(stored.table, keys, gain))
         earlier.update(numbers)
-    return tuple(list(wanted.values())[:MAX_INDEXES])
+    if not is_summary:
+        for described in _other_starts(plan):
+            wanted.setdefault(described.table_id, described)
+    return tuple([index for index in wanted.values() if index.ddl.isprintable()][:MAX_INDEXES])
+
+
+def _other_starts(plan: GatherPlan) -> list[WantedIndex]:
+    """Returns the indexes by which a join could start at its filtered table, if it now follows the order of another.
+
+    For the newest orders of the customer with some name, it now looks up the customer of each order.
+    """
+    if plan.top_n is None or plan.rounds[:1] != [[plan.top_n.scan]]:
+        return []
+    first = plan.scans[plan.top_n.scan]
+    if usable_equalities(first, set()):
+        return []
+    starts = []
+    for number in sorted({equality.source[0] for equality in first.equal if equality.source is not None}):
+        scan = plan.scans[number]
+        stored = plan.tables[scan.table]
+        equal = usable_equalities(scan, set())
+        row_filter = generic_filter(plan, number, set())
+        if equal and (keys := _missing_keys(stored, scan, equal, row_filter)):
+            starts.append(_describe(stored.table, keys, IndexGain.OTHER_START))
+    return starts
+
+
+def _missing_keys(stored: IndexedTable, scan: Scan, equal: list[EqualityFilter], row_filter: RowFilter) -> list[_Key]:
+    """Returns the keys of an index that the scan would choose, or []."""
+    if not _may_get_advice(stored.table, scan) or not (keys := _keys(stored.table, equal, row_filter)):
+        return []
+    index = _index_on(stored.table, keys)
+    return keys if best_index(IndexedTable(stored.table, [*stored.indexes, index]), row_filter) is index else []
 
 
 def _summarizes(query: Node) -> bool:
@@ -120,7 +149,7 @@ def _index_on(table: TableDef, keys: list[_Key]) -> TableDef:
     return replace(table, kind=EntryKind.INDEX, detail=IndexDef(tuple(index_keys)))
 
 
-def _describe(table: TableDef, keys: list[_Key], is_summarized: bool) -> WantedIndex:
+def _describe(table: TableDef, keys: list[_Key], gain: IndexGain) -> WantedIndex:
     shown = []
     written = []
     for key in keys:
@@ -130,4 +159,4 @@ def _describe(table: TableDef, keys: list[_Key], is_summarized: bool) -> WantedI
         written.append(f"pg_catalog.{key.function}({quote(name)})" if key.function else quote(name))
     schema = table.local_name.removesuffix(table.short_name).removesuffix(".") or "public"
     ddl = f"CREATE INDEX CONCURRENTLY ON {quote(schema)}.{quote(table.short_name)} ({', '.join(written)});"
-    return WantedIndex(table.id, table.local_name, table.version, ", ".join(shown), ddl, is_summarized)
+    return WantedIndex(table.id, table.local_name, table.version, ", ".join(shown), ddl, gain)

@@ -411,11 +411,18 @@ class Template(msgspec.Struct, array_like=True):
     has_lists: bool = False  # its IN lists have become arrays (`SplitText.with_lists_as_arrays`)
 
 
+class IndexGain(StrEnum):
+    """Says which counts of a run show whether a wanted index would help."""
+
+    RETURNED = "returned"  # the rows that it has read of the table, against those of its result
+    SUMMARIZED = "summarized"  # the same against those that have matched, which an aggregate hides
+    OTHER_START = "other start"  # the rows that it has read of all tables, against those of its result
+
+
 class WantedIndex(msgspec.Struct, array_like=True, frozen=True):
     """Describes an index that a plan would use if it existed (index_advice.py).
 
     `table` is the table's name within its database, and `version` its version. `columns` lists names, for a reader.
-    If the table `is_summarized`, as by an aggregate, the statement's result does not show how many rows have matched.
     """
 
     table_id: int
@@ -423,7 +430,7 @@ class WantedIndex(msgspec.Struct, array_like=True, frozen=True):
     version: int
     columns: str
     ddl: str
-    is_summarized: bool
+    gain: IndexGain
 
 
 class Plan(msgspec.Struct, array_like=True):

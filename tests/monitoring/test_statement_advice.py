@@ -22,8 +22,12 @@ SCAN = ScanCounts("secret", "db", "orders", VERSION, "secret", "CREATE secret", 
 LOOP = LoopCounts("INSERT secret", "db", "secret", "secret", loops=4, calls=100, total_s=1)
 
 
-def advise(scan: ScanCounts, loop: LoopCounts, may_read: bool = True, **selected: str) -> list[Advice]:
-    period = StatisticsPeriod(1, 1, [StatementCounts(LOOP.text, 1_000, database="db")], [], [], 0, [scan], [loop])
+def advise(
+    scan: ScanCounts, loop: LoopCounts, may_read: bool = True, *more: ScanCounts, **selected: str
+) -> list[Advice]:
+    period = StatisticsPeriod(
+        1, 1, [StatementCounts(LOOP.text, 1_000, database="db")], [], [], 0, [scan, *more], [loop]
+    )
     cluster: Any = SimpleNamespace(statistics=lambda after: Workload(periods=[period]))
     now = timezone.now()
     usage.copy(cluster, now)
@@ -35,7 +39,7 @@ def advise(scan: ScanCounts, loop: LoopCounts, may_read: bool = True, **selected
 @pytest.mark.parametrize("may_read", [False, True])
 def test_only_readers_learn_statements_columns_and_views(may_read: bool) -> None:
     index, loop = advise(SCAN, LOOP, may_read)
-    assert "read 5,000 of its rows to find 3," in index.evidence
+    assert "read 5,000 rows to find 3," in index.evidence
     assert ("25 times" in loop.cause, "bulk_create" in loop.remedy) == (True, True)
     assert ["secret" in repr(advice) for advice in (index, loop)] == [may_read, may_read]
 
@@ -56,6 +60,12 @@ def test_a_loop_of_counts_needs_an_annotation(monkeypatch: pytest.MonkeyPatch) -
     monkeypatch.setattr(LOOP, "text", "SELECT COUNT(*) FROM lines")
     _, loop = advise(SCAN, replace(LOOP, before=""))
     assert ("annotate()" in loop.remedy, loop.statements) == (True, (("Repeated", LOOP.text),))
+
+
+def test_one_index_serves_the_count_and_the_page_of_a_paginator() -> None:
+    count = replace(SCAN, text="count", ddl='ON t ("a");')
+    page = replace(SCAN, text="page", ddl='ON t ("a", "id");')
+    assert [advice.ddl for advice in advise(count, LOOP, True, page)] == [page.ddl, ""]
 
 
 def test_a_statement_gets_only_its_own_advice() -> None:

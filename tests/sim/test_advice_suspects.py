@@ -99,11 +99,18 @@ def test_the_rows_below_an_aggregate_are_counted(server: SimServer, sql: str) ->
         assert scan.rows / scan.rows_read == pytest.approx(matches / ROWS, rel=0.2)
 
 
-def test_a_write_with_a_trigger_wants_an_index(server: SimServer) -> None:
+@pytest.mark.parametrize(
+    ("sql", "column"),
+    [
+        ("UPDATE people SET note = 'x' WHERE level = 7", "level"),
+        ("SELECT e.id FROM events e JOIN people p ON p.id = e.code WHERE p.note = '9' ORDER BY e.id LIMIT 5", "note"),
+    ],
+    ids=["a trigger", "a join in the order of another table"],
+)
+def test_an_index_is_wanted_that_changes_the_whole_run(server: SimServer, sql: str, column: str) -> None:
     session = server.connect()
-    sql = "UPDATE people SET note = 'x' WHERE level = 7"
     (scan,) = period_of(session, sql).scans
-    assert (scan.ddl, scan.rows) == (ON_PEOPLE.format('"level"'), 1)
+    assert (scan.ddl, scan.rows) == (ON_PEOPLE.format(f'"{column}"'), 1)
     Client(server.cluster, 1).rounds(scan.ddl)
     period = period_of(session, sql)
     assert (period.scans, period.statements[-1].rows_read < 50) == ([], True)

@@ -21,7 +21,7 @@ from nodes.core.replicated_log import TICK_MS
 from nodes.gateway.base.errors import TableOf, key_values
 from nodes.gateway.base.loops import QUIET_TICKS, LoopFinder
 from nodes.messages import LockWaited
-from nodes.sql.plan import BoundStatement, PlanKind, WantedIndex
+from nodes.sql.plan import BoundStatement, IndexGain, PlanKind, WantedIndex
 from nodes.sql.prepare import RESERVED_PREFIX
 from nodes.sql.schema import INTENTION_MODES, Fragment, TableDef
 from txstore.protocol import ids
@@ -138,7 +138,9 @@ class StatementStatistics:
     def _record_scans(self, bound: BoundStatement, user: int) -> None:
         """Counts a call for each index that its plan lacks, unless it has read little of that table."""
         for wanted in bound.wanted_indexes:
-            rows_read = bound.rows_read if bound.rows_by_table is None else bound.rows_by_table[wanted.table_id]
+            rows_read = bound.rows_read
+            if bound.rows_by_table is not None and wanted.gain != IndexGain.OTHER_START:
+                rows_read = bound.rows_by_table[wanted.table_id]
             if rows_read < MIN_SCANNED_ROWS or wanted.table.startswith(RESERVED_PREFIX):
                 continue
             if (matches := self._matches(bound, wanted)) is None:
@@ -158,7 +160,7 @@ class StatementStatistics:
 
         A run on cached tables does not tell. But the statement has run on the shards before, so that number serves.
         """
-        if not wanted.is_summarized:
+        if wanted.gain != IndexGain.SUMMARIZED:
             return bound.row_count
         key = (bound.text, wanted.table_id)
         matches = (bound.matches_by_table or {}).get(wanted.table_id, self._known_matches.pop(key, None))
