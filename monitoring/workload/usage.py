@@ -17,11 +17,19 @@ from typing import Any, NamedTuple
 from django.db import transaction
 from django.db.models import QuerySet, Sum
 from django.utils import timezone
-from msgspec.structs import asdict, astuple
+from msgspec import to_builtins
+from msgspec.structs import asdict
 
 from monitoring.models import HOUR, MINUTE, USAGE_RETENTION, KeyUsage, ShardUsage, StatementUsage, UsageCursor
 from txstore.client import Cluster
-from txstore.protocol.workload import OTHER_STATEMENTS, SlowCall, StatisticsPeriod, TableSize
+from txstore.protocol.workload import (
+    OTHER_STATEMENTS,
+    SEVERAL_APPLICATIONS,
+    SlowCall,
+    StatementCounts,
+    StatisticsPeriod,
+    TableSize,
+)
 
 MAX_ROWS = 500
 UsageModel = type[StatementUsage | ShardUsage | KeyUsage]
@@ -47,8 +55,8 @@ def merged_latencies(*histograms: Mapping[Any, int]) -> Counter[int]:
     return total
 
 
-def _slowest(stored: list[list[Any]], new: list[SlowCall]) -> list[list[Any]]:
-    return sorted(stored + [list(astuple(call)) for call in new], reverse=True)[:SLOW_CALLS]
+def _slowest(stored: list[list[Any]], new: list[SlowCall] | list[list[Any]]) -> list[list[Any]]:
+    return sorted(stored + [list(to_builtins(call)) for call in new], reverse=True)[:SLOW_CALLS]
 
 
 # The fields that are not listed add up.
@@ -108,10 +116,38 @@ def _add(model: UsageModel, span_s: int, at: datetime, counted: Iterable[dict[st
     for counts in counted:
         names = {field: counts.pop(field) for field in model.KEY_FIELDS}
         row = rows.setdefault(tuple(names.values()), model(span_s=span_s, at=at, **names))
-        for field, value in counts.items():
-            setattr(row, field, MERGES.get(field, add)(getattr(row, field), value))
+        _merge(row, counts)
     stored.delete()
-    model.objects.bulk_create(sorted(rows.values(), key=WEIGHTS[model], reverse=True)[:MAX_ROWS])
+    kept: list[Any] = list(rows.values())
+    if model is StatementUsage:
+        kept = _with_fewer_senders(kept)
+    model.objects.bulk_create(sorted(kept, key=WEIGHTS[model], reverse=True)[:MAX_ROWS])
+
+
+def _merge(row: Any, counts: Mapping[str, Any]) -> None:
+    for field, value in counts.items():
+        setattr(row, field, MERGES.get(field, add)(getattr(row, field), value))
+
+
+def _with_fewer_senders(rows: list[StatementUsage]) -> list[StatementUsage]:
+    """Merges the lightest rows that differ only in their application, until MAX_ROWS are left or none can be merged.
+
+    Many programs put their process id into their name, and their rows must not displace cheaper statements.
+    """
+    text_fields = [field for field in StatementUsage.KEY_FIELDS if field != "application"]
+    counters = [field for field in StatementCounts.__struct_fields__ if field not in StatementUsage.KEY_FIELDS]
+    excess = len(rows) - MAX_ROWS
+    collectors: dict[tuple[Any, ...], StatementUsage] = {}  # the first row of each text takes in the others
+    kept = []
+    for row in sorted(rows, key=lambda row: (row.application != SEVERAL_APPLICATIONS, row.total_s)):
+        collector = collectors.setdefault(tuple(getattr(row, field) for field in text_fields), row)
+        if excess > 0 and collector is not row:
+            _merge(collector, {field: getattr(row, field) for field in counters})
+            collector.application = SEVERAL_APPLICATIONS
+            excess -= 1
+        else:
+            kept.append(row)
+    return kept
 
 
 class Interval(NamedTuple):

@@ -204,6 +204,9 @@ class Gateway(Services):
             self.statistics.record_run(
                 one_shot.bounds, one_shot.user, one_shot.id, seconds, isinstance(result, StoreError)
             )
+            if one_shot.bounds and not one_shot.request.statements[0].session:
+                error = result if isinstance(result, StoreError) else None
+                self.statistics.record_end(one_shot.bounds[0], one_shot.user, error)
         if (on_end := self.requests.pop(one_shot, None)) is not None:
             self._in_flight[one_shot.user] -= 1
             on_end(result)

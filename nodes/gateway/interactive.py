@@ -123,6 +123,7 @@ class InteractiveTxn:
         self.only_waits = False  # it exists only to report such a wait, so the user's limit does not count it
         self.may_idle = False  # `interactive_idle_ms` does not apply, because its SQL session has its own timeouts
         self.outcome: Reply | StoreError | None = None
+        self._last_bound: BoundStatement | None = None  # a remote client's, which has its database for the totals
         self._is_remote = False  # its calls come as messages, and not from an SQL session
         self._is_failed = False  # a statement has failed, so only a rollback may follow
         self._last_failure: ErrorInfo | None = None  # of a statement; a rollback to a savepoint keeps it
@@ -388,6 +389,8 @@ class InteractiveTxn:
         refuse_locks_on_system_tables(bounds, self.user)
         self._registry.gateway.statistics.current[self.txn] = bounds
         self.record.add_plans(bounds)
+        if self._is_remote and bounds:
+            self._last_bound = bounds[0]
 
     def _on_executed(self, begun_us: int, results: Results | StoreError, has_declined: bool = False) -> None:
         """Counts the statements of a call, and answers it.
@@ -572,6 +575,9 @@ class InteractiveTxn:
             if self._task is not None:
                 self._task.cancel(Unavailable("the transaction has ended", sqlstate=CANCELLED))
         self._count_end(cause)
+        if self._last_bound is not None:
+            error = None if isinstance(result, Reply) else result
+            self._registry.gateway.statistics.record_end(self._last_bound, self.user, error)
         self._registry.on_ended(self.txn, result)
         # After a schema change, the answer waits until this node's catalog has it, for the client's next statement.
         if isinstance(result, Reply) and self._access.catalog is not None:

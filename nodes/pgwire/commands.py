@@ -40,8 +40,9 @@ _SESSION_FUNCTIONS = frozenset((
     "session_user", "current_database", "pg_listening_channels", "pg_cancel_backend",
     "pg_terminate_backend",
 ))  # fmt: skip
+_SIGNALS = frozenset(("pg_cancel_backend", "pg_terminate_backend"))  # any query can call these
 # No rollback undoes a call of these, so the session must not retry it. "fence" stands for txstore.fence.
-_LASTING_FUNCTIONS = frozenset(("pg_cancel_backend", "pg_terminate_backend", "fence"))
+_LASTING_FUNCTIONS = _SIGNALS | {"fence"}
 PARAMETER = re.compile(r"\$[0-9]{1,9}")
 _ESCAPE = re.compile(r"''|\\([0-7]{1,3}|x[0-9a-fA-F]{1,2}|.)", re.S)
 # This matches a string constant in any of its three forms: 'plain', E'escaped' and $tag$raw$tag$.
@@ -255,7 +256,8 @@ def _command(text: str, tokens: Sequence[Token], offset: int, may_parse: bool = 
         tokens=rebased if may_run_in_session else (),
         may_read_catalogs=any(map(_names_catalog, words)),
         returns_rows=tag in ("SELECT", "CALL") or "returning" in words,
-        has_lasting_call=may_run_in_session and any(word.strip('"') in _LASTING_FUNCTIONS for word in words),
+        has_lasting_call=(may_run_in_session and any(word.strip('"') in _LASTING_FUNCTIONS for word in words))
+        or not _SIGNALS.isdisjoint(words),
         count=max([int(placeholder.text[1:]) for placeholder in placeholders], default=0),
         is_concurrent=syntax.is_concurrent,
         is_malformed=syntax.is_malformed,

@@ -27,7 +27,7 @@ from nodes.sql.schema import EntryKind
 from nodes.workers.tasks import MeasureTables
 from txstore.errors import StoreError, TransactionAborted
 from txstore.protocol import ids
-from txstore.protocol.messages import ActivityRequest, CancelRequest, StatisticsRequest, WorkloadRequest
+from txstore.protocol.messages import ActivityRequest, CancelRequest, StatisticsRequest, TotalsRequest, WorkloadRequest
 from txstore.protocol.namespaces import namespace_of
 from txstore.protocol.requests import Statement
 from txstore.protocol.workload import ActiveRequest, RequestState, TableLock, TableSize, TxnLocks, Workload
@@ -64,6 +64,8 @@ class WorkloadReport:
             return _cancel(driver, query)
         if isinstance(query, StatisticsRequest):
             return Workload(periods=driver.gateway.statistics.periods(query.after.get(driver.node, 0), driver.now))
+        if isinstance(query, TotalsRequest):
+            return Workload(totals=[driver.gateway.statistics.totals.report(query.reset)])
         # The request is for table sizes. It gets the last ones, and starts the measurements that are due.
         live = set(driver.shards.names)
         self._sizes = {name: sizes for name, sizes in self._sizes.items() if name in live}
@@ -91,6 +93,7 @@ def merged(responses: Iterable[Workload], unreachable: list[int]) -> Workload:
         total.running += response.running
         total.locks += response.locks
         total.periods += response.periods
+        total.totals += response.totals
         total.sizes += response.sizes
         total.measuring += response.measuring
         total.omitted += response.omitted

@@ -94,6 +94,17 @@ def test_the_list_is_searched_filtered_sorted_and_paged(admin_client: Client) ->
     assert listed("until=2020-01-01") == []
 
 
+def test_new_application_names_displace_no_cheap_statement(db: None, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(usage, "MAX_ROWS", 3)
+    now = timezone.now()
+    usage.copy(cluster_with(StatementCounts("cheap", calls=1, application="web")), now)
+    for n in range(1, 6):
+        costly = StatementCounts("costly", calls=1, total_s=n, application=f"w{n}", slow_calls=[SlowCall(n, 0)])
+        usage.copy(cluster_with(costly), now)
+    kept = StatementUsage.objects.filter(span_s=60).values_list("text", "application", "calls")
+    assert set(kept) == {("cheap", "web", 1), ("costly", "(several applications)", 4), ("costly", "w5", 1)}
+
+
 def test_a_filter_offers_only_the_busiest_applications(admin_client: Client) -> None:
     count = statements.MAX_NAMES + 1
     usage.copy(

@@ -38,6 +38,7 @@ from txstore.protocol.placement import BalancerOrder, CancelMove, ChangeSettings
 from txstore.protocol.requests import TxnFilter, TxnState
 from txstore.protocol.roles import AccessSummary, RolesVersion
 from txstore.protocol.samples import Sample
+from txstore.protocol.totals import StatementsReset
 from txstore.protocol.versions import VersionScan, VersionsPage
 from txstore.protocol.workload import TxnSearch, Workload, is_transaction
 
@@ -383,6 +384,13 @@ class BaseCluster(BulkMixin, FeedMixin, LockMixin):
         To get only new periods, pass as `after` a dict from each node's number to the last period that you have of it.
         """
         return await self._workload(lambda n, ms: messages.StatisticsRequest(n, dict(after or {})), timeout)
+
+    async def totals(self, timeout: float | None = None, *, reset: StatementsReset | None = None) -> Workload:
+        """Returns a `Workload` whose `totals` have each node's counters of statements and databases since its start.
+
+        The nodes first forget the statements that `reset` matches. The call needs the cluster secret.
+        """
+        return await self._workload(lambda n, ms: messages.TotalsRequest(n, reset), timeout)
 
     async def table_sizes(self, timeout: float | None = None) -> Workload:
         """Returns a `Workload` with the last measured `sizes` of the tables, and starts a new measurement if one is

@@ -382,6 +382,7 @@ class Cluster:
     running = _blocking(BaseCluster.running)
     cancel = _blocking(BaseCluster.cancel)
     statistics = _blocking(BaseCluster.statistics)
+    totals = _blocking(BaseCluster.totals)
     table_sizes = _blocking(BaseCluster.table_sizes)
     transactions = _blocking(BaseCluster.transactions)
     trace = _blocking(BaseCluster.trace)

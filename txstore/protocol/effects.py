@@ -10,6 +10,9 @@ report what they would do there, and the session carries that out when it gets t
 | NEXTVAL, SETVAL | the sequence's first id  | what `currval` now returns     |
 | LOCK, XACT_LOCK | the advisory lock's key  | SHARED or EXCLUSIVE            |
 | UNLOCK          | that key, or "" for all  | the same                       |
+| CANCEL          | the pid of a session     | None                           |
+| TERMINATE       | the same                 | None                           |
+| RESET_TOTALS    | "role id,query id"       | the database, or None for all  |
 | DEFERS          | ""                       | None: triggers wait for COMMIT |
 | WROTE_ROWS      | ""                       | None: a SELECT has written     |
 | CHANGED_SCHEMA  | ""                       | None: code has run DDL         |
@@ -37,6 +40,9 @@ class EffectKind(StrEnum):
     LOCK = "lock"
     XACT_LOCK = "xact lock"
     UNLOCK = "unlock"
+    CANCEL = "cancel"
+    TERMINATE = "terminate"
+    RESET_TOTALS = "reset statements"
     DEFERS = "defers"
     WROTE_ROWS = "wrote rows"
     CHANGED_SCHEMA = "changed schema"
@@ -53,6 +59,8 @@ class AdvisoryMode(StrEnum):
     EXCLUSIVE = "exclusive"
 
 
+# These reach beyond the session, which checks that its role has the right to them.
+ADMINISTRATION = (EffectKind.CANCEL, EffectKind.TERMINATE, EffectKind.RESET_TOTALS)
 EFFECTS = "effects"
 LAST_SEQUENCE = "last"  # among a session's values of sequences, this key has the id for `lastval`
 
@@ -72,7 +80,7 @@ def compacted(effects: Iterable[Effect]) -> list[Effect]:
     """
     by_key: dict[object, Effect] = {}
     for index, effect in enumerate(effects):
-        if effect.kind in (EffectKind.NOTIFY, EffectKind.XACT_LOCK):
+        if effect.kind in (EffectKind.NOTIFY, EffectKind.XACT_LOCK, *ADMINISTRATION):
             by_key[effect] = effect
         elif effect.kind in (
             EffectKind.LOCK,

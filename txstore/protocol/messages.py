@@ -22,6 +22,7 @@ from txstore.protocol.feed import Changes
 from txstore.protocol.placement import BalancerOrder, PlacementView
 from txstore.protocol.roles import ADMIN, AccessSummary, RolesVersion
 from txstore.protocol.samples import Sample
+from txstore.protocol.totals import StatementsReset
 from txstore.protocol.versions import VersionScan, VersionsPage
 from txstore.protocol.workload import TxnSearch, Workload
 
@@ -472,6 +473,13 @@ class StatisticsRequest(ClientMessage, array_like=True, tag=141):
     after: dict[int, int]
 
 
+class TotalsRequest(ClientMessage, array_like=True, tag=149):
+    """Asks for the cumulative counters, after a `reset` if it has one. The answer is WorkloadResponse."""
+
+    request_id: int
+    reset: StatementsReset | None = None
+
+
 class TableSizesRequest(ClientMessage, array_like=True, tag=142):
     """Asks for the size of each table on each shard. The answer is WorkloadResponse."""
 
@@ -509,7 +517,7 @@ class RelayResponse(msgspec.Struct, array_like=True, tag=301):
     nodes: NodeList | None = None
 
 
-WorkloadRequest = ActivityRequest | StatisticsRequest | TableSizesRequest | CancelRequest
+WorkloadRequest = ActivityRequest | StatisticsRequest | TotalsRequest | TableSizesRequest | CancelRequest
 """A node passes these on to all other nodes, and merges their answers (nodes/reports/workload.py)."""
 
 FromClient = (

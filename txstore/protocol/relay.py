@@ -226,14 +226,22 @@ class EditRoles(Item):
 class SignalBackend(Item):
     """Cancels the statement of the session `pid`, or ends that session if it `terminates`.
 
-    The session must belong to `user`, unless that `is_administrator`. The answer's value says whether any SQL server
-    had such a session.
+    The sender has the privileges of the `roles`, and may be a superuser. The answer's value says whether any SQL server
+    had such a session. If the sender may not signal it, the answer is an error.
     """
 
     pid: int
     terminates: bool
-    user: int
-    is_administrator: bool
+    roles: list[int]
+    is_superuser: bool
+
+
+class ResetStatements(Item):
+    """Serves pg_stat_statements_reset. The fields are as in `StatementsReset`."""
+
+    namespace: str | None
+    role_id: int
+    query_id: int
 
 
 class FindSessions(Item):
@@ -267,7 +275,7 @@ class ReadClusterRows(Item):
     visible_roles: list[int] | None
 
 
-Question = ReadClusterRows | ReadCatalogs | CheckAccount | EditRoles | SignalBackend | FindSessions
+Question = ReadClusterRows | ReadCatalogs | CheckAccount | EditRoles | SignalBackend | ResetStatements | FindSessions
 
 
 class Call(Item):

@@ -16,6 +16,10 @@ PUBLIC = 0
 DATABASE_OWNER = 6171
 READ_ALL = 6181
 WRITE_ALL = 6182
+# These three are PostgreSQL's too, but open nothing of the embedded one (nodes/postgres/setup/65-monitoring.sql).
+MONITOR = 3373
+READ_ALL_STATS = 3375
+SIGNAL_BACKEND = 4200
 
 ADMIN = 99_000_000  # is named `postgres`, and is a member of all other roles
 ORPHAN = ADMIN + 1  # owns the objects of deleted roles
@@ -44,12 +48,15 @@ class Role(msgspec.Struct, array_like=True, frozen=True):
 
 
 BUILT_IN = (
-    Role(ADMIN, "postgres", (READ_ALL, WRITE_ALL), may_create_databases=True),
+    Role(ADMIN, "postgres", (READ_ALL, WRITE_ALL, MONITOR, SIGNAL_BACKEND), may_create_databases=True),
     Role(ORPHAN, "txstore_orphan"),
     Role(READER, "txstore_reader", (READ_ALL,)),
     Role(WRITER, "txstore_writer", (READ_ALL, WRITE_ALL)),
     Role(READ_ALL, "pg_read_all_data"),
     Role(WRITE_ALL, "pg_write_all_data"),
+    Role(MONITOR, "pg_monitor", (READ_ALL_STATS,)),
+    Role(READ_ALL_STATS, "pg_read_all_stats"),
+    Role(SIGNAL_BACKEND, "pg_signal_backend"),
 )
 
 

@@ -17,6 +17,9 @@ class RowSet(StrEnum):
     ACTIVITY = "activity"  # pg_stat_activity
     LOCKS = "locks"  # pg_locks
     BLOCKERS = "blockers"  # pg_blocking_pids
+    STATEMENTS = "statements"  # pg_stat_statements; 65-monitoring.sql reads this and the next two
+    STATEMENTS_INFO = "statements_info"  # pg_stat_statements_info
+    DATABASES = "databases"  # pg_stat_database
 
 
 class ClusterRows(msgspec.Struct, array_like=True):

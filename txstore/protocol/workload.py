@@ -13,6 +13,7 @@ from math import log2
 import msgspec
 
 from txstore.protocol import ids
+from txstore.protocol.totals import NodeTotals
 
 COORDINATION_TABLES = ("txstore_feeds", "txstore_locks", "txstore_map_tasks", "txstore_notifications")
 """Programs create these tables when they first need them. Users must not lock them, because that would stop others."""
@@ -22,6 +23,7 @@ CANARY_TABLE = "txstore_canary"  # the monitoring tries out real transactions on
 CREATE_CANARY = f"CREATE TABLE {CANARY_TABLE} (id BIGINT PRIMARY KEY, turns BIGINT NOT NULL)"
 PROBE_USER = "txstore-health-check"  # the probes of the servers log in as this user (txstore/server/worker/probes.py)
 OTHER_STATEMENTS = "(other statements)"  # the statistics count under this text what a period has no room for
+SEVERAL_APPLICATIONS = "(several applications)"  # stands for the senders of a text that there is no room to tell apart
 BINS_PER_DOUBLING = 4  # of a latency histogram; the middle of a bin is then at most 9 % off
 
 
@@ -177,6 +179,7 @@ class Workload(msgspec.Struct, array_like=True):
     unreachable: list[int] = []
     omitted_locks: int = 0  # counts the shards whose `table_locks` are incomplete
     measuring: int = 0
+    totals: list[NodeTotals] = []
 
 
 class TxnSearch(msgspec.Struct, array_like=True, frozen=True):

@@ -30,6 +30,7 @@ from txstore.protocol.roles import (
     ADMIN,
     FIRST_USER,
     READ_ALL,
+    READ_ALL_STATS,
     READER,
     STATE_TABLE,
     WRITE_ALL,
@@ -85,14 +86,18 @@ class Authorizer:
             lowest_level = min(lowest_level, level)
         return lowest_level
 
-    def visible_roles(self, user: int, context: StatementContext) -> list[int] | None:
-        """Returns the roles whose privileges the context's current role has, or None if it has those of all.
-
-        The statistics views show it the details of these roles' sessions. Raises BadRequest.
-        """
+    def held_roles(self, user: int, context: StatementContext) -> frozenset[int]:
+        """Returns the roles whose privileges the context's current role has, as `Roles.of` does. Raises BadRequest."""
         self._follow()
-        roles = self._roles.of(self._resolve(user, context)[0].role_id)
-        return None if ADMIN in roles else sorted(roles)
+        return self._roles.of(self._resolve(user, context)[0].role_id)
+
+    def visible_roles(self, user: int, context: StatementContext) -> list[int] | None:
+        """Returns the roles whose details the statistics views show the context's current role, or None for all.
+
+        Raises BadRequest.
+        """
+        roles = self.held_roles(user, context)
+        return None if ADMIN in roles or READ_ALL_STATS in roles else sorted(roles)
 
     def role_name(self, id: int) -> str:
         """Returns the name of a role, or "" if it has been dropped."""

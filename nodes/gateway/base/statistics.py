@@ -18,15 +18,18 @@ from msgspec.structs import replace
 from nodes.core.locks import Resource
 from nodes.core.replicated_log import TICK_MS
 from nodes.gateway.base.errors import TableOf, key_values
+from nodes.gateway.base.totals import Totals
 from nodes.messages import LockWaited
 from nodes.sql.plan import BoundStatement, PlanKind
 from nodes.sql.prepare import RESERVED_PREFIX
 from nodes.sql.schema import INTENTION_MODES, Fragment, TableDef
+from txstore.errors import StoreError
 from txstore.protocol import ids
 from txstore.protocol.roles import FIRST_USER, SET_PRIVILEGES, SET_ROLES
 from txstore.protocol.workload import (
     OTHER_STATEMENTS,
     PROBE_USER,
+    SEVERAL_APPLICATIONS,
     SYSTEM_PREFIX,
     KeyCounts,
     ShardCounts,
@@ -42,7 +45,6 @@ PERIODS_PER_RESPONSE = 6
 MAX_TEXTS = 300  # in one period; further texts are counted together as OTHER_STATEMENTS
 MAX_TEXTS_PER_USER = 100
 MAX_FURTHER_SENDERS = 100  # in one period, for the second and further applications that send a text
-SEVERAL_APPLICATIONS = "(several applications)"
 MAX_SHARD_COUNTERS = 1_000  # pairs of a table and a shard, in one period
 MAX_TRACKED_KEYS = 512
 KEYS_REPORTED = 20
@@ -57,12 +59,20 @@ _OTHERS: StatementKey = (OTHER_STATEMENTS, "", "", 0, 0, False)
 class StatementStatistics:
     """Collects the counts of the open period, and keeps the closed periods.
 
-    `current` maps each transaction to the statements that it runs now, so that lock waits find their text.
+    `current` maps each transaction to the statements that it runs now, so that lock waits find their text. `totals`
+    has the cumulative counters of the same runs.
     """
 
     def __init__(
-        self, node: int, boot: int, table_of: TableOf, role_name: Callable[[int], str], clock_ms: Callable[[], int]
+        self,
+        node: int,
+        boot: int,
+        table_of: TableOf,
+        role_name: Callable[[int], str],
+        clock_ms: Callable[[], int],
+        totals: Totals,
     ) -> None:
+        self.totals = totals
         self.current: dict[bytes, list[BoundStatement]] = {}
         self._node = node
         self._period_id = boot << 32  # of the last closed period; the numbers keep rising after a restart
@@ -93,17 +103,28 @@ class StatementStatistics:
                 counts.plan = bound.outline
             if not is_failed:
                 counts.rows += bound.row_count
+                read_before = counts.rows_read
                 # The shards do not measure short searches, which read about the rows that they find.
                 if bound.kind != PlanKind.INSERT:
                     counts.rows_read += max(bound.rows_read, bound.row_count)
                 elif bound.gathered is not None:
                     counts.rows_read += bound.rows_read
+                if not (self._is_own(bound, user) if counts.text == OTHER_STATEMENTS else counts.is_own):
+                    self.totals.record_run(bound, share_s, counts.rows_read - read_before)
             if seconds > counts.longest_s:
                 counts.longest_s = seconds
                 counts.slow_calls = [SlowCall(seconds, self._clock_ms(), txn)]
             # A gathered statement reports the fragments that it has really sent (`ShardReads.accesses`).
             if bound.gathered is None:
                 self.record_access(bound.fragments.items())
+
+    def record_end(self, bound: BoundStatement, user: int, error: StoreError | None) -> None:
+        """Counts the end of the transaction that has run `bound`, unless it is an SQL session's, which does that."""
+        is_counted = bound.description is None and not bound.reserved_table.startswith(SYSTEM_PREFIX)
+        if is_counted and not bound.is_further_part and not self._is_own(bound, user):
+            self.totals.record_end(bound.database, is_committed=error is None)
+            if error is not None:
+                self.totals.record_error(bound.database, error)
 
     def record_abort(self, bounds: list[BoundStatement], user: int) -> None:
         """Counts an abort for each of the statements."""

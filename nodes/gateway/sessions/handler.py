@@ -128,6 +128,7 @@ class ProtocolHandler:
             await work
             return True
         except StoreError as error:
+            self._session.count_error(error)
             fields = error_fields(error)
             if error.info.outcome == TxnOutcome.DID_NOT_HAPPEN and self._session.runner.has_used_key:
                 # The error came after the commit, so it must not say that nothing has happened.

@@ -15,6 +15,7 @@ from typing import Any
 from nodes.gateway.base.tasks import deadline_after
 from nodes.gateway.execution.statements import MAX_COMPUTED
 from nodes.gateway.sessions import databases, session_functions, session_views
+from nodes.gateway.sessions.administration import Administration
 from nodes.gateway.sessions.base.channel import HEADER_BYTES, Channel
 from nodes.gateway.sessions.base.users import SMALL_BYTES, MeteredDict, UserState
 from nodes.gateway.sessions.notifications import NotificationHub, SessionNotifications
@@ -39,7 +40,7 @@ from txstore.protocol import effects
 from txstore.protocol.classifier import TRANSACTION_ENDS, CommandKind
 from txstore.protocol.effects import EffectKind
 from txstore.protocol.limits import MAX_MESSAGE_BYTES
-from txstore.protocol.relay import SessionState, SignalBackend
+from txstore.protocol.relay import SessionState
 from txstore.protocol.requests import FIRST_TYPE_ID, Column, DatabaseInfo, Result, Statement
 
 # A longer message ends the connection. This is twice the store's limit, so that a row which is only somewhat too big
@@ -71,6 +72,7 @@ class SqlSession:
         on_lost = partial(self.terminate, "the temporary tables are lost, because their lease could not be renewed")
         temp_schema = TempSchema(self.settings, hub.system, on_lost)
         self.runner = SessionRunner(self.transactions, temp_schema, self.warn, self._apply)
+        self.administration = Administration(self.transactions, channel, self.warn)
         self.timeouts = SessionTimeouts(user.tasks.env, self.settings, self.terminate)
         self.retries = AutoRetry(user, channel, self.settings, self.transactions)
         self.notifications = SessionNotifications(user, pid, channel, self.settings, self.transactions, hub)
@@ -82,6 +84,7 @@ class SqlSession:
         self._is_active = False
         self._statement_at_ms: int | None = None  # when its last statement began
         self._current_sql = ""
+        self._is_uncounted = False  # a statement has begun since the last `count_transaction`
         self._drain_reason = ""  # see `terminate_when_idle`
 
     def start(self, database: DatabaseInfo, settings: dict[str, str]) -> None:
@@ -122,10 +125,25 @@ class SqlSession:
         self._changed_at_ms = self.user.tasks.scheduler.now_ms
         self._statement_at_ms = self._changed_at_ms
         self._current_sql = sql[:SHOWN_CHARACTERS]
+        self._is_uncounted = True
+
+    def count_transaction(self, is_committed: bool) -> None:
+        """Counts the end of a transaction for pg_stat_database, unless no statement has begun since the last one."""
+        if self._is_uncounted:
+            self._is_uncounted = False
+            self.gateway.statistics.totals.record_end(self.settings.context.database, is_committed)
+
+    def count_error(self, error: StoreError) -> None:
+        """Counts an error that the client gets. It ends the transaction, unless BEGIN has opened that."""
+        self.gateway.statistics.totals.record_error(self.settings.context.database, error)
+        if self.transactions.block is None or not self.transactions.block.is_explicit:
+            self.count_transaction(is_committed=False)
 
     def mark_idle(self) -> None:
         """Notes that the session has answered all messages so far."""
         block = self.transactions.block
+        if block is None:  # the short path ends no block
+            self.count_transaction(is_committed=True)
         self._is_active = False
         self.runner.has_used_key = False
         self._changed_at_ms = self.user.tasks.scheduler.now_ms
@@ -163,6 +181,7 @@ class SqlSession:
     async def close(self) -> None:
         """Rolls back, and frees all that the session holds: memory, timers, advisory locks and temporary tables."""
         self.transactions.roll_back()
+        self.count_transaction(is_committed=False)
         self.transactions.interrupts.stop_timer()
         self.release_message()
         self.retries.release()
@@ -183,9 +202,11 @@ class SqlSession:
             )
 
     async def _apply(self, effect: effects.Effect) -> None:
-        """Carries out a statement's call of pg_notify or set_config."""
+        """Carries out a statement's call of pg_notify, set_config, or a function of administration.py."""
         if effect.kind == EffectKind.NOTIFY:
             await self.notifications.queue_action(NotifyCommand.NOTIFY, effect.name, effect.value or "")
+        elif effect.kind in effects.ADMINISTRATION:
+            await self.administration.apply(effect)
         else:
             self.set(effect.name, effect.value, effect.kind == EffectKind.SET_LOCAL)
 
@@ -411,6 +432,7 @@ class SqlSession:
                 failure = error
         if is_committed or not self.retries.can_retry:  # all attempts share the time of the transaction
             self.timeouts.stop()
+            self.count_transaction(is_committed)
         self.notifications.end_block()
         for name, portal in self.portals.items():
             if not portal.is_holdable or (portal.is_uncommitted and not is_committed):
@@ -550,7 +572,10 @@ async def _call_function(session: SqlSession, function: str, arguments: list[str
             session.transactions.require_writer()
             return await _state_of(session, id, fence=True)
         case "pg_cancel_backend" | "pg_terminate_backend", [pid]:
-            return await _signal_backend(session, pid or "", terminates=function == "pg_terminate_backend")
+            if pid is None:
+                return None
+            is_sent = await session.administration.signal(pid, terminates=function == "pg_terminate_backend")
+            return "t" if is_sent else "f"
         case "pg_advisory_unlock_all", []:
             await session.transactions.locks.release(is_xact=False)
             return ""
@@ -574,23 +599,3 @@ async def _state_of(session: SqlSession, id: str, fence: bool) -> str:
     except Unavailable as error:
         message = "the fence was not confirmed" if fence else "the status could not be learnt; ask again"
         raise OutcomeUnknown(f"{message}: {error}", transaction=id[:200], retryable=True) from None
-
-
-async def _signal_backend(session: SqlSession, pid: str, terminates: bool) -> str:
-    """Cancels the statement of the session `pid`, or ends that session. Returns "t" if it was found, and otherwise "f".
-
-    Only an administrator finds the sessions of other users. The session runs this without a worker process, because the
-    very statement that it should stop may occupy that.
-    """
-    number = int(pid) if pid.isdecimal() and len(pid) <= 10 else 0
-    await session.user.check_now()
-    account = session.user.account
-    is_administrator = account.is_superuser and not session.settings.context.role
-    is_found = await session.user.link.call(SignalBackend(number, terminates, account.id, is_administrator))
-    if not is_found:
-        reason = "is not a PostgreSQL backend process" if is_administrator else "is none of your sessions"
-        session.warn("WARNING", "01000", f"PID {number} {reason}")
-    # The session may have signalled itself.
-    session.channel.check_termination()
-    session.transactions.interrupts.check_for_interrupts()
-    return "t" if is_found else "f"

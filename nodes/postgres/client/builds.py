@@ -16,8 +16,8 @@ FROM (VALUES ('icu', 'i'), ('libc', 'c')) AS providers (name, code)"""
 
 # These are those of `txstore_extensions` (setup/50-extensions.sql).
 EXTENSIONS = frozenset((
-    "bloom", "btree_gin", "btree_gist", "citext", "fuzzystrmatch", "hstore", "ltree", "pg_trgm", "pgcrypto", "plpgsql",
-    "unaccent", "uuid-ossp",
+    "bloom", "btree_gin", "btree_gist", "citext", "fuzzystrmatch", "hstore", "ltree", "pg_stat_statements", "pg_trgm",
+    "pgcrypto", "plpgsql", "unaccent", "uuid-ossp",
 ))  # fmt: skip
 
 _INSTALL = (

@@ -33,6 +33,8 @@ _ROUTINE = re.compile(
 _UTILITY = re.compile(r"\{QUERY [^{]*:utilityStmt \{(\w+)")
 _RELATION = re.compile(r" :relid (\d+) ")
 _STATISTICS = re.compile(r" :relid (2619|3429) ")  # these catalogs have samples of the loaded rows
+# This finds a direct use of these, of their TOAST tables, or of pg_authid. The system's views read as the role 10.
+_HIDDEN = re.compile(r"\{RTEPERMISSIONINFO :relid (1260|2619|2840|3429|3430) [^}]*? :checkAsUser (?!10 )")
 _CALLED = re.compile(r" :funcexpr \{FUNCEXPR :funcid (\d+) ")
 _WRITE = re.compile(r" :resultRelation [1-9]| :funcid (1574|1576|1765) ")  # also nextval and setval
 _KEYWORD = re.compile(r"\{SQLVALUEFUNCTION :op ([0-8]|12|13) ")  # the clock, SESSION_USER and CURRENT_CATALOG
@@ -91,6 +93,9 @@ class Sandbox:
 
     def on_tree(self, title: str, tree: str, stack: str) -> str:
         """Judges the tree of a statement that is about to run. `title` is PARSED or PLANNED."""
+        # PostgreSQL lets pg_read_all_data read them. A plan also shows those behind a view, or in a stored body.
+        if stack and _HIDDEN.search(tree) and user_frames(stack):
+            return "this use of the system's table pg_statistic or pg_authid in a function or a DO block"
         if title != PARSED:
             return ""
         utility = utility_of(tree)

@@ -25,7 +25,13 @@ _BARRIER = re.compile("security_barrier=(?!false|off)")
 # Each of these functions needs one of these privileges on its sequence.
 _SEQUENCE_PRIVILEGES = {"nextval": "USAGE, UPDATE", "setval": "UPDATE"}
 # These tables, by id, describe the embedded server. PostgreSQL would let pg_read_all_data read them, so we refuse them.
-_HIDDEN_TABLES = {"1260": "pg_authid", "2619": "pg_statistic", "3429": "pg_statistic_ext_data"}
+_HIDDEN_TABLES = {
+    "1260": "pg_authid",
+    "2619": "pg_statistic",
+    "2840": "pg_toast_2619",
+    "3429": "pg_statistic_ext_data",
+    "3430": "pg_toast_3429",
+}
 _WRITES = ("INSERT", "UPDATE", "DELETE")
 
 

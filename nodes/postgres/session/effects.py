@@ -31,6 +31,7 @@ MAX_LOCK_CALLS = 10_000  # a failed statement passes on at most this many calls 
 # These functions have effects, or may stop the statement to ask its session for the rows of a statistics view.
 FUNCTIONS = re.compile(
     r"pg_notify|set_config|pg_trgm[.]set_limit|pg_(try_)?advisory_\w+"
+    r"|pg_(cancel|terminate)_backend|pg_stat_statements[.]\w+|txstore_ask_session"
     r"|pg_stat_get_activity|pg_lock_status|pg_blocking_pids|txstore_cluster_rows"
 )
 
@@ -42,6 +43,7 @@ _SETTINGS = re.compile(
     f"|synchronous_commit|{'|'.join([*_SHAPE_PLANS, *tuning.SETTINGS])}"
 )
 _KEY = re.compile(r"[-,0-9]{0,25}")  # of an advisory lock
+_RESET = re.compile(r"[0-9]{1,10},-?[0-9]{1,19}")
 _STOPS = (EffectKind.WAIT_FOR_LOCK, EffectKind.TRY_LOCK, EffectKind.NEEDS_ROWS)
 # A user's code can forge a report, so an unknown kind must be ignored, and must not fail the decoding.
 _decode_report = msgspec.json.Decoder(tuple[int, tuple[str, str, str | None]]).decode
@@ -107,6 +109,9 @@ def reported(connection: PostgresConnection, plan: GatherPlan) -> list[Effect]:
         count = min(number, count)
         if effect.kind in _STOPS:
             raise MissingLock(effect).as_error()
+        if effect.kind in effects.ADMINISTRATION and (plan.runs_code or plan.context.refilled or plan.written):
+            # Code can forge a report. And a write would be committed before the session has checked the rights.
+            raise NotSupported("a signal or a reset of statistics beside a write or a user's code: use a plain query")
         if is_undone and unlocks_later and effect.kind in (EffectKind.LOCK, EffectKind.UNLOCK):
             raise NotSupported("pg_advisory_unlock after an exception has ended a block that locked or unlocked")
         # A materialized view is filled as its owner, who must not change another role's session.
@@ -187,6 +192,10 @@ def _is_valid(effect: Effect) -> bool:
     """Returns whether a reported effect is well-formed and allowed."""
     if effect.kind == EffectKind.NEEDS_ROWS:
         return effect.name in list(RowSet)
+    if effect.kind == EffectKind.RESET_TOTALS:
+        return _RESET.fullmatch(effect.name) is not None
+    if effect.kind in (EffectKind.CANCEL, EffectKind.TERMINATE):
+        return _KEY.fullmatch(effect.name) is not None
     if effect.kind == EffectKind.NOTIFY:
         return effect.value is not None and "\0" not in effect.value and len(effect.value) < 8_000
     if effect.kind in (EffectKind.SET, EffectKind.SET_LOCAL):

@@ -309,7 +309,7 @@ ALTER TABLE pg_catalog.txstore_cached OWNER TO txstore;
 -- Every routine with SECURITY DEFINER fixes its search path, because a user's type could take the place of a function.
 CREATE PROCEDURE pg_catalog.txstore_claim(OUT is_claimed bool) SECURITY DEFINER LANGUAGE plpgsql
     SET search_path = pg_catalog, pg_temp SET lock_timeout = '50ms' AS $$ BEGIN
-    PERFORM pg_terminate_backend(pid) FROM txstore_real_pg_stat_get_activity(NULL)
+    PERFORM txstore_real_pg_terminate_backend(pid) FROM txstore_real_pg_stat_get_activity(NULL)
         JOIN txstore_real_pg_database AS d ON d.oid = datid
         WHERE datname = txstore_real_current_database() AND pid <> txstore_real_pg_backend_pid()
             AND usesysid = 'txstore'::regrole;

@@ -1,9 +1,10 @@
 -- Extensions, collations, and the configurations and dictionaries of text search (decision 022).
 
 -- These extensions only compute: they keep no state, and run no SQL. client/builds.py has the same list.
+-- pg_stat_statements is our own (65-monitoring.sql).
 CREATE FUNCTION pg_catalog.txstore_extensions() RETURNS name[] IMMUTABLE LANGUAGE sql
-    RETURN '{bloom, btree_gin, btree_gist, citext, fuzzystrmatch, hstore, ltree, pg_trgm, pgcrypto, plpgsql, unaccent,
-        uuid-ossp}'::name[];
+    RETURN '{bloom, btree_gin, btree_gist, citext, fuzzystrmatch, hstore, ltree, pg_stat_statements, pg_trgm, pgcrypto,
+        plpgsql, unaccent, uuid-ossp}'::name[];
 
 -- Makes exactly these extensions trusted. Django offers bloom, which PostgreSQL reserves for superusers. Any other is then
 -- refused by its name, before its script can run into something else. server/process.py puts the copies first on the path.

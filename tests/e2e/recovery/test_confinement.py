@@ -124,6 +124,7 @@ def test_users_can_call_only_the_reviewed_routines(superuser):
     assert public("prosecdef AND proname !~ '^pg_(try_)?advisory_'") == {
         "pg_notify",
         "set_config",
+        "txstore_ask_session",
         "txstore_cluster_rows",
         "txstore_mark",
         "txstore_number_planning",
@@ -134,6 +135,17 @@ def test_users_can_call_only_the_reviewed_routines(superuser):
         "current_schema", "current_schemas", "current_setting", "currval", "pg_show_all_settings", "txstore_record",
         "txstore_version", "txstore_write_out",
     }  # fmt: skip
+
+
+def test_the_roles_of_monitors_open_nothing_of_the_embedded_server(superuser):
+    more_than_public = """SELECT proname FROM pg_proc
+            WHERE has_function_privilege(%(role)s, oid, 'EXECUTE') > has_function_privilege('public', oid, 'EXECUTE')
+        UNION ALL SELECT relname FROM pg_class
+            WHERE has_table_privilege(%(role)s, oid, 'SELECT') > has_table_privilege('public', oid, 'SELECT')
+        UNION ALL SELECT rolname FROM pg_authid
+            WHERE pg_has_role(%(role)s, oid, 'MEMBER') AND rolname NOT IN (%(role)s, 'pg_read_all_stats')"""
+    for role in ("pg_monitor", "pg_signal_backend"):
+        assert superuser.execute(more_than_public, {"role": role}).fetchall() == []
 
 
 def test_each_role_gets_its_own_random_values(superuser):

@@ -67,8 +67,8 @@ def test_a_statement_is_cancelled_through_another_server(server: SqlServer) -> N
         sleeping = pool.submit(victim.execute, "SELECT pg_sleep(50)")
         key = _cancel_key(server, pid)
         _request_cancel(other, key[:-1] + bytes([key[-1] ^ 1]))
-        with other.connect("guessed") as stranger:
-            assert stranger.execute(f"SELECT pg_cancel_backend({pid})").fetchone() == (False,)
+        with other.connect("guessed") as stranger, pytest.raises(psycopg.errors.InsufficientPrivilege):
+            stranger.execute(f"SELECT pg_cancel_backend({pid})")
         assert not sleeping.done()
         eventually(lambda: _request_cancel(other, key) or sleeping.done())
         assert isinstance(sleeping.exception(), psycopg.errors.QueryCanceled)

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import re
+from types import SimpleNamespace
 from typing import Any
 
 from nodes.gateway.base.statistics import MAX_FURTHER_SENDERS, MAX_TEXTS_PER_USER, PERIOD_TICKS, StatementStatistics
+from nodes.gateway.base.totals import MAX_STATEMENTS, Totals
 from nodes.recorders.trace import CHARACTERS_SEARCHED, AttemptRecord
 from nodes.sql import keys
 from nodes.sql.plan import BoundStatement, MergePlan, PlanKind
@@ -19,8 +21,14 @@ TABLE = TableDef(7, "accounts", 1, 1, (ColumnDef("id", BIGINT),), (0,), (0,))
 
 
 def new_statistics() -> StatementStatistics:
+    catalog: Any = SimpleNamespace(version=0, table=lambda name: None)
     return StatementStatistics(
-        1, 1, {7: TABLE}.get, lambda id: PROBE_USER if id == FIRST_USER + 9 else "app", lambda: 1_000
+        1,
+        1,
+        {7: TABLE}.get,
+        lambda id: PROBE_USER if id == FIRST_USER + 9 else "app",
+        lambda: 1_000,
+        Totals(1, catalog, lambda: 1_000),
     )
 
 
@@ -44,6 +52,17 @@ def test_only_the_sender_makes_a_statement_our_own() -> None:
     counted = statistics.periods(0, 0)[0].statements
     assert [counts.is_own for counts in counted] == [True] * 5 + [False] * 3
     assert counted[0].slow_calls == [SlowCall(0.5, 1_000, "t1")]
+
+
+def test_a_flood_of_texts_displaces_only_its_own_role_from_the_totals() -> None:
+    statistics = new_statistics()
+    update(statistics, "rare", database="txstore", role_id=1)
+    update(statistics, "a lease", database="txstore", is_internal=True)
+    for number in range(2 * MAX_STATEMENTS):
+        update(statistics, str(number), database="txstore", role_id=2)
+    reported = statistics.totals.report(None)
+    assert len(reported.statements) <= MAX_STATEMENTS
+    assert [totals.text for totals in reported.statements if totals.role_id != 2] == ["rare"]
 
 
 def test_a_flood_of_application_names_is_bounded_and_displaces_no_text() -> None:

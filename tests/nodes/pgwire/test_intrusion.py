@@ -272,7 +272,8 @@ def test_a_role_cannot_hold_off_its_revoke(admin, mallory):
 
 
 def test_slow_statements_do_not_stop_their_role_and_only_an_administrator_ends_them(server, admin, mallory):
-    assert mallory.execute("SELECT pg_terminate_backend(%s)", [admin.info.backend_pid]).fetchone() == (False,)
+    with pytest.raises(psycopg.errors.InsufficientPrivilege):
+        mallory.execute("SELECT pg_terminate_backend(%s)", [admin.info.backend_pid])
     with ThreadPoolExecutor(2) as pool, server.cluster.client() as client:
         sleepers = [server.connect("mallory", dbname="intrusion") for _ in range(2)]
         sleeps = [pool.submit(db.execute, "SELECT pg_sleep(1000)") for db in sleepers]

@@ -40,7 +40,7 @@ async def serve_admin(channel: FrontendChannel, links: Links) -> None:
 
 
 async def _run(command: str, links: Links) -> list[Connection]:
-    """Runs "list", "cancel ID" or "end ID". Returns the connections that it concerns, as they were before it."""
+    """Runs "list [ID]", "cancel ID" or "end ID". Returns the connections that it concerns, as they were."""
     action, _, id = command.partition(" ")
     if action not in (AdminCommand.LIST, AdminCommand.CANCEL, AdminCommand.END):
         raise FatalError(
@@ -49,7 +49,7 @@ async def _run(command: str, links: Links) -> list[Connection]:
     chosen = [
         session
         for session in links.relays()
-        if action == AdminCommand.LIST or id in (_id_of(session), f"{ANY_USER}-{session.pid}")
+        if command.strip() == AdminCommand.LIST or id in (_id_of(session), f"{ANY_USER}-{session.pid}")
     ]
     connections = await describe(chosen, links)
     for session in chosen:
@@ -77,6 +77,7 @@ def _describe(session: Relay, state: SessionState) -> Connection:
         pid=session.pid,
         user=session.account.name,
         role_id=FIRST_USER + session.account.id,
+        is_superuser=session.account.is_superuser,
         port=session.port,
         connected_ms=session.connected_ms,
         database=session.database,

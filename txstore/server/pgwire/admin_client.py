@@ -70,6 +70,7 @@ class Connection(msgspec.Struct, frozen=True):
     database: str = ""
     node: int = 0  # the number of the node that holds its session
     role_id: int = 0
+    is_superuser: bool = False
     port: int = 0  # of the client
     last_statement: str = ""
     connected_ms: int = 0
@@ -104,7 +105,7 @@ def sql_servers() -> list[str]:
 def send(server: str, action: AdminCommand, id: str = "") -> list[Connection]:
     """Sends a command to the SQL server with the URL `server`. Raises Unavailable or OutcomeUnknown.
 
-    Returns all connections for LIST, and otherwise the one with this id, if it exists.
+    Returns the connection with this id, if it exists. LIST without an id returns all.
     """
     # Shutting down a duplicate of the socket ends psycopg's wait for an answer.
     with _connect(server) as connection, socket.socket(fileno=os.dup(connection.fileno())) as sock:
@@ -116,28 +117,28 @@ def send(server: str, action: AdminCommand, id: str = "") -> list[Connection]:
     return msgspec.json.decode(answer, type=list[Connection])
 
 
-async def signal(action: AdminCommand, pid: int, user: str = ANY_USER, is_administrator: bool = False) -> bool:
-    """Cancels or ends the session `pid` on whichever server has it, if it belongs to the user with the id `user`.
+async def signal(action: AdminCommand, pid: int, is_administrator: bool = False) -> Connection | None:
+    """Lists, cancels or ends the session `pid` on whichever server has it.
 
-    Returns whether a server had it. Raises the error of a server that did not answer, and so may have it.
+    Returns its connection, or None if no server has it. Raises the error of one that did not answer, and so may.
     """
     threads = _ADMIN_THREADS if is_administrator else _USER_THREADS
-    return await asyncio.get_running_loop().run_in_executor(threads, _send_to_all, action, f"{user}-{pid}")
+    return await asyncio.get_running_loop().run_in_executor(threads, _send_to_all, action, f"{ANY_USER}-{pid}")
 
 
-def _send_to_all(action: AdminCommand, id: str) -> bool:
+def _send_to_all(action: AdminCommand, id: str) -> Connection | None:
     if not (servers := sql_servers()):
         raise Unavailable("no session was stopped, because TXSTORE_SERVERS names no SQL server: set it for this one")
     failure = None
     for server in servers:
         try:
-            if send(server, action, id):
-                return True
+            if connections := send(server, action, id):
+                return connections[0]
         except (Unavailable, OutcomeUnknown) as error:
             failure = error
     if failure is not None:
         raise failure
-    return False
+    return None
 
 
 def _connect(server: str) -> psycopg.Connection:

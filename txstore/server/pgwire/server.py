@@ -22,10 +22,11 @@ from django.conf import settings
 from nodes.hangs import send_heartbeat
 from nodes.pgwire import messages
 from nodes.pgwire.errors import ClientDisconnected, FatalError
-from txstore.errors import StoreError
+from txstore.errors import BadRequest, StoreError
 from txstore.protocol import relay
 from txstore.protocol.limits import MAX_SQL_CONNECTIONS
 from txstore.protocol.relay import Account
+from txstore.protocol.roles import ADMIN, FIRST_USER, SIGNAL_BACKEND
 from txstore.server.accounts.lockout import normalize_address
 from txstore.server.config.data_dir import DataDirError
 from txstore.server.config.tls import ServerCertificate
@@ -33,6 +34,7 @@ from txstore.server.pgwire import admin_client, roles, startup, users
 from txstore.server.pgwire.activity import serve_admin
 from txstore.server.pgwire.admin_client import ADMIN_USER
 from txstore.server.pgwire.channel import FrontendChannel
+from txstore.server.pgwire.cumulative_views import CUMULATIVE_SETS, CumulativeViews
 from txstore.server.pgwire.links import Links
 from txstore.server.pgwire.relay import Relay
 from txstore.server.pgwire.statistics_views import StatisticsViews
@@ -60,6 +62,7 @@ class PgwireServer:
         self._cancelling = WeakValueDictionary[str, asyncio.Lock]()  # by address
         self._links = Links(self._answer)
         self._statistics_views = StatisticsViews(self._links)
+        self._cumulative_views = CumulativeViews(self._links)
 
     async def serve(self, address: str, port: int) -> None:
         """Runs until SIGTERM or SIGINT. It then closes its links, upon which the nodes roll back the
@@ -181,6 +184,11 @@ class PgwireServer:
         match question:
             case relay.ReadCatalogs(user, request):
                 return await self._links.client.on_behalf_of(user).submit(request, in_order=True)
+            case relay.ResetStatements():
+                await self._cumulative_views.reset(question)
+                return None
+            case relay.ReadClusterRows(wanted) if wanted in CUMULATIVE_SETS:
+                return await self._cumulative_views.answer(question)
             case relay.ReadClusterRows():
                 return await self._statistics_views.answer(question)
             case relay.CheckAccount(account):
@@ -198,15 +206,32 @@ class PgwireServer:
     async def _signal(self, request: relay.SignalBackend) -> bool:
         """Serves pg_cancel_backend or pg_terminate_backend, here or on another server.
 
-        Returns whether it has found the session. Only an administrator finds those of other users.
+        Returns whether it has found the session. Raises BadRequest if the sender may not signal it.
         """
-        session = self._links.find(request.pid)
-        if session is not None and (request.is_administrator or session.account.id == request.user):
+        if (session := self._links.find(request.pid)) is not None:
+            _check_signal(request, FIRST_USER + session.account.id, session.account.is_superuser)
             if request.terminates:
                 session.terminate()
             else:
                 session.cancel()
             return True
-        owner = admin_client.ANY_USER if request.is_administrator else str(request.user)
+        target = await admin_client.signal(admin_client.AdminCommand.LIST, request.pid, request.is_superuser)
+        if target is None:
+            return False
+        _check_signal(request, target.role_id, target.is_superuser)
         action = admin_client.AdminCommand.END if request.terminates else admin_client.AdminCommand.CANCEL
-        return await admin_client.signal(action, request.pid, owner, request.is_administrator)
+        return await admin_client.signal(action, request.pid, request.is_superuser) is not None
+
+
+def _check_signal(request: relay.SignalBackend, role_id: int, is_superuser: bool) -> None:
+    """Raises PostgreSQL's error unless the sender may signal a session of this role."""
+    if request.is_superuser:
+        return
+    if is_superuser:
+        needed = "a superuser may signal a superuser"
+    elif {ADMIN, SIGNAL_BACKEND, role_id}.isdisjoint(request.roles):
+        needed = "roles with the privileges of the session's role, or of pg_signal_backend, may signal it"
+    else:
+        return
+    action = "terminate process" if request.terminates else "cancel query"
+    raise BadRequest(f"permission denied to {action}", sqlstate="42501", detail={"more": f"Only {needed}."})

@@ -9,7 +9,7 @@ from enum import StrEnum
 from django.contrib.auth.models import User
 
 from txstore.errors import Unavailable
-from txstore.protocol.roles import FIRST_USER, READ_ALL, WRITE_ALL, memberships
+from txstore.protocol.roles import FIRST_USER, READ_ALL, READ_ALL_STATS, WRITE_ALL, memberships
 from txstore.server import store
 from txstore.server.models import CONNECT, READ, WRITE
 from txstore.server.state import remote, roles
@@ -54,4 +54,4 @@ def _by_privileges(user: User) -> tuple[Action, ...]:
     # This permission lets a user without privileges try statements, each of which the nodes then allow or refuse.
     if user.has_perm(CONNECT):
         return Action.READ_SOME, Action.WRITE_SOME
-    return (Action.READ_SOME,) if summary.object or READ_ALL in role_ids else ()
+    return (Action.READ_SOME,) if summary.object or role_ids & {READ_ALL, READ_ALL_STATS} else ()

@@ -12,7 +12,7 @@ from django.contrib.auth.models import Group, Permission, User
 from django.core.exceptions import ValidationError
 
 from txstore.errors import BadRequest, NotSupported
-from txstore.protocol.roles import FIRST_GROUP, FIRST_USER, is_reserved, memberships
+from txstore.protocol.roles import BUILT_IN, FIRST_GROUP, FIRST_USER, is_reserved, memberships
 from txstore.server import store
 from txstore.server.accounts import scram
 from txstore.server.models import CONNECT, CREATE_DATABASE, RoleOptions
@@ -150,7 +150,8 @@ class RoleEditor:
         if name in self._ids:
             return self._ids[name]
         if name.startswith("pg_"):
-            raise NotSupported(f"the predefined role {name}: there are pg_read_all_data and pg_write_all_data")
+            supported = ", ".join([role.name for role in BUILT_IN if role.name.startswith("pg_")])
+            raise NotSupported(f"the predefined role {name}: there are {supported}")
         raise BadRequest(f'role "{name}" does not exist', sqlstate="42704")
 
     def _account(self, name: str) -> User | Group:

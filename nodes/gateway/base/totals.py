@@ -1,0 +1,115 @@
+"""Keeps a gateway's cumulative counters, for pg_stat_statements and pg_stat_database (txstore/protocol/totals.py).
+
+statistics.py passes on the same runs that it counts for the admin, except for txstore's own.
+
+*Invariants*: there are at most MAX_STATEMENTS records of statements, and one for each database that exists. The
+counters of a record only grow.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable
+from copy import copy
+
+from nodes.gateway.base.catalog import Catalog
+from nodes.sql.databases import database_def, find_database
+from nodes.sql.plan import BoundStatement, PlanKind
+from txstore.errors import Conflict, StoreError
+from txstore.protocol.totals import DatabaseTotals, NodeTotals, StatementsReset, StatementTotals, TotalsKey, evict
+
+MAX_STATEMENTS = 1_000
+MAX_RESETS = 100  # an SQL server learns from these what another one has reset
+
+
+class Totals:
+    """The counters of one gateway since its start."""
+
+    def __init__(self, node: int, catalog: Catalog, clock_ms: Callable[[], int]) -> None:
+        self._node = node
+        self._catalog = catalog
+        self._clock_ms = clock_ms
+        self._since_us = clock_ms() * 1_000
+        self._last_since_us = self._since_us
+        self._catalog_version = -1  # at which the names of `_databases` were checked
+        self._databases: dict[str, DatabaseTotals] = {}  # by name
+        self._statements: dict[TotalsKey, StatementTotals] = {}
+        self._resets: deque[StatementsReset] = deque(maxlen=MAX_RESETS)
+        self._evictions = 0
+
+    def record_run(self, bound: BoundStatement, seconds: float, rows_read: int) -> None:
+        """Counts a statement that has succeeded."""
+        database = self._database(bound.database)
+        if database is None:
+            return
+        database.tup_returned += rows_read
+        if bound.kind == PlanKind.SELECT:
+            database.tup_fetched += bound.row_count if rows_read else 0
+        elif bound.kind == PlanKind.INSERT:
+            database.tup_inserted += bound.row_count
+        elif bound.kind == PlanKind.UPDATE:
+            database.tup_updated += bound.row_count
+        elif bound.kind == PlanKind.DELETE:
+            database.tup_deleted += bound.row_count
+        key = (database.namespace, bound.role_id, bound.text)
+        totals = self._statements[key] if key in self._statements else self._add_statement(key)
+        totals.rows += bound.row_count
+        totals.total_s += seconds
+        totals.squares += seconds * seconds
+        if not bound.is_further_part:
+            totals.calls += 1
+            if seconds < totals.shortest_s:
+                totals.shortest_s = seconds
+        if seconds > totals.longest_s:
+            totals.longest_s = seconds
+
+    def record_end(self, database_name: str, is_committed: bool) -> None:
+        """Counts a client's transaction. A statement outside a block is one."""
+        if (database := self._database(database_name)) is not None:
+            database.xact_commit += is_committed
+            database.xact_rollback += not is_committed
+
+    def record_error(self, database_name: str, error: StoreError) -> None:
+        """Counts an error that a client gets, if it is a deadlock."""
+        is_deadlock = isinstance(error, Conflict) and error.info.sqlstate == "40P01"
+        if is_deadlock and (database := self._database(database_name)) is not None:
+            database.deadlocks += 1
+
+    def report(self, reset: StatementsReset | None) -> NodeTotals:
+        """Returns the counters, after applying `reset`. A repeated request resets nothing."""
+        if reset is not None and reset not in self._resets:
+            self._resets.append(reset)
+            reset.apply(self._statements)
+        # The answer waits for those of the other nodes, and a copy keeps it from changing meanwhile.
+        statements = [copy(totals) for totals in self._statements.values() if totals.calls]
+        databases = [copy(totals) for totals in self._databases.values()]
+        return NodeTotals(self._node, self._since_us, statements, databases, list(self._resets), self._evictions)
+
+    def _database(self, name: str) -> DatabaseTotals | None:
+        """Returns the counters of the database that has this name now, or None if there is none."""
+        if self._catalog_version != self._catalog.version:
+            self._catalog_version = self._catalog.version
+            self._databases = {
+                known: totals for known, totals in self._databases.items() if self._namespace(known) == totals.namespace
+            }
+        if name not in self._databases:
+            if (namespace := self._namespace(name)) is None:
+                return None
+            self._databases[name] = DatabaseTotals(namespace, self._new_since_us())
+        return self._databases[name]
+
+    def _namespace(self, name: str) -> str | None:
+        entry = find_database(self._catalog.table, name)
+        return None if entry is None else database_def(entry).namespace
+
+    def _add_statement(self, key: TotalsKey) -> StatementTotals:
+        if len(self._statements) >= MAX_STATEMENTS:
+            evict(self._statements)
+            self._evictions += 1
+        namespace, role_id, text = key
+        totals = self._statements[key] = StatementTotals(namespace, role_id, text, self._new_since_us())
+        return totals
+
+    def _new_since_us(self) -> int:
+        self._last_since_us = max(self._last_since_us + 1, self._clock_ms() * 1_000)
+        return self._last_since_us
