@@ -36,16 +36,16 @@ INSERT = "INSERT INTO lines (order_id) VALUES ({0}) RETURNING id"
 
 # Several statements are a transaction block. An INSERT takes 120 calls less if its sequence has a lucky shard.
 BUDGETS = {
-    "read by key": (310, [BY_KEY]),
-    "prepared read by key": (320, [PREPARED]),
+    "read by key": (320, [BY_KEY]),
+    "prepared read by key": (330, [PREPARED]),
     "read by a unique column": (1_040, [BY_UNIQUE]),
     "join by keys": (1_260, [JOIN]),
     "first rows of an index": (1_850, [NEWEST]),
-    "update by key": (1_250, [UPDATE]),
-    "save()": (1_290, [SAVE]),
+    "update by key": (1_260, [UPDATE]),
+    "save()": (1_300, [SAVE]),
     "insert": (4_050, [INSERT]),
     "transfer on one shard": (2_500, [UPDATE, "UPDATE customers SET name = 'Bob' WHERE id = {0}"]),
-    "transaction of three": (6_120, [BY_KEY, UPDATE, INSERT]),
+    "transaction of three": (6_140, [BY_KEY, UPDATE, INSERT]),
 }
 
 

@@ -43,14 +43,15 @@ class Totals:
         if database is None:
             return
         database.tup_returned += rows_read
+        tuples = 0 if bound.is_explained else bound.row_count
         if bound.kind == PlanKind.SELECT:
-            database.tup_fetched += bound.row_count if rows_read else 0
+            database.tup_fetched += tuples
         elif bound.kind == PlanKind.INSERT:
-            database.tup_inserted += bound.row_count
+            database.tup_inserted += tuples
         elif bound.kind == PlanKind.UPDATE:
-            database.tup_updated += bound.row_count
+            database.tup_updated += tuples
         elif bound.kind == PlanKind.DELETE:
-            database.tup_deleted += bound.row_count
+            database.tup_deleted += tuples
         key = (database.namespace, bound.role_id, bound.text)
         totals = self._statements[key] if key in self._statements else self._add_statement(key)
         totals.rows += bound.row_count

@@ -106,9 +106,9 @@ def test_the_requests_of_the_python_client_are_counted(server: SqlServer, connec
 
         commits, rollbacks = ends()
         client.execute("INSERT INTO requested VALUES (1)")
-        txn = client.begin()
-        txn.execute("INSERT INTO requested VALUES (2)")
-        txn.rollback()
+        with suppress(ZeroDivisionError), client.transaction() as txn:
+            txn.execute("INSERT INTO requested VALUES (2)")
+            raise ZeroDivisionError
         assert ends() == (commits + 1, rollbacks + 1)
 
 
