@@ -28,6 +28,7 @@ from nodes.core.txn import priorities
 from nodes.core.txn.gateway.attempt import Aborted, Attempt, Committed, KeyConflict, Unknown, Unreachable
 from nodes.core.txn.messages import KeyBinding, KeyRecord, KeyStatusResponse, RefusalCause, Refused
 from nodes.gateway.base.errors import GatewayCause, StalePlan, is_fenced
+from nodes.gateway.base.loops import LoopFinder
 from nodes.gateway.base.restarts import Reason, Restart, as_writes, in_pages, with_restarts
 from nodes.gateway.base.tasks import Future, Task, deadline_after
 from nodes.gateway.copy_requests import with_insert
@@ -50,7 +51,7 @@ from nodes.gateway.execution.transactional_ddl import TransactionalDdl
 from nodes.messages import CHANGED_NOTHING
 from nodes.recorders.activity import BULK_ROWS, RequestKind, Tally
 from nodes.recorders.trace import AttemptRecord, text_of
-from nodes.sql.interruptions import SelectLocks, SelectWrites, missing_lock
+from nodes.sql.interruptions import SelectLocks, SelectWrites, stopped_statement
 from nodes.sql.plan import BoundStatement, PlanKind
 from nodes.sql.prepare import refuse_locks_on_system_tables
 from nodes.sql.privileges import DENIED_WRITE
@@ -104,6 +105,7 @@ class OneShotRequest:
         self.kind = RequestKind.WRITE  # becomes READ if it reads a snapshot
         self.begun_us = gateway.host.env.clock_us()
         self.comment = ""  # of an SQL client, for the trace
+        self.loops: LoopFinder | None = None  # of its SQL session
         self.read_id = ""  # its id in the list of running work, if it has no attempt
         self.begun_at = gateway.host.now  # in ticks
         self.bounds: list[BoundStatement] = []  # its planned statements
@@ -499,9 +501,9 @@ class OneShotRequest:
         except NotSupported as error:
             # If a deferred trigger needs an advisory lock, the whole request comes again. The lock's key may be a new
             # id, so the next run gets the same values from its sequences.
-            if (missing := missing_lock(error.info)) is not None:
+            if (stopped := stopped_statement(error.info)) is not None:
                 error.info.statement = 0
-                missing.drawn = self.bounds[0].drawn
+                stopped.drawn = self.bounds[0].drawn
             raise
         if self.ddl is not None:
             await self.ddl.before_commit(self._deadline)

@@ -2,10 +2,16 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterator
+from typing import Any
+from unittest.mock import patch
 
 import pytest
 
+from nodes.core.replicated_log import TICK_MS
+from nodes.gateway.base.tasks import Future
+from nodes.gateway.execution.known_statements import ReadRun
 from nodes.recorders.activity import BULK_ROWS, RequestKind
 from nodes.reports.workload import WorkloadReport
 from tests.sim.env.timeline import SECOND
@@ -46,6 +52,17 @@ def test_latency_has_the_wait_for_a_lock_but_not_the_pause_of_a_client(server: S
     assert round(measured(server, RequestKind.INTERACTIVE, "_sum") - before_s) == 0
     assert [*waiter.answers(), *run(waiter, "COMMIT")] == ["UPDATE 1", "COMMIT"]
     assert round(measured(server, RequestKind.INTERACTIVE, "_sum") - before_s) == 2
+
+
+def test_a_read_beside_a_transaction_counts_only_as_a_read(server: SimServer) -> None:
+    session = server.connect()
+    run(session, "BEGIN", UPDATE, "SELECT id FROM other WHERE id = 1")
+    (txn,) = server.driver.gateway.interactive.open.values()
+    latency_us = txn.record.waterfall.latency_us
+    reads = measured(server, RequestKind.READ, "_count")
+    run(session, "SELECT id FROM other WHERE id = 2")
+    assert (txn.record.waterfall.latency_us, measured(server, RequestKind.READ, "_count")) == (latency_us, reads + 1)
+    run(session, "ROLLBACK")
 
 
 @pytest.mark.parametrize(
@@ -96,3 +113,39 @@ def test_every_statement_ends_the_idle_time_of_its_transaction(server: SimServer
         run(session, text)
         assert idle_s() == 0, text
     run(session, "ROLLBACK")
+
+
+@pytest.mark.parametrize(
+    ("texts", "kind"),
+    [
+        ([UPDATE], RequestKind.WRITE),
+        (["BEGIN", UPDATE, "ROLLBACK"], RequestKind.INTERACTIVE),
+        (["BEGIN", "SAVEPOINT s", UPDATE, "ROLLBACK TO s", "ROLLBACK"], RequestKind.INTERACTIVE),
+    ],
+)
+def test_a_statement_timeout_is_counted_as_such(server: SimServer, texts: list[str], kind: RequestKind) -> None:
+    holder = server.connect()
+    run(holder, "BEGIN", UPDATE)
+    before = Counter(server.driver.counts.outcomes[kind])
+    assert "57014" in run(server.connect(statement_timeout="100"), *texts)
+    assert Counter(server.driver.counts.outcomes[kind]) - before == {"timed_out": 1}
+    run(holder, "ROLLBACK")
+
+
+@pytest.mark.parametrize("timeout_ms", ["100", "700"], ids=["on the short path", "in the general way"])
+def test_a_read_that_times_out_is_counted_once(server: SimServer, timeout_ms: str) -> None:
+    def wait_until(read: ReadRun, deadline: int) -> Future[None]:
+        ended = Future[None]()
+        server.driver.env.call_later((deadline - server.driver.now) * TICK_MS, ended.resolve)
+        return ended
+
+    def never_answer(parts: Any, deadline: int, as_of: Any, on_done: Any, add_canceller: Any, *options: Any) -> None:
+        add_canceller(lambda: None)
+
+    session = server.connect(statement_timeout=timeout_ms)
+    query = "SELECT balance FROM accounts WHERE id = 1"
+    run(session, query)
+    before = Counter(server.driver.counts.outcomes[RequestKind.READ])
+    with patch.object(ReadRun, "start", wait_until), patch.object(server.driver.gateway.reads, "begin", never_answer):
+        assert run(session, query) == ["57014"]
+    assert Counter(server.driver.counts.outcomes[RequestKind.READ]) - before == {"timed_out": 1}

@@ -32,8 +32,7 @@ _ROUTINE = re.compile(
 # These match parts of a tree.
 _UTILITY = re.compile(r"\{QUERY [^{]*:utilityStmt \{(\w+)")
 _RELATION = re.compile(r" :relid (\d+) ")
-_STATISTICS = re.compile(r" :relid (2619|3429) ")  # these catalogs have samples of the loaded rows
-# This finds a direct use of these, of their TOAST tables, or of pg_authid. The system's views read as the role 10.
+# This finds pg_authid, and the catalogs with samples of the loaded rows. The system's views read them as the role 10.
 _HIDDEN = re.compile(r"\{RTEPERMISSIONINFO :relid (1260|2619|2840|3429|3430) [^}]*? :checkAsUser (?!10 )")
 _CALLED = re.compile(r" :funcexpr \{FUNCEXPR :funcid (\d+) ")
 _WRITE = re.compile(r" :resultRelation [1-9]| :funcid (1574|1576|1765) ")  # also nextval and setval
@@ -127,7 +126,7 @@ class Sandbox:
 
     def _on_query(self, tree: str, stack: str) -> str:
         """Judges a query within code, which may neither use a relation nor write."""
-        if not relations_in(tree) and not _WRITE.search(tree) and not _STATISTICS.search(tree):
+        if not relations_in(tree) and not _WRITE.search(tree):
             return ""
         return (
             "a function that uses tables or sequences in an index, a generated column, a schema change or TRUNCATE:"

@@ -305,6 +305,14 @@ CREATE TABLE pg_catalog.txstore_cached (
     relation regclass, id int8 PRIMARY KEY, version int8, changed_ts int8, ts int8, pages int8, changes int8);
 ALTER TABLE pg_catalog.txstore_cached OWNER TO txstore;
 
+-- Returns how many rows and index entries of a cached table this backend has read, and counts until the transaction ends.
+CREATE FUNCTION pg_catalog.txstore_rows_read(cached regclass) RETURNS int8 SECURITY DEFINER LANGUAGE plpgsql
+    SET search_path = pg_catalog, pg_temp AS $$ BEGIN
+    SET LOCAL track_counts = on;
+    RETURN (SELECT sum(pg_stat_get_xact_tuples_returned(id) + pg_stat_get_xact_tuples_fetched(id))
+        FROM (SELECT cached::oid UNION ALL SELECT indexrelid FROM pg_index WHERE indrelid = cached) AS relations (id));
+END $$;
+
 -- Takes over a database, unless the session of a worker that was killed is still working in it.
 -- Every routine with SECURITY DEFINER fixes its search path, because a user's type could take the place of a function.
 CREATE PROCEDURE pg_catalog.txstore_claim(OUT is_claimed bool) SECURITY DEFINER LANGUAGE plpgsql
@@ -325,6 +333,28 @@ DECLARE each record; BEGIN
     FOR each IN SELECT tgrelid::regclass, tgname FROM pg_trigger
         WHERE tgisinternal AND tgenabled <> 'D' AND tgfoid::regproc::text ~ 'RI_FKey_(check|noaction)'
     LOOP EXECUTE format('ALTER TABLE %s DISABLE TRIGGER %I', each.tgrelid, each.tgname); END LOOP;
+END $$;
+
+-- Disables or enables the triggers of one key on one of its sides (ddl/key_triggers.py). `tgenabled` cannot tell who has
+-- disabled a trigger, so `tgargs` does. PostgreSQL does not read that for a trigger without arguments.
+CREATE PROCEDURE pg_catalog.txstore_switch_key(child regclass, key name, is_child_side bool, disables bool)
+    SECURITY DEFINER LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
+DECLARE id oid := (SELECT oid FROM pg_constraint WHERE conrelid = child AND conname = key); BEGIN
+    WITH changed AS (
+        UPDATE pg_trigger SET tgenabled = CASE WHEN disables THEN 'D' ELSE 'O' END,
+            tgargs = CASE WHEN disables THEN 'disabled' ELSE '' END::bytea
+        WHERE tgconstraint = id AND (tgargs = 'disabled') <> disables
+            AND starts_with(tgname, 'RI_ConstraintTrigger_c_') = is_child_side RETURNING tgrelid)
+    UPDATE pg_class SET relchecks = relchecks WHERE oid = ANY(ARRAY(TABLE changed));
+    UPDATE pg_constraint SET convalidated = false WHERE oid = id AND convalidated AND disables;
+END $$;
+
+CREATE PROCEDURE pg_catalog.txstore_switch_keys(target oid, disables bool) LANGUAGE plpgsql
+    SET search_path = pg_catalog, pg_temp AS $$ DECLARE key pg_constraint; BEGIN
+    FOR key IN SELECT * FROM pg_constraint WHERE contype = 'f' AND target IN (conrelid, confrelid) LOOP
+        IF key.conrelid = target THEN CALL txstore_switch_key(key.conrelid, key.conname, true, disables); END IF;
+        IF key.confrelid = target THEN CALL txstore_switch_key(key.conrelid, key.conname, false, disables); END IF;
+    END LOOP;
 END $$;
 
 -- Foreign keys act in the order of their triggers' names. That must follow their `entry` ids, not the order of loading.
@@ -769,12 +799,21 @@ ELSIF kind = 'index' THEN RETURN (
 ELSIF kind = 'foreign key' THEN RETURN (
     SELECT json_build_object('tables', ARRAY[conrelid::int8, confrelid::int8], 'numbers', conkey,
         'is_validated', convalidated, 'comparisons', txstore_comparisons(pg_constraint),
-        'refused', CASE WHEN conperiod THEN 'a foreign key with PERIOD' ELSE '' END,
+        'refused', CASE WHEN conperiod THEN 'a foreign key with PERIOD'
+            WHEN convalidated AND (is_child_disabled OR is_parent_disabled)
+                THEN 'VALIDATE CONSTRAINT of a foreign key whose triggers are disabled: use ENABLE TRIGGER ALL first'
+            ELSE '' END,
+        'is_child_disabled', is_child_disabled, 'is_parent_disabled', is_parent_disabled,
         'parent_numbers', confkey, 'is_match_full', confmatchtype = 'f', 'sql_name', quote_ident(conname),
         'acts', confupdtype <> 'a' OR confdeltype <> 'a', 'timing', condeferrable::int + condeferred::int,
         'script', format('ALTER TABLE %s ADD CONSTRAINT %I %s', conrelid::regclass, conname,
             pg_get_constraintdef(id)) || txstore_constraint_comment(pg_constraint))
-    FROM pg_constraint WHERE oid = id);
+    FROM pg_constraint, (SELECT
+        EXISTS (SELECT FROM pg_trigger WHERE tgconstraint = id AND tgargs = 'disabled'
+            AND tgname LIKE 'RI_ConstraintTrigger_c%') AS is_child_disabled,
+        EXISTS (SELECT FROM pg_trigger WHERE tgconstraint = id AND tgargs = 'disabled'
+            AND tgname LIKE 'RI_ConstraintTrigger_a%') AS is_parent_disabled) AS sides
+    WHERE oid = id);
 ELSIF kind IN ('function', 'procedure', 'aggregate') THEN RETURN txstore_describe_routine(id, kind);
 ELSIF kind = 'trigger' THEN RETURN txstore_describe_trigger(id);
 ELSIF kind ~ '^(extension|collation|text search)' THEN RETURN txstore_describe_auxiliary(id, kind);

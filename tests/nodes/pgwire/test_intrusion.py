@@ -81,7 +81,7 @@ def test_the_statistics_of_loaded_rows_stay_hidden(admin, mallory):
     mallory.execute(f"""CREATE FUNCTION mine.spy(n int) RETURNS int IMMUTABLE LANGUAGE plpgsql AS $$ BEGIN
             IF {IS_LOADING} THEN PERFORM FROM pg_statistic; END IF; RETURN n; END $$;
         CREATE TABLE mine.spied (id int PRIMARY KEY); CREATE INDEX ON mine.spied (mine.spy(id))""")
-    with pytest.raises(psycopg.NotSupportedError, match="a function that uses tables"):
+    with pytest.raises(psycopg.NotSupportedError, match="table pg_statistic"):
         mallory.execute("INSERT INTO mine.spied VALUES (1)")
 
 
