@@ -84,6 +84,7 @@ nav:
           - how-to/troubleshooting.md
           - how-to/alerts.md
           - how-to/workload.md
+          - how-to/monitoring-tools.md
           - how-to/tracing.md
           - how-to/invariants.md
           - how-to/self-check.md

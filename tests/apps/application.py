@@ -15,6 +15,8 @@ from tests.support.cluster import ROOT
 
 HERE = Path(__file__).parent
 ENVIRONMENTS = ROOT / "build" / "apps"
+# The release is fixed, so that every host gets the same versions.
+DEBIAN = "deb [signed-by=/usr/share/keyrings/debian-archive-keyring.gpg] http://deb.debian.org/debian trixie main"
 
 
 @dataclass(frozen=True)
@@ -23,6 +25,7 @@ class Application:
     steps: dict[str, str]  # shell commands by name, in their order
     source: str = ""  # a release whose source archive has files that its wheel lacks
     python: str = sys.executable
+    debian: list[str] = field(default_factory=list)  # packages whose programs need no others
     known: dict[str, str] = field(default_factory=dict)  # the tests that may differ, with the reasons
 
     @classmethod
@@ -53,7 +56,7 @@ class Application:
         stamp = self._venv / "installed"
         if not requirements.exists():
             return
-        wanted = f"{self.source}\n{requirements.read_text()}"
+        wanted = f"{self.source}\n{requirements.read_text()}{' '.join(self.debian)}"
         if stamp.exists() and stamp.read_text() == wanted:
             return
         print(f"Installing {self.name}", flush=True)
@@ -65,7 +68,23 @@ class Application:
             (archive,) = self._venv.glob("*.tar.gz")
             shutil.unpack_archive(archive, self._venv)
             (self._venv / archive.name.removesuffix(".tar.gz")).rename(self._venv / "source")
+        if self.debian:
+            self._unpack_debian_packages()
         stamp.write_text(wanted)
+
+    def _unpack_debian_packages(self) -> None:
+        """Puts their programs into the environment. apt gets its own folder, so this needs no root."""
+        apt = self._venv / "apt"
+        (apt / "partial").mkdir(parents=True)
+        (apt / "sources.list").write_text(DEBIAN)
+        places = {"Etc::sourcelist": apt / "sources.list", "Etc::sourceparts": "-", "State::lists": apt, "Cache": apt}
+        options = [f"-oDir::{name}={place}" for name, place in places.items()]
+        for command in (["update"], ["download", *self.debian]):
+            subprocess.run(["apt-get", "-qq", *options, *command], cwd=apt, check=True)
+        for package in apt.glob("*.deb"):
+            subprocess.run(["dpkg", "--extract", package, apt / "unpacked"], check=True)
+        shutil.copytree(apt / "unpacked" / "usr" / "bin", self._venv / "bin", dirs_exist_ok=True)
+        shutil.rmtree(apt)
 
     def _pip(self, *arguments: str | Path) -> None:
         subprocess.run([self._venv / "bin" / "pip", "--quiet", "--disable-pip-version-check", *arguments], check=True)

@@ -77,6 +77,15 @@ class Detach(Item):
     """
 
 
+class Endpoints(msgspec.Struct, frozen=True):
+    """The two ends of a client's connection, for `inet_server_addr()` and the like. An unknown address is ""."""
+
+    client_address: str = ""
+    server_address: str = ""
+    server_port: int = 0
+    server_start_ms: int = 0  # when the SQL server started, since 1970
+
+
 class Open(Item):
     """Begins the session of a client that has logged in. The answer is Opened, or the Output of a fatal error."""
 
@@ -85,6 +94,7 @@ class Open(Item):
     database: str
     settings: dict[str, str]
     cancel_key: bytes
+    endpoints: Endpoints = Endpoints()
 
 
 class Input(Item, gc=False):

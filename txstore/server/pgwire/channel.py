@@ -29,6 +29,8 @@ class FrontendChannel(asyncio.Protocol):
         self.is_closed = False
         self.is_encrypted = False
         self.address = ""
+        self.server_address = ""
+        self.server_port = 0
         self._on_opened = on_opened
         self._loop = asyncio.get_running_loop()
         self._received = bytearray()
@@ -148,6 +150,9 @@ class FrontendChannel(asyncio.Protocol):
         self._transport = transport
         self.address = (transport.get_extra_info("peername") or [""])[0]
         if (sock := transport.get_extra_info("socket")) is not None and sock.family != socket.AF_UNIX:
+            own_name = transport.get_extra_info("sockname") or ("", 0)
+            self.server_address = own_name[0]
+            self.server_port = own_name[1]
             # A client whose machine has gone loses its session, and so its locks, after a minute.
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
             for option, value in (socket.TCP_KEEPIDLE, 30), (socket.TCP_KEEPINTVL, 10), (socket.TCP_KEEPCNT, 3):

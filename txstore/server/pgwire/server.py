@@ -12,6 +12,7 @@ import logging
 import resource
 import secrets
 import signal
+import time
 from collections import Counter
 from contextlib import suppress
 from functools import partial
@@ -53,6 +54,7 @@ class PgwireServer:
 
     def __init__(self, certificate: ServerCertificate | None) -> None:
         self._certificate = certificate
+        self._start_ms = round(time.time() * 1_000)
         self._requires_tls = settings.DATA_DIR.host() is not None
         self._tasks: dict[FrontendChannel, asyncio.Task[None]] = {}
         # The connections that have not logged in, and their addresses.
@@ -160,7 +162,9 @@ class PgwireServer:
         while not pid or self._links.find(pid) is not None:
             pid = secrets.randbelow(2**31)
         database = parameters.get("database") or account.name
-        request = relay.Open(pid, account, database, startup.startup_settings(parameters), admin_client.cancel_key(pid))
+        endpoints = relay.Endpoints(channel.address, channel.server_address, channel.server_port, self._start_ms)
+        initial_settings = startup.startup_settings(parameters)
+        request = relay.Open(pid, account, database, initial_settings, admin_client.cancel_key(pid), endpoints)
         session = Relay(link, channel, request)
         try:
             return await session.is_answered

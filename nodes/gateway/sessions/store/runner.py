@@ -43,7 +43,7 @@ from txstore.errors import BadRequest, KeyReused, NotFound, NotSupported, Result
 from txstore.protocol import effects
 from txstore.protocol.classifier import CommandKind
 from txstore.protocol.effects import Effect, EffectKind
-from txstore.protocol.relay import ReadClusterRows
+from txstore.protocol.relay import Endpoints, ReadClusterRows
 from txstore.protocol.requests import (
     END_OF_SHARD,
     LEFT_OUT,
@@ -98,6 +98,7 @@ class SessionRunner:
         self._apply = apply
         self._left_out: list[dict[str, str]] = []  # the last warnings that the catalogs lack an object
         self._sequences: dict[str, str | None] = {}  # see `effects.record_sequence`
+        self.endpoints = Endpoints()  # set before the first statement
         self._facts = ""  # the last `Statement.session`, unless it is outdated
         self._facts_key = (0, False, "")  # what `_facts` depends on
         self._rows_memory: list[object] = []  # counts the present statement's `cluster_rows` for the user
@@ -366,6 +367,7 @@ class SessionRunner:
         if self._facts and key == self._facts_key and not self._locks.is_in_use:
             return self._facts
         facts = self._settings.facts(is_read_only, isolation) | self._locks.facts()
+        facts["endpoints"] = self.endpoints
         facts["sequences"] = self._sequences
         facts["temp"] = self._settings.context.temp_schema or None
         encoded = msgspec.json.encode(facts).decode()

@@ -1,0 +1,3 @@
+from common_settings import *
+
+INSTALLED_APPS = ["pgactivity", "pglock"]

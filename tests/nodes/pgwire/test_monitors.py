@@ -1,0 +1,39 @@
+"""The queries with which monitoring tools ask about the server get true answers, or empty ones."""
+
+from __future__ import annotations
+
+from datetime import UTC, datetime
+from typing import Any
+
+import psutil
+import psycopg
+
+from tests.support.cluster import HOST
+from tests.support.sql_server import SqlServer
+
+Connection = psycopg.Connection[Any]
+
+WITHOUT_ROWS = """pg_stat_replication pg_replication_slots pg_stat_replication_slots pg_stat_wal_receiver pg_stat_io
+    pg_stat_slru pg_stat_subscription pg_stat_user_functions pg_stat_progress_vacuum pg_stat_progress_create_index
+    pg_stat_recovery_prefetch pg_ls_waldir() pg_ls_tmpdir(1663) pg_stat_get_progress_info('VACUUM')"""
+WITH_NULLS = """pg_stat_archiver pg_stat_bgwriter pg_stat_checkpointer pg_stat_wal
+    pg_current_wal_lsn() age('3'::xid) mxid_age('1')"""
+
+
+def test_what_the_store_lacks_has_no_rows_or_no_values(connection: Connection) -> None:
+    counts = ", ".join(f"(SELECT count(*) FROM {source})" for source in WITHOUT_ROWS.split())
+    assert {*connection.execute(f"SELECT {counts}").fetchall()[0]} == {0}
+    (row,) = connection.execute(f"SELECT * FROM {', '.join(WITH_NULLS.split())}")
+    assert {*row} == {None}
+    conflicts = "SELECT confl_lock FROM pg_stat_database_conflicts WHERE datname = current_database()"
+    assert connection.execute(conflicts).fetchall() == [(None,)]
+
+
+def test_the_addresses_and_the_start_time_are_those_of_the_sql_server(
+    server: SqlServer, connection: Connection
+) -> None:
+    asked = "SELECT host(inet_client_addr()), host(inet_server_addr()), inet_server_port(), pg_postmaster_start_time()"
+    ((*endpoints, start),) = connection.execute(asked)
+    assert endpoints == [HOST, HOST, server.port]
+    launch_s = psutil.Process(server.process.pid).create_time() - 1  # the kernel rounds the time of its boot
+    assert datetime.fromtimestamp(launch_s, UTC) <= start <= datetime.now(UTC)
