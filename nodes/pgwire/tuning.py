@@ -3,8 +3,8 @@
 A session validates, keeps and shows them as PostgreSQL does, because tools and migrations set them. They have no
 effect, so no client can use them to take more of a node's memory.
 
-*Invariant*: each default is the value of the embedded PostgreSQL, and `txstore_is_tuning` (10-base.sql) matches each
-name. So a tuning setting travels with statements only after the session has set it.
+*Invariant*: each default is the value of the embedded PostgreSQL. So a tuning setting travels with statements only
+after the session has set it.
 """
 
 from __future__ import annotations
@@ -23,6 +23,7 @@ BOOLEANS = {
     **dict.fromkeys(("on", "true", "t", "yes", "y", "1"), "on"),
     **dict.fromkeys(("off", "false", "f", "no", "n", "0"), "off"),
 }
+WORK_MEM = "32MB"  # for each sort or hash table of the embedded PostgreSQL
 _MAX_INT = 2**31 - 1
 _KB = 1 << 10
 _BLOCK_BYTES = 8 * _KB
@@ -124,5 +125,5 @@ SETTINGS: dict[str, tuple[str, Validator]] = {
     "plan_cache_mode": ("auto", one_of(("auto", "force_generic_plan", "force_custom_plan"))),
     "synchronize_seqscans": ("on", boolean),
     "temp_buffers": ("8MB", _size(_BLOCK_BYTES, 100, _MAX_INT // 2)),
-    "work_mem": ("32MB", _size(_KB, 64)),
+    "work_mem": (WORK_MEM, _size(_KB, 64)),
 }

@@ -14,7 +14,7 @@ UNION ALL SELECT name, coalesce((SELECT pg_collation_actual_version(oid) FROM pg
     ORDER BY collname <> 'sv-x-icu' LIMIT 1), 'none')
 FROM (VALUES ('icu', 'i'), ('libc', 'c')) AS providers (name, code)"""
 
-# These are those of `txstore_extensions` (setup/50-extensions.sql).
+# The store supports these extensions, which only compute: they keep no state, and run no SQL.
 EXTENSIONS = frozenset((
     "bloom", "btree_gin", "btree_gist", "citext", "fuzzystrmatch", "hstore", "ltree", "pg_trgm", "pgcrypto", "plpgsql",
     "unaccent", "uuid-ossp",

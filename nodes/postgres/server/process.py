@@ -29,12 +29,16 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+from nodes.pgwire import tuning
 from nodes.pidfd import pidfd_open
+from nodes.postgres.client.builds import EXTENSIONS
 from nodes.postgres.client.connection import SUPERUSER, shrink_abandoned
 from nodes.postgres.server.confinement import confine
 from nodes.postgres.server.installation import BUILD, PostgresStartError, installation
 
 SETUP = Path(__file__).parents[1] / "setup"
+# The files of SETUP get these arrays in psql's notation for variables, as in :'extensions'.
+SETUP_ARRAYS = {"extensions": sorted(EXTENSIONS), "tuning_settings": sorted(tuning.SETTINGS)}
 MAX_MEMORY_BYTES = 1 << 30  # for each of the server's processes
 RESTART_DELAY_S = 0.5  # the least time between two starts
 START_TIMEOUT_S = 120.0
@@ -48,7 +52,7 @@ SETTINGS = {
     "wal_writer_delay": "10s", "bgwriter_delay": "10s", "autovacuum": "off", "io_method": "sync", "jit": "off",
     "max_logical_replication_workers": 0, "max_worker_processes": 0, "max_parallel_workers_per_gather": 0,
     "track_activities": "off", "track_counts": "off", "update_process_title": "off", "shared_buffers": "16MB",
-    "dynamic_shared_memory_type": "mmap", "work_mem": "32MB",
+    "dynamic_shared_memory_type": "mmap", "work_mem": tuning.WORK_MEM,
     "max_locks_per_transaction": 64, "client_connection_check_interval": "50ms", "default_statistics_target": 10,
     "TimeZone": "UTC", "DateStyle": "ISO", "search_path": "public", "debug_pretty_print": "off",
 }  # fmt: skip
@@ -229,10 +233,13 @@ class PostgresServer:
 
 
 def _setup_script() -> str:
-    """Returns the files of SETUP in the order of their names. It removes empty lines, because in the single-user mode
-    (`-j`) a semicolon before an empty line ends the command, even within a function's body.
+    """Returns the files of SETUP in the order of their names, with SETUP_ARRAYS filled in. It removes empty lines,
+    because in the single-user mode (`-j`) a semicolon before an empty line ends the command, even within a body.
     """
-    return "\n".join(line for file in sorted(SETUP.glob("*.sql")) for line in file.read_text().splitlines() if line)
+    script = "\n".join(line for file in sorted(SETUP.glob("*.sql")) for line in file.read_text().splitlines() if line)
+    for variable, names in SETUP_ARRAYS.items():
+        script = script.replace(f":'{variable}'", "'{" + ",".join(names) + "}'")
+    return script
 
 
 def _shared_directory() -> Path:

@@ -51,10 +51,7 @@ END $$;
 
 -- Returns whether a setting is one of nodes/pgwire/tuning.py.
 CREATE FUNCTION pg_catalog.txstore_is_tuning(name text) RETURNS bool IMMUTABLE LANGUAGE sql
-    RETURN name ~* ('^(enable_\w+|(seq_page|random_page|cpu_\w+|parallel_\w+|jit_\w+)_cost|constraint_exclusion|jit'
-        '|cursor_tuple_fraction|default_statistics_target|effective_cache_size|(effective|maintenance)_io_concurrency'
-        '|(from|join)_collapse_limit|geqo(_threshold)?|hash_mem_multiplier|(maintenance_)?work_mem|m(ax|in)_parallel_(?!apply)\w+'
-        '|parallel_leader_participation|plan_cache_mode|synchronize_seqscans|temp_buffers)$');
+    RETURN lower(name COLLATE "C") = ANY(:'tuning_settings'::text[]);
 
 -- Returns whether a setting of this server holds for the store too.
 CREATE FUNCTION pg_catalog.txstore_shares_setting(name text) RETURNS bool IMMUTABLE LANGUAGE sql

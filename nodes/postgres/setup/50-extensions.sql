@@ -1,9 +1,8 @@
 -- Extensions, collations, and the configurations and dictionaries of text search (decision 022).
 
--- These extensions only compute: they keep no state, and run no SQL. client/builds.py has the same list.
+-- Returns the extensions that the store supports (client/builds.py).
 CREATE FUNCTION pg_catalog.txstore_extensions() RETURNS name[] IMMUTABLE LANGUAGE sql
-    RETURN '{bloom, btree_gin, btree_gist, citext, fuzzystrmatch, hstore, ltree, pg_trgm, pgcrypto, plpgsql, unaccent,
-        uuid-ossp}'::name[];
+    RETURN :'extensions'::name[];
 
 -- Makes exactly these extensions trusted. Django offers bloom, which PostgreSQL reserves for superusers. Any other is then
 -- refused by its name, before its script can run into something else. server/process.py puts the copies first on the path.
