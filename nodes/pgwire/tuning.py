@@ -127,3 +127,12 @@ SETTINGS: dict[str, tuple[str, Validator]] = {
     "temp_buffers": ("8MB", _size(_BLOCK_BYTES, 100, _MAX_INT // 2)),
     "work_mem": (WORK_MEM, _size(_KB, 64)),
 }
+
+
+def fits_work_mem(text: str) -> bool:
+    """Returns whether a value of work_mem is at most WORK_MEM. A spelling that only PostgreSQL knows does not count."""
+    units = {**_UNITS_BYTES, "": _KB}
+    try:
+        return _number(text, units) <= _number(WORK_MEM, units)
+    except (ValueError, KeyError):
+        return False

@@ -502,8 +502,6 @@ class SqlSession:
             return "on" if self.transactions.current_block().is_read_only else "off"
         if name == guc.ISOLATION:
             return self.transactions.isolation
-        if name == "all":
-            raise NotSupported("SHOW ALL: read pg_settings")
         if name == "txstore.transaction":
             block = self.transactions.block
             return "" if block is None or block.txn is None else block.txn.id

@@ -15,6 +15,7 @@ from collections.abc import Iterator
 from functools import lru_cache
 from itertools import pairwise
 
+from nodes.pgwire import tuning
 from nodes.postgres.catalog.rewriting import code_with_calls, mentions_relative_time
 from nodes.postgres.client.connection import quote_literal
 from nodes.sql import text
@@ -60,6 +61,21 @@ def adapted_function(script: str) -> str:
     adapted = _adapted(body[len(tag) : -len(tag)], may_record, returns[1] if returns else "")
     # If our additions contain the body's own dollar quote, they would end it early, so the body stays as it is.
     return script if tag in adapted else _with_body(script, tag + adapted + tag)
+
+
+def with_bounded_memory(script: str) -> str:
+    """Returns the definition of a routine whose SET clause asks for no more work_mem than every statement has.
+
+    Unlike a session's setting, that clause takes effect. `script` must be as PostgreSQL has printed it.
+    """
+    if "work_mem" not in script:
+        return script
+    tokens = tokenize(script)
+    for index, value in enumerate(tokens[3:]):
+        is_clause = [token.text for token in tokens[index : index + 3]] == ["set", "work_mem", "to"]
+        if is_clause and not tuning.fits_work_mem(script[value.start : value.end].strip("'")):
+            return f"{script[: value.start]}'{tuning.WORK_MEM}'{script[value.end :]}"
+    return script
 
 
 def is_recorded(script: str) -> bool:

@@ -28,7 +28,7 @@ from msgspec.structs import replace
 
 from nodes.postgres.catalog import privileges
 from nodes.postgres.catalog.altering import alter_table_sql
-from nodes.postgres.catalog.bodies import adapted_function
+from nodes.postgres.catalog.bodies import adapted_function, with_bounded_memory
 from nodes.postgres.catalog.collations import fold
 from nodes.postgres.catalog.databases import listing_sql
 from nodes.postgres.catalog.rewriting import script_with_calls, script_with_keywords
@@ -588,7 +588,7 @@ class EmbeddedDatabase:
         if entry.kind == EntryKind.TRIGGER and self.connection.database.startswith(CACHE_DATABASE):
             return ""
         if entry.kind in ROUTINES:
-            script = entry.script if self._is_for_tools else adapted_function(entry.script)
+            script = with_bounded_memory(entry.script if self._is_for_tools else adapted_function(entry.script))
             if self.connection.database.startswith(CACHE_DATABASE):
                 script += f"; CALL txstore_disable_routine({quote_literal(entry.sql_name)})"
             return f"SET LOCAL check_function_bodies = off; {script}"

@@ -36,6 +36,7 @@ _STATISTICS = re.compile(r" :relid (2619|3429) ")  # these catalogs have samples
 _CALLED = re.compile(r" :funcexpr \{FUNCEXPR :funcid (\d+) ")
 _WRITE = re.compile(r" :resultRelation [1-9]| :funcid (1574|1576|1765) ")  # also nextval and setval
 _KEYWORD = re.compile(r"\{SQLVALUEFUNCTION :op ([0-8]|12|13) ")  # the clock, SESSION_USER and CURRENT_CATALOG
+_DEFINES_ROUTINE = ("CREATEFUNCTIONSTMT", "ALTERFUNCTIONSTMT")
 _SETTING = re.compile(r"\{VARIABLESETSTMT :kind \d+ :name (\S+)")
 _HARMLESS_SETTING = re.compile(
     r"<>|search_path|timezone|(date|interval)style|work_mem|jit|row_security|enable_\w+|(lock|statement)_timeout"
@@ -99,6 +100,9 @@ class Sandbox:
         # The statement is ours or the client's own, and not part of any code.
         if not stack or not user_frames(stack):
             return ""
+        # The code could call the routine at once, before its setting is bounded (catalog/bodies.py).
+        if utility in _DEFINES_ROUTINE and "work_mem" in map(str.lower, _SETTING.findall(tree)):
+            return "a SET clause for work_mem in a definition within a function or a DO block: send it by itself"
         # The only utility statement that code may always run is a CALL of a user's procedure.
         if utility and not (utility == "CALLSTMT" and min(map(int, _CALLED.findall(tree)), default=0) >= FIRST_USER_ID):
             return self._on_utility(utility, stack)
@@ -144,7 +148,7 @@ def _refused_definition(utility: str, tree: str) -> str:
     """Returns what is forbidden in a statement that defines a routine, or "": an unsafe SET clause, or one of our
     names.
     """
-    if utility in ("CREATEFUNCTIONSTMT", "ALTERFUNCTIONSTMT"):
+    if utility in _DEFINES_ROUTINE:
         for name in _SETTING.findall(tree):
             if not _HARMLESS_SETTING.fullmatch(name):
                 return f"the setting {name} in a SET clause of a function"

@@ -53,12 +53,15 @@ END $$;
 CREATE FUNCTION pg_catalog.txstore_is_tuning(name text) RETURNS bool IMMUTABLE LANGUAGE sql
     RETURN lower(name COLLATE "C") = ANY(:'tuning_settings'::text[]);
 
--- Returns whether a setting of this server holds for the store too.
+-- Returns whether a setting of this server holds for the store too. The last two lines have what monitors ask for: this
+-- server's memory, and features that are off in both. Paths, addresses and the like must never be among them.
 CREATE FUNCTION pg_catalog.txstore_shares_setting(name text) RETURNS bool IMMUTABLE LANGUAGE sql
     RETURN txstore_is_tuning(name) OR name ~* ('^(server_.*|max_(function_args|identifier_length|index_keys|prepared_transactions)|block_size'
         '|integer_datetimes|in_hot_standby|is_superuser|lc_.*|timezone.*|(date|interval)style|search_path|bytea_output'
         '|default_text_search_config|standard_conforming_strings|backslash_quote|array_nulls|transform_null_equals'
-        '|quote_all_identifiers|xml.*|password_encryption|session_replication_role)$');
+        '|quote_all_identifiers|xml.*|password_encryption|session_replication_role'
+        '|shared_buffers|autovacuum|archive_mode|wal_level|max_wal_senders|max_worker_processes|logging_collector'
+        '|track_(commit_timestamp|functions|io_timing|wal_io_timing))$');
 
 -- Returns whether a setting is an application's own, such as app.tenant.
 CREATE FUNCTION pg_catalog.txstore_is_custom(name text) RETURNS bool IMMUTABLE LANGUAGE sql
@@ -123,7 +126,7 @@ CREATE FUNCTION pg_catalog.txstore_all_settings(callers_path text) RETURNS SETOF
             WHEN own IS NULL AND (s).name = 'search_path' THEN callers_path
             END, own, (s).setting) AS value,
         -- This server's own value must not show as that after a RESET, where the store has another.
-        json_populate_record(s, json_build_object('setting', value, 'reset_val', CASE
+        json_populate_record(s, json_build_object('setting', value, 'sourcefile', NULL, 'sourceline', NULL, 'reset_val', CASE
             WHEN (s).context NOT IN ('user', 'superuser') THEN value
             WHEN (s).name = 'synchronous_commit' THEN coalesce(txstore_session() -> 'initial' ->> (s).name, 'on')
             ELSE (s).reset_val END)) AS shown;

@@ -66,5 +66,5 @@ END $$;
 REVOKE EXECUTE ON FUNCTION txstore_check_ddl FROM PUBLIC;
 CREATE EVENT TRIGGER txstore_check_ddl ON ddl_command_end EXECUTE FUNCTION txstore_check_ddl();
 ALTER TABLE pg_event_trigger RENAME TO txstore_real_pg_event_trigger;
-CREATE VIEW pg_catalog.pg_event_trigger AS SELECT *, tableoid FROM txstore_real_pg_event_trigger WHERE false;
+CREATE VIEW pg_catalog.pg_event_trigger AS SELECT *, tableoid, '2'::xid AS xmin FROM txstore_real_pg_event_trigger WHERE false;
 GRANT SELECT ON pg_catalog.pg_event_trigger TO PUBLIC;

@@ -66,7 +66,7 @@ def test_expressions_and_catalogs_know_the_session(server: SqlServer, connection
         "upper(current_setting('application_name'))": "IT'S ME",
         "current_setting('transaction_isolation') || current_setting('transaction_read_only')": "read committedon",
         "setting FROM pg_settings WHERE name = 'statement_timeout'": "120000",
-        "count(*) FROM pg_settings WHERE name = 'shared_buffers'": 0,
+        "count(*) FROM pg_settings WHERE name = 'wal_buffers'": 0,
         "max(datname) FROM pg_database WHERE has_database_privilege(datname, 'connect')": "txstore",
         "DISTINCT catalog_name::text FROM information_schema.schemata": "txstore",
         "usename FROM pg_user WHERE usename = current_user": "reader",

@@ -63,11 +63,40 @@ def test_show_and_the_catalog_agree_on_every_setting(connection: Connection) -> 
     rows = connection.execute("SELECT name, current_setting(name) FROM pg_settings").fetchall()
     assert tuning.SETTINGS.keys() <= dict(rows).keys()
     assert rows == [(name, *connection.execute(f'SHOW "{name}"').fetchall()[0]) for name, _ in rows]
+    listed = connection.execute("SHOW ALL", prepare=True)
+    assert [column.name for column in listed.description or ()] == ["name", "setting", "description"]
+    assert [row[:2] for row in listed] == sorted(rows, key=lambda row: row[0].lower())
     limit = str(MAX_SQL_CONNECTIONS)
     facts = (
         "SELECT setting, reset_val FROM pg_settings WHERE name ~ '^(fsync|max_conn|synchronous_commit)' ORDER BY name"
     )
     assert answer(connection, facts) == [("on", "on"), (limit, limit), ("on", "on")]
+
+
+def test_settings_describe_the_server_without_its_paths(connection: Connection) -> None:
+    assert answer(connection, "SHOW shared_buffers") == [("16MB",)]
+    assert answer(connection, "SET shared_buffers = '1GB'") == "0A000"
+    paths = "SELECT name FROM pg_settings WHERE concat(setting, boot_val, reset_val, sourcefile) ~ '/'"
+    assert answer(connection, paths) == []
+    for name in ("data_directory", "config_file", "unix_socket_directories", "extension_control_path"):
+        assert answer(connection, f"SHOW {name}") in ("42501", "0A000"), name
+
+
+def test_no_function_gets_more_work_mem_than_a_statement(connection: Connection) -> None:
+    def define(name: str, size: str) -> str:
+        return (
+            f"CREATE FUNCTION {name}() RETURNS text SET work_mem = '{size}' LANGUAGE sql"
+            " AS $$SELECT current_setting('work_mem')$$"
+        )
+
+    with connection.transaction(force_rollback=True):
+        connection.execute("; ".join([define("greedy", "900MB"), define("odd", "0xfffff"), define("modest", "1MB")]))
+        assert answer(connection, "SELECT greedy(), odd(), modest()") == [("32MB", "32MB", "1MB")]
+        connection.execute("ALTER FUNCTION modest SET work_mem = '1TB'")
+        # A query of the catalogs runs in another embedded database.
+        with_catalog = "SELECT modest(), proconfig FROM pg_proc WHERE proname = 'modest'"
+        assert answer(connection, with_catalog) == [("32MB", ["work_mem=32MB"])]
+    assert answer(connection, f"DO $do$ BEGIN {define('hasty', '900MB')}; PERFORM hasty(); END $do$") == "0A000"
 
 
 KEYS = """
@@ -125,7 +154,7 @@ def test_a_duplicate_shows_its_key_to_the_roles_that_may_read_it(connection: Con
 
 
 def test_pgadmin_opens_a_session(connection: Connection, reference: Connection) -> None:
-    """The statements have the forms of those that pgAdmin 9 sends while it connects."""
+    """The statements have the forms of those that pgAdmin 9 sends while it connects and opens its tree."""
     script = [
         "SET DateStyle=ISO; SET client_min_messages=notice; SELECT set_config('bytea_output','hex',false)"
         " FROM pg_show_all_settings() WHERE name = 'bytea_output'; SET client_encoding='utf-8';",
@@ -134,6 +163,7 @@ def test_pgadmin_opens_a_session(connection: Connection, reference: Connection) 
         "SELECT CASE WHEN usesuper AND pg_is_in_recovery() THEN pg_is_wal_replay_paused() ELSE false END"
         " FROM pg_catalog.pg_user WHERE usename = current_user",
         "SELECT count(*) FROM pg_catalog.pg_replication_slots",
+        "SELECT e.oid, e.xmin, e.evtname FROM pg_catalog.pg_event_trigger e",
         "SELECT gss_authenticated, encrypted FROM pg_catalog.pg_stat_gssapi WHERE pid = pg_backend_pid()",
         "SELECT state FROM pg_stat_activity WHERE pid = pg_backend_pid()",
         "SELECT set_config(name, setting, false) FROM pg_settings"

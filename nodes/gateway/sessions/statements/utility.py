@@ -31,6 +31,11 @@ _FIND_DENIED = commands.split(
     "SELECT t FROM json_array_elements_text($1::text::json) t"
     " WHERE NOT has_table_privilege(pg_catalog.regclass(t), 'SELECT, INSERT, UPDATE, DELETE, TRUNCATE, MAINTAIN')"
 )[0]
+_ALL_SETTINGS = commands.split(
+    "SELECT name, pg_catalog.current_setting(name) AS setting, short_desc AS description FROM pg_catalog.pg_settings"
+    ' ORDER BY pg_catalog.lower(name COLLATE "C")'
+)[0]
+_ALL_SETTINGS_TITLES = ["name", "setting", "description"]
 
 
 async def execute(session: SqlSession, portal: Portal) -> ResultSet:
@@ -58,7 +63,9 @@ async def _describe_utility(
     """Returns the command's columns, and the types of its parameters."""
     match tokens.next():
         case "show":
-            return [Column(_title(tokens.setting_name()), "TEXT")], []
+            name = tokens.setting_name()
+            titles = _ALL_SETTINGS_TITLES if name == "all" else [_title(name)]
+            return [Column(title, "TEXT") for title in titles], []
         case "fetch":
             return cursors.parse_fetch(session, tokens)[0].result.columns, []
         case "execute":
@@ -210,6 +217,8 @@ async def _reset(session: SqlSession, tokens: TokenStream, _: Portal) -> ResultS
 async def _show(session: SqlSession, tokens: TokenStream, _: Portal) -> ResultSet:
     name = tokens.setting_name()
     tokens.end()
+    if name == "all":
+        return ResultSet("SHOW", await session.runner.select(_ALL_SETTINGS, []))
     return ResultSet.of_texts("SHOW", [_title(name)], [await session.show(name)])
 
 

@@ -560,8 +560,12 @@ class SessionRunner:
 
     async def evaluate(self, command: SqlCommand, params: Params) -> str | None:
         """Returns the only value of a SELECT, which takes no locks unless the block has changed the schema."""
-        value: str | None = (await self._look_up(command, self._statement(command, params)))[0].rows[0][0]
+        value: str | None = (await self.select(command, params)).rows[0][0]
         return value
+
+    async def select(self, command: SqlCommand, params: Params) -> Result:
+        """Works like `evaluate`, for a SELECT whose rows fit into one page."""
+        return (await self._look_up(command, self._statement(command, params)))[0]
 
     async def _look_up(self, command: SqlCommand, statement: Statement) -> list[Result]:
         """Runs a statement as a read without locks.

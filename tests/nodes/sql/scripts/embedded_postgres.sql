@@ -53,7 +53,7 @@ SELECT pg_total_relation_size('t') -- refused
 SELECT pg_relation_size('t') -- refused
 SELECT pg_database_size(current_database()) -- refused
 SELECT n_tup_ins FROM pg_stat_user_tables -- refused
-SELECT current_setting('shared_buffers') -- refused
+SELECT current_setting('wal_buffers') -- refused
 TABLE pg_locks -- refused
 TABLE pg_stat_activity -- refused
 ALTER TABLE t ADD x bigint DEFAULT txid_current() -- refused

@@ -40,7 +40,7 @@ SELECT count(*) FROM pg_event_trigger
 -- A handler cannot hide that the store lacks something.
 DO $$BEGIN PERFORM txid_current(); EXCEPTION WHEN others THEN NULL; END$$ -- refused
 DO $$DECLARE id BIGINT; BEGIN id := txid_current(); EXCEPTION WHEN others THEN NULL; END$$ -- refused
-DO $$BEGIN PERFORM current_setting('shared_buffers'); EXCEPTION WHEN others THEN NULL; END$$ -- refused
+DO $$BEGIN PERFORM current_setting('wal_buffers'); EXCEPTION WHEN others THEN NULL; END$$ -- refused
 DO $$BEGIN IF false THEN PERFORM txid_current(); END IF; END$$
 -- A function runs for every row of its subquery, whatever the outer query keeps.
 CREATE TABLE payees (id INT PRIMARY KEY, team INT)
