@@ -75,9 +75,9 @@ class Application:
     def _unpack_debian_packages(self) -> None:
         """Puts their programs into the environment. apt gets its own folder, so this needs no root."""
         apt = self._venv / "apt"
-        (apt / "partial").mkdir(parents=True)
-        (apt / "sources.list").write_text(DEBIAN)
-        places = {"Etc::sourcelist": apt / "sources.list", "Etc::sourceparts": "-", "State::lists": apt, "Cache": apt}
+        (apt / "lists" / "partial").mkdir(parents=True)
+        (apt / "debian.list").write_text(DEBIAN)
+        places = {"Etc::sourcelist": os.devnull, "Etc::sourceparts": apt, "State::lists": apt / "lists", "Cache": apt}
         options = [f"-oDir::{name}={place}" for name, place in places.items()]
         for command in (["update"], ["download", *self.debian]):
             subprocess.run(["apt-get", "-qq", *options, *command], cwd=apt, check=True)

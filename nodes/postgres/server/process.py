@@ -50,6 +50,7 @@ SETTINGS = {
     "log_checkpoints": "off", "fsync": "off", "synchronous_commit": "off", "full_page_writes": "off",
     "wal_level": "minimal", "max_wal_senders": 0, "max_wal_size": "32MB", "min_wal_size": "2MB", "wal_buffers": "1MB",
     "wal_writer_delay": "10s", "bgwriter_delay": "10s", "autovacuum": "off", "io_method": "sync", "jit": "off",
+    "max_replication_slots": 0,
     "max_logical_replication_workers": 0, "max_worker_processes": 0, "max_parallel_workers_per_gather": 0,
     "track_activities": "off", "track_counts": "off", "update_process_title": "off", "shared_buffers": "16MB",
     "dynamic_shared_memory_type": "mmap", "work_mem": tuning.WORK_MEM,

@@ -53,7 +53,7 @@ END $$;
 CREATE FUNCTION pg_catalog.txstore_is_tuning(name text) RETURNS bool IMMUTABLE LANGUAGE sql
     RETURN lower(name COLLATE "C") = ANY(:'tuning_settings'::text[]);
 
--- Returns whether a setting of this server holds for the store too. The last two lines have what monitors ask for: this
+-- Returns whether a setting of this server holds for the store too. The last three lines have what monitors ask for: this
 -- server's memory, and features that are off in both. Paths, addresses and the like must never be among them.
 CREATE FUNCTION pg_catalog.txstore_shares_setting(name text) RETURNS bool IMMUTABLE LANGUAGE sql
     RETURN txstore_is_tuning(name) OR name ~* ('^(server_.*|max_(function_args|identifier_length|index_keys|prepared_transactions)|block_size'
@@ -61,6 +61,7 @@ CREATE FUNCTION pg_catalog.txstore_shares_setting(name text) RETURNS bool IMMUTA
         '|default_text_search_config|standard_conforming_strings|backslash_quote|array_nulls|transform_null_equals'
         '|quote_all_identifiers|xml.*|password_encryption|session_replication_role'
         '|shared_buffers|autovacuum|archive_mode|wal_level|max_wal_senders|max_worker_processes|logging_collector'
+        '|autovacuum_max_workers|max_logical_replication_workers|max_replication_slots'
         '|track_(commit_timestamp|functions|io_timing|wal_io_timing))$');
 
 -- Returns whether a setting is an application's own, such as app.tenant.

@@ -3,6 +3,7 @@
 import io
 import unittest
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 
 import django
 import pgactivity
@@ -63,7 +64,7 @@ class Activity(unittest.TestCase):
 
     def test_a_blocker_is_named_and_terminated(self):
         execute("CREATE TABLE stock (id int PRIMARY KEY)")
-        with psycopg.connect(autocommit=True) as blocker:
+        with closing(psycopg.connect(autocommit=True)) as blocker:
             blocker.execute("BEGIN; LOCK TABLE stock IN EXCLUSIVE MODE")
             running, pid = self.start("INSERT INTO stock VALUES (1)")
             blocked = eventually(lambda: command("pglock --blocking -a activity_id -a blocking_activity_id"))

@@ -31,10 +31,11 @@ class Exporter(unittest.TestCase):
             cls.port = listener.getsockname()[1]
         command = ["prometheus-postgres-exporter", f"--web.listen-address=127.0.0.1:{cls.port}"]
         command += [f"--collector.{name}" for name in OPTIONAL_COLLECTORS]
-        login = "user=exporter password='only for this trial' sslmode=disable"
+        login = "user=exporter password=only-for-this-trial sslmode=disable"
         exporter = subprocess.Popen(command, env=os.environ | {"DATA_SOURCE_NAME": login})
         cls.addClassCleanup(exporter.wait)
         cls.addClassCleanup(exporter.terminate)
+        cls.enterClassContext(psycopg.connect())  # without an idle session, process_idle fails
         eventually(cls.is_listening)
 
     @classmethod

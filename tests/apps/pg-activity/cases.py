@@ -11,7 +11,7 @@ from waiting import eventually
 
 class Screen(unittest.TestCase):
     def setUp(self):
-        self.data = Data.pg_connect(dsn=f"dbname={os.environ['PGDATABASE']}")
+        self.data = Data.pg_connect(**{name: os.environ[f"PG{name.upper()}"] for name in ("port", "user", "database")})
         self.addCleanup(self.data.pg_conn.close)
 
     def test_the_header_describes_the_server(self):

@@ -29,6 +29,12 @@ def test_what_the_store_lacks_has_no_rows_or_no_values(connection: Connection) -
     assert connection.execute(conflicts).fetchall() == [(None,)]
 
 
+def test_the_limits_that_pg_activity_shows_are_known(connection: Connection) -> None:
+    limits = """SELECT current_setting('max_replication_slots'), current_setting('max_logical_replication_workers'),
+        current_setting('autovacuum_max_workers')::int > 0"""
+    assert connection.execute(limits).fetchall() == [("0", "0", True)]
+
+
 def test_the_addresses_and_the_start_time_are_those_of_the_sql_server(
     server: SqlServer, connection: Connection
 ) -> None:
