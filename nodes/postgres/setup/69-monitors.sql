@@ -16,7 +16,7 @@ END $$;
 -- a tool gives up at the first one, and PostgreSQL checks the right to call a function even if no row needs it.
 DO $$ DECLARE routine record; BEGIN
     FOR routine IN SELECT oid, proretset OR proallargtypes IS NOT NULL AS has_columns FROM pg_proc
-        WHERE oid < 12000 AND (oid = 'age(xid)'::regprocedure OR proname ~ ('^(mxid_age|pg_current_wal_\w*lsn'
+        WHERE oid < 12000 AND (oid = 'age(xid)'::regprocedure OR proname ~ ('^(mxid_age|pg_control_checkpoint|pg_current_wal_\w*lsn'
             '|pg_ls_(wal|tmp|archive_status)dir|pg_show_replication_origin_status|pg_stat_get_(archiver|bgwriter_\w+'
             '|buf_alloc|checkpointer_\w+|blocks_(fetched|hit)|db_conflict_(?!all)\w+|(xact_)?function_\w+|io|progress_info'
             '|recovery_prefetch|replication_slot|slru|subscription(_stats)?|wal(_receiver|_senders)?))$'))

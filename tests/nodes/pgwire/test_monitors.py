@@ -17,7 +17,7 @@ WITHOUT_ROWS = """pg_stat_replication pg_replication_slots pg_stat_replication_s
     pg_stat_slru pg_stat_subscription pg_stat_user_functions pg_stat_progress_vacuum pg_stat_progress_create_index
     pg_stat_recovery_prefetch pg_ls_waldir() pg_ls_tmpdir(1663) pg_stat_get_progress_info('VACUUM')"""
 WITH_NULLS = """pg_stat_archiver pg_stat_bgwriter pg_stat_checkpointer pg_stat_wal
-    pg_current_wal_lsn() age('3'::xid) mxid_age('1')"""
+    pg_control_checkpoint() pg_current_wal_lsn() age('3'::xid) mxid_age('1')"""
 
 
 def test_what_the_store_lacks_has_no_rows_or_no_values(connection: Connection) -> None:

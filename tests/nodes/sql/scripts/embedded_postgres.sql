@@ -48,7 +48,7 @@ SELECT pg_current_snapshot() -- refused
 SELECT setseed(0.5) -- refused
 SELECT inet_server_port() -- refused
 SELECT pg_postmaster_start_time() -- refused
-SELECT pg_control_checkpoint() -- refused
+SELECT pg_control_system() -- refused
 SELECT pg_total_relation_size('t') -- refused
 SELECT pg_relation_size('t') -- refused
 SELECT pg_database_size(current_database()) -- refused
