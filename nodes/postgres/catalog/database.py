@@ -596,6 +596,8 @@ class EmbeddedDatabase:
             return f"CALL txstore_load_extension({_list([entry.short_name, entry.script])})"
         if entry.kind == EntryKind.SCHEMA and temporary.schema_of(entry.name):
             return f"CALL txstore_create_temp_schema('{entry.short_name}')"
+        if entry.kind == EntryKind.SCHEMA and self._is_for_tools:
+            return f"{entry.script}; CALL txstore_renumber_schema({quote_literal(entry.sql_name)}, {table_oid(entry)})"
         if refresh := refresh_sql(entry):  # refreshing a materialized view would run its query
             populate = f"; CALL txstore_populate({quote_literal(entry.sql_name)})"
             entry = replace(entry, script=entry.script.removesuffix(refresh) + populate)
@@ -679,8 +681,8 @@ class EmbeddedDatabase:
         """
         if self._has_new_objects:
             loaded = filter(None, map(self.entries.table, self._unlisted))
-            table_ids = {str(table_oid(entry)) for entry in loaded if entry.kind == EntryKind.TABLE}
-            for id, obj in self.read_objects([id for id in table_ids if id not in self._objects]).items():
+            fixed_ids = {str(table_oid(entry)) for entry in loaded if entry.kind in (EntryKind.TABLE, EntryKind.SCHEMA)}
+            for id, obj in self.read_objects([id for id in fixed_ids if id not in self._objects]).items():
                 if id not in self._objects:
                     self._add_object(id, obj)
             self._unlisted.clear()
@@ -859,7 +861,9 @@ def type_id(entry: TableDef) -> int:
 
 
 def table_oid(entry: TableDef) -> int:
-    """Returns the id that a table has in pg_class. Other relations have different ones in each embedded database."""
+    """Returns the id that a table has in pg_class, or that tools see for a schema. Other relations have different ones
+    in each embedded database.
+    """
     return FIRST_TABLE_ID + (entry.first_id or entry.id)
 
 

@@ -197,6 +197,13 @@ DO $$ DECLARE view regclass; old text; new text; BEGIN
     END LOOP;
 END $$;
 
+-- Tools look for an object's owner under the id that pg_database shows. The other embedded databases are only copies.
+ALTER TABLE pg_shdepend RENAME TO txstore_real_pg_shdepend;
+CREATE VIEW pg_catalog.pg_shdepend AS SELECT d.oid AS dbid, classid, objid, objsubid, refclassid, refobjid, deptype, s.tableoid
+    FROM txstore_real_pg_shdepend AS s JOIN txstore_real_pg_database AS here ON here.oid = s.dbid, pg_database AS d
+    WHERE here.datname = txstore_real_current_database() AND d.datname = current_database() AND refobjid <> to_regrole('txstore');
+GRANT SELECT ON pg_catalog.pg_shdepend TO PUBLIC;
+
 -- The clock shows the time of txstore's transaction. It is NULL while stored rows are filled in, so that a CHECK which
 -- they once passed cannot refuse them now.
 DO $$ DECLARE name text; type text; BEGIN
@@ -363,7 +370,7 @@ DECLARE here oid := (SELECT oid FROM txstore_real_pg_database WHERE datname = tx
     UPDATE pg_description SET objoid = becomes WHERE (classoid, objoid) = (class, was);
     UPDATE pg_depend SET objid = becomes WHERE (classid, objid) = (class, was);
     UPDATE pg_depend SET refobjid = becomes WHERE (refclassid, refobjid) = (class, was);
-    UPDATE pg_shdepend SET objid = becomes WHERE (dbid, classid, objid) = (here, class, was);
+    UPDATE txstore_real_pg_shdepend SET objid = becomes WHERE (dbid, classid, objid) = (here, class, was);
 END $$;
 
 -- Gives a new type the object id `id`, and its array the next one. Nothing uses them yet.
@@ -422,6 +429,13 @@ DECLARE was oid := target; renumbered pg_class; BEGIN
     UPDATE pg_rewrite SET ev_class = becomes WHERE ev_class = was;
     CALL txstore_move_references('pg_class', was, becomes);
     DROP VIEW txstore_renumbered;
+END $$;
+
+-- Does the same for a new schema, which is still empty. pgAdmin finds everything in it by that id.
+CREATE PROCEDURE pg_catalog.txstore_renumber_schema(target regnamespace, becomes oid) SECURITY DEFINER LANGUAGE plpgsql
+    SET search_path = pg_catalog, pg_temp AS $$ BEGIN
+    UPDATE pg_namespace SET oid = becomes WHERE oid = target;
+    CALL txstore_move_references('pg_namespace', target, becomes);
 END $$;
 
 -- Returns the ids of all that may refuse a stored row of these tables: their CHECKs and indexes, each NOT NULL that is

@@ -120,8 +120,8 @@ END $$;
 
 -- Records which roles an object mentions, for DROP OWNED and REASSIGN OWNED.
 CREATE PROCEDURE pg_catalog.txstore_depend(here oid, class oid, id oid, part int, owner oid, acl jsonb) LANGUAGE sql AS $$
-    DELETE FROM pg_shdepend WHERE (dbid, classid, objid, objsubid) = (here, class, id, part);
-    INSERT INTO pg_shdepend SELECT here, class, id, part, 'pg_authid'::regclass, role,
+    DELETE FROM txstore_real_pg_shdepend WHERE (dbid, classid, objid, objsubid) = (here, class, id, part);
+    INSERT INTO txstore_real_pg_shdepend SELECT here, class, id, part, 'pg_authid'::regclass, role,
             CASE role WHEN owner THEN 'o' ELSE 'a' END::"char"
         FROM (SELECT r::int8::oid FROM jsonb_path_query(acl, '$[*][0, 1] ? (@ > 0)') AS r UNION SELECT owner) AS used (role)
         WHERE role >= 12000 AND (part = 0 OR role <> owner) $$;
@@ -131,7 +131,7 @@ DECLARE class oid := 'pg_default_acl'::regclass; id oid; each jsonb; BEGIN
     FOR id IN DELETE FROM pg_default_acl WHERE defaclnamespace = schema
         OR NOT EXISTS (SELECT FROM pg_authid WHERE oid = defaclrole) RETURNING oid  -- DROP SCHEMA could not name these
     LOOP
-        DELETE FROM pg_shdepend WHERE (dbid, classid, objid) = (here, class, id);
+        DELETE FROM txstore_real_pg_shdepend WHERE (dbid, classid, objid) = (here, class, id);
         DELETE FROM pg_depend WHERE (classid, objid) = (class, id);
     END LOOP;
     FOR each IN SELECT jsonb_array_elements(defaults) LOOP

@@ -218,3 +218,19 @@ def test_anonymous_records_have_postgresqls_binary_form(
     assert asyncio.run(read_with_asyncpg()) == [(1, "a", 7, "cat"), (2, "a", 7, None)]
     with pytest.raises(psycopg.errors.FeatureNotSupported, match="binary format of the type record"):
         connection.execute("SELECT (1, 2) UNION ALL SELECT (1, true)", binary=True)
+
+
+def test_pgadmin_finds_a_schema_and_its_owner_again_after_a_change(connection: Connection) -> None:
+    connection.execute("CREATE ROLE browser")
+    connection.execute("CREATE SCHEMA browsed AUTHORIZATION browser; COMMENT ON SCHEMA browsed IS 'kept'")
+    ((schema_id,),) = connection.execute("SELECT oid FROM pg_namespace WHERE nspname = 'browsed'")
+    connection.execute("GRANT USAGE ON SCHEMA browsed TO PUBLIC; CREATE TABLE browsed.t (id int)")
+    found_again = f"""SELECT relname, obj_description(relnamespace, 'pg_namespace'), refobjid::regrole::text, deptype
+        FROM pg_class JOIN pg_shdepend ON objid = relnamespace
+        WHERE relnamespace = {schema_id} AND dbid = (SELECT oid FROM pg_database WHERE datname = current_database())"""
+    assert answer(connection, found_again) == [("t", "kept", "browser", "o")]
+    with connection.transaction():
+        connection.execute("CREATE SCHEMA browsed_too; CREATE SCHEMA browsed_also")  # their ids are not final yet
+        assert answer(connection, found_again) == [("t", "kept", "browser", "o")]
+        connection.execute("DROP SCHEMA browsed, browsed_too, browsed_also CASCADE")
+    connection.execute("DROP ROLE browser")
