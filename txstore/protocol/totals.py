@@ -50,6 +50,7 @@ class DatabaseTotals(msgspec.Struct, array_like=True):
     tup_inserted: int = 0
     tup_updated: int = 0
     tup_deleted: int = 0
+    active_time: float = 0.0  # of the statements that have succeeded, in milliseconds
 
 
 class StatementsReset(msgspec.Struct, array_like=True, frozen=True):

@@ -42,6 +42,7 @@ class Totals:
         database = self._database(bound.database)
         if database is None:
             return
+        database.active_time += seconds * 1_000
         database.tup_returned += rows_read
         if bound.kind == PlanKind.SELECT:
             database.tup_fetched += bound.row_count if rows_read else 0

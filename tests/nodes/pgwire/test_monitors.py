@@ -29,6 +29,14 @@ def test_what_the_store_lacks_has_no_rows_or_no_values(connection: Connection) -
     assert connection.execute(conflicts).fetchall() == [(None,)]
 
 
+def test_no_column_is_null_for_which_postgres_exporter_would_drop_a_database(connection: Connection) -> None:
+    connection.execute("SELECT pg_sleep(0.01)")
+    required = """SELECT active_time > 0, num_nulls(datid, numbackends, xact_commit, xact_rollback, blks_read, blks_hit,
+        tup_returned, tup_fetched, tup_inserted, tup_updated, tup_deleted, conflicts, temp_files, temp_bytes, deadlocks,
+        blk_read_time, blk_write_time) FROM pg_stat_database WHERE datname = current_database()"""
+    assert connection.execute(required).fetchall() == [(True, 0)]
+
+
 def test_the_limits_that_pg_activity_shows_are_known(connection: Connection) -> None:
     limits = """SELECT current_setting('max_replication_slots'), current_setting('max_logical_replication_workers'),
         current_setting('autovacuum_max_workers')::int > 0"""

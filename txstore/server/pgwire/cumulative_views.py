@@ -37,6 +37,8 @@ Row = dict[str, object]
 CUMULATIVE_SETS = (RowSet.STATEMENTS, RowSet.STATEMENTS_INFO, RowSet.DATABASES)
 MAX_STATEMENTS = 5_000  # PostgreSQL's default
 _DATABASE_COUNTERS = [name for name in DatabaseTotals.__struct_fields__ if name not in ("namespace", "since_us")]
+# Nothing counts these. They cannot be NULL, because postgres-exporter then drops all figures of the database.
+_ALWAYS_ZERO = ("conflicts", "blks_read", "blks_hit", "blk_read_time", "blk_write_time", "temp_files", "temp_bytes")
 
 
 class ClusterTotals:
@@ -158,8 +160,7 @@ class CumulativeViews:
 
 def _database_row(name: str, namespace: str, totals: ClusterTotals) -> Row:
     row: Row = {counter: totals.databases[namespace][counter] for counter in _DATABASE_COUNTERS}
-    # PostgreSQL's `conflicts` are the queries that a standby has cancelled for its recovery, which never happens here.
-    return row | {"datname": name, "conflicts": 0, "stats_reset": _time(totals.since_us)}
+    return row | dict.fromkeys(_ALWAYS_ZERO, 0) | {"datname": name, "stats_reset": _time(totals.since_us)}
 
 
 def _statement_row(totals: StatementTotals, database: str, visible_roles: list[int] | None) -> Row:
