@@ -6,14 +6,17 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from contextlib import suppress
 from functools import partial
 from itertools import chain, islice
 
 from nodes.constants import ORACLE_GROUP
+from nodes.core.engine import StoreBlocked
 from nodes.core.locks import Mode, Resource
 from nodes.core.replicated_log import TICK_MS
 from nodes.core.txn.gateway.attempt import AttemptState
 from nodes.core.txn.participant.execution import Participant
+from nodes.core.txn.participant.state_machine import Shard
 from nodes.gateway.base.errors import describe_lock, key_values
 from nodes.gateway.base.ownership import SYSTEM_USER
 from nodes.gateway.base.snapshots import SnapshotUsage
@@ -25,7 +28,7 @@ from nodes.recorders.lock_waits import participant_of
 from nodes.replicas.driver import Driver, Group
 from nodes.sql.schema import EntryKind
 from nodes.workers.tasks import MeasureTables
-from txstore.errors import StoreError, TransactionAborted
+from txstore.errors import ReplicaStopped, StoreError, TransactionAborted
 from txstore.protocol import ids
 from txstore.protocol.messages import ActivityRequest, CancelRequest, StatisticsRequest, WorkloadRequest
 from txstore.protocol.namespaces import namespace_of
@@ -40,9 +43,11 @@ STATEMENTS_SHOWN = 3
 CHARACTERS_SHOWN = 500
 KEY_BYTES_SHOWN = 1_000  # a key can have a megabyte, and decoding many of those would block the event loop
 MEASURE_MS = 600_000  # the timeout for measuring the tables of one shard
-# The next measurement waits for MEASURE_AGAIN_TICKS, plus MEASURE_PAUSE times as long as the last one took.
-MEASURE_AGAIN_TICKS = 200
+MEASURE_AGAIN_TICKS = 200  # sizes are good for this long, unless a request wants fresh ones
+# Any user can ask, so each measurement costs a pause of MEASURE_PAUSE times its length. Earlier idle time counts
+# towards that, up to MEASURE_CREDIT_TICKS, so that small shards have fresh sizes for many statements in a row.
 MEASURE_PAUSE = 20
+MEASURE_CREDIT_TICKS = 1_200
 
 
 class WorkloadReport:
@@ -53,8 +58,10 @@ class WorkloadReport:
 
     def __init__(self) -> None:
         self._sizes: dict[str, list[TableSize]] = {}
-        self._measure_at: dict[str, int] = {}
-        self._measuring: set[str] = set()
+        # These three have a tick for each shard.
+        self._stale_at: dict[str, int] = {}
+        self._paid_at: dict[str, int] = {}  # when the pauses for all measurements so far are over
+        self._measuring: dict[str, int] = {}  # the timeout; a replica that stops never reports the end
 
     def respond(self, driver: Driver, query: WorkloadRequest) -> Workload:
         """Returns this node's part of the answer."""
@@ -67,19 +74,34 @@ class WorkloadReport:
         # The request is for table sizes. It gets the last ones, and starts the measurements that are due.
         live = set(driver.shards.names)
         self._sizes = {name: sizes for name, sizes in self._sizes.items() if name in live}
+        self._measuring = {name: timeout for name, timeout in self._measuring.items() if timeout > driver.now}
         led = [group for group in driver.groups.values() if participant_of(group.machine) and group.group in live]
         for group in led:
-            if driver.now >= self._measure_at.get(group.group, 0):
-                self._measure_at[group.group] = driver.now + MEASURE_MS // TICK_MS
-                self._measuring.add(group.group)
-                callback = partial(self._measured, group, driver.now)
-                group.work(MeasureTables(group.group), SYSTEM_USER, MEASURE_MS, callback)
-        sizes = [size for group in led for size in self._sizes.get(group.group, [])]
-        return Workload(sizes=sizes, measuring=sum(group.group in self._measuring for group in led))
+            is_wanted = query.is_fresh or driver.now >= self._stale_at.get(group.group, 0)
+            is_affordable = driver.now >= self._paid_at.get(group.group, 0)
+            if is_wanted and is_affordable and group.group not in self._measuring:
+                self._measure(group)
+        measured = [group.group for group in led if group.group in self._sizes]
+        sizes = [size for name in measured for size in self._sizes[name]]
+        return Workload(sizes=sizes, measuring=sum(group.group in self._measuring for group in led), measured=measured)
+
+    def _measure(self, group: Group) -> None:
+        """Starts a measurement, for which the shard first writes the commits that it has only in memory."""
+        assert isinstance(group.machine, Shard), "only shards have tables"
+        try:
+            with suppress(StoreBlocked):
+                group.machine.state.flush()
+        except ReplicaStopped as stopped:
+            group.fail(stopped)
+            return
+        self._measuring[group.group] = group.now + MEASURE_MS // TICK_MS
+        group.work(MeasureTables(group.group), SYSTEM_USER, MEASURE_MS, partial(self._measured, group, group.now))
 
     def _measured(self, group: Group, begun_at: int, sizes: list[TableSize] | None, error: StoreError | None) -> None:
-        self._measure_at[group.group] = group.now + MEASURE_AGAIN_TICKS + MEASURE_PAUSE * (group.now - begun_at)
-        self._measuring.discard(group.group)
+        paid_at = max(self._paid_at.get(group.group, -MEASURE_CREDIT_TICKS), group.now - MEASURE_CREDIT_TICKS)
+        self._paid_at[group.group] = paid_at + MEASURE_PAUSE * max(1, group.now - begun_at)
+        self._stale_at[group.group] = group.now + MEASURE_AGAIN_TICKS
+        self._measuring.pop(group.group, None)
         if sizes is not None:
             self._sizes[group.group] = sizes
 
@@ -93,6 +115,7 @@ def merged(responses: Iterable[Workload], unreachable: list[int]) -> Workload:
         total.periods += response.periods
         total.sizes += response.sizes
         total.measuring += response.measuring
+        total.measured += response.measured
         total.omitted += response.omitted
         total.omitted_locks += response.omitted_locks
     return total

@@ -327,6 +327,7 @@ class GatherPlan(msgspec.Struct, array_like=True):
     own_scan: Scan | None = None  # the rows that a statement with code changes, if it names their keys
     draws_per_row: list[int] = []  # the values that one row takes from each of the `sequences`; see `sequences_for`
     shown_keys: list[int] = []  # ids of the tables and indexes whose keys an error may show (gather/duplicates.py)
+    reads_estimates: bool = False  # it reads pg_class, and names reltuples or relpages
 
     def sequences_for(self, row_count: int, is_bound: bool = False) -> list[tuple[TableDef, int]]:
         """Returns `sequences` with their numbers of values, for an INSERT of `row_count` rows from a function such as

@@ -108,7 +108,7 @@ class MeasureTables(msgspec.Struct, array_like=True, tag="measure"):
 
     def run(self, evaluator: StoreView) -> list[TableSize]:
         sizes = [
-            TableSize(table.name, self.shard, *evaluator.size_of(table))
+            TableSize(table.name, self.shard, *evaluator.size_of(table), table.id)
             for table in evaluator.tables()
             if table.kind == EntryKind.TABLE or table.is_stored_index
         ]

@@ -384,13 +384,14 @@ class BaseCluster(BulkMixin, FeedMixin, LockMixin):
         """
         return await self._workload(lambda n, ms: messages.StatisticsRequest(n, dict(after or {})), timeout)
 
-    async def table_sizes(self, timeout: float | None = None) -> Workload:
+    async def table_sizes(self, timeout: float | None = None, *, fresh: bool = False) -> Workload:
         """Returns a `Workload` with the last measured `sizes` of the tables, and starts a new measurement if one is
         due.
 
         The call does not wait for that measurement, so the first call finds no sizes. Ask again until `measuring` is 0.
+        With `fresh`, a measurement is due even if the last one is under ten seconds old.
         """
-        return await self._workload(lambda n, ms: messages.TableSizesRequest(n), timeout)
+        return await self._workload(lambda n, ms: messages.TableSizesRequest(n, fresh), timeout)
 
     async def transactions(
         self,

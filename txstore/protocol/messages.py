@@ -473,9 +473,13 @@ class StatisticsRequest(ClientMessage, array_like=True, tag=141):
 
 
 class TableSizesRequest(ClientMessage, array_like=True, tag=142):
-    """Asks for the size of each table on each shard. The answer is WorkloadResponse."""
+    """Asks for the size of each table on each shard. The answer is WorkloadResponse.
+
+    If it `is_fresh`, the shards measure again even if they have just done so, as far as they can afford that.
+    """
 
     request_id: int
+    is_fresh: bool = False
 
 
 class CancelRequest(ClientMessage, array_like=True, tag=143):

@@ -17,7 +17,7 @@ import msgspec
 
 from txstore.errors import ErrorInfo
 from txstore.protocol.requests import Request
-from txstore.protocol.statistics_views import RowSet
+from txstore.protocol.statistics_views import RowSet, TableScope
 
 WINDOW_BYTES = 256 << 10
 ACKNOWLEDGE_BYTES = WINDOW_BYTES // 4  # this much is acknowledged even if there is no data to send with it
@@ -267,7 +267,14 @@ class ReadClusterRows(Item):
     visible_roles: list[int] | None
 
 
-Question = ReadClusterRows | ReadCatalogs | CheckAccount | EditRoles | SignalBackend | FindSessions
+class ReadTableRows(Item):
+    """Asks for the sizes or the statistics of the tables in a scope. The answer's value is ClusterRows."""
+
+    wanted: RowSet
+    scope: TableScope
+
+
+Question = ReadClusterRows | ReadTableRows | ReadCatalogs | CheckAccount | EditRoles | SignalBackend | FindSessions
 
 
 class Call(Item):

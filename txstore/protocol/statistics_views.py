@@ -17,6 +17,9 @@ class RowSet(StrEnum):
     ACTIVITY = "activity"  # pg_stat_activity
     LOCKS = "locks"  # pg_locks
     BLOCKERS = "blockers"  # pg_blocking_pids
+    # These two are JSON objects (txstore/server/pgwire/table_views.py), and 64-tables.sql reads them.
+    SIZES = "sizes"  # the size functions, and the estimates in pg_class
+    TABLES = "tables"  # pg_stat_all_tables and pg_stat_all_indexes
 
 
 class ClusterRows(msgspec.Struct, array_like=True):
@@ -27,3 +30,35 @@ class ClusterRows(msgspec.Struct, array_like=True):
 
     sets: dict[str, str]
     gaps: list[str]
+
+
+class ScopedIndex(msgspec.Struct, array_like=True):
+    """An index of a `ScopedTable`. It `is_stored` if it has entries of its own, and it `is_table_key` if it stands for
+    the order in which the table is stored.
+    """
+
+    id: int
+    first_id: int
+    name: str
+    is_stored: bool
+    is_table_key: bool
+
+
+class ScopedTable(msgspec.Struct, array_like=True):
+    """A table in a `TableScope`. Its rows are stored under `id`, which TRUNCATE changes, and its counters under
+    `first_id`. It `is_readable` if the role has SELECT on it.
+    """
+
+    id: int
+    first_id: int
+    oid: int
+    is_temporary: bool
+    is_readable: bool
+    indexes: list[ScopedIndex] = []
+
+
+class TableScope(msgspec.Struct, array_like=True):
+    """The `tables` of a session's database, and the `databases` whose sizes it may see, as namespaces by name."""
+
+    tables: list[ScopedTable]
+    databases: dict[str, str]

@@ -161,6 +161,7 @@ class TableSize(msgspec.Struct, array_like=True):
     rows: int
     bytes: int
     history_bytes: int
+    id: int = 0  # of the table's entry in the catalog
 
 
 class Workload(msgspec.Struct, array_like=True):
@@ -177,6 +178,7 @@ class Workload(msgspec.Struct, array_like=True):
     unreachable: list[int] = []
     omitted_locks: int = 0  # counts the shards whose `table_locks` are incomplete
     measuring: int = 0
+    measured: list[str] = []  # the shards whose `sizes` are there
 
 
 class TxnSearch(msgspec.Struct, array_like=True, frozen=True):

@@ -12,6 +12,7 @@ the privileges here.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from enum import IntEnum, auto
 
 from msgspec.structs import replace
@@ -93,6 +94,17 @@ class Authorizer:
         self._follow()
         roles = self._roles.of(self._resolve(user, context)[0].role_id)
         return None if ADMIN in roles else sorted(roles)
+
+    def privilege_test(self, user: int, context: StatementContext) -> Callable[[str, TableDef], bool]:
+        """Returns a function that says whether the context's current role has a privilege on a database, or on an entry
+        of its own database. Raises BadRequest.
+        """
+        self._follow()
+        role = self._resolve(user, context)[0].role_id
+        database = require_database(self._catalog.table, context.database)
+        return lambda privilege, entry: self._roles.holds(
+            role, privilege, entry, entry if entry.kind == EntryKind.DATABASE else database
+        )
 
     def role_name(self, id: int) -> str:
         """Returns the name of a role, or "" if it has been dropped."""

@@ -443,6 +443,9 @@ class Evaluation:
         if not self._database.connection.database and self._may_read_catalogs():
             self._database.count_dead_entries(1 + len(plan.tables))
             script += ["CALL txstore_hide_sizes()"]
+        if estimates := effects.estimates_sql(work.gathered):
+            self._database.count_dead_entries(len(self._database.entries.by_name))
+            script += estimates
         script += (
             [set_sequences_sql([sequence for sequence, _ in plan.sequences], work.seq_states)] if plan.sequences else []
         )

@@ -81,6 +81,8 @@ _CODE_KINDS = {"DOSTMT": PlanKind.BLOCK, "CALLSTMT": PlanKind.CALL}
 _RAW_NODES = re.compile(
     r"\A(\(\{QUERY[^{]*\{(?:DO|CALL)STMT)\s.*?(?<!\\)[)}](\}\s:resultRelation\s|\s:funcexpr\s)", re.S
 )
+_PG_CLASS = 1259  # the id of this catalog
+_ESTIMATES = re.compile("reltuples|relpages", re.I)
 _EXPLAIN = "EXPLAIN (GENERIC_PLAN, COSTS OFF) "
 _WITH_DATES: tuple[str, ...] = ("DATE", "TIMESTAMP", "TSRANGE", "TSMULTIRANGE", "TSTZ")  # prefixes of the types' names
 # Lists the columns of each index, and whether it may refuse a value for another reason than its length.
@@ -140,7 +142,10 @@ def _analyse(database: EmbeddedDatabase, sql: str, style: ParameterStyle, in_pag
     if stmt.is_explained:
         _mark_explained(database, plan, sql, query)
 
-    if plan.kind in (PlanKind.BLOCK, PlanKind.CALL) or _runs_code(database, query):
+    runs_code = plan.kind in (PlanKind.BLOCK, PlanKind.CALL) or _runs_code(database, query)
+    if runs_code or database.context.refilled:
+        refuse_named_sizes(database, query)
+    if runs_code:
         return _plan_code(database, plan, stmt.sql, query)
     permission_checks.check(database, plan, query, referenced, lambda: _generic_plan(database, stmt.sql, referenced))
     if plan.denial is not None:
@@ -528,7 +533,8 @@ def _plan_gathered(database: EmbeddedDatabase, plan: Plan, sql: str, loaded: lis
     planner = GatherPlanner(gather_plan, database.entries, database.entry_of, database)
     called = {database.function(node["funcid"]) for node in tree.walk(statement) if node[""] == "FUNCEXPR"}
     gather_plan.notifies = "pg_notify" in called
-    gather_plan.has_effects = any(map(effects.FUNCTIONS.fullmatch, called))
+    gather_plan.reads_estimates = _reads_estimates(database, sql, statement)
+    gather_plan.has_effects = gather_plan.reads_estimates or any(map(effects.FUNCTIONS.fullmatch, called))
     planner.read(statement, loaded, in_pages and not plan.changed and not plan.is_explained)
     gathered = planner.plan
     if plan.pushdown is not None and not in_pages and not uses_index(gathered):
@@ -554,6 +560,19 @@ def _plan_gathered(database: EmbeddedDatabase, plan: Plan, sql: str, loaded: lis
         # The embedded database for tools has keywords in its views, which would show its own session and clock.
         has_keywords = any(mentions_keywords(entry.script) for entry in used if entry.kind == EntryKind.VIEW)
         gathered.reads_catalogs = not gathered.tables and not plan.changed and not has_keywords
+
+
+def _reads_estimates(database: EmbeddedDatabase, sql: str, statement: Node) -> bool:
+    """Returns whether a planned statement reads pg_class, and it or one of its views names reltuples or relpages.
+
+    `SELECT *` does not count, because drivers and tools send that often, and must not wait for the shards.
+    """
+    ids = list(tree.numbers(statement["relationOids"]))
+    if _PG_CLASS not in ids or database.context.refilled:
+        return False
+    entries = filter(None, [database.entry_of(str(id)) for id in ids])
+    texts = [sql, *[entry.script for entry in entries if entry.kind == EntryKind.VIEW]]
+    return any(text.uses_name(source, _ESTIMATES) for source in texts)
 
 
 def _bind_in_advance(
@@ -641,7 +660,7 @@ _COMPARING = ("OPEXPR", "SCALARARRAYOPEXPR", "TARGETENTRY", "WINDOWFUNC", "RANGE
 
 def refuse_physical(database: EmbeddedDatabase, query: Node) -> None:
     """Raises NotSupported if the answer would depend on how the embedded database stores the rows, as with system
-    columns, the sizes of relations, or a repeatable TABLESAMPLE.
+    columns or a repeatable TABLESAMPLE.
     """
     nodes = list(tree.walk(query))
     for node in nodes:
@@ -649,10 +668,6 @@ def refuse_physical(database: EmbeddedDatabase, query: Node) -> None:
             raise NotSupported("TABLESAMPLE with REPEATABLE: choose the rows by a hash of their key")
         if node[""] == "CURRENTOFEXPR":
             raise NotSupported("WHERE CURRENT OF: name the row by its primary key")
-        is_size = node[""] == "FUNCEXPR" and _SIZES.fullmatch(database.function(node["funcid"]))
-        # Tools that list tables pass a column as the argument. That is allowed, and gives NULL (setup/10-base.sql).
-        if is_size and all(argument[""] != "VAR" for argument in tree.walk(node["args"])):
-            raise NotSupported(f"the function {database.function(node['funcid'])}: the admin shows the store's sizes")
     columns = [node for node in nodes if _system_column(node)]
     # This concerns only users' tables ("r") and materialized views ("m"), and not PostgreSQL's catalogs.
     if columns and any(node.get("relkind") in ("r", "m") and int(node["relid"]) >= FIRST_USER_ID for node in nodes):
@@ -662,6 +677,20 @@ def refuse_physical(database: EmbeddedDatabase, query: Node) -> None:
             allowed.update([id(node) for node in tree.walk(view)])
         for name in [_system_column(column) for column in columns if id(column) not in allowed]:
             raise NotSupported(f"the system column {name}: use the primary key, or a column of your own")
+
+
+def refuse_named_sizes(database: EmbeddedDatabase, query: Node) -> None:
+    """Raises NotSupported for the size of a named object, in a statement that gets no sizes (setup/64-tables.sql).
+
+    Code that lists tables passes a column as the argument. That is allowed, and gives NULL.
+    """
+    for node in tree.walk(query):
+        is_size = node[""] == "FUNCEXPR" and _SIZES.fullmatch(database.function(node["funcid"]))
+        if is_size and all(argument[""] != "VAR" for argument in tree.walk(node["args"])):
+            raise NotSupported(
+                f"{database.function(node['funcid'])} in a materialized view, or in a statement that runs a function or"
+                " a trigger of a user: read it in a plain query"
+            )
 
 
 def refuse_physical_conversion(ddl: str) -> None:

@@ -20,7 +20,7 @@ from nodes.pgwire import tuning
 from nodes.postgres.client.connection import PostgresConnection, quote_literal
 from nodes.sql.catalog import Catalog
 from nodes.sql.interruptions import MissingLock
-from nodes.sql.plan import GatherPlan
+from nodes.sql.plan import GatherPlan, GatherStatement
 from nodes.sql.schema import SequenceState
 from txstore.errors import NotSupported, TooLarge
 from txstore.protocol import effects, notifications
@@ -30,6 +30,7 @@ from txstore.protocol.statistics_views import RowSet
 MAX_LOCK_CALLS = 10_000  # a failed statement passes on at most this many calls on advisory locks
 # These functions have effects, or may stop the statement to ask its session for the rows of a statistics view.
 FUNCTIONS = re.compile(
+    r"pg_((total_)?relation|table|indexes|database|tablespace)_size|pg_stat_get_live_tuples|txstore_figures|"
     r"pg_notify|set_config|pg_trgm[.]set_limit|pg_(try_)?advisory_\w+"
     r"|pg_stat_get_activity|pg_lock_status|pg_blocking_pids|txstore_cluster_rows"
 )
@@ -63,6 +64,18 @@ def cluster_rows_sql(plan: GatherPlan, sets: dict[str, str] | None) -> list[str]
         return []
     settings = [f"SET LOCAL txstore.rows_{RowSet(name)} = {quote_literal(rows)}" for name, rows in (sets or {}).items()]
     return ["SET LOCAL txstore.may_read_rows = on", *settings]
+
+
+def estimates_sql(gathered: GatherStatement) -> list[str]:
+    """Returns the statement that puts the shards' figures into pg_class, if the statement asks for them.
+
+    Raises the error of `MissingLock` if its session must bring them first. Without a session, they stay unknown.
+    """
+    if not gathered.plan.reads_estimates or "pid" not in msgspec.json.decode(gathered.session or "{}"):
+        return []
+    if RowSet.SIZES not in (gathered.cluster_rows or {}):
+        raise MissingLock(Effect(EffectKind.NEEDS_ROWS, RowSet.SIZES.value, None)).as_error()
+    return ["CALL txstore_show_estimates()"]
 
 
 def session_after(session: str, earlier: Sequence[Effect], entries: Catalog) -> str:

@@ -13,17 +13,6 @@ DECLARE name text := (SELECT proname FROM pg_proc WHERE oid = target); BEGIN
         name, pg_get_function_arguments(target), pg_get_function_result(target), 'BEGIN ' || body || '; END');
 END $$;
 
--- Sizes and row counts are unknown. Tools ask for them when they list tables, and planning/analysis.py refuses other
--- uses.
-DO $$ DECLARE each regprocedure; BEGIN
-    FOR each IN SELECT oid FROM pg_proc
-        WHERE proname ~ '^pg_(((total_)?relation|table|indexes|database|tablespace)_size|stat_get_live_tuples)$'
-    LOOP
-        CALL txstore_replace(each, 'RETURN NULL');
-        EXECUTE format('REVOKE EXECUTE ON FUNCTION %1$s FROM PUBLIC; GRANT EXECUTE ON FUNCTION %1$s TO txstore', each);
-    END LOOP;
-END $$;
-
 -- The sizes in pg_class count the rows that were loaded, also those that a view hides. Until the rollback, they are
 -- those of new relations. The planner then goes by the files.
 CREATE PROCEDURE pg_catalog.txstore_hide_sizes() SECURITY DEFINER LANGUAGE plpgsql

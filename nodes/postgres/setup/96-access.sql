@@ -11,6 +11,7 @@ DO $$ DECLARE routine regprocedure; BEGIN
         'refuse', 'session', 'setting', 'shares_setting', 'shown_schemas', 'time_words', 'tsmultirange', 'tstzmultirange', 'write_out',
         'write_out_built_in', 'keyed_hash', 'random_block', 'random_bytes', 'repeatable_sample', 'repeatable_uuid', 'with_own_clock',
         'cluster_rows',
+        'figures',
         -- We add calls of these to the statements, the code and the tables of users.
         'check_concurrent_refresh', 'fingerprint', 'mark', 'planner', 'record', 'refuse_code', 'styles', 'version', 'without_set',
         'lock_table', 'number_planning', 'refuse_hiding', 'without_concurrently', 'without_lock')

@@ -125,6 +125,7 @@ def test_users_can_call_only_the_reviewed_routines(superuser):
         "pg_notify",
         "set_config",
         "txstore_cluster_rows",
+        "txstore_figures",
         "txstore_mark",
         "txstore_number_planning",
     }

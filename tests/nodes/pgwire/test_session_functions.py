@@ -72,7 +72,7 @@ def test_expressions_and_catalogs_know_the_session(server: SqlServer, connection
         "usename FROM pg_user WHERE usename = current_user": "reader",
         "has_table_privilege(user, 'seen', 'select') AND NOT has_table_privilege('seen', 'insert')": True,
         "count(*) FROM pg_tables WHERE tableowner = current_user": 0,
-        "n_live_tup FROM pg_stat_user_tables WHERE relname = 'seen'": None,
+        "n_dead_tup FROM pg_stat_user_tables WHERE relname = 'seen'": None,
     }
     server.add_users()
     connection.execute("CREATE TABLE seen ()")

@@ -36,6 +36,7 @@ from txstore.server.pgwire.channel import FrontendChannel
 from txstore.server.pgwire.links import Links
 from txstore.server.pgwire.relay import Relay
 from txstore.server.pgwire.statistics_views import StatisticsViews
+from txstore.server.pgwire.table_views import TableViews
 from txstore.server.state import follower
 
 MAX_UNAUTHENTICATED = 256
@@ -60,6 +61,7 @@ class PgwireServer:
         self._cancelling = WeakValueDictionary[str, asyncio.Lock]()  # by address
         self._links = Links(self._answer)
         self._statistics_views = StatisticsViews(self._links)
+        self._table_views = TableViews(self._links)
 
     async def serve(self, address: str, port: int) -> None:
         """Runs until SIGTERM or SIGINT. It then closes its links, upon which the nodes roll back the
@@ -183,6 +185,8 @@ class PgwireServer:
                 return await self._links.client.on_behalf_of(user).submit(request, in_order=True)
             case relay.ReadClusterRows():
                 return await self._statistics_views.answer(question)
+            case relay.ReadTableRows(wanted, scope):
+                return await self._table_views.answer(wanted, scope)
             case relay.CheckAccount(account):
                 return await users.recheck(account)
             case relay.EditRoles(account):

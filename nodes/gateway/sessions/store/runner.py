@@ -30,6 +30,7 @@ import msgspec
 from msgspec.structs import replace
 
 from nodes.gateway.base.restarts import Reason, mark_as_writes, with_restarts
+from nodes.gateway.base.table_scope import table_scope
 from nodes.gateway.sessions.store import object_ids, result_sets
 from nodes.gateway.sessions.store.requests import Requester
 from nodes.gateway.sessions.store.result_sets import ResultSet
@@ -43,7 +44,7 @@ from txstore.errors import BadRequest, KeyReused, NotFound, NotSupported, Result
 from txstore.protocol import effects
 from txstore.protocol.classifier import CommandKind
 from txstore.protocol.effects import Effect, EffectKind
-from txstore.protocol.relay import ReadClusterRows
+from txstore.protocol.relay import ReadClusterRows, ReadTableRows
 from txstore.protocol.requests import (
     END_OF_SHARD,
     LEFT_OUT,
@@ -472,13 +473,22 @@ class SessionRunner:
         roles = self._gateway.statements.authorizer.visible_roles(self._user.account.id, self._settings.context)
         interrupts = self._transactions.interrupts
         interrupts.begin_request()
-        answer = self._user.link.call(ReadClusterRows(wanted, roles))
+        answer = self._user.link.call(self._question(wanted, roles))
         rows = msgspec.convert(await interrupts.wait(answer, answer.cancel), ClusterRows)
         self._rows_memory.append(self._user.hold_while_referenced(sum(map(getsizeof, rows.sets.values()))))
         self._user.check_memory_limit()
         statement.cluster_rows = (statement.cluster_rows or {}) | rows.sets
         for gap in rows.gaps:
             self._warn("WARNING", "01000", f"the statistics views are incomplete: {gap}")
+
+    def _question(self, wanted: RowSet, roles: list[int] | None) -> ReadClusterRows | ReadTableRows:
+        """Returns the question for a set of rows. `roles` is the result of `Authorizer.visible_roles`."""
+        if wanted not in (RowSet.SIZES, RowSet.TABLES):
+            return ReadClusterRows(wanted, roles)
+        context = self._settings.context
+        holds = self._gateway.statements.authorizer.privilege_test(self._user.account.id, context)
+        scope = table_scope(self._gateway.catalog, context.database, lambda *right: roles is None or holds(*right))
+        return ReadTableRows(wanted, scope)
 
     def _send_notices(self, notices: list[dict[str, str]]) -> None:
         left_out = [notice for notice in notices if notice.get("sqlstate") == LEFT_OUT]

@@ -1,0 +1,158 @@
+"""Collects the figures behind the size functions, pg_class.reltuples and pg_stat_user_tables (decision 036).
+
+The sources are those of the admin's page Tables: the sizes that the shards measure, and the nodes' statistics.
+
+Both sets are JSON objects. The key of a table is its oid, and that of an index is "oid of its table/name".
+
+- `sizes` has `rows`, `bytes`, `table_bytes` and `index_bytes` for each. It also has the sizes of the `databases` by
+  name, and their `total`.
+- `tables` has the columns of pg_stat_all_tables or pg_stat_all_indexes for each.
+
+*Invariant*: a size that some shard has not measured is left out, because a part of the sum would mislead.
+"""
+
+import asyncio
+from collections import Counter, defaultdict
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+from time import monotonic
+
+import msgspec
+
+from txstore.errors import StoreError, TooLarge
+from txstore.protocol.limits import MAX_MESSAGE_BYTES
+from txstore.protocol.namespaces import namespace_of
+from txstore.protocol.statistics_views import ClusterRows, RowSet, ScopedTable, TableScope
+from txstore.protocol.workload import TableSize
+from txstore.server.pgwire.admin_client import TIMEOUT_S
+from txstore.server.pgwire.links import Links
+
+Row = dict[str, int | None]
+
+MEASURE_WAIT_S = 5
+MEASURE_POLL_S = 0.02
+
+
+@dataclass
+class ClusterSizes:
+    """The sums over all shards, with one replica of each.
+
+    `entries` has the tables and indexes by id. `databases` has the bytes by namespace, or None without all shards.
+    """
+
+    entries: dict[int, TableSize] = field(default_factory=dict)
+    databases: Counter[str] | None = None
+    gaps: list[str] = field(default_factory=list)
+
+
+class TableViews:
+    """Answers the sessions of this SQL server that need the figures of tables.
+
+    Any user may ask, so only one collection runs at a time. Those who ask meanwhile share the next one.
+    """
+
+    def __init__(self, links: Links) -> None:
+        self._links = links
+        self._collecting = asyncio.Lock()
+        self._next: asyncio.Task[ClusterSizes] | None = None  # the collection that has not begun yet
+        self._is_slow = False  # the last collection has not seen the end of its measurement
+
+    async def answer(self, wanted: RowSet, scope: TableScope) -> ClusterRows:
+        """Returns the wanted set, and always the sizes. Raises TooLarge."""
+        if self._next is None:
+            self._next = asyncio.create_task(self._collect())
+        sizes = await asyncio.shield(self._next)
+        gaps = list(sizes.gaps)
+        sets = {RowSet.SIZES.value: msgspec.json.encode(size_rows(sizes, scope))}
+        if wanted == RowSet.TABLES:
+            sets[wanted.value] = msgspec.json.encode(dict(statistics_rows(sizes, scope)))
+        if sum(map(len, sets.values())) > MAX_MESSAGE_BYTES:
+            raise TooLarge("the database has too many tables to list their statistics in SQL: use the admin")
+        return ClusterRows({name: rows.decode() for name, rows in sets.items()}, gaps)
+
+    async def _collect(self) -> ClusterSizes:
+        async with self._collecting:
+            self._next = None
+            try:
+                return await self._measure()
+            except StoreError as error:
+                return ClusterSizes(gaps=[f"the sizes of tables are unknown: {error}"])
+
+    async def _measure(self) -> ClusterSizes:
+        """Has the shards measure, and waits a little for that. If it takes longer, the previous sizes serve, and later
+        statements do not wait for the same measurement again.
+        """
+        client = self._links.client
+        deadline = monotonic() + (0 if self._is_slow else MEASURE_WAIT_S)
+        answer = await client.table_sizes(TIMEOUT_S, fresh=True)
+        while answer.measuring and monotonic() < deadline:
+            await asyncio.sleep(MEASURE_POLL_S)
+            answer = await client.table_sizes(TIMEOUT_S)
+        self._is_slow = answer.measuring > 0
+        shards = {shard.name for shard in await client.shards(TIMEOUT_S) if shard.slots}
+        return summed(answer.sizes, shards, set(answer.measured))
+
+
+def summed(sizes: list[TableSize], shards: set[str], measured: set[str]) -> ClusterSizes:
+    """Adds up the sizes on the live `shards`, of which those in `measured` have reported theirs."""
+    if missing := shards - measured:
+        return ClusterSizes(
+            gaps=[f"the sizes of tables are unknown until {', '.join(sorted(missing))} has measured them"]
+        )
+    # While a leader moves, two nodes may report the same shard.
+    by_entry = defaultdict[int, dict[str, TableSize]](dict)
+    for size in sizes:
+        if size.shard in shards:
+            by_entry[size.id][size.shard] = size
+    entries = {}
+    databases = Counter[str]()
+    for id, by_shard in by_entry.items():
+        parts = list(by_shard.values())
+        total = TableSize(
+            parts[0].table,
+            "",
+            sum(part.rows for part in parts),
+            sum(part.bytes for part in parts),
+            sum(part.history_bytes for part in parts),
+        )
+        databases[namespace_of(total.table)] += total.bytes + total.history_bytes
+        if len(parts) == len(shards):
+            entries[id] = total
+    return ClusterSizes(entries, databases)
+
+
+def size_rows(sizes: ClusterSizes, scope: TableScope) -> dict[str, object]:
+    """Returns the set `sizes`."""
+    by_namespace = sizes.databases
+    databases = {name: None if by_namespace is None else by_namespace[key] for name, key in scope.databases.items()}
+    rows: dict[str, object] = {"databases": databases, "total": None if by_namespace is None else by_namespace.total()}
+    for table in scope.tables:
+        rows.update(_sizes_of(table, sizes.entries))
+    return rows
+
+
+def _sizes_of(table: ScopedTable, entries: dict[int, TableSize]) -> Iterator[tuple[str, dict[str, int]]]:
+    """Yields the keys and the sizes of a table and its indexes. Old versions of rows count as TOAST would."""
+    if (size := entries.get(table.id)) is None:
+        return
+    stored = []
+    for index in table.indexes:
+        key = f"{table.oid}/{index.name}"
+        if not index.is_stored:  # it is the table's own order, or the shards keep nothing for it
+            yield key, {"rows": size.rows if index.is_table_key else 0, "bytes": 0, "table_bytes": 0, "index_bytes": 0}
+        elif (index_size := entries.get(index.id)) is not None:
+            stored.append(index_size.bytes + index_size.history_bytes)
+            yield key, _size_columns(index_size) | {"index_bytes": 0}
+    is_complete = len(stored) == sum(index.is_stored for index in table.indexes)
+    yield str(table.oid), _size_columns(size) | ({"index_bytes": sum(stored)} if is_complete else {})
+
+
+def _size_columns(size: TableSize) -> dict[str, int]:
+    return {"rows": size.rows, "bytes": size.bytes, "table_bytes": size.bytes + size.history_bytes}
+
+
+def statistics_rows(sizes: ClusterSizes, scope: TableScope) -> Iterator[tuple[str, Row]]:
+    """Yields the keys and the rows of the set `tables`."""
+    for table in scope.tables:
+        size = sizes.entries.get(table.id)
+        yield str(table.oid), {"n_live_tup": None if size is None else size.rows}
