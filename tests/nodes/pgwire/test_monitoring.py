@@ -82,7 +82,9 @@ def test_a_database_counts_the_transactions_that_its_clients_see(connection: Con
     assert counters(connection) - before == Counter(
         xact_commit=6, xact_rollback=2, tup_inserted=3, tup_updated=1, tup_deleted=1, tup_fetched=4
     )
-    others = "SELECT numbackends, checksum_failures, stats_reset < now() FROM pg_stat_database WHERE datname = 'monitored'"
+    others = (
+        "SELECT numbackends, checksum_failures, stats_reset < now() FROM pg_stat_database WHERE datname = 'monitored'"
+    )
     assert connection.execute(others).fetchall() == [(1, None, True)]
 
 

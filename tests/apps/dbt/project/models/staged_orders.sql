@@ -1,0 +1,1 @@
+select id, customer_id, status, amount::numeric(10, 2) as amount, updated_at from {{ ref('orders') }}
