@@ -22,6 +22,7 @@ from txstore.protocol.classifier import CommandKind
 from txstore.protocol.lexer import Token, is_long_string, split_literals, split_statements, tokenize
 
 MAX_CHARACTERS = 1_000_000  # in a longer query, long strings become parameters (`_long_command`)
+SHOWN_CHARACTERS = 1_000  # of a session's statement, in the admin and in pg_stat_activity
 MAX_PARAMETERS = 32_000
 MAX_TOKENS = 50_000  # the event loop looks at this many tokens of one statement
 SHORT_TOKENS = 100  # only a command with fewer is cached, or taken for a call of a session function
@@ -86,6 +87,7 @@ class SqlCommand(msgspec.Struct, array_like=True, frozen=True, gc=False):
     has_lasting_call: bool = False  # it calls a function of the session that no rollback undoes
     is_malformed: bool = False  # it has a syntax error, which the embedded PostgreSQL will report
     count: int = 0  # the highest number of a parameter
+    leading_comment: str = ""  # what precedes the first statement of a text; tools look for it in pg_stat_activity
 
     def replace(self, **changes: Any) -> SqlCommand:
         return msgspec.structs.replace(self, **changes)
@@ -98,7 +100,8 @@ class SqlCommand(msgspec.Struct, array_like=True, frozen=True, gc=False):
     def size(self) -> int:
         """Returns its memory in bytes, roughly."""
         token_count = 1 + len(self.placeholders) + len(self.tokens)
-        return len(self.sql) + sum(map(getsizeof, self.literals)) + TOKEN_BYTES * token_count
+        text_bytes = len(self.leading_comment) + len(self.sql) + sum(map(getsizeof, self.literals))
+        return text_bytes + TOKEN_BYTES * token_count
 
     def with_casts(self, casts: Sequence[str]) -> SqlCommand:
         """Returns the command with a cast around each parameter, as in `($1::"int4")`. Raises TooLarge.
@@ -169,6 +172,8 @@ def split(text: str, may_parse: bool = True) -> tuple[SqlCommand, ...]:
         raise TooLarge(
             f"the utility statements of a query have at most {MAX_QUERY_TOKENS} tokens: send them in several"
         )
+    if commands and commands[0].start and (comment := text[: commands[0].start].lstrip()):
+        return (commands[0].replace(leading_comment=comment[:SHOWN_CHARACTERS]), *commands[1:])
     return commands
 
 

@@ -548,7 +548,9 @@ def _shown(command: SqlCommand) -> str:
     """
     if command.is_malformed:
         return "<malformed statement>"
-    return command.tag if command.kind == CommandKind.UTILITY and command.manages_roles else command.sql
+    if command.kind == CommandKind.UTILITY and command.manages_roles:
+        return command.tag
+    return command.leading_comment + command.sql
 
 
 def _metered_size(parsed: tuple[SqlCommand, ...]) -> int:

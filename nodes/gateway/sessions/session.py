@@ -47,7 +47,6 @@ from txstore.protocol.requests import FIRST_TYPE_ID, Column, DatabaseInfo, Resul
 # gets an ordinary error instead.
 MAX_FRONTEND_MESSAGE_BYTES = 2 * MAX_MESSAGE_BYTES
 MAX_SPLIT_COMMANDS = 200  # a worker splits a query with more
-SHOWN_CHARACTERS = 1_000  # of the current statement, in the admin
 
 # This reads a setting of the embedded PostgreSQL that the session does not keep.
 _SETTING = commands.split("SELECT current_setting($1, true)")[0]
@@ -124,7 +123,7 @@ class SqlSession:
         self._is_active = True
         self._changed_at_ms = self.user.tasks.scheduler.now_ms
         self._statement_at_ms = self._changed_at_ms
-        self._current_sql = sql[:SHOWN_CHARACTERS]
+        self._current_sql = sql[: commands.SHOWN_CHARACTERS]
         self._is_uncounted = True
 
     def count_transaction(self, is_committed: bool) -> None:
@@ -165,13 +164,15 @@ class SqlSession:
         statement_start_ms = 0 if self._statement_at_ms is None else epoch_offset_ms + self._statement_at_ms
         is_working = self._is_active or block is not None
         transaction_start_ms = statement_start_ms if block is None else block.now_us // 1000
+        comment = self.transactions.requester.comment
+        shown_sql = f"{self._current_sql}/*{comment}*/"[: commands.SHOWN_CHARACTERS] if comment else self._current_sql
         return SessionState(
             state="active" if self._is_active else idle,
             state_ms=now_ms - self._changed_at_ms,
             application=self.settings["application_name"][:64],
-            statement=self._current_sql if is_working else "",
+            statement=shown_sql if is_working else "",
             transaction=block.txn.id if block and block.txn else self.channel.running_txn,
-            last_statement="" if is_working else self._current_sql,
+            last_statement="" if is_working else shown_sql,
             transaction_start_ms=transaction_start_ms if is_working else 0,
             statement_start_ms=statement_start_ms,
             state_change_ms=epoch_offset_ms + self._changed_at_ms,

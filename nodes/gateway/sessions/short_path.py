@@ -131,6 +131,7 @@ class ShortPath:
             return None
         if (params := _parameters(bind, statement)) is None or (read := self._find(command.sql, params)) is None:
             return None
+        self._sql = command.leading_comment + command.sql
         return None if statement.is_described and statement.columns != read.known.columns else read
 
     def _find(self, sql: str, params: Row) -> ReadRun | StepRun | None:

@@ -33,7 +33,7 @@ FUNCTIONS = re.compile(
     r"pg_((total_)?relation|table|indexes|database|tablespace)_size|pg_stat_get_live_tuples|txstore_figures|"
     r"pg_notify|set_config|pg_trgm[.]set_limit|pg_(try_)?advisory_\w+"
     r"|pg_(cancel|terminate)_backend|pg_stat_statements[.]\w+|txstore_ask_session"
-    r"|pg_stat_get_activity|pg_lock_status|pg_blocking_pids|txstore_cluster_rows"
+    r"|pg_stat_get_db_stat_reset_time|pg_stat_get_activity|pg_lock_status|pg_blocking_pids|txstore_cluster_rows"
 )
 
 # These settings shape a statement's plan, and how its values are printed.

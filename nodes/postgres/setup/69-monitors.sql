@@ -37,6 +37,10 @@ DO $$ DECLARE name text; field text; value text; BEGIN
             'RETURN ' || format(value, format('txstore_fact(''endpoints'', %L)::json ->> %L', name, field)));
     END LOOP;
 END $$;
+
+-- PgHero asks for this. It is volatile, so that planning never calls it.
+CALL txstore_supersede('pg_stat_get_db_stat_reset_time(oid)', 'RETURN (SELECT stats_reset FROM pg_stat_database WHERE datid = $1)');
+ALTER FUNCTION pg_stat_get_db_stat_reset_time VOLATILE;
 DROP PROCEDURE txstore_supersede;
 
 -- A view knows its functions by their ids, so it must be defined again.

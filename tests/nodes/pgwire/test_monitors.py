@@ -7,6 +7,7 @@ from typing import Any
 
 import psutil
 import psycopg
+import pytest
 
 from tests.support.cluster import HOST
 from tests.support.sql_server import SqlServer
@@ -35,6 +36,23 @@ def test_no_column_is_null_for_which_postgres_exporter_would_drop_a_database(con
         tup_returned, tup_fetched, tup_inserted, tup_updated, tup_deleted, conflicts, temp_files, temp_bytes, deadlocks,
         blk_read_time, blk_write_time) FROM pg_stat_database WHERE datname = current_database()"""
     assert connection.execute(required).fetchall() == [(True, 0)]
+
+
+def test_the_start_of_the_counters_is_also_known_to_its_function(connection: Connection) -> None:
+    asked = "SELECT pg_stat_get_db_stat_reset_time(oid) < now() FROM pg_database WHERE datname = current_database()"
+    assert connection.execute(asked).fetchall() == [(True,)]
+
+
+@pytest.mark.parametrize("prepare", [False, True])
+def test_a_statement_is_shown_with_its_comments(server: SqlServer, connection: Connection, prepare: bool) -> None:
+    connection.execute("CREATE TABLE IF NOT EXISTS commented (id int PRIMARY KEY)")
+    shown = "SELECT query FROM pg_stat_activity WHERE pid = %s"
+    with server.connect() as other:
+        for view in ("cart", "cart", "cart", "pay"):  # a repeated statement takes the short path
+            sql = f'/*pga_context={{"view": "{view}"}}*/\nSELECT id FROM commented WHERE id = 1 /*route=\'{view}\'*/'
+            other.execute(sql, prepare=prepare)
+            ((query,),) = connection.execute(shown, [other.info.backend_pid])
+            assert query.replace(" /*", "/*") == sql.replace(" /*", "/*")  # the space before a final comment may go
 
 
 def test_the_limits_that_pg_activity_shows_are_known(connection: Connection) -> None:
