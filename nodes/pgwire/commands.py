@@ -22,7 +22,7 @@ from txstore.protocol.classifier import CommandKind
 from txstore.protocol.lexer import Token, is_long_string, split_literals, split_statements, tokenize
 
 MAX_CHARACTERS = 1_000_000  # in a longer query, long strings become parameters (`_long_command`)
-SHOWN_CHARACTERS = 1_000  # of a session's statement, in the admin and in pg_stat_activity
+MAX_COMMENT_CHARACTERS = 1_000  # a command keeps this much of its leading comment
 MAX_PARAMETERS = 32_000
 MAX_TOKENS = 50_000  # the event loop looks at this many tokens of one statement
 SHORT_TOKENS = 100  # only a command with fewer is cached, or taken for a call of a session function
@@ -173,7 +173,7 @@ def split(text: str, may_parse: bool = True) -> tuple[SqlCommand, ...]:
             f"the utility statements of a query have at most {MAX_QUERY_TOKENS} tokens: send them in several"
         )
     if commands and commands[0].start and (comment := text[: commands[0].start].lstrip()):
-        return (commands[0].replace(leading_comment=comment[:SHOWN_CHARACTERS]), *commands[1:])
+        return (commands[0].replace(leading_comment=comment[:MAX_COMMENT_CHARACTERS]), *commands[1:])
     return commands
 
 

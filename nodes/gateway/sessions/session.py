@@ -48,6 +48,7 @@ from txstore.protocol.requests import FIRST_TYPE_ID, Column, DatabaseInfo, Resul
 MAX_FRONTEND_MESSAGE_BYTES = 2 * MAX_MESSAGE_BYTES
 MAX_SPLIT_COMMANDS = 200  # a worker splits a query with more
 
+SHOWN_CHARACTERS = 1_000  # of the current statement, in the admin
 # This reads a setting of the embedded PostgreSQL that the session does not keep.
 _SETTING = commands.split("SELECT current_setting($1, true)")[0]
 
@@ -123,7 +124,7 @@ class SqlSession:
         self._is_active = True
         self._changed_at_ms = self.user.tasks.scheduler.now_ms
         self._statement_at_ms = self._changed_at_ms
-        self._current_sql = sql[: commands.SHOWN_CHARACTERS]
+        self._current_sql = sql[:SHOWN_CHARACTERS]
         self._is_uncounted = True
 
     def count_transaction(self, is_committed: bool) -> None:
@@ -165,7 +166,7 @@ class SqlSession:
         is_working = self._is_active or block is not None
         transaction_start_ms = statement_start_ms if block is None else block.now_us // 1000
         comment = self.transactions.requester.comment
-        shown_sql = f"{self._current_sql}/*{comment}*/"[: commands.SHOWN_CHARACTERS] if comment else self._current_sql
+        shown_sql = f"{self._current_sql}/*{comment}*/"[:SHOWN_CHARACTERS] if comment else self._current_sql
         return SessionState(
             state="active" if self._is_active else idle,
             state_ms=now_ms - self._changed_at_ms,
