@@ -47,8 +47,8 @@ from txstore.protocol.requests import FIRST_TYPE_ID, Column, DatabaseInfo, Resul
 # gets an ordinary error instead.
 MAX_FRONTEND_MESSAGE_BYTES = 2 * MAX_MESSAGE_BYTES
 MAX_SPLIT_COMMANDS = 200  # a worker splits a query with more
-
 SHOWN_CHARACTERS = 1_000  # of the current statement, in the admin
+
 # This reads a setting of the embedded PostgreSQL that the session does not keep.
 _SETTING = commands.split("SELECT current_setting($1, true)")[0]
 

@@ -2,7 +2,7 @@
 
 import time
 
-TIMEOUT_S = 60
+TIMEOUT_S = 30
 
 
 def eventually(probe):
